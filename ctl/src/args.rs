@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 /// Groups of commands in the order of `konsulctl --help`: those for daily use first.
 const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Common commands", &["kv", "diff", "apply", "services", "nodes", "checks", "cluster", "doctor"]),
-    ("Run commands", &["watch", "lock", "sessions", "events"]),
+    ("Run commands", &["watch", "lock", "drain", "sessions", "events"]),
     (
         "Operate",
         &["snapshot", "audit", "upgrade", "reboot", "maintenance", "autopilot", "recover", "notify", "migrate"],

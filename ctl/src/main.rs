@@ -19,6 +19,7 @@ mod context;
 mod difference;
 mod duration;
 mod exit;
+mod external_service;
 mod feed;
 mod file;
 mod global_options;

@@ -80,7 +80,7 @@ function ofServices(here, checks, everywhere) {
   for (const { ID, Service } of here) counts.set(Service, (counts.get(Service) ?? 0) + Number(works(ID)));
   const rows = [...counts].map(([service, count]) => {
     const all = everywhere.find((other) => other.name === service);
-    const others = all ? all.passing + all.warning - count : 0;
+    const others = all ? all.passing + all.warning + (count && all.standby) - count : 0;
     const down = count ? 'is down.' : 'is down already.';
     const up = `continues with ${others} other ${others === 1 ? 'instance' : 'instances'}.`;
     return { service, others, then: others > 0 ? up : h('strong', {}, down) };

@@ -9,7 +9,11 @@ import { live } from './live.js';
 export const isLeftOut = ({ Checks }) => Checks.some((check) => check.Status === 'critical');
 
 /** @param {Instance} instance */
+export const isStandby = ({ Checks }) => Checks.some(({ Output }) => Output.startsWith('standby: waiting for the lock'));
+
+/** @param {Instance} instance */
 export function usage(instance) {
+  if (isStandby(instance)) return state('unknown', 'Standby');
   if (isLeftOut(instance)) return state('bad', 'Left out');
   return state(instance.Checks.some((check) => check.Status !== 'passing') ? 'warn' : 'good', 'In use');
 }

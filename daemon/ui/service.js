@@ -2,7 +2,7 @@
 
 import { ask, keyPath } from './api.js';
 import { button, h, link, plural, say, sorter, steady, table, tagList, title, writes } from './dom.js';
-import { endpoint, instanceAddress, isLeftOut, usage } from './instance.js';
+import { endpoint, instanceAddress, isLeftOut, isStandby, usage } from './instance.js';
 import { live } from './live.js';
 import { may } from './sign_in.js';
 
@@ -74,8 +74,8 @@ export function service(view, name) {
           h('a', { href: instanceAddress(instance) }, `${Service.ID} on ${Node.Node}`),
           ` ${endpoint(instance)} `,
           tagList(Service.Tags),
-          ...failing.map(reason),
-          h('span.said', {}, Checks.length ? rest : 'It has no check'),
+          ...(isStandby(instance) ? [h('p', {}, 'It waits for its lock.')] : failing.map(reason)),
+          !isStandby(instance) && h('span.said', {}, Checks.length ? rest : 'It has no check'),
           isOut && mayRemove && removal(instance),
         ],
       ],

@@ -21,7 +21,10 @@ const STATES = [
  *
  * @param {ServiceRow} service
  */
-const rank = ({ passing, warning, critical }) => (critical ? (passing + warning ? 1 : 0) : warning ? 2 : 3);
+function rank({ passing, warning, critical, standby }) {
+  if (critical && !passing && !warning) return 0;
+  return critical > standby ? 1 : warning ? 2 : 3;
+}
 
 /** @param {View} view */
 export function services(view) {
@@ -82,11 +85,11 @@ function answer(rows) {
 
 /** @param {ServiceRow} service */
 function row(service) {
-  const { name, passing, warning, critical, tags } = service;
+  const { name, passing, warning, critical, standby, tags } = service;
   const healthy = [passing + warning, passing + warning + critical].map((count) => count.toLocaleString('en'));
   const word = session.outage ? state('unknown', 'Unknown') : state(...STATES[rank(service)]);
   return {
     key: name,
-    cells: [word, link('services', name), healthy.join(' of '), tagList(tags)],
+    cells: [word, link('services', name), healthy.join(' of ') + (standby ? `, ${standby} on standby` : ''), tagList(tags)],
   };
 }

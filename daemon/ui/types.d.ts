@@ -176,6 +176,7 @@ interface ServiceRow {
   passing: number;
   warning: number;
   critical: number;
+  standby: number;
   tags: string[];
 }
 

@@ -3,11 +3,12 @@
 # Patch nights on hosts with a real systemd and access control, and the commands of runbooks/update-os.md.
 # Hosts 1 to 3 are servers, and the others agents. Each has a client and competes for a lock. Two have a web server behind HAProxy.
 # With BRIEF=1, there is one agent, and only the two hosts with a web server reboot.
-# `scripts/test hosts` runs it.
+# `scripts/test reboots` runs it.
 # The tests depend on each other and run in this order.
 
 load hosts
 load pages
+load fleet
 
 setup_file() {
   export HOSTS="1 2 3 4 5 6" WEB="4 5" OUTDATED="1 2 3 4 5 6"
@@ -28,12 +29,6 @@ setup_file() {
   on_each "$HOSTS" start_clients
 }
 
-teardown_file() {
-  local file
-  for file in "$HOSTS_DIR"/*.pid; do kill "$(<"$file")" || true; done
-  hosts_down
-}
-
 teardown() { if_failed tell_night; }
 
 tell_night() {
@@ -43,36 +38,16 @@ tell_night() {
   for n in $HOSTS; do on "$n" journalctl --no-pager --lines=12 --unit=konsul{,-drain,-reboot}.service || true; done
 }
 
-# on_each HOSTS FUNCTION: calls the function for all of these hosts at the same time.
-on_each() {
-  local n job jobs=()
-  for n in $1; do
-    "$2" "$n" 3>&- &
-    jobs+=($!)
-  done
-  for job in "${jobs[@]}"; do wait "$job" || return; done
-}
-
-# in_background NAME COMMAND...: runs a command beside the hosts, with its output in the file $HOSTS_DIR/NAME.
-in_background() {
-  ip netns exec "$SWITCH" "${@:2}" >"$HOSTS_DIR/$1" 2>&1 3>&- &
-  echo $! >"$HOSTS_DIR/$1.pid"
-}
-
-put_file() { on "$1" install -D --mode="${3:-0644}" /dev/stdin "$2"; }
-
 install_konsul() {
   cp "$PACKAGES"/konsul_*.deb "$HOSTS_DIR/$1/root/root/konsul.deb"
   printf '[dns]\nlisten = ["0.0.0.0:8600"]\n' | cat "$REPO/packaging/konsul.toml" - | put_file "$1" /etc/konsul/konsul.toml
   printf '%s\n' "KONSUL_NOTIFY_TO=http://$(address 254):9000/" KONSUL_NOTIFY_FORMAT=text KONSUL_NOTIFY_AFTER=30s |
     put_file "$1" /etc/konsul/backup.conf 0600
-  put_file "$1" /usr/local/bin/night 0755 <"$BATS_TEST_DIRNAME/night.py"
+  put_file "$1" /usr/local/bin/night.py 0755 <"$BATS_TEST_DIRNAME/night.py"
   # The window is always open, and the timers of all hosts fire in the same second.
   printf '[Timer]\nOnCalendar=\nOnCalendar=*:*:0/10\n' | put_file "$1" /etc/systemd/system/konsul-reboot.timer.d/window.conf
   on "$1" dpkg --force-confold --install /root/konsul.deb
 }
-
-join_as_agent() { on 1 konsulctl cluster generate-token --role agent | on "$1" konsulctl cluster join -; }
 
 # start_application HOST NAME COMMAND [LINE]: enables a unit, with a further line in its section [Unit]. Its events are in /var/log/NAME.
 start_application() {
@@ -93,15 +68,15 @@ END
 
 # Neither this unit nor that of the lock is ordered after Konsul.
 start_web() {
-  start_application "$1" web "/usr/local/bin/night web $(address "$1")" "ConditionPathExists=!/etc/web-is-broken"
+  start_application "$1" web "/usr/local/bin/night.py web $(address "$1")" "ConditionPathExists=!/etc/web-is-broken"
   printf 'service {\n name = "web"\n port = 8080\n check {\n http = "http://%s:8080/"\n interval = "1s"\n }\n}\n' "$(address "$1")" |
     put_file "$1" /etc/konsul/services.d/web.hcl
   on "$1" systemctl reload konsul
 }
 
 start_clients() {
-  start_application "$1" client "/usr/local/bin/night client $(address 254)" After=konsul.service
-  start_application "$1" lock "/usr/bin/konsulctl lock night/lock -- /usr/local/bin/night holder"
+  start_application "$1" client "/usr/local/bin/night.py client $(address 254)" After=konsul.service
+  start_application "$1" lock "/usr/bin/konsulctl lock night/lock -- /usr/local/bin/night.py holder"
 }
 
 # HAProxy has neither checks nor retries, which would hide an instance that is gone.
@@ -128,14 +103,6 @@ END
 
 has_instances() { [[ $(on 2 konsulctl services web --passing --json | jq length) == "$1" ]]; }
 
-# Prints the events of these applications on all hosts, in their order, as "TIME HOST WORD DETAILS".
-events() {
-  local n name
-  for n in $HOSTS; do
-    for name in "$@"; do sed "s/ / n$n /" "$HOSTS_DIR/$n/root/var/log/$name" 2>/dev/null || true; done
-  done | sort --numeric-sort
-}
-
 # alternates FIRST SECOND: checks that the events on stdin begin with the first word, and that the second one follows on the same host.
 alternates() {
   awk -v first="$1" -v second="$2" '
@@ -151,7 +118,6 @@ needs_reboot() { on "$1" test -e /run/reboot-required; }
 headline_is() { on 2 konsulctl status | grep "^Status.*$1"; }
 messages() { grep --count ' message ' "$HOSTS_DIR/receiver" || true; }
 has_messages() { [[ $(messages) -ge $1 ]]; }
-is_off() { is_gone "$(<"$HOSTS_DIR/$1/nspawn")"; }
 
 # Asks from outside of the host: the last step of a shutdown would wait for minutes for a process that has entered it.
 has_ended_turns() {
@@ -232,6 +198,15 @@ shorten_time_limit() {
 }
 
 # bats test_tags=before-release
+@test "a host that still requires a reboot after one does not reboot again" {
+  echo 'f /run/reboot-required' | put_file 6 /etc/tmpfiles.d/always.conf
+  require_reboot 6
+  wait_until "host 6 has had its turn" 120 has_ended_turns 10
+  wait_until "it knows why it waits" 30 journal_has 6 "waiting: the last reboot has not ended" konsul-reboot.service
+  on 6 rm /etc/tmpfiles.d/always.conf /run/reboot-required
+}
+
+# bats test_tags=before-release
 @test "a reboot by hand waits for its turn, which survives a power cut of its holder" {
   local before waiting
   page_begin update-os
@@ -250,7 +225,7 @@ shorten_time_limit() {
   [[ $(on 1 konsulctl reboot --cancel n3) == *"nothing was changed" ]]
   host_boot 6
   has_rebooted 6 "$before"
-  wait_until "the turn has ended" 60 has_ended_turns 10
+  wait_until "the turn has ended" 60 has_ended_turns 11
   typed_again 6 1 "konsulctl status"
 }
 

@@ -90,11 +90,19 @@ pub(crate) async fn check_permissions(steps: &[ApplyStep], context: &Context) ->
     if context.client.get::<ModeResponse>("/v1/acl/mode").await?.mode != Mode::On {
         return Ok(());
     }
-    let needed_for = |step: &ApplyStep| match step.key() {
-        Some(key) => permission_query("key", "write", key),
-        None => permission_query("acl", "write", b""),
+    let needed_for = |step: &ApplyStep| match step {
+        ApplyStep::Put { .. } | ApplyStep::Delete { .. } => {
+            vec![permission_query("key", "write", step.kind_and_name().1)]
+        }
+        ApplyStep::WriteAcl { .. } => vec![permission_query("acl", "write", b"")],
+        ApplyStep::Register { wanted, .. } => {
+            vec![
+                permission_query("node", "write", wanted.host.as_bytes()),
+                permission_query("service", "write", wanted.name.as_bytes()),
+            ]
+        }
     };
-    require_permissions(&steps.iter().map(needed_for).collect::<Vec<_>>(), context).await
+    require_permissions(&steps.iter().flat_map(needed_for).collect::<Vec<_>>(), context).await
 }
 
 fn permission_query(resource: &str, access: &str, name: &[u8]) -> PermissionCheck {
@@ -124,6 +132,7 @@ pub(crate) async fn apply_steps(steps: Vec<ApplyStep>, made: &mut usize, context
             ApplyStep::WriteAcl { subject: (kind, _), stored, wanted } => {
                 permissions::write_if_unchanged(kind, stored, &wanted.request_body, context).await?
             }
+            ApplyStep::Register { wanted, .. } => wanted.register(context).await.map(|()| true)?,
             ApplyStep::Put { key, stored, value } => {
                 let index = Some(stored.map_or(0, |stored| stored.modify_index));
                 puts.push(KeyWrite { key, value_and_flags: Some((value.bytes, value.flags)), index });

@@ -2,8 +2,10 @@
 //!
 //! `kv/app/color` is the key `app/color`. Keys that cannot be the name of a file, or have flags, are lines in `kv/more.ndjson`.
 
-use super::scope::{MANIFEST_FILE, ManagedKeyScope, read_manifest};
-use crate::{exit::usage_error, file, keys::entries::ExportedEntry, output::count_with_noun};
+use super::scope::{MANIFEST_FILE, ManagedKeyScope, parse_external_services, read_manifest};
+use crate::{
+    exit::usage_error, external_service::ExternalService, file, keys::entries::ExportedEntry, output::count_with_noun,
+};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use konsul_api::{number::to_u64, text};
 use std::{
@@ -55,6 +57,7 @@ pub(crate) struct ConfigDirectory {
     pub(crate) scope: ManagedKeyScope,
     pub(crate) keys: BTreeMap<Vec<u8>, KvValue>,
     pub(crate) acl_files: BTreeMap<AclKindAndName, AclFile>,
+    pub(crate) external_services: Vec<ExternalService>,
     /// Files that stand for nothing.
     pub(crate) ignored_files: Vec<PathBuf>,
     pub(crate) unappliable_files: Vec<UnappliableFile>,
@@ -89,6 +92,7 @@ impl ConfigDirectory {
         check_top_level_names(dir, manifest.is_some())?;
         if let Some(text) = &manifest {
             directory.scope = ManagedKeyScope::parse(text, dir)?;
+            directory.external_services = parse_external_services(text, dir)?;
         }
         let with_files = directory.read_keys(&dir.join("kv"), "")?;
         if manifest.is_none() {
@@ -105,7 +109,10 @@ impl ConfigDirectory {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.keys.is_empty() && self.acl_files.is_empty() && self.scope.prefixes().is_empty()
+        self.keys.is_empty()
+            && self.acl_files.is_empty()
+            && self.external_services.is_empty()
+            && self.scope.prefixes().is_empty()
     }
 
     /// Returns the keys that are below none of the prefixes. Each stands only for itself.
@@ -125,6 +132,7 @@ impl ConfigDirectory {
         parts.extend((others > 0).then(|| format!("and {others} more")));
         parts.extend((single > 0).then(|| count_with_noun(to_u64(single), "single key")));
         parts.extend((!self.acl_files.is_empty()).then(|| "policies and roles".to_owned()));
+        parts.extend((!self.external_services.is_empty()).then(|| "external services".to_owned()));
         parts.join(", ")
     }
 

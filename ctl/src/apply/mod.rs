@@ -8,7 +8,12 @@ pub(crate) mod plan;
 mod scope;
 pub(crate) mod validate;
 
-use crate::{client::ClientError, context::Context, exit::usage_error};
+use crate::{
+    client::{ApiRequest, ClientError},
+    context::Context,
+    exit::usage_error,
+    external_service::ExternalService,
+};
 use directory::{ConfigDirectory, UnappliableFile};
 use konsul_api::acl::{Mode, ModeResponse};
 use plan::ApplyStep;
@@ -29,11 +34,30 @@ pub(crate) async fn find_differences(
     context: &Context,
 ) -> anyhow::Result<Differences> {
     let mut steps = Box::pin(permissions::plan(directory, validator, context)).await?;
+    for wanted in &directory.external_services {
+        steps.extend(plan_external_service(wanted, validator, context).await?);
+    }
     validator.check_longest_key(directory).await?;
     let entries = cluster::read_entries(directory, context).await?;
     steps.extend(plan::plan(directory, &entries));
     validator.check_largest_value(&steps).await?;
     Ok(Differences { steps, unappliable_files: cluster::unappliable_files(directory, &entries, context).await? })
+}
+
+/// Returns the step that registers a service, unless the catalog has it.
+async fn plan_external_service(
+    wanted: &ExternalService,
+    validator: &ServerSideValidator<'_>,
+    context: &Context,
+) -> anyhow::Result<Option<ApplyStep>> {
+    let rows = wanted.read_stored(&context.client).await?;
+    let stored = rows.definition().map(|stored| stored.describe());
+    if stored == Some(wanted.describe()) {
+        return Ok(None);
+    }
+    let request = ApiRequest::post("/v1/internal/validate/registration").json(&wanted.registration(&rows)?)?;
+    validator.validate::<bool>(&request, format!("{}: {}", scope::MANIFEST_FILE, wanted.label())).await?;
+    Ok(Some(ApplyStep::Register { label: wanted.label(), stored, wanted: Box::new(wanted.clone()) }))
 }
 
 /// Whether the same request may succeed soon. Servers refuse invalid rules with status 500, as Consul does.

@@ -1,7 +1,8 @@
 //! Plans the changes that make the cluster match the directory. A pure function.
 
 use super::directory::{AclKindAndName, ConfigDirectory, KvValue, is_lock_key};
-use konsul_api::kv::{KvEntry, NOTIFICATIONS_KEY};
+use crate::external_service::ExternalService;
+use konsul_api::kv::{KvEntry, NOTIFICATIONS_KEY, RESTART_TURN_PREFIX};
 use std::collections::{BTreeMap, HashMap};
 
 /// The keys of the cluster that a directory is about.
@@ -33,6 +34,13 @@ pub(crate) enum ApplyStep {
         stored: Option<StoredAclObject>,
         wanted: DesiredAclObject,
     },
+    Register {
+        /// The host and the id.
+        label: String,
+        /// The description of the service that is replaced.
+        stored: Option<String>,
+        wanted: Box<ExternalService>,
+    },
     Put {
         key: Vec<u8>,
         stored: Option<KvEntry>,
@@ -58,6 +66,7 @@ impl ApplyStep {
     pub(crate) fn kind_and_name(&self) -> (&'static str, &[u8]) {
         match self {
             Self::WriteAcl { subject: (kind, name), .. } => (kind, name.as_bytes()),
+            Self::Register { label, .. } => ("service", label.as_bytes()),
             Self::Put { key, .. } => ("key", key),
             Self::Delete { stored, .. } => ("key", stored.name()),
         }
@@ -67,7 +76,7 @@ impl ApplyStep {
     pub(crate) fn conflicting_lock(&self) -> Option<&KvEntry> {
         match self {
             Self::Put { stored, .. } => stored.as_ref().filter(|stored| is_lock(stored)),
-            Self::Delete { .. } | Self::WriteAcl { .. } => None,
+            Self::Delete { .. } | Self::WriteAcl { .. } | Self::Register { .. } => None,
         }
     }
 
@@ -83,6 +92,8 @@ impl ApplyStep {
             Self::WriteAcl { stored, .. } => stored.as_ref().map_or(0, |stored| stored.modify_index),
             Self::Put { stored, .. } => stored.as_ref().map_or(0, |stored| stored.modify_index),
             Self::Delete { stored, .. } => stored.modify_index,
+            // The catalog is not written with an index.
+            Self::Register { stored, .. } => stored.is_some().into(),
         }
     }
 
@@ -98,7 +109,10 @@ fn is_lock(entry: &KvEntry) -> bool {
 
 /// Whether applications coordinate through this key, so that it is not configuration. This includes a lock that is between two holders.
 pub(crate) fn is_coordination_key(entry: &KvEntry) -> bool {
-    is_lock(entry) || entry.lock_index > 0 || entry.key == NOTIFICATIONS_KEY
+    is_lock(entry)
+        || entry.lock_index > 0
+        || entry.key == NOTIFICATIONS_KEY
+        || entry.key.starts_with(RESTART_TURN_PREFIX)
 }
 
 /// Returns the steps for keys: first the writes, then the deletions.
@@ -157,8 +171,8 @@ mod tests {
             let does = match step {
                 ApplyStep::Delete { is_mass_deletion: true, .. } => "delete with most",
                 ApplyStep::Delete { .. } => "delete",
-                ApplyStep::Put { .. } | ApplyStep::WriteAcl { .. } if step.conflicting_lock().is_some() => "keep",
-                ApplyStep::Put { .. } | ApplyStep::WriteAcl { .. } => "write",
+                _ if step.conflicting_lock().is_some() => "keep",
+                _ => "write",
             };
             format!("{does} {} at {}", String::from_utf8_lossy(step.kind_and_name().1), step.index())
         };

@@ -1,6 +1,6 @@
 //! The keys that a directory owns, and the file `konsul-apply.toml` that names them.
 
-use crate::{exit::usage_error, file};
+use crate::{exit::usage_error, external_service::ExternalService, file};
 use anyhow::Context as _;
 use glob::Pattern;
 use serde::Deserialize;
@@ -24,6 +24,8 @@ ignore = []
 struct Manifest {
     prefixes: Spanned<Vec<String>>,
     ignore: Option<Spanned<Vec<String>>>,
+    #[serde(default)]
+    external_services: Vec<ExternalService>,
 }
 
 /// The keys that a directory is responsible for.
@@ -44,7 +46,7 @@ impl ManagedKeyScope {
     /// Parses the manifest of the directory `dir`.
     pub(crate) fn parse(text: &str, dir: &Path) -> anyhow::Result<Self> {
         let wrong = |why: String| usage_error(format!("{}: {why}", dir.join(MANIFEST_FILE).display()));
-        let Manifest { prefixes, ignore } = toml::from_str(text).map_err(|error| wrong(error.to_string()))?;
+        let Manifest { prefixes, ignore, .. } = toml::from_str(text).map_err(|error| wrong(error.to_string()))?;
         let prefixes = prefixes.into_inner();
         if let Some(open) = prefixes.iter().find(|prefix| !prefix.is_empty() && !prefix.ends_with('/')) {
             return Err(wrong(format!("the prefix {open:?} does not end with a slash")));
@@ -85,6 +87,23 @@ impl ManagedKeyScope {
     }
 }
 
+/// Returns the services of external hosts in the manifest of the directory `dir`.
+pub(crate) fn parse_external_services(text: &str, dir: &Path) -> anyhow::Result<Vec<ExternalService>> {
+    let wrong = |why: String| usage_error(format!("{}: {why}", dir.join(MANIFEST_FILE).display()));
+    let services = toml::from_str::<Manifest>(text).map_err(|error| wrong(error.to_string()))?.external_services;
+    for (at, service) in services.iter().enumerate() {
+        for other in services[..at].iter().filter(|other| other.host.eq_ignore_ascii_case(&service.host)) {
+            if other.id().eq_ignore_ascii_case(service.id()) {
+                return Err(wrong(format!("{} is defined twice", service.label())));
+            }
+            if other.address != service.address {
+                return Err(wrong(format!("the host {} has two addresses", service.host)));
+            }
+        }
+    }
+    Ok(services)
+}
+
 /// Returns the text of the manifest of a directory, if it has one.
 pub(crate) fn read_manifest(dir: &Path) -> anyhow::Result<Option<String>> {
     let path = dir.join(MANIFEST_FILE);
@@ -101,8 +120,10 @@ pub(crate) fn extend_manifest(text: &str, prefixes: &[String], ignore: &[String]
     let mut text = text.to_owned();
     let list = parse(&text)?.prefixes;
     prepend_missing(&mut text, &list, prefixes);
-    if parse(&text)?.ignore.is_none() && !ignore.is_empty() {
-        text.push_str("\nignore = []\n");
+    let manifest = parse(&text)?;
+    if manifest.ignore.is_none() && !ignore.is_empty() {
+        // At the end, the line could belong to the table of a service.
+        text.insert_str(if manifest.external_services.is_empty() { text.len() } else { 0 }, "\nignore = []\n");
     }
     if let Some(list) = parse(&text)?.ignore {
         prepend_missing(&mut text, &list, ignore);

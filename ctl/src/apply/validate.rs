@@ -59,7 +59,7 @@ impl<'c> ServerSideValidator<'c> {
     pub(crate) async fn check_largest_value(&self, steps: &[ApplyStep]) -> anyhow::Result<()> {
         let written = steps.iter().filter_map(|step| match step {
             ApplyStep::Put { key, value, .. } => Some((key, value.bytes.len())),
-            ApplyStep::WriteAcl { .. } | ApplyStep::Delete { .. } => None,
+            ApplyStep::WriteAcl { .. } | ApplyStep::Register { .. } | ApplyStep::Delete { .. } => None,
         });
         self.check_key_and_value_size(written.max_by_key(|(_, bytes)| *bytes)).await
     }

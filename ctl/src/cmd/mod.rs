@@ -12,6 +12,7 @@ pub(crate) mod compare;
 pub(crate) mod discovery;
 pub(crate) mod docs;
 pub(crate) mod doctor;
+pub(crate) mod drain;
 pub(crate) mod identity;
 mod konsuld;
 pub(crate) mod kv;
@@ -107,6 +108,8 @@ pub(crate) enum Command {
     /// Upgrade the nodes one after the other, and finalize the upgrade
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
+    /// Delay the stop of a unit until its service has left DNS
+    Drain(drain::DrainArgs),
     /// Reboot this host when it is its turn, and no client notices
     Reboot(reboot::RebootArgs),
     /// Replace Consul in place, without changing its clients
@@ -167,6 +170,7 @@ pub(crate) async fn run(command: Command, whole: clap::Command, context: &Contex
         Command::Operator(operator) => operator::run(operator, context).await,
         Command::Upgrade(upgrade) => upgrade::run(upgrade, context).await,
         Command::Migrate(migrate) => Box::pin(migrate::run(&migrate, context)).await,
+        Command::Drain(drain) => drain::run(&drain, context).await,
         Command::Reboot(reboot) => reboot::run(&reboot, context).await,
         Command::Recover(recover) => recover::run(recover, context).await,
         Command::Snapshot(snapshot) => snapshot::run(snapshot, context).await,

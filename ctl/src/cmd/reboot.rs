@@ -24,6 +24,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// The files by which Debian and Ubuntu, and by which SUSE, request a reboot.
 const REQUEST_FILES: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];
+/// Exists if the distribution still required a reboot right after one. The timer would then reboot the host again and again.
+const INEFFECTIVE_MARK_PATH: &str = "/run/konsul-reboot-ineffective";
+const INEFFECTIVE_REASON: &str =
+    "the last reboot has not ended the request for one, so the timer waits until you reboot by hand";
 /// The pause between two attempts grows, because thousands of hosts may be waiting.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
@@ -118,6 +122,9 @@ pub(crate) async fn run(args: &RebootArgs, context: &Context) -> anyhow::Result<
     }
     if args.dry_run {
         let verdict = candidate.attempt().await?;
+        if !args.if_required && was_reboot_ineffective() {
+            context.output.warn(INEFFECTIVE_REASON);
+        }
         context.output.print_result(&verdict, || verdict.describe(crate::output::yes_no(verdict.can_reboot)))?;
         return Ok(if verdict.can_reboot { Exit::Done } else { Exit::UnmetPrecondition });
     }
@@ -193,9 +200,12 @@ impl Candidate<'_> {
             self.report_boot(Some(true)).await?;
             self.is_wait_reported = true;
         }
+        let is_futile = args.if_required && was_reboot_ineffective();
         let RebootAssessment { obstacle, interrupted_services } =
             context.client.get(Path::new(TURN_PATH).with_flag("complete", args.dry_run)).await?;
-        if let Some(reason) = obstacle.or_else(|| local_obstacle(context)) {
+        if let Some(reason) =
+            obstacle.or_else(|| local_obstacle(context)).or_else(|| is_futile.then(|| INEFFECTIVE_REASON.to_owned()))
+        {
             return Ok(RebootVerdict { can_reboot: false, reason, interrupted_services });
         }
         let majority = restart::decide_for_host(context).await?;
@@ -208,6 +218,7 @@ impl Candidate<'_> {
         }
         self.may_have_turn = true;
         let path = Path::new(TURN_PATH).with_param("boot", &self.boot_id).with_param("limit", &millis(args.time_limit));
+        let path = path.with_flag("automatic", args.if_required);
         let RebootAssessment { obstacle, interrupted_services } =
             context.client.send_for_json(&ApiRequest::post(path)).await?;
         if let Some(reason) = obstacle {
@@ -218,17 +229,27 @@ impl Candidate<'_> {
         Ok(RebootVerdict { can_reboot: majority.can_restart, reason: majority.reason, interrupted_services })
     }
 
-    async fn report_boot(&self, needs_reboot: Option<bool>) -> Result<(), ClientError> {
+    /// Returns whether this boot follows a reboot in this host's turn.
+    async fn report_boot(&self, needs_reboot: Option<bool>) -> Result<bool, ClientError> {
         let path = Path::new("/v1/internal/reboot/boot").with_param("boot", &self.boot_id);
         let request = ApiRequest::put(path.with_optional_param("required", needs_reboot));
-        self.context.client.send_expecting_success(&request).await.map(drop)
+        self.context.client.send_for_json(&request).await
     }
 
     /// Reports this boot, and retries until the cluster knows it, because the turn of this host lasts until then.
     async fn report_new_boot(&self) -> anyhow::Result<Exit> {
+        let is_still_required = is_reboot_required();
         let mut delay = RETRY_DELAY_MIN;
         loop {
-            let Err(error) = self.report_boot(None).await.map_err(anyhow::Error::from) else { return Ok(Exit::Done) };
+            let error = match self.report_boot(None).await {
+                Ok(true) if is_still_required => {
+                    fs::write(INEFFECTIVE_MARK_PATH, "").with_context(|| format!("write {INEFFECTIVE_MARK_PATH}"))?;
+                    self.context.output.warn(INEFFECTIVE_REASON);
+                    return Ok(Exit::Done);
+                }
+                Ok(_) => return Ok(Exit::Done),
+                Err(error) => anyhow::Error::from(error),
+            };
             let status = self.context.client.get::<ClusterStatus>("/v1/cluster/status").await;
             // A host without a cluster, or with servers of an earlier version, has no turn.
             if is_unknown_route(&error) || status.is_ok_and(|status| status.node.waiting.is_some()) {
@@ -283,6 +304,10 @@ fn is_reboot_required() -> bool {
         || program_output("needs-restarting", &["--reboothint"]).contains("Reboot is required")
 }
 
+fn was_reboot_ineffective() -> bool {
+    fs::exists(INEFFECTIVE_MARK_PATH).is_ok_and(|exists| exists)
+}
+
 /// Returns a reason on this host that stands against a reboot.
 fn local_obstacle(context: &Context) -> Option<String> {
     if context.client.servers() != [ServerAddress::Unix(ADMIN_SOCKET.into())] {
@@ -308,9 +333,14 @@ async fn cancel(host: &str, context: &Context) -> anyhow::Result<Exit> {
     context.send_and_print(&request, describe).await
 }
 
-/// Does nothing if only the unit stops, or if the daemon does not run.
+/// Does nothing if only the unit stops.
 async fn drain(delay: Duration, context: &Context) -> anyhow::Result<Exit> {
-    if !is_shutting_down() || program_output("systemctl", &["is-active", "konsul.service"]) != "active" {
+    if !is_shutting_down() {
+        return Ok(Exit::Done);
+    }
+    // A request would start the daemon.
+    if program_output("systemctl", &["is-active", "konsul.service"]) != "active" {
+        context.output.warn("this host has not left DNS, because konsul.service does not run");
         return Ok(Exit::Done);
     }
     let request = ApiRequest::put("/v1/internal/reboot/drain");

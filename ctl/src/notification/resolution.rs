@@ -3,7 +3,7 @@
 use super::message::{ProblemEntry, ProblemResolution, one_line};
 use crate::client::Client;
 use konsul_api::{
-    catalog::{Check, NodeOverview, SHUTDOWN_CHECK_ID, ServiceOverview},
+    catalog::{Check, NodeOverview, SHUTDOWN_CHECK_ID, STANDBY_MARK, ServiceOverview},
     cluster::{ClusterStatus, Member, MemberState},
 };
 use sha2::{Digest as _, Sha256};
@@ -104,7 +104,7 @@ impl ResolutionEvidence {
         let checks = self.checks_of_problem(&item.id);
         let has_failed = |check: &&Check| item.failing_checks.contains(&fingerprint(check));
         let left: Vec<&Check> = checks.into_iter().filter(has_failed).collect();
-        if let Some(failing) = left.iter().find(|check| check.status == STATUS_CRITICAL) {
+        if let Some(failing) = left.iter().find(|check| check.status == STATUS_CRITICAL && !self.is_of_standby(check)) {
             return self
                 .is_in_maintenance(&failing.node, &failing.service_id)
                 .then_some(ProblemResolution::Maintenance);
@@ -125,6 +125,11 @@ impl ResolutionEvidence {
             return Some(ProblemResolution::Recovered);
         }
         self.is_in_maintenance(&member.name, "").then_some(ProblemResolution::Maintenance)
+    }
+
+    fn is_of_standby(&self, check: &Check) -> bool {
+        let is_of_instance = |other: &&Check| (&other.node, &other.service_id) == (&check.node, &check.service_id);
+        self.checks.iter().filter(is_of_instance).any(|other| other.output.starts_with(STANDBY_MARK))
     }
 
     fn is_in_maintenance(&self, host: &str, service_id: &str) -> bool {

@@ -14,6 +14,9 @@ pub struct ServiceOverview {
     pub warning: u64,
     /// The number of critical instances.
     pub critical: u64,
+    /// How many of the critical ones only wait for a lock.
+    #[serde(default)]
+    pub standby: u64,
     /// The tags of all instances together.
     pub tags: Vec<String>,
 }
@@ -30,6 +33,12 @@ pub const DEFINITION_ERRORS_CHECK_ID: &str = "_definition_errors";
 
 /// The id of the critical check that a host has from the beginning of an orderly shutdown until it has booted again.
 pub const SHUTDOWN_CHECK_ID: &str = "_shutdown";
+
+/// The beginning of the status of a unit whose `konsulctl lock` waits, and of the output of that unit's check.
+pub const STANDBY_MARK: &str = "standby: waiting for the lock";
+
+/// The metadata with which the servers run the checks of a host that is neither a server nor an agent. Its value is `true`.
+pub const CHECKED_META_KEY: &str = "konsul-checked";
 
 /// The part that a host has in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

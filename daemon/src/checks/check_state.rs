@@ -5,6 +5,7 @@
 
 use super::catalog::{Catalog, CatalogError, WriteOutcome};
 use super::probe::CheckResult;
+use konsul_api::catalog::STANDBY_MARK;
 use konsul_api::sync::lock;
 use konsul_state::{CatalogWrite, Check, CheckReport, Row};
 use rand::RngExt as _;
@@ -141,7 +142,8 @@ impl CheckState {
         // The first output is written at once as well, because it explains why a new check fails.
         let is_first = ["", OUTPUT_AFTER_REBOOT].contains(&written.result.output.as_str())
             && found.output != written.result.output;
-        if found.status != written.result.status || is_first || self.has_pre_reboot_status() {
+        let changes_role = found.output.starts_with(STANDBY_MARK) != written.result.output.starts_with(STANDBY_MARK);
+        if found.status != written.result.status || is_first || changes_role || self.has_pre_reboot_status() {
             // On the heap, because thousands of checks only wait.
             return Box::pin(self.write(home, &mut written, found)).await;
         }
@@ -167,7 +169,14 @@ impl CheckState {
         let WriteOutcome { index, .. } = home.catalog.write(&CatalogWrite::ReportCheck(report)).await?;
         if result.status != written.result.status {
             let (before, now) = (written.result.status.api_name(), result.status.api_name());
-            tracing::info!(check = self.id, before, now, output = result.output, "the status of a check changed");
+            tracing::info!(
+                host = &*home.node,
+                check = self.id,
+                before,
+                now,
+                output = result.output,
+                "the status of a check changed"
+            );
         }
         *written = StoredResult { result, index: index.get(), next_write_at: None };
         self.has_pre_reboot_status.store(false, Ordering::Relaxed);

@@ -14,12 +14,14 @@ mod deadlines;
 mod definition;
 mod definition_files;
 mod drain;
+mod external;
 mod host_meta;
 mod probe;
 mod registrar;
 mod rows;
 mod runner;
 mod running_checks;
+mod standby;
 mod target;
 
 pub use catalog::{
@@ -32,9 +34,12 @@ pub use definition::{
 };
 pub(crate) use definition::{DefinitionFile, status_word};
 pub use definition_files::{DefinitionError, Definitions};
+pub use external::ExternalChecks;
+pub(crate) use external::{RunningExternalChecks, asks_for_checks, checked_hosts, external_job};
 pub(crate) use probe::may_descend_from_check;
 pub use probe::{CheckResult, SystemdClient};
 pub(crate) use rows::{LOCAL_FAULTS_CHECK_ID, is_agent_managed, is_maintenance, locality_row};
+pub(crate) use standby::{is_ready_standby, marks_standby};
 
 use crate::metrics::AgentMetrics;
 use crate::shutdown::ReloadRequester;

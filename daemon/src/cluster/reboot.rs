@@ -97,10 +97,12 @@ pub fn assess(view: &View, host: &str, now_ms: u64, is_complete: bool) -> Result
 }
 
 /// Takes the turn unless the assessment has an obstacle. Also returns whether a reboot has begun, which a repeated request does not do.
+/// Only a person may reboot a host again that still has the turn of its previous boot.
 pub async fn take_turn(
     consensus: &Consensus,
     request: BootRequest<'_>,
     time_limit_ms: u64,
+    is_automatic: bool,
 ) -> Result<(RebootAssessment, bool), RestartLockError> {
     let BootRequest { host: name, now_ms, .. } = request;
     restart_lock::update(consensus, |view, lock| {
@@ -111,6 +113,10 @@ pub async fn take_turn(
         let own = turn_of(&lock, name);
         let has_begun = own.is_none_or(|turn| turn.host != host);
         let turn = match own {
+            Some(_) if has_begun && is_automatic => {
+                let obstacle = Some(format!("{name} has not recovered from its previous reboot"));
+                return Ok((None, (RebootAssessment { obstacle, ..assessment }, false)));
+            }
             // A second reboot may repair what the first one broke, and is measured against the time before the first one.
             Some(turn) => RebootTurn { host, has_booted: false, ..turn.clone() },
             None => {
@@ -136,16 +142,18 @@ pub async fn end_turn(
     .await
 }
 
-/// Records the present boot of a host. `needs_reboot`: `None` if the host does not say it.
+/// Records the present boot of a host. `needs_reboot`: `None` if the host does not say it. Returns whether this boot follows the
+/// reboot of a turn that has not ended.
 pub async fn report_boot(
     consensus: &Consensus,
     request: BootRequest<'_>,
     needs_reboot: Option<bool>,
-) -> Result<(), RestartLockError> {
-    restart_lock::update(consensus, |_, lock| {
+) -> Result<bool, RestartLockError> {
+    let follows_turn = restart_lock::update(consensus, |_, lock| {
+        let earlier = turn_of(&lock, request.host).filter(|turn| turn.host.boot_id != request.boot_id);
         let booted =
-            turn_of(&lock, request.host).filter(|turn| !turn.has_booted && turn.host.boot_id != request.boot_id);
-        Ok((booted.map(|turn| RestartLock::Reboot(RebootTurn { has_booted: true, ..turn.clone() })), ()))
+            earlier.filter(|turn| !turn.has_booted).map(|turn| RebootTurn { has_booted: true, ..turn.clone() });
+        Ok((booted.map(RestartLock::Reboot), earlier.is_some()))
     })
     .await?;
     let next = |view: &View, before: Option<RebootWait>| {
@@ -157,7 +165,7 @@ pub async fn report_boot(
             None => before,
         })
     };
-    update_wait(consensus, request.host, next).await.map(drop)
+    update_wait(consensus, request.host, next).await.map(|_| follows_turn)
 }
 
 /// Forgets that a host needs a reboot. Returns whether it did.

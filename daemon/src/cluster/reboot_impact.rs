@@ -1,5 +1,6 @@
 //! What the reboot of a host does to its services, and whether they work again afterwards. Only reads the catalog.
 
+use crate::checks::is_ready_standby;
 use konsul_api::number::to_u64;
 use konsul_state::{CheckStatus, RegistrationOrigin, Row, StateError, View, fields};
 use std::collections::BTreeMap;
@@ -52,7 +53,11 @@ impl LocalService<'_> {
     }
 }
 
+/// A standby counts as passing: it takes over from a host that reboots, and that host returns as one.
 fn instance_status(view: &View, host: &str, id: &str) -> Result<CheckStatus, StateError> {
+    if is_ready_standby(view, host, id)? {
+        return Ok(CheckStatus::Passing);
+    }
     let checks = view.checks_of_instance(host, id)?.into_iter().chain(view.checks_of_instance(host, "")?);
     Ok(checks.map(|row| row.value.status).max().unwrap_or(CheckStatus::Passing))
 }

@@ -172,7 +172,7 @@ impl AgentMonitor {
             now,
             observed_since: *observed_since,
             outage_since: *outage_since,
-            critical_after: deps.critical_after,
+            critical_after: deps.config.critical_after,
         };
         let agents = deps.agent_liveness.clone();
         let wall_ms = deps.clock.wall().as_millis();

@@ -35,7 +35,7 @@ struct StateComparisonTask {
 
 impl StateComparisonTask {
     async fn run_loop(&mut self) {
-        let every = self.deps.comparison_interval;
+        let every = self.deps.config.comparison_interval;
         let began = Instant::now();
         let mut due = every.map(|every| began + every.min(INITIAL_DELAY));
         let mut not_before = began;

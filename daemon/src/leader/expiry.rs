@@ -28,7 +28,7 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
 
 async fn delete_expired(deps: &LeaderDeps) -> Result<(), String> {
     let now_ms = deps.clock.wall().as_millis();
-    let forget_ms = deps.audit_retention.map_or(0, |keep| now_ms.saturating_sub(millis(keep)));
+    let forget_ms = deps.config.audit_retention.map_or(0, |keep| now_ms.saturating_sub(millis(keep)));
     let permit = deps.consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
     let view = deps.consensus.view(&permit).map_err(|error| chain(&error))?;
     if view.cluster_version().map_err(|error| chain(&error))? < VERSION_OF_SESSIONS {

@@ -119,7 +119,7 @@ impl MemberRegistrar {
         let cluster_id = consensus.identity().cluster_id;
         self.address_poller.refresh(&self.deps.address_resolver, &report.servers);
         for server in report.servers.iter().filter(|server| !is_replaced(server, &report.servers)) {
-            let mut host = DesiredHost::from_report(server, cluster_id, self.deps.critical_after);
+            let mut host = DesiredHost::from_report(server, cluster_id, self.deps.config.critical_after);
             let update = read_state(&consensus, |view| {
                 let known = CatalogRows::read(view, &host.name)?;
                 host.set_address(self.address_poller.wanted_address(server.id), &known);

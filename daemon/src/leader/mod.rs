@@ -9,6 +9,7 @@ mod autopilot;
 mod ca;
 mod comparison;
 mod expiry;
+mod external_checks;
 mod handover;
 mod history;
 mod member_addresses;
@@ -23,6 +24,7 @@ pub use agents::last_heard_in_output;
 pub use autopilot::{Report, ServerReport};
 pub use members::CONSUL_VERSION;
 
+use crate::checks::ExternalChecks;
 use crate::clock::Clock;
 use crate::cluster::audit::Audit;
 use crate::cluster::catalog_address::CatalogAddressResolver;
@@ -42,6 +44,20 @@ pub struct LeaderDeps {
     pub metrics: Metrics,
     pub audit: Audit,
     pub clock: Clock,
+    pub config: LeaderConfig,
+    /// The cluster's own CA; `None`: the nodes use certificates from the operator, or none.
+    pub ca: Option<ClusterCa>,
+    /// The issuer, whose signing keys are rotated.
+    pub issuer: Issuer,
+    /// When each agent was heard last.
+    pub agent_liveness: AgentLiveness,
+    pub address_resolver: CatalogAddressResolver,
+    pub external_checks: ExternalChecks,
+}
+
+/// The settings of the duties.
+#[derive(Debug, Clone, Copy)]
+pub struct LeaderConfig {
     /// The number of voters that the configuration names; 0: none.
     pub configured_voters: usize,
     /// A host that has been silent for this long is critical in the catalog.
@@ -50,13 +66,6 @@ pub struct LeaderDeps {
     pub comparison_interval: Option<Duration>,
     /// Retention of audit rows; `None`: until the maximum number is reached.
     pub audit_retention: Option<Duration>,
-    /// The cluster's own CA; `None`: the nodes use certificates from the operator, or none.
-    pub ca: Option<ClusterCa>,
-    /// The issuer, whose signing keys are rotated.
-    pub issuer: Issuer,
-    /// When each agent was heard last.
-    pub agent_liveness: AgentLiveness,
-    pub address_resolver: CatalogAddressResolver,
 }
 
 /// A term in which this node leads.
@@ -84,6 +93,7 @@ impl LeaderTerm {
         term.tasks.spawn(comparison::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(sessions::run(term.deps.clone(), term.term, term.stop.clone()));
         term.tasks.spawn(services::run(term.deps.clone(), term.stop.clone()));
+        term.tasks.spawn(external_checks::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(handover::run(term.deps.consensus.clone(), term.stop.clone()));
         term.tasks.spawn(history::run(term.deps.consensus.clone(), term.stop.clone()));
         term.tasks.spawn(expiry::run(term.deps.clone(), term.stop.clone()));

@@ -1,7 +1,8 @@
 //! Derives the settings of each part from the configuration.
 
+use super::catalog::LocalCatalog;
 use super::reload::ReloadHandle;
-use crate::checks::{Catalog, ChecksTask, HostChecks, HostChecksSetup};
+use crate::checks::{Catalog, ChecksTask, ExternalChecks, HostChecks, HostChecksSetup};
 use crate::clock::Clock;
 use crate::cluster::catalog_address::CatalogAddressResolver;
 use crate::cluster::datacenter::{Datacenter, ReportedDatacenter};
@@ -13,7 +14,7 @@ use crate::cluster::{FoundingPromise, MayFormCluster, NewStaticPeer};
 use crate::config::{Config, FounderPolicy, TlsMode};
 use crate::http::{DefaultTokenError, HostContext, ListenSocket, LiveLimits, PendingChanges};
 use crate::issuer::Issuer;
-use crate::leader::LeaderDeps;
+use crate::leader::{LeaderConfig, LeaderDeps};
 use crate::metrics::Metrics;
 use crate::peer::{LocalIdentity, Transport};
 use crate::raft::{LocalFaults, RaftConfig};
@@ -158,17 +159,23 @@ pub(super) fn leader_deps(
     issuer: &Issuer,
     agents: &AgentLiveness,
 ) -> LeaderDeps {
-    let configured_voters = config.cluster.peers.len();
     metrics.raft.compare_interval_seconds.set(config.raft.compare_interval.as_secs_f64());
     LeaderDeps {
         consensus: parts.consensus.clone(),
         metrics: metrics.clone(),
         audit: parts.audit.clone(),
         clock: parts.clock,
-        configured_voters,
-        critical_after: config.cluster.critical_after,
-        comparison_interval: Some(config.raft.compare_interval).filter(|every| !every.is_zero()),
-        audit_retention: Some(config.cluster.audit_keep).filter(|keep| !keep.is_zero()),
+        config: LeaderConfig {
+            configured_voters: config.cluster.peers.len(),
+            critical_after: config.cluster.critical_after,
+            comparison_interval: Some(config.raft.compare_interval).filter(|every| !every.is_zero()),
+            audit_retention: Some(config.cluster.audit_keep).filter(|keep| !keep.is_zero()),
+        },
+        external_checks: ExternalChecks::new(
+            Arc::new(LocalCatalog::of_leader(parts.consensus.clone())),
+            metrics.agent.clone(),
+            config.agent.tls.clone(),
+        ),
         ca: parts.ca.clone(),
         issuer: issuer.clone(),
         agent_liveness: agents.clone(),

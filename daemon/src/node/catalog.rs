@@ -1,4 +1,4 @@
-//! The catalog of a member, for the agent of its host.
+//! The catalog of a member, for the checks that it runs.
 
 use crate::checks::{
     Catalog, CatalogError, CatalogSubscription, RowSelection, WriteOutcome, subscribe, subscribe_to_health,
@@ -12,14 +12,36 @@ use std::time::Duration;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The catalog of a node that holds the replicated state.
-pub(super) struct LocalCatalog(pub(super) Consensus);
+pub struct LocalCatalog {
+    consensus: Consensus,
+    writes_only_as_leader: bool,
+}
 
 impl LocalCatalog {
+    pub(super) fn of_host(consensus: Consensus) -> LocalCatalog {
+        LocalCatalog { consensus, writes_only_as_leader: false }
+    }
+
+    /// Returns the catalog for the results of external checks. A leader that is cut off sees every such check fail, and its write would
+    /// otherwise wait for the next leader.
+    pub fn of_leader(consensus: Consensus) -> LocalCatalog {
+        LocalCatalog { consensus, writes_only_as_leader: true }
+    }
+
+    /// Waits until a majority has confirmed that this node still leads.
+    async fn confirm_leadership(&self) -> Result<(), CatalogError> {
+        self.consensus.permit(Consistency::Strong).await.map_err(|error| CatalogError::Unavailable(error.into()))?;
+        self.consensus
+            .leading_term()
+            .map(drop)
+            .ok_or_else(|| CatalogError::Unavailable("this node no longer leads".into()))
+    }
+
     /// Rows of this host are written through this node, and each write waits until this node has applied it. Its own state is therefore
     /// sufficient, and checks continue without a leader.
     async fn read<T>(&self, read: impl FnOnce(&View) -> Result<T, StateError>) -> Result<T, CatalogError> {
-        let permit = self.0.permit(Consistency::Stale).await;
-        let view = permit.and_then(|permit| self.0.view(&permit));
+        let permit = self.consensus.permit(Consistency::Stale).await;
+        let view = permit.and_then(|permit| self.consensus.view(&permit));
         let rows = view.and_then(|view| read(&view).map_err(|source| ReadError::StateUnreadable { source }));
         rows.map_err(|error| CatalogError::Unavailable(error.into()))
     }
@@ -40,11 +62,14 @@ impl Catalog for LocalCatalog {
 
     fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<WriteOutcome, CatalogError>> {
         Box::pin(async move {
-            let committed = self.0.propose(write).await.map_err(|error| match error {
+            if self.writes_only_as_leader {
+                self.confirm_leadership().await?;
+            }
+            let committed = self.consensus.propose(write).await.map_err(|error| match error {
                 ProposeError::NotApplied(refused) => CatalogError::Refused(refused),
                 ProposeError::NotCommitted(error) => CatalogError::Unavailable(error.into()),
             })?;
-            let applied = self.0.watches().until_applied(committed.index);
+            let applied = self.consensus.watches().until_applied(committed.index);
             if tokio::time::timeout(APPLY_TIMEOUT, applied).await.is_err() {
                 let index = committed.index.get();
                 tracing::warn!(index, "a change of the catalog is committed and not yet seen here");
@@ -54,10 +79,10 @@ impl Catalog for LocalCatalog {
     }
 
     fn watch_host(&self, host: &str) -> Box<dyn CatalogSubscription> {
-        subscribe(self.0.watches(), host)
+        subscribe(self.consensus.watches(), host)
     }
 
     fn watch_health(&self, host: &str, service: Option<&str>) -> Box<dyn CatalogSubscription> {
-        subscribe_to_health(self.0.watches(), host, service)
+        subscribe_to_health(self.consensus.watches(), host, service)
     }
 }

@@ -32,6 +32,7 @@ mod supervise;
 mod trace_collector;
 
 pub use agent_host::{AdmittedAgent, RunningAgent};
+pub use catalog::LocalCatalog;
 pub use remote_catalog::RemoteCatalog;
 pub use trace_collector::{TraceCollector, TraceCollectorError};
 

@@ -421,7 +421,7 @@ impl StartingMember {
         let (tls, cert_files) = (transport.tls().cloned(), files.cert_files);
         let certificates =
             CertificateStatus { tls, ca, cert_files, join_prerequisites, pool: peer_pool.clone(), clock };
-        let catalog = Arc::new(LocalCatalog(consensus.clone()));
+        let catalog = Arc::new(LocalCatalog::of_host(consensus.clone()));
         let (host_checks, checks) = build::host_checks(&config, catalog, &metrics, &files.reload);
         let started = DnsForAgents::start(config.dns.clone(), acl.clone(), consensus.clone(), stop_peers.clone());
         let (agent_dns, answering) = started.map_err(|source| NodeError::StartDnsThread { source })?;

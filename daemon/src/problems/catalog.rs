@@ -1,7 +1,7 @@
 //! Services and hosts that do not work. Reads the critical checks, and only the services that they concern.
 
 use super::cluster::member_problem_id;
-use crate::checks::is_maintenance;
+use crate::checks::{is_maintenance, marks_standby};
 use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_api::cluster::Member;
 use konsul_api::number::to_u64;
@@ -31,6 +31,8 @@ enum FailureCause<'v> {
     HostCheck(&'v str),
     /// Its own check, with its output.
     InstanceCheck(&'v str),
+    /// It waits for a lock, which is only a problem if no instance works.
+    Standby,
     /// An operator has put it or its host into maintenance.
     Maintenance,
 }
@@ -51,7 +53,7 @@ impl<'v> FailingInstance<'v> {
     fn check_output(&self) -> Option<&'v str> {
         match self.cause {
             FailureCause::InstanceCheck(output) | FailureCause::HostCheck(output) => Some(output),
-            FailureCause::Maintenance => None,
+            FailureCause::Standby | FailureCause::Maintenance => None,
         }
     }
 }
@@ -96,8 +98,11 @@ pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, S
         let critical_since_ms = view.status_changed_ms(check)?;
         let maintenance =
             is_maintenance(check).then(|| Problem { since: critical_since_ms, ..maintenance_problem(check) });
-        let cause =
-            if maintenance.is_some() { FailureCause::Maintenance } else { FailureCause::InstanceCheck(check.output) };
+        let cause = match maintenance {
+            Some(_) => FailureCause::Maintenance,
+            None if marks_standby(check) => FailureCause::Standby,
+            None => FailureCause::InstanceCheck(check.output),
+        };
         let cause_problem_id = maintenance.as_ref().map(|problem| problem.id.clone());
         services.add(
             check.service_name,
@@ -188,15 +193,19 @@ fn host_problem(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Prob
 
 fn service_problem(service: &FailingService<'_>, total: u64) -> Option<Problem> {
     let FailingService { name, instances } = service;
-    let count = to_u64(instances.len());
-    let is_down = count >= total;
+    let is_down = to_u64(instances.len()) >= total;
+    let is_standby = |instance: &&FailingInstance<'_>| instance.cause == FailureCause::Standby;
+    let standbys = instances.values().filter(is_standby).count();
+    let count = to_u64(instances.len() - if is_down { 0 } else { standbys });
     let fails_itself = |instance: &&FailingInstance<'_>| matches!(instance.cause, FailureCause::InstanceCheck(_));
     let first = instances.values().find(fails_itself);
     let other =
         || instances.values().find(|instance| instance.check_output().is_some()).or_else(|| instances.values().next());
     let first = first.or_else(|| other().filter(|_| is_down))?;
     let mut hosts = vec![first.host.to_owned()];
-    for instance in instances.values().filter(|instance| is_down || instance.check_output().is_some()) {
+    for instance in
+        instances.values().filter(|instance| is_down && !is_standby(instance) || instance.check_output().is_some())
+    {
         if hosts.len() < HOSTS_PER_PROBLEM_MAX && !hosts.iter().any(|host| host.eq_ignore_ascii_case(instance.host)) {
             hosts.push(instance.host.to_owned());
         }
@@ -204,6 +213,7 @@ fn service_problem(service: &FailingService<'_>, total: u64) -> Option<Problem> 
     let cause = first.check_output().map(cause_from_output).unwrap_or_default();
     let severity = if is_down { Severity::Critical } else { Severity::Warning };
     let text = match is_down {
+        true if standbys > 0 => format!("{name} has no active instance"),
         true => format!("{name} has no instance that works"),
         false => format!("{count} of {total} instances of {name} do not work"),
     };
@@ -252,6 +262,23 @@ pub(super) mod tests {
         pub(in crate::problems) id: &'a str,
         /// The output, or the reason of a maintenance.
         pub(in crate::problems) output: &'a str,
+    }
+
+    #[test]
+    fn a_standby_is_no_problem_unless_no_instance_is_active() {
+        let standby =
+            |host| CriticalCheck { host, service: "web", id: "unit", output: konsul_api::catalog::STANDBY_MARK };
+        let closed = |host| CriticalCheck { host, service: "web", id: "port", output: "refused" };
+        for (critical, expected) in [
+            (vec![standby("b"), closed("b"), standby("c")], vec![]),
+            (vec![standby("b"), closed("c")], vec!["1 of 3 instances of web do not work"]),
+            (vec![standby("a"), standby("b"), closed("c")], vec!["web has no active instance"]),
+            (vec![standby("a"), standby("b"), standby("c")], vec!["web has no active instance"]),
+        ] {
+            let state = state_with_checks(&[("a", "web"), ("b", "web"), ("c", "web")], &critical, 0);
+            let found = find(&state.store().view().unwrap(), &[]).unwrap().problems;
+            assert_eq!(found.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>(), expected);
+        }
     }
 
     /// Creates a state with instances, given as host and service, and critical checks since this time.

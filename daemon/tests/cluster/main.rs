@@ -7,6 +7,7 @@
 mod access;
 mod agent_dns;
 mod agents;
+mod applications;
 mod backup;
 mod catalog;
 mod checks;

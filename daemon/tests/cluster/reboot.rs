@@ -135,6 +135,8 @@ fn a_host_whose_service_stays_broken_keeps_the_turn_until_it_is_cancelled_or_rem
     wait_headline(server, &format!("{} has not returned from its reboot", holder.name));
     send_ok(holder, "PUT", "boot?boot=second");
     let found = wait_headline(server, &format!("{} has not recovered from its reboot", holder.name));
+    let repeated = send_ok(holder, "POST", "turn?boot=second&limit=0&automatic");
+    assert_eq!(repeated["obstacle"], format!("{} has not recovered from its previous reboot", holder.name));
     assert_eq!(found["problems"][0]["cause"], "worked before, and does not now: the service web");
     assert_eq!(found["problems"][1]["explained_by"], found["problems"][0]["id"]);
 

@@ -16,6 +16,7 @@ mod agents;
 mod answered_writes;
 mod apply;
 mod attacks;
+mod authors;
 mod autopilot;
 mod backup;
 mod backup_jobs;
@@ -31,6 +32,7 @@ mod doctor;
 mod documented_commands;
 mod encryption;
 mod examples;
+mod external_checks;
 mod first_release;
 #[path = "../identity/forged.rs"]
 mod forged;

@@ -98,6 +98,7 @@ fn sample(route: &Route, ids: &Ids) -> (String, String) {
         (Method::Put, "/v1/txn") => json!([{ "KV": { "Verb": "set", "Key": "hush/new", "Value": "" } }]),
         (_, "/v1/batch") => json!({ "ops": [{ "op": "delete", "key": "hush/a" }] }),
         (_, "/v1/catalog/register") => json!({ "Node": "new-hush", "Address": "10.9.9.9" }),
+        (_, "/v1/internal/validate/registration") => json!({ "Node": "host-hush", "Address": "10.9.9.9" }),
         (_, "/v1/catalog/deregister") => json!({ "Node": "host-hush" }),
         (_, "/v1/coordinate/update") => json!({ "Node": "host-hush" }),
         (_, "/v1/session/create") => json!({ "Node": "host-hush", "NodeChecks": [] }),
@@ -177,7 +178,8 @@ fn a_client_without_permissions_learns_nothing_and_changes_nothing_on_any_route(
             let reply = send_as(guarded.node(), token, &line, &body);
             let is_known =
                 reply.status == 403 || reply.status == 404 || (reply.status == 200 && route.method == Method::Get);
-            let is_response = ["/v1/internal/acl/authorize", "/v1/txn"].contains(&route.template());
+            let is_response = ["/v1/internal/acl/authorize", "/v1/internal/validate/registration", "/v1/txn"]
+                .contains(&route.template());
             assert!(is_known || is_response || reply.text().contains("Permission denied"), "{line}: {reply}");
             // These repeat the names in the request.
             let text = reply.text().replace("\"Segment\":\"hush/a\",\"Allow\":false", "");

@@ -187,6 +187,8 @@ fn newer_fields_wait_for_the_end_of_the_upgrade_and_do_not_disturb_an_agent_of_t
     };
     assert!(register().text().contains("upgrade finalize"), "{}", register());
     assert_eq!((reader(), expiry()), (500, json!("2099-01-01T00:00:00Z")));
+    let reboot = konsulctl::run(server, "reboot --dry-run");
+    assert!(String::from_utf8_lossy(&reboot.stdout).contains("upgrade finalize"), "{reboot:?}");
     konsulctl::run_ok(server, "upgrade finalize");
     assert_eq!((register().status, reader(), expiry()), (200, 200, json!("2099-01-01T02:00:00+02:00")));
     wait_until("the agent reads its rows", || {

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use konsul_state::{CreateJoinToken, JoinRole};
+use konsuld::checks::ExternalChecks;
 use konsuld::clock::Clock;
 use konsuld::clock::rate::RateConfig;
 use konsuld::cluster::FoundingPromise;
@@ -14,8 +15,9 @@ use konsuld::cluster::identity::{self, CertificateRenewer, ClusterCa, IdentityFi
 use konsuld::cluster::liveness::AgentLiveness;
 use konsuld::cluster::token::{self, Purpose, Token};
 use konsuld::issuer::Issuer;
-use konsuld::leader::{self, LeaderDeps};
+use konsuld::leader::{self, LeaderConfig, LeaderDeps};
 use konsuld::metrics::Metrics;
+use konsuld::node::LocalCatalog;
 use konsuld::peer::{
     LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool, Transport, serve,
 };
@@ -27,7 +29,7 @@ use konsuld::raft_types::{
     TransferLeaderRequest, TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
 };
 use konsuld::storage::{Identity, SnapshotFile, SpaceConfig, SpaceMonitor, Storage, StorageConfig};
-use konsuld::tls::{MemberId, PeerTls, TlsCredentials, TlsVersion};
+use konsuld::tls::{CheckTls, MemberId, PeerTls, TlsCredentials, TlsVersion};
 use konsuld::watch::Watches;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -294,16 +296,20 @@ impl Node {
         tasks.spawn(CertificateRenewer::new(ca.clone(), files, metrics.identity.clone()).run(stop.clone()));
         tasks.spawn(audit.clone().run(consensus.clone(), stop.clone()));
         let issuer = Issuer::new(consensus.clone(), Some(&ca), audit.clone(), clock, metrics.issuer.clone());
+        let catalog = Arc::new(LocalCatalog::of_leader(consensus.clone()));
         let duties = LeaderDeps {
             consensus: consensus.clone(),
             metrics: metrics.clone(),
             audit,
             issuer,
             clock,
-            comparison_interval: None,
-            configured_voters: 0,
-            critical_after: Duration::from_secs(8),
-            audit_retention: None,
+            config: LeaderConfig {
+                comparison_interval: None,
+                configured_voters: 0,
+                critical_after: Duration::from_secs(8),
+                audit_retention: None,
+            },
+            external_checks: ExternalChecks::new(catalog, metrics.agent.clone(), CheckTls::default()),
             ca: Some(ca.clone()),
             address_resolver: CatalogAddressResolver::new(consensus.clone(), None, ([127, 0, 0, 1], 0).into()),
             agent_liveness: AgentLiveness::new(clock),

@@ -90,7 +90,7 @@ fn count(listed: &str) -> usize {
 
 /// Routes for programs: for the web page, for registration and discovery by Consul's clients and Prometheus, for signed tokens and their keys, and for
 /// agents. konsulctl has its own commands for users, which use some of these routes.
-const APPLICATION_ROUTES: [&str; 14] = [
+const APPLICATION_ROUTES: [&str; 15] = [
     "/.well-known/",
     "/v1/acl/list",
     "/v1/agent/",

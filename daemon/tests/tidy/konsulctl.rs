@@ -25,7 +25,7 @@ const FLOORS: [&[&str]; 12] = [
     &["bearer"],
     &["client"],
     &["complete", "context"],
-    &["acl", "cluster", "feed", "keys", "precondition", "prompt"],
+    &["acl", "cluster", "external_service", "feed", "keys", "precondition", "prompt"],
     &["apply", "backup", "import", "load_generator", "notification", "waiting"],
     &["migration"],
     &["cmd"],

@@ -67,9 +67,14 @@ pub(super) fn print_skipped(files: &[UnappliableFile], context: &Context) -> any
 
 fn action_name(step: &ApplyStep) -> &'static str {
     match step {
-        ApplyStep::WriteAcl { stored: None, .. } | ApplyStep::Put { stored: None, .. } => "create",
-        ApplyStep::WriteAcl { .. } | ApplyStep::Put { .. } => "change",
         ApplyStep::Delete { .. } => "delete",
+        ApplyStep::WriteAcl { .. } | ApplyStep::Register { .. } | ApplyStep::Put { .. } => {
+            if step.index() == 0 {
+                "create"
+            } else {
+                "change"
+            }
+        }
     }
 }
 
@@ -86,6 +91,10 @@ fn describe_step(step: &ApplyStep, last: Option<&KeyChange>, style: StepStyle) -
         ApplyStep::WriteAcl { stored, wanted, .. } => {
             let stored = stored.as_ref().map(|stored| stored.text.as_bytes());
             format!("{mark} {kind} {name}{}", indented(&diff_lines(stored, wanted.text.as_bytes())))
+        }
+        ApplyStep::Register { stored, wanted, .. } => {
+            let stored = stored.as_ref().map(String::as_bytes);
+            format!("{mark} {kind} {name}{}", indented(&diff_lines(stored, wanted.describe().as_bytes())))
         }
         ApplyStep::Put { stored, value, .. } => {
             let stays = match step.conflicting_lock().map(|lock| &lock.session) {

@@ -5,6 +5,7 @@ use crate::{
     client::{ApiRequest, ApiResponse},
     context::Context,
     exit::{Exit, usage_error},
+    external_service::ExternalService,
     file,
     path::Path,
 };
@@ -15,12 +16,15 @@ use std::path::PathBuf;
 /// `konsulctl services register` and `deregister`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum RegistrationCommand {
-    /// Register a service on the answering host
+    /// Register a service on the answering host, or on an external one
     Register(Box<RegisterArgs>),
     /// Deregister a service of the answering host, with its checks
     Deregister {
         /// Id of the service, not its name
         id: String,
+        /// An external host that has the service
+        #[arg(long, value_name = "NAME")]
+        host: Option<String>,
     },
     /// Copy the services of a Consul cluster into this one
     Import(ImportArgs),
@@ -33,7 +37,8 @@ pub(crate) enum RegistrationCommand {
                   permanently, put the file into /etc/konsul/services.d instead.\n\n\
                   Examples:\n  konsulctl services register web.hcl\n  \
                   konsulctl services register --name web --port 80 --http http://127.0.0.1/health\n  \
-                  konsulctl services register --name db --port 5432 --unit postgresql@15-main.service"
+                  konsulctl services register --name db --port 5432 --unit postgresql@15-main.service\n  \
+                  konsulctl services register --host db1 --address 10.0.0.7 --name db --port 5432 --tcp 10.0.0.7:5432"
 )]
 pub(crate) struct RegisterArgs {
     /// A file with definitions: *.json, *.toml or *.hcl; `-` reads JSON from stdin
@@ -45,7 +50,10 @@ pub(crate) struct RegisterArgs {
     /// Id that distinguishes the instances on one host [default: the name]
     #[arg(long, requires = "name")]
     id: Option<String>,
-    /// Address of the service [default: that of the host]
+    /// An external host, on which nothing is installed. The servers run the check, which has to be --http or --tcp
+    #[arg(long, value_name = "NAME", requires_all = ["name", "address"], conflicts_with_all = ["unit", "ttl"])]
+    host: Option<String>,
+    /// Address of the service; with --host, of that host [default: that of the host]
     #[arg(long, requires = "name")]
     address: Option<String>,
     /// Port of the service
@@ -124,17 +132,37 @@ impl RegisterArgs {
         service.as_object_mut().into_iter().for_each(|members| members.retain(|_, value| !value.is_null()));
         service
     }
+
+    /// Returns the service if the flags name an external host.
+    fn external_service(&self) -> Option<ExternalService> {
+        Some(ExternalService {
+            host: self.host.clone()?,
+            address: self.address.clone()?,
+            name: self.name.clone()?,
+            id: self.id.clone(),
+            port: self.port.unwrap_or(0),
+            tags: self.tags.clone(),
+            http: self.check.http.clone(),
+            tcp: self.check.tcp.clone(),
+            interval: Some(self.interval.clone()),
+        })
+    }
 }
 
 pub(crate) async fn run(registration: &RegistrationCommand, context: &Context) -> anyhow::Result<Exit> {
     match registration {
         RegistrationCommand::Register(register) => run_register(register, context).await,
-        RegistrationCommand::Deregister { id } => run_deregister(id, context).await,
+        RegistrationCommand::Deregister { id, host: None } => run_deregister(id, context).await,
+        RegistrationCommand::Deregister { id, host: Some(host) } => deregister_external(host, id, context).await,
         RegistrationCommand::Import(import) => import::run(import, context).await,
     }
 }
 
 async fn run_register(args: &RegisterArgs, context: &Context) -> anyhow::Result<Exit> {
+    if let Some(service) = args.external_service() {
+        service.register(context).await?;
+        return context.output.print_result(&true, || format!("registered: {} on {}", service.id(), service.host));
+    }
     let path = Path::new("/v1/agent/service/register");
     let (request, what) = match (&args.name, &args.file) {
         (Some(name), _) => (ApiRequest::put(path).json(&args.definition(name))?, name.clone()),
@@ -175,6 +203,17 @@ async fn run_deregister(id: &str, context: &Context) -> anyhow::Result<Exit> {
         known?;
     }
     print_outcome(&response, "deregistered", id, context)
+}
+
+async fn deregister_external(host: &str, id: &str, context: &Context) -> anyhow::Result<Exit> {
+    let service = ExternalService { host: host.to_owned(), name: id.to_owned(), ..ExternalService::default() };
+    let stored = service.read_stored(&context.client).await?;
+    anyhow::ensure!(
+        stored.definition().is_some(),
+        "{host} has no service with the id {id}; see `konsulctl nodes {host}`"
+    );
+    let request = ApiRequest::put("/v1/catalog/deregister").json(&json!({ "Node": host, "ServiceID": id }))?;
+    context.send_and_print(&request, |_: &bool| format!("deregistered: {id} on {host}")).await
 }
 
 pub(crate) async fn run_maintenance(maintenance: &MaintenanceCommand, context: &Context) -> anyhow::Result<Exit> {

@@ -12,7 +12,7 @@ use crate::{
     path::Path,
 };
 use anyhow::bail;
-use konsul_api::catalog::{Instance, ServiceOverview};
+use konsul_api::catalog::{Instance, STANDBY_MARK, ServiceOverview};
 
 /// `konsulctl services`.
 #[derive(Debug, clap::Args)]
@@ -61,7 +61,12 @@ pub(crate) fn instances_path(name: &str, passing: bool, tag: Option<&str>) -> Pa
 fn show_all(bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> {
     let services: Vec<ServiceOverview> = decode_or_default(&bodies[0])?;
     let row = |service: &ServiceOverview| {
-        let [warning, critical] = [service.warning, service.critical].map(failing_count_cell);
+        let warning = failing_count_cell(service.warning);
+        let critical = match service.standby {
+            0 => failing_count_cell(service.critical),
+            standby if standby == service.critical && service.passing > 0 => Cell::new(format!("{standby} (standby)")),
+            standby => output::problem_cell(format!("{} ({standby} standby)", service.critical)),
+        };
         output::row(&[&service.name, &service.passing, &warning, &critical, &service.tags.join(", ")])
     };
     let header = ["SERVICE", "PASSING", "WARNING", "CRITICAL", "TAGS"];
@@ -87,8 +92,13 @@ fn instance_row(instance: &Instance) -> Vec<Cell> {
     let (node, service) = (&instance.node, &instance.service);
     let address = if service.address.is_empty() { &node.address } else { &service.address };
     let address = format_address(address, service.port);
-    let worst = worst_failing_check(&instance.checks);
-    let status = status_cell(worst.map_or("passing", |check| &check.status));
+    let is_standby = instance.checks.iter().any(|check| check.output.starts_with(STANDBY_MARK));
+    // The checks of a standby fail because its application does not run yet.
+    let worst = worst_failing_check(&instance.checks).filter(|check| !is_standby || check.service_id.is_empty());
+    let status = match worst {
+        None if is_standby => Cell::new("standby"),
+        worst => status_cell(worst.map_or("passing", |check| &check.status)),
+    };
     let problem = worst.map_or_else(String::new, |check| match output_summary(check) {
         output if output.is_empty() => check.name.clone(),
         output => format!("{}: {output}", check.name),

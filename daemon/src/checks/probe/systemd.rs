@@ -2,6 +2,7 @@
 
 use super::CheckResult;
 use futures_util::StreamExt;
+use konsul_api::catalog::STANDBY_MARK;
 use konsul_state::CheckStatus;
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -106,7 +107,15 @@ where
 
 impl Unit {
     async fn status(&self) -> zbus::Result<CheckResult> {
+        // Read before and after the state, because the unit may start or end between two calls.
+        let was_standby = self.is_standby().await?;
         let (active, sub) = (self.property("ActiveState").await?, self.property("SubState").await?);
+        if matches!(active.as_str(), "active" | "activating")
+            && !sub.starts_with("auto-restart")
+            && (was_standby || self.is_standby().await?)
+        {
+            return Ok(CheckResult::critical(format!("{STANDBY_MARK} ({})", self.name)));
+        }
         if self.property("LoadState").await? == "not-found" {
             return Ok(CheckResult::critical(format!("{}: this unit does not exist", self.name)));
         }
@@ -156,8 +165,21 @@ impl Unit {
         Ok(listed)
     }
 
+    /// Returns whether the status of the unit is that of a waiting `konsulctl lock`. Only services have a status.
+    async fn is_standby(&self) -> zbus::Result<bool> {
+        match self.property_of("org.freedesktop.systemd1.Service", "StatusText").await {
+            Ok(status) => Ok(status.starts_with(STANDBY_MARK)),
+            Err(zbus::Error::MethodError(..)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     async fn property(&self, name: &str) -> zbus::Result<String> {
-        let arguments = ("org.freedesktop.systemd1.Unit", name);
+        self.property_of("org.freedesktop.systemd1.Unit", name).await
+    }
+
+    async fn property_of(&self, interface: &str, name: &str) -> zbus::Result<String> {
+        let arguments = (interface, name);
         let response = self
             .connection
             .call_method(Some(SYSTEMD_BUS_NAME), &self.path, Some(PROPERTIES_INTERFACE), "Get", &arguments)

@@ -33,6 +33,7 @@ fn every_route_except_get_declares_whether_it_writes() {
             "/v1/coordinate/update",
             "/v1/internal/acl/authorize",
             "/v1/internal/validate/policy",
+            "/v1/internal/validate/registration",
             "/v1/internal/validate/role",
             "/v1/cluster/snapshot",
             "/v1/cluster/compare",

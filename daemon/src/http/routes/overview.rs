@@ -1,6 +1,7 @@
 //! `/v1/cluster/services` and `/v1/cluster/nodes`: the health of everything in the catalog, summarized for operators.
 
 use crate::acl::AclGuard;
+use crate::checks::is_ready_standby;
 use crate::http::context::ApiRequest;
 use crate::http::read::Query;
 use crate::http::route::{Handler, Method, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
@@ -56,7 +57,7 @@ impl Lookup for OverviewLookup {
         match self {
             OverviewLookup::Services => {
                 let mut shown = summary.services.into_iter().filter(|one| sees_all || guard.may_see_service(one.name));
-                shown.try_for_each(|service| page.serialize_element(&service_overview(service)))?;
+                shown.try_for_each(|service| page.serialize_element(&service_overview(view, service)?))?;
             }
             OverviewLookup::Nodes => {
                 let mut shown = summary.nodes.iter().filter(|node| sees_all || guard.may_see_node(node.name));
@@ -68,10 +69,16 @@ impl Lookup for OverviewLookup {
     }
 }
 
-fn service_overview(service: ServiceSummary<'_>) -> ServiceOverview {
+fn service_overview(view: &View, service: ServiceSummary<'_>) -> Result<ServiceOverview, StateError> {
     let [passing, warning, critical] = service.instances_by_status;
+    let mut standby = 0;
+    if critical > 0 {
+        for instance in view.instances(service.name)? {
+            standby += u64::from(is_ready_standby(view, instance.node.value.name, instance.service.value.id)?);
+        }
+    }
     let tags = service.tags.into_iter().map(str::to_owned).collect();
-    ServiceOverview { name: service.name.to_owned(), passing, warning, critical, tags }
+    Ok(ServiceOverview { name: service.name.to_owned(), passing, warning, critical, standby, tags })
 }
 
 /// Describes a host. The leader gives only members and agents the check `serfHealth`.

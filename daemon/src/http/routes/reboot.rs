@@ -6,7 +6,6 @@ use crate::cluster::reboot::{self, BootRequest};
 use crate::http::agent_api::AgentApiContext;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::protocol::headers::empty_ok;
 use crate::http::protocol::query::parse_bool;
 use crate::http::route::{Handler, Method, Param, RequiredPermission, Route, RouteBuilder};
 use crate::raft::Consistency;
@@ -18,7 +17,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[IS_COMPLETE])
         .handler(Handler::OnMember(|context, request, _| Box::pin(assess(context, request)))),
     route(Method::Post, "/v1/internal/reboot/turn", "Take the turn to reboot, if the host may")
-        .params(&[BOOT_ID, TIME_LIMIT_MS])
+        .params(&[BOOT_ID, TIME_LIMIT_MS, IS_AUTOMATIC])
         .handler(Handler::OnMember(|context, request, _| Box::pin(take_turn(context, request)))),
     route(Method::Delete, "/v1/internal/reboot/turn", "End the turn of a host, and its wait for it")
         .params(&[HOST, ONLY_BOOT_ID])
@@ -38,6 +37,7 @@ const IS_COMPLETE: Param = Param::new("complete", "Name the services even while 
 const BOOT_ID: Param = Param::new("boot", "The kernel's boot id.");
 const ONLY_BOOT_ID: Param = Param::new("boot", "End only a turn that was taken during this boot, and not the wait.");
 const TIME_LIMIT_MS: Param = Param::new("limit", "The milliseconds after which the reboot is a problem.");
+const IS_AUTOMATIC: Param = Param::new("automatic", "Refuse a host that still has the turn of its previous boot.");
 const HOST: Param = Param::new("host", "Another host; only on a server.");
 const NEEDS_REBOOT: Param = Param::new("required", "Whether the host waits for the turn: `true` or `false`.");
 
@@ -79,7 +79,8 @@ async fn take_turn(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResu
     let limit_ms = request.query.uint(TIME_LIMIT_MS.name)?.filter(|limit_ms| *limit_ms <= TIME_LIMIT_MS_MAX);
     let limit_ms =
         limit_ms.ok_or_else(|| ApiError::bad_request(format!("limit has to be 0 to {TIME_LIMIT_MS_MAX}")))?;
-    let (assessment, has_begun) = reboot::take_turn(&context.cluster.consensus, boot, limit_ms).await?;
+    let is_automatic = request.query.has(IS_AUTOMATIC.name);
+    let (assessment, has_begun) = reboot::take_turn(&context.cluster.consensus, boot, limit_ms, is_automatic).await?;
     if has_begun {
         audit(context, request, event::REBOOT_BEGIN, boot.host.to_owned());
     }
@@ -110,8 +111,8 @@ async fn cancel(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
 async fn report_boot(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let parse = |text| parse_bool(text).ok_or_else(|| ApiError::bad_request("required has to be true or false"));
     let needs_reboot = request.query.first(NEEDS_REBOOT.name).map(parse).transpose()?;
-    reboot::report_boot(&context.cluster.consensus, boot_request(context, request)?, needs_reboot).await?;
-    Ok(empty_ok())
+    let boot = boot_request(context, request)?;
+    Ok(request.respond_json(&reboot::report_boot(&context.cluster.consensus, boot, needs_reboot).await?))
 }
 
 async fn drain(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {

@@ -78,7 +78,7 @@ impl Autopilot {
         };
         let now = self.deps.clock.now();
         self.tracker.observe(&seen, &HealthLimits::from_config(&policy, &self.deps), now);
-        let inputs = self.tracker.inputs(&seen, self.deps.configured_voters);
+        let inputs = self.tracker.inputs(&seen, self.deps.config.configured_voters);
         let plan = plan::plan(&policy, &inputs, now.as_millis());
         self.publish_report(&seen, &plan);
         self.log_plan(&plan);
@@ -95,7 +95,7 @@ impl Autopilot {
         let servers = report.servers.iter().map(|server| (server.id, server.healthy)).collect();
         self.deps.metrics.autopilot.publish(
             report.failure_tolerance(),
-            report.intended_tolerance(self.deps.configured_voters),
+            report.intended_tolerance(self.deps.config.configured_voters),
             &servers,
         );
         self.deps.consensus.membership().publish_autopilot_report(self.term, report.encode().into());

@@ -1,7 +1,7 @@
 //! The commands of konsulctl that use the operations of the API.
 
 /// Method, path and command of every operation, except those that only Consul's clients need.
-pub(super) const COVERAGE: [(&str, &str, &str); 104] = [
+pub(super) const COVERAGE: [(&str, &str, &str); 105] = [
     ("GET", "/v1/kv/{key}", "kv get"),
     ("PUT", "/v1/kv/{key}", "kv put"),
     ("DELETE", "/v1/kv/{key}", "kv delete"),
@@ -42,6 +42,7 @@ pub(super) const COVERAGE: [(&str, &str, &str); 104] = [
     ("POST", "/v1/internal/acl/authorize", "acl can"),
     ("GET", "/v1/internal/validate/key", "diff"),
     ("POST", "/v1/internal/validate/policy", "diff"),
+    ("POST", "/v1/internal/validate/registration", "diff"),
     ("POST", "/v1/internal/validate/role", "diff"),
     ("GET", "/v1/acl/who", "acl who"),
     ("PUT", "/v1/acl/token", "acl token create"),

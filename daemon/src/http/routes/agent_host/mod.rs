@@ -41,7 +41,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[SERVICE, CHECK])
         .handler(Handler::OnMember(|context, request, _| Box::pin(check_id_not_on_other_host(context, request)))),
     route(Method::Post, "/v1/internal/agent/dns", "Answer a DNS query of a client of the host")
-        .params(&[TRANSPORT, DNS_SETTINGS])
+        .params(&[TRANSPORT, DNS_SETTINGS, ADDRESSES_MAX])
         .body(RequestBody::Bytes { description: "The query." })
         .handler(Handler::OnMember(|context, request, body| Box::pin(resolve_dns_query(context, request, body)))),
     route(
@@ -49,7 +49,7 @@ pub(crate) const ROUTES: &[Route] = &[
         "/v1/internal/agent/answers",
         "Send the answers to DNS queries, and each one again when it changes",
     )
-    .params(&[DNS_SETTINGS])
+    .params(&[DNS_SETTINGS, ADDRESSES_MAX])
     .body(RequestBody::Bytes { description: "The queries, each preceded by its length as over TCP." })
     .handler(Handler::OnMember(|context, request, body| Box::pin(stream_dns_answers(context, request, body)))),
     route(Method::Post, "/v1/internal/agent/leave", "Remove the host from the cluster")
@@ -74,6 +74,7 @@ const CHECK: Param = Param::new("check", "The id of the check.");
 const TRANSPORT: Param = Param::new("transport", "The protocol of the client: udp or tcp.");
 const DNS_SETTINGS: Param =
     Param::new("settings", "The keys of the section dns that the host sets, in a binary format.");
+const ADDRESSES_MAX: Param = Param::new("addresses", "`dns.addresses_max` of the host; empty: it is not set.");
 
 /// Valid queries with all usual options are smaller.
 const DNS_QUERY_LIMIT: BodyLimit = BodyLimit { bytes_max: 4_096, error_advice: "The body is one DNS query." };
@@ -144,7 +145,12 @@ async fn stream_dns_answers(context: &MemberContext, request: &ApiRequest<'_>, b
 fn requesting_agent(request: &ApiRequest<'_>) -> Result<RequestingAgent, ApiError> {
     let overrides = request.query.first(DNS_SETTINGS.name).map(DnsOverrides::decode).transpose();
     let overrides = overrides.map_err(|error| ApiError::bad_request(format!("Invalid settings: {error}")))?;
-    Ok(RequestingAgent { name: request.node_name.to_owned(), overrides })
+    Ok(RequestingAgent {
+        name: request.node_name.to_owned(),
+        overrides,
+        supports_addresses_max: request.query.has(ADDRESSES_MAX.name),
+        addresses_max: request.query.text(ADDRESSES_MAX.name).parse().ok(),
+    })
 }
 
 async fn leave(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {

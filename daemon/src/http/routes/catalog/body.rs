@@ -222,7 +222,7 @@ impl Object<'_> for CheckBody {
         list.field("Output", &mut self.output, "The output of the check.");
         list.field("ServiceID", &mut self.service_id, "The service that the check belongs to. Default: the host.");
         list.field("Type", &mut self.kind, "The type of the check, such as `http`.");
-        let about = "How the check is run. It is only stored for clients.";
+        let about = "How the check is run. The servers run it only for a host with the metadata `konsul-checked`.";
         list.field_with_reader::<DefinitionJson, _>("Definition", &mut self.definition, normalize_definition, about);
         list.field("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
         list.ignored_fields::<u64>(&["CreateIndex"]);
@@ -283,7 +283,7 @@ impl JsonType<'_> for CheckStatus {
     }
 }
 
-/// Returns the definition of a check as clients read it: JSON without empty fields. The catalog only stores it; no node runs the check.
+/// Returns the definition of a check as clients read it: JSON without empty fields.
 fn normalize_definition(value: Value<'_>, place: FieldContext) -> Result<String, JsonError> {
     let DefinitionJson(parts) = DefinitionJson::read(value, place)?;
     let given = DEFINITION_FIELDS.iter().zip(parts).filter(|(_, json)| !json.is_empty());

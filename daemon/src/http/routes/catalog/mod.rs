@@ -49,6 +49,11 @@ pub(crate) const ROUTES: &[Route] = &[
     write_route("/v1/catalog/deregister", "Deregister a service, a check, or a host with everything on it")
         .body(RequestBody::json::<register::DeregisterBody>())
         .handler(Handler::OnMember(|context, request, body| Box::pin(register::deregister(context, request, body)))),
+    RouteBuilder::new(Method::Post, "/v1/internal/validate/registration", "Check a registration without storing it")
+        .permission(RequiredPermission::OwnToken)
+        .body(RequestBody::json::<register::RegisterBody>())
+        .with_json_errors()
+        .handler(Handler::OnMember(|context, request, body| Box::pin(register::validate(context, request, body)))),
 ];
 
 /// As in Consul, the filter is applied to instances, because only they have fields.

@@ -4,6 +4,7 @@ use super::body::{CheckBody, NodeBody, ServiceBody};
 use super::owner::ReplacedRows;
 use super::{host_protection, permissions};
 use crate::acl::AclGuard;
+use crate::checks::{asks_for_checks, external_job};
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -35,6 +36,7 @@ async fn apply_registration(context: &MemberContext, api_request: &ApiRequest<'_
     host_protection::keep_cluster_host_address(context, &mut request.node)?;
     request.checks.iter_mut().chain(&mut request.check).for_each(CheckBody::infer_kind);
     let registration = request.registration();
+    require_runnable_checks(&registration)?;
     for check in &registration.checks {
         host_protection::refuse_serf_check_change(context, registration.node.name, check.id).await?;
     }
@@ -46,6 +48,30 @@ async fn apply_registration(context: &MemberContext, api_request: &ApiRequest<'_
     }
     propose_registration(context, api_request, &registration, is_kept).await?;
     Ok(api_request.respond_encoded_json(b"true".to_vec()))
+}
+
+/// Returns what a registration would be refused for, regardless of the client and of the rows that exist.
+pub(super) async fn validate(context: &MemberContext, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let text = upload::read(body, context.txn_limit()).await?;
+    context.acl_guard(api_request)?;
+    let request: RegisterBody = object::parse_body(&text)?;
+    let registration = request.registration();
+    if let Some(why) = request.validation_error().or_else(|| registration.invalid_reason()) {
+        return Err(ApiError::bad_request(why));
+    }
+    require_runnable_checks(&registration)?;
+    Ok(api_request.respond_encoded_json(b"true".to_vec()))
+}
+
+/// Refuses a registration that asks the servers for a check that they do not run. One that arrives in another way becomes critical.
+fn require_runnable_checks(wanted: &Registration<'_>) -> Result<(), ApiError> {
+    if !asks_for_checks(&wanted.node) {
+        return Ok(());
+    }
+    for check in wanted.checks.iter().filter(|check| !check.definition.is_empty()) {
+        external_job(check.definition).map_err(ApiError::bad_request)?;
+    }
+    Ok(())
 }
 
 /// Proposes the registration. On a host of the cluster it becomes a transaction, which keeps the owners of rows. `keeps_node`: the row of the

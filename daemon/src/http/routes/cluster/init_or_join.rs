@@ -134,7 +134,11 @@ fn has_default_admin_socket(host: &HostContext) -> bool {
 fn requester(host: &HostContext, request: &ApiRequest<'_>) -> Requester {
     // Elsewhere, the commands that follow `init` must work without the socket, as they did before.
     let used_admin_socket = matches!(request.client, Client::AdminSocket(_)) || has_default_admin_socket(host);
-    Requester { actor: request.client.audit_name(), address: request.client.to_string(), used_admin_socket }
+    Requester {
+        actor: request.with_person(request.client.audit_name()),
+        address: request.client.to_string(),
+        used_admin_socket,
+    }
 }
 
 /// Returns the client of a host that leaves its cluster for another one. Where konsulctl finds the admin socket by itself, that takes an

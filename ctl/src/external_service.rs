@@ -1,0 +1,159 @@
+//! A service on a host where nothing can be installed. The servers run its check. `services register --host` and `apply` define it.
+
+use crate::{
+    client::{ApiRequest, Client},
+    context::Context,
+    duration,
+    exit::usage_error,
+    path::Path,
+};
+use konsul_api::catalog::{CHECKED_META_KEY, Check, Node, NodeServices, Service};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+const DEFAULT_INTERVAL: &str = "10s";
+
+/// A definition, with the names that it has in `konsul-apply.toml`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ExternalService {
+    pub(crate) host: String,
+    pub(crate) address: String,
+    pub(crate) name: String,
+    pub(crate) id: Option<String>,
+    #[serde(default)]
+    pub(crate) port: u16,
+    #[serde(default)]
+    pub(crate) tags: Vec<String>,
+    pub(crate) http: Option<String>,
+    pub(crate) tcp: Option<String>,
+    pub(crate) interval: Option<String>,
+}
+
+/// What the catalog has of such a service and of its host.
+#[derive(Debug, Default)]
+pub(crate) struct StoredRows {
+    node: Node,
+    service: Option<Service>,
+    check: Option<Check>,
+    has_other_services: bool,
+}
+
+impl ExternalService {
+    pub(crate) fn id(&self) -> &str {
+        self.id.as_deref().unwrap_or(&self.name)
+    }
+
+    /// Returns the host and the id, as in `db1/postgres`.
+    pub(crate) fn label(&self) -> String {
+        format!("{}/{}", self.host, self.id())
+    }
+
+    fn check_id(&self) -> String {
+        format!("service:{}", self.id())
+    }
+
+    /// Reads the rows. Fails if the host has a daemon, which runs its own checks.
+    pub(crate) async fn read_stored(&self, client: &Client) -> anyhow::Result<StoredRows> {
+        let rows: Option<NodeServices> = client.get(Path::of_object("/v1/catalog/node-services/", &self.host)).await?;
+        let NodeServices { node, services } = rows.unwrap_or_default();
+        let checks: Vec<Check> = client.get(Path::of_object("/v1/health/node/", &self.host)).await?;
+        if checks.iter().any(|check| check.check_id == "serfHealth") {
+            return Err(usage_error(format!(
+                "{} is a server or an agent; register its services on that host",
+                self.host
+            )));
+        }
+        Ok(StoredRows {
+            node: node.unwrap_or_default(),
+            has_other_services: services.iter().any(|service| !service.id.eq_ignore_ascii_case(self.id())),
+            service: services.into_iter().find(|service| service.id.eq_ignore_ascii_case(self.id())),
+            check: checks.into_iter().find(|check| check.check_id.eq_ignore_ascii_case(&self.check_id())),
+        })
+    }
+
+    /// Returns the body of the registration. It keeps what the definition does not name, and the status, so that the instance stays in DNS.
+    pub(crate) fn registration(&self, stored: &StoredRows) -> anyhow::Result<Value> {
+        if self.http.is_some() == self.tcp.is_some() {
+            return Err(usage_error(format!("{} needs one check, either http or tcp", self.label())));
+        }
+        if [&self.host, &self.address].iter().any(|text| text.is_empty() || text.contains(char::is_whitespace)) {
+            return Err(usage_error(format!(
+                "{}: the host and its address must not be empty or contain spaces",
+                self.label()
+            )));
+        }
+        let mut meta = stored.node.meta.clone().unwrap_or_default();
+        meta.insert(CHECKED_META_KEY.to_owned(), "true".to_owned());
+        let service = Service {
+            id: self.id().to_owned(),
+            service: self.name.clone(),
+            tags: self.tags.clone(),
+            port: self.port,
+            ..stored.service.clone().unwrap_or_default()
+        };
+        let Check { status, output, .. } = stored.check.clone().unwrap_or_default();
+        let definition = json!({ "HTTP": self.http, "TCP": self.tcp, "Interval": self.interval.as_deref().unwrap_or(DEFAULT_INTERVAL) });
+        let Node { id, tagged_addresses, locality, .. } = &stored.node;
+        Ok(json!({
+            "Node": self.host, "ID": id, "Address": self.address, "TaggedAddresses": tagged_addresses, "Locality": locality, "NodeMeta": meta,
+            "Service": service,
+            "Check": { "CheckID": self.check_id(), "Name": format!("Service '{}' check", self.name), "ServiceID": self.id(),
+                "Status": status, "Output": output, "Definition": definition },
+        }))
+    }
+
+    /// Registers the service, and names what that changes for the other services of its host.
+    pub(crate) async fn register(&self, context: &Context) -> anyhow::Result<()> {
+        let stored = self.read_stored(&context.client).await?;
+        let request = ApiRequest::put("/v1/catalog/register").json(&self.registration(&stored)?)?;
+        context.client.send_for_json::<bool>(&request).await?;
+        let ExternalService { host, address, .. } = self;
+        if stored.has_other_services && stored.node.address != *address {
+            context
+                .output
+                .warn(&format!("all services of {host} have moved from {} to {address}", stored.node.address));
+        }
+        if stored.has_other_services && !stored.is_checked() {
+            context.output.warn(&format!("the servers now run all checks of {host} that have a definition"));
+        }
+        Ok(())
+    }
+
+    /// Returns the definition in a form in which equal ones have the same text.
+    pub(crate) fn describe(&self) -> String {
+        let ExternalService { address, name, port, tags, http, tcp, .. } = self;
+        let interval = self.interval.as_deref().unwrap_or(DEFAULT_INTERVAL);
+        let interval =
+            duration::parse_go(interval).map_or_else(|| interval.to_owned(), |interval| format!("{interval:?}"));
+        let checks =
+            [("http", http), ("tcp", tcp)].into_iter().filter_map(|(kind, target)| Some((kind, target.as_ref()?)));
+        let checks: String =
+            checks.map(|(kind, target)| format!("\n{kind} = {target:?}\ninterval = {interval:?}")).collect();
+        format!("address = {address:?}\nname = {name:?}\nport = {port}\ntags = {tags:?}{checks}")
+    }
+}
+
+impl StoredRows {
+    fn is_checked(&self) -> bool {
+        self.node.meta.as_ref().and_then(|meta| meta.get(CHECKED_META_KEY)).is_some_and(|value| value == "true")
+    }
+
+    /// Returns the definition that these rows have; `None`: the service is not registered.
+    pub(crate) fn definition(&self) -> Option<ExternalService> {
+        let service = self.service.as_ref()?;
+        let check = self.check.as_ref().filter(|_| self.is_checked());
+        let field = |name: &str| Some(check?.definition.get(name)?.as_str()?.to_owned());
+        Some(ExternalService {
+            host: self.node.node.clone(),
+            address: self.node.address.clone(),
+            name: service.service.clone(),
+            id: Some(service.id.clone()),
+            port: service.port,
+            tags: service.tags.clone(),
+            http: field("HTTP"),
+            tcp: field("TCP"),
+            interval: field("Interval"),
+        })
+    }
+}

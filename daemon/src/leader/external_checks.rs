@@ -1,0 +1,66 @@
+//! The leader runs the checks of external hosts that ask for it. A new leader continues with the statuses in the catalog.
+
+use super::LeaderDeps;
+use crate::checks::{RunningExternalChecks, checked_hosts};
+use crate::telemetry::chain;
+use konsul_state::{CatalogTable, HostRows, Index, StateError, View};
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A scan of a very large catalog is followed by a pause of this many times its duration.
+const PAUSE_TO_SCAN_TIME_RATIO: u32 = 10;
+
+/// The hosts whose checks run, and the indexes at which their rows were read.
+#[derive(Debug, Default, Clone)]
+struct HostScan {
+    names: Vec<String>,
+    nodes_index: Index,
+    checks_index: Index,
+}
+
+/// Runs until `stop`, the end of the term.
+pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
+    let follow = async {
+        let (mut scan, mut running) = (HostScan::default(), RunningExternalChecks::default());
+        loop {
+            let begun = Instant::now();
+            if let Err(error) = follow_catalog(&deps, &mut scan, &mut running).await {
+                tracing::warn!(error, "the checks of external hosts were not read; the leader tries again");
+            }
+            tokio::time::sleep(POLL_INTERVAL.max(begun.elapsed() * PAUSE_TO_SCAN_TIME_RATIO)).await;
+        }
+    };
+    stop.run_until_cancelled(follow).await;
+}
+
+async fn follow_catalog(
+    deps: &LeaderDeps,
+    scan: &mut HostScan,
+    running: &mut RunningExternalChecks,
+) -> Result<(), String> {
+    let view = deps.consensus.state().view().map_err(|error| chain(&error))?;
+    if scan.is_current(&view).map_err(|error| chain(&error))? {
+        return Ok(());
+    }
+    let before = scan.clone();
+    let read = tokio::task::spawn_blocking(move || before.read_again(&view)).await.map_err(|error| chain(&error))?;
+    let (next, hosts) = read.map_err(|error| chain(&error))?;
+    deps.external_checks.sync(running, &hosts).map_err(|error| chain(&error))?;
+    *scan = next;
+    Ok(())
+}
+
+impl HostScan {
+    fn is_current(&self, view: &View) -> Result<bool, StateError> {
+        Ok(view.catalog_index(CatalogTable::Nodes)? == self.nodes_index
+            && (self.names.is_empty() || view.catalog_index(CatalogTable::Checks)? == self.checks_index))
+    }
+
+    fn read_again(self, view: &View) -> Result<(HostScan, Vec<HostRows>), StateError> {
+        let nodes_index = view.catalog_index(CatalogTable::Nodes)?;
+        let names = if nodes_index == self.nodes_index { self.names } else { checked_hosts(view)? };
+        let hosts = names.iter().map(|name| view.host_rows(name)).collect::<Result<_, _>>()?;
+        Ok((HostScan { names, nodes_index, checks_index: view.catalog_index(CatalogTable::Checks)? }, hosts))
+    }
+}

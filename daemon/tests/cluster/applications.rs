@@ -1,0 +1,206 @@
+//! What applications need beside their units: keys as files, and checks of hosts where nothing can be installed.
+//! `packaging/tests/applications.bats` runs the units themselves.
+
+use crate::support::agents::{NAME, addresses, agents, register, wait_addresses, wait_ready};
+use crate::support::wait::ensure;
+use crate::support::{Cluster, Node, ctl, konsulctl, own_address, send_as, wait_until};
+use serde_json::{Value, json};
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+
+/// A watch of the prefix `web/`, which ends when it is dropped.
+struct Watch {
+    process: Child,
+    files: PathBuf,
+    log: PathBuf,
+}
+
+impl Watch {
+    fn start(host: &Node, dir: &Path, token: &str, options: &[&str]) -> Watch {
+        let [files, log] = ["files", "log"].map(|kind| dir.join(format!("{}.{kind}", host.name)));
+        let output = File::options().create(true).append(true).open(&log).unwrap();
+        let mut command = Command::new(ctl::konsulctl());
+        command.env("KONSUL_HTTP_ADDR", format!("http://{}", host.http)).env("KONSUL_HTTP_TOKEN", token);
+        command.current_dir(dir).args(["watch", "prefix", "web/", "--directory"]);
+        command.arg(files.file_name().unwrap()).args(options);
+        Watch { process: command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap(), files, log }
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.files.join(name)).unwrap_or_else(|_| "absent".to_owned())
+    }
+
+    fn wait_file(&self, name: &str, content: &str) {
+        wait_until(&format!("{name} is {content}"), || ensure(self.read(name) == content, self.log_text()));
+    }
+
+    fn log_text(&self) -> String {
+        fs::read_to_string(&self.log).unwrap()
+    }
+
+    fn wait_log(&self, part: &str) {
+        wait_until(part, || ensure(self.log_text().contains(part), self.log_text()));
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        // It may have ended by itself.
+        drop(self.process.kill());
+        drop(self.process.wait());
+    }
+}
+
+fn send_ok(host: &Node, token: &str, line: &str, body: &Value) -> Value {
+    let reply = send_as(host, token, line, &body.to_string());
+    assert_eq!(reply.status, 200, "{reply}");
+    serde_json::from_slice(&reply.body).unwrap_or_default()
+}
+
+#[test]
+fn a_directory_follows_its_prefix_and_keeps_its_files_after_a_bad_key_or_a_lost_permission() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let root = &konsulctl::run_ok(node, "acl enable");
+    let write = |verb: &str, keys: &[String]| {
+        let op = |key: &String| json!({ "KV": { "Verb": verb, "Key": format!("web/{key}"), "Value": "eA==" } });
+        keys.chunks(64).for_each(|keys| drop(send_ok(node, root, "PUT /v1/txn", &keys.iter().map(op).collect())));
+    };
+    write("set", &(0..10_000).map(|n| format!("many/{n}")).collect::<Vec<_>>());
+    let rules =
+        |policy: &str| json!({ "Name": "web", "Rules": format!(r#"key_prefix "web/" {{ policy = "{policy}" }}"#) });
+    let policy = send_ok(node, root, "PUT /v1/acl/policy", &rules("read"));
+    let token = send_ok(node, root, "PUT /v1/acl/token", &json!({ "Policies": [{ "Name": "web" }] }));
+    let mut watch = Watch::start(node, &cluster.dir, token["SecretID"].as_str().unwrap(), &[]);
+    watch.wait_file("many/9999", "x");
+    assert_eq!(fs::read_dir(watch.files.join("many")).unwrap().count(), 10_000);
+
+    let version = fs::canonicalize(&watch.files).unwrap();
+    konsulctl::run_ok(node, "kv put web/many/7 y");
+    watch.wait_file("many/7", "y");
+    assert_eq!(fs::canonicalize(&watch.files).unwrap(), version, "one changed key writes one file");
+
+    for bad in ["../outside".to_owned(), "many".to_owned(), "x".repeat(256)] {
+        write("set", &[bad.clone(), "new".to_owned()]);
+        watch.wait_log(&format!("the key web/{bad} cannot be a file"));
+        assert_eq!(watch.read("new"), "absent");
+        write("delete", &[bad, "new".to_owned()]);
+    }
+    write("delete", &["many/7".to_owned()]);
+    watch.wait_file("many/7", "absent");
+
+    send_ok(node, root, &format!("PUT /v1/acl/policy/{}", policy["ID"].as_str().unwrap()), &rules("deny"));
+    write("set", &["new".to_owned()]);
+    let status = wait_until("the watch ends", || watch.process.try_wait().unwrap().ok_or_else(|| watch.log_text()));
+    assert_eq!(
+        (status.code(), watch.read("many/8"), watch.read("new")),
+        (Some(1), "x".to_owned(), "absent".to_owned())
+    );
+}
+
+#[test]
+fn a_change_stops_at_the_first_host_whose_instance_does_not_work_again() {
+    let cluster = agents(1, 1);
+    let hosts = [&cluster.nodes[0], &cluster.spare[0]];
+    for host in hosts {
+        register(host, &json!({ "Name": "web", "Check": { "CheckID": "web", "TTL": "1h", "Status": "passing" } }));
+    }
+    konsulctl::run_ok(hosts[0], "kv put web/password first");
+    let start = |at: usize| {
+        Watch::start(hosts[at], &cluster.dir, "", &["--one-at-a-time", "web", "--", "sh", "-c", "! grep -q YmFk"])
+    };
+    let mut watches = [0, 1].map(start);
+    watches.iter().for_each(|watch| watch.wait_file("password", "first"));
+    let turn = || hosts[0].get("/v1/kv/konsul/restarts/web").unwrap();
+    let wait_no_turn = || wait_until("no host has the turn", || ensure(turn().status == 404, turn().to_string()));
+    wait_no_turn();
+
+    // The command fails for this value, and so does the instance.
+    konsulctl::run_ok(hosts[0], "kv put web/password bad");
+    let first = wait_until("one host has the change", || {
+        watches.iter().position(|watch| watch.read("password") == "bad").ok_or_else(String::new)
+    });
+    send_ok(hosts[first], "", "PUT /v1/agent/check/fail/web", &Value::Null);
+    watches[first].wait_log("it runs again in 2s");
+    watches[first].process.kill().unwrap();
+    watches[first].process.wait().unwrap();
+    watches[first] = start(first);
+    konsulctl::run_ok(hosts[0], "kv put web/password second");
+    watches[first].wait_file("password", "second");
+    watches[1 - first].wait_log(&format!("{} has the turn until web works there", hosts[first].name));
+    assert_eq!((turn().status, watches[1 - first].read("password")), (200, "first".to_owned()));
+
+    send_ok(hosts[first], "", "PUT /v1/agent/check/pass/web", &Value::Null);
+    watches[1 - first].wait_file("password", "second");
+}
+
+#[test]
+fn the_servers_check_an_external_host_that_a_command_or_a_directory_defines() {
+    let cluster = agents(1, 1);
+    let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
+    let address = own_address();
+    let database = TcpListener::bind(address).unwrap();
+    let flags = format!("--address 10.7.7.7 --name web --interval 1s --tcp {address}");
+    konsulctl::run_ok(agent, &format!("services register --host db1 {flags}"));
+    let unmarked = json!({ "Node": "esm", "Address": "10.7.7.8", "Service": { "Service": "web" },
+        "Check": { "Name": "c", "ServiceID": "web", "Definition": { "TCP": address, "Interval": "1s" } } });
+    send_ok(server, "", "PUT /v1/catalog/register", &unmarked);
+    wait_addresses(agent, &["10.7.7.7"]);
+    assert_eq!(
+        konsulctl::run(server, &format!("services register --host {} {flags}", agent.name)).status.code(),
+        Some(2)
+    );
+    let script = json!({ "Node": "db2", "Address": "10.7.7.9", "NodeMeta": { "konsul-checked": "true" },
+        "Check": { "Name": "c", "Definition": { "ScriptArgs": ["/bin/true"], "Interval": "1s" } } });
+    assert_eq!(send_as(server, "", "PUT /v1/catalog/register", &script.to_string()).status, 400);
+
+    let run_with_manifest = |command: &str, tags: &str, target: &str| {
+        let service = format!(
+            "host = 'db1'\naddress = '10.7.7.7'\nname = 'web'\ntags = {tags}\ninterval = '1000ms'\ntcp = '{target}'"
+        );
+        let dir = cluster.dir.join("config");
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join("konsul-apply.toml"), format!("prefixes = []\n[[external_services]]\n{service}")).unwrap();
+        konsulctl::run(server, &format!("{command} {}", dir.display())).status.code()
+    };
+    let target = &address.to_string();
+    assert_eq!(run_with_manifest("diff", "[]", target), Some(0));
+    assert_eq!(run_with_manifest("apply --yes", "[]", "no-port"), Some(2));
+    assert_eq!(run_with_manifest("diff", "['a']", target), Some(1));
+    assert_eq!(run_with_manifest("apply --yes", "['a']", target), Some(0));
+    assert_eq!(server.get("/v1/health/service/web?passing&tag=a").unwrap().json::<Vec<Value>>().len(), 1);
+    drop(database);
+    wait_addresses(agent, &[]);
+    konsulctl::run_ok(server, "services deregister web --host db1");
+    konsulctl::run_failing(server, "services deregister web --host db1");
+}
+
+#[test]
+fn an_agent_limits_the_addresses_of_an_answer_as_its_servers_do_unless_it_sets_its_own_limit() {
+    let cluster = agents(1, 2);
+    let [server, inheriting, own] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
+    server.replace_in_config("[http]\n", "[dns]\naddresses_max = 2\n[http]\n");
+    own.replace_in_config("[dns]\n", "[dns]\naddresses_max = 1\n");
+    for host in [server, own] {
+        host.terminate();
+        host.start();
+        wait_ready(host);
+    }
+    for n in 0..10 {
+        let instance =
+            json!({ "Node": format!("h{n}"), "Address": format!("10.7.0.{n}"), "Service": { "Service": "web" } });
+        send_ok(server, "", "PUT /v1/catalog/register", &instance);
+    }
+    for (agent, limit) in [(inheriting, 2), (own, 1)] {
+        let mut seen = std::collections::BTreeSet::new();
+        // The first answers are forwarded, and the later ones come from the agent itself.
+        wait_until("each instance is in some answer", || {
+            let found = addresses(agent, NAME)?;
+            assert!(found.len() <= limit, "{found:?}");
+            seen.extend(found);
+            ensure(seen.len() == 10, format!("{seen:?}"))
+        });
+    }
+}
