@@ -10,7 +10,7 @@
 address() { echo "10.77.0.$1"; }
 
 # The packages of a host before Konsul is installed. A file of tests that sets others also names them, in ROOT_VARIANT.
-ROOT_PACKAGES=systemd,systemd-sysv,systemd-resolved,dbus,libnss-systemd,iproute2,procps,ca-certificates,rpm,sudo,needrestart,openssh-server,age,chrony,python3-apt
+ROOT_PACKAGES=systemd,systemd-sysv,systemd-resolved,dbus,libnss-systemd,iproute2,procps,ca-certificates,rpm,sudo,needrestart,openssh-server,age,chrony,python3-apt,curl
 
 # debian SUITE DIRECTORY: creates a Debian root file system.
 debian() (

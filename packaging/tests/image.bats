@@ -88,6 +88,39 @@ begin() {
   cmp "$OUT/konsul-$VERSION-image.tar" "$OUT/again/konsul-$VERSION-image.tar"
 }
 
+# run_alone VARIABLE...: runs one container with the settings of the image and these variables, until it is ready.
+run_alone() {
+  rm -rf "$OUT/1"
+  mkdir "$OUT/1"
+  cp --archive "$OUT/image/rootfs/var/lib/konsul" "$OUT/1/data"
+  jq --arg out "$OUT" --arg network "/run/netns/$HOSTS_NAME-1" '
+    .root.path = $out + "/image/rootfs" | .process.terminal = false | .process.env += $ARGS.positional
+    | (.linux.namespaces[] | select(.type == "network")).path = $network
+    | .mounts |= map(select(.destination != "/var/lib/konsul"))
+    + [{destination: "/var/lib/konsul", source: ($out + "/1/data"), type: "none", options: ["bind", "rw"]}]' \
+    "$OUT/image/config.json" --args "$@" >"$OUT/1/config.json"
+  begin 1
+  wait_until "the container is ready" 20 inside 1 /usr/bin/konsulctl health --ready
+}
+
+end_alone() {
+  runc kill "$HOSTS_NAME-1" TERM
+  wait_until "the container has ended" 20 test -s "$OUT/1.exit"
+  rm -rf "$OUT/1"
+}
+
+from_outside() { ip netns exec "$SWITCH" curl --silent --fail --noproxy '*' "${@:2}" "http://$(address 1):8500/$1"; }
+
+@test "one container answers others only with the variable of the manual" {
+  run_alone
+  ! from_outside health/ready || false
+  end_alone
+  run_alone "$(sed --quiet 's/^\$ docker run .* --env \([^ ]*\) .*/\1/p' "$REPO/daemon/docs/applications.md")"
+  from_outside health/ready
+  [[ $(from_outside v1/kv/color --request PUT --data blue) == true ]]
+  end_alone
+}
+
 @test "three containers form a cluster without root and without capabilities" {
   local n status
   chroot "$OUT/image/rootfs" /usr/bin/konsulctl cluster generate-token --bootstrap --nodes 3 >"$OUT/join.token"

@@ -26,8 +26,8 @@ def event(word, details=""):
     print("%.3f %s %s" % (time.time(), word, details), flush=True)
 
 
-def web_addresses():
-    query = struct.pack(">6H", 1, 0, 1, 0, 0, 0) + b"\3web\7service\6consul\0" + struct.pack(">2H", 1, 1)
+def addresses(service=b"web"):
+    query = struct.pack(">6H", 1, 0, 1, 0, 0, 0) + bytes([len(service)]) + service + b"\7service\6consul\0" + struct.pack(">2H", 1, 1)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as connection:
         connection.settimeout(10)
         connection.sendto(query, ("127.0.0.1", 8600))
@@ -41,7 +41,7 @@ def web_addresses():
 
 
 def resolve():
-    if not web_addresses():
+    if not addresses():
         raise OSError("no instance in DNS")
 
 
@@ -82,7 +82,7 @@ def serve(address, port):
 
 def web(address):
     def has_left_dns():
-        if address in web_addresses():
+        if address in addresses():
             raise OSError("the instance ends, and is still in DNS")
 
     serve(address, 8080)
@@ -115,4 +115,5 @@ def main():
     roles[sys.argv[1]](*sys.argv[2:])
 
 
-main()
+if __name__ == "__main__":
+    main()

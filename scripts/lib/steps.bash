@@ -53,7 +53,8 @@ NEEDS[disaster]=${NEEDS[hosts]}
 NEEDS[migrate]="${NEEDS[hosts]} dig dnsmasq openssl"
 NEEDS[opentofu]="${NEEDS[hosts]} openssl"
 NEEDS[moves]=${NEEDS[migrate]}
-NEEDS[hosts]+=" haproxy"
+NEEDS[reboots]="${NEEDS[hosts]} haproxy"
+NEEDS[applications]="${NEEDS[reboots]} nginx"
 NEEDS[cluster]=${NEEDS[faults]}
 # The Debian packages of the programs that have another name.
 declare -A PACKAGE_OF=(
@@ -281,7 +282,9 @@ on_hosts() {
   fi
   bats_parts command "$@"
 }
-step_hosts() { on_hosts packaging/tests/{hosts,agents,reboots}.bats; }
+step_hosts() { on_hosts packaging/tests/{hosts,agents}.bats; }
+step_reboots() { on_hosts packaging/tests/reboots.bats; }
+step_applications() { on_hosts packaging/tests/applications.bats; }
 step_install() { on_hosts packaging/tests/{packages,minimal,beside}.bats; }
 step_deploy() { on_hosts packaging/tests/{ansible,image}.bats; }
 step_opentofu() { need_micromamba && on_hosts packaging/tests/opentofu.bats; }

@@ -1,0 +1,38 @@
+# Servers and agents with applications that write events. For bats, after hosts.bash.
+# shellcheck shell=bash
+
+teardown_file() {
+  local file
+  for file in "$HOSTS_DIR"/*.pid; do kill "$(<"$file")" || true; done
+  hosts_down
+}
+
+# on_each HOSTS FUNCTION: calls the function for all of these hosts at the same time.
+on_each() {
+  local n job jobs=()
+  for n in $1; do
+    "$2" "$n" 3>&- &
+    jobs+=($!)
+  done
+  for job in "${jobs[@]}"; do wait "$job" || return; done
+}
+
+# in_background NAME COMMAND...: runs a command beside the hosts, with its output in the file $HOSTS_DIR/NAME.
+in_background() {
+  ip netns exec "$SWITCH" "${@:2}" >"$HOSTS_DIR/$1" 2>&1 3>&- &
+  echo $! >"$HOSTS_DIR/$1.pid"
+}
+
+put_file() { on "$1" install -D --mode="${3:-0644}" /dev/stdin "$2"; }
+
+join_as_agent() { on 1 konsulctl cluster generate-token --role agent | on "$1" konsulctl cluster join -; }
+
+# Prints the events of these applications on all hosts, in their order, as "TIME HOST WORD DETAILS".
+events() {
+  local n name
+  for n in $HOSTS; do
+    for name in "$@"; do sed "s/ / n$n /" "$HOSTS_DIR/$n/root/var/log/$name" 2>/dev/null || true; done
+  done | sort --numeric-sort
+}
+
+is_off() { is_gone "$(<"$HOSTS_DIR/$1/nspawn")"; }
