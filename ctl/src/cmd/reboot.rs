@@ -243,6 +243,7 @@ impl Candidate<'_> {
         loop {
             let error = match self.report_boot(None).await {
                 Ok(true) if is_still_required => {
+                    #[expect(clippy::disallowed_methods, reason = "the mark is for this boot only")]
                     fs::write(INEFFECTIVE_MARK_PATH, "").with_context(|| format!("write {INEFFECTIVE_MARK_PATH}"))?;
                     self.context.output.warn(INEFFECTIVE_REASON);
                     return Ok(Exit::Done);

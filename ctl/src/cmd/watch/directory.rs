@@ -173,6 +173,7 @@ impl KeyDirectory {
 
     fn fill_version(&self, path: &Path, files: &Files) -> io::Result<()> {
         let list: Vec<&[u8]> = files.keys().map(|name| name.as_os_str().as_bytes()).collect();
+        #[expect(clippy::disallowed_methods, reason = "flushed below, before the version is linked")]
         fs::write(path.with_extension(LIST_EXTENSION), list.join(&0))?;
         fs::set_permissions(path, Permissions::from_mode(DIRECTORY_MODE))?;
         let before = self.current();

@@ -166,19 +166,21 @@ impl<'c> RestartTurn<'c> {
     /// Waits until as many instances work on this host as before. A status may be from before the restart, so it has to last until each
     /// check has run again.
     pub(super) async fn wait_until_working(&self, held: HeldTurn) -> anyhow::Result<()> {
+        if held.working_before == 0 {
+            return Ok(());
+        }
         let mut working_since = None;
-        while held.working_before > 0 {
+        loop {
             let (mut own, _) = self.with_retry(async || self.instances().await).await?;
             own.retain(Instance::works);
             working_since = (own.len() >= held.working_before).then(|| working_since.unwrap_or_else(Instant::now));
             let checks = own.iter().flat_map(|instance| &instance.checks).filter(|check| !check.service_id.is_empty());
             let interval = checks.filter_map(|check| duration::parse_go(&check.interval)).max().unwrap_or_default();
             if working_since.is_some_and(|since| since.elapsed() >= interval + SETTLE_TIME) {
-                break;
+                return Ok(());
             }
             sleep(POLL_INTERVAL).await;
         }
-        Ok(())
     }
 
     /// Ends the turn, unless an operator has done so, and another host has it now.
