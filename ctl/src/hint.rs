@@ -7,7 +7,7 @@ use clap::{
 use strsim::damerau_levenshtein;
 
 /// Commands of other tools, and the equivalent here.
-const COMMAND_EQUIVALENTS: [(&str, &str); 24] = [
+const COMMAND_EQUIVALENTS: [(&str, &str); 30] = [
     ("set", "konsulctl kv put"),
     ("del", "konsulctl kv delete"),
     ("rm", "konsulctl kv delete"),
@@ -20,6 +20,12 @@ const COMMAND_EQUIVALENTS: [(&str, &str); 24] = [
     ("info", "konsulctl cluster status"),
     ("force-leave", "konsulctl cluster remove"),
     ("token", "konsulctl cluster generate-token"),
+    ("token list", "konsulctl acl token list"),
+    ("token create", "konsulctl acl token create"),
+    ("tokens", "konsulctl acl token list"),
+    ("problems", "konsulctl status"),
+    ("locks", "konsulctl sessions list"),
+    ("dns", "dig @127.0.0.1 -p 8600 SERVICE.service.consul"),
     ("backup", "konsulctl snapshot backup"),
     ("version", "konsulctl --version"),
     ("config", "konsuld --print-config"),
@@ -88,7 +94,10 @@ fn suggest_command(word: &str, args: &[String], whole: &Command) -> Option<Strin
     let group = format!("{} ", names.join(" "));
     let is_meant =
         |(known, here): &&(&str, &str)| *known == text || (!is_first && *known == word && here.starts_with(&group));
-    if let Some((_, here)) = COMMAND_EQUIVALENTS.iter().find(is_meant) {
+    // The next word may show which command is meant: `token list`.
+    let with_next = args.get(before.len() + 1).map(|next| format!("{text} {next}"));
+    let of_two_words = COMMAND_EQUIVALENTS.iter().find(|(known, _)| with_next.as_deref() == Some(known));
+    if let Some((_, here)) = of_two_words.or_else(|| COMMAND_EQUIVALENTS.iter().find(is_meant)) {
         return Some(format!("did you mean `{here}`?"));
     }
     // The word is a command of a group, written without the group.
@@ -146,6 +155,11 @@ mod tests {
             ("konsulctl kv rm a", "`konsulctl kv delete`"),
             ("konsulctl acl bootstrap", "`sudo konsulctl acl enable`"),
             ("konsulctl endpoint health", "`konsulctl cluster check`"),
+            ("konsulctl problems", "`konsulctl status`"),
+            ("konsulctl locks", "`konsulctl sessions list`"),
+            ("konsulctl token list", "`konsulctl acl token list`"),
+            ("konsulctl token", "`konsulctl cluster generate-token`"),
+            ("konsulctl dns web", "`dig @127.0.0.1 -p 8600 "),
             ("konsulctl logs", "`journalctl --unit konsul --follow`"),
             ("konsulctl lock x sleep 1", "write -- before the command"),
             ("konsulctl watch key x sleep 1", "write -- before the command"),
