@@ -220,7 +220,7 @@ def dashboard(page: Json) -> Json:
         "enable": True,
         "hide": False,
         "iconColor": "orange",
-        "expr": 'sum by (cluster) (changes(konsul_raft_term{cluster="$cluster", cluster_id=~"$cluster_id|"}[1m])) > 0',
+        "expr": 'sum by (cluster) (changes(konsul_raft_term{cluster="$cluster", cluster_id=~"$cluster_id|"}[$__rate_interval])) > 0',
         "titleFormat": "Change of leader",
     }
     return {
