@@ -353,6 +353,7 @@ fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Opt
         pairs.push(("Agents", Cell::new(format!("{}, of which {} silent", agents.count, agents.silent))));
     }
     pairs.extend(agent.map(|agent| ("This host", Cell::new(agent))));
+    pairs.extend(status.tls_enabled.map(|is_on| ("TLS between nodes", Cell::new(if is_on { "yes" } else { "no" }))));
     if let Some(own) = &node.certificate {
         let by = own.authority.map_or_else(|| "from files".to_owned(), |number| format!("from CA {number}"));
         pairs.push(("Certificate", Cell::new(format!("until {} ({by})", own.not_after))));

@@ -48,6 +48,9 @@ pub struct ClusterStatus {
     /// Whether every voter is reachable and caught up, and no membership change is in progress, as the leader sees it; `null`
     /// without a leader that reports it.
     pub healthy: Option<bool>,
+    /// Whether this node uses TLS for its connections to other nodes; absent in responses of older binaries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_enabled: Option<bool>,
     /// The hosts that use the cluster without being members; absent: there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agents: Option<AgentCounts>,

@@ -174,6 +174,12 @@ fn service_link_variables_are_ignored() {
 }
 
 #[test]
+fn switching_tls_off_where_it_stays_on_is_a_warning() {
+    let warnings = layers_of_case("#env KONSUL_RAFT_TLS_ENABLED=false\n[cluster]\nform = \"init\"\n").warnings;
+    assert!(matches!(&warnings[..], [only] if only.to_string().contains("this has no effect")), "{warnings:?}");
+}
+
+#[test]
 fn a_relative_path_in_a_flag_is_resolved_against_the_working_directory() {
     let here = std::env::current_dir().unwrap();
     assert_eq!(load("#flag --data-dir data\n").storage.data_dir, here.join("data"));

@@ -24,6 +24,8 @@ use tokio_util::sync::CancellationToken;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The service manager waits this long for a cluster that admits this node. An operator may have to act.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Added to the status of a waiting node that has discovery.
+const DISCOVERY_LACKS_TOKEN: &str = "; discovery alone does not join, it needs a token in cluster.join_token_file";
 
 /// The role of this host in the cluster that it has entered.
 enum JoinedAs {
@@ -111,14 +113,17 @@ impl Node {
                 }
             }
             None => {
-                init_or_join_handle
-                    .set_activity("waiting for `konsulctl cluster init` or `konsulctl cluster join`", true);
+                let lack = if discovery.is_off() { "" } else { DISCOVERY_LACKS_TOKEN };
+                init_or_join_handle.set_activity(
+                    format!("waiting for `konsulctl cluster init` or `konsulctl cluster join`{lack}"),
+                    true,
+                );
                 let init = if me.may_form_cluster {
                     "run `konsulctl cluster init` on this host to form one, or "
                 } else {
                     "run "
                 };
-                tracing::info!("this node is not in a cluster yet: {init}`konsulctl cluster join -` to join one");
+                tracing::info!("this node is not in a cluster yet: {init}`konsulctl cluster join -` to join one{lack}");
                 // Only an operator can continue from here, and may need the start to be complete: systemd must regard the node as ready.
                 self.supervisor.force_ready_for_operator();
                 requests.next().await
