@@ -4,7 +4,7 @@
 load helper
 
 # shellcheck disable=SC2154 # helper.bash sets the variables
-@test "the references of the configuration keys and of the metrics are those of the built konsuld" {
+@test "the references of the commands, the configuration keys and the metrics are those of the built programs" {
   "$root/scripts/reference" --check --bin "$bin"
 }
 
