@@ -105,10 +105,12 @@ fn a_node_that_waits_for_an_operator_is_ready_and_names_the_reason() {
     let manager = Manager::new();
     let mut args = manager.single_node_args(own_address());
     let rpc = own_address().to_string();
-    args.extend(["--set", "cluster.form=init", "--rpc", &rpc].map(str::to_owned));
+    let seeds = format!("discovery.seeds={}", own_address());
+    args.extend(["--set", "cluster.form=init", "--set", &seeds, "--rpc", &rpc].map(str::to_owned));
     let mut daemon = manager.start(Service { args, ..Service::default() });
     let messages = manager.messages_until(|message| message == "READY=1");
-    position(&messages, "STATUS=not in a cluster yet: waiting for `konsulctl cluster init`");
+    let status = position(&messages, "STATUS=not in a cluster yet: waiting for `konsulctl cluster init`");
+    assert!(messages[status].contains("discovery alone does not join"), "{messages:?}");
     let log = daemon.log_text();
     assert!(log.contains("run `konsulctl cluster init` on this host"), "{log}");
     daemon.signal(Signal::TERM);
