@@ -33,6 +33,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 /// The longest delay of a shutdown while the cluster has no leader.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_TIME_DEFAULT: Duration = Duration::from_secs(5);
 
 /// `konsulctl reboot`.
 #[derive(Debug, clap::Args)]
@@ -64,13 +65,18 @@ pub(crate) struct RebootArgs {
     #[arg(long, hide = true)]
     report_boot: bool,
     /// If this host shuts down, take it out of DNS, and give its clients this time
-    #[arg(long, hide = true, value_parser = crate::duration::parse)]
-    drain: Option<Duration>,
+    #[arg(long, hide = true)]
+    drain: Option<String>,
 }
 
 fn parse_time_limit(text: &str) -> Result<Duration, String> {
     let limit = crate::duration::parse(text)?;
     if millis(limit) <= TIME_LIMIT_MS_MAX { Ok(limit) } else { Err("the longest limit is 12h".to_owned()) }
+}
+
+/// A number without a unit means seconds, as elsewhere in a unit file.
+fn parse_drain_time(text: &str) -> Result<Duration, String> {
+    text.parse().map(Duration::from_secs).or_else(|_| crate::duration::parse(text))
 }
 
 /// The result of one attempt.
@@ -102,7 +108,12 @@ pub(crate) async fn run(args: &RebootArgs, context: &Context) -> anyhow::Result<
     if let Some(host) = &args.cancel {
         return cancel(host, context).await;
     }
-    if let Some(delay) = args.drain {
+    if let Some(text) = &args.drain {
+        let delay = parse_drain_time(text).unwrap_or_else(|why| {
+            // A mistake in the setting must not cost the protection.
+            context.output.warn(&format!("KONSUL_DRAIN_TIME: {why}; using {DRAIN_TIME_DEFAULT:?}"));
+            DRAIN_TIME_DEFAULT
+        });
         return drain(delay, context).await;
     }
     let boot_id = fs::read_to_string(BOOT_ID_PATH).with_context(|| format!("read {BOOT_ID_PATH}"))?.trim().to_owned();
@@ -316,7 +327,9 @@ fn local_obstacle(context: &Context) -> Option<String> {
     }
     let property = |name: &str, unit: &str| program_output("systemctl", &["show", "--value", "--property", name, unit]);
     if property("ActiveState", "konsul-drain.service") != "active" {
-        return Some("konsul-drain.service is not active, so this host would not leave DNS first".to_owned());
+        let text = "konsul-drain.service is not active, so this host would not leave DNS first; start it, or end the job \
+                    that it waits for (`systemctl list-jobs`)";
+        return Some(text.to_owned());
     }
     let job = ["konsul-backup.service", "konsul-verify.service"]
         .into_iter()
@@ -353,4 +366,16 @@ async fn drain(delay: Duration, context: &Context) -> anyhow::Result<Exit> {
         sleep(delay).await;
     }
     Ok(Exit::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_drain_time_is_in_seconds_unless_it_has_a_unit() {
+        assert_eq!(parse_drain_time("30"), Ok(Duration::from_secs(30)));
+        assert_eq!(parse_drain_time("1m"), Ok(Duration::from_secs(60)));
+        assert!(parse_drain_time("soon").is_err());
+    }
 }

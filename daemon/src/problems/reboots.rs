@@ -8,6 +8,8 @@ use konsul_api::problems::{Explanation, Problem, ProblemKind, ProblemReason, Sev
 use konsul_state::{StateError, View};
 
 const DAY_MS: u64 = 24 * 3_600_000;
+/// A host reports its boot only when it has reached `multi-user.target`.
+const AWAY_CAUSE: &str = "it is off, or its boot waits for a job that `systemctl list-jobs` shows there";
 const WAIT_MS_MAX: u64 = 7 * DAY_MS;
 
 fn host_problem(id: String, host: &str, reason: ProblemReason, since_ms: u64, text: String) -> Problem {
@@ -45,7 +47,7 @@ pub(super) fn add_turn(
         effect.explanation.explained_by = Some(id.clone());
     }
     let (what, cause) = match reboot::progress(view, turn)? {
-        RebootProgress::Away => ("has not returned from its reboot", String::new()),
+        RebootProgress::Away => ("has not returned from its reboot", AWAY_CAUSE.to_owned()),
         RebootProgress::Recovering(failing) => {
             ("has not recovered from its reboot", format!("worked before, and does not now: {}", failing.join(", ")))
         }

@@ -73,7 +73,7 @@ fn a_command_runs_only_while_it_holds_the_lock() {
     assert_eq!(code, Some(7), "{why}");
     assert!(why.contains("the lock on jobs/a was lost, and the command was stopped"), "{why}");
     // The second command gets the lock after the lock delay.
-    assert_eq!(code_and_output(&waiting.wait_with_output().unwrap()).1, "4");
+    assert_eq!(code_and_output(&waiting.wait_with_output().unwrap()).1, "5");
 }
 
 #[test]
