@@ -9,7 +9,8 @@ import { live } from './live.js';
 export const isLeftOut = ({ Checks }) => Checks.some((check) => check.Status === 'critical');
 
 /** @param {Instance} instance */
-export const isStandby = ({ Checks }) => Checks.some(({ Output }) => Output.startsWith('standby: waiting for the lock'));
+export const isStandby = ({ Checks }) =>
+  Checks.some(({ Output }) => Output.startsWith('standby: waiting for the lock'));
 
 /** @param {Instance} instance */
 export function usage(instance) {

@@ -90,6 +90,11 @@ function row(service) {
   const word = session.outage ? state('unknown', 'Unknown') : state(...STATES[rank(service)]);
   return {
     key: name,
-    cells: [word, link('services', name), healthy.join(' of ') + (standby ? `, ${standby} on standby` : ''), tagList(tags)],
+    cells: [
+      word,
+      link('services', name),
+      healthy.join(' of ') + (standby ? `, ${standby} on standby` : ''),
+      tagList(tags),
+    ],
   };
 }
