@@ -3,6 +3,9 @@
 global:
   scrape_interval: 10s
   evaluation_interval: 10s
+  external_labels:
+    # A node that your browser reaches. Alerts link to its runbooks, which need neither a token nor a leader.
+    runbook_host: https://10.0.0.1:8501
 rule_files:
   - /etc/prometheus/rules/konsul.rules.yml
 scrape_configs:

@@ -417,7 +417,7 @@ fn every_alert_has_a_runbook_and_a_test_that_fires_and_one_that_does_not() {
             silent.insert(rest.strip_suffix(", exp_alerts: [] }").unwrap_or_else(|| panic!("{line}")).to_owned());
         }
         if let Some((_, page)) = line.split_once("runbook_url: ").and_then(|(_, url)| url.rsplit_once('/')) {
-            runbooks.push(page.to_owned());
+            runbooks.push(page.trim_end_matches('\'').to_owned());
         }
     }
     assert!(alerts.len() > 20 && runbooks.len() >= alerts.len(), "{alerts:?} {runbooks:?}");

@@ -1,4 +1,5 @@
-# Alerts for Konsul. Each names its runbook, a file that the package installs on every host. For each, tests/ has a case that fires and one that does not.
+# Alerts for Konsul. Each links to its runbook on the web page of the node that Prometheus' external label runbook_host names.
+# For each, tests/ has a case that fires and one that does not.
 #
 # Nodes add the labels `cluster`, `cluster_id` and `node` to every series. Several clusters may have the same name, but not the
 # same id. No rule depends on the name of the scrape job.
@@ -55,7 +56,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} has a problem: {{ $labels.reason }} ({{ $value }})"
           description: "The web page and `sudo konsulctl doctor` name the hosts, the cause and the next step."
-          runbook_url: file:///usr/share/konsul/runbooks/{{ $labels.runbook }}
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/{{ $labels.runbook }}'
 
   - name: konsul-consensus
     rules:
@@ -70,7 +71,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} has no leader: writes fail"
           description: "No node of the cluster has led for 30 s. Writes and default reads fail; stale reads work."
-          runbook_url: file:///usr/share/konsul/runbooks/no-leader.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/no-leader.md'
       - alert: KonsulSplitBrain
         # An old leader and its successor may overlap in one scrape.
         expr: sum by (cluster, cluster_id) (konsul_raft_is_leader) > 1
@@ -79,7 +80,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: {{ $value }} nodes report that they lead"
           description: "More than one node has reported for 30 s that a majority acknowledges it as the leader."
-          runbook_url: file:///usr/share/konsul/runbooks/split-brain.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/split-brain.md'
       - alert: KonsulClusterSplit
         # Also fires if Prometheus reaches only the side that was recovered.
         expr: max by (cluster, cluster_id) (konsul_problems{reason="split_brain"}) > 0
@@ -88,7 +89,7 @@ groups:
         annotations:
           summary: "Former members continue {{ $labels.cluster }} separately"
           description: "Both sides may accept writes since a recovery. Send all clients to one side."
-          runbook_url: file:///usr/share/konsul/runbooks/split-brain.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/split-brain.md'
       - alert: KonsulQuorumLost
         expr: |
           cluster:konsul_members_heard:count
@@ -101,7 +102,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: only {{ $value }} nodes answer, fewer than a majority"
           description: "Without a majority every write fails. Start the other nodes before you do anything else."
-          runbook_url: file:///usr/share/konsul/runbooks/quorum-loss.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/quorum-loss.md'
       - alert: KonsulQuorumAtRisk
         expr: |
           max by (cluster, cluster_id) (konsul_autopilot_failure_tolerance) < max by (cluster, cluster_id) (konsul_autopilot_intended_tolerance)
@@ -111,7 +112,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} survives {{ $value }} more failures, fewer than intended"
           description: "A voter is down, unhealthy, or was never added. The cluster works, with less in reserve."
-          runbook_url: file:///usr/share/konsul/runbooks/quorum-at-risk.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/quorum-at-risk.md'
       - alert: KonsulNoToleranceLeft
         expr: |
           max by (cluster, cluster_id) (konsul_autopilot_failure_tolerance) == 0
@@ -122,7 +123,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: the next failure stops the cluster"
           description: "If one more voter fails, every write fails."
-          runbook_url: file:///usr/share/konsul/runbooks/quorum-at-risk.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/quorum-at-risk.md'
       - alert: KonsulNodeDown
         expr: |
           max by (cluster, cluster_id) (konsul_raft_members) - cluster:konsul_members_heard:count > 0
@@ -133,7 +134,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: {{ $value }} members do not answer Prometheus or the leader"
           description: "The members are down, cut off, or not among the targets of Prometheus."
-          runbook_url: file:///usr/share/konsul/runbooks/node-down.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/node-down.md'
       - alert: KonsulFrequentElections
         expr: |
           max by (cluster, cluster_id) (increase(konsul_raft_leader_changes_total[15m])) >= 4
@@ -143,7 +144,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} changed its leader {{ $value | humanize }} times in 15 minutes"
           description: "Each change stops writes for about a second. Usual causes: a slow disk, the network, or a host without free CPU time."
-          runbook_url: file:///usr/share/konsul/runbooks/frequent-elections.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/frequent-elections.md'
       - alert: KonsulNoProgress
         expr: konsul_raft_progress_wait_seconds > 10
         for: 1m
@@ -151,7 +152,7 @@ groups:
         annotations:
           summary: "A log entry has waited for {{ $value | humanizeDuration }} on {{ $labels.node }} of {{ $labels.cluster }}"
           description: "The node does not keep up. Its state is outdated, and the cluster cannot count on it. If it leads, writes wait."
-          runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replication-lag.md'
       - alert: KonsulReplicationLagHigh
         expr: |
           max by (cluster, cluster_id, peer) (konsul_raft_replication_lag_seconds) > 10
@@ -161,7 +162,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: peer {{ $labels.peer }} is {{ $value | humanizeDuration }} behind"
           description: "The peer has been more than 10 s behind the leader for 2 minutes."
-          runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replication-lag.md'
       - alert: KonsulReplicationStuck
         expr: |
           max by (cluster, cluster_id, peer) (konsul_raft_replication_lag_seconds) > 10
@@ -171,7 +172,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: peer {{ $labels.peer }} does not catch up, {{ $value | humanizeDuration }} behind"
           description: "The peer has been behind for 10 minutes. It cannot take over if the leader fails."
-          runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replication-lag.md'
       - alert: KonsulFollowerCannotCatchUp
         expr: sum by (cluster, cluster_id, node) (increase(konsul_raft_snapshots_total{op="install"}[1h])) >= 3
         for: 5m
@@ -179,7 +180,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} received {{ $value | humanize }} snapshots in an hour"
           description: "The node repeatedly falls behind the oldest entry of the leader's log and starts again from a snapshot."
-          runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replication-lag.md'
       - alert: KonsulRestoreOutlastsLog
         expr: |
           max by (cluster, cluster_id, node) (konsul_raft_snapshot_last_restore_seconds)
@@ -189,7 +190,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} took {{ $value | humanizeDuration }} for its last restore"
           description: "The log reaches back less than twice that time. A node that restores a snapshot may soon never catch up. Raise raft.keep_entries."
-          runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replication-lag.md'
       - alert: KonsulPeerRttHigh
         expr: |
           histogram_quantile(0.99, sum by (cluster, cluster_id, peer, le) (rate(konsul_raft_peer_rtt_seconds_bucket[5m]))) > 0.26
@@ -198,7 +199,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: a heartbeat to peer {{ $labels.peer }} takes {{ $value | humanizeDuration }}"
           description: "One heartbeat in a hundred has a round-trip time above 260 ms. Slower ones cause elections."
-          runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replication-lag.md'
       - alert: KonsulClockSkew
         expr: |
           max by (cluster, cluster_id, node) (abs(konsul_node_time_seconds - timestamp(konsul_node_time_seconds))) > 0.5
@@ -207,7 +208,7 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.node }} differs by {{ $value | humanizeDuration }} from that of Prometheus"
           description: "Certificates and join tokens depend on the clock. Replication does not."
-          runbook_url: file:///usr/share/konsul/runbooks/clock-skew.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/clock-skew.md'
       - alert: KonsulVersionSkewLong
         expr: count by (cluster, cluster_id) (count by (cluster, cluster_id, version) (konsul_build_info)) > 1
         for: 6h
@@ -215,7 +216,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} has run {{ $value }} versions side by side for 6 hours"
           description: "An upgrade was not finished, or one node was forgotten."
-          runbook_url: file:///usr/share/konsul/runbooks/version-skew.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/version-skew.md'
       - alert: KonsulRestartMissing
         expr: max by (cluster, cluster_id, node) (konsul_program_replaced) == 1
         for: 1h
@@ -223,7 +224,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} has run the old binary for an hour after an upgrade"
           description: "The package restarts the service only when the cluster can do without this node, and tries again every 5 minutes."
-          runbook_url: file:///usr/share/konsul/runbooks/version-skew.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/version-skew.md'
 
   - name: konsul-disk
     rules:
@@ -234,7 +235,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} refuses new data: its disk or its state is full"
           description: "If this node leads, the whole cluster refuses writes that add data. Reads and deletes work. Free space, or let another node lead."
-          runbook_url: file:///usr/share/konsul/runbooks/disk-full.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/disk-full.md'
       - alert: KonsulDiskFillPredicted
         expr: predict_linear(konsul_store_free_bytes[1h], 4 * 3600) < 0
         for: 10m
@@ -242,7 +243,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.node }} of {{ $labels.cluster }} will be full within 4 hours"
           description: "This continues the trend of the last hour. Below storage.free_reserve the node refuses new data."
-          runbook_url: file:///usr/share/konsul/runbooks/disk-full.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/disk-full.md'
       - alert: KonsulMapNearlyFull
         expr: konsul_store_map_used_bytes / konsul_store_map_bytes > 0.8
         for: 10m
@@ -250,7 +251,7 @@ groups:
         annotations:
           summary: "The state on {{ $labels.node }} of {{ $labels.cluster }} has reached {{ $value | humanizePercentage }} of storage.map_size"
           description: "Shortly before 100 % the cluster refuses new data. Delete keys, or raise storage.map_size on every node and restart one after the other."
-          runbook_url: file:///usr/share/konsul/runbooks/disk-full.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/disk-full.md'
       - alert: KonsulMapFull
         expr: konsul_store_map_used_bytes / konsul_store_map_bytes > 0.95
         for: 5m
@@ -258,7 +259,7 @@ groups:
         annotations:
           summary: "The state on {{ $labels.node }} of {{ $labels.cluster }} has reached {{ $value | humanizePercentage }} of storage.map_size"
           description: "The cluster refuses new data now or very soon. Delete keys, or raise storage.map_size on every node and restart one after the other."
-          runbook_url: file:///usr/share/konsul/runbooks/disk-full.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/disk-full.md'
       - alert: KonsulMapFillPredicted
         expr: predict_linear(konsul_store_map_used_bytes[1h], 4 * 3600) > konsul_store_map_bytes
         for: 10m
@@ -266,7 +267,7 @@ groups:
         annotations:
           summary: "The state on {{ $labels.node }} of {{ $labels.cluster }} will reach storage.map_size within 4 hours"
           description: "This continues the trend of the last hour."
-          runbook_url: file:///usr/share/konsul/runbooks/disk-full.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/disk-full.md'
       - alert: KonsulFsyncSlow
         expr: |
           histogram_quantile(0.99, sum by (cluster, cluster_id, node, le) (rate(konsul_raft_log_fsync_seconds_bucket[5m]))) > 0.1
@@ -275,7 +276,7 @@ groups:
         annotations:
           summary: "A log flush on {{ $labels.node }} of {{ $labels.cluster }} takes {{ $value | humanizeDuration }}"
           description: "One flush in a hundred takes longer than 0.1 s. Writes wait for it."
-          runbook_url: file:///usr/share/konsul/runbooks/slow-disk.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/slow-disk.md'
       - alert: KonsulFsyncVerySlow
         expr: |
           histogram_quantile(0.99, sum by (cluster, cluster_id, node, le) (rate(konsul_raft_log_fsync_seconds_bucket[5m]))) > 1
@@ -284,7 +285,7 @@ groups:
         annotations:
           summary: "A log flush on {{ $labels.node }} of {{ $labels.cluster }} takes {{ $value | humanizeDuration }}"
           description: "One flush in a hundred takes longer than a second: the disk is failing or overloaded."
-          runbook_url: file:///usr/share/konsul/runbooks/slow-disk.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/slow-disk.md'
       - alert: KonsulApplySlow
         expr: |
           histogram_quantile(0.99, sum by (cluster, cluster_id, node, le) (rate(konsul_raft_apply_latency_ms_bucket[5m]))) > 150
@@ -293,7 +294,7 @@ groups:
         annotations:
           summary: "A write through {{ $labels.node }} of {{ $labels.cluster }} takes {{ $value | humanize }} ms"
           description: "One write in a hundred takes longer than 150 ms."
-          runbook_url: file:///usr/share/konsul/runbooks/slow-disk.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/slow-disk.md'
       - alert: KonsulStateDigestMismatch
         expr: increase(konsul_raft_state_digest_mismatch_total[30m]) > 0
         for: 0m
@@ -301,7 +302,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: the nodes have different data, as {{ $labels.node }} found"
           description: "The same log made different states, so data is damaged on a node. A node that differs from the majority is fenced; without a majority none is."
-          runbook_url: file:///usr/share/konsul/runbooks/corrupted-storage.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/corrupted-storage.md'
       # Excludes clusters that are configured to compare less often than twice an hour, or only on request.
       - alert: KonsulStatesNotCompared
         expr: |
@@ -314,7 +315,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: the data of the nodes is not compared"
           description: "For an hour no comparison found a majority with the same state. Damaged data on a node would stay unnoticed."
-          runbook_url: file:///usr/share/konsul/runbooks/corrupted-storage.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/corrupted-storage.md'
       - alert: KonsulNodeFenced
         expr: konsul_raft_fenced == 1
         for: 1m
@@ -322,7 +323,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} is fenced: it answers no clients"
           description: "The state of this node differs from that of the majority. It stays fenced until its state is rebuilt and compared."
-          runbook_url: file:///usr/share/konsul/runbooks/corrupted-storage.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/corrupted-storage.md'
       - alert: KonsulSnapshotDamaged
         expr: increase(konsul_raft_snapshot_damaged_total[1h]) > 0
         for: 0m
@@ -330,7 +331,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} found a damaged snapshot"
           description: "A checksum was wrong. The node set the snapshot aside and continues. Check its disk."
-          runbook_url: file:///usr/share/konsul/runbooks/corrupted-storage.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/corrupted-storage.md'
 
   - name: konsul-requests
     rules:
@@ -343,7 +344,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.cluster }} fail"
           description: "More than one response in a hundred was a 5xx for 10 minutes."
-          runbook_url: file:///usr/share/konsul/runbooks/request-errors.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/request-errors.md'
       - alert: KonsulRequestsFail
         expr: |
           sum by (cluster, cluster_id) (rate(konsul_http_requests_total{code=~"5.."}[5m]))
@@ -353,7 +354,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.cluster }} fail"
           description: "More than one response in twenty was a 5xx for 5 minutes."
-          runbook_url: file:///usr/share/konsul/runbooks/request-errors.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/request-errors.md'
 
   - name: konsul-identity
     rules:
@@ -365,7 +366,7 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.node }} of {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}"
           description: "It should have been renewed already. After it expires, no other node accepts connections from this one."
-          runbook_url: file:///usr/share/konsul/runbooks/certificates.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/certificates.md'
       - alert: KonsulCertExpiresSoon
         expr: konsul_tls_cert_not_after_timestamp_seconds{cert="node"} - time() < 8 * 3600
         for: 5m
@@ -373,7 +374,7 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.node }} of {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}"
           description: "After it expires, no other node accepts connections from this one."
-          runbook_url: file:///usr/share/konsul/runbooks/certificates.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/certificates.md'
       - alert: KonsulAuthorityExpiring
         expr: |
           min by (cluster, cluster_id, cert) (konsul_tls_cert_not_after_timestamp_seconds{cert="authority"}) - time() < 30 * 86400
@@ -382,7 +383,7 @@ groups:
         annotations:
           summary: "The certificate authority of {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}"
           description: "No certificate is valid for longer than its CA. Rotate the CA: konsulctl ca rotate."
-          runbook_url: file:///usr/share/konsul/runbooks/certificates.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/certificates.md'
       - alert: KonsulRenewalFailing
         expr: increase(konsul_tls_renewals_total{result="failed"}[1h]) > 0
         for: 10m
@@ -390,7 +391,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} could not renew its certificate"
           description: "The node retries. If no attempt succeeds, the certificate expires."
-          runbook_url: file:///usr/share/konsul/runbooks/certificates.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/certificates.md'
       - alert: KonsulReloadRefused
         expr: sum by (cluster, cluster_id, node, of) (increase(konsul_reloads_total{result="refused"}[15m])) > 0
         for: 0m
@@ -398,7 +399,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} refused new {{ $labels.of }}"
           description: "The new files have a mistake, so the old ones stay in use. The log and /health/ready name the mistake."
-          runbook_url: file:///usr/share/konsul/runbooks/certificates.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/certificates.md'
       - alert: KonsulDuplicateProcess
         expr: sum by (cluster, cluster_id) (increase(konsul_duplicate_processes_total[1h])) > 0
         for: 0m
@@ -406,7 +407,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: two processes have the identity of one node"
           description: "The disk of a member was copied, and both copies run. The second one was rejected. The audit names both addresses."
-          runbook_url: file:///usr/share/konsul/runbooks/node-down.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/node-down.md'
       - alert: KonsulJoinsRefused
         expr: sum by (cluster, cluster_id) (increase(konsul_join_attempts_total{result!="granted"}[15m])) > 5
         for: 0m
@@ -414,7 +415,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} refused {{ $value | humanize }} attempts to join in 15 minutes"
           description: "A host uses an old token, or an attacker guesses tokens."
-          runbook_url: file:///usr/share/konsul/runbooks/add-node.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/add-node.md'
 
   - name: konsul-backup
     rules:
@@ -427,7 +428,7 @@ groups:
         annotations:
           summary: "The last backup of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old"
           description: "No backup succeeded for two days. After a disaster, everything written since then would be lost."
-          runbook_url: file:///usr/share/konsul/runbooks/backup-restore.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/backup-restore.md'
       - alert: KonsulBackupNever
         # Only clusters that existed two days ago.
         expr: |
@@ -439,7 +440,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} has no backup"
           description: "The cluster is older than two days, and no backup was ever reported. After a disaster everything would be lost."
-          runbook_url: file:///usr/share/konsul/runbooks/backup-restore.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/backup-restore.md'
       - alert: KonsulBackupUnverified
         expr: |
           time() - (
@@ -451,7 +452,7 @@ groups:
         annotations:
           summary: "No backup of {{ $labels.cluster }} was tested for a week"
           description: "Backups exist, but none was restored as a test. They may be unusable."
-          runbook_url: file:///usr/share/konsul/runbooks/backup-restore.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/backup-restore.md'
       - alert: KonsulBackupFailing
         # The problem outlasts a restart, and stays until the job succeeds. The counter also has the failures without a leader, which
         # matter only if the job has not succeeded on the same day.
@@ -469,7 +470,7 @@ groups:
         annotations:
           summary: "A backup of {{ $labels.cluster }} failed ({{ $labels.kind }})"
           description: "base: no archive was saved. rehearsal: the saved archive could not be restored as a test. The unit retries for an hour."
-          runbook_url: file:///usr/share/konsul/runbooks/backup-restore.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/backup-restore.md'
       - alert: KonsulLogNotKept
         # Only where the log is kept at all.
         expr: |
@@ -479,7 +480,7 @@ groups:
         annotations:
           summary: "The log of {{ $labels.cluster }} has not been archived for {{ $value | humanizeDuration }}"
           description: "If all hosts were lost now, everything written since then would be lost with them."
-          runbook_url: file:///usr/share/konsul/runbooks/deleted-by-mistake.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/deleted-by-mistake.md'
       - alert: KonsulRecoveryEpochChanged
         expr: changes(konsul_recovery_epoch[1h]) > 0
         for: 0m
@@ -487,7 +488,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} was recovered without a majority, as {{ $labels.node }} reports"
           description: "An operator continued the cluster with one node. Writes may be lost, and older nodes are rejected."
-          runbook_url: file:///usr/share/konsul/runbooks/quorum-loss.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/quorum-loss.md'
 
   - name: konsul-services
     rules:
@@ -501,7 +502,7 @@ groups:
         annotations:
           summary: "{{ $value }} services of {{ $labels.cluster }} have no instance that works"
           description: "Clients that look for them by DNS or by health find nothing. `konsulctl services` shows which ones they are."
-          runbook_url: file:///usr/share/konsul/runbooks/services-failing.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/services-failing.md'
       - alert: KonsulAgentsSilent
         # Hosts that are gone for good are silent, too, until they are removed. They do not fall silent at the same time.
         expr: |
@@ -512,7 +513,7 @@ groups:
         annotations:
           summary: "{{ $value }} agents of {{ $labels.cluster }} are silent, many since the same time"
           description: "The network has probably failed, and not the hosts. After a minute their services are no longer found."
-          runbook_url: file:///usr/share/konsul/runbooks/agent-silent.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/agent-silent.md'
       - alert: KonsulAgentDown
         expr: |
           max by (cluster, cluster_id) (konsul_agents_silent) > 0
@@ -522,7 +523,7 @@ groups:
         annotations:
           summary: "Silent agents in {{ $labels.cluster }}: {{ $value }}"
           description: "Their services are not found. Start each host, or remove it from the cluster."
-          runbook_url: file:///usr/share/konsul/runbooks/agent-silent.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/agent-silent.md'
       - alert: KonsulChecksLate
         expr: sum by (cluster, cluster_id, node) (increase(konsul_agent_checks_late_total[10m])) > 10
         for: 10m
@@ -530,7 +531,7 @@ groups:
         annotations:
           summary: "Health checks on {{ $labels.node }} of {{ $labels.cluster }} are late: {{ $value | humanize }} in 10 minutes"
           description: "Too many slow checks run at the same time. The host notices failures of its services too late."
-          runbook_url: file:///usr/share/konsul/runbooks/services-failing.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/services-failing.md'
       - alert: KonsulDefinitionErrors
         expr: max by (cluster, cluster_id, node) (konsul_agent_definition_errors) > 0
         for: 5m
@@ -538,7 +539,7 @@ groups:
         annotations:
           summary: "{{ $value }} mistakes in the service definitions on {{ $labels.node }} of {{ $labels.cluster }}"
           description: "Definitions with a mistake are not in force. The log of the service names the file and the line."
-          runbook_url: file:///usr/share/konsul/runbooks/services-failing.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/services-failing.md'
       - alert: KonsulSessionsEnding
         expr: sum by (cluster, cluster_id) (increase(konsul_sessions_ended_total{reason!="client"}[10m])) > 20
         for: 5m
@@ -546,7 +547,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} sessions of {{ $labels.cluster }} were ended in 10 minutes, not by their clients"
           description: "Clients lose their locks: they die, hang, or do not reach the cluster, or their checks fail."
-          runbook_url: file:///usr/share/konsul/runbooks/sessions-ending.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/sessions-ending.md'
       - alert: KonsulClientsRefused
         expr: |
           sum by (cluster, cluster_id) (
@@ -557,7 +558,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} requests to {{ $labels.cluster }} were refused in 10 minutes for lack of permissions"
           description: "A client has the wrong token or too few permissions, or probes what a token allows."
-          runbook_url: file:///usr/share/konsul/runbooks/access-denied.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/access-denied.md'
       - alert: KonsulTokensRefused
         expr: |
           sum by (cluster, cluster_id) (
@@ -568,7 +569,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} requests to {{ $labels.cluster }} for signed tokens had a wrong secret in 10 minutes"
           description: "An application has an old secret, or someone guesses secrets. The audit names client and address."
-          runbook_url: file:///usr/share/konsul/runbooks/tokens-refused.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/tokens-refused.md'
       - alert: KonsulTokensUnavailable
         expr: |
           sum by (cluster, cluster_id, node) (
@@ -579,7 +580,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} could not sign {{ $value | humanize }} tokens in 5 minutes"
           description: "There is no leader, the node lacks a sealing key, or applications request more tokens than it can sign."
-          runbook_url: file:///usr/share/konsul/runbooks/tokens-refused.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/tokens-refused.md'
       - alert: KonsulSigningKeysOld
         expr: max by (cluster, cluster_id) (konsul_issuer_rotation_overdue_seconds) > 86400
         for: 10m
@@ -587,7 +588,7 @@ groups:
         annotations:
           summary: "The signing keys of {{ $labels.cluster }} should have been rotated {{ $value | humanizeDuration }} ago"
           description: "The leader waits while the clocks of the voters differ by more than a minute."
-          runbook_url: file:///usr/share/konsul/runbooks/tokens-refused.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/tokens-refused.md'
       - alert: KonsulDnsFailing
         expr: |
           sum by (cluster, cluster_id, node) (rate(konsul_dns_queries_total{result="failed"}[5m]))
@@ -597,7 +598,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} answers {{ $value | humanizePercentage }} of the DNS queries with an error"
           description: "The node cannot serve its state. Applications on this host cannot resolve services by name."
-          runbook_url: file:///usr/share/konsul/runbooks/dns-failing.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/dns-failing.md'
 
       - alert: KonsulDnsRecursorFailing
         expr: |
@@ -609,4 +610,4 @@ groups:
         annotations:
           summary: "A DNS recursor of {{ $labels.node }} in {{ $labels.cluster }} fails"
           description: "A recursor does not reply, or over a quarter of the lookups of other names fail. The log of the node names the recursors."
-          runbook_url: file:///usr/share/konsul/runbooks/dns-failing.md
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/dns-failing.md'

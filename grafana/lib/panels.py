@@ -156,9 +156,9 @@ def table(
                   custom=custom, overrides=overrides, transformations=transformations, runbook=runbook)
 
 
-def row(title: str) -> Json:
-    """A heading."""
-    return {"type": "row", "title": title, "collapsed": False, "gridPos": {"x": 0, "y": 0, "w": WIDTH, "h": 1}, "panels": []}
+def row(title: str, *, collapsed: bool = False) -> Json:
+    """A heading. A collapsed one hides the panels up to the next heading, for those that a small cluster rarely needs."""
+    return {"type": "row", "title": title, "collapsed": collapsed, "gridPos": {"x": 0, "y": 0, "w": WIDTH, "h": 1}, "panels": []}
 
 
 def values(pairs: dict[str, tuple[str, str]]) -> list[Json]:
@@ -168,14 +168,24 @@ def values(pairs: dict[str, tuple[str, str]]) -> list[Json]:
 
 
 def _placed(panels: Sequence[Json]) -> Iterator[Json]:
+    """Grafana keeps the panels of a collapsed row inside of it, at the places that they get when it opens."""
     x = y = height = 0
-    for number, panel in enumerate(panels, start=1):
+    collapsed: Json | None = None
+    for number, unnumbered in enumerate(panels, start=1):
+        panel = {"id": number, **unnumbered}
         place = panel["gridPos"]
+        if panel["type"] == "row" and collapsed:
+            x, y, height, collapsed = WIDTH, collapsed["gridPos"]["y"], 1, None
         if x + place["w"] > WIDTH:
             x, y, height = 0, y + height, 0
         place["x"], place["y"] = x, y
         x, height = x + place["w"], max(height, place["h"])
-        yield {"id": number, **panel}
+        if collapsed:
+            collapsed["panels"].append(panel)
+            continue
+        if panel.get("collapsed"):
+            collapsed = panel
+        yield panel
 
 
 def _variable(name: str, label: str, expr: str, *, multi: bool) -> Json:

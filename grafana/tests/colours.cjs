@@ -42,7 +42,7 @@ function* faults(panel) {
 }
 
 function check(files) {
-  const panels = files.flatMap((file) => JSON.parse(readFileSync(file, "utf8")).panels);
+  const panels = files.flatMap((file) => JSON.parse(readFileSync(file, "utf8")).panels).flatMap((panel) => panel.panels ?? panel);
   // The check has to notice a planted fault.
   const planted = structuredClone(panels.find((panel) => panel.options?.colorMode === "background"));
   planted.fieldConfig.defaults.mappings = [];

@@ -170,9 +170,10 @@ class Prometheus:
 def panels():
     """(page, panel, query) of every dashboard."""
     for path in sorted((ROOT / "grafana/dashboards").glob("*.json")):
-        for panel in json.loads(path.read_text())["panels"]:
-            for target in panel.get("targets", []):
-                yield path.stem, panel["title"], target["expr"]
+        for outer in json.loads(path.read_text())["panels"]:
+            for panel in [outer, *outer.get("panels", [])]:
+                for target in panel.get("targets", []):
+                    yield path.stem, panel["title"], target["expr"]
 
 
 def filled(expr, labels):

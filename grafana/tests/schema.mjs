@@ -57,7 +57,7 @@ function check(file, version, { dashboard, panels }) {
   const page = JSON.parse(readFileSync(file, "utf8"));
   const at = `${basename(file)} for ${version}: `;
   const found = faults(dashboard, page, at);
-  for (const panel of page.panels.filter((panel) => panel.type !== "row")) {
+  for (const panel of page.panels.flatMap((panel) => panel.panels ?? panel)) {
     const where = `${at}panel "${panel.title}" `;
     const known = panels[panel.type];
     if (!known) {

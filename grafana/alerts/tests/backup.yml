@@ -16,7 +16,7 @@ tests:
             exp_annotations:
               summary: "The last backup of c is 2d 12h 0m 0s old"
               description: "No backup succeeded for two days. After a disaster, everything written since then would be lost."
-              runbook_url: file:///usr/share/konsul/runbooks/backup-restore.md
+              runbook_url: http://localhost:8500/ui/runbooks/backup-restore.md
 
   - name: backups that are verified, and some that never were
     interval: 4h
@@ -33,7 +33,7 @@ tests:
             exp_annotations:
               summary: "No backup of c was tested for a week"
               description: "Backups exist, but none was restored as a test. They may be unusable."
-              runbook_url: file:///usr/share/konsul/runbooks/backup-restore.md
+              runbook_url: http://localhost:8500/ui/runbooks/backup-restore.md
 
   - name: backups that come about, and one that failed
     interval: 10m
@@ -52,7 +52,7 @@ tests:
             exp_annotations:
               summary: "A backup of c failed (base)"
               description: "base: no archive was saved. rehearsal: the saved archive could not be restored as a test. The unit retries for an hour."
-              runbook_url: file:///usr/share/konsul/runbooks/backup-restore.md
+              runbook_url: http://localhost:8500/ui/runbooks/backup-restore.md
 
   - name: a cluster that goes on as it was, and one that was recovered by force
     interval: 1m
@@ -68,7 +68,7 @@ tests:
             exp_annotations:
               summary: "c was recovered without a majority, as n1 reports"
               description: "An operator continued the cluster with one node. Writes may be lost, and older nodes are rejected."
-              runbook_url: file:///usr/share/konsul/runbooks/quorum-loss.md
+              runbook_url: http://localhost:8500/ui/runbooks/quorum-loss.md
 
   - name: a cluster that never had a backup, one that had, and one of yesterday
     interval: 5m
@@ -89,7 +89,7 @@ tests:
             exp_annotations:
               summary: "c has no backup"
               description: "The cluster is older than two days, and no backup was ever reported. After a disaster everything would be lost."
-              runbook_url: file:///usr/share/konsul/runbooks/backup-restore.md
+              runbook_url: http://localhost:8500/ui/runbooks/backup-restore.md
 
   - name: a log that is kept, and one that stopped being kept
     interval: 1m
@@ -105,4 +105,4 @@ tests:
             exp_annotations:
               summary: "The log of c has not been archived for 35m 0s"
               description: "If all hosts were lost now, everything written since then would be lost with them."
-              runbook_url: file:///usr/share/konsul/runbooks/deleted-by-mistake.md
+              runbook_url: http://localhost:8500/ui/runbooks/deleted-by-mistake.md

@@ -18,7 +18,7 @@ tests:
             exp_annotations: &c_has_no_leader
               summary: "c has no leader: writes fail"
               description: "No node of the cluster has led for 30 s. Writes and default reads fail; stale reads work."
-              runbook_url: file:///usr/share/konsul/runbooks/no-leader.md
+              runbook_url: http://localhost:8500/ui/runbooks/no-leader.md
 
   - name: a fail-over of a few seconds
     interval: 10s
@@ -49,7 +49,7 @@ tests:
             exp_annotations:
               summary: "c: only 0 nodes answer, fewer than a majority"
               description: "Without a majority every write fails. Start the other nodes before you do anything else."
-              runbook_url: file:///usr/share/konsul/runbooks/quorum-loss.md
+              runbook_url: http://localhost:8500/ui/runbooks/quorum-loss.md
 
   - name: two leaders for one scrape, then for long; another cluster has its own
     interval: 10s
@@ -67,7 +67,7 @@ tests:
             exp_annotations:
               summary: "c: 2 nodes report that they lead"
               description: "More than one node has reported for 30 s that a majority acknowledges it as the leader."
-              runbook_url: file:///usr/share/konsul/runbooks/split-brain.md
+              runbook_url: http://localhost:8500/ui/runbooks/split-brain.md
 
   - name: of three nodes one is gone, then two
     interval: 30s
@@ -87,7 +87,7 @@ tests:
             exp_annotations:
               summary: "c: 1 members do not answer Prometheus or the leader"
               description: "The members are down, cut off, or not among the targets of Prometheus."
-              runbook_url: file:///usr/share/konsul/runbooks/node-down.md
+              runbook_url: http://localhost:8500/ui/runbooks/node-down.md
       - { eval_time: 15m, alertname: KonsulQuorumLost, exp_alerts: [] }
       - eval_time: 17m
         alertname: KonsulQuorumLost
@@ -96,7 +96,7 @@ tests:
             exp_annotations:
               summary: "c: only 1 nodes answer, fewer than a majority"
               description: "Without a majority every write fails. Start the other nodes before you do anything else."
-              runbook_url: file:///usr/share/konsul/runbooks/quorum-loss.md
+              runbook_url: http://localhost:8500/ui/runbooks/quorum-loss.md
 
   - name: five voters lose one, then another; followers know nothing
     interval: 1m
@@ -118,7 +118,7 @@ tests:
             exp_annotations:
               summary: "c survives 1 more failures, fewer than intended"
               description: "A voter is down, unhealthy, or was never added. The cluster works, with less in reserve."
-              runbook_url: file:///usr/share/konsul/runbooks/quorum-at-risk.md
+              runbook_url: http://localhost:8500/ui/runbooks/quorum-at-risk.md
       - eval_time: 30m
         alertname: KonsulNoToleranceLeft
         exp_alerts:
@@ -126,7 +126,7 @@ tests:
             exp_annotations:
               summary: "c: the next failure stops the cluster"
               description: "If one more voter fails, every write fails."
-              runbook_url: file:///usr/share/konsul/runbooks/quorum-at-risk.md
+              runbook_url: http://localhost:8500/ui/runbooks/quorum-at-risk.md
 
   - name: one change of leader, and one every two minutes
     interval: 1m
@@ -143,7 +143,7 @@ tests:
             exp_annotations:
               summary: "c changed its leader 7.5 times in 15 minutes"
               description: "Each change stops writes for about a second. Usual causes: a slow disk, the network, or a host without free CPU time."
-              runbook_url: file:///usr/share/konsul/runbooks/frequent-elections.md
+              runbook_url: http://localhost:8500/ui/runbooks/frequent-elections.md
 
   - name: a node without progress, and one with a slow disk
     interval: 10s
@@ -159,7 +159,7 @@ tests:
             exp_annotations:
               summary: "A log entry has waited for 2m 0s on n2 of c"
               description: "The node does not keep up. Its state is outdated, and the cluster cannot count on it. If it leads, writes wait."
-              runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
+              runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
 
   - name: a peer that lacks one old entry, one that lacks many new ones, and one that is off for some minutes
     interval: 10s
@@ -179,7 +179,7 @@ tests:
             exp_annotations:
               summary: "c: peer 2 is 30s behind"
               description: "The peer has been more than 10 s behind the leader for 2 minutes."
-              runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
+              runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
       - { eval_time: 4m, alertname: KonsulReplicationStuck, exp_alerts: [] }
       - eval_time: 12m
         alertname: KonsulReplicationStuck
@@ -188,7 +188,7 @@ tests:
             exp_annotations:
               summary: "c: peer 2 does not catch up, 30s behind"
               description: "The peer has been behind for 10 minutes. It cannot take over if the leader fails."
-              runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
+              runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
 
   - name: one snapshot taken, and four in an hour
     interval: 1m
@@ -205,7 +205,7 @@ tests:
             exp_annotations:
               summary: "n3 of c received 4 snapshots in an hour"
               description: "The node repeatedly falls behind the oldest entry of the leader's log and starts again from a snapshot."
-              runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
+              runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
 
   - name: a restore of a second and one of two minutes, of a log of three minutes and one of hours
     interval: 1m
@@ -223,7 +223,7 @@ tests:
             exp_annotations:
               summary: "n3 of c took 2m 0s for its last restore"
               description: "The log reaches back less than twice that time. A node that restores a snapshot may soon never catch up. Raise raft.keep_entries."
-              runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
+              runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
 
   - name: heartbeats of a millisecond, and of half a second
     interval: 1m
@@ -242,7 +242,7 @@ tests:
             exp_annotations:
               summary: "c: a heartbeat to peer 3 takes 509.4ms"
               description: "One heartbeat in a hundred has a round-trip time above 260 ms. Slower ones cause elections."
-              runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
+              runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
 
   - name: a clock that is right, and one that is two seconds behind
     interval: 1m
@@ -258,4 +258,4 @@ tests:
             exp_annotations:
               summary: "The clock of n2 differs by 2s from that of Prometheus"
               description: "Certificates and join tokens depend on the clock. Replication does not."
-              runbook_url: file:///usr/share/konsul/runbooks/clock-skew.md
+              runbook_url: http://localhost:8500/ui/runbooks/clock-skew.md

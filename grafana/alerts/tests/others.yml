@@ -16,7 +16,7 @@ tests:
             exp_annotations:
               summary: "n2 of c refuses new data: its disk or its state is full"
               description: "If this node leads, the whole cluster refuses writes that add data. Reads and deletes work. Free space, or let another node lead."
-              runbook_url: file:///usr/share/konsul/runbooks/disk-full.md
+              runbook_url: http://localhost:8500/ui/runbooks/disk-full.md
 
   - name: a disk that fills up, and one that stays
     interval: 1m
@@ -32,7 +32,7 @@ tests:
             exp_annotations:
               summary: "The disk of n2 of c will be full within 4 hours"
               description: "This continues the trend of the last hour. Below storage.free_reserve the node refuses new data."
-              runbook_url: file:///usr/share/konsul/runbooks/disk-full.md
+              runbook_url: http://localhost:8500/ui/runbooks/disk-full.md
 
   - name: a map half full, one nearly full, one full, one that fills up
     interval: 1m
@@ -56,7 +56,7 @@ tests:
             exp_annotations:
               summary: "The state on full of c has reached 97% of storage.map_size"
               description: "The cluster refuses new data now or very soon. Delete keys, or raise storage.map_size on every node and restart one after the other."
-              runbook_url: file:///usr/share/konsul/runbooks/disk-full.md
+              runbook_url: http://localhost:8500/ui/runbooks/disk-full.md
       - eval_time: 85m
         alertname: KonsulMapNearlyFull
         exp_alerts:
@@ -64,12 +64,12 @@ tests:
             exp_annotations:
               summary: "The state on full of c has reached 97% of storage.map_size"
               description: "Shortly before 100 % the cluster refuses new data. Delete keys, or raise storage.map_size on every node and restart one after the other."
-              runbook_url: file:///usr/share/konsul/runbooks/disk-full.md
+              runbook_url: http://localhost:8500/ui/runbooks/disk-full.md
           - exp_labels: { severity: warning, cluster: c, node: near }
             exp_annotations:
               summary: "The state on near of c has reached 85% of storage.map_size"
               description: "Shortly before 100 % the cluster refuses new data. Delete keys, or raise storage.map_size on every node and restart one after the other."
-              runbook_url: file:///usr/share/konsul/runbooks/disk-full.md
+              runbook_url: http://localhost:8500/ui/runbooks/disk-full.md
       - eval_time: 85m
         alertname: KonsulMapFillPredicted
         exp_alerts:
@@ -77,7 +77,7 @@ tests:
             exp_annotations:
               summary: "The state on rises of e will reach storage.map_size within 4 hours"
               description: "This continues the trend of the last hour."
-              runbook_url: file:///usr/share/konsul/runbooks/disk-full.md
+              runbook_url: http://localhost:8500/ui/runbooks/disk-full.md
 
   - name: flushes of a millisecond, of 0.2 s and of three seconds
     interval: 1m
@@ -100,12 +100,12 @@ tests:
             exp_annotations:
               summary: "A log flush on slow of c takes 203.8ms"
               description: "One flush in a hundred takes longer than 0.1 s. Writes wait for it."
-              runbook_url: file:///usr/share/konsul/runbooks/slow-disk.md
+              runbook_url: http://localhost:8500/ui/runbooks/slow-disk.md
           - exp_labels: { severity: warning, cluster: c, node: worst }
             exp_annotations:
               summary: "A log flush on worst of c takes 3.26s"
               description: "One flush in a hundred takes longer than 0.1 s. Writes wait for it."
-              runbook_url: file:///usr/share/konsul/runbooks/slow-disk.md
+              runbook_url: http://localhost:8500/ui/runbooks/slow-disk.md
       - eval_time: 20m
         alertname: KonsulFsyncVerySlow
         exp_alerts:
@@ -113,7 +113,7 @@ tests:
             exp_annotations:
               summary: "A log flush on worst of c takes 3.26s"
               description: "One flush in a hundred takes longer than a second: the disk is failing or overloaded."
-              runbook_url: file:///usr/share/konsul/runbooks/slow-disk.md
+              runbook_url: http://localhost:8500/ui/runbooks/slow-disk.md
 
   - name: writes of four milliseconds and of half a second
     interval: 1m
@@ -132,7 +132,7 @@ tests:
             exp_annotations:
               summary: "A write through n2 of c takes 509.4 ms"
               description: "One write in a hundred takes longer than 150 ms."
-              runbook_url: file:///usr/share/konsul/runbooks/slow-disk.md
+              runbook_url: http://localhost:8500/ui/runbooks/slow-disk.md
 
   - name: a snapshot that is damaged
     interval: 1m
@@ -148,7 +148,7 @@ tests:
             exp_annotations:
               summary: "n2 of c found a damaged snapshot"
               description: "A checksum was wrong. The node set the snapshot aside and continues. Check its disk."
-              runbook_url: file:///usr/share/konsul/runbooks/corrupted-storage.md
+              runbook_url: http://localhost:8500/ui/runbooks/corrupted-storage.md
 
   - name: the states differ once, and a node is fenced for half an hour
     interval: 1m
@@ -166,7 +166,7 @@ tests:
             exp_annotations:
               summary: "c: the nodes have different data, as n1 found"
               description: "The same log made different states, so data is damaged on a node. A node that differs from the majority is fenced; without a majority none is."
-              runbook_url: file:///usr/share/konsul/runbooks/corrupted-storage.md
+              runbook_url: http://localhost:8500/ui/runbooks/corrupted-storage.md
       - eval_time: 15m
         alertname: KonsulNodeFenced
         exp_alerts:
@@ -174,7 +174,7 @@ tests:
             exp_annotations:
               summary: "n3 of c is fenced: it answers no clients"
               description: "The state of this node differs from that of the majority. It stays fenced until its state is rebuilt and compared."
-              runbook_url: file:///usr/share/konsul/runbooks/corrupted-storage.md
+              runbook_url: http://localhost:8500/ui/runbooks/corrupted-storage.md
       - { eval_time: 60m, alertname: KonsulStateDigestMismatch, exp_alerts: [] }
       - { eval_time: 60m, alertname: KonsulNodeFenced, exp_alerts: [] }
 
@@ -203,7 +203,7 @@ tests:
             exp_annotations:
               summary: "c: the data of the nodes is not compared"
               description: "For an hour no comparison found a majority with the same state. Damaged data on a node would stay unnoticed."
-              runbook_url: file:///usr/share/konsul/runbooks/corrupted-storage.md
+              runbook_url: http://localhost:8500/ui/runbooks/corrupted-storage.md
 
   - name: one in a thousand requests fails, then one in fifty, then one in ten
     interval: 1m
@@ -221,7 +221,7 @@ tests:
             exp_annotations:
               summary: "2.041% of the requests to c fail"
               description: "More than one response in a hundred was a 5xx for 10 minutes."
-              runbook_url: file:///usr/share/konsul/runbooks/request-errors.md
+              runbook_url: http://localhost:8500/ui/runbooks/request-errors.md
       - eval_time: 80m
         alertname: KonsulRequestsFail
         exp_alerts:
@@ -229,7 +229,7 @@ tests:
             exp_annotations:
               summary: "9.091% of the requests to c fail"
               description: "More than one response in twenty was a 5xx for 5 minutes."
-              runbook_url: file:///usr/share/konsul/runbooks/request-errors.md
+              runbook_url: http://localhost:8500/ui/runbooks/request-errors.md
 
   - name: certificates that are renewed in time, late, and not at all
     interval: 1m
@@ -247,12 +247,12 @@ tests:
             exp_annotations:
               summary: "The certificate of late of c expires in 16h 15m 0s"
               description: "It should have been renewed already. After it expires, no other node accepts connections from this one."
-              runbook_url: file:///usr/share/konsul/runbooks/certificates.md
+              runbook_url: http://localhost:8500/ui/runbooks/certificates.md
           - exp_labels: { severity: warning, cluster: c, node: last, cert: node }
             exp_annotations:
               summary: "The certificate of last of c expires in 5h 8m 20s"
               description: "It should have been renewed already. After it expires, no other node accepts connections from this one."
-              runbook_url: file:///usr/share/konsul/runbooks/certificates.md
+              runbook_url: http://localhost:8500/ui/runbooks/certificates.md
       - eval_time: 25m
         alertname: KonsulCertExpiresSoon
         exp_alerts:
@@ -260,7 +260,7 @@ tests:
             exp_annotations:
               summary: "The certificate of last of c expires in 5h 8m 20s"
               description: "After it expires, no other node accepts connections from this one."
-              runbook_url: file:///usr/share/konsul/runbooks/certificates.md
+              runbook_url: http://localhost:8500/ui/runbooks/certificates.md
 
   - name: an authority with years ahead, and one with days
     interval: 1m
@@ -276,7 +276,7 @@ tests:
             exp_annotations:
               summary: "The certificate authority of c expires in 9d 23h 0m 0s"
               description: "No certificate is valid for longer than its CA. Rotate the CA: konsulctl ca rotate."
-              runbook_url: file:///usr/share/konsul/runbooks/certificates.md
+              runbook_url: http://localhost:8500/ui/runbooks/certificates.md
 
   - name: renewals that succeed, and one that fails
     interval: 1m
@@ -293,7 +293,7 @@ tests:
             exp_annotations:
               summary: "n2 of c could not renew its certificate"
               description: "The node retries. If no attempt succeeds, the certificate expires."
-              runbook_url: file:///usr/share/konsul/runbooks/certificates.md
+              runbook_url: http://localhost:8500/ui/runbooks/certificates.md
 
   - name: certificates that are read again, and broken ones
     interval: 1m
@@ -310,7 +310,7 @@ tests:
             exp_annotations:
               summary: "n1 of c refused new certificates"
               description: "The new files have a mistake, so the old ones stay in use. The log and /health/ready name the mistake."
-              runbook_url: file:///usr/share/konsul/runbooks/certificates.md
+              runbook_url: http://localhost:8500/ui/runbooks/certificates.md
 
   - name: one process for each node, and a copy of one
     interval: 1m
@@ -325,7 +325,7 @@ tests:
             exp_annotations:
               summary: "c: two processes have the identity of one node"
               description: "The disk of a member was copied, and both copies run. The second one was rejected. The audit names both addresses."
-              runbook_url: file:///usr/share/konsul/runbooks/node-down.md
+              runbook_url: http://localhost:8500/ui/runbooks/node-down.md
 
   - name: nodes that join, and an attacker who guesses tokens
     interval: 1m
@@ -341,7 +341,7 @@ tests:
             exp_annotations:
               summary: "c refused 15 attempts to join in 15 minutes"
               description: "A host uses an old token, or an attacker guesses tokens."
-              runbook_url: file:///usr/share/konsul/runbooks/add-node.md
+              runbook_url: http://localhost:8500/ui/runbooks/add-node.md
 
   - name: an upgrade that is finished, and one that is not
     interval: 4m
@@ -359,7 +359,7 @@ tests:
             exp_annotations:
               summary: "c has run 2 versions side by side for 6 hours"
               description: "An upgrade was not finished, or one node was forgotten."
-              runbook_url: file:///usr/share/konsul/runbooks/version-skew.md
+              runbook_url: http://localhost:8500/ui/runbooks/version-skew.md
 
   - name: a restart that came some minutes after the upgrade, and one that did not come
     interval: 5m
@@ -375,4 +375,4 @@ tests:
             exp_annotations:
               summary: "n2 of c has run the old binary for an hour after an upgrade"
               description: "The package restarts the service only when the cluster can do without this node, and tries again every 5 minutes."
-              runbook_url: file:///usr/share/konsul/runbooks/version-skew.md
+              runbook_url: http://localhost:8500/ui/runbooks/version-skew.md

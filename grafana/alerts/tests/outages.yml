@@ -16,7 +16,7 @@ tests:
             exp_annotations: &c_has_no_leader
               summary: "c has no leader: writes fail"
               description: "No node of the cluster has led for 30 s. Writes and default reads fail; stale reads work."
-              runbook_url: file:///usr/share/konsul/runbooks/no-leader.md
+              runbook_url: http://localhost:8500/ui/runbooks/no-leader.md
       - eval_time: 3h
         alertname: KonsulQuorumLost
         exp_alerts:
@@ -24,7 +24,7 @@ tests:
             exp_annotations: &c_has_no_quorum
               summary: "c: only 0 nodes answer, fewer than a majority"
               description: "Without a majority every write fails. Start the other nodes before you do anything else."
-              runbook_url: file:///usr/share/konsul/runbooks/quorum-loss.md
+              runbook_url: http://localhost:8500/ui/runbooks/quorum-loss.md
       - eval_time: 24h
         alertname: KonsulNoLeader
         exp_alerts:
@@ -60,7 +60,7 @@ tests:
             exp_annotations:
               summary: "dc1 has no leader: writes fail"
               description: "No node of the cluster has led for 30 s. Writes and default reads fail; stale reads work."
-              runbook_url: file:///usr/share/konsul/runbooks/no-leader.md
+              runbook_url: http://localhost:8500/ui/runbooks/no-leader.md
       - eval_time: 4h
         alertname: KonsulQuorumLost
         exp_alerts:
@@ -68,7 +68,7 @@ tests:
             exp_annotations:
               summary: "dc1: only 0 nodes answer, fewer than a majority"
               description: "Without a majority every write fails. Start the other nodes before you do anything else."
-              runbook_url: file:///usr/share/konsul/runbooks/quorum-loss.md
+              runbook_url: http://localhost:8500/ui/runbooks/quorum-loss.md
 
   - name: nodes that do not name the id of their cluster are upgraded one after the other
     interval: 1m

@@ -20,7 +20,7 @@ tests:
             exp_annotations:
               summary: "c has a problem: two_voters (1)"
               description: "The web page and `sudo konsulctl doctor` name the hosts, the cause and the next step."
-              runbook_url: file:///usr/share/konsul/runbooks/add-node.md
+              runbook_url: http://localhost:8500/ui/runbooks/add-node.md
       - eval_time: 8m
         alertname: KonsulClusterSplit
         exp_alerts:
@@ -28,7 +28,7 @@ tests:
             exp_annotations:
               summary: "Former members continue c separately"
               description: "Both sides may accept writes since a recovery. Send all clients to one side."
-              runbook_url: file:///usr/share/konsul/runbooks/split-brain.md
+              runbook_url: http://localhost:8500/ui/runbooks/split-brain.md
       - eval_time: 12m
         alertname: KonsulNodeDown
         exp_alerts:
@@ -36,7 +36,7 @@ tests:
             exp_annotations:
               summary: "c: 2 members do not answer Prometheus or the leader"
               description: "The members are down, cut off, or not among the targets of Prometheus."
-              runbook_url: file:///usr/share/konsul/runbooks/node-down.md
+              runbook_url: http://localhost:8500/ui/runbooks/node-down.md
       - eval_time: 40m
         alertname: KonsulBackupFailing
         exp_alerts:
@@ -44,4 +44,4 @@ tests:
             exp_annotations:
               summary: "A backup of c failed (rehearsal)"
               description: "base: no archive was saved. rehearsal: the saved archive could not be restored as a test. The unit retries for an hour."
-              runbook_url: file:///usr/share/konsul/runbooks/backup-restore.md
+              runbook_url: http://localhost:8500/ui/runbooks/backup-restore.md

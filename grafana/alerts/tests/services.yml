@@ -17,7 +17,7 @@ tests:
             exp_annotations:
               summary: "2 services of c have no instance that works"
               description: "Clients that look for them by DNS or by health find nothing. `konsulctl services` shows which ones they are."
-              runbook_url: file:///usr/share/konsul/runbooks/services-failing.md
+              runbook_url: http://localhost:8500/ui/runbooks/services-failing.md
 
   - name: agents that fell silent together, and agents that were switched off one after the other
     interval: 1m
@@ -40,7 +40,7 @@ tests:
             exp_annotations:
               summary: "7 agents of c are silent, many since the same time"
               description: "The network has probably failed, and not the hosts. After a minute their services are no longer found."
-              runbook_url: file:///usr/share/konsul/runbooks/agent-silent.md
+              runbook_url: http://localhost:8500/ui/runbooks/agent-silent.md
       - { eval_time: 35m, alertname: KonsulAgentsSilent, exp_alerts: [] }
 
   - name: one agent that stays silent, and one that reboots
@@ -57,7 +57,7 @@ tests:
             exp_annotations:
               summary: "Silent agents in c: 1"
               description: "Their services are not found. Start each host, or remove it from the cluster."
-              runbook_url: file:///usr/share/konsul/runbooks/agent-silent.md
+              runbook_url: http://localhost:8500/ui/runbooks/agent-silent.md
 
   - name: checks that are late for long, and a few after a start
     interval: 1m
@@ -73,7 +73,7 @@ tests:
             exp_annotations:
               summary: "Health checks on n1 of c are late: 30 in 10 minutes"
               description: "Too many slow checks run at the same time. The host notices failures of its services too late."
-              runbook_url: file:///usr/share/konsul/runbooks/services-failing.md
+              runbook_url: http://localhost:8500/ui/runbooks/services-failing.md
 
   - name: files with mistakes, and files without
     interval: 1m
@@ -89,7 +89,7 @@ tests:
             exp_annotations:
               summary: "3 mistakes in the service definitions on n1 of c"
               description: "Definitions with a mistake are not in force. The log of the service names the file and the line."
-              runbook_url: file:///usr/share/konsul/runbooks/services-failing.md
+              runbook_url: http://localhost:8500/ui/runbooks/services-failing.md
 
   - name: clients that end their sessions, and clients that lose them
     interval: 1m
@@ -105,7 +105,7 @@ tests:
             exp_annotations:
               summary: "40 sessions of c were ended in 10 minutes, not by their clients"
               description: "Clients lose their locks: they die, hang, or do not reach the cluster, or their checks fail."
-              runbook_url: file:///usr/share/konsul/runbooks/sessions-ending.md
+              runbook_url: http://localhost:8500/ui/runbooks/sessions-ending.md
 
   - name: many requests without permission raise the alert, and a few do not
     interval: 1m
@@ -123,7 +123,7 @@ tests:
             exp_annotations:
               summary: "300 requests to c were refused in 10 minutes for lack of permissions"
               description: "A client has the wrong token or too few permissions, or probes what a token allows."
-              runbook_url: file:///usr/share/konsul/runbooks/access-denied.md
+              runbook_url: http://localhost:8500/ui/runbooks/access-denied.md
 
   - name: few wrong secrets, and many
     interval: 1m
@@ -141,7 +141,7 @@ tests:
             exp_annotations:
               summary: "50 requests to c for signed tokens had a wrong secret in 10 minutes"
               description: "An application has an old secret, or someone guesses secrets. The audit names client and address."
-              runbook_url: file:///usr/share/konsul/runbooks/tokens-refused.md
+              runbook_url: http://localhost:8500/ui/runbooks/tokens-refused.md
 
   - name: a node that signs, and one that cannot
     interval: 1m
@@ -157,7 +157,7 @@ tests:
             exp_annotations:
               summary: "n1 of c could not sign 20 tokens in 5 minutes"
               description: "There is no leader, the node lacks a sealing key, or applications request more tokens than it can sign."
-              runbook_url: file:///usr/share/konsul/runbooks/tokens-refused.md
+              runbook_url: http://localhost:8500/ui/runbooks/tokens-refused.md
 
   - name: keys that are rotated, and keys that are not
     interval: 1m
@@ -174,7 +174,7 @@ tests:
             exp_annotations:
               summary: "The signing keys of c should have been rotated 1d 1h 0m 0s ago"
               description: "The leader waits while the clocks of the voters differ by more than a minute."
-              runbook_url: file:///usr/share/konsul/runbooks/tokens-refused.md
+              runbook_url: http://localhost:8500/ui/runbooks/tokens-refused.md
 
   - name: DNS that works, and DNS that fails
     interval: 1m
@@ -192,7 +192,7 @@ tests:
             exp_annotations:
               summary: "n1 of c answers 50% of the DNS queries with an error"
               description: "The node cannot serve its state. Applications on this host cannot resolve services by name."
-              runbook_url: file:///usr/share/konsul/runbooks/dns-failing.md
+              runbook_url: http://localhost:8500/ui/runbooks/dns-failing.md
 
   - name: recursors that work, one that is down, and a loop
     interval: 1m
@@ -212,12 +212,12 @@ tests:
             exp_annotations:
               summary: "A DNS recursor of n1 in c fails"
               description: "A recursor does not reply, or over a quarter of the lookups of other names fail. The log of the node names the recursors."
-              runbook_url: file:///usr/share/konsul/runbooks/dns-failing.md
+              runbook_url: http://localhost:8500/ui/runbooks/dns-failing.md
           - exp_labels: { severity: warning, cluster: c, node: n2 }
             exp_annotations:
               summary: "A DNS recursor of n2 in c fails"
               description: "A recursor does not reply, or over a quarter of the lookups of other names fail. The log of the node names the recursors."
-              runbook_url: file:///usr/share/konsul/runbooks/dns-failing.md
+              runbook_url: http://localhost:8500/ui/runbooks/dns-failing.md
 
   - name: a night of planned reboots, and one in which a further agent is silent
     interval: 1m
@@ -243,4 +243,4 @@ tests:
             exp_annotations:
               summary: "Silent agents in c: 2"
               description: "Their services are not found. Start each host, or remove it from the cluster."
-              runbook_url: file:///usr/share/konsul/runbooks/agent-silent.md
+              runbook_url: http://localhost:8500/ui/runbooks/agent-silent.md
