@@ -182,7 +182,8 @@ async function showIdentity() {
   else if (!token) you.replaceChildren(link('access', '', 'Sign in'));
   else {
     const out = h('button.plain', { type: 'button', onclick: signOut }, 'Sign out');
-    you.replaceChildren(token === UNNAMED ? 'Signed in' : tokenName(token), ' · ', out);
+    const name = token === UNNAMED ? 'Signed in' : tokenName(token);
+    you.replaceChildren(h('span.name', { title: name }, name), ' · ', out);
   }
   find('#cluster').textContent = (await ask('catalog/datacenters')).data[0];
   setTitle(answer);

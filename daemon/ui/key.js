@@ -6,10 +6,12 @@ import { address, button, crumbs, h, link, say, title, writes } from './dom.js';
 import { live } from './live.js';
 import { may } from './sign_in.js';
 import { when } from './time.js';
-import { by, bytes, size, text } from './value.js';
+import { by, bytes, indentedJson, size, text } from './value.js';
 
 /** More characters are only shown on demand. */
 const SHOWN_MAX = 65_536;
+/** The values of keys with such names are only shown on demand, because others may see the screen. */
+const SECRET_NAME = /passw|secret|token|credential|private/i;
 
 /** @typedef {{ entry: KeyValue | null, past: KeyHistory, mayWrite: boolean }} Shown */
 
@@ -23,6 +25,8 @@ export function key(view, key) {
   /** What has to be confirmed: the index of a change, or `forget`. */
   let asked = '';
   let isWhole = false;
+  let isCovered = SECRET_NAME.test(key);
+  let isIndented = false;
 
   const draw = () => shown && view.show(...content(shown));
   const askFor = (/** @type {string} */ what) => () => {
@@ -43,11 +47,6 @@ export function key(view, key) {
     }
     const value = text(entry.Value);
     const length = bytes(entry.Value).length;
-    const isCut = value !== null && value.length > SHOWN_MAX && !isWhole;
-    const showAll = () => {
-      isWhole = true;
-      draw();
-    };
     changed?.append(`${size(length)}.`);
     return [
       crumbs(key),
@@ -55,10 +54,7 @@ export function key(view, key) {
       changed ?? h('p.quiet', {}, `${size(length)}.`),
       entry.Session &&
         h('div.box', {}, h('p', {}, 'Session ', link('sessions', entry.Session), ' holds the lock of this key.')),
-      value === null
-        ? h('p', {}, 'The value is not text.')
-        : h('pre', { tabindex: 0, role: 'region', 'aria-label': 'Value' }, isCut ? value.slice(0, SHOWN_MAX) : value),
-      isCut && h('p.quiet.below', {}, 'This is the beginning. ', button('Show all', showAll)),
+      value === null ? h('p', {}, 'The value is not text.') : valueText(value),
       h(
         'div.actions',
         {},
@@ -68,6 +64,31 @@ export function key(view, key) {
         mayWrite && button('Delete…', go('delete'), 'bad'),
       ),
       ...history(entry, past, mayWrite),
+    ];
+  }
+
+  /** @param {() => void} change */
+  const redrawAfter = (change) => () => {
+    change();
+    draw();
+  };
+
+  /**
+   * @param {string} value
+   * @returns {Child}
+   */
+  function valueText(value) {
+    const uncover = redrawAfter(() => (isCovered = false));
+    if (isCovered) return h('p', {}, 'The value may be a secret. ', button('Show it', uncover));
+    const isCut = value.length > SHOWN_MAX && !isWhole;
+    const formatted = isCut ? null : indentedJson(value);
+    const shown = isCut ? value.slice(0, SHOWN_MAX) : (isIndented && formatted) || value;
+    const showAll = redrawAfter(() => (isWhole = true));
+    const toggle = redrawAfter(() => (isIndented = !isIndented));
+    return [
+      h('pre', { tabindex: 0, role: 'region', 'aria-label': 'Value' }, shown),
+      isCut && h('p.quiet.below', {}, 'This is the beginning. ', button('Show all', showAll)),
+      formatted && h('p.below', {}, button(isIndented ? 'Show as stored' : 'Format the JSON', toggle)),
     ];
   }
 
@@ -119,7 +140,7 @@ export function key(view, key) {
     const before = typeof old?.value === 'string' ? text(old.value) : null;
     const after = kind === 'deleted' ? '' : typeof next === 'string' ? text(next) : null;
     const about = `Change of ${new Date(time).toLocaleString('en-GB')}`;
-    const difference = before !== null && after !== null && diff(before, after, about);
+    const difference = !isCovered && before !== null && after !== null && diff(before, after, about);
     const isAsked = asked === String(index);
     return h(
       'li',

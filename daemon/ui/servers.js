@@ -13,7 +13,8 @@ const DISK_FAULTS = { disk_full: 'full', disk_read_only: 'read-only', disk_stall
 export function picture({ members, leader, agents }, problems) {
   const ofMember = (/** @type {Member} */ member) =>
     problems.filter(({ kind, name }) => kind === 'member' && name === member.name);
-  const servers = members.map((member) => server(member, leader !== null, ofMember(member)));
+  const ordered = [...members].sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
+  const servers = ordered.map((member) => server(member, leader !== null, ofMember(member)));
   const count = agents ? h('a', { href: '#/hosts/?find=agent' }, plural(agents.count, 'agent')) : 'No agents';
   return h(
     'div.cluster',

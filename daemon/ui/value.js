@@ -20,6 +20,29 @@ export function text(base64) {
   }
 }
 
+/**
+ * Returns a JSON object or array of one line with a line for each member, and `null` for any other text. It changes only white space,
+ * because parsing would round large numbers.
+ *
+ * @param {string} value
+ */
+export function indentedJson(value) {
+  if (!/^[[{].*\n?$/.test(value)) return null;
+  try {
+    JSON.parse(value);
+  } catch {
+    return null;
+  }
+  let depth = 0;
+  const newLine = () => `\n${'  '.repeat(depth)}`;
+  return value.replace(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[[\]{},:]|\s+/g, (token) => {
+    depth += Number(token === '{' || token === '[') - Number(token === '}' || token === ']');
+    if (['{', '[', ','].includes(token)) return token + newLine();
+    if (['}', ']'].includes(token)) return newLine() + token;
+    return token === ':' ? ': ' : token.trim();
+  });
+}
+
 /** @param {number} count */
 export function size(count) {
   if (count < 1024) return count === 1 ? '1 byte' : `${count} bytes`;

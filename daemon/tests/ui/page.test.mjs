@@ -15,6 +15,7 @@ import { sessions } from './sessions.mjs';
 import { sign_in } from './sign_in.mjs';
 import { Cluster, launch, Visit } from './support.mjs';
 import { tokens } from './tokens.mjs';
+import { values } from './values.mjs';
 
 const cluster = new Cluster();
 let browser;
@@ -37,6 +38,7 @@ const journeys = {
   'a service on two failed hosts is "1 of 3", and an instance shows its tags, metadata and checks': instances,
   'a session is shown with its locks, and ends after a confirmation': sessions,
   'a key is found by a part of its name': search,
+  'a secret is covered, JSON is formatted on demand, and a lock is not among the last changes': values,
   'the last backup is shown with its test': backups,
   'many services, many keys and strange names are shown': many,
   'the page works behind a proxy with a path, and over HTTPS': proxy,
