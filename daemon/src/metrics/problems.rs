@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn each_problem_has_an_alert_with_the_same_runbook() {
-        let runbook = |alert: &str| text_in_alert_rule(alert, "/runbooks/", '\n');
+        let runbook = |alert: &str| text_in_alert_rule(alert, "/runbooks/", '\'');
         assert_eq!(runbook("KonsulProblem"), "{{ $labels.runbook }}");
         let selector = text_in_alert_rule("KonsulProblem", "konsul_problems{", '}');
         for reason in all_reasons() {
