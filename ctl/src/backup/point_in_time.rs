@@ -381,19 +381,19 @@ impl PointInTimeSearch<'_> {
         let bar = self.context.output.progress_bar(Some(to_u64(log.segments.len())));
         let names: Vec<&str> = log.segments.iter().map(|segment| segment.name.as_str()).collect();
         let keep = |number: usize, file: ArchiveFile| {
-            let backups = if log.segments[number].is_bundle() {
+            let unpacked = if log.segments[number].is_bundle() {
                 bundle::unpack(&file, dir, self.source.decryption_key)
             } else {
                 bundle::extract_segment(file, names[number], dir, self.source.decryption_key)
             };
             bar.inc(1);
-            match backups {
+            match unpacked {
                 Err(error) if is_damaged(&error) => {
                     self.context.output.note(&format!("{error:#}"));
                     unread.borrow_mut().push((log.segments[number].last, format!("{error:#}")));
                     Ok(())
                 }
-                backups => backups,
+                unpacked => unpacked,
             }
         };
         self.source.destination.fetch_each(&names, self.context, keep).await?;

@@ -24,9 +24,11 @@ use konsul_api::{
         ClusterStatus, DigestResponse, JoinClusterRequest, JoinedResponse, Leader, LeaderTransferRequest,
         LeaderTransferResponse, Member, MemberState, NodeStatus, Role, SnapshotResponse,
     },
+    join_token::{JoinTokenRequest, JoinTokenResponse, JoinTokenRevoked},
     number::majority,
     problems::{ProblemReason, Problems},
     token::Token,
+    token::is_contact_address,
 };
 use std::{path::PathBuf, time::Duration};
 
@@ -34,9 +36,6 @@ use std::{path::PathBuf, time::Duration};
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a snapshot, which takes minutes if the state is large.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
-
-const JOIN_USAGE_HINT: &str = "a host gets its id and its address by itself. Run `sudo konsulctl cluster generate-token` on \
-                            a member, and `sudo konsulctl cluster join -` on the new host";
 
 /// `konsulctl cluster …`.
 #[derive(Debug, clap::Subcommand)]
@@ -53,11 +52,12 @@ pub(crate) enum ClusterCommand {
                       logs and shell histories keep it.\n\n\
                       Examples:\n  sudo konsulctl cluster join -            # then paste the token\n  \
                       sudo konsulctl cluster join --token-file token.txt\n  \
-                      ssh n1 sudo konsulctl cluster generate-token | sudo konsulctl cluster join -"
+                      ssh n1 sudo konsulctl cluster generate-token | sudo konsulctl cluster join -\n  \
+                      sudo konsulctl cluster join --node-id n4 --address 10.0.0.4:8300    # on a server"
     )]
     Join {
         /// Token that `konsulctl cluster generate-token` printed on a member; `-` reads it from standard input
-        #[arg(value_name = "TOKEN", required_unless_present_any = ["token_file", "elsewhere"], conflicts_with = "token_file")]
+        #[arg(value_name = "TOKEN", required_unless_present_any = ["token_file", "node_id", "address"], conflicts_with = "token_file")]
         token: Option<String>,
         /// Read the token from this file
         #[arg(long, value_name = "FILE")]
@@ -66,9 +66,12 @@ pub(crate) enum ClusterCommand {
         /// and those that discovery finds]
         #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
         via: Vec<String>,
-        /// Flags with which other systems add a member. They are refused with the right commands.
-        #[arg(long = "node-id", alias = "address", hide = true)]
-        elsewhere: Vec<String>,
+        /// On a server: add the node with this name, which waits with a certificate of your CA
+        #[arg(long, value_name = "NAME", requires = "address", conflicts_with_all = ["token", "token_file", "via"])]
+        node_id: Option<String>,
+        /// Address at which that node listens for other nodes
+        #[arg(long, value_name = "HOST:PORT", requires = "node_id", conflicts_with_all = ["token", "token_file", "via"])]
+        address: Option<String>,
     },
     /// Show the cluster as the answering node sees it
     #[command(after_help = "Examples:\n  konsulctl cluster status\n  konsulctl cluster status --json")]
@@ -199,7 +202,9 @@ pub(crate) enum SnapshotAction {
 pub(crate) async fn run(cluster: ClusterCommand, context: &Context) -> anyhow::Result<Exit> {
     match cluster {
         ClusterCommand::Init => init(context).await,
-        ClusterCommand::Join { elsewhere, .. } if !elsewhere.is_empty() => Err(usage_error(JOIN_USAGE_HINT)),
+        ClusterCommand::Join { node_id: Some(name), address: Some(address), .. } => {
+            add_node(name, address, context).await
+        }
         ClusterCommand::Join { token, token_file, via, .. } => {
             join(&read_token(token, token_file, context)?, via, context).await
         }
@@ -268,8 +273,9 @@ async fn init(context: &Context) -> anyhow::Result<Exit> {
 async fn join(token: &str, via: Vec<String>, context: &Context) -> anyhow::Result<Exit> {
     // A malformed token is rejected here, without a request.
     let token = Token::parse(token)?.render();
-    let request =
-        ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest { token, via })?.extend_timeout(JOIN_TIMEOUT);
+    let request = ApiRequest::post("/v1/cluster/join")
+        .json(&JoinClusterRequest::with_token(token, via))?
+        .extend_timeout(JOIN_TIMEOUT);
     let text = |entered: &JoinedResponse| {
         if entered.restarts {
             return format!(
@@ -281,17 +287,39 @@ async fn join(token: &str, via: Vec<String>, context: &Context) -> anyhow::Resul
         if entered.node_id == 0 {
             return format!("{} uses cluster {} through its agent now", entered.name, entered.cluster_id);
         }
-        format!(
-            "{} is node {} of cluster {} and receives the data now; `konsulctl cluster status` shows its progress and \
-             its role",
-            entered.name, entered.node_id, entered.cluster_id
-        )
+        describe_new_member(entered)
     };
     let entered: JoinedResponse = context.client.send_for_json(&request).await?;
     if entered.node_id == 0 && !entered.restarts && !cluster::wait_for_agent(&context.client).await {
         context.output.warn("this host has joined, but its agent does not answer yet; see `systemctl status konsul`");
     }
     context.output.print_result(&entered, || text(&entered))
+}
+
+/// Creates a token for one node, and has the answering member hand it over.
+async fn add_node(node_id: String, address: String, context: &Context) -> anyhow::Result<Exit> {
+    if !is_contact_address(&address) {
+        return Err(usage_error(format!("--address {address} is not a host:port, as in 10.0.0.4:8300")));
+    }
+    let wanted = JoinTokenRequest { ttl: Some("2m".to_owned()), ..JoinTokenRequest::default() };
+    let token: JoinTokenResponse =
+        context.client.send_for_json(&ApiRequest::post("/v1/cluster/join-token").json(&wanted)?).await?;
+    let body = JoinClusterRequest { node_id, address, join_token: token.token, ..JoinClusterRequest::default() };
+    let request = ApiRequest::post("/v1/cluster/join").json(&body)?.extend_timeout(JOIN_TIMEOUT);
+    let added = context.send_and_print(&request, describe_new_member).await;
+    if added.is_err() {
+        // If this fails too, the token expires.
+        let revoke = ApiRequest::delete(format!("/v1/cluster/join-token/{}", token.id));
+        drop(context.client.send_for_json::<JoinTokenRevoked>(&revoke).await);
+    }
+    added
+}
+
+fn describe_new_member(entered: &JoinedResponse) -> String {
+    format!(
+        "{} is node {} of cluster {} and receives the data now; `konsulctl cluster status` shows its progress and its role",
+        entered.name, entered.node_id, entered.cluster_id
+    )
 }
 
 async fn show_status(context: &Context) -> anyhow::Result<Exit> {

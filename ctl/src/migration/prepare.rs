@@ -196,7 +196,7 @@ impl SetupEffects for LiveSetupEffects<'_> {
             SetupStep::FormOrJoinCluster => {
                 let request = match self.join_token.clone() {
                     Some(token) => {
-                        ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest { token, via: Vec::new() })?
+                        ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest::with_token(token, Vec::new()))?
                     }
                     None => ApiRequest::post("/v1/cluster/init"),
                 };

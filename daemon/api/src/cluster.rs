@@ -189,15 +189,37 @@ pub struct LeaderTransferRequest {
     pub to: Option<String>,
 }
 
-/// `POST /v1/cluster/join`, on a node that is not in a cluster.
+/// `POST /v1/cluster/join`: `token` and `via` on a node that is not in a cluster, or the other fields on a member.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinClusterRequest {
     /// The whole join token. It is a secret.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub token: String,
     /// Members to ask first, as `host:port` of their peer listeners. The members in the token and those found by discovery come afterwards.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub via: Vec<String>,
+    /// The name of the node to add.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub node_id: String,
+    /// Its peer listener, as `host:port`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub address: String,
+    /// The token with which it joins. It is a secret.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub join_token: String,
+}
+
+impl JoinClusterRequest {
+    /// Returns the request that lets the answering host join.
+    pub fn with_token(token: String, via: Vec<String>) -> JoinClusterRequest {
+        JoinClusterRequest { token, via, ..JoinClusterRequest::default() }
+    }
+
+    /// Returns whether the request is about another node than the one that answers.
+    pub fn adds_other_node(&self) -> bool {
+        [&self.node_id, &self.address, &self.join_token].iter().any(|field| !field.is_empty())
+    }
 }
 
 impl fmt::Debug for JoinClusterRequest {
@@ -206,7 +228,7 @@ impl fmt::Debug for JoinClusterRequest {
     }
 }
 
-/// `POST /v1/cluster/init` and `/v1/cluster/join`: the answering node now belongs to this cluster.
+/// `POST /v1/cluster/init` and `/v1/cluster/join`: the node now belongs to this cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinedResponse {
     /// The id of the cluster, a UUID.

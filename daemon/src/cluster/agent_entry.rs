@@ -3,14 +3,14 @@
 
 use super::datacenter::ReportedDatacenter;
 use super::enrol::{self, JoinOutcome, JoiningNode, RefusalCode};
-use super::entry::{JOIN_TIMEOUT, JoinParameters, NO_CONTACT_MESSAGE, RETRY_DELAY_MAX, RETRY_DELAY_MIN};
+use super::entry::{JOIN_TIMEOUT, JoinParameters, NO_CONTACT_MESSAGE, NewNodeConfig, RETRY_DELAY_MAX, RETRY_DELAY_MIN};
 use super::identity::IdentityFiles;
 use super::init_or_join_requests::InitOrJoinError;
 use super::token::{Purpose, Token};
 use crate::durable::{self, DurableError};
 use crate::raft::SupportedVersions;
 use crate::telemetry::chain;
-use crate::tls::warn_if_exposed;
+use crate::tls::{TlsCredentials, warn_if_exposed};
 use rcgen::KeyPair;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -113,9 +113,15 @@ struct JoinFailures {
     last_error: Option<String>,
 }
 
-/// Asks the addresses in the token once. The caller stores the identity.
-pub async fn try_join(token: &Token, name: &str, data_dir: &Path) -> Result<AgentIdentity, InitOrJoinError> {
-    JoiningAgent::new(token, name, data_dir)?.try_contacts(token.contacts()).await.map_err(JoinFailures::into_error)
+/// Asks the addresses in the token once. `files`: the certificate of this host, if it brings one. The caller stores the identity.
+pub async fn try_join(
+    token: &Token,
+    name: &str,
+    files: Option<TlsCredentials>,
+    data_dir: &Path,
+) -> Result<AgentIdentity, InitOrJoinError> {
+    let mut candidate = JoiningAgent::new(token, name, data_dir)?;
+    candidate.try_contacts(token.contacts(), files).await.map_err(JoinFailures::into_error)
 }
 
 /// Lets a host join again that has lost its servers, under the same key. `found`: addresses to ask after those of the token.
@@ -123,27 +129,27 @@ pub async fn join_again(
     token: &Token,
     found: Vec<String>,
     identity: &AgentIdentity,
+    files: Option<TlsCredentials>,
 ) -> Result<AgentIdentity, InitOrJoinError> {
     let key = KeyPair::from_pem(&identity.key_pem).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })?;
     let contacts: Vec<String> = token.contacts().iter().cloned().chain(found).collect();
-    JoiningAgent::with_key(token, &identity.name, key)?.try_contacts(&contacts).await.map_err(JoinFailures::into_error)
+    JoiningAgent::with_key(token, &identity.name, key)?
+        .try_contacts(&contacts, files)
+        .await
+        .map_err(JoinFailures::into_error)
 }
 
 /// Asks the addresses in `preferred_contacts`, those of the token and those that discovery finds, until one admits this host. If an
 /// operator waits, a refusal or a long silence is reported instead of retried. The caller stores the identity.
-pub async fn join(
-    parameters: &JoinParameters<'_>,
-    name: &str,
-    data_dir: &Path,
-) -> Result<AgentIdentity, InitOrJoinError> {
+pub async fn join(parameters: &JoinParameters<'_>, me: &NewNodeConfig) -> Result<AgentIdentity, InitOrJoinError> {
     let JoinParameters { token, preferred_contacts, discovery, is_interactive, .. } = parameters;
-    let candidate = JoiningAgent::new(token, name, data_dir)?;
+    let mut candidate = JoiningAgent::new(token, &me.name, &me.data_dir)?;
     let started = Instant::now();
     let (mut pause, mut reported) = (RETRY_DELAY_MIN, None);
     loop {
         let found = discovery.find_contact_points().await.into_iter().map(|point| point.address);
         let contacts: Vec<String> = preferred_contacts.iter().chain(token.contacts()).cloned().chain(found).collect();
-        let round = match candidate.try_contacts(&contacts).await {
+        let round = match candidate.try_contacts(&contacts, me.files()).await {
             Ok(identity) => return Ok(identity),
             Err(round) => round,
         };
@@ -185,12 +191,18 @@ impl JoiningAgent<'_> {
             versions: SupportedVersions::THIS_BINARY,
             datacenter,
             key,
+            files: None,
         };
         Ok(JoiningAgent { token, ca_pin, applicant })
     }
 
     /// Returns the identity of this host if one of these addresses admits it.
-    async fn try_contacts(&self, contacts: &[String]) -> Result<AgentIdentity, JoinFailures> {
+    async fn try_contacts(
+        &mut self,
+        contacts: &[String],
+        files: Option<TlsCredentials>,
+    ) -> Result<AgentIdentity, JoinFailures> {
+        self.applicant.files = files;
         let mut round = JoinFailures::default();
         for contact in contacts {
             match enrol::join(self.token, contact, &self.applicant).await {

@@ -18,7 +18,7 @@ use super::token::{self, Purpose, Token};
 use crate::raft::{Consensus, ProposeError, SupportedVersions};
 use crate::storage::Identity;
 use crate::telemetry::chain;
-use crate::tls::{MemberId, TlsCredentials};
+use crate::tls::{MemberId, PeerTls, TlsCredentials};
 use konsul_api::time::millis;
 use konsul_state::{CreateJoinToken, JoinRole};
 use std::net::SocketAddr;
@@ -53,6 +53,8 @@ pub struct NewNodeConfig {
     pub may_form_cluster: bool,
     /// The name of the datacenter in its configuration.
     pub datacenter: ReportedDatacenter,
+    /// Its end of TLS, which has its certificate files if it brings some.
+    pub tls: Option<PeerTls>,
 }
 
 /// The result: this node is in a cluster, or about to form one. The identity must be stored before anything else happens.
@@ -87,6 +89,11 @@ pub fn sealing_keys(data_dir: &Path, file: Option<&Path>) -> Result<SealingKeys,
 }
 
 impl NewNodeConfig {
+    /// Returns what its certificate files contain now, if it brings some.
+    pub fn files(&self) -> Option<TlsCredentials> {
+        self.tls.as_ref().and_then(PeerTls::file_credentials)
+    }
+
     /// Creates a cluster with its CA, and this node's certificate. Everything is on disk when this returns.
     pub fn form_cluster(&self, now_ms: u64) -> Result<NewMembership, FormClusterError> {
         let rpc_address = local_address::advertised_address(self.advertised_rpc.as_deref(), self.peer_listen, None)?;
@@ -191,11 +198,13 @@ pub async fn join_with_token(
         versions: SupportedVersions::THIS_BINARY,
         datacenter: me.datacenter.clone(),
         key,
+        files: None,
     };
     let started = Instant::now();
     let (mut pause, mut reported) = (RETRY_DELAY_MIN, None);
     loop {
         let began = Instant::now();
+        applicant.files = me.files();
         let Contacts { others: contacts, self_contact } = parameters.contacts(me.peer_listen).await;
         let rpc = local_address::advertised_address(
             me.advertised_rpc.as_deref(),

@@ -10,11 +10,11 @@ use std::time::Duration;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Describes a member that answers at one of these contact points, and what to do. A node without a cluster has no certificate that names
-/// it.
-pub async fn describe_existing_member(points: &[ContactPoint]) -> Option<String> {
+/// it. If the hosts bring their certificates, it has one, but no proof of membership.
+pub async fn describe_existing_member(points: &[ContactPoint], has_cert_files: bool) -> Option<String> {
     let requested = points.iter().map(|point| async move {
         match peer::fetch_server_identity(&point.address, PROBE_TIMEOUT).await {
-            Ok(shown) => shown.map(|certified| {
+            Ok(shown) => shown.filter(|certified| !has_cert_files || certified.member.is_some()).map(|certified| {
                 let (source, name, address) = (point.source.name(), certified.name, &point.address);
                 format!(
                     "discovery.methods {source:?} found {name}, a member of an existing cluster, at {address}: join \

@@ -51,18 +51,9 @@ fn certificate_problems(config: &Config) -> Vec<Problem> {
 }
 
 fn peer_tls_error(config: &Config) -> Option<TlsError> {
-    let is_used = !config.has_own_ca() && config.tls.mode != TlsMode::Off;
+    let is_used = config.tls.mode != TlsMode::Off;
     let files = config.tls.files.clone().filter(|_| is_used)?;
-    // Other nodes make the same checks as a reload.
-    let opened = PeerTls::open(files.clone()).and_then(|tls| tls.stage(files.clone()).map(|_| tls.name()));
-    match opened {
-        Ok(name) => name.filter(|name| *name != config.node.name).map(|found| TlsError::WrongNodeName {
-            path: files.cert_file,
-            found,
-            expected: config.node.name.clone(),
-        }),
-        Err(error) => Some(error),
-    }
+    PeerTls::open_for_host(files, &config.node.name).err()
 }
 
 fn client_tls_error(config: &Config) -> Option<TlsError> {

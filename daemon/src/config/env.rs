@@ -6,7 +6,7 @@ use super::raw::RawValue;
 use super::settings::{Assignment, Origin, Problem};
 
 /// Variables of konsulctl and of the units for backups and notifications, which may be set in the same environment.
-const NON_DAEMON_VARIABLES: [&str; 15] = [
+const NON_DAEMON_VARIABLES: [&str; 16] = [
     "KONSUL_HTTP_ADDR",
     "KONSUL_HTTP_TOKEN",
     "KONSUL_CACERT",
@@ -22,6 +22,7 @@ const NON_DAEMON_VARIABLES: [&str; 15] = [
     "KONSUL_NOTIFY_TO",
     "KONSUL_NOTIFY_FORMAT",
     "KONSUL_NOTIFY_AFTER",
+    "KONSUL_NOTIFY_RUNBOOK_HOST",
 ];
 
 const VARIABLE_PREFIX: &str = "KONSUL_";
@@ -69,6 +70,8 @@ pub(super) struct EnvironmentLayer {
     pub(super) assignments: Vec<Assignment>,
     /// The variable of an earlier release that switches TLS off, if there is one.
     pub(super) legacy_tls_off_origin: Option<Origin>,
+    /// The same variable, if it switches TLS on.
+    pub(super) legacy_tls_on_origin: Option<Origin>,
     pub(super) problems: Vec<Problem>,
     /// Ignored variables, with suggestions for the intended ones.
     pub(super) warnings: Vec<Problem>,
@@ -80,6 +83,7 @@ pub(super) fn read(variables: impl IntoIterator<Item = (String, String)>) -> Env
     let mut environment = EnvironmentLayer {
         assignments: Vec::new(),
         legacy_tls_off_origin: None,
+        legacy_tls_on_origin: None,
         problems: Vec::new(),
         warnings: Vec::new(),
     };
@@ -158,7 +162,7 @@ impl EnvironmentLayer {
                 });
             }
             LegacyVariableKind::TlsEnabled => match parse_bool(text) {
-                Some(true) => {}
+                Some(true) => self.legacy_tls_on_origin = Some(origin),
                 Some(false) => self.legacy_tls_off_origin = Some(origin),
                 None => self.problems.push(Problem::at(&origin, invalid_bool_message(text))),
             },

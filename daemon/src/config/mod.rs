@@ -37,7 +37,8 @@ use crate::telemetry::LogConfig;
 use crate::telemetry::trace::TraceConfig;
 use crate::text_file;
 use crate::tls::{TlsConfig, TlsVersion};
-use settings::{Origin, Settings};
+use raw::RawValue;
+use settings::{Assignment, Origin, Settings};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -114,8 +115,8 @@ pub struct TlsSection {
     pub mode: TlsMode,
     /// The oldest TLS version that is accepted.
     pub min_version: TlsVersion,
-    /// Certificates that the operator provides, if all three files are configured. Without them, the cluster's own CA issues
-    /// certificates.
+    /// Certificates that the operator provides, if all three files are configured. Without them, TLS uses the certificates of
+    /// the cluster's own CA.
     pub files: Option<TlsConfig>,
 }
 
@@ -161,10 +162,14 @@ impl ClusterSection {
 }
 
 impl Config {
-    /// Returns whether the cluster issues its own certificates. It always does if the node entered it, even with `tls.mode` off.
+    /// Returns whether the cluster may have its own CA. It always has if the node entered it, even with `tls.mode` off. Static peers need
+    /// TLS on every connection for it, because they exchange the sealing key.
     pub fn has_own_ca(&self) -> bool {
-        let brings_nothing = self.cluster.peers.is_empty() && self.tls.files.is_none();
-        self.cluster.uses_init_or_join() || (brings_nothing && self.tls.mode != TlsMode::Off)
+        match self.tls.mode {
+            TlsMode::Required => true,
+            TlsMode::Permissive => self.cluster.peers.is_empty(),
+            TlsMode::Off => self.cluster.uses_init_or_join(),
+        }
     }
 
     /// Uses the name of the datacenter that this host has learned from its cluster, unless one is configured.
@@ -179,6 +184,7 @@ impl Config {
     /// its first start was removed from the configuration.
     pub fn for_joined_node(mut self) -> Config {
         if !self.cluster.uses_init_or_join() {
+            self.cluster.peers.clear();
             self.cluster.form = FounderPolicy::Init;
             let address = self.peer.address;
             self.peer.listen = Some(address);
@@ -348,10 +354,20 @@ fn merge_layers(sources: UnparsedLayers<'_>) -> MergedLayers {
     let environment = env::read(sources.env_variables);
     problems.extend(environment.problems);
     problems.extend(settings.apply_layer(environment.assignments));
+    let mut warnings = environment.warnings;
+    if let Some(origin) = environment.legacy_tls_on_origin.filter(|_| settings.get(&keys::TLS_MODE) == TlsMode::Off) {
+        if settings.get(&keys::TLS_CERT_FILE).is_some() {
+            let required = Assignment { key: &keys::TLS_MODE.key, raw: RawValue::Text("required".into()), origin };
+            problems.extend(settings.apply_layer(vec![required]));
+        } else {
+            warnings
+                .push(Problem::at(&origin, "this has no effect: tls.mode is \"off\", and tls.cert_file is not set"));
+        }
+    }
     let (given, of_flags) = sources.args.settings();
     problems.extend(of_flags);
     problems.extend(settings.apply_layer(given));
-    let (mut warnings, legacy_tls_off_origin) = (environment.warnings, environment.legacy_tls_off_origin);
+    let legacy_tls_off_origin = environment.legacy_tls_off_origin;
     if let Some(origin) = legacy_tls_off_origin.as_ref().filter(|_| settings.get(&keys::CLUSTER_PEERS).is_empty()) {
         let text = "this has no effect: without cluster.peers, nodes always use TLS, because they know each other by their \
                     certificates; remove the variable";

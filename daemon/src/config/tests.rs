@@ -180,6 +180,19 @@ fn switching_tls_off_where_it_stays_on_is_a_warning() {
 }
 
 #[test]
+fn the_variable_for_tls_overrides_the_mode_off_if_there_are_certificates() {
+    let peers =
+        "[node]\nname = \"n1\"\n[cluster]\npeers = [{ id = 1, name = \"n1\", rpc = \"h:1\" }]\n[tls]\nmode = \"off\"\n";
+    let files = "cert_file = \"/c\"\nkey_file = \"/k\"\nca_file = \"/a\"\n";
+    for (is_on, files, mode, warnings) in
+        [(true, files, TlsMode::Required, 0), (false, files, TlsMode::Off, 0), (true, "", TlsMode::Off, 1)]
+    {
+        let text = format!("#env KONSUL_RAFT_TLS_ENABLED={is_on}\n{peers}{files}");
+        assert_eq!((load(&text).tls.mode, layers_of_case(&text).warnings.len()), (mode, warnings), "{text}");
+    }
+}
+
+#[test]
 fn a_relative_path_in_a_flag_is_resolved_against_the_working_directory() {
     let here = std::env::current_dir().unwrap();
     assert_eq!(load("#flag --data-dir data\n").storage.data_dir, here.join("data"));

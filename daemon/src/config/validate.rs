@@ -128,7 +128,7 @@ impl Validator<'_> {
 
     fn tls_section(&mut self, peers: &[StaticPeer], tls_off: Option<&Origin>) -> TlsSection {
         let mode = self.get(&keys::TLS_MODE);
-        if let Some(origin) = tls_off.filter(|_| !peers.is_empty()) {
+        if let Some(origin) = tls_off.filter(|_| !peers.is_empty() && mode != TlsMode::Off) {
             let text = "every client that reaches the peer port could change all data; remove the variable and set \
                         tls.cert_file, tls.key_file and tls.ca_file, or set tls.mode = \"off\" to confirm this";
             self.problems.push(Problem::at(origin, text));
@@ -235,7 +235,7 @@ impl Validator<'_> {
         PeerSection { listen: Some(listen), address: listen, advertise }
     }
 
-    /// Checks that a cluster that is entered by `init` or a token can use its own CA.
+    /// Checks that a cluster that is entered by `init` or a token uses TLS.
     fn check_join_mode(&mut self, peers: &[StaticPeer], tls: &TlsSection, form: FounderPolicy, has_token: bool) {
         if !peers.is_empty() || !(form.waits_for_operator() || has_token) {
             return;
@@ -244,11 +244,6 @@ impl Validator<'_> {
             let text = "`tls.mode` is \"off\", but clusters with join tokens always use TLS; list the nodes in \
                         cluster.peers, or remove tls.mode";
             self.report_problem(&keys::TLS_MODE, text);
-        }
-        if tls.files.is_some() {
-            let text = "`tls.cert_file` is set, but clusters with join tokens issue their own certificates; list the \
-                        nodes in cluster.peers, or remove the tls files";
-            self.report_problem(&keys::TLS_CERT_FILE, text);
         }
     }
 

@@ -3,6 +3,7 @@
 //! Nearly all of them are sent unchanged. Equal blocking queries share one request. Reads that may be stale get their last response while it
 //! is kept current, and if no server answers them.
 
+use crate::cluster::identity::CERTIFICATE_FAULT;
 use crate::http::context::{AgentNode, ApiRequest, CoalescedResponse};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::administrator::AdministratorMark;
@@ -118,8 +119,13 @@ pub(crate) fn with_outage_reason(agent: &AgentNode, error: ApiError) -> ApiError
     match agent.upstream.servers_if_unreachable().filter(|_| error.lacks_leader()) {
         Some(mut servers) => {
             servers.sort();
+            let cause = agent.host.faults.cause_of(CERTIFICATE_FAULT).map(|cause| format!(": {cause}"));
             ApiError::NoServerReachable {
-                why: format!("this host reaches none of its servers ({})", servers.join(", ")),
+                why: format!(
+                    "this host reaches none of its servers ({}){}",
+                    servers.join(", "),
+                    cause.unwrap_or_default()
+                ),
             }
         }
         None => error,

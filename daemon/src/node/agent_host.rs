@@ -3,7 +3,6 @@
 //!
 //! The phases of its start, in their order: join the cluster, open the ports, connect to a server, answer requests.
 
-use super::build::TransportError;
 use super::listen::{BoundSockets, SocketFileGuard};
 use super::power_off;
 use super::reload::Reloader;
@@ -18,12 +17,13 @@ use crate::clock::Clock;
 use crate::cluster::agent_entry::{self, AgentIdentity};
 use crate::cluster::datacenter::Datacenter;
 use crate::cluster::discovery::Discovery;
+use crate::cluster::identity::CertificateFiles;
 use crate::cluster::init_or_join_requests::{self, InitOrJoinReceiver};
 use crate::cluster::token::Purpose;
 use crate::config::{Config, LoadedConfig};
 use crate::dns::{self, forwarder, forwarder::ForwarderResources};
 use crate::durable::DurableError;
-use crate::http::{self, AgentResources, HostContext, Listeners, LiveLimits, PendingChanges};
+use crate::http::{self, AgentResources, HostContext, Listeners, PendingChanges};
 use crate::metrics::Metrics;
 use crate::raft::LocalFaults;
 use crate::shutdown::ReloadSignals;
@@ -113,7 +113,9 @@ impl AdmittedAgent {
         let Some(token) = token.filter(|_| is_free) else { return Ok(None) };
         path.into_iter().for_each(|path| warn_if_exposed("the join token", path));
         let data_dir_lock = data_dir_lock()?;
-        let joined = timeout(ADMISSION_TIMEOUT, agent_entry::try_join(&token, &config.node.name, data_dir)).await;
+        let files = build::host_certificate(config, &config.node.name)?.and_then(|tls| tls.file_credentials());
+        let joined =
+            timeout(ADMISSION_TIMEOUT, agent_entry::try_join(&token, &config.node.name, files, data_dir)).await;
         let Ok(Ok(identity)) = joined else { return Ok(None) };
         let stored = identity.store(data_dir);
         stored.map_err(|error| NodeError::AgentIdentity { source: error.into() })?;
@@ -164,9 +166,13 @@ impl AdmittedAgent {
     }
 }
 
-/// Describes a start that waits for servers.
-fn waiting_unit_status(text: String) -> UnitStatus {
-    UnitStatus { text, startup_progress: 0, waits_for_other_nodes: true }
+/// Lets the service manager show the status of this host. Its start waits for servers.
+fn report_status(supervisor: &Supervisor, upstream: Upstream, pending_changes: PendingChanges) {
+    supervisor.set_status_provider(move || UnitStatus {
+        text: status_line(&upstream, &pending_changes),
+        startup_progress: 0,
+        waits_for_other_nodes: true,
+    });
 }
 
 impl StartingAgent {
@@ -182,19 +188,20 @@ impl StartingAgent {
         let configured = Box::new(loaded_config.config().clone());
         let (tasks, stop, stop_http) = (TaskTracker::new(), CancellationToken::new(), CancellationToken::new());
         supervise::monitor_runtimes(&tasks, http_runtime, &metrics.supervision, AGENT_LAG_PROBE_INTERVAL, &stop);
-        let limits = LiveLimits::new(config.http.limits.clone());
-        let host = build::http_host_context(&config, &limits, &metrics, clock, ports.listen_addresses)?;
+        let host = build::http_host_context(&config, &metrics, clock, ports.listen_addresses)?;
+        let own = build::agent_tls(&config, &identity)?;
+        let cert_files = watch_certificate_files(&own, &host, &tasks, &stop);
         let reloader =
-            Reloader::new(loaded_config, &host, None, metrics.supervision.reload.clone(), supervisor.clone());
+            Reloader::new(loaded_config, &host, cert_files, metrics.supervision.reload.clone(), supervisor.clone());
         let reload = reloader.create_handle(&hangups);
         tasks.spawn(reloader.run(hangups, stop.clone()));
-        let tls = AgentTls::new(&identity.key_pem, &identity.name).map_err(TransportError::from)?;
-        let upstream = Upstream::new(tls, identity.pin, identity.servers.clone(), tasks.clone(), http_runtime.clone());
+        let upstream =
+            Upstream::new(own.clone(), identity.pin, identity.servers.clone(), tasks.clone(), http_runtime.clone());
         let catalog = RemoteCatalog::new(&identity.name, clock, upstream.clone(), config.raft.hold);
         let catalog = Arc::new(catalog.skip_clone_check_if_new(is_new_identity).resume_in(&config.storage.data_dir));
         let (host_checks, checks) = build::host_checks(&config, catalog.clone(), &metrics, &reload);
         let [https, issuers] = [ports.https, ports.issuer_https].map(|port| usable_https_listeners(&config, port));
-        let tls = tls_ports(&config, None, https, issuers, &tasks, &stop)?;
+        let tls = tls_ports(&config, own.files(), https, issuers, &tasks, &stop)?;
         let (datacenter, has_rebooted) = (host.datacenter.clone(), host_checks.has_rebooted());
         let (pending_changes, is_leaving) = (build::load_pending_changes(&config, &host_checks), Arc::default());
         let (init_or_join, join_requests) = init_or_join_requests::init_or_join_channel();
@@ -212,13 +219,12 @@ impl StartingAgent {
         let task = http_runtime.spawn(http::serve_agent(Listeners { tls, ..ports.http }, parts, stop_http.clone()));
         tasks.spawn(start_dns(ports.dns, &config, &host, &upstream, http_runtime, &stop)?);
         tasks.spawn_on(checks.run(stop_http.clone()), http_runtime);
-        let (seen, waiting) = (upstream.clone(), pending_changes.clone());
-        supervisor.set_status_provider(move || waiting_unit_status(status_line(&seen, &waiting)));
+        report_status(&supervisor, upstream.clone(), pending_changes.clone());
         tasks.spawn(self_check::watch_host(&host, http_runtime, &config.storage.data_dir, &stop));
         tasks.spawn(stop.clone().run_until_cancelled_owned(report_ready(catalog.clone(), connected)));
         spawn_background_tasks(&config, &catalog, &upstream, &host.faults, &tasks, &stop);
         let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
-        let server_search = ServerSearch::new(&config, identity, upstream.clone(), discovery);
+        let server_search = ServerSearch::new(&config, (identity, own.files().cloned()), upstream.clone(), discovery);
         let membership = DepartureWatcher {
             catalog: catalog.clone(),
             server_search,
@@ -241,6 +247,20 @@ impl StartingAgent {
             _data_dir_lock: data_dir_lock,
         })
     }
+}
+
+/// Starts the tasks that reload the certificate files of this host and report their faults, if it has such files.
+fn watch_certificate_files(
+    tls: &AgentTls,
+    host: &HostContext,
+    tasks: &TaskTracker,
+    stop: &CancellationToken,
+) -> Option<CertificateFiles> {
+    let files = CertificateFiles::if_configured(tls.files()?, &host.metrics)?;
+    tasks.spawn(files.clone().run(stop.clone()));
+    let watching = self_check::watch_agent_certificate(host.faults.clone(), files.clone(), tls.clone(), host.clock);
+    tasks.spawn(stop.clone().run_until_cancelled_owned(watching));
+    Some(files)
 }
 
 /// Starts the DNS thread. The returned future completes when it has ended.
@@ -318,7 +338,7 @@ impl DepartureWatcher {
 
 /// Returns the listeners of a port for HTTPS, or none if this host has no certificate for it. Only servers have certificates of the cluster.
 fn usable_https_listeners<L>(config: &Config, listeners: Vec<L>) -> Vec<L> {
-    if config.http.https.tls.files.is_some() || listeners.is_empty() {
+    if config.http.https.tls.files.is_some() || config.tls.files.is_some() || listeners.is_empty() {
         return listeners;
     }
     // The other ports of this host are needed in any case.

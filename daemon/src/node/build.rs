@@ -4,6 +4,7 @@ use super::catalog::LocalCatalog;
 use super::reload::ReloadHandle;
 use crate::checks::{Catalog, ChecksTask, ExternalChecks, HostChecks, HostChecksSetup};
 use crate::clock::Clock;
+use crate::cluster::agent_entry::AgentIdentity;
 use crate::cluster::catalog_address::CatalogAddressResolver;
 use crate::cluster::datacenter::{Datacenter, ReportedDatacenter};
 use crate::cluster::enrol::EnrollerDeps;
@@ -20,7 +21,7 @@ use crate::peer::{LocalIdentity, Transport};
 use crate::raft::{LocalFaults, RaftConfig};
 use crate::raft_types::NodeInfo;
 use crate::storage::Identity;
-use crate::tls::{PeerTls, TlsError};
+use crate::tls::{AgentTls, PeerTls, TlsError};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -61,18 +62,32 @@ pub enum TransportError {
 /// Returns a transport with the certificate from the cluster, if the node has one. An expired certificate is renewed after the
 /// start.
 fn cluster_ca_transport(config: &Config, is_member: bool) -> Result<Transport, TransportError> {
-    let data_dir = &config.storage.data_dir;
-    let material = if is_member { IdentityFiles::in_data_dir(data_dir).load()? } else { None };
-    let min_version = config.tls.min_version;
-    Ok(Transport::Tls(match material {
-        Some(material) => PeerTls::from_credentials(&material, min_version)?,
+    let tls = match config.tls.files.clone() {
+        Some(files) if config.cluster.uses_init_or_join() => PeerTls::open_for_host(files, &config.node.name)?,
+        Some(files) => PeerTls::open(files)?,
         // A cluster of one may have no certificates: see `node::ca_setup`.
-        None => PeerTls::without_certificate(min_version)?,
-    }))
+        None => PeerTls::without_certificate(config.tls.min_version)?,
+    };
+    if is_member && let Some(issued) = IdentityFiles::in_data_dir(&config.storage.data_dir).load()? {
+        tls.replace_credentials(&issued)?;
+    }
+    Ok(Transport::Tls(tls))
 }
 
-pub(super) fn joining_node(config: &Config) -> NewNodeConfig {
+/// Returns the certificate files of the host with this name, if it brings some.
+pub(super) fn host_certificate(config: &Config, name: &str) -> Result<Option<PeerTls>, TransportError> {
+    let files = config.tls.files.clone().filter(|_| config.tls.mode != TlsMode::Off);
+    Ok(files.map(|files| PeerTls::open_for_host(files, name)).transpose()?)
+}
+
+/// Returns the end of TLS of an agent.
+pub(super) fn agent_tls(config: &Config, identity: &AgentIdentity) -> Result<AgentTls, TransportError> {
+    Ok(AgentTls::new(&identity.key_pem, &identity.name)?.with_files(host_certificate(config, &identity.name)?))
+}
+
+pub(super) fn joining_node(config: &Config, tls: Option<PeerTls>) -> NewNodeConfig {
     NewNodeConfig {
+        tls,
         name: config.node.name.clone(),
         advertised_rpc: config.peer.advertise.clone(),
         http_url: config.http.advertise.clone(),
@@ -96,9 +111,8 @@ pub(super) fn peer_transport(config: &Config, is_member: bool) -> Result<Transpo
         return cluster_ca_transport(config, is_member);
     }
     Ok(match (config.tls.mode, config.tls.files.clone()) {
-        (TlsMode::Required, Some(files)) => Transport::Tls(PeerTls::open(files)?),
         (TlsMode::Permissive, Some(files)) => Transport::OptionalTls(PeerTls::open(files)?),
-        (TlsMode::Off, _) | (TlsMode::Required | TlsMode::Permissive, None) => Transport::Plain,
+        (TlsMode::Off | TlsMode::Required, _) | (TlsMode::Permissive, None) => Transport::Plain,
     })
 }
 
@@ -190,7 +204,6 @@ pub(super) fn leader_deps(
 /// Returns this host, as the HTTP API uses it.
 pub(super) fn http_host_context(
     config: &Config,
-    limits: &LiveLimits,
     metrics: &Metrics,
     clock: Clock,
     listening: Vec<ListenSocket>,
@@ -200,7 +213,7 @@ pub(super) fn http_host_context(
         metrics: metrics.clone(),
         config: config.http.clone(),
         datacenter: Datacenter::new(config.cluster.datacenter.clone(), config.http.datacenter.clone()),
-        limits: limits.clone(),
+        limits: LiveLimits::new(config.http.limits.clone()),
         node_name: config.node.name.clone(),
         dns_domain: config.dns.domains.first().filter(|_| !config.dns.listen.is_empty()).cloned(),
         sockets: listening.into(),

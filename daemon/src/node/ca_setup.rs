@@ -78,7 +78,8 @@ pub(super) async fn deferred_join_setup(
 ) -> Result<Option<JoinPrerequisites>, NodeError> {
     // With a certificate but without a port for other nodes, the node has created its CA only for tenants.
     let lacks = |ca: &&ClusterCa| ca.tls().own_cert().is_none() || matches!(port, PeerPort::Closed { .. });
-    let Some(ca) = ca.filter(lacks) else { return Ok(None) };
+    // Static peers get their CA together, and only for a join token: see `ClusterCa::enable_join_tokens`.
+    let Some(ca) = ca.filter(lacks).filter(|_| config.cluster.peers.is_empty()) else { return Ok(None) };
     let parts = JoinPrerequisitesDeps {
         ca: ca.clone(),
         files: IdentityFiles::in_data_dir(&config.storage.data_dir),
@@ -98,7 +99,7 @@ pub(super) async fn deferred_join_setup(
                 );
             }
         });
-    } else if !config.http.https.listen.is_empty() && ca.tls().own_cert().is_none() {
+    } else if !config.http.https.listen.is_empty() && ca.tls().presented_credentials().is_none() {
         ensure_no_other_members(config, ca.consensus(), stop).await?;
         let setup = setup.clone();
         tasks.spawn(async move {

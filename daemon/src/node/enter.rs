@@ -44,7 +44,7 @@ impl Node {
         token: Option<&Arc<Token>>,
         stop: &CancellationToken,
     ) -> Result<(Identity, Option<InitOrJoinRequest>), NodeError> {
-        let me = build::joining_node(&self.config);
+        let me = build::joining_node(&self.config, self.transport.tls().cloned());
         let discovery = Discovery::new(&self.config.discovery, self.clock, self.metrics.discovery.clone());
         loop {
             let got = tokio::select! {
@@ -138,13 +138,15 @@ impl Node {
                 let why = "this node cannot form a cluster, because `cluster.form` is \"never\"".to_owned();
                 Err(InitOrJoinError::Refused { why })
             }
-            InitOrJoin::Init => match describe_existing_member(&discovery.find_contact_points().await).await {
-                Some(why) => Err(InitOrJoinError::Refused { why }),
-                None => {
-                    let founded = me.form_cluster(self.clock.wall().as_millis());
-                    founded.map(JoinedAs::Member).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })
+            InitOrJoin::Init => {
+                match describe_existing_member(&discovery.find_contact_points().await, me.files().is_some()).await {
+                    Some(why) => Err(InitOrJoinError::Refused { why }),
+                    None => {
+                        let founded = me.form_cluster(self.clock.wall().as_millis());
+                        founded.map(JoinedAs::Member).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })
+                    }
                 }
-            },
+            }
             InitOrJoin::Join { token, preferred_contacts } => {
                 handler.set_join_token(Arc::new(Token::clone(token)));
                 self.join(me, parameters(token, preferred_contacts, true)).await
@@ -169,7 +171,7 @@ impl Node {
     async fn join(&self, me: &NewNodeConfig, parameters: JoinParameters<'_>) -> Result<JoinedAs, InitOrJoinError> {
         parameters.check_contacts()?;
         if let Purpose::Agent { .. } = parameters.token.purpose() {
-            return agent_entry::join(&parameters, &me.name, &me.data_dir).await.map(JoinedAs::Agent);
+            return agent_entry::join(&parameters, me).await.map(JoinedAs::Agent);
         }
         entry::join_with_token(me, parameters, || self.clock.wall().as_millis()).await.map(JoinedAs::Member)
     }

@@ -5,15 +5,17 @@ use crate::clock::Clock;
 use crate::cluster::catalog_address::{self, CatalogAddressResolver};
 use crate::cluster::clock_skew;
 use crate::cluster::datacenter;
-use crate::cluster::enrol::{Enroller, respond_as_non_member};
+use crate::cluster::enrol::{Enroller, respond_as_non_member, respond_to_invitation};
 use crate::cluster::identity::ClusterCa;
+use crate::cluster::init_or_join_requests::InitOrJoinHandle;
 use crate::cluster::liveness::{self, AgentLiveness};
 use crate::cluster::refusals::{self, RecordedRefusals};
 use crate::cluster::token::Token;
 use crate::cluster::{FoundingPromise, JoinRequest, JoinResponse};
 use crate::issuer::{Issuer, MESSAGE_TAG};
 use crate::peer::{
-    AgentConnection, DiskStateTracker, LeaderQuorumStatus, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity,
+    AgentConnection, DiskStateTracker, Joiner, LeaderQuorumStatus, LocalIdentity, NodeIdStatus, PeerHandler,
+    PeerIdentity,
 };
 use crate::raft::{Consensus, MemberRequestHandler, RequestingMember, is_outpaced};
 use crate::raft_types::{
@@ -32,7 +34,7 @@ use tokio::sync::mpsc;
 /// Services for other members, apart from consensus.
 pub(super) struct PeerServices {
     pub(super) consensus: Consensus,
-    /// `None` if the certificates come from files.
+    /// `None`: static peers that do not require TLS.
     pub(super) ca: Option<ClusterCa>,
     pub(super) issuer: Issuer,
     pub(super) agent_liveness: AgentLiveness,
@@ -78,6 +80,8 @@ pub(super) struct PeerRequestHandler {
     local_identity: ArcSwap<LocalIdentity>,
     snapshot_dir: PathBuf,
     founding_promise: FoundingPromise,
+    /// Receives the token of an invitation.
+    init_or_join: InitOrJoinHandle,
     consensus: OnceLock<Consensus>,
     services: OnceLock<PeerServices>,
     enroller: OnceLock<Enroller>,
@@ -92,7 +96,7 @@ impl PeerRequestHandler {
     pub(super) fn new(
         local: LocalIdentity,
         snapshot_dir: PathBuf,
-        founding_promise: FoundingPromise,
+        (founding_promise, init_or_join): (FoundingPromise, InitOrJoinHandle),
         agent_connections: mpsc::Sender<AgentConnection>,
         http_runtime: Handle,
     ) -> PeerRequestHandler {
@@ -101,6 +105,7 @@ impl PeerRequestHandler {
             local_identity: ArcSwap::from_pointee(local),
             snapshot_dir,
             founding_promise,
+            init_or_join,
             consensus,
             services,
             enroller,
@@ -252,13 +257,14 @@ impl PeerHandler for PeerRequestHandler {
         }
     }
 
-    async fn handle_enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> Bytes {
-        match self.enroller.get() {
-            Some(enroller) => enroller.respond(unmap_ipv4(from), &exporter, &request).await,
-            None => {
-                respond_as_non_member(self.join_token.load().as_deref(), &self.founding_promise, &exporter, &request)
-            }
+    async fn handle_enrol(&self, joiner: Joiner, request: Bytes) -> Bytes {
+        let joiner = Joiner { address: unmap_ipv4(joiner.address), ..joiner };
+        if let Some(enroller) = self.enroller.get() {
+            return enroller.respond(&joiner, &request).await;
         }
+        respond_to_invitation(&self.init_or_join, &joiner, &request).await.unwrap_or_else(|| {
+            respond_as_non_member(self.join_token.load().as_deref(), &self.founding_promise, &joiner, &request)
+        })
     }
 }
 

@@ -97,8 +97,9 @@ impl MemberFileWriter {
         let members = self.consensus.status().members.into_iter().map(|member| member.peer);
         let others: Vec<String> =
             members.filter(|peer| peer.id != node_id).map(|peer| peer.info.peer_address).collect();
-        let pin = self.ca.as_ref().map(ClusterCa::active_ca_pin).transpose()?.flatten();
-        let lacks_pin = self.ca.is_some() && pin.is_none();
+        let ca = self.ca.as_ref().filter(|ca| !ca.tls().lacks_join_tokens());
+        let pin = ca.map(ClusterCa::active_ca_pin).transpose()?.flatten();
+        let lacks_pin = ca.is_some() && pin.is_none();
         if self.consensus.member(node_id).is_none() || lacks_pin {
             return Ok(None);
         }

@@ -452,7 +452,7 @@ fn read_token_file(path: &Path) -> Option<Token> {
 /// Returns the configuration of a node that has entered a cluster earlier. It remains a member, whatever the configuration says
 /// now.
 fn member_config(config: Config, storage: &Storage) -> Result<Config, NodeError> {
-    let may_be = storage.identity.is_some() && config.cluster.peers.is_empty() && config.tls.files.is_none();
+    let may_be = storage.identity.is_some() && config.cluster.peers.is_empty();
     if !may_be {
         return Ok(config);
     }

@@ -4,7 +4,7 @@
 //! While it is still a member, the node has the leader record the reason in the audit and create a join token for this node. The
 //! commit of both proves that a majority continues without it, and only then is its data obsolete. The node marks its data to be
 //! set aside, and stops. After the restart it has nothing but the token, and joins like every new node. Autopilot makes it a voter
-//! again if it was one. If certificates come from files, no token is needed.
+//! again if it was one. In a cluster of static peers that has issued no token, none is needed.
 
 use super::{NodeError, TokenFileError};
 use crate::clock::Clock;
@@ -58,7 +58,7 @@ enum PrepareRejoinError {
 /// The parts that a node needs to join again.
 pub(super) struct RejoinMonitor {
     pub(super) consensus: Consensus,
-    /// `None`: certificates come from files.
+    /// `None`: static peers that do not require TLS.
     pub(super) ca: Option<ClusterCa>,
     pub(super) data_dir: PathBuf,
     pub(super) clock: Clock,
@@ -134,7 +134,7 @@ impl RejoinMonitor {
         };
         let written = self.consensus.propose_via_any_member(&vec![row]).await;
         let (leader, _) = written.ok_or(PrepareRejoinError::NoLeader)?;
-        if let Some(ca) = &self.ca {
+        if let Some(ca) = self.ca.as_ref().filter(|ca| !ca.tls().lacks_join_tokens()) {
             let token = self.create_join_token(ca, &leader, now_ms).await?;
             store_token(&self.data_dir, &token)?;
         }

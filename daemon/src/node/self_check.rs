@@ -1,9 +1,11 @@
 //! Checks the parts of this host that no other one can observe, and records their faults. Parts such as the DNS interface record their own.
 
-use crate::cluster::identity::CertificateStatus;
+use crate::clock::Clock;
+use crate::cluster::identity::{CERTIFICATE_FAULT, CertificateFiles, CertificateStatus};
 use crate::http::HostContext;
 use crate::metrics::RefusalCounters;
 use crate::raft::{LocalFault, LocalFaults};
+use crate::tls::AgentTls;
 use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -37,9 +39,23 @@ pub(super) fn watch_host(
 pub(super) async fn watch_certificate(faults: LocalFaults, certificates: CertificateStatus) {
     loop {
         let fault = |cause| LocalFault { text: "has no valid certificate".to_owned(), cause, prevents_serving: true };
-        faults.set("certificate", certificates.not_ready_reason().map(fault));
+        let invalid = certificates.not_ready_reason().map(fault);
+        faults.set(CERTIFICATE_FAULT, invalid.or_else(|| certificates.renewal_reason().map(renewal_fault)));
         sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// Keeps the fault of an agent's certificate files current. The agent serves as long as it has its connections. Never returns.
+pub(super) async fn watch_agent_certificate(faults: LocalFaults, files: CertificateFiles, tls: AgentTls, clock: Clock) {
+    loop {
+        let cause = files.renewal_reason(clock.wall().as_millis()).or_else(|| tls.last_mismatch());
+        faults.set(CERTIFICATE_FAULT, cause.map(renewal_fault));
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+fn renewal_fault(cause: String) -> LocalFault {
+    LocalFault { text: "needs new certificate files".to_owned(), cause, prevents_serving: false }
 }
 
 /// The node stays ready, because it serves the connections that it has.

@@ -8,6 +8,7 @@ use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinError, InitOrJ
 use crate::cluster::token::{Purpose, Token};
 use crate::config::Config;
 use crate::telemetry::chain;
+use crate::tls::PeerTls;
 use crate::upstream::Upstream;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,6 +20,8 @@ pub(super) struct ServerSearch {
     pub(super) upstream: Upstream,
     pub(super) identity: AgentIdentity,
     pub(super) data_dir: PathBuf,
+    /// The certificate files of this host, if it brings some.
+    certificate: Option<PeerTls>,
     discovery: Discovery,
     token_file: Option<PathBuf>,
 }
@@ -26,12 +29,19 @@ pub(super) struct ServerSearch {
 impl ServerSearch {
     pub(super) fn new(
         config: &Config,
-        identity: AgentIdentity,
+        (identity, certificate): (AgentIdentity, Option<PeerTls>),
         upstream: Upstream,
         discovery: Discovery,
     ) -> ServerSearch {
         let data_dir = config.storage.data_dir.clone();
-        ServerSearch { upstream, identity, data_dir, discovery, token_file: config.cluster.join_token_file.clone() }
+        ServerSearch {
+            upstream,
+            identity,
+            data_dir,
+            certificate,
+            discovery,
+            token_file: config.cluster.join_token_file.clone(),
+        }
     }
 
     /// Searches whenever no server can be reached. Returns when this host has joined another cluster.
@@ -71,7 +81,9 @@ impl ServerSearch {
             rejoin::store_token(&self.data_dir, &token).map_err(|error| failed(&error))?;
             return Ok(InitOrJoinOutcome { cluster_id: self.identity.cluster_id, node_id: 0 });
         }
-        let mut joined = agent_entry::join_again(&token, self.candidate_addresses().await, &self.identity).await?;
+        let files = self.certificate.as_ref().and_then(PeerTls::file_credentials);
+        let mut joined =
+            agent_entry::join_again(&token, self.candidate_addresses().await, &self.identity, files).await?;
         // In the same cluster, a copy of this host may use the same key.
         joined.is_unused = joined.cluster_id != self.identity.cluster_id;
         joined.store(&self.data_dir).map_err(|error| failed(&error))?;

@@ -26,7 +26,7 @@ use crate::cluster::local_address;
 use crate::cluster::token::Token;
 use crate::config::Config;
 use crate::dns::{self, DnsForAgents};
-use crate::http::{self, BecomeMemberRequest, ClusterHandles, HostContext, Listeners, LiveLimits, WaitingNode};
+use crate::http::{self, BecomeMemberRequest, ClusterHandles, HostContext, Listeners, WaitingNode};
 use crate::issuer::Issuer;
 use crate::metrics::Metrics;
 use crate::peer::{self, Limits, Pool, Transport};
@@ -144,20 +144,19 @@ impl Node {
         let snapshots = self.storage.state.store().snapshots().path().to_owned();
         let nobody = build::local_identity(&self.config, None);
         let (agents, from_agents) = mpsc::channel(peer::AGENT_HANDSHAKES_MAX);
-        let promise = build::founding_promise(&self.config, self.clock);
+        let (init_or_join_handle, init_or_join_requests) = init_or_join_requests::init_or_join_channel();
+        let entry = (build::founding_promise(&self.config, self.clock), init_or_join_handle.clone());
         let peer_handler =
-            Arc::new(PeerRequestHandler::new(nobody, snapshots, promise, agents, work.http_runtime.clone()));
+            Arc::new(PeerRequestHandler::new(nobody, snapshots, entry, agents, work.http_runtime.clone()));
         let join_token = self.read_join_token()?;
         if let Some(join_token) = &join_token {
             peer_handler.set_join_token(Arc::clone(join_token));
         }
         let ports = BoundSockets::open(&self.config, std::mem::take(&mut self.passed_sockets))?;
         let peer_port = self.serve_peers(ports.rpc, ports.unused_rpc_socket, &peer_handler, work)?;
-        let (init_or_join_handle, init_or_join_requests) = init_or_join_requests::init_or_join_channel();
         let (stop, (joined_sender, member)) = (CancellationToken::new(), oneshot::channel());
-        let limits = LiveLimits::new(self.config.http.limits.clone());
         let was_member = self.storage.identity.is_some();
-        let host = build::http_host_context(&self.config, &limits, &self.metrics, self.clock, ports.listen_addresses)?;
+        let host = build::http_host_context(&self.config, &self.metrics, self.clock, ports.listen_addresses)?;
         let membership_wait_max = was_member.then_some(self.config.raft.hold);
         let waiting =
             WaitingNode { host: host.clone(), init_or_join: init_or_join_handle.clone(), membership_wait_max };
@@ -355,6 +354,7 @@ impl StartingMember {
             epoch: consensus.identity().epoch,
             agent_liveness: liveness.clone(),
             datacenter: config.http.datacenter.clone(),
+            static_peers: config.cluster.peers.iter().map(|peer| peer.name.clone()).collect(),
         };
         let duties = build::leader_deps(config, &parts, metrics, issuer, liveness);
         let address_resolver = duties.address_resolver.clone();

@@ -53,6 +53,7 @@ impl Attacker {
     fn applicant(&self) -> JoiningNode {
         let key = IdentityFiles::in_data_dir(self.dir.path()).load_or_create_joining_key().unwrap();
         JoiningNode {
+            files: None,
             name: "evil".to_owned(),
             rpc_address: "10.77.0.254:8300".to_owned(),
             http_url: String::new(),

@@ -134,7 +134,9 @@ fn the_doctor_finds_a_certificate_that_expires_soon() {
     let dir = tempfile::tempdir().unwrap();
     let pki = dir.path().join("pki");
     for line in ["tls ca", "tls node --name n1 --days 2 --san 127.0.0.1"] {
-        let made = Command::new(konsulctl()).args(line.split(' ')).arg("--dir").arg(&pki).output().unwrap();
+        let mut earlier = Command::new("faketime");
+        earlier.args(["-f", "-40h"]).arg(konsulctl());
+        let made = earlier.args(line.split(' ')).arg("--dir").arg(&pki).output().unwrap();
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     }
     let file = |name: &str| pki.join(name).display().to_string();

@@ -52,6 +52,7 @@ mod notifications;
 mod old_tls;
 mod other_clients;
 mod outage;
+mod own_certificates;
 mod own_node_restart;
 mod partial_partition;
 mod partition;

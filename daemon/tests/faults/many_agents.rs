@@ -86,7 +86,7 @@ async fn start(name: &str, token: &Token, dir: &Path) {
     let clock = Clock::start();
     let joining = Box::pin(async {
         loop {
-            match agent_entry::try_join(token, name, &data_dir).await {
+            match agent_entry::try_join(token, name, None, &data_dir).await {
                 Ok(identity) => return identity,
                 // The servers admit only some hosts at the same time.
                 Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,

@@ -1,6 +1,7 @@
 //! A cluster is upgraded from the previous version to this one, rolled back and upgraded again, while clients write and read.
 
 use crate::linearizability::{Recording, assert_linearizable_under_faults};
+use crate::own_certificates;
 use crate::support::node::own_binary;
 use crate::support::wait::ensure;
 use crate::support::workload::longest_gap;
@@ -106,6 +107,38 @@ fn too_old_to_run(cluster: &Cluster, before: &Path, own: &Path) {
     node.install(own);
     node.start();
     cluster.wait_healthy();
+}
+
+#[test]
+#[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
+fn static_peers_with_certificate_files_admit_an_agent_after_their_upgrade() {
+    let (before, own) = (previous_binary(), own_binary());
+    let cluster = Cluster::with(Options { nodes: 3, spare: 1, binary: Some(before.clone()), ..Options::default() });
+    let (first, agent) = (&cluster.nodes[0], &cluster.spare[0]);
+    let writers = Writers::start(&cluster.addresses(), 3, "w");
+    for node in &cluster.nodes[..2] {
+        swap_binary(node, &own, false);
+        cluster.wait_healthy();
+    }
+    let why = konsulctl::run_failing(first, "cluster generate-token --role agent");
+    assert!(why.contains("n3 is not ready") && why.contains("upgrade it"), "{why}");
+    swap_binary(&cluster.nodes[2], &own, false);
+    cluster.wait_healthy();
+
+    agent.install(&own);
+    own_certificates::remove_static_peers(agent);
+    agents::join(agent, &agents::token_of(first));
+    own_certificates::assert_serves(agent, "upgraded");
+
+    // The previous version ignores the CA of the cluster.
+    for program in [&before, &own] {
+        for node in &cluster.nodes {
+            swap_binary(node, program, false);
+            cluster.wait_healthy();
+        }
+    }
+    own_certificates::assert_serves(agent, "again");
+    check_writes(&cluster.nodes.iter().collect::<Vec<_>>(), "w/", &writers.finish());
 }
 
 #[test]

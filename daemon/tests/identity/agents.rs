@@ -34,7 +34,7 @@ async fn token(node: &Node) -> Token {
 /// Joins as soon as the cluster has a leader.
 async fn join(token: &Token, name: &str, dir: &TempDir) -> Result<AgentIdentity, InitOrJoinError> {
     loop {
-        match agent_entry::try_join(token, name, dir.path()).await {
+        match agent_entry::try_join(token, name, None, dir.path()).await {
             Err(InitOrJoinError::Unreachable { .. }) => tokio::time::sleep(Duration::from_millis(50)).await,
             decided => return decided,
         }

@@ -10,9 +10,9 @@ use konsuld::cluster::enrol::{
 };
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::cluster::token::{self, ProofBinding, Purpose, SignerRole, Token};
-use konsuld::peer::{EnrolError, enrol};
+use konsuld::peer::{EnrolError, Joiner, enrol};
 use konsuld::raft::SupportedVersions;
-use konsuld::tls::JoinTrust;
+use konsuld::tls::{JoinTrust, JoinerCertificate};
 use std::collections::HashMap;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -259,7 +259,9 @@ async fn a_thousand_guessed_join_tokens_fail_and_disturb_no_other_client() {
 
 /// Returns the response of a node that is in no cluster to an enrolment request.
 fn enrol_response(token: Option<&Token>, tls_keying_material: &[u8; 32], request: &[u8]) -> (EnrolResponse, bool) {
-    let bytes = respond_as_non_member(token, &promise(), tls_keying_material, request);
+    let (address, certificate) = (([127, 0, 0, 1], 1).into(), JoinerCertificate::NotRequired);
+    let joiner = Joiner { address, tls_exporter: *tls_keying_material, certificate };
+    let bytes = respond_as_non_member(token, &promise(), &joiner, request);
     let envelope = TokenProofEnvelope::decode(&bytes).unwrap();
     let bound = ProofBinding { tls_keying_material, request: envelope.body };
     let proven = token.zip(envelope.proof).is_some_and(|(token, proof)| {

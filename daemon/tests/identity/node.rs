@@ -19,7 +19,7 @@ use konsuld::leader::{self, LeaderConfig, LeaderDeps};
 use konsuld::metrics::Metrics;
 use konsuld::node::LocalCatalog;
 use konsuld::peer::{
-    LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool, Transport, serve,
+    Joiner, LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool, Transport, serve,
 };
 use konsuld::raft::{
     AutopilotConfig, Consensus, ConsensusInputs, LocalFaults, RaftConfig, RequestingMember, SupportedVersions,
@@ -129,9 +129,9 @@ impl PeerHandler for Handler {
         self.enroller.get().expect("set before the port is served").record_rejection(from, why);
     }
 
-    async fn handle_enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> Bytes {
+    async fn handle_enrol(&self, joiner: Joiner, request: Bytes) -> Bytes {
         let enroller = self.enroller.get().expect("set before the port is served");
-        enroller.respond(from, &exporter, &request).await
+        enroller.respond(&joiner, &request).await
     }
 }
 
@@ -272,6 +272,7 @@ impl Node {
                 exempt: Vec::new(),
             },
             epoch: 0,
+            static_peers: Vec::new(),
             agent_liveness: AgentLiveness::new(clock),
             datacenter: "dc1".to_owned(),
         });
@@ -379,6 +380,7 @@ impl Node {
 pub(crate) fn applicant(name: &str, rpc_address: &str, files: &IdentityFiles) -> JoiningNode {
     let (name, rpc_address, http_url) = (name.to_owned(), rpc_address.to_owned(), String::new());
     JoiningNode {
+        files: None,
         name,
         rpc_address,
         http_url,

@@ -100,7 +100,7 @@ async fn two_nodes_without_a_cluster_exchange_only_join_messages() {
 /// Opens a connection without a client certificate.
 async fn connect_anonymously(server: &Server) -> TlsStream<TcpStream> {
     let stream = TcpStream::connect(server.address).await.unwrap();
-    connect_to_join(server.address.ip(), stream, &JoinTrust::BootstrapSecret).await.unwrap().stream
+    connect_to_join(server.address.ip(), stream, &JoinTrust::BootstrapSecret, None).await.unwrap().stream
 }
 
 /// Sends bytes, and returns everything that the server sends before it closes the connection.
@@ -180,7 +180,7 @@ async fn silent_connections_do_not_keep_members_out() {
     for _ in 0..64 {
         let stream = TcpStream::connect(server.address).await.unwrap();
         // After the first few, the server does not even answer.
-        silent.push(connect_to_join(server.address.ip(), stream, &JoinTrust::BootstrapSecret).await.ok());
+        silent.push(connect_to_join(server.address.ip(), stream, &JoinTrust::BootstrapSecret, None).await.ok());
     }
     assert_eq!(silent.iter().flatten().count(), 16);
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));

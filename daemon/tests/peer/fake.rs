@@ -4,8 +4,8 @@ use crate::certs::TestCa;
 use bytes::Bytes;
 use konsuld::metrics::PeerMetrics;
 use konsuld::peer::{
-    AgentConnection, Encryption, LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity,
-    Pool, Transport, serve,
+    AgentConnection, Encryption, Joiner, LeaderQuorumStatus, Limits, LocalIdentity, NodeIdStatus, PeerHandler,
+    PeerIdentity, Pool, Transport, serve,
 };
 use konsuld::raft_types::{
     AppendEntriesRequest, AppendResponse, ElectionCause, LeaderId, NodeInfo, SnapshotMeta, SnapshotResponse,
@@ -162,7 +162,8 @@ impl PeerHandler for Handler {
         self.refusals.lock().unwrap().push(why.to_owned());
     }
 
-    async fn handle_enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> Bytes {
+    async fn handle_enrol(&self, joiner: Joiner, request: Bytes) -> Bytes {
+        let Joiner { address: from, tls_exporter: exporter, .. } = joiner;
         let answered = echo_response(&from.ip().to_string(), &request);
         self.enrolments.lock().unwrap().push((exporter, request));
         answered

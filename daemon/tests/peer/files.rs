@@ -74,7 +74,7 @@ fn no_certificate_of_concatenated_files_is_lost() {
         let ca_file = ca.path("joined.pem");
         std::fs::write(&ca_file, format!("{}{joint}{second}", first.trim_end())).unwrap();
         let tls = PeerTls::open(TlsConfig { ca_file, ..good.clone() }).unwrap();
-        assert_eq!(tls.credentials().unwrap().roots.len(), 2, "{joint:?}");
+        assert_eq!(tls.file_credentials().unwrap().roots.len(), 2, "{joint:?}");
     }
 }
 
@@ -138,8 +138,8 @@ async fn a_reload_uses_renewed_certificate_files_and_ignores_invalid_ones() {
     assert!(matches!(error, TlsError::WrongNodeName { .. }) && error.to_string().contains("omega"), "{error}");
     assert_eq!(tls.name().as_deref(), Some("alpha"));
     ca.issue("alpha", &TestCa::params(&["konsul://node/alpha"]));
-    let before = tls.own_cert();
+    let before = tls.file_credentials().unwrap().leaf();
     assert!(reload().unwrap() && !reload().unwrap(), "new once");
-    assert_ne!(tls.own_cert(), before);
+    assert_ne!(tls.file_credentials().unwrap().leaf(), before);
     call("gamma", 3).await.unwrap();
 }

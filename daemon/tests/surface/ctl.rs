@@ -319,10 +319,8 @@ fn cluster_commands(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
     assert_eq!(count(&ctl.run_ok(node, "status peers")), 3);
 }
 
-/// The certificates of this cluster come from files, so it has no CA and issues no join tokens.
+/// This cluster has static peers and has issued no join token, so it has no CA.
 fn tokens_and_audit(ctl: &Ctl, node: SocketAddr) {
-    let why = ctl.run_failing(node, "cluster generate-token --ttl 24h --uses 2 --role learner");
-    assert!(why.contains("no certificate authority of its own"), "{why}");
     assert!(ctl.run_failing(node, "cluster generate-token --ttl 30s").contains("a token lasts from 1m to 720h"));
     let token = ctl.run_ok(node, "cluster generate-token --bootstrap --nodes 3");
     assert!(token.starts_with("konsul-bootstrap-v1."));
@@ -458,10 +456,10 @@ fn consul_member_commands(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
     assert_eq!(ctl.run(node, "operator raft remove-peer").status.code(), Some(2));
 }
 
-/// The certificates of these nodes come from files, so their cluster cannot encrypt private keys.
+/// These static peers have no CA, so they cannot encrypt private keys.
 fn identities(ctl: &Ctl, node: SocketAddr) {
     let refused = ctl.run_failing(node, "tenant create acme --issuer https://id.example.net/t/acme");
-    assert!(refused.contains("its own certificate authority"), "{refused}");
+    assert!(refused.contains("`konsulctl cluster generate-token` creates one"), "{refused}");
     assert_eq!(ctl.json(node, "tenant list"), serde_json::json!([]));
     let client = "--tenant acme";
     for line in [

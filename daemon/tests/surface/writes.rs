@@ -64,7 +64,9 @@ fn request(route: &Route, requested: RedirectRequest, kept: &StoredData, leader:
     }
     let body = match (route.method, route.template()) {
         (Method::Get | Method::Delete, _) | (Method::Put | Method::Post, "/v1/cluster/snapshot") => None,
-        (Method::Post, "/v1/cluster/join-token" | "/v1/cluster/ca/rotate") => None,
+        // A valid request would create a CA.
+        (Method::Post, "/v1/cluster/join-token") => Some(br#"{"ttl":"1s"}"#.to_vec()),
+        (Method::Post, "/v1/cluster/ca/rotate") => None,
         (Method::Post, "/v1/cluster/compare" | "/v1/cluster/upgrade") => None,
         // Members always refuse these requests.
         (Method::Post, "/v1/cluster/init" | "/v1/cluster/join") => None,
@@ -153,11 +155,11 @@ fn check_refusal(response: &RawResponse, leader: &Node, what: &str) {
     assert!(String::from_utf8_lossy(&response.body).contains(&leader.name), "{what}: the text names the leader");
 }
 
-/// Returns the expected status of a route that was not redirected. The certificates of these clusters come from files, so there is no
-/// CA, and no token to create or revoke.
+/// Returns the expected status of a route that was not redirected. These clusters have static peers, and neither a CA nor a join token.
 fn expected_status(route: &Route) -> u16 {
     match (route.method, route.template()) {
-        (Method::Post, "/v1/cluster/join-token" | "/v1/cluster/ca/rotate") => 409,
+        (Method::Post, "/v1/cluster/join-token") => 400,
+        (Method::Post, "/v1/cluster/ca/rotate") => 409,
         (Method::Delete, "/v1/cluster/join-token/{id}") => 404,
         (Method::Post, "/v1/identity/tenant/{tenant}") => 409,
         // There is no tenant.

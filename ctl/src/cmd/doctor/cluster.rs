@@ -372,14 +372,14 @@ fn check_certificate_file(key: &'static str, path: &PathBuf) -> Finding {
             );
         }
     };
-    let ends: Result<Vec<i64>, String> = Pem::iter_from_buffer(&bytes).map(not_after).collect();
+    let ends: Result<Vec<(i64, i64)>, String> = Pem::iter_from_buffer(&bytes).map(end_and_lifetime).collect();
     let ends = match ends {
         Ok(ends) => ends,
         Err(error) => {
             return problem(CHECK_NAME, format!("{shown}: {error}"), "replace it by a PEM file with certificates");
         }
     };
-    let Some(end) = ends.into_iter().min() else {
+    let Some((end, lifetime)) = ends.into_iter().min() else {
         return problem(
             CHECK_NAME,
             format!("{shown}: no certificate in it"),
@@ -387,19 +387,26 @@ fn check_certificate_file(key: &'static str, path: &PathBuf) -> Finding {
         );
     };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let days = (end - i64::try_from(now).unwrap_or(i64::MAX)).div_euclid(DAY_S);
+    let left = end - i64::try_from(now).unwrap_or(i64::MAX);
     let remedy = "renew it and replace the file; the node notices the new file by itself";
-    match days {
+    let text = match left / DAY_S {
+        ..2 => format!("{shown} is valid for {} hours", left / 3_600),
+        days => format!("{shown} is valid for {days} days"),
+    };
+    match left {
         ..0 => problem(CHECK_NAME, format!("{shown} has expired"), remedy),
-        0..EXPIRY_WARNING_DAYS => warning(CHECK_NAME, format!("{shown} is valid for {days} days"), remedy),
-        _ => ok(CHECK_NAME, format!("{shown} is valid for {days} days")),
+        // The daemon warns at the same time.
+        _ if left < (lifetime / 5).min(EXPIRY_WARNING_DAYS * DAY_S) => warning(CHECK_NAME, text, remedy),
+        _ => ok(CHECK_NAME, text),
     }
 }
 
-fn not_after(pem: Result<Pem, x509_parser::error::PEMError>) -> Result<i64, String> {
+/// Returns both in seconds.
+fn end_and_lifetime(pem: Result<Pem, x509_parser::error::PEMError>) -> Result<(i64, i64), String> {
     let pem = pem.map_err(|error| error.to_string())?;
     let certificate = pem.parse_x509().map_err(|error| error.to_string())?;
-    Ok(certificate.validity().not_after.timestamp())
+    let [start, end] = [certificate.validity().not_before, certificate.validity().not_after].map(|at| at.timestamp());
+    Ok((end, end - start))
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ pub(crate) fn find_running_agents() -> anyhow::Result<Vec<ConsulProcess>> {
         let Ok(line) = fs::read(proc_dir.join("cmdline")) else { continue };
         let line = String::from_utf8_lossy(&line);
         let is_added = |word: &str| {
-            word.strip_prefix("-config-dir=").is_some_and(|proc_dir| ADDED_CONFIG_DIRS.contains(&proc_dir))
+            word.strip_prefix("-config-dir=").is_some_and(|config_dir| ADDED_CONFIG_DIRS.contains(&config_dir))
         };
         let words: Vec<&str> = line.split_terminator('\0').filter(|word| !is_added(word)).collect();
         if let [program, "agent", arguments @ ..] = words.as_slice()

@@ -1,4 +1,4 @@
-//! The request of a node that has no certificate yet: one connection, one request, one response.
+//! The request of a host that is no member: one connection, one request, one response.
 //!
 //! The request is created after the TLS handshake, because its proof is bound to this connection (by the TLS exporter): the
 //! same bytes are worthless on another connection. This module does not interpret request and answer.
@@ -7,7 +7,7 @@ use super::frame::{self, FrameError};
 use super::handshake::{ConnectError, connect};
 use super::protocol::{FrameKind, HANDSHAKE_TIMEOUT};
 use super::stream::connect_to_join;
-use crate::tls::{CertIdentity, JoinTrust};
+use crate::tls::{CertIdentity, JoinTrust, TlsCredentials};
 use bytes::Bytes;
 use std::io;
 use std::net::SocketAddr;
@@ -38,6 +38,9 @@ pub enum EnrolError {
         #[source]
         source: io::Error,
     },
+    /// Nothing was sent, and another attempt would not help.
+    #[error("{address} is not accepted: {why}")]
+    WrongServer { address: SocketAddr, why: String },
     #[error("the request of {bytes} bytes is longer than the {REQUEST_BYTES_MAX} allowed")]
     RequestTooLong { bytes: usize },
     #[error("send the request to {address}")]
@@ -74,7 +77,7 @@ pub struct EnrolResponse {
 pub async fn fetch_server_identity(address: &str, limit: Duration) -> Result<Option<CertIdentity>, EnrolError> {
     let start = Instant::now();
     let (stream, address) = connect(address, TCP_TIMEOUT).await.map_err(EnrolError::Connect)?;
-    let secured = timeout_at(start + limit, connect_to_join(address, stream, &JoinTrust::BootstrapSecret)).await;
+    let secured = timeout_at(start + limit, connect_to_join(address, stream, &JoinTrust::BootstrapSecret, None)).await;
     let secured = secured.map_err(|_| EnrolError::TimedOut { address, waited_ms: start.elapsed().as_millis() })?;
     let (mut wire, _exporter) = secured.map_err(|source| EnrolError::UntrustedServer { address, source })?;
     let shown = wire.cert_identity.take();
@@ -82,18 +85,46 @@ pub async fn fetch_server_identity(address: &str, limit: Duration) -> Result<Opt
     Ok(shown)
 }
 
+/// How the two ends of a request identify themselves.
+#[derive(Debug, Clone, Copy)]
+pub struct EnrolParties<'a> {
+    pub trust: &'a JoinTrust,
+    /// The certificate of this host, if it brings one.
+    pub files: Option<&'a TlsCredentials>,
+    /// The name that the server must have; `None`: any.
+    pub server_name: Option<&'a str>,
+}
+
+impl<'a> From<&'a JoinTrust> for EnrolParties<'a> {
+    fn from(trust: &'a JoinTrust) -> EnrolParties<'a> {
+        EnrolParties { trust, files: None, server_name: None }
+    }
+}
+
 /// Sends a request to the node at `address` (`host:port`). `request` creates it from the connection's exporter.
 pub async fn enrol(
     address: &str,
-    trust: &JoinTrust,
+    parties: impl Into<EnrolParties<'_>>,
     request: impl FnOnce(&[u8; 32]) -> Vec<u8>,
     limit: Duration,
 ) -> Result<EnrolResponse, EnrolError> {
     let start = Instant::now();
     let (stream, address) = connect(address, TCP_TIMEOUT).await.map_err(EnrolError::Connect)?;
     let timed_out = |_| EnrolError::TimedOut { address, waited_ms: start.elapsed().as_millis() };
-    let secured = timeout(HANDSHAKE_TIMEOUT, connect_to_join(address, stream, trust)).await.map_err(timed_out)?;
-    let (mut wire, tls_exporter) = secured.map_err(|source| EnrolError::UntrustedServer { address, source })?;
+    let EnrolParties { trust, files, server_name } = parties.into();
+    let secured =
+        timeout(HANDSHAKE_TIMEOUT, connect_to_join(address, stream, trust, files)).await.map_err(timed_out)?;
+    let (mut wire, tls_exporter) = secured.map_err(|source| match source.kind() {
+        io::ErrorKind::PermissionDenied => EnrolError::WrongServer { address, why: source.to_string() },
+        _ => EnrolError::UntrustedServer { address, source },
+    })?;
+    let found = wire.cert_identity.as_ref().map_or("", |identity| &identity.name);
+    if let Some(expected) = server_name.filter(|expected| *expected != found) {
+        return Err(EnrolError::WrongServer {
+            address,
+            why: format!("its certificate is for {found:?}, not {expected:?}"),
+        });
+    }
     let request = request(&tls_exporter);
     if request.len() > REQUEST_BYTES_MAX {
         return Err(EnrolError::RequestTooLong { bytes: request.len() });

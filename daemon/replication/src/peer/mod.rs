@@ -27,7 +27,7 @@ mod stream;
 pub use client::PeerClient;
 pub use disk_state::DiskState;
 pub use disk_state_tracker::DiskStateTracker;
-pub use enrol::{EnrolError, EnrolResponse, enrol, fetch_server_identity};
+pub use enrol::{EnrolError, EnrolParties, EnrolResponse, enrol, fetch_server_identity};
 pub use frame::FrameError;
 pub use greeting::Greeting;
 pub use handshake::{ConnectError, HandshakeError, LocalIdentity, NodeIdStatus, PeerIdentity};
@@ -36,7 +36,7 @@ pub use pool::Pool;
 pub use probe::HealthProbeLink;
 pub use protocol::{ConnectionPurpose, FRAME_BYTES_MAX, RefusedCode};
 pub use server::{AGENT_HANDSHAKES_MAX, Limits, serve};
-pub use stream::{AgentConnection, Encryption, Transport};
+pub use stream::{AgentConnection, Encryption, Joiner, Transport};
 
 use crate::raft_types::{
     AppendEntriesRequest, AppendResponse, ElectionCause, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
@@ -128,7 +128,6 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// Called when a client was refused, with the reason. Repeats for the same reason and address are reported at intervals.
     fn on_rejected(&self, from: SocketAddr, why: &str);
 
-    /// Answers the request of a node without a certificate. Nothing is known about it except what the request proves, and a proof
-    /// is valid only for the exporter of this connection.
-    fn handle_enrol(&self, from: SocketAddr, exporter: [u8; 32], request: Bytes) -> impl Future<Output = Bytes> + Send;
+    /// Answers the request of a host that wants to join.
+    fn handle_enrol(&self, joiner: Joiner, request: Bytes) -> impl Future<Output = Bytes> + Send;
 }

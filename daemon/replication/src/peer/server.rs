@@ -14,11 +14,12 @@ use super::protocol::{ConnectionPurpose, FrameKind, HANDSHAKE_TIMEOUT};
 use super::served_connections::ServedConnections;
 use super::snapshot::{self, ReceiveError};
 use super::stream::{
-    AgentConnection, FramedConnection, IncomingConnection, MaybeTlsStream, Transport, set_socket_options,
+    AgentConnection, FramedConnection, IncomingConnection, Joiner, MaybeTlsStream, Transport, set_socket_options,
 };
 use crate::clock::slots::{ClientSlot, ClientSlots};
 use crate::metrics::{GaugeGuard, PeerMetrics};
 use crate::telemetry::chain;
+use crate::tls::{PeerTls, TrustedByName};
 use bytes::Bytes;
 use konsul_state::Writer;
 use std::io;
@@ -223,7 +224,7 @@ struct HeldSlots {
 /// An accepted client: a peer and its purpose, a node that wants to join, or an agent.
 enum AdmittedClient {
     Peer(FramedConnection, ConnectionPurpose, PeerIdentity),
-    Joiner(FramedConnection, [u8; 32], OwnedSemaphorePermit),
+    Joiner(FramedConnection, Joiner, OwnedSemaphorePermit),
     Agent(Box<AgentConnection>),
 }
 
@@ -237,8 +238,8 @@ impl<H: PeerHandler> ConnectionServer<H> {
         drop(handshake);
         let (wire, purpose, peer) = match admitted.unwrap_or(Err(ConnectionError::HandshakeTimedOut)) {
             Ok(AdmittedClient::Peer(wire, purpose, peer)) => (wire, purpose, peer),
-            Ok(AdmittedClient::Joiner(wire, exporter, _place)) => {
-                let answered = timeout(JOIN_TIMEOUT, self.serve_enrol_request(wire, exporter));
+            Ok(AdmittedClient::Joiner(wire, joiner, _place)) => {
+                let answered = timeout(JOIN_TIMEOUT, self.serve_enrol_request(wire, joiner));
                 if let Err(failed) = answered.await.unwrap_or(Err(ConnectionError::HandshakeTimedOut)) {
                     self.record_refusal(address, &failed);
                 }
@@ -296,12 +297,8 @@ impl<H: PeerHandler> ConnectionServer<H> {
         let incoming = self.transport.accept(stream, takes_joiner, takes_agent).await.map_err(ConnectionError::Tls)?;
         let mut wire = match incoming {
             IncomingConnection::Peer(wire) => wire,
-            IncomingConnection::Joiner { wire, tls_exporter } => {
-                return Ok(AdmittedClient::Joiner(
-                    wire,
-                    tls_exporter,
-                    permit.expect("taken before the handshake went on"),
-                ));
+            IncomingConnection::Joiner(wire, joiner) => {
+                return Ok(AdmittedClient::Joiner(wire, joiner, permit.expect("taken before the handshake went on")));
             }
             IncomingConnection::Agent(connection) => return Ok(AdmittedClient::Agent(connection)),
         };
@@ -311,7 +308,8 @@ impl<H: PeerHandler> ConnectionServer<H> {
             greeting
         };
         let myself = (&self.handler.local_identity(), greet);
-        let admitted = server_handshake(&mut wire, myself, |node_id| self.handler.id_status(node_id)).await;
+        let trusted = self.transport.tls().map_or(TrustedByName::All, PeerTls::trusted_by_name);
+        let admitted = server_handshake(&mut wire, myself, trusted, |node_id| self.handler.id_status(node_id)).await;
         let (purpose, peer) = admitted.map_err(ConnectionError::Handshake)?;
         if let Some(disks) = self.handler.disk_states() {
             disks.detect_own_rollback(&peer.name, peer.greeting.seen_receiver_disk);
@@ -323,8 +321,8 @@ impl<H: PeerHandler> ConnectionServer<H> {
         Ok(AdmittedClient::Peer(wire, purpose, peer))
     }
 
-    /// Answers one request of a node without a certificate, and closes the connection.
-    async fn serve_enrol_request(&self, mut wire: FramedConnection, exporter: [u8; 32]) -> Result<(), ConnectionError> {
+    /// Answers one request of a host that wants to join, and closes the connection.
+    async fn serve_enrol_request(&self, mut wire: FramedConnection, joiner: Joiner) -> Result<(), ConnectionError> {
         wire.set_frame_bytes_max(REQUEST_FRAME_BYTES_MAX);
         let request = tokio::select! {
             () = self.stop.cancelled() => return Ok(()),
@@ -334,7 +332,7 @@ impl<H: PeerHandler> ConnectionServer<H> {
         if request.kind != FrameKind::Enrol {
             return Err(ConnectionError::EnrolFrameExpected { found: request.kind });
         }
-        let response = self.handler.handle_enrol(wire.address, exporter, request.payload).await;
+        let response = self.handler.handle_enrol(joiner, request.payload).await;
         let mut out = Vec::new();
         put_response(&mut out, request.id, Ok(response));
         wire.send(&out).await.map_err(ConnectionError::Send)?;

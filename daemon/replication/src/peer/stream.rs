@@ -2,7 +2,7 @@
 
 use super::frame::{Frame, FrameBuffer, FrameError};
 use super::protocol::HANDSHAKE_BYTES_MAX;
-use crate::tls::{self, AcceptedConnection, CertIdentity, PeerTls};
+use crate::tls::{self, AcceptedConnection, CertIdentity, JoinerCertificate, PeerTls, TlsCredentials};
 use rustix::net::sockopt;
 use rustls::{CommonState, ProtocolVersion};
 use std::io;
@@ -63,10 +63,19 @@ impl Encryption {
 pub(super) enum IncomingConnection {
     /// A member, or a client without encryption that claims to be one.
     Peer(FramedConnection),
-    /// A node without a certificate, which wants to join.
-    Joiner { wire: FramedConnection, tls_exporter: [u8; 32] },
+    /// A host that wants to join.
+    Joiner(FramedConnection, Joiner),
     /// An agent.
     Agent(Box<AgentConnection>),
+}
+
+/// What is known about a host that wants to join, before its request is read.
+#[derive(Debug, Clone)]
+pub struct Joiner {
+    pub address: SocketAddr,
+    /// A proof is valid only for the exporter of this connection.
+    pub tls_exporter: [u8; 32],
+    pub certificate: JoinerCertificate,
 }
 
 /// A connection of an agent, which uses the HTTP API over it.
@@ -110,13 +119,11 @@ impl Transport {
                 let stream = MaybeTlsStream::Tls(Box::new(TlsStream::Server(stream)));
                 IncomingConnection::Peer(FramedConnection::new(stream, address, encryption, Some(identity)))
             }
-            AcceptedConnection::Joiner { stream, channel_binding } => {
+            AcceptedConnection::Joiner { stream, channel_binding, certificate } => {
                 let encryption = Encryption::from_tls_state(stream.get_ref().1);
                 let stream = MaybeTlsStream::Tls(Box::new(TlsStream::Server(stream)));
-                IncomingConnection::Joiner {
-                    wire: FramedConnection::new(stream, address, encryption, None),
-                    tls_exporter: channel_binding,
-                }
+                let joiner = Joiner { address, tls_exporter: channel_binding, certificate };
+                IncomingConnection::Joiner(FramedConnection::new(stream, address, encryption, None), joiner)
             }
             AcceptedConnection::Agent { stream, name, spki_sha256 } => {
                 IncomingConnection::Agent(Box::new(AgentConnection { stream, address, name, spki_sha256 }))
@@ -188,8 +195,9 @@ pub(super) async fn connect_to_join(
     address: SocketAddr,
     stream: TcpStream,
     trust: &tls::JoinTrust,
+    files: Option<&TlsCredentials>,
 ) -> io::Result<(FramedConnection, [u8; 32])> {
-    let joined = tls::connect_to_join(address.ip(), stream, trust).await?;
+    let joined = tls::connect_to_join(address.ip(), stream, trust, files).await?;
     let encryption = Encryption::from_tls_state(joined.stream.get_ref().1);
     let stream = MaybeTlsStream::Tls(Box::new(TlsStream::Client(joined.stream)));
     Ok((FramedConnection::new(stream, address, encryption, joined.server_identity), joined.channel_binding))

@@ -1,21 +1,23 @@
-//! TLS between a member and an agent. The host has a key that the cluster knows, and no certificate of a CA.
+//! TLS between a member and an agent. The host has a key that the cluster knows, and no certificate of the cluster's CA.
 //!
 //! The member accepts every key, and TLS proves that the client holds it. The caller decides by the hash of the key what the client may do,
-//! so this protocol is of no use for anything that needs the certificate of a member.
+//! so this protocol is of no use for anything that needs the certificate of a member. With certificate files, both sides also need
+//! a certificate of the operator's CA, and the agent presents its key in a link.
 
-use super::certificate::{CertInfo, NODE_URI_PREFIX, is_node_name};
+use super::certificate::{CertInfo, is_node_name};
 use super::verify::JoinTrust;
-use super::{TlsError, connect_with_alpn, join_client_builder};
-use rcgen::{CertificateParams, DnType, KeyPair, SanType};
+use super::{PeerTls, TlsError, check_server_against_files, connect_with_alpn, join_client_builder, link};
+use konsul_api::sync::lock;
+use rcgen::KeyPair;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::ring::kx_group;
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CommonState, DigitallySignedStruct, DistinguishedName, SignatureScheme};
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
@@ -47,12 +49,20 @@ pub(super) fn crypto_provider() -> Arc<CryptoProvider> {
 
 /// The client's end of TLS on an agent. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct AgentTls(Arc<OwnCertificate>);
+pub struct AgentTls {
+    own: Arc<OwnKey>,
+    /// The certificate files of this host, if it brings some.
+    files: Option<PeerTls>,
+}
 
 #[derive(Debug)]
-struct OwnCertificate {
+struct OwnKey {
+    name: String,
+    key: KeyPair,
+    /// The key has signed it itself.
     certificate: CertificateDer<'static>,
-    key: PrivateKeyDer<'static>,
+    /// Why the files did not fit the server of the last handshake.
+    mismatch: Mutex<Option<String>>,
 }
 
 impl AgentTls {
@@ -60,12 +70,20 @@ impl AgentTls {
     pub fn new(key_pem: &str, name: &str) -> Result<AgentTls, TlsError> {
         let failed = |source| TlsError::CreateCertFromOwnKey { source };
         let key = KeyPair::from_pem(key_pem).map_err(failed)?;
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, name);
-        let uri = format!("{NODE_URI_PREFIX}{name}");
-        params.subject_alt_names = vec![SanType::URI(uri.as_str().try_into().map_err(failed)?)];
-        let certificate = params.self_signed(&key).map_err(failed)?.into();
-        Ok(AgentTls(Arc::new(OwnCertificate { certificate, key: key.into() })))
+        let certificate = link::self_signed(&key, name, name).map_err(failed)?;
+        Ok(AgentTls {
+            own: Arc::new(OwnKey { name: name.to_owned(), key, certificate, mismatch: Mutex::default() }),
+            files: None,
+        })
+    }
+
+    /// Each connection presents the certificate that these files have at that time.
+    pub fn with_files(self, files: Option<PeerTls>) -> AgentTls {
+        AgentTls { files, ..self }
+    }
+
+    pub fn files(&self) -> Option<&PeerTls> {
+        self.files.as_ref()
     }
 
     /// The client's side of a handshake with a member of the cluster whose CA has this public key (SHA-256 of its
@@ -77,28 +95,53 @@ impl AgentTls {
         pin: [u8; 32],
         protocol: AgentProtocol,
     ) -> io::Result<TlsStream<TcpStream>> {
-        let OwnCertificate { certificate, key } = &*self.0;
-        let client = join_client_builder(&JoinTrust::Pinned(pin), crypto_provider())?
-            .with_client_auth_cert(vec![certificate.clone()], key.clone_key());
-        connect_with_alpn(client.map_err(io::Error::other)?, protocol.name(), address, stream).await
+        let OwnKey { name, key, certificate, mismatch } = &*self.own;
+        let files = self.files.as_ref().and_then(PeerTls::file_credentials);
+        let (chain, key) = match &files {
+            Some(files) => {
+                let link = link::create(key, name, &files.chain[0]).map_err(io::Error::other)?;
+                ([&files.chain[..], &[link]].concat(), files.key.clone_key())
+            }
+            None => (vec![certificate.clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into()),
+        };
+        let client = join_client_builder(&JoinTrust::Pinned(pin), crypto_provider())?.with_client_auth_cert(chain, key);
+        let stream = connect_with_alpn(client.map_err(io::Error::other)?, protocol.name(), address, stream).await?;
+        let checked = check_server_against_files(stream.get_ref().1, files.as_ref());
+        *lock(mismatch) = checked.as_ref().err().map(|error| format!("it refuses the server {address}: {error}"));
+        checked.map(|()| stream)
+    }
+
+    /// Returns why the certificate files of this host did not fit the server of its last handshake.
+    pub fn last_mismatch(&self) -> Option<String> {
+        lock(&self.own.mismatch).clone()
     }
 }
 
-/// Returns the name and the hash of the public key in the certificate of a client. The client holds the key, and its name is only a claim.
-pub(super) fn claimed_name_and_key_hash(connection: &CommonState) -> io::Result<(String, [u8; 32])> {
+/// Returns the name and the hash of the public key of a client. The client holds the key, and its name is only a claim. `is_linked`: its
+/// certificate is one of the operator's CA.
+pub(super) fn claimed_name_and_key_hash(connection: &CommonState, is_linked: bool) -> io::Result<(String, [u8; 32])> {
     let shown = || {
-        let facts = CertInfo::parse(connection.peer_certificates()?.first()?).ok()?;
-        Some((facts.identity?.name, facts.spki_sha256))
+        let (leaf, others) = connection.peer_certificates()?.split_first()?;
+        let facts = CertInfo::parse(leaf).ok()?;
+        let key = if is_linked { link::find(leaf, others)?.spki_sha256 } else { facts.spki_sha256 };
+        Some((facts.identity?.name, key))
     };
     let identity = shown().filter(|(name, _)| is_node_name(name));
-    identity.ok_or_else(|| io::Error::other("the certificate of the host contains no valid name"))
+    identity.ok_or_else(|| io::Error::other("the certificates of the host contain no valid name or key"))
 }
 
 /// Accepts every certificate of a client. TLS verifies that the client holds its key.
 #[derive(Debug)]
-pub(super) struct AnyClientKeyVerifier(pub(super) WebPkiSupportedAlgorithms);
+pub(super) struct AnyClientKeyVerifier {
+    pub(super) algorithms: WebPkiSupportedAlgorithms,
+    pub(super) is_mandatory: bool,
+}
 
 impl ClientCertVerifier for AnyClientKeyVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        self.is_mandatory
+    }
+
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -118,7 +161,7 @@ impl ClientCertVerifier for AnyClientKeyVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, cert, dss, &self.0)
+        verify_tls12_signature(message, cert, dss, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -127,10 +170,10 @@ impl ClientCertVerifier for AnyClientKeyVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, dss, &self.0)
+        verify_tls13_signature(message, cert, dss, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
+        self.algorithms.supported_schemes()
     }
 }

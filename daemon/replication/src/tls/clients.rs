@@ -112,7 +112,7 @@ impl ApiServerTls {
         if let (Some(server), Some(_)) = (&loaded.server_config, &self.config.files) {
             return Ok(Arc::clone(server));
         }
-        let material = self.node_tls.as_ref().and_then(PeerTls::credentials).ok_or_else(|| {
+        let material = self.node_tls.as_ref().and_then(PeerTls::presented_credentials).ok_or_else(|| {
             io::Error::other("this node has no certificate yet: join a cluster, or set https.cert_file")
         })?;
         if let Some(server) = loaded.server_config.as_ref().filter(|_| loaded.leaf.as_ref() == material.chain.first()) {

@@ -57,13 +57,16 @@ pub enum TlsError {
     #[error("certificate {path} belongs to node {found}, but this node is {expected}; use this node's own certificate")]
     WrongNodeName { path: PathBuf, found: String, expected: String },
     #[error(
-        "certificate {cert} is not signed by a CA in {ca}, or not valid for servers; add its CA to that \
-         file"
+        "certificate {cert} is not signed by a CA in {ca}; append its intermediate certificates to it, or add its root to that file"
     )]
     NotSignedByCa { cert: PathBuf, ca: PathBuf, source: rustls::Error },
+    #[error(
+        "certificate {cert} is not valid for both ends of a connection; issue it with the extended key usages serverAuth and clientAuth"
+    )]
+    WrongKeyUsage { cert: PathBuf },
     #[error("key {key} does not belong to certificate {cert}; use the key of this certificate")]
     KeyMismatch { key: PathBuf, cert: PathBuf },
-    #[error("use certificate {cert} with key {key}")]
+    #[error("use certificate {cert} with key {key}, which has to be Ed25519, P-256, P-384 or RSA from 2,048 bits")]
     UnusableCertOrKey { cert: PathBuf, key: PathBuf, source: rustls::Error },
     #[error("use the CAs in {path}")]
     UnusableCa { path: PathBuf, source: rustls::Error },
@@ -73,6 +76,8 @@ pub enum TlsError {
     UnsupportedVersion { min_version: TlsVersion, source: rustls::Error },
     #[error("create the temporary certificate of a node that has not joined a cluster")]
     CreateTemporaryCert { source: rcgen::Error },
+    #[error("use the certificate that the cluster has issued")]
+    UnusableIssuedCert { source: rustls::Error },
     #[error("create the certificate of this host from its own key")]
     CreateCertFromOwnKey { source: rcgen::Error },
 }
@@ -102,7 +107,9 @@ pub(super) fn read_valid_certs(file_kind: &'static str, path: &Path) -> Result<V
     if has_skipped_certs(&bytes, certificates.len()) {
         tracing::warn!("{}", skipped_message(path));
     }
-    certificates.iter().try_for_each(|certificate| check_dates(file_kind, path, certificate))?;
+    for (at, certificate) in certificates.iter().enumerate() {
+        check_dates(if at == 0 { file_kind } else { "a further certificate in" }, path, certificate)?;
+    }
     Ok(certificates)
 }
 

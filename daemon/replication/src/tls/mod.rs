@@ -4,14 +4,18 @@
 //! address, so a certificate is not matched with a host name: the chain and its dates are verified by webpki, and whose
 //! it is is read from its URIs and compared by whoever knows which node it wanted (see `certificate`).
 //!
-//! One port serves three kinds of clients, distinguished by ALPN: members, those who want to join and have no
-//! certificate yet, and agents (see `agents`). A joiner's connection is TLS 1.3 only, for its exporter is
-//! what proofs are bound to.
+//! A node may bring a certificate of the operator's CA in files. TLS then proves that one, and the certificate of the cluster's own CA
+//! follows it as the proof of membership (see `link`).
+//!
+//! One port serves three kinds of clients, distinguished by ALPN: members, those who want to join, and agents (see `agents`). A joiner's
+//! connection is TLS 1.3 only, for its exporter is what proofs are bound to.
 
 mod agents;
 mod certificate;
 mod clients;
+mod configs;
 mod files;
+mod link;
 mod outgoing;
 mod secret_file;
 mod verify;
@@ -26,23 +30,24 @@ pub use outgoing::{CheckTls, ServerTrust, connect_to_server};
 pub use secret_file::{ExposedSecret, exposed_secret, warn_if_exposed};
 pub use verify::{JoinTrust, verify_chain};
 
-use agents::AnyClientKeyVerifier;
 use arc_swap::ArcSwap;
-use rcgen::{CertificateParams, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
+use configs::{LoadedConfigs, MemberConfigs, Sources};
+use konsul_api::sync::lock;
+use rustls::CertificateError::{InvalidPurpose, InvalidPurposeContext};
 use rustls::client::{Resumption, WantsClientCert};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{Acceptor, ClientHello, NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig, SupportedProtocolVersion};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::{Acceptor, ClientHello};
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, CommonState, ConfigBuilder, SupportedProtocolVersion};
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use tokio_util::task::AbortOnDropHandle;
-use verify::{ServerChainVerifier, Trust, root_store_of};
+use verify::{ServerChainVerifier, Trust};
 
 /// Returns the cryptography of all connections.
 #[expect(
@@ -53,7 +58,7 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// The protocol of those who have no certificate yet.
+/// The protocol of hosts that want to join.
 const JOIN_ALPN: &[u8] = b"konsul-join/1";
 /// Exporter label for proofs on a joiner's connection (similar to RFC 9266, with a label of our own).
 const JOIN_EXPORTER_LABEL: &[u8] = b"EXPORTER-konsul-join";
@@ -90,6 +95,11 @@ pub struct TlsCredentials {
 }
 
 impl TlsCredentials {
+    /// Returns the content of the node's own certificate.
+    pub fn leaf(&self) -> Option<CertInfo> {
+        CertInfo::parse(self.chain.first()?).ok()
+    }
+
     /// Hashes of the certificates that are presented and trusted. A key follows from its certificate.
     fn fingerprints(&self) -> [Vec<[u8; 32]>; 2] {
         [&self.chain, &self.roots].map(|certificates| certificates.iter().map(|c| fingerprint(c)).collect())
@@ -112,38 +122,38 @@ impl Clone for TlsCredentials {
 #[derive(Debug, Clone)]
 pub struct PeerTls {
     configs: Arc<ArcSwap<LoadedConfigs>>,
+    /// The files and the certificate of the cluster are replaced by different tasks.
+    update_lock: Arc<Mutex<()>>,
 }
 
 /// Files that were read and found good, and are not in use yet.
 #[derive(Debug)]
-pub struct StagedTls(LoadedConfigs);
+pub struct StagedTls(TlsConfig, TlsCredentials);
 
-#[derive(Debug, Clone)]
-enum CredentialSource {
-    /// Files that people bring and renew.
-    Files(TlsConfig),
-    /// Whatever it was given last.
-    InMemory { min_version: TlsVersion },
+/// Which peers count as members without a certificate of the cluster's own CA.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TrustedByName {
+    /// Each that TLS accepts.
+    All,
+    /// Those that this node knows as members. It has static peers, and the cluster has issued a join token.
+    Members,
+    /// None, because agents and removed hosts have certificates of the same CA.
+    Nobody,
 }
 
-#[derive(Debug)]
-struct LoadedConfigs {
-    source: CredentialSource,
-    /// For those who have no certificate yet.
-    join_server: Arc<ServerConfig>,
-    /// `None`: this node has none either, and only talks about joining.
-    member: Option<MemberConfigs>,
-}
-
-#[derive(Debug)]
-struct MemberConfigs {
-    identity: CertIdentity,
-    cert_info: CertInfo,
-    credentials: TlsCredentials,
-    server: Arc<ServerConfig>,
-    /// For agents.
-    agent_server: Arc<ServerConfig>,
-    client: Arc<ClientConfig>,
+/// The certificate that a host presented when it asked to join.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum JoinerCertificate {
+    /// This node uses no certificate files.
+    NotRequired,
+    /// It is from the operator's CA.
+    Valid {
+        name: String,
+    },
+    Missing,
+    Invalid {
+        why: String,
+    },
 }
 
 /// A client that was let in.
@@ -152,7 +162,11 @@ pub enum AcceptedConnection {
     /// It has a certificate of one of our CAs.
     Peer { stream: tokio_rustls::server::TlsStream<TcpStream>, identity: CertIdentity },
     /// It may ask to join and nothing else.
-    Joiner { stream: tokio_rustls::server::TlsStream<TcpStream>, channel_binding: [u8; 32] },
+    Joiner {
+        stream: tokio_rustls::server::TlsStream<TcpStream>,
+        channel_binding: [u8; 32],
+        certificate: JoinerCertificate,
+    },
     /// An agent. It claims this name, and holds the key whose public half has this SHA-256 (of its
     /// `SubjectPublicKeyInfo`). Whether the cluster knows the host, is for the caller to check.
     Agent { stream: tokio_rustls::server::TlsStream<TcpStream>, name: String, spki_sha256: [u8; 32] },
@@ -168,77 +182,70 @@ pub struct JoinStream {
 }
 
 impl PeerTls {
-    /// Reads and checks the files.
+    /// Reads and checks the files of a node with static peers.
     pub fn open(config: TlsConfig) -> Result<PeerTls, TlsError> {
-        build_configs(&files::read_credentials(&config)?, CredentialSource::Files(config)).map(PeerTls::from_configs)
+        let files = Some(files::read_credentials(&config)?);
+        PeerTls::from_sources(Sources { files, issued: None, config, has_static_peers: true })
+    }
+
+    /// Reads the files of a host that joins with a token, and checks them as the cluster will.
+    pub fn open_for_host(config: TlsConfig, name: &str) -> Result<PeerTls, TlsError> {
+        let StagedTls(config, files) = StagedTls::read(config, Some(name))?;
+        PeerTls::from_sources(Sources { files: Some(files), issued: None, config, has_static_peers: false })
     }
 
     /// From memory; whether the dates are good is for the caller to know.
     pub fn from_credentials(material: &TlsCredentials, min_version: TlsVersion) -> Result<PeerTls, TlsError> {
-        build_configs(material, CredentialSource::InMemory { min_version }).map(PeerTls::from_configs)
+        PeerTls::from_sources(Sources::in_memory(Some(material.clone()), min_version))
     }
 
     /// TLS for a node that has no certificate yet: it accepts joining nodes only, with a temporary certificate.
     pub fn without_certificate(min_version: TlsVersion) -> Result<PeerTls, TlsError> {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, "Konsul node without a cluster");
-        let passing = |source| TlsError::CreateTemporaryCert { source };
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(passing)?;
-        let certificate = params.self_signed(&key).map_err(passing)?;
-        let (key, provider) = (PrivateKeyDer::from(key), crypto_provider());
-        let config = TlsConfig::in_memory(min_version);
-        let shown = PresentedChain { chain: vec![certificate.into()], key: &key, config: &config, provider: &provider };
-        let join_server =
-            shown.server_config(TlsVersion::V1_3, WebPkiClientVerifier::no_client_auth(), &[JOIN_ALPN])?;
-        Ok(PeerTls::from_configs(LoadedConfigs {
-            source: CredentialSource::InMemory { min_version },
-            join_server,
-            member: None,
-        }))
+        PeerTls::from_sources(Sources::in_memory(None, min_version))
     }
 
-    fn from_configs(loaded: LoadedConfigs) -> PeerTls {
-        PeerTls { configs: Arc::new(ArcSwap::from_pointee(loaded)) }
+    fn from_sources(sources: Sources) -> Result<PeerTls, TlsError> {
+        Ok(PeerTls { configs: Arc::new(ArcSwap::from_pointee(sources.build()?)), update_lock: Arc::default() })
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Sources)) -> Result<(), TlsError> {
+        let _updating = lock(&self.update_lock);
+        let mut sources = self.configs.load().sources.clone();
+        change(&mut sources);
+        self.configs.store(Arc::new(sources.build()?));
+        Ok(())
     }
 
     /// Reads and checks files that may take the place of those in use; uses nothing yet. They have to be this node's.
     pub fn stage(&self, config: TlsConfig) -> Result<StagedTls, TlsError> {
-        let material = files::read_credentials(&config)?;
-        let fresh = build_configs(&material, CredentialSource::Files(config.clone()))?;
-        // Peers believe the same CAs: they would turn this node away.
-        verify_chain(&material.chain[0], &material.chain[1..], &material.roots).map_err(|source| {
-            TlsError::NotSignedByCa { cert: config.cert_file.clone(), ca: config.ca_file.clone(), source }
-        })?;
-        let name = |loaded: &LoadedConfigs| loaded.member.as_ref().map(|ends| ends.identity.name.clone());
-        match (name(&self.configs.load()), name(&fresh)) {
-            (Some(own), Some(found)) if own != found => {
-                Err(TlsError::WrongNodeName { path: config.cert_file, found, expected: own })
-            }
-            (Some(_) | None, _) => Ok(StagedTls(fresh)),
-        }
+        StagedTls::read(config, self.name().as_deref())
     }
 
     /// Connections made from now on use this. Whether it is anything new.
-    pub fn activate(&self, fresh: StagedTls) -> bool {
-        let shown = |loaded: &LoadedConfigs| loaded.member.as_ref().map(|ends| ends.credentials.fingerprints());
-        let new = shown(&self.configs.load()) != shown(&fresh.0);
-        self.configs.store(Arc::new(fresh.0));
-        new
+    pub fn activate(&self, StagedTls(config, files): StagedTls) -> bool {
+        let is_new = self.file_credentials().map(|old| old.fingerprints()) != Some(files.fingerprints());
+        let updated = self.update(|sources| (sources.config, sources.files) = (config, Some(files)));
+        updated.expect("the files were checked, and the other certificate is in use");
+        is_new
     }
 
     /// The files it reads, if it reads files.
     pub fn file_config(&self) -> Option<TlsConfig> {
-        match &self.configs.load().source {
-            CredentialSource::Files(config) => Some(config.clone()),
-            CredentialSource::InMemory { .. } => None,
-        }
+        let sources = &self.configs.load().sources;
+        sources.files.is_some().then(|| sources.config.clone())
     }
 
-    /// Connections made from now on use this.
+    /// The content of these files.
+    pub fn file_credentials(&self) -> Option<TlsCredentials> {
+        self.configs.load().sources.files.clone()
+    }
+
+    /// Connections made from now on use this certificate of the cluster's own CA.
     pub fn replace_credentials(&self, material: &TlsCredentials) -> Result<(), TlsError> {
-        let source = self.configs.load().source.clone();
-        self.configs.store(Arc::new(build_configs(material, source)?));
-        Ok(())
+        // With files, TLS does not use this key, so it would not notice a wrong one.
+        CertifiedKey::from_der(material.chain.clone(), material.key.clone_key(), &crypto_provider())
+            .map_err(|source| TlsError::UnusableIssuedCert { source })?;
+        self.update(|sources| sources.issued = Some(material.clone()))
     }
 
     /// The name in this node's own certificate, if it has one.
@@ -246,19 +253,40 @@ impl PeerTls {
         self.configs.load().member.as_ref().map(|ends| ends.identity.name.clone())
     }
 
-    /// This node's own certificate, if it has one.
+    /// This node's certificate of the cluster's own CA, if it has one.
     pub fn own_cert(&self) -> Option<CertInfo> {
-        self.configs.load().member.as_ref().map(|ends| ends.cert_info.clone())
+        self.configs.load().sources.issued.as_ref()?.leaf()
     }
 
-    /// The CAs this node believes.
+    /// The generations of the cluster's own CA that this node believes.
     pub fn roots(&self) -> Vec<CertificateDer<'static>> {
-        self.configs.load().member.as_ref().map(|ends| ends.credentials.roots.clone()).unwrap_or_default()
+        self.credentials().map(|issued| issued.roots).unwrap_or_default()
     }
 
-    /// All that this node shows and believes, if it has a certificate.
+    /// All that this node has of the cluster's own CA.
     pub fn credentials(&self) -> Option<TlsCredentials> {
-        self.configs.load().member.as_ref().map(|ends| ends.credentials.clone())
+        self.configs.load().sources.issued.clone()
+    }
+
+    /// The certificate that TLS proves: that in the files, or else that of the cluster's own CA.
+    pub fn presented_credentials(&self) -> Option<TlsCredentials> {
+        self.configs.load().sources.presented().cloned()
+    }
+
+    /// Returns which peers need no proof of membership.
+    pub fn trusted_by_name(&self) -> TrustedByName {
+        let Sources { files, issued, has_static_peers, .. } = &self.configs.load().sources;
+        match (files, issued, has_static_peers) {
+            (None, _, _) | (Some(_), None, true) => TrustedByName::All,
+            (Some(_), Some(_), true) => TrustedByName::Members,
+            (Some(_), _, false) => TrustedByName::Nobody,
+        }
+    }
+
+    /// Returns whether this node has static peers, and its cluster has never issued a join token.
+    pub fn lacks_join_tokens(&self) -> bool {
+        let sources = &self.configs.load().sources;
+        sources.has_static_peers && sources.issued.is_none()
     }
 
     /// The server's side of a handshake. Before anything is computed for a joining node or an agent, `takes_joiner` or `takes_agent` is
@@ -278,7 +306,8 @@ impl PeerTls {
             let channel_binding = export_channel_binding(|out| {
                 stream.get_ref().1.export_keying_material(out, JOIN_EXPORTER_LABEL, None)
             })?;
-            return Ok(AcceptedConnection::Joiner { stream, channel_binding });
+            let certificate = loaded.joiner_certificate(stream.get_ref().1);
+            return Ok(AcceptedConnection::Joiner { stream, channel_binding, certificate });
         }
         let Some(ends) = &loaded.member else {
             return Err(io::Error::other(
@@ -290,11 +319,12 @@ impl PeerTls {
             // `into_stream` computes the key exchange before it returns its future.
             let stream =
                 AbortOnDropHandle::new(runtime.spawn(async move { start.into_stream(config).await })).await??;
-            let (name, spki_sha256) = agents::claimed_name_and_key_hash(stream.get_ref().1)?;
+            let (name, spki_sha256) =
+                agents::claimed_name_and_key_hash(stream.get_ref().1, loaded.sources.files.is_some())?;
             return Ok(AcceptedConnection::Agent { stream, name, spki_sha256 });
         }
         let stream = start.into_stream(Arc::clone(&ends.server)).await?;
-        let identity = require_identity(peer_identity_of(stream.get_ref().1))?;
+        let identity = loaded.peer_identity(stream.get_ref().1)?;
         Ok(AcceptedConnection::Peer { stream, identity })
     }
 
@@ -310,25 +340,116 @@ impl PeerTls {
         };
         let connector = TlsConnector::from(Arc::clone(&ends.client));
         let stream = connector.connect(ServerName::IpAddress(address.into()), stream).await?;
-        let certified = require_identity(peer_identity_of(stream.get_ref().1))?;
+        let certified = loaded.peer_identity(stream.get_ref().1)?;
+        if certified.member.is_none() && self.trusted_by_name() == TrustedByName::Nobody {
+            return Err(io::Error::other(missing_proof_message(&certified.name)));
+        }
         Ok((stream, certified))
     }
 }
 
-/// The client's side of a handshake with a node one wants to join; needs no certificate.
-pub async fn connect_to_join(address: IpAddr, stream: TcpStream, trust: &JoinTrust) -> io::Result<JoinStream> {
-    let stream = connect_with_alpn(
-        join_client_builder(trust, crypto_provider())?.with_no_client_auth(),
-        JOIN_ALPN,
-        address,
-        stream,
+/// Describes a peer that has only a certificate of the operator's CA.
+pub fn missing_proof_message(name: &str) -> String {
+    format!(
+        "{name} has a certificate of your CA, but no valid proof that it is a server of this cluster: a new or removed \
+         host needs a join token; on a server, check the clock"
     )
-    .await?;
+}
+
+impl StagedTls {
+    /// `name`: the node that the certificate has to name.
+    fn read(config: TlsConfig, name: Option<&str>) -> Result<StagedTls, TlsError> {
+        let files = files::read_credentials(&config)?;
+        let sources =
+            Sources { files: Some(files.clone()), issued: None, config: config.clone(), has_static_peers: true };
+        let member = sources.build()?.member.expect("there are files");
+        // Peers believe the same CAs: they would turn this node away.
+        let (leaf, between) = (&files.chain[0], &files.chain[1..]);
+        let verified = verify_chain(leaf, between, &files.roots)
+            .and_then(|()| member.client_verifier.verify_client_cert(leaf, between, UnixTime::now()));
+        let (cert, ca) = (config.cert_file.clone(), config.ca_file.clone());
+        verified.map_err(|source| match source {
+            rustls::Error::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. }) => {
+                TlsError::WrongKeyUsage { cert }
+            }
+            source => TlsError::NotSignedByCa { cert, ca, source },
+        })?;
+        let found = member.identity.name;
+        match name.filter(|own| *own != found) {
+            Some(own) => Err(TlsError::WrongNodeName { path: config.cert_file, found, expected: own.to_owned() }),
+            None => Ok(StagedTls(config, files)),
+        }
+    }
+}
+
+impl LoadedConfigs {
+    /// Returns the owner of a certificate that TLS has verified. Once the cluster has its own CA, only that can name a member.
+    fn peer_identity(&self, connection: &CommonState) -> io::Result<CertIdentity> {
+        let mut identity = peer_identity_of(connection).ok_or_else(|| io::Error::other(nameless_message()))?;
+        if let (Some(_), Some(issued)) = (&self.sources.files, &self.sources.issued) {
+            identity.member = connection.peer_certificates().and_then(|presented| {
+                let (leaf, others) = presented.split_first()?;
+                let of_member = link::member_certificate(leaf, others)?;
+                verify_chain(of_member, &[], &issued.roots).ok()?;
+                CertInfo::parse(of_member).ok()?.identity?.member
+            });
+        }
+        Ok(identity)
+    }
+
+    fn joiner_certificate(&self, connection: &CommonState) -> JoinerCertificate {
+        let (Some(_), Some(MemberConfigs { client_verifier, .. })) = (&self.sources.files, &self.member) else {
+            return JoinerCertificate::NotRequired;
+        };
+        let Some((leaf, others)) = connection.peer_certificates().and_then(<[_]>::split_first) else {
+            return JoinerCertificate::Missing;
+        };
+        match (client_verifier.verify_client_cert(leaf, others, UnixTime::now()), peer_identity_of(connection)) {
+            (Ok(_), Some(CertIdentity { name, .. })) => JoinerCertificate::Valid { name },
+            (Ok(_), None) => JoinerCertificate::Invalid { why: nameless_message() },
+            (Err(error), _) => JoinerCertificate::Invalid { why: error.to_string() },
+        }
+    }
+}
+
+/// The client's side of a handshake with a node one wants to join. `files`: the certificate of this host, if it brings one. The error
+/// has the kind `PermissionDenied` if the server's certificate does not fit these files.
+pub async fn connect_to_join(
+    address: IpAddr,
+    stream: TcpStream,
+    trust: &JoinTrust,
+    files: Option<&TlsCredentials>,
+) -> io::Result<JoinStream> {
+    let builder = join_client_builder(trust, crypto_provider())?;
+    let client = match files {
+        Some(own) => builder.with_client_auth_cert(own.chain.clone(), own.key.clone_key()).map_err(io::Error::other)?,
+        None => builder.with_no_client_auth(),
+    };
+    let stream = connect_with_alpn(client, JOIN_ALPN, address, stream).await?;
     let connection = stream.get_ref().1;
+    check_server_against_files(connection, files)?;
     let channel_binding =
         export_channel_binding(|out| connection.export_keying_material(out, JOIN_EXPORTER_LABEL, None))?;
-    let server_identity = peer_identity_of(connection);
+    let of_member = connection
+        .peer_certificates()
+        .and_then(<[_]>::split_first)
+        .and_then(|(leaf, others)| CertInfo::parse(link::member_certificate(leaf, others)?).ok()?.identity);
+    let server_identity = of_member.or_else(|| peer_identity_of(connection));
     Ok(JoinStream { stream, channel_binding, server_identity })
+}
+
+/// A host with certificate files only talks to servers that have a certificate of the same CAs.
+fn check_server_against_files(connection: &CommonState, files: Option<&TlsCredentials>) -> io::Result<()> {
+    let Some(files) = files else { return Ok(()) };
+    let presented = connection.peer_certificates().and_then(<[_]>::split_first);
+    let verified = presented.ok_or(rustls::Error::NoCertificatesPresented);
+    verified.and_then(|(leaf, others)| verify_chain(leaf, others, &files.roots)).map_err(|error| {
+        let text = format!(
+            "its certificate is not valid for the CAs in tls.ca_file of this host ({error}); either all hosts of a \
+             cluster bring certificates of the same CA, or none sets tls.cert_file"
+        );
+        io::Error::new(io::ErrorKind::PermissionDenied, text)
+    })
 }
 
 /// Begins the configuration of a client that is no member. It uses TLS 1.3 only.
@@ -380,98 +501,6 @@ fn export_channel_binding(export: impl FnOnce([u8; 32]) -> Result<[u8; 32], rust
     export([0; 32]).map_err(io::Error::other)
 }
 
-fn require_identity(certified: Option<CertIdentity>) -> io::Result<CertIdentity> {
-    certified.ok_or_else(|| {
-        io::Error::other(format!(
-            "the peer's certificate contains no node name; it needs one URI SAN {NODE_URI_PREFIX}NAME"
-        ))
-    })
-}
-
-fn build_configs(material: &TlsCredentials, source: CredentialSource) -> Result<LoadedConfigs, TlsError> {
-    let config = match &source {
-        CredentialSource::Files(config) => config.clone(),
-        CredentialSource::InMemory { min_version } => TlsConfig::in_memory(*min_version),
-    };
-    let nameless = || TlsError::NoNodeName { path: config.cert_file.clone() };
-    let leaf = material.chain.first().ok_or_else(nameless)?;
-    let cert_info = CertInfo::parse(leaf).map_err(|error| TlsError::NotX509 {
-        file_kind: "certificate",
-        path: config.cert_file.clone(),
-        reason: error.reason,
-    })?;
-    let identity = cert_info.identity.clone().ok_or_else(nameless)?;
-    let roots = root_store_of(material.roots.iter().cloned());
-    let roots = roots.map_err(|source| TlsError::UnusableCa { path: config.ca_file.clone(), source })?;
-    let (roots, provider) = (Arc::new(roots), crypto_provider());
-    // A client that pinned a CA looks for it among what is presented.
-    let chain = material.chain.iter().chain(&material.cross_signed).chain(&material.roots).cloned().collect();
-    let to_others = PresentedChain { chain, key: &material.key, config: &config, provider: &provider };
-    let join_server =
-        to_others.server_config(TlsVersion::V1_3, WebPkiClientVerifier::no_client_auth(), &[JOIN_ALPN])?;
-    let any_key = Arc::new(AnyClientKeyVerifier(provider.signature_verification_algorithms));
-    let to_agents =
-        PresentedChain { chain: to_others.chain.clone(), provider: &agents::crypto_provider(), ..to_others };
-    let agent_server = to_agents.server_config(TlsVersion::V1_3, any_key, &agents::AGENT_ALPN)?;
-    let to_members = PresentedChain { chain: material.chain.clone(), ..to_others };
-    let members = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();
-    let members = members.map_err(|source| TlsError::BuildClientVerifier { path: config.ca_file.clone(), source })?;
-    let server = to_members.server_config(config.min_version, members, &[])?;
-    let client = to_members.client_config(roots)?;
-    let member =
-        Some(MemberConfigs { identity, cert_info, credentials: material.clone(), server, agent_server, client });
-    Ok(LoadedConfigs { source, join_server, member })
-}
-
-/// The certificates that one kind of peers sees.
-struct PresentedChain<'a> {
-    chain: Vec<CertificateDer<'static>>,
-    key: &'a PrivateKeyDer<'static>,
-    /// Where they came from, for messages about them.
-    config: &'a TlsConfig,
-    provider: &'a Arc<CryptoProvider>,
-}
-
-impl PresentedChain<'_> {
-    /// The server's end. `protocols`: those of these clients; members have none.
-    fn server_config(
-        &self,
-        min_version: TlsVersion,
-        clients: Arc<dyn ClientCertVerifier>,
-        protocols: &[&[u8]],
-    ) -> Result<Arc<ServerConfig>, TlsError> {
-        let mut server = ServerConfig::builder_with_provider(Arc::clone(self.provider))
-            .with_protocol_versions(min_version.and_newer())
-            .map_err(|source| TlsError::UnsupportedVersion { min_version, source })?
-            .with_client_cert_verifier(clients)
-            .with_single_cert(self.chain.clone(), self.key.clone_key())
-            .map_err(|source| self.unusable_error(source))?;
-        // Connections live for days, or for one request: resumption saves nothing, and a ticket would outlive its certificate.
-        server.send_tls13_tickets = 0;
-        server.session_storage = Arc::new(NoServerSessionStorage {});
-        server.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
-        Ok(Arc::new(server))
-    }
-
-    /// The client's end for servers that one of these CAs has certified.
-    fn client_config(&self, roots: Arc<RootCertStore>) -> Result<Arc<ClientConfig>, TlsError> {
-        let (min_version, algorithms) = (self.config.min_version, self.provider.signature_verification_algorithms);
-        let mut client = ClientConfig::builder_with_provider(Arc::clone(self.provider))
-            .with_protocol_versions(min_version.and_newer())
-            .map_err(|source| TlsError::UnsupportedVersion { min_version, source })?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(ServerChainVerifier { trust: Trust::Roots(roots), algorithms }))
-            .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
-            .map_err(|source| self.unusable_error(source))?;
-        client.resumption = Resumption::disabled();
-        Ok(Arc::new(client))
-    }
-
-    fn unusable_error(&self, source: rustls::Error) -> TlsError {
-        let (cert, key) = (self.config.cert_file.clone(), self.config.key_file.clone());
-        match source {
-            rustls::Error::InconsistentKeys(_) => TlsError::KeyMismatch { key, cert },
-            source => TlsError::UnusableCertOrKey { cert, key, source },
-        }
-    }
+fn nameless_message() -> String {
+    format!("the peer's certificate contains no node name; it needs one URI SAN {NODE_URI_PREFIX}NAME")
 }

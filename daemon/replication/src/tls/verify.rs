@@ -1,6 +1,7 @@
 //! Verifies servers: members by their CA, and a cluster that this node joins by the pin in its token.
 
 use super::certificate::CertInfo;
+use super::link;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -12,7 +13,7 @@ use std::sync::Arc;
 /// Proof that a server has to present to a joining node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JoinTrust {
-    /// A chain to a CA whose public key has this SHA-256 (of its `SubjectPublicKeyInfo`).
+    /// A chain to a CA whose public key has this SHA-256 (of its `SubjectPublicKeyInfo`), directly or by a link.
     Pinned([u8; 32]),
     /// Nothing: it proves itself inside the connection, with the secret of a bootstrap token.
     BootstrapSecret,
@@ -33,20 +34,20 @@ pub(super) enum Trust {
 }
 
 impl ServerChainVerifier {
-    fn verify_chain(
+    fn verify_chain<'c>(
         &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'c>,
+        intermediates: &[CertificateDer<'c>],
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         let pinned;
-        let roots = match &self.trust {
-            Trust::Roots(roots) => roots.as_ref(),
+        let (roots, end_entity) = match &self.trust {
+            Trust::Roots(roots) => (roots.as_ref(), end_entity),
             // The proof inside the connection names the key; TLS proves that the server holds it.
             Trust::Join(JoinTrust::BootstrapSecret) => return Ok(()),
             Trust::Join(JoinTrust::Pinned(pin)) => {
                 pinned = pinned_root_store(pin, intermediates)?;
-                &pinned
+                (&pinned, link::member_certificate(end_entity, intermediates).unwrap_or(end_entity))
             }
         };
         let certificate = ParsedCertificate::try_from(end_entity)?;

@@ -6,7 +6,7 @@ use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
 use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, public_key, sign_proof};
-use crate::peer::{self, EnrolError};
+use crate::peer::{self, EnrolError, EnrolParties};
 use crate::raft::SupportedVersions;
 use crate::tls::{CertIdentity, CertInfo, JoinTrust, MemberId, TlsCredentials, verify_chain};
 use konsul_state::{DecodeError, JoinRole};
@@ -35,6 +35,8 @@ pub struct JoiningNode {
     pub datacenter: ReportedDatacenter,
     /// Its key, which is the same in every attempt, so that a token that was used with it can be used with it again.
     pub key: KeyPair,
+    /// Its certificate of the operator's CA, if it brings one.
+    pub files: Option<TlsCredentials>,
 }
 
 /// The verified response of a node.
@@ -129,8 +131,13 @@ pub async fn request_join(token: &Token, address: &str, me: &JoiningNode) -> Res
         let proof = sign_proof(token, SignerRole::Requester, ProofBinding { tls_keying_material, request: &body });
         TokenProofEnvelope { body: &body, proof: Some(proof) }.encode()
     };
-    let enrolled = peer::enrol(address, &trust, request, JOIN_TIMEOUT).await;
-    let enrolled = enrolled.map_err(|source| JoinCallError::RpcFailed { address: address.to_owned(), source })?;
+    let parties = EnrolParties { trust: &trust, files: me.files.as_ref(), server_name: None };
+    let enrolled = match peer::enrol(address, parties, request, JOIN_TIMEOUT).await {
+        Err(error @ EnrolError::WrongServer { .. }) => {
+            return Ok(JoinOutcome::Refused { code: RefusalCode::InvalidCertificate, why: error.to_string() });
+        }
+        enrolled => enrolled.map_err(|source| JoinCallError::RpcFailed { address: address.to_owned(), source })?,
+    };
     let address = enrolled.address;
     let malformed = |source| JoinCallError::Malformed { address, source };
     let envelope = TokenProofEnvelope::decode(&enrolled.payload).map_err(malformed)?;
@@ -147,6 +154,7 @@ pub async fn request_join(token: &Token, address: &str, me: &JoiningNode) -> Res
             leader_address: Some(leader_address).filter(|leader_address| !leader_address.is_empty()),
         }),
         EnrolResponse::Refused { code, why } => Ok(JoinOutcome::Refused { code, why }),
+        EnrolResponse::Joined { .. } => Err(JoinCallError::BadGrant { address, what: "the response to an invitation" }),
         EnrolResponse::Granted(_) | EnrolResponse::NotMember { .. } if !proven => {
             Err(JoinCallError::TokenNotProven { address })
         }

@@ -1,11 +1,11 @@
-//! The requests of nodes without a certificate, and the responses.
+//! The requests of hosts that want to join, and the responses.
 //!
 //! ```text
 //! envelope = version: u8 (1)  body: bytes  proven: bool  proof: 64 bytes if proven
 //! ```
 //!
 //! The proof covers the body and the TLS connection that it is sent on (see `token`), so a recorded envelope is worthless
-//! on another connection. A request always has a proof. A response has one if the client could not verify the
+//! on another connection. A request to join has a proof. A response has one if the client could not verify the
 //! server's certificate.
 
 use crate::cluster::datacenter::ReportedDatacenter;
@@ -107,6 +107,8 @@ pub enum EnrolResponse {
     NotLeader { leader_address: String },
     /// The node is not admitted, for this reason.
     Refused { code: RefusalCode, why: String },
+    /// The node has accepted an invitation, and is a member with this id.
+    Joined { node_id: u64 },
 }
 
 /// The reason why a node is not admitted, as a code for programs. The text beside it is for operators.
@@ -124,7 +126,7 @@ pub enum RefusalCode {
     InvalidCsr,
     /// There were too many attempts from this address.
     TooManyAttempts,
-    /// The cluster has no CA of its own, because it uses external certificates.
+    /// The cluster has no CA of its own, because its static peers do not require TLS.
     NoCa,
     /// The node cannot be admitted at the moment. It may try again.
     TryLater,
@@ -134,6 +136,8 @@ pub enum RefusalCode {
     PeerPortUnreachable,
     /// The node is configured with another name of the datacenter.
     DatacenterMismatch,
+    /// The hosts of the cluster bring certificates, and this one has none that fits.
+    InvalidCertificate,
     /// A code from a newer version.
     Other(u8),
 }
@@ -152,6 +156,7 @@ impl RefusalCode {
             RefusalCode::IncompatibleVersion => 9,
             RefusalCode::PeerPortUnreachable => 10,
             RefusalCode::DatacenterMismatch => 11,
+            RefusalCode::InvalidCertificate => 12,
             RefusalCode::Other(byte) => byte,
         }
     }
@@ -169,6 +174,7 @@ impl RefusalCode {
             9 => RefusalCode::IncompatibleVersion,
             10 => RefusalCode::PeerPortUnreachable,
             11 => RefusalCode::DatacenterMismatch,
+            12 => RefusalCode::InvalidCertificate,
             other => RefusalCode::Other(other),
         }
     }
@@ -191,6 +197,7 @@ variants!(EnrolResponse {
     2 => NotMember { allows_founding },
     3 => NotLeader { leader_address },
     4 => Refused { code, why },
+    5 => Joined { node_id },
 });
 
 impl EnrolResponse {
@@ -256,14 +263,14 @@ mod tests {
             last_retained_entry: ReportedRetainedEntry(None),
         };
         let codes =
-            (1..=12).map(|byte| EnrolResponse::Refused { code: RefusalCode::from_byte(byte), why: "no".to_owned() });
+            (1..=13).map(|byte| EnrolResponse::Refused { code: RefusalCode::from_byte(byte), why: "no".to_owned() });
         let others = [
             EnrolResponse::Granted(granted),
             EnrolResponse::NotMember { allows_founding: true },
             EnrolResponse::NotLeader { leader_address: String::new() },
             EnrolResponse::NotLeader { leader_address: "h:1".to_owned() },
         ];
-        others.into_iter().chain(codes).collect()
+        others.into_iter().chain(codes).chain([EnrolResponse::Joined { node_id: 4 }]).collect()
     }
 
     #[test]

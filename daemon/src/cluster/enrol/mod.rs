@@ -2,10 +2,12 @@
 
 mod agent_names;
 mod client;
+mod invitation;
 mod message;
 mod server;
 mod without_token;
 
 pub use client::{GrantedMembership, JoinCallError, JoinOutcome, JoiningNode, join, request_join};
+pub use invitation::{invite, respond_to_invitation};
 pub use message::{EnrolRequest, EnrolResponse, JoinGrant, RefusalCode, TokenProofEnvelope};
 pub use server::{Enroller, EnrollerDeps, respond_as_non_member};

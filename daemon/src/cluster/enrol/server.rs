@@ -16,10 +16,11 @@ use crate::cluster::identity::{ClusterCa, ClusterCaError, SignedChain};
 use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, TokenId, public_key, sign_proof};
+use crate::peer::Joiner;
 use crate::raft::{AdmitError, Consensus, Consistency, MemberStatus, ReportedClusterVersion};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
-use crate::tls::is_node_name;
+use crate::tls::{JoinerCertificate, is_node_name};
 use bytes::Bytes;
 use konsul_state::{CatalogWrite, Deregistration, JoinRole, JoinToken, JoinTokenRefusal, UseJoinToken};
 use std::net::{IpAddr, SocketAddr};
@@ -35,7 +36,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Components that a member needs to admit nodes.
 pub struct EnrollerDeps {
     pub consensus: Consensus,
-    /// The certificate authority; `None`: this cluster uses external certificates.
+    /// The certificate authority; `None`: static peers that do not require TLS.
     pub ca: Option<ClusterCa>,
     pub audit: Audit,
     pub clock: Clock,
@@ -49,6 +50,8 @@ pub struct EnrollerDeps {
     pub agent_liveness: AgentLiveness,
     /// The name of the datacenter that this member uses.
     pub datacenter: String,
+    /// The names in `cluster.peers`.
+    pub static_peers: Vec<String>,
 }
 
 /// Admits nodes to this cluster.
@@ -60,9 +63,9 @@ pub struct Enroller {
 }
 
 /// A refusal, with the parts for the client and for the audit.
-struct JoinDenial {
+pub(super) struct JoinDenial {
     code: RefusalCode,
-    why: String,
+    pub(super) why: String,
     audit_reason: JoinRefusalReason,
 }
 
@@ -113,12 +116,13 @@ impl Enroller {
         self.deps.audit.peer_rejected(&from.ip().to_string(), why);
     }
 
-    /// Answers a request that arrived on a connection with this exporter.
-    pub async fn respond(&self, from: SocketAddr, exporter: &[u8; 32], request: &[u8]) -> Bytes {
+    /// Answers the request of a host that wants to join.
+    pub async fn respond(&self, joiner: &Joiner, request: &[u8]) -> Bytes {
+        let Joiner { address: from, tls_exporter: exporter, .. } = joiner;
         let (response, token) = match decode_request(request) {
             Ok((envelope, request)) => {
                 let token = token_id(&request);
-                (self.decide(from, exporter, &envelope, &request).await, token)
+                (self.decide(joiner, &envelope, &request).await, token)
             }
             Err(why) => {
                 self.deps.audit.join_refused(&from.ip().to_string(), "", None, JoinRefusalReason::Malformed);
@@ -131,13 +135,12 @@ impl Enroller {
 
     async fn decide(
         &self,
-        from: SocketAddr,
-        exporter: &[u8; 32],
+        joiner: &Joiner,
         envelope: &TokenProofEnvelope<'_>,
         request: &EnrolRequest,
     ) -> EnrolResponse {
-        let token = token_id(request);
-        match self.verify_and_admit(from, exporter, envelope, request).await {
+        let (from, token) = (joiner.address, token_id(request));
+        match self.verify_and_admit(joiner, envelope, request).await {
             Ok(granted) => {
                 let by = describe_token(token);
                 self.deps.audit.join_granted(&from.ip().to_string(), &request.name, &by, granted.node_id);
@@ -158,21 +161,20 @@ impl Enroller {
 
     async fn verify_and_admit(
         &self,
-        from: SocketAddr,
-        exporter: &[u8; 32],
+        joiner: &Joiner,
         envelope: &TokenProofEnvelope<'_>,
         request: &EnrolRequest,
     ) -> Result<JoinGrant, GrantFailure> {
-        let consensus = &self.deps.consensus;
+        let (consensus, from) = (&self.deps.consensus, joiner.address);
+        check_certificate(&joiner.certificate, &request.name)?;
         if !consensus.leader_contact().is_leader {
             return Err(GrantFailure::NotLeader);
         }
         let Some(ca) = &self.deps.ca else {
-            let why = "this cluster has no certificate authority of its own: configure a certificate from the \
-                       CA of its nodes (tls.cert_file), and join with that";
+            let why = "the leader admits no host with a token, because its tls.mode is not \"required\"";
             return Err(denied(RefusalCode::NoCa, JoinRefusalReason::NodeIdNotAllowed, why).into());
         };
-        let token = self.verify_token_proof(exporter, envelope, request).await?;
+        let token = self.verify_token_proof(&joiner.tls_exporter, envelope, request).await?;
         let key = VerifiedCsrKey::of_csr(&request.csr);
         let key =
             key.map_err(|error| denied(RefusalCode::InvalidCsr, JoinRefusalReason::Malformed, error.to_string()))?;
@@ -269,12 +271,17 @@ impl Enroller {
                  until the old process has stopped"
             ));
         }
+        self.check_no_agent(name)
+    }
+
+    pub(super) fn check_no_agent(&self, name: &str) -> Result<(), JoinDenial> {
         let agent = self.deps.consensus.state().view().and_then(|view| Ok(view.agent_host(name)?.is_some()));
         if agent.map_err(|error| try_later(chain(&error)))? {
-            return refused(format!(
+            let why = format!(
                 "an agent is named {name:?}; give the node another name, or, if it is the same host, remove \
                  the agent with `konsulctl cluster remove {name}`"
-            ));
+            );
+            return Err(denied(RefusalCode::NameInvalidOrTaken, JoinRefusalReason::NodeIdNotAllowed, why));
         }
         Ok(())
     }
@@ -346,6 +353,22 @@ impl Enroller {
     }
 }
 
+/// Where the hosts bring their certificates, a token alone admits none.
+fn check_certificate(certificate: &JoinerCertificate, name: &str) -> Result<(), JoinDenial> {
+    let why = match certificate {
+        JoinerCertificate::NotRequired => return Ok(()),
+        JoinerCertificate::Valid { name: certified } if certified == name => return Ok(()),
+        JoinerCertificate::Valid { name: certified } => format!("its certificate is for {certified:?}, not {name:?}"),
+        JoinerCertificate::Missing => "each host needs a certificate of your CA besides the token: set tls.cert_file, \
+                                       tls.key_file and tls.ca_file, and restart konsuld"
+            .to_owned(),
+        JoinerCertificate::Invalid { why } => {
+            format!("its certificate is not valid for the CAs in tls.ca_file of the servers ({why})")
+        }
+    };
+    Err(denied(RefusalCode::InvalidCertificate, JoinRefusalReason::NodeIdNotAllowed, why))
+}
+
 /// Checks that this leader can connect to a new node, which would receive no data otherwise.
 async fn check_peer_reachable(rpc: &str) -> Result<(), JoinDenial> {
     let cause = match timeout(CONNECT_TIMEOUT, TcpStream::connect(rpc)).await {
@@ -389,14 +412,18 @@ fn encode_response(response: &EnrolResponse, token: Option<&Token>, tls_keying_m
 pub fn respond_as_non_member(
     token: Option<&Token>,
     promise: &FoundingPromise,
-    exporter: &[u8; 32],
+    joiner: &Joiner,
     request: &[u8],
 ) -> Bytes {
+    let exporter = &joiner.tls_exporter;
     let refused = |code, why: &str| EnrolResponse::Refused { code, why: why.to_owned() };
     let (envelope, request) = match decode_request(request) {
         Ok(read) => read,
         Err(why) => return Bytes::from(encode_response(&refused(RefusalCode::Malformed, &why), None, exporter)),
     };
+    if let Err(JoinDenial { code, why, .. }) = check_certificate(&joiner.certificate, &request.name) {
+        return Bytes::from(encode_response(&refused(code, &why), None, exporter));
+    }
     let own = token.filter(|token| token.id().bytes() == request.token_id);
     let proven = own.is_some_and(|token| envelope.has_valid_proof(&public_key(token), SignerRole::Requester, exporter));
     let response = match proven {

@@ -1,6 +1,8 @@
 //! Admits nodes without a token: by a certificate of an external CA, or, in a cluster without encryption, because they
 //! can connect to the peer port. A removed node can join again in this way until its certificate expires or the CA
 //! is replaced, so each such join is recorded in the audit.
+//!
+//! Once the cluster has issued a join token, agents have such certificates too. Then only the static peers join in this way.
 
 use super::server::Enroller;
 use crate::cluster::audit::JoinRefusalReason;
@@ -31,8 +33,24 @@ impl Enroller {
         response
     }
 
+    fn check_needs_no_token(&self, name: &str) -> Result<(), String> {
+        if self.deps.ca.as_ref().is_none_or(|ca| ca.tls().lacks_join_tokens()) {
+            return Ok(());
+        }
+        if !self.deps.static_peers.iter().any(|peer| peer == name) {
+            return Err(format!(
+                "this cluster has issued join tokens, and {name} is not in cluster.peers of its servers: replace \
+                 cluster.peers on {name} with cluster.form = \"init\", and join with a token"
+            ));
+        }
+        self.check_no_agent(name).map_err(|denial| denial.why)
+    }
+
     async fn decide_without_token(&self, request: JoinRequest) -> JoinResponse {
         let consensus = &self.deps.consensus;
+        if let Err(why) = self.check_needs_no_token(&request.name) {
+            return JoinResponse::Refused { why };
+        }
         match consensus.cluster_version().map(|version| request.versions.incompatibility_reason(version)) {
             Ok(None) => {}
             Ok(Some(why)) => return JoinResponse::Refused { why },

@@ -4,9 +4,10 @@
 //! not for a link whose target is replaced, and not after a watched directory was replaced. Checking three inodes every
 //! two seconds costs almost nothing and misses no change.
 
+use super::validity::{expiry_warning, validity_of_chain, why_not_valid_now};
 use crate::metrics::{CertificateMetric, Metrics, ReloadedPart};
 use crate::telemetry::chain;
-use crate::tls::{CertInfo, PeerTls, StagedTls, TlsConfig, TlsError, format_date};
+use crate::tls::{CertInfo, PeerTls, StagedTls, TlsConfig, TlsError, Validity, format_date};
 use konsul_api::sync::lock;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -17,7 +18,9 @@ use tokio_util::sync::CancellationToken;
 /// Interval of the checks. Files are read once two checks find them unchanged, because someone may be replacing the three.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The certificate files of a node. Cheap to clone.
+const RENEWAL_ADVICE: &str = "put a new one into the files of tls.cert_file and tls.key_file";
+
+/// The certificate files of a host. Cheap to clone.
 #[derive(Clone)]
 pub struct CertificateFiles {
     inner: Arc<Inner>,
@@ -100,15 +103,37 @@ impl CertificateFiles {
         drop(seen);
         self.inner.metrics.supervision.reload.count_reload(ReloadedPart::Certificates, true);
         self.update_metrics();
-        if let Some(own) = self.inner.tls.own_cert().filter(|_| new) {
-            tracing::info!(valid_until = format_date(own.validity.not_after_ms), "new certificate files are in use");
+        if let Some(validity) = self.validity().filter(|_| new) {
+            tracing::info!(valid_until = format_date(validity.not_after_ms), "new certificate files are in use");
         }
         new
     }
 
-    /// Returns why the current files are not used, if so.
-    pub fn last_error(&self) -> Option<String> {
-        self.state().last_error.clone()
+    fn validity(&self) -> Option<Validity> {
+        validity_of_chain(&self.inner.tls.file_credentials()?.chain)
+    }
+
+    /// Returns the reason why other hosts refuse the certificate in use, if its dates are one.
+    pub fn not_valid_reason(&self, now_ms: u64) -> Option<String> {
+        why_not_valid_now(self.validity()?, now_ms, RENEWAL_ADVICE)
+    }
+
+    /// Returns why this host needs other files, before it loses its connections or is started again.
+    pub fn renewal_reason(&self, now_ms: u64) -> Option<String> {
+        if let Some(why) = &self.state().last_error {
+            return Some(format!(
+                "the changed certificate files cannot be used, so the previous ones stay in use: {why}"
+            ));
+        }
+        let files = self.inner.tls.file_credentials()?;
+        let kinds =
+            std::iter::once("this node's certificate").chain(std::iter::repeat("an intermediate CA in tls.cert_file"));
+        let roots = files.roots.iter().map(|root| (root, "a CA in tls.ca_file"));
+        files.chain.iter().zip(kinds).chain(roots).find_map(|(certificate, what)| {
+            let validity = CertInfo::parse(certificate).ok()?.validity;
+            // These certificates may be dated back, but it is unknown by how much.
+            Some(format!("{}; replace the files", expiry_warning(what, validity, validity.length(), now_ms)?))
+        })
     }
 
     fn poll(&self) {
@@ -138,10 +163,11 @@ impl CertificateFiles {
 
     /// Updates the metrics with the expiry of the certificates in use.
     fn update_metrics(&self) {
-        let tls = &self.inner.tls;
-        let own = tls.own_cert().map(|own| (CertificateMetric::Node, own.validity.not_after_ms));
-        let end = |root| CertInfo::parse(root).ok().map(|facts| facts.validity.not_after_ms);
-        let first = tls.roots().iter().filter_map(end).min().map(|ms| (CertificateMetric::Authority, ms));
+        let Some(files) = self.inner.tls.file_credentials() else { return };
+        let end = |certificate| CertInfo::parse(certificate).ok().map(|facts| facts.validity.not_after_ms);
+        let own = files.chain.first().and_then(end).map(|ms| (CertificateMetric::Node, ms));
+        let authorities = files.chain.iter().skip(1).chain(&files.roots);
+        let first = authorities.filter_map(end).min().map(|ms| (CertificateMetric::Authority, ms));
         self.inner.metrics.identity.set_expiries(&own.into_iter().chain(first).collect::<Vec<_>>());
     }
 

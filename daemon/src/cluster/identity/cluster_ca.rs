@@ -15,7 +15,7 @@ use crate::cluster::ca::{
 use crate::raft::{Consensus, MemberCallError, MemberRequestHandler, Peer, ProposeError, RequestingMember};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
-use crate::tls::{CertInfo, MemberId, PeerTls, TlsError, Validity, fingerprint};
+use crate::tls::{CertInfo, MemberId, PeerTls, TlsCredentials, TlsError, Validity, fingerprint};
 use bytes::Bytes;
 use konsul_api::sync::lock;
 use konsul_state::{DecodeError, StateError, WriteClusterRecord};
@@ -34,8 +34,8 @@ pub enum ClusterCaError {
     #[error("the CA record cannot be read")]
     DecodeRecord(#[from] DecodeError),
     #[error(
-        "this cluster has no certificate authority of its own: its nodes use certificates from files (tls.cert_file), \
-         or none; in a cluster of one node, `konsulctl cluster generate-token` creates a CA"
+        "this cluster has no certificate authority of its own: `konsulctl cluster generate-token` creates one, \
+         if tls.mode is \"required\""
     )]
     NoCa,
     #[error(
@@ -69,8 +69,13 @@ pub enum ClusterCaError {
     NoLeader,
     #[error("the leader refused: {why}")]
     Refused { why: String },
-    #[error("{0}")]
+    #[error(transparent)]
     Call(#[from] MemberCallError),
+    #[error(
+        "the first join token needs all servers, with this version and tls.mode = \"required\", but {name} is not ready \
+         ({why}); upgrade it, start it, or remove it from the cluster"
+    )]
+    ServerNotReady { name: String, why: String },
     #[error("{name} sent an unexpected response")]
     BadResponse { name: String },
 }
@@ -285,7 +290,10 @@ impl ClusterCa {
     }
 
     async fn serve(&self, from: &RequestingMember, request: CaRequest) -> CaResponse {
-        if !from.is_id_certified {
+        // The handshake has compared the name in the certificate of a static peer with that of the member.
+        let is_static_peer = self.inner.tls.file_config().is_some()
+            && self.inner.consensus.member(from.node_id).is_some_and(|member| member.info.name == from.name);
+        if !from.is_id_certified && !is_static_peer {
             let why = "the node's certificate does not contain its node id, so it was not issued by the cluster's own \
                        CA";
             return CaResponse::Refused { why: why.to_owned() };
@@ -367,7 +375,15 @@ impl ClusterCa {
     /// Creates the CA of a single-node cluster that was formed without one, and this node's certificate. A CA from a
     /// restored state is replaced, because its key was lost with the former cluster.
     pub async fn create_for_single_node(&self, files: &IdentityFiles) -> Result<(), ClusterCaError> {
-        let before = self.read_record()?.map_or(0, |stored| stored.index);
+        // Written before the certificate is stored: after a crash in between, the node has no certificate and starts again.
+        let credentials = self.create_record(self.read_record()?.map_or(0, |stored| stored.index)).await?;
+        let (files, kept) = (files.clone(), credentials.clone());
+        run_blocking(move || files.store(&kept)).await?;
+        Ok(self.inner.tls.replace_credentials(&credentials)?)
+    }
+
+    /// Creates a CA in place of the record with this index. Returns a certificate for this node.
+    pub(super) async fn create_record(&self, index: u64) -> Result<TlsCredentials, ClusterCaError> {
         let identity = self.inner.consensus.identity();
         let member = MemberId { cluster_id: identity.cluster_id, node_id: identity.node_id };
         let first = Subject { member, name: identity.name.clone(), extra_host_names: Vec::new() };
@@ -375,11 +391,8 @@ impl ClusterCa {
         let this = self.clone();
         let made = run_blocking(move || generate(&mut lock(&this.inner.keys), &first, term)).await;
         let NewCa { record, node_tls_credentials } = made?;
-        // Written before the certificate is stored: after a crash in between, the node has no certificate and starts again.
-        self.compare_and_set_record(&record, before).await?;
-        let (files, kept) = (files.clone(), node_tls_credentials.clone());
-        run_blocking(move || files.store(&kept)).await?;
-        Ok(self.inner.tls.replace_credentials(&node_tls_credentials)?)
+        self.compare_and_set_record(&record, index).await?;
+        Ok(node_tls_credentials)
     }
 
     /// Asks the leader to begin a rotation of the CA. Returns the number of the next one.

@@ -5,7 +5,7 @@
 //! 1. **Open.** [`IdentityFiles::load`] returns the stored identity, whose certificate may have expired. With an identity:
 //!    `PeerTls::from_credentials(&material, min_version)`. Without one: `PeerTls::without_certificate(min_version)`, whose port only
 //!    accepts requests about joining. This single `PeerTls` (in one `Transport`) serves the port, the pool and everything below, for the
-//!    life of the process. If `tls.cert_file` is set, none of this applies: `PeerTls::open`.
+//!    life of the process. If `tls.cert_file` is set, it also has those files, and this identity is the proof of membership.
 //! 2. **Forming a cluster** (`cluster init`, or the former among several nodes): [`create_ca`] with `SealingKeys`,
 //!    `tls.replace_credentials(&material)`, and the storage's `become_member`. The [`CertificateRenewer`] writes the CA's record once this
 //!    node leads.
@@ -17,6 +17,7 @@
 //!    `may_enrol`). A node that is not a member answers `handle_enrol` with `enrol::respond_as_non_member`.
 //! 5. **Single node** (`konsuld --data-dir DIR`): has no certificate until the first join token is created: [`JoinPrerequisites`].
 //! 6. **Damaged storage set aside**: the identity is lost with it; [`IdentityFiles::remove`], then joining as in 3.
+//! 7. **Static peers** have only their files until the first join token is created: [`ClusterCa::enable_join_tokens`].
 
 mod certificate_files;
 mod certificate_status;
@@ -28,9 +29,11 @@ mod new_ca;
 mod renewer;
 mod rotation;
 mod secret_sealer;
+mod static_peers;
+mod validity;
 
 pub use certificate_files::{CertificateFiles, FileStampAtRead};
-pub use certificate_status::{CertificateStatus, OwnCertificate};
+pub use certificate_status::{CERTIFICATE_FAULT, CertificateStatus, OwnCertificate};
 pub use cluster_ca::{ClusterCa, ClusterCaError, StoredCa};
 pub use files::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVICE, encode_pem};
 pub use join_setup::{JoinPrerequisites, JoinPrerequisitesDeps, JoinPrerequisitesError, PeerPort};

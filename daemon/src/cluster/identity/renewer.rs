@@ -11,8 +11,9 @@ use super::message::{CaRequest, CaResponse, SignedChain};
 use super::secret_sealer::SecretSealer;
 use crate::cluster::ca::{self, CaError, CaRecord, RotationStage};
 use crate::metrics::{CertificateMetric, IdentityMetrics};
+use crate::storage::Identity;
 use crate::telemetry::{chain, events};
-use crate::tls::{CertInfo, TlsCredentials, TlsError, Validity};
+use crate::tls::{CertIdentity, CertInfo, MemberId, TlsCredentials, TlsError, Validity};
 use konsul_state::VERSION_OF_SESSIONS;
 use rand::RngExt;
 use rustls::pki_types::CertificateDer;
@@ -102,7 +103,10 @@ impl CertificateRenewer {
             Ok(None) => self.publish_initial_ca().await,
             Err(error) => self.log_error(&error),
         }
-        self.metrics.set_expiries(&self.expiries());
+        // The certificate that the operator has to renew matters more.
+        if self.ca.tls().file_config().is_none() {
+            self.metrics.set_expiries(&self.expiries());
+        }
     }
 
     fn expiries(&self) -> Vec<(CertificateMetric, u64)> {
@@ -202,7 +206,7 @@ impl CertificateRenewer {
 
     async fn renew_if_due(&mut self, record: &CaRecord) {
         let now_ms = self.ca.now_ms();
-        let Some(own) = self.ca.tls().own_cert() else { return };
+        let Some(own) = self.ca.tls().own_cert() else { return self.issue_first_certificate(record) };
         if Instant::now() < self.retry_at {
             return;
         }
@@ -215,14 +219,18 @@ impl CertificateRenewer {
         if due == RenewalDue::No {
             return;
         }
-        let renewed = match (self.renew(record, &own).await, due) {
+        let renewed = match (self.renew(record).await, due) {
             // A certificate that is invalid, or will be soon, does not wait for a leader: there may be none for that reason.
             (Err(RenewError::CallLeader(why)), RenewalDue::Urgent) => {
                 tracing::warn!(
                     error = chain(&why),
                     "no leader renewed this node's certificate in time, so the node issues one for itself"
                 );
-                self.issue_own_certificate(record, &own)
+                self.issue_own_certificate(record).inspect(|_| {
+                    if now_ms < own.validity.not_before_ms {
+                        self.ca.record_premature_cert(own.validity);
+                    }
+                })
             }
             (renewed, RenewalDue::No | RenewalDue::Soon | RenewalDue::Urgent) => renewed,
         };
@@ -248,6 +256,19 @@ impl CertificateRenewer {
         }
     }
 
+    /// Gives a static peer its proof of membership, once it has the sealing key.
+    fn issue_first_certificate(&mut self, record: &CaRecord) {
+        let is_possible =
+            self.ca.tls().lacks_join_tokens() && self.ca.sealing_key(record.active().sealing_key_id).is_ok();
+        if !is_possible {
+            return;
+        }
+        match self.issue_own_certificate(record) {
+            Ok(_) => tracing::info!("this node proves its membership with a certificate of the cluster's own CA now"),
+            Err(error) => self.log_error(&error),
+        }
+    }
+
     /// Returns whether this node's certificate lacks the addresses that clients use, and a new one can contain them. Leaders before
     /// cluster version 3 write no addresses. A new certificate is requested only once for the same addresses.
     fn cert_lacks_host_names(&mut self, own: &CertInfo) -> bool {
@@ -266,24 +287,20 @@ impl CertificateRenewer {
         true
     }
 
-    async fn renew(&self, record: &CaRecord, own: &CertInfo) -> Result<Validity, RenewError> {
+    async fn renew(&self, record: &CaRecord) -> Result<Validity, RenewError> {
         let (key, csr) = ca::new_csr().map_err(RenewError::CreateCsr)?;
         match self.ca.call_leader(&CaRequest::RenewCertificate { csr }).await {
-            Ok(CaResponse::Signed(signed)) => self.install(signed, key.into(), record, own),
+            Ok(CaResponse::Signed(signed)) => self.install(signed, key.into(), record),
             Ok(_other) => Err(RenewError::WrongCertificate),
             Err(error) => Err(RenewError::CallLeader(error)),
         }
     }
 
-    fn issue_own_certificate(&self, record: &CaRecord, own: &CertInfo) -> Result<Validity, RenewError> {
+    fn issue_own_certificate(&self, record: &CaRecord) -> Result<Validity, RenewError> {
         let (key, csr) = ca::new_csr().map_err(RenewError::CreateCsr)?;
         let identity = self.ca.consensus().identity();
         let signed = self.ca.sign(&csr, identity.node_id, &identity.name).map_err(RenewError::Sign)?;
-        let renewed = self.install(signed, key.into(), record, own)?;
-        if self.ca.now_ms() < own.validity.not_before_ms {
-            self.ca.record_premature_cert(own.validity);
-        }
-        Ok(renewed)
+        self.install(signed, key.into(), record)
     }
 
     /// Uses a new certificate if it is for this node and from a CA in the replicated state.
@@ -292,12 +309,12 @@ impl CertificateRenewer {
         signed: SignedChain,
         key: rustls::pki_types::PrivateKeyDer<'static>,
         record: &CaRecord,
-        own: &CertInfo,
     ) -> Result<Validity, RenewError> {
         let leaf =
             signed.chain.first().and_then(|leaf| CertInfo::parse(leaf).ok()).ok_or(RenewError::WrongCertificate)?;
         let known = record.generations().iter().any(|generation| signed_by(&leaf, &generation.certificate));
-        if leaf.identity != own.identity || !known {
+        let Identity { cluster_id, node_id, name, .. } = self.ca.consensus().identity().clone();
+        if leaf.identity != Some(CertIdentity { name, member: Some(MemberId { cluster_id, node_id }) }) || !known {
             return Err(RenewError::WrongCertificate);
         }
         let tls = self.ca.tls();
@@ -369,7 +386,6 @@ fn renewal_urgency(
 mod tests {
     use super::*;
     use crate::cluster::ca::{Ca, IssueTimeAndLifetime, SealingKey, Subject};
-    use crate::tls::MemberId;
 
     const NOW_MS: u64 = 1_800_000_000_000;
     const CERT_LIFETIME: Duration = Duration::from_secs(72 * 3600);

@@ -9,10 +9,10 @@ use crate::tls::{CertInfo, fingerprint};
 
 /// A member's certificate data, or the reason why it did not report them.
 #[derive(Debug, Clone)]
-struct MemberTrustReport {
+pub(super) struct MemberTrustReport {
     node_id: u64,
-    name: String,
-    state: Result<TrustState, String>,
+    pub(super) name: String,
+    pub(super) state: Result<TrustState, String>,
 }
 
 /// The next step of a rotation.
@@ -63,7 +63,7 @@ impl ClusterCa {
         Ok(())
     }
 
-    async fn poll_members(&self) -> Vec<MemberTrustReport> {
+    pub(super) async fn poll_members(&self) -> Vec<MemberTrustReport> {
         let members = self.consensus().status().members;
         let requested = members.iter().map(|member| async {
             let state = match self.call(&member.peer, &CaRequest::GetTrustState).await {

@@ -457,7 +457,7 @@ async fn handle_on_agent(
         }
         // These form or join a cluster.
         Handler::OnAnyNode { .. } if route.template() == JOIN_PATH => {
-            Box::pin(init_or_join::join_from_agent(agent, route, request, body)).await
+            Box::pin(init_or_join::join_from_agent(agent, request, body)).await
         }
         Handler::OnAnyNode { .. } if route.method != RouteMethod::Get => Err(init_or_join::already_joined_error()),
         Handler::StateQuery(_) | Handler::OnMember(_) | Handler::OnAnyNode { .. } => {

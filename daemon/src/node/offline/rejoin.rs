@@ -41,12 +41,11 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<R
     if !matches!(token.purpose(), Purpose::Join { .. }) {
         return Err(refusal_error("this token is not for members: create one with `konsulctl cluster generate-token`"));
     }
-    if !config.cluster.peers.is_empty() || config.tls.files.is_some() {
-        return Err(refusal_error("this node has static peers or certificate files, so it cannot join with a token"));
-    }
     let config = config.for_joined_node();
     let dir = &config.storage.data_dir;
-    let me = build::joining_node(&config);
+    // Possibly only root can read these files.
+    let tls = build::host_certificate(&config, &config.node.name).map_err(|error| refusal_error(&chain(&error)))?;
+    let me = build::joining_node(&config, tls);
     let peer_listen = local_address::effective_listen_address(me.peer_listen, &build::node_info(&config).peer_address);
     if config.discovery.is_off() && token.contacts().iter().all(|contact| is_own_address(contact, peer_listen)) {
         return Err(refusal_error(

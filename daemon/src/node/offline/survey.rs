@@ -30,8 +30,7 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
     let members: Vec<ArchivedMember> =
         serde_json::from_reader(io::stdin()).map_err(|error| (EXIT_FAILED, format!("read the members: {error}")))?;
     let dir = config.storage.data_dir.clone();
-    let may_be_entered = config.cluster.peers.is_empty() && config.tls.files.is_none();
-    let is_entered = may_be_entered && matches!(IdentityFiles::in_data_dir(&dir).load(), Ok(Some(_)));
+    let is_entered = config.cluster.peers.is_empty() && matches!(IdentityFiles::in_data_dir(&dir).load(), Ok(Some(_)));
     let config = if is_entered { config.for_joined_node() } else { config };
     let runtime = network_runtime()?;
     let _entered = runtime.enter();

@@ -11,21 +11,23 @@ use crate::peer::protocol::{
     Welcome,
 };
 use crate::peer::stream::FramedConnection;
-use crate::tls::CertIdentity;
+use crate::tls::{CertIdentity, TrustedByName, missing_proof_message};
 
 /// Performs the server's side of the handshake. If it refuses the client, it sends the reason.
 pub(in crate::peer) async fn server_handshake(
     wire: &mut FramedConnection,
     (local, greet): (&LocalIdentity, impl Fn(u64) -> Greeting),
+    trusted: TrustedByName,
     known: impl Fn(u64) -> NodeIdStatus,
 ) -> Result<(ConnectionPurpose, PeerIdentity), HandshakeError> {
     let admitted = read_hello(wire).await.and_then(|hello| {
         let version = check_hello(&hello, wire.cert_identity.as_ref(), local)?;
-        check_id_status(
-            &hello,
-            certifies_node_id(wire.cert_identity.as_ref(), hello.cluster_id, hello.node_id),
-            &known,
-        )?;
+        let is_proven = certifies_node_id(wire.cert_identity.as_ref(), hello.cluster_id, hello.node_id);
+        let status = (hello.node_id != 0).then(|| known(hello.node_id));
+        status.iter().try_for_each(|status| check_id_status(&hello, is_proven, status))?;
+        if !is_proven && !is_trusted_by_name(trusted, status.as_ref()) {
+            return Err(local_refusal(RefusedCode::WrongNodeId, missing_proof_message(&hello.name)));
+        }
         Ok((hello, version))
     });
     let (hello, version) = match admitted {
@@ -114,12 +116,18 @@ fn check_hello(hello: &Hello, certified: Option<&CertIdentity>, local: &LocalIde
     Ok(version)
 }
 
-/// Checks the claimed identity against the replicated state.
-fn check_id_status(hello: &Hello, is_proven: bool, known: &impl Fn(u64) -> NodeIdStatus) -> Result<(), HandshakeError> {
-    if hello.node_id == 0 {
-        return Ok(());
+/// `status`: that of the claimed id; `None`: the client only asks to join.
+fn is_trusted_by_name(trusted: TrustedByName, status: Option<&NodeIdStatus>) -> bool {
+    match trusted {
+        TrustedByName::All => true,
+        TrustedByName::Members => status != Some(&NodeIdStatus::Unknown),
+        TrustedByName::Nobody => false,
     }
-    match known(hello.node_id) {
+}
+
+/// Checks the claimed identity against the replicated state.
+fn check_id_status(hello: &Hello, is_proven: bool, status: &NodeIdStatus) -> Result<(), HandshakeError> {
+    match status {
         NodeIdStatus::Retired => {
             let text = format!(
                 "node {} was removed from the cluster; to join again, start it with an empty data directory",
@@ -128,7 +136,7 @@ fn check_id_status(hello: &Hello, is_proven: bool, known: &impl Fn(u64) -> NodeI
             Err(local_refusal(RefusedCode::NodeIdRetired, text))
         }
         // A node that has proven its id may have been renamed since.
-        NodeIdStatus::Member { name } if name != hello.name && !is_proven => {
+        NodeIdStatus::Member { name } if *name != hello.name && !is_proven => {
             let text = format!("node {} of this cluster is called {name:?}, not {:?}", hello.node_id, hello.name);
             Err(local_refusal(RefusedCode::WrongName, text))
         }

@@ -53,6 +53,11 @@ impl LocalFaults {
         self.describe(false)
     }
 
+    /// Returns the cause of the fault of this part, if it has one.
+    pub fn cause_of(&self, part: &str) -> Option<String> {
+        lock(&self.0).get(part).map(|fault| fault.cause.clone())
+    }
+
     /// Describes the faults that prevent this node from serving.
     pub fn not_ready_reasons(&self) -> Vec<String> {
         self.describe(true)

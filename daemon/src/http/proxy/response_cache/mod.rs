@@ -31,7 +31,7 @@ const IDLE_TTL: Duration = Duration::from_secs(600);
 const EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 /// A read is refreshed if a client repeats it within this time and the response is unchanged.
 const REPEATED_READ_WINDOW: Duration = Duration::from_secs(10);
-/// The most reads that are refreshed at the same time. Each one needs a connection, and a server accepts 16,384 from all hosts together.
+/// The most reads that are refreshed at the same time. Each one is a blocking query on a server, which holds those of all hosts.
 const REFRESHERS_MAX: usize = 32;
 /// A longer response is not refreshed, because each change would send all of it again.
 const REFRESHABLE_BYTES_MAX: usize = 64 << 10;

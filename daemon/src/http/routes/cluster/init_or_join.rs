@@ -1,5 +1,6 @@
 //! `POST /v1/cluster/init` and `POST /v1/cluster/join`: create a cluster with this node, or add this node to one.
 
+use super::invite;
 use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome, Requester};
 use crate::cluster::token::{Purpose, Token, is_contact_address};
 use crate::go_format::object::{self, FieldVisitor, Object};
@@ -11,35 +12,43 @@ use crate::http::protocol::body::Body;
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
-use crate::http::route::{Handler, Method, RequestBody, Route, RouteBuilder, ready_future};
+use crate::http::route::{Handler, Method, RequestBody, RequiredPermission, Route, RouteBuilder, ready_future};
 use hyper::Response;
-use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
 
-pub(crate) const ROUTES: &[Route] = &[
+use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
+use serde_json::Value;
+
+pub(crate) const ROUTES: &[Route] = &[INIT_ROUTE, JOIN_ROUTE];
+
+/// Letting the answering host join another cluster takes the same permission as this route.
+const INIT_ROUTE: Route =
     RouteBuilder::cluster_api(Method::Post, "/v1/cluster/init", "Form a new cluster, on a node without a cluster")
         .handler(Handler::OnAnyNode {
             on_member: |context, _, _| ready_future(Err(already_member_error(context))),
             before_join: |waiting, request, _| Box::pin(init_or_join(waiting, request, InitOrJoin::Init)),
-        }),
-    RouteBuilder::cluster_api(
-        Method::Post,
-        "/v1/cluster/join",
-        "Join a cluster with a token, on a node without a cluster",
-    )
-    .body(RequestBody::json::<JoinClusterRequest>())
-    .handler(Handler::OnAnyNode {
-        on_member: |context, request, body| Box::pin(join_from_empty_cluster(context, request, body)),
-        before_join: |waiting, request, body| {
-            Box::pin(async move { init_or_join(waiting, request, parse_join(body).await?).await })
-        },
-    }),
-];
+        });
+
+const JOIN_ROUTE: Route = RouteBuilder::cluster_api(
+    Method::Post,
+    "/v1/cluster/join",
+    "Join a cluster with a token, or add a node that waits with a certificate of your CA",
+)
+.permission(RequiredPermission::PerOperation)
+.body(RequestBody::json::<JoinClusterRequest>())
+.handler(Handler::OnAnyNode {
+    on_member: |context, request, body| Box::pin(join_or_invite(context, request, body)),
+    before_join: |waiting, request, body| {
+        Box::pin(async move { init_or_join(waiting, request, parse_join(read_body(body).await?)?).await })
+    },
+});
 
 impl Object<'_> for JoinClusterRequest {
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
-        list.field("token", &mut self.token, "The join token.");
+        list.field("token", &mut self.token, "The join token with which the answering host joins.");
         list.field("via", &mut self.via, "Members to ask first, as `host:port` of their peer listeners.");
-        list.require(&["token"]);
+        list.field("node_id", &mut self.node_id, "To add another node, at a member: its name.");
+        list.field("address", &mut self.address, "To add another node: `host:port` of its peer listener.");
+        list.field("join_token", &mut self.join_token, "To add another node: the join token for it.");
     }
 }
 
@@ -47,8 +56,25 @@ impl Object<'_> for JoinClusterRequest {
 const JOIN_LIMIT: BodyLimit =
     BodyLimit { bytes_max: 8192, error_advice: "The body consists of a token and a few addresses." };
 
+async fn join_or_invite(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let text = upload::read(body, JOIN_LIMIT).await?;
+    let names_token = serde_json::from_slice::<Value>(&text).is_ok_and(|body| body.get("join_token").is_some());
+    match parse_body(&text) {
+        Ok(body) if body.adds_other_node() => invite::invite(context, request, &body).await,
+        Err(_) if names_token => Err(ApiError::bad_request(invite::USAGE)),
+        body => {
+            context.admit_to_route(&INIT_ROUTE, request).await?;
+            join_from_empty_cluster(context, request, body).await
+        }
+    }
+}
+
 /// Lets a node join that has formed a cluster of its own, as it does without a configuration. Its cluster must have no data.
-async fn join_from_empty_cluster(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+async fn join_from_empty_cluster(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    body: Result<JoinClusterRequest, ApiError>,
+) -> ApiResult {
     let consensus = &context.cluster.consensus;
     let view = consensus.state().view()?;
     // The node itself is a service.
@@ -60,7 +86,7 @@ async fn join_from_empty_cluster(context: &MemberContext, request: &ApiRequest<'
     if has_data || consensus.status().members.len() != 1 {
         return Err(already_member_error(context));
     }
-    let kind = parse_join(body).await?;
+    let kind = parse_join(body?)?;
     let by = require_administrator(&context.host, request)?;
     context.cluster.init_or_join.request(kind, by).await.map_err(to_api_error)?;
     let identity = consensus.identity();
@@ -69,17 +95,12 @@ async fn join_from_empty_cluster(context: &MemberContext, request: &ApiRequest<'
 }
 
 /// Lets an agent join as an agent, if it has lost its servers, or as a server.
-pub(crate) async fn join_from_agent(
-    agent: &AgentNode,
-    route: &Route,
-    request: &ApiRequest<'_>,
-    body: Upload,
-) -> ApiResult {
+pub(crate) async fn join_from_agent(agent: &AgentNode, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let by = require_administrator(&agent.host, request)?;
-    let kind = parse_join(body).await?;
+    let kind = parse_join(read_body(body).await?)?;
     let restarts = matches!(&kind, InitOrJoin::Join { token, .. } if !matches!(token.purpose(), Purpose::Agent { .. }));
     if restarts {
-        agent.admit_to_route(route, request).await?;
+        agent.admit_to_route(&INIT_ROUTE, request).await?;
         agent.remove_host(request, None).await?;
     } else if !agent.upstream.is_leader_unreachable() {
         return Err(already_joined_error());
@@ -109,14 +130,24 @@ fn already_member_error(context: &MemberContext) -> ApiError {
     ApiError::conflict(text)
 }
 
-async fn parse_join(body: Upload) -> Result<InitOrJoin, ApiError> {
-    let text = upload::read(body, JOIN_LIMIT).await?;
+async fn read_body(body: Upload) -> Result<JoinClusterRequest, ApiError> {
+    parse_body(&upload::read(body, JOIN_LIMIT).await?)
+}
+
+fn parse_body(text: &[u8]) -> Result<JoinClusterRequest, ApiError> {
     // The error may quote the body, which contains the secret.
-    let request: JoinClusterRequest = object::parse_konsul_body(&text).map_err(|_| {
+    let request = object::parse_konsul_body(text).ok();
+    request.filter(|request| *request != JoinClusterRequest::default()).ok_or_else(|| {
         ApiError::bad_request(
             "join request: send {\"token\": \"konsul-join-v1.…\"}, and \"via\": [\"host:port\"] if needed",
         )
-    })?;
+    })
+}
+
+fn parse_join(request: JoinClusterRequest) -> Result<InitOrJoin, ApiError> {
+    if request.adds_other_node() {
+        return Err(ApiError::conflict("only a server of a cluster adds another node, and this host is none"));
+    }
     let token = Token::parse(&request.token).map_err(|error| ApiError::bad_request(error.to_string()))?;
     if let Some(bad) = request.via.iter().find(|via| !is_contact_address(via)) {
         return Err(ApiError::bad_request(format!("join request: `{bad}` is not a host:port, as in 10.0.0.1:8300")));

@@ -135,6 +135,11 @@ async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload)
             error => ApiError::conflict(chain(&error)),
         })?;
     }
+    if let Some(ca) = context.cluster.certificates.ca.as_ref().filter(|ca| ca.tls().lacks_join_tokens()) {
+        // Without a leader, that is the error to report.
+        drop(context.view(Consistency::Leader).await?);
+        ca.enable_join_tokens().await.map_err(|error| ApiError::conflict(chain(&error)))?;
+    }
     let pin = ca_pin(context).await?;
     let purpose =
         if options.role == JoinRole::Agent { Purpose::Agent { ca_pin: pin } } else { Purpose::Join { ca_pin: pin } };
@@ -187,11 +192,10 @@ fn format_expiry(expires_ms: u64) -> Option<String> {
 /// Returns the fingerprint by which a joining node recognizes this cluster: the key of its CA.
 async fn ca_pin(context: &MemberContext) -> Result<[u8; 32], ApiError> {
     let view = context.view(Consistency::Leader).await?;
-    let Some((record, _)) = view.cluster_record(ca::CA_RECORD_KEY.as_bytes())? else {
-        let text = "this cluster has no certificate authority of its own, so nodes cannot join it with a token: its \
-                    nodes are listed in `cluster.peers`, or use certificates from files (`tls.cert_file`), or none \
-                    (`tls.mode`). Configure the new node like them, with a certificate from the same CA. If this \
-                    node cannot read its sealing key, its log reports that";
+    let record = view.cluster_record(ca::CA_RECORD_KEY.as_bytes())?;
+    let Some((record, _)) = record.filter(|_| context.cluster.certificates.ca.is_some()) else {
+        let text = "this cluster has no certificate authority of its own, so nodes cannot join it with a token: that needs \
+                    tls.mode = \"required\" on all servers. If this node cannot read its sealing key, its log reports that";
         return Err(ApiError::conflict(text));
     };
     let unreadable = |error: &dyn std::error::Error| ApiError::Unexpected { what: format!("the record `ca`: {error}") };

@@ -5,6 +5,7 @@ mod condition;
 pub(crate) mod ca;
 pub(crate) mod compare;
 pub(crate) mod init_or_join;
+mod invite;
 pub(crate) mod join_token;
 pub(crate) mod membership;
 pub(crate) mod sessions;

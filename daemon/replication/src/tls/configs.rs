@@ -1,0 +1,179 @@
+//! Builds the TLS configurations of a node from its certificates.
+
+use super::agents::{self, AnyClientKeyVerifier};
+use super::certificate::{CertIdentity, CertInfo};
+use super::verify::{ServerChainVerifier, Trust, root_store_of};
+use super::{JOIN_ALPN, TlsConfig, TlsCredentials, TlsError, TlsVersion, crypto_provider, link};
+use rcgen::{CertificateParams, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
+use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use std::sync::Arc;
+
+/// The certificates of a node.
+#[derive(Debug, Clone)]
+pub(super) struct Sources {
+    /// Of the operator's CA. If there are such files, their certificate is the one that TLS proves.
+    pub(super) files: Option<TlsCredentials>,
+    /// Of the cluster's own CA.
+    pub(super) issued: Option<TlsCredentials>,
+    /// The paths of the files, and the oldest version.
+    pub(super) config: TlsConfig,
+    /// Whether the configuration lists the peers of this node.
+    pub(super) has_static_peers: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct LoadedConfigs {
+    pub(super) sources: Sources,
+    /// For hosts that want to join.
+    pub(super) join_server: Arc<ServerConfig>,
+    /// `None`: this node has no certificate, and only talks about joining.
+    pub(super) member: Option<MemberConfigs>,
+}
+
+#[derive(Debug)]
+pub(super) struct MemberConfigs {
+    pub(super) identity: CertIdentity,
+    /// Verifies clients against the CAs of the certificate that TLS proves.
+    pub(super) client_verifier: Arc<dyn ClientCertVerifier>,
+    pub(super) server: Arc<ServerConfig>,
+    /// For agents.
+    pub(super) agent_server: Arc<ServerConfig>,
+    pub(super) client: Arc<ClientConfig>,
+}
+
+impl Sources {
+    pub(super) fn in_memory(issued: Option<TlsCredentials>, min_version: TlsVersion) -> Sources {
+        Sources { files: None, issued, config: TlsConfig::in_memory(min_version), has_static_peers: false }
+    }
+
+    /// Returns the certificate that TLS proves.
+    pub(super) fn presented(&self) -> Option<&TlsCredentials> {
+        self.files.as_ref().or(self.issued.as_ref())
+    }
+
+    pub(super) fn build(self) -> Result<LoadedConfigs, TlsError> {
+        let (join_server, member) = match self.presented() {
+            Some(own) => self.build_for(own).map(|(join_server, member)| (join_server, Some(member)))?,
+            None => (self.build_with_temporary_certificate()?, None),
+        };
+        Ok(LoadedConfigs { sources: self, join_server, member })
+    }
+
+    fn build_with_temporary_certificate(&self) -> Result<Arc<ServerConfig>, TlsError> {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, "Konsul node without a cluster");
+        let failed = |source| TlsError::CreateTemporaryCert { source };
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
+        let chain = vec![params.self_signed(&key).map_err(failed)?.into()];
+        let shown = PresentedChain { chain, key: &key.into(), config: &self.config, provider: &crypto_provider() };
+        shown.server_config(TlsVersion::V1_3, WebPkiClientVerifier::no_client_auth(), &[JOIN_ALPN])
+    }
+
+    fn build_for(&self, own: &TlsCredentials) -> Result<(Arc<ServerConfig>, MemberConfigs), TlsError> {
+        let (config, provider) = (&self.config, &crypto_provider());
+        let identity = self.identity_in(own)?;
+        let roots = root_store_of(own.roots.iter().cloned());
+        let roots = Arc::new(roots.map_err(|source| TlsError::UnusableCa { path: config.ca_file.clone(), source })?);
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider))
+            .build()
+            .map_err(|source| TlsError::BuildClientVerifier { path: config.ca_file.clone(), source })?;
+        let chain = self.chain_for_members(own, &identity.name)?;
+        let to_members = PresentedChain { chain, key: &own.key, config, provider };
+        // A client that pinned a CA looks for it among what is presented.
+        let pinned = self.issued.iter().flat_map(|issued| issued.cross_signed.iter().chain(&issued.roots));
+        let chain = to_members.chain.iter().chain(pinned).cloned().collect();
+        let to_joiners = PresentedChain { chain, ..to_members };
+        let to_agents =
+            PresentedChain { chain: to_joiners.chain.clone(), provider: &agents::crypto_provider(), ..to_members };
+        let algorithms = provider.signature_verification_algorithms;
+        let any_key = |is_mandatory| Arc::new(AnyClientKeyVerifier { algorithms, is_mandatory });
+        // The certificate of a joining host is verified after the handshake, so that it can be told what is wrong.
+        let (joiners, agents): (Arc<dyn ClientCertVerifier>, Arc<dyn ClientCertVerifier>) = match self.files {
+            Some(_) => (any_key(false), Arc::clone(&client_verifier)),
+            None => (WebPkiClientVerifier::no_client_auth(), any_key(true)),
+        };
+        let member = MemberConfigs {
+            identity,
+            server: to_members.server_config(config.min_version, Arc::clone(&client_verifier), &[])?,
+            agent_server: to_agents.server_config(TlsVersion::V1_3, agents, &agents::AGENT_ALPN)?,
+            client: to_members.client_config(roots)?,
+            client_verifier,
+        };
+        Ok((to_joiners.server_config(TlsVersion::V1_3, joiners, &[JOIN_ALPN])?, member))
+    }
+
+    fn identity_in(&self, own: &TlsCredentials) -> Result<CertIdentity, TlsError> {
+        let path = || self.config.cert_file.clone();
+        let leaf = own.chain.first().ok_or_else(|| TlsError::NoNodeName { path: path() })?;
+        let leaf = CertInfo::parse(leaf);
+        let leaf =
+            leaf.map_err(|error| TlsError::NotX509 { file_kind: "certificate", path: path(), reason: error.reason });
+        leaf?.identity.ok_or_else(|| TlsError::NoNodeName { path: path() })
+    }
+
+    /// A certificate from files is followed by the proof of membership: a link, and the certificate of the cluster's own CA.
+    fn chain_for_members(&self, own: &TlsCredentials, name: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+        let (Some(_), Some(issued)) = (&self.files, &self.issued) else { return Ok(own.chain.clone()) };
+        let link = KeyPair::try_from(&issued.key).and_then(|key| link::create(&key, name, &own.chain[0]));
+        let link = link.map_err(|source| TlsError::CreateCertFromOwnKey { source })?;
+        Ok([&own.chain[..], &[link], &issued.chain].concat())
+    }
+}
+
+/// The certificates that one kind of peers sees.
+struct PresentedChain<'a> {
+    chain: Vec<CertificateDer<'static>>,
+    key: &'a PrivateKeyDer<'static>,
+    /// Where they came from, for messages about them.
+    config: &'a TlsConfig,
+    provider: &'a Arc<CryptoProvider>,
+}
+
+impl PresentedChain<'_> {
+    /// The server's end. `protocols`: those of these clients; members have none.
+    fn server_config(
+        &self,
+        min_version: TlsVersion,
+        clients: Arc<dyn ClientCertVerifier>,
+        protocols: &[&[u8]],
+    ) -> Result<Arc<ServerConfig>, TlsError> {
+        let mut server = ServerConfig::builder_with_provider(Arc::clone(self.provider))
+            .with_protocol_versions(min_version.and_newer())
+            .map_err(|source| TlsError::UnsupportedVersion { min_version, source })?
+            .with_client_cert_verifier(clients)
+            .with_single_cert(self.chain.clone(), self.key.clone_key())
+            .map_err(|source| self.unusable_error(source))?;
+        // Connections live for days, or for one request: resumption saves nothing, and a ticket would outlive its certificate.
+        server.send_tls13_tickets = 0;
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+        Ok(Arc::new(server))
+    }
+
+    /// The client's end for servers that one of these CAs has certified.
+    fn client_config(&self, roots: Arc<RootCertStore>) -> Result<Arc<ClientConfig>, TlsError> {
+        let (min_version, algorithms) = (self.config.min_version, self.provider.signature_verification_algorithms);
+        let mut client = ClientConfig::builder_with_provider(Arc::clone(self.provider))
+            .with_protocol_versions(min_version.and_newer())
+            .map_err(|source| TlsError::UnsupportedVersion { min_version, source })?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(ServerChainVerifier { trust: Trust::Roots(roots), algorithms }))
+            .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
+            .map_err(|source| self.unusable_error(source))?;
+        client.resumption = Resumption::disabled();
+        Ok(Arc::new(client))
+    }
+
+    fn unusable_error(&self, source: rustls::Error) -> TlsError {
+        let (cert, key) = (self.config.cert_file.clone(), self.config.key_file.clone());
+        match source {
+            rustls::Error::InconsistentKeys(_) => TlsError::KeyMismatch { key, cert },
+            source => TlsError::UnusableCertOrKey { cert, key, source },
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Hands a join token to a node that waits for one. Certificates of the operator's CA authenticate both ends, and the node then joins
+//! like every other.
+//!
+//! An invitation is an envelope without a proof, whose body is the token.
+
+use super::client::JoinCallError;
+use super::message::{EnrolResponse, RefusalCode, TokenProofEnvelope};
+use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinHandle, Requester};
+use crate::cluster::token::{Purpose, Token};
+use crate::peer::{self, EnrolParties, Joiner};
+use crate::tls::{JoinTrust, JoinerCertificate, TlsCredentials};
+use bytes::Bytes;
+use std::time::Duration;
+
+/// The node tries to join for 30 s.
+const INVITATION_TIMEOUT: Duration = Duration::from_secs(35);
+
+/// Invites the node with this name, which listens at `address`. Returns its node id, or the reason why it has not joined.
+pub async fn invite(
+    (name, address): (&str, &str),
+    token: &Token,
+    files: &TlsCredentials,
+) -> Result<Result<u64, String>, JoinCallError> {
+    let parties = EnrolParties { trust: &JoinTrust::BootstrapSecret, files: Some(files), server_name: Some(name) };
+    let request = |_: &[u8; 32]| TokenProofEnvelope { body: token.render().as_bytes(), proof: None }.encode();
+    let sent = peer::enrol(address, parties, request, INVITATION_TIMEOUT).await;
+    let sent = sent.map_err(|source| JoinCallError::RpcFailed { address: address.to_owned(), source })?;
+    let response = TokenProofEnvelope::decode(&sent.payload).and_then(|envelope| EnrolResponse::decode(envelope.body));
+    Ok(match response.map_err(|source| JoinCallError::Malformed { address: sent.address, source })? {
+        EnrolResponse::Joined { node_id } => Ok(node_id),
+        EnrolResponse::Refused { code, why } if code != RefusalCode::Malformed => Err(why),
+        _ => Err("it is in a cluster already, or runs an older version".to_owned()),
+    })
+}
+
+/// Joins with the token in an invitation. Returns `None` if the request is none.
+pub async fn respond_to_invitation(node: &InitOrJoinHandle, from: &Joiner, request: &[u8]) -> Option<Bytes> {
+    let envelope = TokenProofEnvelope::decode(request).ok().filter(|envelope| envelope.proof.is_none())?;
+    let token = Token::parse(std::str::from_utf8(envelope.body).ok()?).ok()?;
+    let refused = |code, why| EnrolResponse::Refused { code, why };
+    let response = match (&from.certificate, token.purpose()) {
+        (JoinerCertificate::Valid { name }, Purpose::Join { .. }) => {
+            tracing::info!(by = %name, from = %from.address, "a server invites this node into its cluster");
+            let by = Requester { actor: name.clone(), address: from.address.to_string(), used_admin_socket: false };
+            let join = InitOrJoin::Join { token: Box::new(token), preferred_contacts: Vec::new() };
+            match node.request(join, by).await {
+                Ok(joined) => EnrolResponse::Joined { node_id: joined.node_id },
+                Err(error) => refused(RefusalCode::TryLater, error.to_string()),
+            }
+        }
+        _ => refused(RefusalCode::InvalidCertificate, "its tls.ca_file lacks the CA of this server".to_owned()),
+    };
+    Some(Bytes::from(TokenProofEnvelope { body: &response.encode(), proof: None }.encode()))
+}

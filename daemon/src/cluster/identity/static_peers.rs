@@ -1,0 +1,52 @@
+//! Gives a cluster of static peers its own CA, when it issues its first join token.
+//!
+//! From then on, other hosts than the servers have certificates of the operator's CA. So each server needs the proof of its membership
+//! first. It fetches the sealing key from the others, and issues that certificate itself (see `renewer`).
+
+use super::cluster_ca::{ClusterCa, ClusterCaError};
+use super::message::TrustState;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long the servers may take to get their certificates.
+const CERTIFICATES_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl ClusterCa {
+    /// Returns when the servers of a cluster of static peers can admit hosts with tokens. It is safe to repeat this.
+    pub async fn enable_join_tokens(&self) -> Result<(), ClusterCaError> {
+        let states = self.trust_states().await?;
+        let stored = self.read_record()?;
+        // A record without a key is from a restored state.
+        let is_usable = stored.as_ref().is_some_and(|stored| {
+            states.iter().any(|(_, state)| state.sealing_key_ids.contains(&stored.record.active().sealing_key_id))
+        });
+        if !is_usable {
+            match self.create_record(stored.map_or(0, |stored| stored.index)).await {
+                Ok(_) | Err(ClusterCaError::ConcurrentChange) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let deadline = Instant::now() + CERTIFICATES_TIMEOUT;
+        loop {
+            let states = self.trust_states().await?;
+            let Some((name, _)) = states.into_iter().find(|(_, state)| state.not_after_ms == 0) else { return Ok(()) };
+            if Instant::now() >= deadline {
+                return Err(ClusterCaError::ServerNotReady {
+                    name,
+                    why: "it has no sealing key; see its log".to_owned(),
+                });
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the state of each member, with its name. Version 0.5.0 does not answer if it has certificate files.
+    async fn trust_states(&self) -> Result<Vec<(String, TrustState)>, ClusterCaError> {
+        let reports = self.poll_members().await.into_iter().map(|report| match report.state {
+            Ok(state) => Ok((report.name, state)),
+            Err(why) => Err(ClusterCaError::ServerNotReady { name: report.name, why }),
+        });
+        reports.collect()
+    }
+}

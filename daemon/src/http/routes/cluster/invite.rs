@@ -1,0 +1,68 @@
+//! The form of `POST /v1/cluster/join` that adds another node: a member hands it the token.
+
+use crate::cluster::enrol::{self, JoinCallError};
+use crate::cluster::token::{self, Purpose, Token, is_contact_address};
+use crate::http::context::{ApiRequest, MemberContext};
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::peer::EnrolError;
+use crate::raft::Consistency;
+use crate::telemetry::chain;
+use crate::tls::{PeerTls, is_node_name};
+use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
+
+pub(super) const USAGE: &str = r#"join request: to add a node, send its name and address, as in {"node_id": "n4", "address": "10.0.0.4:8300", "join_token": "konsul-join-v1.…"}"#;
+const NO_FILES_MESSAGE: &str = "this cluster issues the certificates of its nodes, so it cannot recognize a host that has not \
+                                joined. Run `sudo konsulctl cluster generate-token` here, and `sudo konsulctl cluster join -` \
+                                on the new host";
+
+/// The token is the permission: with it, the client could join a node of its own as well.
+pub(super) async fn invite(context: &MemberContext, request: &ApiRequest<'_>, body: &JoinClusterRequest) -> ApiResult {
+    let JoinClusterRequest { node_id: name, address, join_token, .. } = body;
+    if !is_node_name(name) || !is_contact_address(address) || !body.token.is_empty() || !body.via.is_empty() {
+        return Err(ApiError::bad_request(USAGE));
+    }
+    let token = verify_token(context, join_token).await?;
+    let files = context.cluster.certificates.tls.as_ref().and_then(PeerTls::file_credentials);
+    let files = files.ok_or_else(|| ApiError::conflict(NO_FILES_MESSAGE))?;
+    let consensus = &context.cluster.consensus;
+    let id_of_name = || {
+        let members = consensus.status().members.into_iter().map(|member| member.peer);
+        members.filter(|peer| peer.info.name == *name).map(|peer| peer.id).max()
+    };
+    let before = id_of_name();
+    let node_id = match enrol::invite((name, address), &token, &files).await {
+        Ok(joined) => joined.map_err(|why| ApiError::conflict(format!("{name} has not joined: {why}")))?,
+        // A node that learns the name of its datacenter starts again, which may cut off its response.
+        Err(error) => id_of_name().filter(|id| Some(*id) != before).ok_or_else(|| to_api_error(name, &error))?,
+    };
+    let cluster_id = uuid::Uuid::from_bytes(consensus.identity().cluster_id).to_string();
+    Ok(request.respond_json(&JoinedResponse { cluster_id, node_id, name: name.clone(), restarts: false }))
+}
+
+/// Returns the token if a new server could join this cluster with it.
+async fn verify_token(context: &MemberContext, text: &str) -> Result<Token, ApiError> {
+    let refused = |why: &dyn std::fmt::Display| ApiError::forbidden(format!("`join_token`: {why}"));
+    let token = Token::parse(text).map_err(|error| refused(&error))?;
+    let stored = context.view(Consistency::Leader).await?.join_token(&token.id().bytes())?;
+    let stored = stored.filter(|stored| stored.public_key == token::public_key(&token));
+    let stored = stored.ok_or_else(|| refused(&"this cluster does not know it"))?;
+    stored.authorize_join(context.host.clock.wall().as_millis(), false).map_err(|why| refused(&why))?;
+    if !matches!(token.purpose(), Purpose::Join { .. }) {
+        return Err(refused(&"it is not for servers; use it with `konsulctl cluster join -` on the new host"));
+    }
+    Ok(token)
+}
+
+fn to_api_error(name: &str, error: &JoinCallError) -> ApiError {
+    let (why, advice) = match error {
+        JoinCallError::RpcFailed { source: EnrolError::Connect(source), .. } => {
+            (chain(source), "; start it with cluster.form = \"init\", and give the address of its peer port")
+        }
+        JoinCallError::RpcFailed { source: EnrolError::UntrustedServer { source, .. }, .. } => {
+            (format!("TLS: {source}"), "; is this the address of its peer port, by default 8300?")
+        }
+        JoinCallError::RpcFailed { source, .. } => (chain(source), ""),
+        error => (chain(error), ""),
+    };
+    ApiError::conflict(format!("{name} has not joined: {why}{advice}"))
+}
