@@ -11,7 +11,8 @@ rule_files:
 scrape_configs:
   - job_name: konsul
     # By default, a node serves only its own host. Switch access control on, and set listen = ["0.0.0.0:8501"] below [https] on each node:
-    # see "TLS for clients" in the manual. /metrics needs no token.
+    # see "TLS for clients" in the manual. /metrics needs no token. With access control, it names failing services only for
+    # a token that may read services and hosts: add authorization: { credentials_file: /etc/prometheus/konsul.token }
     scheme: https
     tls_config:
       # The output of: sudo konsulctl ca export

@@ -40,7 +40,7 @@ export function host(view, name) {
       view.show(
         path,
         title(name),
-        h('p', {}, here.length === 0 && condition('passing'), ` ${catalog.Node.Address}`),
+        h('p', {}, here.length === 0 && condition(checks.length ? 'passing' : 'unchecked'), ` ${catalog.Node.Address}`),
         here.length > 0 && [h('h2', {}, 'Fails now'), problemTable('Fails now', here)],
         h('h2', {}, 'If you restart this host'),
         rows.length

@@ -23,6 +23,7 @@ export async function members(signal) {
 /** @param {string} status */
 export function condition(status) {
   if (status === 'critical') return state('bad', 'Fails');
+  if (status === 'unchecked') return state('unknown', 'Not checked');
   return status === 'warning' ? state('warn', 'Warns') : state('good', 'Works');
 }
 
@@ -48,7 +49,7 @@ const isDown = ({ reason }) => reason === 'member_down';
 
 /** @typedef {HostRow & { role: string }} Host Its `status` follows from the problems. */
 
-const STATUSES = ['critical', 'warning', 'unknown', 'passing'];
+const STATUSES = ['critical', 'warning', 'unknown', 'unchecked', 'passing'];
 /** A request for the versions of the servers reaches each of them, so it is not repeated for each change. */
 const VERSIONS_INTERVAL_MS = 10_000;
 
@@ -70,6 +71,8 @@ function answer(all) {
   const failing = all.filter(hasProblem).length;
   if (failing) return `${failing} of ${plural(all.length, 'host')} ${failing === 1 ? 'has' : 'have'} a problem`;
   if (session.outage) return 'The health of hosts is unknown';
+  const unchecked = all.filter(({ status }) => status === 'unchecked').length;
+  if (unchecked) return `No host has a problem, but ${unchecked} ${unchecked === 1 ? 'is' : 'are'} not checked`;
   return all.length === 1 ? 'The only host works' : `All ${plural(all.length, 'host')} work`;
 }
 
@@ -139,7 +142,7 @@ export function hosts(view) {
       const bad = new Map(ofHosts.reverse().map((it) => [it.name, isDown(it) ? 'critical' : it.severity]));
       const described = data.map((host) => ({
         ...host,
-        status: bad.get(host.name) ?? (session.outage ? 'unknown' : 'passing'),
+        status: bad.get(host.name) ?? (session.outage ? 'unknown' : host.unchecked ? 'unchecked' : 'passing'),
         role: [host.kind, !session.outage && found.get(host.name)?.role].filter(Boolean).join(', '),
       }));
       const rank = (/** @type {Host} */ host) => (hasProblem(host) ? 0 : found.has(host.name) ? 1 : 2);

@@ -13,6 +13,7 @@ const STATES = [
   ['bad', 'Down'],
   ['warn', 'Degraded'],
   ['warn', 'Warns'],
+  ['unknown', 'Not checked'],
   ['good', 'Works'],
 ];
 
@@ -21,9 +22,9 @@ const STATES = [
  *
  * @param {ServiceRow} service
  */
-function rank({ passing, warning, critical, standby }) {
+function rank({ passing, warning, critical, standby, unchecked }) {
   if (critical && !passing && !warning) return 0;
-  return critical > standby ? 1 : warning ? 2 : 3;
+  return critical > standby ? 1 : warning ? 2 : unchecked ? 3 : 4;
 }
 
 /** @param {View} view */
@@ -80,6 +81,8 @@ function answer(rows) {
   const some = (/** @type {number} */ count) => `${count} of ${plural(rows.length, 'service')} ${are(count)}`;
   if (down) return `${some(down)} down${degraded ? `, and ${degraded} ${are(degraded)} degraded` : ''}`;
   if (degraded) return `${some(degraded)} degraded`;
+  const unchecked = rows.filter((service) => service.unchecked).length;
+  if (unchecked) return `No service fails, but ${unchecked} ${are(unchecked)} not checked`;
   return rows.length === 1 ? 'The only service works' : `All ${plural(rows.length, 'service')} work`;
 }
 

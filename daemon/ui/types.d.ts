@@ -177,6 +177,7 @@ interface ServiceRow {
   warning: number;
   critical: number;
   standby: number;
+  unchecked?: true;
   tags: string[];
 }
 
@@ -186,6 +187,7 @@ interface HostRow {
   status: string;
   services: number;
   kind?: 'server' | 'agent' | 'external';
+  unchecked?: true;
   /** Only of agents. */
   version?: string;
 }

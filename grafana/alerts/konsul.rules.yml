@@ -399,7 +399,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} refused new {{ $labels.of }}"
           description: "The new files have a mistake, so the old ones stay in use. The log and /health/ready name the mistake."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/certificates.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/local-fault.md'
       - alert: KonsulDuplicateProcess
         expr: sum by (cluster, cluster_id) (increase(konsul_duplicate_processes_total[1h])) > 0
         for: 0m

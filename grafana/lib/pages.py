@@ -378,12 +378,25 @@ BACKUPS = {
     ],
 }
 
+NO_FAILING_SERVICE = (f"(konsul_problems{{{C}}} and on (node) {LEADER})"
+                      f' unless on () (konsul_problems{{{C}, reason="service_failing"}} > 0)')
+
+
+def failing_services(severity: str) -> str:
+    return f'group by (service, hosts) (konsul_service_failing_instances{{{C}, severity="{severity}"}})'
+
+
 SERVICES = {
     "slug": "konsul-services",
     "title": "Konsul / Services",
     "description": "Registered services, failing checks, locks and sessions, and DNS.",
     "panels": [
-        stat("Services without a healthy instance", "Clients find nothing. konsulctl services shows which ones they are.",
+        stat("Failing services", "The ten worst, with the hosts on which they fail. Red: no instance works."
+             " unknown: there is no leader, or Prometheus needs a token that may read services and hosts.",
+             names(f'label_replace(topk(10, 2 * {failing_services("critical")} or {failing_services("warning")}),'
+                   ' "hosts", "on $1", "hosts", "(.+)")', "service", NO_FAILING_SERVICE), "{{service}} {{hosts}}",
+             steps=[(None, GREY), (0, "green"), (1, "orange"), (2, "red")], text="name", width=24, height=6, runbook="services-failing"),
+        stat("Services without a healthy instance", "Clients find nothing.",
              of_leader(f"konsul_catalog_failing_services{{{C}}}"), steps=[(None, "green"), (1, "red")], width=6,
              runbook="services-failing"),
         stat("Critical checks", "konsulctl checks --state critical shows them.",

@@ -181,7 +181,7 @@ def filled(expr, labels):
     variables = {"$cluster_id": labels["cluster_id"], "$cluster": labels["cluster"], "$node": ".+", "$__rate_interval": "20s"}
     for name, value in variables.items():
         expr = expr.replace(name, value)
-    if "$" in expr:
+    if re.search(r"\$\D", expr):
         raise Fault(f"a variable that is not known: {expr}")
     return expr
 
@@ -315,6 +315,32 @@ def try_panels(prometheus, labels):
     print(f"{count} queries of all panels: understood, and each has numbers")
 
 
+def fail_service(cluster, name, nodes):
+    """Registers an instance on each of these nodes, whose check fails."""
+    for node in nodes:
+        cluster.must("services", "register", "--name", name, "--ttl", "1h", server=cluster.nodes[node]["http"])
+
+
+def try_failing_services(cluster, prometheus, labels):
+    first = json.loads((ROOT / "grafana/dashboards/konsul-services.json").read_text())["panels"][0]
+
+    def wait(expected):
+        def shown():
+            return {series["name"].strip(): series["values"][0] for series in present(prometheus, first, labels)}
+
+        until(f'"{first["title"]}" shows {expected}', lambda: shown() == expected)
+
+    wait({"none": 0})
+    fail_service(cluster, "shop", ["n1", "n3"])
+    wait({"shop on n1, n3": 2})
+    cluster.must("services", "register", "--name", "shop", server=cluster.nodes["n2"]["http"])
+    wait({"shop on n1, n3": 1})
+    for node in cluster.nodes.values():
+        cluster.must("services", "deregister", "shop", server=node["http"])
+    wait({"none": 0})
+    print("the first panel of the services names a failing one, with its hosts")
+
+
 def try_coverage(cluster):
     """Every metric of Raft is on a panel; the names are those of a real scrape."""
     shown = " ".join(expr for _, _, expr in panels())
@@ -437,6 +463,7 @@ def run(scratch, args):
         overview.wait("a healthy cluster", lambda shown: not shown)
         load = busy(cluster, prometheus)
         try_panels(prometheus, labels)
+        try_failing_services(cluster, prometheus, labels)
         try_coverage(cluster)
         os.killpg(load.pid, signal.SIGTERM)
         try_alert(cluster, other, prometheus, overview)

@@ -15,9 +15,10 @@ use konsul_api::text::escape_multiline;
 konsul-notify.service runs this command on every server. It sends one message when something fails, one when it \
 works again, and one when the cluster has no leader: see `konsul.service(8)`. These settings are in \
 /etc/konsul/backup.conf:
-  KONSUL_NOTIFY_TO      address of a webhook, or mailto:NAME@HOST
-  KONSUL_NOTIFY_FORMAT  json, chat ({\"text\": \"…\"}), teams or text [default: json]
-  KONSUL_NOTIFY_AFTER   how long a problem must last; a failed backup is sent after at most 30s [default: 5m]
+  KONSUL_NOTIFY_TO            address of a webhook, or mailto:NAME@HOST
+  KONSUL_NOTIFY_FORMAT        json, chat ({\"text\": \"…\"}), teams or text [default: json]
+  KONSUL_NOTIFY_AFTER         how long a problem must last; a failed backup is sent after at most 30s [default: 5m]
+  KONSUL_NOTIFY_RUNBOOK_HOST  a node that browsers reach, for links to runbooks [default: http://localhost:8500]
 
 Examples:
   sudo konsulctl notify --test")]

@@ -104,7 +104,7 @@ impl Settings {
     /// address.
     pub(super) async fn send(&self, message: &Message) -> anyhow::Result<String> {
         let end = Instant::now() + SEND_TIMEOUT;
-        let sent = self.send_once(message, end).await;
+        let sent = self.send_once(&message.with_runbook_link(&self.runbook_host), end).await;
         let is_refused = |error: &anyhow::Error| matches!(error.downcast_ref(), Some(DeliveryFailure::Permanent(_)));
         match (sent, message.first_line_only()) {
             (Err(error), Some(shorter)) if is_refused(&error) => {

@@ -74,6 +74,19 @@ pub(super) struct ProblemEntry {
     /// Whether the problem ended and came back before it was announced.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub(super) comes_and_goes: bool,
+    /// Only in the message that announces it.
+    #[serde(flatten)]
+    pub(super) details: ProblemDetails,
+    /// How it ended. Only in messages about that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) ending: Option<ProblemResolution>,
+    /// The fingerprints of the checks that failed at the announcement. Only in the record.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) failing_checks: Vec<u32>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ProblemDetails {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) hosts: Vec<String>,
     /// The reason, as the check reports it.
@@ -82,12 +95,9 @@ pub(super) struct ProblemEntry {
     /// The next step for an operator.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) next: String,
-    /// How it ended. Only in messages about that.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) ending: Option<ProblemResolution>,
-    /// The fingerprints of the checks that failed at the announcement. Only in the record.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) failing_checks: Vec<u32>,
+    /// The file name of its runbook.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) runbook: String,
 }
 
 /// How a problem has ended.
@@ -129,23 +139,24 @@ impl ProblemEntry {
             since: None,
             until: None,
             comes_and_goes: false,
-            hosts: Vec::new(),
-            cause: String::new(),
-            next: String::new(),
+            details: ProblemDetails::default(),
             ending: None,
             failing_checks: Vec::new(),
         }
     }
 
     pub(super) fn from_new_problem(NewProblem { problem, is_flapping }: &NewProblem<'_>) -> Self {
-        let Explanation { title, cause, next, .. } = &problem.explanation;
+        let Explanation { title, cause, next, runbook, .. } = &problem.explanation;
         Self {
             severity: problem.severity,
             since: problem.since,
             comes_and_goes: *is_flapping,
-            hosts: problem.hosts.iter().map(|host| one_line(host)).collect(),
-            cause: one_line(cause),
-            next: one_line(next),
+            details: ProblemDetails {
+                hosts: problem.hosts.iter().map(|host| one_line(host)).collect(),
+                cause: one_line(cause),
+                next: one_line(next),
+                runbook: one_line(runbook),
+            },
             title: one_line(title),
             ..Self::new(problem.id.clone(), &problem.text)
         }
@@ -153,7 +164,7 @@ impl ProblemEntry {
 
     /// Returns what is needed until the problem has ended.
     pub(super) fn without_details(&self) -> Self {
-        Self { hosts: Vec::new(), cause: String::new(), next: String::new(), ..self.clone() }
+        Self { details: ProblemDetails::default(), ..self.clone() }
     }
 
     fn summary(&self) -> &str {
@@ -161,7 +172,7 @@ impl ProblemEntry {
     }
 
     fn failure_text(&self, now_ms: u64) -> String {
-        let Self { severity, comes_and_goes, cause, .. } = self;
+        let Self { severity, comes_and_goes, details: ProblemDetails { cause, .. }, .. } = self;
         let text = self.summary();
         let again = if *comes_and_goes { ", again and again" } else { "" };
         // Chats and mails show the local time of their reader, so the zone is named.
@@ -220,7 +231,7 @@ impl Message {
         let mut lines: Vec<String> = lines.collect();
         let mut text = match (new_or_worse.len() + omitted_count, resolved.len()) {
             (0, 1) | (1, 0) => {
-                let next = new_or_worse.first().map(|item| item.next.as_str()).filter(|next| !next.is_empty());
+                let next = new_or_worse.first().map(|item| item.details.next.as_str()).filter(|next| !next.is_empty());
                 lines.extend(next.map(str::to_owned));
                 format!("{name}{}", lines.remove(0))
             }
@@ -251,6 +262,13 @@ impl Message {
         let host = crate::server::host_name();
         let text = format!("{cluster}: a test message of Konsul on {host}; nothing has failed");
         Self { id: format!("test-{host}-{time}"), time, text, failed: vec![], ended: vec![] }
+    }
+
+    /// Returns the message with a last line that links to the runbook of its first problem, on the node at `host`.
+    pub(super) fn with_runbook_link(&self, host: &str) -> Self {
+        let runbook = self.failed.iter().map(|item| &item.details.runbook).find(|runbook| !runbook.is_empty());
+        let link = runbook.map(|runbook| format!("\n{host}/ui/runbooks/{runbook}")).unwrap_or_default();
+        Self { text: format!("{}{link}", self.text), ..self.clone() }
     }
 
     /// Returns the first line alone, for a receiver that refuses the whole message; `None`: it has no more.
@@ -323,7 +341,7 @@ mod tests {
         ProblemEntry {
             since: Some(NOON_MS - 720_000),
             ending: Some(ProblemResolution::Recovered),
-            cause: one_line(cause),
+            details: ProblemDetails { cause: one_line(cause), ..ProblemDetails::default() },
             ..ProblemEntry::new(id.to_owned(), text)
         }
     }
@@ -334,10 +352,8 @@ mod tests {
 
     #[test]
     fn a_message_gives_the_time_the_reason_and_the_next_step() {
-        let db = ProblemEntry {
-            next: "konsulctl services db".to_owned(),
-            ..problem_entry("service/db", "db is down on n2", "no space")
-        };
+        let mut db = problem_entry("service/db", "db is down on n2", "no space");
+        db.details.next = "konsulctl services db".to_owned();
         assert_eq!(
             message_text(vec![db.clone()], vec![]),
             "dc1: critical: db is down on n2 since 11:48 UTC: no space\nkonsulctl services db"

@@ -27,7 +27,7 @@ use delivery::{Outcome, RetryState, SEND_TIMEOUT};
 use konsul_api::{
     cluster::{ClusterStatus, Member, MemberState},
     number::majority,
-    problems::Problems,
+    problems::{ProblemReason, Problems},
 };
 use message::{Message, ProblemChanges, ProblemEntry, ProblemResolution, one_line};
 use outage::{OutageTracker, uptime};
@@ -213,7 +213,8 @@ impl<'c> Notifier<'c> {
     }
 
     async fn announce_outage(&mut self, node: &str, text: String) -> anyhow::Result<()> {
-        let item = ProblemEntry { since: Some(now_ms()), ..ProblemEntry::new(format!("outage/{node}"), &text) };
+        let mut item = ProblemEntry { since: Some(now_ms()), ..ProblemEntry::new(format!("outage/{node}"), &text) };
+        ProblemReason::NoLeader.runbook().clone_into(&mut item.details.runbook);
         let cluster = self.outage_tracker.cluster_name().to_owned();
         self.send_outage_message(
             &cluster,

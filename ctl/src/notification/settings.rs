@@ -2,7 +2,10 @@
 //! printed, and no option has it, because every user of the host can read command lines.
 
 use crate::{
-    backup_conf::{BackupConf, ENV_NOTIFY_AFTER as AFTER, ENV_NOTIFY_FORMAT as FORMAT, ENV_NOTIFY_TO as TO},
+    backup_conf::{
+        BackupConf, ENV_NOTIFY_AFTER as AFTER, ENV_NOTIFY_FORMAT as FORMAT, ENV_NOTIFY_RUNBOOK_HOST as RUNBOOK_HOST,
+        ENV_NOTIFY_TO as TO,
+    },
     duration,
     exit::usage_error,
 };
@@ -13,6 +16,8 @@ use std::time::Duration;
 
 /// As most alerts for the same problems.
 const DEFAULT_ALERT_DELAY: Duration = Duration::from_secs(300);
+/// As in the alerts.
+const DEFAULT_RUNBOOK_HOST: &str = "http://localhost:8500";
 
 /// The body that a webhook expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +38,8 @@ pub(crate) struct Settings {
     pub(super) receiver: Receiver,
     pub(super) format: WebhookFormat,
     pub(super) alert_delay: Duration,
+    /// The beginning of links to runbooks.
+    pub(super) runbook_host: String,
     /// Lets two processes compare their settings.
     pub(super) checksum: String,
 }
@@ -52,8 +59,14 @@ impl Settings {
         let alert_delay = value(AFTER).map(duration::parse).transpose();
         let alert_delay =
             alert_delay.map_err(|error| usage_error(format!("{AFTER}: {error}")))?.unwrap_or(DEFAULT_ALERT_DELAY);
+        let runbook_host = value(RUNBOOK_HOST).unwrap_or(DEFAULT_RUNBOOK_HOST).trim_end_matches('/').to_owned();
+        if !runbook_host.parse::<Uri>().is_ok_and(|uri| matches!(uri.scheme_str(), Some("http" | "https"))) {
+            return Err(usage_error(format!(
+                "{RUNBOOK_HOST}={runbook_host} is not an address such as https://n1:8501"
+            )));
+        }
         let checksum = hex(&Sha256::digest(format!("{to} {format:?} {alert_delay:?}")));
-        Ok(Some(Self { receiver: Receiver::parse(to)?, format, alert_delay, checksum }))
+        Ok(Some(Self { receiver: Receiver::parse(to)?, format, alert_delay, runbook_host, checksum }))
     }
 }
 
@@ -130,5 +143,6 @@ mod tests {
         }
         assert!(parse_settings("KONSUL_NOTIFY_TO=https://h\nKONSUL_NOTIFY_FORMAT=xml").is_err());
         assert!(parse_settings("KONSUL_NOTIFY_TO=https://h\nKONSUL_NOTIFY_AFTER=5").is_err());
+        assert!(parse_settings("KONSUL_NOTIFY_TO=https://h\nKONSUL_NOTIFY_RUNBOOK_HOST=n1:8501").is_err());
     }
 }

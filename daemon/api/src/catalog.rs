@@ -17,6 +17,9 @@ pub struct ServiceOverview {
     /// How many of the critical ones only wait for a lock.
     #[serde(default)]
     pub standby: u64,
+    /// Whether no instance and none of their hosts has a check, so that they only count as passing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unchecked: bool,
     /// The tags of all instances together.
     pub tags: Vec<String>,
 }
@@ -69,6 +72,9 @@ pub struct NodeOverview {
     /// Whether the leader does not hear this server or agent any more.
     #[serde(default)]
     pub silent: bool,
+    /// Whether neither the host nor one of its services has a check.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unchecked: bool,
     /// The version of an agent; absent: it is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,

@@ -1,4 +1,4 @@
-//! How much the catalog and the other limited tables hold. No name is a label: there may be as many as clients like.
+//! How much the catalog and the other limited tables hold. No name is a label here: there may be as many as clients like.
 
 use super::{Gauge, OneLabel, register_default, register_family};
 use konsul_state::RowLimit;

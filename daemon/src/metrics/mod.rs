@@ -34,6 +34,7 @@ pub use problems::ProblemMetrics;
 pub use reload::{ReloadMetrics, ReloadedPart};
 pub use supervision::SupervisionMetrics;
 
+use konsul_api::problems::Problem;
 use konsul_replication::label;
 use konsul_replication::metrics::{
     HistogramFamily, MembershipMetrics, OneLabel, PeerGauges, RaftMetrics, ReplicationMetrics, SessionMetrics,
@@ -145,9 +146,16 @@ impl Metrics {
 
     /// The exposition text (OpenMetrics 1.0).
     pub fn encode(&self) -> String {
-        self.cluster.problems.scrape_signal.notify_one();
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("a String takes everything");
+        self.encode_for(|_| None)
+    }
+
+    /// Does the same, with the names of failing services. `visible` returns the part of a problem that the client may see.
+    pub fn encode_for(&self, visible: impl Fn(Problem) -> Option<Problem>) -> String {
+        let text = self.cluster.problems.scrape(visible, || {
+            let mut text = String::new();
+            prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("a String takes everything");
+            text
+        });
         // The registry takes labels when it is made, and a new node learns its cluster later.
         let CommonLabels { formatted: labels, cluster_id } = &self.common_labels;
         match cluster_id.get() {

@@ -1,28 +1,41 @@
-//! The number of problems for each reason. Counting them asks all members, so a scrape does not wait for it, but requests the next count.
+//! The number of problems for each reason, and the failing services. Counting them asks all members, so a scrape does not wait for it, but requests the next count.
 
 use super::{Gauge, register_default};
 use konsul_api::number::to_u64;
-use konsul_api::problems::ProblemReason;
+use konsul_api::problems::{Problem, ProblemReason};
+use konsul_api::sync::lock;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use serde::Deserialize;
 use serde::de::value::{Error as ValueError, U32Deserializer};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
+
+/// The most failing services that have a series. Clients choose their names, so there may be any number.
+const NAMED_SERVICES_MAX: usize = 50;
+const NAME_CHARS_MAX: usize = 100;
 
 /// The problems of the cluster, while this node leads.
 #[derive(Debug, Clone)]
 pub struct ProblemMetrics {
     counts: Family<[(&'static str, String); 2], Gauge>,
-    pub(super) scrape_signal: Arc<Notify>,
+    /// Has series only while a response is encoded, because they depend on the permissions of the client.
+    failing_instances: Family<[(&'static str, String); 3], Gauge>,
+    failing_services: Arc<Mutex<Vec<Problem>>>,
+    scrape_signal: Arc<Notify>,
 }
 
 impl ProblemMetrics {
     pub(super) fn new(registry: &mut Registry) -> ProblemMetrics {
         let help = "Problems by reason, with their runbook, as the leader counted them after an earlier scrape; other nodes report 0";
-        let metrics =
-            ProblemMetrics { counts: register_default(registry, "problems", help), scrape_signal: Arc::default() };
-        metrics.publish(&[]);
+        let of_services = "Instances that do not work, of the 50 worst failing services that the token of the scrape may read, with up to ten hosts; only on the leader";
+        let metrics = ProblemMetrics {
+            counts: register_default(registry, "problems", help),
+            failing_instances: register_default(registry, "service_failing_instances", of_services),
+            failing_services: Arc::default(),
+            scrape_signal: Arc::default(),
+        };
+        metrics.publish(Vec::new());
         metrics
     }
 
@@ -31,22 +44,54 @@ impl ProblemMetrics {
         self.scrape_signal.notified().await;
     }
 
-    /// Publishes a count. `found`: the reason of each problem.
-    pub fn publish(&self, found: &[ProblemReason]) {
+    /// Publishes these problems, of which the worst come first.
+    pub fn publish(&self, mut found: Vec<Problem>) {
         for reason in all_reasons() {
             let labels = [("reason", label(reason)), ("runbook", reason.runbook().to_owned())];
-            let count = found.iter().filter(|one| **one == reason).count();
+            let count = found.iter().filter(|one| one.reason == Some(reason)).count();
             // Most reasons never occur, and get no series. One always has it, so that "none" differs from "unknown".
             if count > 0 || reason == ProblemReason::MemberDown || self.counts.get(&labels).is_some() {
                 self.counts.get_or_create(&labels).set(to_u64(count));
             }
         }
+        found.retain(|one| one.reason == Some(ProblemReason::ServiceFailing));
+        found.truncate(NAMED_SERVICES_MAX);
+        *lock(&self.failing_services) = found;
+    }
+
+    /// Runs `encode` with the series of the failing services. `visible` returns the part of a problem that the client may see.
+    pub(super) fn scrape(
+        &self,
+        visible: impl Fn(Problem) -> Option<Problem>,
+        encode: impl FnOnce() -> String,
+    ) -> String {
+        self.scrape_signal.notify_one();
+        let services = lock(&self.failing_services);
+        for Problem { name, hosts, severity, count, .. } in services.iter().cloned().filter_map(visible) {
+            let hosts: Vec<String> = hosts.iter().map(|host| label_value(host)).collect();
+            let labels = [
+                ("service", label_value(&name)),
+                ("hosts", hosts.join(", ")),
+                ("severity", severity.as_str().to_owned()),
+            ];
+            self.failing_instances.get_or_create(&labels).set(count);
+        }
+        let text = encode();
+        self.failing_instances.clear();
+        text
     }
 
     /// Removes the series, because the problems are unknown.
     pub fn reset(&self) {
         self.counts.clear();
+        lock(&self.failing_services).clear();
     }
+}
+
+/// Replaces the characters that would end a label, because the library escapes none.
+fn label_value(name: &str) -> String {
+    let plain = |c: char| if c.is_control() || matches!(c, '"' | '\\') { '?' } else { c };
+    name.chars().take(NAME_CHARS_MAX).map(plain).collect()
 }
 
 fn all_reasons() -> impl Iterator<Item = ProblemReason> {
@@ -61,6 +106,8 @@ fn label(reason: ProblemReason) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::metrics::Metrics;
+    use konsul_api::problems::Severity;
 
     /// The reasons that KonsulProblem leaves to other alerts.
     const DEDICATED_ALERTS: &[(ProblemReason, &str)] = &[
@@ -98,10 +145,32 @@ mod tests {
             metrics.counts.get(&labels).map(|gauge| gauge.get())
         };
         assert_eq!([value(ProblemReason::MemberDown), value(ProblemReason::DiskFull)], [Some(0), None]);
-        metrics.publish(&[ProblemReason::DiskFull, ProblemReason::DiskFull]);
+        metrics.publish(vec![problem(ProblemReason::DiskFull, "n1"); 2]);
         assert_eq!(value(ProblemReason::DiskFull), Some(2));
-        metrics.publish(&[]);
+        metrics.publish(Vec::new());
         assert_eq!(value(ProblemReason::DiskFull), Some(0));
+    }
+
+    fn problem(reason: ProblemReason, name: &str) -> Problem {
+        let (name, hosts) = (name.to_owned(), vec!["n1".to_owned(), "n2".to_owned()]);
+        Problem { name, hosts, count: 2, ..Problem::new(String::new(), reason, Severity::Critical, String::new()) }
+    }
+
+    #[test]
+    fn a_scrape_names_a_limited_number_of_the_failing_services_that_its_client_may_see() {
+        let metrics = Metrics::new("n1", "c1");
+        let names = ["a\"} 1\nb\\".to_owned()].into_iter().chain((0..200).map(|number| format!("s{number}")));
+        metrics.cluster.problems.publish(names.map(|name| problem(ProblemReason::ServiceFailing, &name)).collect());
+        let series = |text: String| -> Vec<String> {
+            text.lines().filter(|line| line.starts_with("konsul_service_failing")).map(str::to_owned).collect()
+        };
+        assert_eq!(series(metrics.encode_for(Some)).len(), NAMED_SERVICES_MAX);
+        assert_eq!(series(metrics.encode()), [""; 0]);
+        let labels = r#"cluster="c1",node="n1",service="a?} 1?b?",hosts="n1, n2",severity="critical""#;
+        assert_eq!(
+            series(metrics.encode_for(|problem| problem.name.starts_with('a').then_some(problem))),
+            [format!("konsul_service_failing_instances{{{labels}}} 2")]
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Rules for the response of `/metrics`.
 
 use super::*;
+use konsul_api::problems::{ProblemReason, Severity};
 use konsul_replication::metrics::{PeerLabel, PeerProgress, ProposalFailure, RoleMetric, SnapshotOp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -70,6 +71,7 @@ const NAMES: &[&str] = &[
     "konsul_peer_snapshot_sent_bytes counter",
     "konsul_planned_reboots gauge",
     "konsul_problems gauge",
+    "konsul_service_failing_instances gauge",
     "konsul_program_cluster_version gauge",
     "konsul_program_replaced gauge",
     "konsul_raft_applied_index gauge",
@@ -170,7 +172,9 @@ fn busy() -> String {
     }
     metrics.supervision.thread_waiting_seconds.get_or_create(&[("thread", "apply")]).set(0.0);
     metrics.supervision.runtime_lag_seconds.get_or_create(&[("runtime", "raft")]).set(0.0);
-    metrics.encode()
+    let failing = Problem::new(String::new(), ProblemReason::ServiceFailing, Severity::Critical, String::new());
+    metrics.cluster.problems.publish(vec![failing]);
+    metrics.encode_for(Some)
 }
 
 fn progress(node_id: u64) -> PeerProgress {
@@ -250,6 +254,10 @@ fn every_series_names_its_node_and_cluster_and_no_label_is_unbounded() {
         "runtime",
         "consistency",
         "status",
+        // The number of failing services with a series is limited.
+        "service",
+        "hosts",
+        "severity",
     ]);
     for line in series(&busy()) {
         let names = [r#"cluster="c1""#, r#"node="n1""#, r#"cluster_id="11111111-1111-1111-1111-111111111111""#];

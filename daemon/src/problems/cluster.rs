@@ -205,6 +205,7 @@ impl CertificateExpiries {
             let severity = if left_ms < CERT_EXPIRY_CRITICAL_MS { Severity::Critical } else { Severity::Warning };
             let text = match left_ms {
                 0 => format!("the certificate of {node} has expired"),
+                _ if left_ms < 2 * HOUR_MS => format!("the certificate of {node} expires in less than 2 hours"),
                 _ => format!("the certificate of {node} expires in {} hours", left_ms / HOUR_MS),
             };
             let found = Problem::new(format!("certificate/{node}"), ProblemReason::CertificateExpiring, severity, text);

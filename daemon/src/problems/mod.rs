@@ -106,11 +106,18 @@ pub(crate) fn visible_problems(
     })
 }
 
-/// Returns the reason of each problem that an operator sees.
-pub(crate) fn problem_reasons(view: &View, facts: &ProblemInputs) -> Result<Vec<ProblemReason>, StateError> {
+/// Returns the problems that an operator sees, the worst first.
+pub(crate) fn problems_for_metrics(view: &View, facts: &ProblemInputs) -> Result<Vec<Problem>, StateError> {
     let found = all_problems(view, facts, &LastBackupRuns::read(view)?)?;
-    let Summary { problems, .. } = Summary::from_problems(found, &MissingInformation::default(), facts.now_ms);
-    Ok(problems.iter().filter_map(|problem| problem.reason).collect())
+    Ok(Summary::from_problems(found, &MissingInformation::default(), facts.now_ms).problems)
+}
+
+/// Returns the names in the problem of a service that a scrape may show. It records no refusal, because a scrape needs no permission.
+pub(crate) fn visible_in_metrics(mut problem: Problem, guard: &AclGuard) -> Option<Problem> {
+    let is_operator = guard.allows(Resource::Operator, b"", Level::Read);
+    let may_read = |resource, name: &str| is_operator || guard.allows(resource, name.as_bytes(), Level::Read);
+    problem.hosts.retain(|host| may_read(Resource::Node, host));
+    may_read(Resource::Service, &problem.name).then_some(problem)
 }
 
 fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastBackupRuns) -> Result<Vec<Problem>, StateError> {

@@ -181,6 +181,7 @@ fn every_failure_and_its_recovery_are_notified_once() {
     drop(dead);
     let text = webhook.wait(&[&format!("failed member/{name}")]);
     assert!(text.contains(&format!("{name} does not answer: the next failure stops the cluster since ")), "{text}");
+    assert!(text.ends_with("\nhttp://localhost:8500/ui/runbooks/node-down.md"), "{text}");
     cluster.nodes[leader].start();
     webhook.wait(&[&format!("ended member/{name}")]);
 

@@ -38,6 +38,13 @@ export async function instances(cluster, browser) {
 
   await Promise.all(HOSTS.map((Node) => cluster.ask('PUT', 'catalog/deregister', { Node })));
   await visit.heading('This instance is not registered');
+
+  await cluster.ask('PUT', 'catalog/register', { Node: 'printer', Address: '10.0.1.9', Service: { Service: 'ipp' } });
+  await visit.click('Services', 'link');
+  await row('Not checked ipp');
+  await visit.click('Hosts', 'link');
+  await row('Not checked printer');
+  await cluster.ask('PUT', 'catalog/deregister', { Node: 'printer' });
   await visit.close();
   await context.close();
 }

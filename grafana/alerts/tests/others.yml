@@ -310,7 +310,7 @@ tests:
             exp_annotations:
               summary: "n1 of c refused new certificates"
               description: "The new files have a mistake, so the old ones stay in use. The log and /health/ready name the mistake."
-              runbook_url: http://localhost:8500/ui/runbooks/certificates.md
+              runbook_url: http://localhost:8500/ui/runbooks/local-fault.md
 
   - name: one process for each node, and a copy of one
     interval: 1m

@@ -78,7 +78,8 @@ fn service_overview(view: &View, service: ServiceSummary<'_>) -> Result<ServiceO
         }
     }
     let tags = service.tags.into_iter().map(str::to_owned).collect();
-    Ok(ServiceOverview { name: service.name.to_owned(), passing, warning, critical, standby, tags })
+    let (name, unchecked) = (service.name.to_owned(), !service.is_checked);
+    Ok(ServiceOverview { name, passing, warning, critical, standby, unchecked, tags })
 }
 
 /// Describes a host. The leader gives only members and agents the check `serfHealth`.
@@ -100,6 +101,7 @@ fn node_overview(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, St
         services: node.instance_count,
         kind: Some(kind),
         silent: silent.is_some(),
+        unchecked: !node.is_checked,
         version: meta.find(|(name, _)| *name == VERSION_META_KEY).map(|(_, version)| (*version).to_owned()),
         heard: silent.and_then(|check| last_heard_in_output(check.output).map(str::to_owned)),
     })

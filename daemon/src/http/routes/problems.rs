@@ -15,11 +15,11 @@ use crate::http::routes::cluster::describe_cluster;
 use crate::http::routes::kv::changes;
 use crate::http::validity::CacheValidity;
 use crate::leader::Report;
-use crate::problems::{CertificateExpiries, PROBLEMS_MAX, ProblemInputs, problem_reasons, visible_problems};
+use crate::problems::{CertificateExpiries, PROBLEMS_MAX, ProblemInputs, problems_for_metrics, visible_problems};
 use crate::raft::{self, Consensus};
 use crate::watch::Topic;
 use konsul_api::cluster::{ClusterStatus, MemberState};
-use konsul_api::problems::{ProblemReason, Problems};
+use konsul_api::problems::{Problem, Problems};
 use konsul_state::{Index, StateError, View};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -101,8 +101,8 @@ pub(crate) async fn run_problem_counter(context: &MemberContext) {
     let metrics = &context.host.metrics.cluster.problems;
     loop {
         metrics.wait_for_scrape().await;
-        match problem_reasons_if_leader(context).await {
-            Ok(found) => metrics.publish(&found),
+        match problems_if_leader(context).await {
+            Ok(found) => metrics.publish(found),
             Err(error) => {
                 tracing::debug!(?error, "the problems cannot be counted");
                 metrics.reset();
@@ -112,14 +112,14 @@ pub(crate) async fn run_problem_counter(context: &MemberContext) {
     }
 }
 
-async fn problem_reasons_if_leader(context: &MemberContext) -> Result<Vec<ProblemReason>, ApiError> {
+async fn problems_if_leader(context: &MemberContext) -> Result<Vec<Problem>, ApiError> {
     let consensus = context.cluster.consensus.clone();
     if consensus.leading_term().is_none() {
         return Ok(Vec::new());
     }
     let facts = collect_problem_inputs(context, &context.host.datacenter.name(), usize::MAX).await;
     let workers = &context.large_reader.large_responses.workers;
-    let read = move || consensus.state().view().and_then(|view| problem_reasons(&view, &facts));
+    let read = move || consensus.state().view().and_then(|view| problems_for_metrics(&view, &facts));
     Ok(workers.run_step(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??)
 }
 

@@ -14,6 +14,8 @@ pub struct ServiceSummary<'v> {
     pub tags: BTreeSet<&'v str>,
     /// The number of instances in each status, in the order of [`CheckStatus::ALL`].
     pub instances_by_status: [u64; CheckStatus::ALL.len()],
+    /// Whether an instance, or the host of one, has a check.
+    pub is_checked: bool,
 }
 
 /// A host and its status.
@@ -27,6 +29,8 @@ pub struct NodeSummary<'v> {
     pub status: CheckStatus,
     /// The number of service instances on the host.
     pub instance_count: u64,
+    /// Whether the host or one of its services has a check.
+    pub is_checked: bool,
 }
 
 /// An overview of the whole catalog.
@@ -51,6 +55,7 @@ impl View {
             *status = check.status.max(*status);
         }
         let status = |node: &str, id: &str| worst.get(&rows::key(&[node, id])).copied().unwrap_or(CheckStatus::Passing);
+        let is_checked = |node: &str, id: &str| ["", id].iter().any(|id| worst.contains_key(&rows::key(&[node, id])));
         let mut services: BTreeMap<Vec<u8>, ServiceSummary<'_>> = BTreeMap::new();
         let mut nodes = Vec::new();
         for Row { value: node, .. } in self.nodes()? {
@@ -60,10 +65,12 @@ impl View {
                 address: node.address,
                 status: status(node.name, ""),
                 instance_count: u64::try_from(of_node.len()).unwrap_or(u64::MAX),
+                is_checked: is_checked(node.name, "") || of_node.iter().any(|row| is_checked(node.name, row.value.id)),
             });
             for Row { value: service, .. } in of_node {
                 let summary = services.entry(rows::key(&[service.name])).or_default();
                 summary.name = service.name;
+                summary.is_checked |= is_checked(node.name, service.id);
                 summary.tags.extend(service.tags.unwrap_or_default());
                 let found = status(node.name, service.id).max(status(node.name, ""));
                 for (known, count) in CheckStatus::ALL.into_iter().zip(&mut summary.instances_by_status) {

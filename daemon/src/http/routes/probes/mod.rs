@@ -1,12 +1,14 @@
 //! `/health/*` and `/metrics`: liveness, readiness, and the metrics of this process. A separate thread answers these routes
 //! (`server::probe_thread`).
 
+use crate::cluster::identity::CERTIFICATE_FAULT;
 use crate::http::agent_api::ServerApi as _;
 use crate::http::context::{AgentNode, ApiRequest, MemberContext, NodeState};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiResult, status};
 use crate::http::protocol::headers::{self, value};
 use crate::http::route::{Handler, Route, RouteBuilder};
+use crate::problems;
 use hyper::Response;
 use konsul_api::health::Health;
 use konsul_api::number::to_u64;
@@ -25,7 +27,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .with_json_errors()
         .handler(Handler::AboutProcess(|node, request| Ok(report_readiness(node, request)))),
     RouteBuilder::get("/metrics", "Read the metrics in the OpenMetrics format")
-        .handler(Handler::AboutProcess(|node, _| serve_metrics(node))),
+        .handler(Handler::AboutProcess(serve_metrics)),
 ];
 
 fn report_readiness(node: NodeState<'_>, request: &ApiRequest<'_>) -> Response<Body> {
@@ -73,6 +75,8 @@ fn report_member_readiness(context: &MemberContext, request: &ApiRequest<'_>) ->
         reasons.push(STOPPING_MESSAGE.to_owned());
     }
     let mut warnings = context.cluster.certificates.warnings();
+    let of_certificate = context.host.faults.cause_of(CERTIFICATE_FAULT);
+    warnings.retain(|warning| Some(warning) != of_certificate.as_ref());
     warnings.extend(context.host.faults.warnings());
     warnings.extend(context.cluster.pending_changes.summary());
     respond(
@@ -94,12 +98,16 @@ fn respond(request: &ApiRequest<'_>, health: &Health) -> Response<Body> {
     response
 }
 
-fn serve_metrics(node: NodeState<'_>) -> ApiResult {
+fn serve_metrics(node: NodeState<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    let mut guard = None;
     if let NodeState::Member(context) = node {
         context.update_metrics();
+        // The metrics need no token, so a wrong one only hides the names of services.
+        guard = context.acl_guard(request).ok();
     }
     let host = node.host();
     host.metrics.http.buffer_bytes.set(to_u64(host.limits.reserved_bytes()));
-    let text = host.limits.reserve_metrics_response(host.metrics.encode().into_bytes())?;
+    let text = host.metrics.encode_for(|problem| problems::visible_in_metrics(problem, guard.as_ref()?));
+    let text = host.limits.reserve_metrics_response(text.into_bytes())?;
     Ok(headers::ok_response(value::MIME_OPENMETRICS, Body::Full(text)))
 }
