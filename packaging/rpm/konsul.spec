@@ -108,9 +108,9 @@ exit 0
 if [ "$1" -eq 0 ]; then
   if [ -d /run/systemd/system ]; then
     # All units stop together, because a remaining socket would start the service again.
-    systemctl stop %{units} konsul-archive.service konsul-notify.service konsul-migrate.service konsul-drain.service konsul-reboot.timer konsul-reboot.service || :
+    systemctl stop %{units} konsul-archive.service konsul-notify.service konsul-migrate.service konsul-drain.service konsul-reboot.timer konsul-reboot.service konsul-join-token.timer konsul-join-token.service || :
   fi
-  systemctl --no-reload disable %{units} konsul-archive.service konsul-migrate.service konsul-reboot.timer || :
+  systemctl --no-reload disable %{units} konsul-archive.service konsul-migrate.service konsul-reboot.timer konsul-join-token.timer || :
 fi
 if [ "$1" -eq 0 ] || ! konsulctl migrate reload --help >/dev/null 2>&1; then
   /usr/libexec/konsul/stop-consul-substitute || :

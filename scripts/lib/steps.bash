@@ -27,7 +27,7 @@ declare -A NEEDS=(
   [advisories]="$BUILDS git"
   [python]="git virtualenv"
   [ansible]="git virtualenv"
-  [faults]="$BUILDS ip nft mkfs.ext4 python3 virtualenv age curl dnsmasq faketime"
+  [faults]="$BUILDS ip nft mkfs.ext4 python3 virtualenv age curl openssl dnsmasq faketime"
   [systemd]="$BUILDS ip nft mkfs.ext4 dbus-daemon"
   [discovery]="$BUILDS python3 virtualenv dnsmasq"
   [demo]=$STAGES
@@ -47,6 +47,7 @@ declare -A NEEDS=(
   [release]="$PACKS bats jq ip python3 curl gpg zstd apt-ftparchive createrepo_c dnf cmark-gfm mandoc update-ca-certificates umoci"
 )
 NEEDS[deploy]="${NEEDS[hosts]} runc umoci"
+NEEDS[tls]="${NEEDS[hosts]} dnsmasq"
 NEEDS[typed]=${NEEDS[hosts]}
 NEEDS[install]=${NEEDS[hosts]}
 NEEDS[disaster]=${NEEDS[hosts]}
@@ -288,6 +289,7 @@ step_applications() { on_hosts packaging/tests/applications.bats; }
 step_install() { on_hosts packaging/tests/{packages,minimal,beside}.bats; }
 step_deploy() { on_hosts packaging/tests/{ansible,image}.bats; }
 step_opentofu() { need_micromamba && on_hosts packaging/tests/opentofu.bats; }
+step_tls() { step_previous && on_hosts packaging/tests/tls.bats; }
 step_typed() { on_hosts packaging/tests/runbooks.bats; }
 step_disaster() { on_hosts packaging/tests/disaster.bats; }
 step_migrate() { BRIEF=1 on_hosts packaging/tests/migrate.bats; }
