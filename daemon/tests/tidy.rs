@@ -5,6 +5,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+#[path = "tidy/figures.rs"]
+mod figures;
 #[path = "tidy/konsulctl.rs"]
 mod konsulctl;
 #[path = "tidy/names.rs"]

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Generic, TypeVar
 
+from bench.clusters import consul_server_settings
 from hosts import DNS, HTTP, LIMIT_S, RPC, Failed, Host
 
 T = TypeVar("T")
@@ -186,7 +187,7 @@ class Consul(System[H]):
 
     def configure_servers(self) -> None:
         for server in self.servers:
-            self.configure(server, {"server": True, "bootstrap_expect": SERVERS, "performance": {"raft_multiplier": 1}})
+            self.configure(server, {**consul_server_settings(self.program, {}), "bootstrap_expect": SERVERS})
 
     def configure_agents(self) -> None:
         for agent in self.agents:

@@ -6,6 +6,7 @@ import dataclasses
 import json
 import os
 import pathlib
+import re
 import signal
 import socket
 import subprocess
@@ -196,6 +197,15 @@ class Konsul(ConsulApi):
             time.sleep(0.05)
 
 
+def consul_server_settings(program: str, ports: dict[str, int]) -> dict[str, Any]:
+    """Returns the settings of a server with these ports: its shortest timeouts, and its faster log if it has one."""
+    version = subprocess.run([program, "version"], capture_output=True, text=True, check=True).stdout
+    settings: dict[str, Any] = {"server": True, "performance": {"raft_multiplier": 1}, "ports": ports}
+    if (found := re.search(r"v1\.(\d+)", version)) and int(found[1]) >= 15:
+        settings |= {"raft_logstore": {"backend": "wal"}, "ports": {**ports, "grpc_tls": -1}}
+    return settings
+
+
 class Consul(ConsulApi):
     """Three servers of Consul with its shortest timeouts."""
 
@@ -210,12 +220,11 @@ class Consul(ConsulApi):
         self.urls = [f"http://127.0.0.1:{port}" for port in ports]
         self.raft = [f"127.0.0.1:{port + 1}" for port in ports]
         for node, port in enumerate(ports):
+            own = {"http": port, "server": port + 1, "serf_lan": port + 2, "serf_wan": -1, "dns": port + 3, "grpc": -1}
             config = {
-                "server": True, "bootstrap_expect": 3, "node_name": f"c{node}", "data_dir": self.disk(node),
-                "bind_addr": "127.0.0.1", "client_addr": "127.0.0.1", "log_level": "err",
-                "ports": {"http": port, "server": port + 1, "serf_lan": port + 2, "serf_wan": -1, "dns": port + 3, "grpc": -1},
-                "retry_join": [f"127.0.0.1:{other + 2}" for other in ports], "performance": {"raft_multiplier": 1},
-                "limits": {"http_max_conns_per_client": 15000},
+                **consul_server_settings(program, own), "bootstrap_expect": 3, "node_name": f"c{node}", "data_dir": self.disk(node),
+                "bind_addr": "127.0.0.1", "client_addr": "127.0.0.1", "log_level": "err", "disable_update_check": True,
+                "retry_join": [f"127.0.0.1:{other + 2}" for other in ports], "limits": {"http_max_conns_per_client": 15000},
             }
             with open(os.path.join(self.work, f"{node}.json"), "w", encoding="utf-8") as file:
                 json.dump(config, file)

@@ -49,11 +49,11 @@ def konsul_command(work: str, program: str, ports: list[int]) -> list[str]:
 def consul_command(work: str, program: str, ports: list[int]) -> list[str]:
     """Writes the configuration of Consul, and returns the command that starts it."""
     path = os.path.join(work, "consul.json")
+    own = {"https": ports[0], "http": -1, "server": ports[1], "serf_lan": ports[2], "serf_wan": -1, "dns": -1, "grpc": -1}
     config = {
-        "server": True, "bootstrap_expect": 1, "data_dir": os.path.join(work, "consul"), "bind_addr": "127.0.0.1", "log_level": "err",
+        **clusters.consul_server_settings(program, own), "bootstrap_expect": 1, "data_dir": os.path.join(work, "consul"),
         "ca_file": os.path.join(work, "ca.pem"), "cert_file": os.path.join(work, "node.pem"), "key_file": os.path.join(work, "node.key"),
-        "limits": {"http_max_conns_per_client": 15000}, "performance": {"raft_multiplier": 1},
-        "ports": {"https": ports[0], "http": -1, "server": ports[1], "serf_lan": ports[2], "serf_wan": -1, "dns": -1, "grpc": -1},
+        "bind_addr": "127.0.0.1", "log_level": "err", "disable_update_check": True, "limits": {"http_max_conns_per_client": 15000},
     }
     with open(path, "w", encoding="utf-8") as file:
         json.dump(config, file)

@@ -7,12 +7,10 @@ from bench.clusters import Load
 LOADS = [
     ("write, 1 client at the leader", Load(1, write_percent=100, is_at_leader=True), ["p50"]),
     ("write, 64 clients", Load(64, write_percent=100), ["rate", "p99"]),
-    ("write, 64 clients at the leader", Load(64, write_percent=100, is_at_leader=True), ["rate"]),
     ("write, 256 clients", Load(256, write_percent=100), ["rate", "p99"]),
     ("linearizable read, 1 client at the leader", Load(1, is_at_leader=True), ["p50"]),
     ("linearizable read, 64 clients", Load(64), ["rate"]),
     ("linearizable read, 256 clients", Load(256), ["rate"]),
-    ("linearizable read, 64 clients at the leader", Load(64, is_at_leader=True), ["rate"]),
     ("stale read, 64 clients", Load(64, is_stale=True), ["rate"]),
     ("90 % linearizable reads, 10 % writes, 64 clients", Load(64, write_percent=10), ["rate"]),
 ]
