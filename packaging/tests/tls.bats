@@ -228,10 +228,9 @@ remove_node4() {
 
   on 1 sh -c 'konsulctl kv export > /root/backup.json'
   writer_stop
-  for n in 1 2 3; do
-    on "$n" systemctl stop konsul.service
-    on "$n" find /var/lib/konsul -mindepth 1 -delete
-  done
+  # A connection would start an emptied node, which would join the others.
+  for n in 1 2 3; do on "$n" systemctl stop konsul.service 'konsul-*.socket'; done
+  for n in 1 2 3; do on "$n" find /var/lib/konsul -mindepth 1 -delete; done
   for n in 1 2 3; do on "$n" systemctl start --no-block konsul.service; done
   wait_until "the cluster is healthy" 60 is_well
   on 1 sh -c 'konsulctl kv import < /root/backup.json'
