@@ -1,4 +1,5 @@
-//! The number of problems for each reason, and the failing services. Counting them asks all members, so a scrape does not wait for it, but requests the next count.
+//! The number of problems for each reason, and the failing services. Counting them asks all members, so a scrape does not wait for it,
+//! but requests the next count.
 
 use super::{Gauge, register_default};
 use konsul_api::number::to_u64;

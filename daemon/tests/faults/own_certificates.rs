@@ -330,6 +330,22 @@ fn a_cluster_that_issues_its_certificates_names_the_commands_that_add_a_node() {
 }
 
 #[test]
+fn a_node_that_has_formed_its_cluster_by_itself_admits_an_agent_after_a_restart() {
+    let (cluster, ca) = prepare(1, 1);
+    let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
+    server.replace_in_config("form = \"init\"", "");
+    server.start();
+    cluster.wait_healthy();
+    let token = agents::token_of(server);
+    server.terminate();
+    server.start();
+    cluster.wait_healthy();
+    ca.equip(agent);
+    agents::join(agent, &token);
+    assert_serves(agent, "alone");
+}
+
+#[test]
 fn hosts_with_certificates_find_each_other_and_a_damaged_one_returns() {
     let (cluster, _) = prepare(3, 0);
     let token = run_ok(&cluster.nodes[0], "cluster generate-token --bootstrap --nodes 3");

@@ -124,6 +124,10 @@ async fn ensure_ca(ca: &ClusterCa, files: &IdentityFiles) -> Result<(), JoinPrer
     if ca.consensus().status().members.len() > 1 {
         return Err(JoinPrerequisitesError::IdentityLost { path: files.dir().to_owned() });
     }
+    // With certificate files, the renewer stores the first certificate. Two writers could leave a key that does not match.
+    if ca.tls().lacks_join_tokens() {
+        return Ok(ca.enable_join_tokens().await?);
+    }
     Ok(ca.create_for_single_node(files).await?)
 }
 

@@ -10,7 +10,8 @@ use crate::telemetry::chain;
 use crate::tls::{PeerTls, is_node_name};
 use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
 
-pub(super) const USAGE: &str = r#"join request: to add a node, send its name and address, as in {"node_id": "n4", "address": "10.0.0.4:8300", "join_token": "konsul-join-v1.…"}"#;
+pub(super) const USAGE: &str = "join request: to add a node, send its name and address, as in {\"node_id\": \"n4\", \
+                                \"address\": \"10.0.0.4:8300\", \"join_token\": \"konsul-join-v1.…\"}";
 const NO_FILES_MESSAGE: &str = "this cluster issues the certificates of its nodes, so it cannot recognize a host that has not \
                                 joined. Run `sudo konsulctl cluster generate-token` here, and `sudo konsulctl cluster join -` \
                                 on the new host";
