@@ -138,15 +138,7 @@ impl Node {
                 let why = "this node cannot form a cluster, because `cluster.form` is \"never\"".to_owned();
                 Err(InitOrJoinError::Refused { why })
             }
-            InitOrJoin::Init => {
-                match describe_existing_member(&discovery.find_contact_points().await, me.files().is_some()).await {
-                    Some(why) => Err(InitOrJoinError::Refused { why }),
-                    None => {
-                        let founded = me.form_cluster(self.clock.wall().as_millis());
-                        founded.map(JoinedAs::Member).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })
-                    }
-                }
-            }
+            InitOrJoin::Init => self.form(me, discovery).await,
             InitOrJoin::Join { token, preferred_contacts } => {
                 handler.set_join_token(Arc::new(Token::clone(token)));
                 self.join(me, parameters(token, preferred_contacts, true)).await
@@ -165,6 +157,16 @@ impl Node {
                 joined.await
             }
         }
+    }
+
+    /// Forms a cluster, unless discovery finds one.
+    async fn form(&self, me: &NewNodeConfig, discovery: &Discovery) -> Result<JoinedAs, InitOrJoinError> {
+        let found = discovery.find_contact_points().await;
+        if let Some(why) = describe_existing_member(&found, me.files().is_some()).await {
+            return Err(InitOrJoinError::Refused { why });
+        }
+        let founded = me.form_cluster(self.clock.wall().as_millis());
+        founded.map(JoinedAs::Member).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })
     }
 
     /// Joins with a token, which determines the role of this host.
