@@ -11,7 +11,7 @@ const VIEWS = {
   overview: ['', /search is down/],
   services: ['services/', /services is down/],
   service: ['services/checkout', /^checkout$/],
-  hosts: ['hosts/', /hosts work/],
+  hosts: ['hosts/', /^No host has a problem, but \d+ (is|are) not checked$/],
   host: ['hosts/n1', /^n1$/],
   prefix: ['keys/app/shop/', /^shop\/$/],
   key: ['keys/app/shop/database', /^database$/],
