@@ -70,7 +70,7 @@ pub(super) struct EnvironmentLayer {
     pub(super) assignments: Vec<Assignment>,
     /// The variable of an earlier release that switches TLS off, if there is one.
     pub(super) legacy_tls_off_origin: Option<Origin>,
-    /// The same variable, if it switches TLS on.
+    /// The variable of an earlier release that switches TLS on, if there is one.
     pub(super) legacy_tls_on_origin: Option<Origin>,
     pub(super) problems: Vec<Problem>,
     /// Ignored variables, with suggestions for the intended ones.

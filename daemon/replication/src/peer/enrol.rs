@@ -1,4 +1,4 @@
-//! The request of a host that is no member: one connection, one request, one response.
+//! The request of a host that is not a member: one connection, one request, one response.
 //!
 //! The request is created after the TLS handshake, because its proof is bound to this connection (by the TLS exporter): the
 //! same bytes are worthless on another connection. This module does not interpret request and answer.

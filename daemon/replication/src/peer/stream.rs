@@ -69,7 +69,7 @@ pub(super) enum IncomingConnection {
     Agent(Box<AgentConnection>),
 }
 
-/// What is known about a host that wants to join, before its request is read.
+/// The connection of a host that wants to join.
 #[derive(Debug, Clone)]
 pub struct Joiner {
     pub address: SocketAddr,

@@ -16,9 +16,9 @@ use std::sync::Arc;
 /// The certificates of a node.
 #[derive(Debug, Clone)]
 pub(super) struct Sources {
-    /// Of the operator's CA. If there are such files, their certificate is the one that TLS proves.
+    /// The certificate from the operator's CA. If it is present, the TLS handshake uses it.
     pub(super) files: Option<TlsCredentials>,
-    /// Of the cluster's own CA.
+    /// The certificate from the cluster's own CA.
     pub(super) issued: Option<TlsCredentials>,
     /// The paths of the files, and the oldest version.
     pub(super) config: TlsConfig,

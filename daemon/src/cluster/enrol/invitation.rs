@@ -33,7 +33,7 @@ pub async fn invite(
     })
 }
 
-/// Joins with the token in an invitation. Returns `None` if the request is none.
+/// Joins with the token in an invitation. Returns `None` for any other request.
 pub async fn respond_to_invitation(node: &InitOrJoinHandle, from: &Joiner, request: &[u8]) -> Option<Bytes> {
     let envelope = TokenProofEnvelope::decode(request).ok().filter(|envelope| envelope.proof.is_none())?;
     let token = Token::parse(std::str::from_utf8(envelope.body).ok()?).ok()?;

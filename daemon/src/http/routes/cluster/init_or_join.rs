@@ -146,7 +146,7 @@ fn parse_body(text: &[u8]) -> Result<JoinClusterRequest, ApiError> {
 
 fn parse_join(request: JoinClusterRequest) -> Result<InitOrJoin, ApiError> {
     if request.adds_other_node() {
-        return Err(ApiError::conflict("only a server of a cluster adds another node, and this host is none"));
+        return Err(ApiError::conflict("this host is not a server; send the request to a server of the cluster"));
     }
     let token = Token::parse(&request.token).map_err(|error| ApiError::bad_request(error.to_string()))?;
     if let Some(bad) = request.via.iter().find(|via| !is_contact_address(via)) {
