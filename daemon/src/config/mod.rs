@@ -167,8 +167,8 @@ impl Config {
     pub fn has_own_ca(&self) -> bool {
         match self.tls.mode {
             TlsMode::Required => true,
-            TlsMode::Permissive => self.cluster.peers.is_empty(),
-            TlsMode::Off => self.cluster.uses_init_or_join(),
+            TlsMode::Permissive if self.tls.files.is_none() => self.cluster.peers.is_empty(),
+            TlsMode::Permissive | TlsMode::Off => self.cluster.uses_init_or_join(),
         }
     }
 

@@ -344,6 +344,13 @@ fn a_joined_node_uses_the_cluster_ca_even_if_its_file_sets_tls_mode_off() {
 }
 
 #[test]
+fn a_node_with_certificate_files_that_also_accepts_plain_connections_has_no_cluster_ca() {
+    let text =
+        "[tls]\nmode = \"permissive\"\ncert_file = \"/t/n1.pem\"\nkey_file = \"/t/n1.key\"\nca_file = \"/t/ca.pem\"\n";
+    assert!(!resolve_case(text).unwrap().0.has_own_ca());
+}
+
+#[test]
 fn each_shown_value_has_its_origin() {
     let (_, settings) = resolve_case("[node]\nname = \"n1\"\n").unwrap();
     let shown = print::render(&settings);

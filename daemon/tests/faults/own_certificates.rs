@@ -346,6 +346,46 @@ fn a_node_that_has_formed_its_cluster_by_itself_admits_an_agent_after_a_restart(
 }
 
 #[test]
+fn a_single_node_with_certificate_files_changes_only_for_a_join_token() {
+    let (cluster, ca) = prepare(1, 1);
+    let (server, other) = (&cluster.nodes[0], &cluster.spare[0]);
+    server.replace_in_config("form = \"init\"", "");
+    // A node without peers may have a certificate with any name.
+    ca.issue(other);
+    fs::copy(files_of(other).cert_file, files_of(server).cert_file).unwrap();
+    fs::copy(files_of(other).key_file, files_of(server).key_file).unwrap();
+    server.start();
+    cluster.wait_healthy();
+    run_ok(server, "acl token create --management");
+    let why = run_failing(server, "ca status");
+    assert!(why.contains("`konsulctl cluster generate-token` creates one"), "{why}");
+    let why = run_failing(server, "cluster generate-token");
+    assert!(why.contains("other nodes would refuse the certificate of this one") && why.contains("n2"), "{why}");
+
+    server.terminate();
+    server.start();
+    assert_serves(server, "unchanged");
+    assert!(IdentityFiles::in_data_dir(&server.data_dir).load().unwrap().is_none());
+}
+
+#[test]
+fn the_first_token_of_static_peers_changes_nothing_while_a_server_is_down() {
+    let cluster = Cluster::with(Options { nodes: 3, ..Options::default() });
+    let (asked, down) = (&cluster.nodes[cluster.followers()[0]], &cluster.nodes[cluster.leader()]);
+    down.kill9();
+    assert_serves(asked, "two");
+    let why = run_failing(asked, "cluster generate-token");
+    assert!(why.contains(&down.name), "{why}");
+    let why = run_failing(asked, "ca status");
+    assert!(why.contains("no certificate authority of its own"), "{why}");
+
+    down.start();
+    cluster.wait_healthy();
+    run_ok(asked, "cluster generate-token");
+    assert_serves(down, "three");
+}
+
+#[test]
 fn hosts_with_certificates_find_each_other_and_a_damaged_one_returns() {
     let (cluster, _) = prepare(3, 0);
     let token = run_ok(&cluster.nodes[0], "cluster generate-token --bootstrap --nodes 3");

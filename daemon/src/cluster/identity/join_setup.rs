@@ -10,6 +10,7 @@ use super::files::IdentityFiles;
 use crate::cluster::local_address::{self, NoAdvertiseAddress};
 use crate::durable::{self, DurableError};
 use crate::systemd::open_port;
+use crate::tls::{PeerTls, TlsError};
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -33,6 +34,8 @@ pub enum JoinPrerequisitesError {
     Listen { address: SocketAddr, source: io::Error },
     #[error(transparent)]
     Address(#[from] NoAdvertiseAddress),
+    #[error("other nodes would refuse the certificate of this one")]
+    CertificateFiles(#[from] TlsError),
     #[error("write this node's address")]
     Store(#[from] DurableError),
     #[error("create the certificate authority of this cluster")]
@@ -96,13 +99,16 @@ impl JoinPrerequisites {
         self.run_detached(async move { run_pending_setup(&mut *missing.lock().await).await }).await
     }
 
-    /// Returns when the cluster has a CA, which is also needed to seal secrets. Other nodes cannot join yet.
+    /// Returns when the cluster has a CA, which is also needed to seal secrets. Other nodes cannot join yet. A node with certificate files
+    /// gets its CA only for a join token, like static peers, because the CA changes which nodes it admits.
     pub async fn ensure_ca(&self) -> Result<(), JoinPrerequisitesError> {
         let missing = Arc::clone(&self.pending);
         self.run_detached(async move {
             match &*missing.lock().await {
-                Some(JoinPrerequisitesDeps { ca, files, .. }) => ensure_ca(ca, files).await,
-                None => Ok(()),
+                Some(JoinPrerequisitesDeps { ca, files, .. }) if !ca.tls().lacks_join_tokens() => {
+                    ensure_ca(ca, files).await
+                }
+                _ => Ok(()),
             }
         })
         .await
@@ -121,18 +127,22 @@ async fn ensure_ca(ca: &ClusterCa, files: &IdentityFiles) -> Result<(), JoinPrer
     if ca.tls().own_cert().is_some() {
         return Ok(());
     }
-    if ca.consensus().status().members.len() > 1 {
-        return Err(JoinPrerequisitesError::IdentityLost { path: files.dir().to_owned() });
-    }
     // With certificate files, the renewer stores the first certificate. Two writers could leave a key that does not match.
     if ca.tls().lacks_join_tokens() {
         return Ok(ca.enable_join_tokens().await?);
+    }
+    if ca.consensus().status().members.len() > 1 {
+        return Err(JoinPrerequisitesError::IdentityLost { path: files.dir().to_owned() });
     }
     Ok(ca.create_for_single_node(files).await?)
 }
 
 async fn run_pending_setup(missing: &mut Option<JoinPrerequisitesDeps>) -> Result<(), JoinPrerequisitesError> {
     let Some(JoinPrerequisitesDeps { ca, files, port, advertise, address_file }) = missing else { return Ok(()) };
+    // From its next start on, the node requires this of its files.
+    if let Some(config) = ca.tls().file_config() {
+        PeerTls::open_for_host(config, &ca.consensus().identity().name)?;
+    }
     // The port comes first, because opening it is most likely to fail. If a later step fails, it is closed again.
     let (bound, at) = port.bind()?;
     let rpc = local_address::advertised_address(advertise.as_deref(), at, None)?;
