@@ -10,6 +10,7 @@ use crate::{
 use konsul_api::ca::{CaInfo, CaRotation, CaStatus};
 use konsul_api::join_token::{JoinTokenInfo, JoinTokenRevoked};
 use konsul_api::number::to_u64;
+use konsul_api::text::escape_single_line;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
@@ -100,7 +101,7 @@ async fn revoke_join_tokens(context: &Context) -> anyhow::Result<Vec<String>> {
 
 /// Waits until the cluster trusts only one CA, which has at least this number.
 async fn wait_for_single_ca(number_min: u64, context: &Context) -> anyhow::Result<CaInfo> {
-    let _busy = context.output.spinner("waiting until all servers use the new CA".to_owned());
+    let busy = context.output.spinner("waiting until all servers use the new CA".to_owned());
     let end = Instant::now() + ROTATION_TIMEOUT;
     loop {
         let status: CaStatus = context.client.get("/v1/cluster/ca").await?;
@@ -108,6 +109,10 @@ async fn wait_for_single_ca(number_min: u64, context: &Context) -> anyhow::Resul
             && only.number >= number_min
         {
             return Ok(only.clone());
+        }
+        if let Some(server) = status.waiting.iter().flatten().next() {
+            let text = format!("waiting until {} uses the new CA: {}", server.name, server.why);
+            busy.set_message(escape_single_line(text.as_bytes()));
         }
         if Instant::now() >= end {
             let why = describe_rotation(&status).unwrap_or_else(|| "The replacement was cancelled.".to_owned());
