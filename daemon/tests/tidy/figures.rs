@@ -1,4 +1,4 @@
-//! Checks that the README quotes the measurements.
+//! Checks that the measurements are of one version, and that the README quotes them.
 
 use super::root;
 use std::fs;
@@ -23,4 +23,15 @@ fn each_row_of_figures_in_the_readme_is_a_row_of_the_measurements() {
     let figures: Vec<_> = quoted.skip(1).collect();
     let missing: Vec<_> = figures.iter().filter(|row| !rows(&measurements).any(|measured| measured == **row)).collect();
     assert!(figures.len() > 2 && missing.is_empty(), "daemon/BENCHMARKS.md lacks {missing:?}");
+}
+
+#[test]
+fn the_measurements_name_one_version_of_konsul() {
+    let measurements = read("daemon/BENCHMARKS.md");
+    let words = measurements.split(|letter: char| !letter.is_ascii_digit() && letter != '.');
+    let words = words.map(|word| word.trim_matches('.'));
+    let mut versions: Vec<_> = words.filter(|word| word.split('.').count() == 3).collect();
+    versions
+        .retain(|version| !["Consul", "etcd"].iter().any(|peer| measurements.contains(&format!("{peer} {version}"))));
+    assert_eq!(versions.len(), 1, "{versions:?}");
 }
