@@ -150,7 +150,7 @@ impl Metrics {
     }
 
     /// Does the same, with the names of failing services. `visible` returns the part of a problem that the client may see.
-    pub fn encode_for(&self, visible: impl Fn(Problem) -> Option<Problem>) -> String {
+    pub fn encode_for(&self, visible: impl Fn(&Problem) -> Option<Problem>) -> String {
         let text = self.cluster.problems.scrape(visible, || {
             let mut text = String::new();
             prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("a String takes everything");

@@ -12,7 +12,7 @@ use serde::de::value::{Error as ValueError, U32Deserializer};
 use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 
-/// The most failing services that have a series. Clients choose their names, so there may be any number.
+/// The most failing services that have a series in one response. Clients choose their names, so there may be any number.
 const NAMED_SERVICES_MAX: usize = 50;
 const NAME_CHARS_MAX: usize = 100;
 
@@ -56,19 +56,19 @@ impl ProblemMetrics {
             }
         }
         found.retain(|one| one.reason == Some(ProblemReason::ServiceFailing));
-        found.truncate(NAMED_SERVICES_MAX);
         *lock(&self.failing_services) = found;
     }
 
     /// Runs `encode` with the series of the failing services. `visible` returns the part of a problem that the client may see.
     pub(super) fn scrape(
         &self,
-        visible: impl Fn(Problem) -> Option<Problem>,
+        visible: impl Fn(&Problem) -> Option<Problem>,
         encode: impl FnOnce() -> String,
     ) -> String {
         self.scrape_signal.notify_one();
         let services = lock(&self.failing_services);
-        for Problem { name, hosts, severity, count, .. } in services.iter().cloned().filter_map(visible) {
+        for Problem { name, hosts, severity, count, .. } in services.iter().filter_map(visible).take(NAMED_SERVICES_MAX)
+        {
             let hosts: Vec<String> = hosts.iter().map(|host| label_value(host)).collect();
             let labels = [
                 ("service", label_value(&name)),
@@ -165,13 +165,14 @@ mod tests {
         let series = |text: String| -> Vec<String> {
             text.lines().filter(|line| line.starts_with("konsul_service_failing")).map(str::to_owned).collect()
         };
-        assert_eq!(series(metrics.encode_for(Some)).len(), NAMED_SERVICES_MAX);
+        assert_eq!(series(metrics.encode_for(|problem| Some(problem.clone()))).len(), NAMED_SERVICES_MAX);
         assert_eq!(series(metrics.encode()), [""; 0]);
         let labels = r#"cluster="c1",node="n1",service="a?} 1?b?",hosts="n1, n2",severity="critical""#;
         assert_eq!(
-            series(metrics.encode_for(|problem| problem.name.starts_with('a').then_some(problem))),
+            series(metrics.encode_for(|problem| problem.name.starts_with('a').then(|| problem.clone()))),
             [format!("konsul_service_failing_instances{{{labels}}} 2")]
         );
+        assert_eq!(series(metrics.encode_for(|problem| (problem.name == "s199").then(|| problem.clone()))).len(), 1);
     }
 
     #[test]

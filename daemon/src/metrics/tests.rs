@@ -174,7 +174,7 @@ fn busy() -> String {
     metrics.supervision.runtime_lag_seconds.get_or_create(&[("runtime", "raft")]).set(0.0);
     let failing = Problem::new(String::new(), ProblemReason::ServiceFailing, Severity::Critical, String::new());
     metrics.cluster.problems.publish(vec![failing]);
-    metrics.encode_for(Some)
+    metrics.encode_for(|problem| Some(problem.clone()))
 }
 
 fn progress(node_id: u64) -> PeerProgress {

@@ -113,11 +113,12 @@ pub(crate) fn problems_for_metrics(view: &View, facts: &ProblemInputs) -> Result
 }
 
 /// Returns the names in the problem of a service that a scrape may show. It records no refusal, because a scrape needs no permission.
-pub(crate) fn visible_in_metrics(mut problem: Problem, guard: &AclGuard) -> Option<Problem> {
+pub(crate) fn visible_in_metrics(problem: &Problem, guard: &AclGuard) -> Option<Problem> {
     let is_operator = guard.allows(Resource::Operator, b"", Level::Read);
     let may_read = |resource, name: &str| is_operator || guard.allows(resource, name.as_bytes(), Level::Read);
-    problem.hosts.retain(|host| may_read(Resource::Node, host));
-    may_read(Resource::Service, &problem.name).then_some(problem)
+    let mut visible = may_read(Resource::Service, &problem.name).then(|| problem.clone())?;
+    visible.hosts.retain(|host| may_read(Resource::Node, host));
+    Some(visible)
 }
 
 fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastBackupRuns) -> Result<Vec<Problem>, StateError> {
