@@ -369,8 +369,8 @@ fn merge_layers(sources: UnparsedLayers<'_>) -> MergedLayers {
     problems.extend(settings.apply_layer(given));
     let legacy_tls_off_origin = environment.legacy_tls_off_origin;
     if let Some(origin) = legacy_tls_off_origin.as_ref().filter(|_| settings.get(&keys::CLUSTER_PEERS).is_empty()) {
-        let text = "this has no effect: without cluster.peers, nodes always use TLS, because they know each other by their \
-                    certificates; remove the variable";
+        let text = "this has no effect: without cluster.peers, nodes always use TLS as soon as others may join, because they \
+                    know each other by their certificates; remove the variable";
         warnings.push(Problem::at(origin, text));
     }
     MergedLayers { settings, problems, warnings, legacy_tls_off_origin, default_node_name: sources.host_name, aws }

@@ -24,8 +24,9 @@ use tokio_util::sync::CancellationToken;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The service manager waits this long for a cluster that admits this node. An operator may have to act.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Added to the status of a waiting node that has discovery.
-const DISCOVERY_LACKS_TOKEN: &str = "; discovery alone does not join, it needs a token in cluster.join_token_file";
+/// Added to what a node does that has discovery and no token.
+pub(super) const DISCOVERY_LACKS_TOKEN: &str =
+    "; discovery alone does not join, it needs a token in cluster.join_token_file";
 
 /// The role of this host in the cluster that it has entered.
 enum JoinedAs {

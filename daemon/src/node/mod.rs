@@ -323,6 +323,9 @@ impl Node {
         stop: &CancellationToken,
     ) -> Result<Identity, NodeError> {
         let seat = build::static_peer_node(&self.config);
+        if self.config.cluster.peers.is_empty() && !self.config.discovery.is_off() {
+            tracing::warn!("this node forms a cluster of its own{}", enter::DISCOVERY_LACKS_TOKEN);
+        }
         lobby.set_activity("joining the cluster of its static peers, or forming it with them", false);
         let joined = Box::pin(cluster::join_or_form(&seat, pool, handler.founding_promise()));
         let (identity, reported) = tokio::select! {

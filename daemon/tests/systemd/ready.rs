@@ -118,6 +118,17 @@ fn a_node_that_waits_for_an_operator_is_ready_and_names_the_reason() {
 }
 
 #[test]
+fn a_node_with_discovery_and_without_a_token_warns_that_it_forms_a_cluster_of_its_own() {
+    let manager = Manager::new();
+    let mut args = manager.single_node_args(own_address());
+    args.extend(["--set".to_owned(), format!("discovery.seeds={}", own_address())]);
+    let daemon = manager.start(Service { args, ..Service::default() });
+    manager.messages_until(|message| message == "READY=1");
+    let log = daemon.log_text();
+    assert!(log.contains("forms a cluster of its own; discovery alone does not join"), "{log}");
+}
+
+#[test]
 fn a_reload_notifies_reloading_and_then_ready_whether_it_succeeds_or_fails() {
     let manager = Manager::new();
     let config = manager.path("konsul.toml");
