@@ -25,9 +25,20 @@ generate() { "$root/scripts/generate-certs.sh" "$@"; }
 
 @test "wrong arguments create nothing" {
   local arguments
-  for arguments in "--nodes 0" "--nodes 100" "--nodes three" --nodes --node; do
+  for arguments in "--nodes 0" "--nodes 100" "--nodes three" --nodes --node --dir=-x "--cluster-name --nodes"; do
     # shellcheck disable=SC2086 # several words
     run generate $arguments
     [[ $status -eq 2 && ! -e certs ]]
+  done
+}
+
+@test "a directory that has lost a file gets no new one" {
+  local lost
+  generate --nodes 2
+  for lost in ca.crt ca.key node2.key; do
+    mv "certs/$lost" lost
+    run generate --nodes 3
+    [[ $status -eq 2 && $output == *"without certs/$lost"* && ! -e certs/node3.crt && ! -e certs/$lost ]]
+    mv lost "certs/$lost"
   done
 }
