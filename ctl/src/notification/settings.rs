@@ -59,7 +59,9 @@ impl Settings {
         let alert_delay = value(AFTER).map(duration::parse).transpose();
         let alert_delay =
             alert_delay.map_err(|error| usage_error(format!("{AFTER}: {error}")))?.unwrap_or(DEFAULT_ALERT_DELAY);
-        let runbook_host = value(RUNBOOK_HOST).unwrap_or(DEFAULT_RUNBOOK_HOST).trim_end_matches('/').to_owned();
+        let runbook_host = value(RUNBOOK_HOST).unwrap_or(DEFAULT_RUNBOOK_HOST).trim_end_matches('/');
+        // People copy the address of the web page from their browser.
+        let runbook_host = runbook_host.strip_suffix("/ui").unwrap_or(runbook_host).to_owned();
         if !runbook_host.parse::<Uri>().is_ok_and(|uri| matches!(uri.scheme_str(), Some("http" | "https"))) {
             return Err(usage_error(format!(
                 "{RUNBOOK_HOST}={runbook_host} is not an address such as https://n1:8501"
@@ -144,5 +146,7 @@ mod tests {
         assert!(parse_settings("KONSUL_NOTIFY_TO=https://h\nKONSUL_NOTIFY_FORMAT=xml").is_err());
         assert!(parse_settings("KONSUL_NOTIFY_TO=https://h\nKONSUL_NOTIFY_AFTER=5").is_err());
         assert!(parse_settings("KONSUL_NOTIFY_TO=https://h\nKONSUL_NOTIFY_RUNBOOK_HOST=n1:8501").is_err());
+        let copied = parse_settings("KONSUL_NOTIFY_TO=https://h\nKONSUL_NOTIFY_RUNBOOK_HOST=https://n1:8501/ui/");
+        assert_eq!(copied.unwrap().unwrap().runbook_host, "https://n1:8501");
     }
 }
