@@ -297,7 +297,7 @@ fn a_server_adds_the_node_that_waits_at_an_address() {
     let added = run_ok(server, &format!("cluster join --node-id n2 --address {}", rpc_of(by_command)));
     assert!(added.starts_with("n2 is node "), "{added}");
     let why = run_failing(server, &format!("cluster join --node-id n2 --address {}", rpc_of(by_command)));
-    assert!(why.contains("it is in a cluster already"), "{why}");
+    assert!(why.contains("n2 is node ") && why.contains("it is in a cluster already"), "{why}");
 
     let add = |token: &str| {
         let body = json!({ "node_id": "n3", "address": rpc_of(by_request), "join_token": token });

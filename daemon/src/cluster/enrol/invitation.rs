@@ -28,7 +28,7 @@ pub async fn invite(
     let response = TokenProofEnvelope::decode(&sent.payload).and_then(|envelope| EnrolResponse::decode(envelope.body));
     Ok(match response.map_err(|source| JoinCallError::Malformed { address: sent.address, source })? {
         EnrolResponse::Joined { node_id } => Ok(node_id),
-        EnrolResponse::Refused { code, why } if code != RefusalCode::Malformed => Err(why),
+        EnrolResponse::Refused { code, why } if code != RefusalCode::Malformed => Err(format!("it responds: {why}")),
         _ => Err("it is in a cluster already, or runs an older version".to_owned()),
     })
 }

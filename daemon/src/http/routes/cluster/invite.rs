@@ -31,10 +31,14 @@ pub(super) async fn invite(context: &MemberContext, request: &ApiRequest<'_>, bo
         members.filter(|peer| peer.info.name == *name).map(|peer| peer.id).max()
     };
     let before = id_of_name();
+    let refused = |why: String| match before {
+        Some(id) => ApiError::conflict(format!("{name} is node {id} of this cluster, and has not joined again: {why}")),
+        None => ApiError::conflict(format!("{name} has not joined: {why}")),
+    };
     let node_id = match enrol::invite((name, address), &token, &files).await {
-        Ok(joined) => joined.map_err(|why| ApiError::conflict(format!("{name} has not joined: {why}")))?,
+        Ok(joined) => joined.map_err(refused)?,
         // A node that learns the name of its datacenter starts again, which may cut off its response.
-        Err(error) => id_of_name().filter(|id| Some(*id) != before).ok_or_else(|| to_api_error(name, &error))?,
+        Err(error) => id_of_name().filter(|id| Some(*id) != before).ok_or_else(|| refused(describe(&error)))?,
     };
     let cluster_id = uuid::Uuid::from_bytes(consensus.identity().cluster_id).to_string();
     Ok(request.respond_json(&JoinedResponse { cluster_id, node_id, name: name.clone(), restarts: false }))
@@ -54,7 +58,7 @@ async fn verify_token(context: &MemberContext, text: &str) -> Result<Token, ApiE
     Ok(token)
 }
 
-fn to_api_error(name: &str, error: &JoinCallError) -> ApiError {
+fn describe(error: &JoinCallError) -> String {
     let (why, advice) = match error {
         JoinCallError::RpcFailed { source: EnrolError::Connect(source), .. } => {
             (chain(source), "; start it with cluster.form = \"init\", and give the address of its peer port")
@@ -65,5 +69,5 @@ fn to_api_error(name: &str, error: &JoinCallError) -> ApiError {
         JoinCallError::RpcFailed { source, .. } => (chain(source), ""),
         error => (chain(error), ""),
     };
-    ApiError::conflict(format!("{name} has not joined: {why}{advice}"))
+    format!("{why}{advice}")
 }
