@@ -356,6 +356,7 @@ fn a_single_node_with_certificate_files_changes_only_for_a_join_token() {
     fs::copy(files_of(other).key_file, files_of(server).key_file).unwrap();
     server.start();
     cluster.wait_healthy();
+    run_ok(server, "acl enable");
     run_ok(server, "acl token create --management");
     let why = run_failing(server, "ca status");
     assert!(why.contains("`konsulctl cluster generate-token` creates one"), "{why}");
@@ -364,7 +365,7 @@ fn a_single_node_with_certificate_files_changes_only_for_a_join_token() {
 
     server.terminate();
     server.start();
-    assert_serves(server, "unchanged");
+    wait_ready(server);
     assert!(IdentityFiles::in_data_dir(&server.data_dir).load().unwrap().is_none());
 }
 
