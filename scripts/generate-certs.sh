@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Creates a CA and a certificate for each node with `konsulctl tls`, as files that end in .crt and .key.
 set -euo pipefail
-shopt -s extglob
 
 self=scripts/${0##*/}
 ctl=${KONSULCTL:-konsulctl}
@@ -53,7 +52,7 @@ done
 [[ $nodes =~ ^[1-9][0-9]?$ ]] || refuse "--nodes is a number from 1 to $NODES_MAX, not \"$nodes\""
 command -v "$ctl" >/dev/null || refuse "no $ctl; install the package konsul, or set KONSULCTL to where it is"
 
-for certificate in "$directory"/ca.crt "$directory"/node+([0-9]).crt; do
+for certificate in "$directory"/ca.crt "$directory"/node[0-9]*.crt; do
   [[ -e $certificate ]] || continue
   for needed in "${certificate%.crt}.key" "$directory/ca.crt"; do
     [[ -e $needed ]] || refuse "$certificate exists without $needed; restore that, or use another directory"
