@@ -17,7 +17,7 @@ import signal
 import sys
 import time
 
-from night import Handler, addresses, event, opener, serve, stop, succeeds
+from night import Handler, addresses, event, opener, serve, stop, stop_at_sigterm, succeeds
 
 
 def web():
@@ -84,7 +84,7 @@ def judge():
     print(f"{len(spans)} runs, {len(answers)} answers")
 
 
-signal.signal(signal.SIGTERM, lambda *_: stop.set())
+stop_at_sigterm()
 roles = {"web": web, "worker": worker, "load": load, "resolver": resolver, "judge": judge}
 roles["database"] = lambda address: serve(address, 5432)
 roles[sys.argv[1]](*sys.argv[2:])

@@ -22,6 +22,11 @@ stop = threading.Event()
 opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
+def stop_at_sigterm():
+    # The handler may interrupt stop.wait while that holds the lock which stop.set needs.
+    signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=stop.set).start())
+
+
 def event(word, details=""):
     print("%.3f %s %s" % (time.time(), word, details), flush=True)
 
@@ -110,7 +115,7 @@ def holder():
 
 
 def main():
-    signal.signal(signal.SIGTERM, lambda *_: stop.set())
+    stop_at_sigterm()
     roles = {"web": web, "client": client, "holder": holder, "receiver": lambda address: serve(address, 9000)}
     roles[sys.argv[1]](*sys.argv[2:])
 
