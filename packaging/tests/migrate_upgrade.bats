@@ -46,8 +46,7 @@ return_and_finish() {
 
 @test "a cluster that the previous release has prepared switches, returns and finishes" {
   install_from "$PACKAGES" 1 2
-  wait_until "status asks for prepare" 30 eval 'migrate 1 status | grep "prepare. again"'
-  prepare_again_and_switch
+  switch_when_ready
   return_and_finish
 }
 
