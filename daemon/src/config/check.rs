@@ -2,7 +2,7 @@
 
 use super::{Config, Problem, TlsMode};
 use crate::checks::{Definitions, ScriptChecks};
-use crate::tls::{ApiServerTls, PeerTls, TlsError, skipped_cert_warning};
+use crate::tls::{ApiServerTls, StagedTls, TlsError, skipped_cert_warning};
 use konsul_api::error::chain;
 use std::io::ErrorKind;
 
@@ -53,7 +53,7 @@ fn certificate_problems(config: &Config) -> Vec<Problem> {
 fn peer_tls_error(config: &Config) -> Option<TlsError> {
     let is_used = config.tls.mode != TlsMode::Off;
     let files = config.tls.files.clone().filter(|_| is_used)?;
-    PeerTls::open_for_host(files, &config.node.name).err()
+    StagedTls::read(files, Some(&config.node.name), config.cert_usage()).err()
 }
 
 fn client_tls_error(config: &Config) -> Option<TlsError> {

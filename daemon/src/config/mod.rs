@@ -36,7 +36,7 @@ use crate::storage::{self, StorageConfig};
 use crate::telemetry::LogConfig;
 use crate::telemetry::trace::TraceConfig;
 use crate::text_file;
-use crate::tls::{TlsConfig, TlsVersion};
+use crate::tls::{CertUsage, TlsConfig, TlsVersion};
 use raw::RawValue;
 use settings::{Assignment, Origin, Settings};
 use std::io;
@@ -162,6 +162,12 @@ impl ClusterSection {
 }
 
 impl Config {
+    /// Returns what the certificate in `tls.cert_file` is needed for.
+    pub fn cert_usage(&self) -> CertUsage {
+        let is_alone = !self.cluster.uses_init_or_join() && self.cluster.peers.len() <= 1;
+        if is_alone { CertUsage::Server } else { CertUsage::ServerAndClient }
+    }
+
     /// Returns whether the cluster may have its own CA. It always has if the node entered it, even with `tls.mode` off. Static peers need
     /// TLS on every connection for it, because they exchange the sealing key.
     pub fn has_own_ca(&self) -> bool {

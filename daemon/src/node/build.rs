@@ -64,7 +64,7 @@ pub enum TransportError {
 fn cluster_ca_transport(config: &Config, is_member: bool) -> Result<Transport, TransportError> {
     let tls = match config.tls.files.clone() {
         Some(files) if config.cluster.uses_init_or_join() => PeerTls::open_for_host(files, &config.node.name)?,
-        Some(files) => PeerTls::open(files)?,
+        Some(files) => PeerTls::open_with_usage(files, config.cert_usage())?,
         // A cluster of one may have no certificates: see `node::ca_setup`.
         None => PeerTls::without_certificate(config.tls.min_version)?,
     };
@@ -111,7 +111,9 @@ pub(super) fn peer_transport(config: &Config, is_member: bool) -> Result<Transpo
         return cluster_ca_transport(config, is_member);
     }
     Ok(match (config.tls.mode, config.tls.files.clone()) {
-        (TlsMode::Permissive, Some(files)) => Transport::OptionalTls(PeerTls::open(files)?),
+        (TlsMode::Permissive, Some(files)) => {
+            Transport::OptionalTls(PeerTls::open_with_usage(files, config.cert_usage())?)
+        }
         (TlsMode::Off | TlsMode::Required, _) | (TlsMode::Permissive, None) => Transport::Plain,
     })
 }

@@ -4,6 +4,7 @@ use crate::support::agents::{self, EXIT_REMOVED, use_token_file, wait_ready};
 use crate::support::cluster::Formation;
 use crate::support::konsulctl::{self, run_failing, run_ok};
 use crate::support::members::{call, wait_audited, wait_members};
+use crate::support::node::own_binary;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, Outcome, Writers, check_writes, send_as, wait_until};
 use konsul_api::problems::Problems;
@@ -367,6 +368,27 @@ fn a_single_node_with_certificate_files_changes_only_for_a_join_token() {
     server.start();
     wait_ready(server);
     assert!(IdentityFiles::in_data_dir(&server.data_dir).load().unwrap().is_none());
+}
+
+#[test]
+fn a_single_node_needs_a_certificate_for_clients_only_for_a_join_token() {
+    let (cluster, ca) = prepare(1, 0);
+    let server = &cluster.nodes[0];
+    server.replace_in_config("form = \"init\"", "");
+    server.start();
+    cluster.wait_healthy();
+    ca.issue_for(server, "serverAuth");
+    server.wait_log(&["new certificate files are in use"]);
+    let checked =
+        Command::new(own_binary()).arg("--check-config").arg("--config").arg(&server.config).output().unwrap();
+    assert!(checked.status.success(), "{checked:?}");
+    let why = run_failing(server, "cluster generate-token");
+    assert!(why.contains("serverAuth and clientAuth"), "{why}");
+
+    ca.issue(server);
+    run_ok(server, "cluster generate-token");
+    ca.issue_for(server, "serverAuth");
+    wait_problem(server, &["n1 needs new certificate files", "serverAuth and clientAuth"]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::agents::{self, AnyClientKeyVerifier};
 use super::certificate::{CertIdentity, CertInfo};
 use super::verify::{ServerChainVerifier, Trust, root_store_of};
-use super::{JOIN_ALPN, TlsConfig, TlsCredentials, TlsError, TlsVersion, crypto_provider, link};
+use super::{CertUsage, JOIN_ALPN, TlsConfig, TlsCredentials, TlsError, TlsVersion, crypto_provider, link};
 use rcgen::{CertificateParams, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
@@ -24,6 +24,8 @@ pub(super) struct Sources {
     pub(super) config: TlsConfig,
     /// Whether the configuration lists the peers of this node.
     pub(super) has_static_peers: bool,
+    /// What the certificate in the files is needed for, as long as the cluster has issued none.
+    pub(super) usage: CertUsage,
 }
 
 #[derive(Debug)]
@@ -48,7 +50,8 @@ pub(super) struct MemberConfigs {
 
 impl Sources {
     pub(super) fn in_memory(issued: Option<TlsCredentials>, min_version: TlsVersion) -> Sources {
-        Sources { files: None, issued, config: TlsConfig::in_memory(min_version), has_static_peers: false }
+        let config = TlsConfig::in_memory(min_version);
+        Sources { files: None, issued, config, has_static_peers: false, usage: CertUsage::ServerAndClient }
     }
 
     /// Returns the certificate that TLS proves.

@@ -130,6 +130,14 @@ pub struct PeerTls {
 #[derive(Debug)]
 pub struct StagedTls(TlsConfig, TlsCredentials);
 
+/// The ends of a connection that a certificate has to be valid for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CertUsage {
+    /// A single node connects to no other one.
+    Server,
+    ServerAndClient,
+}
+
 /// Which peers count as members without a certificate of the cluster's own CA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrustedByName {
@@ -184,14 +192,20 @@ pub struct JoinStream {
 impl PeerTls {
     /// Reads and checks the files of a node with static peers.
     pub fn open(config: TlsConfig) -> Result<PeerTls, TlsError> {
+        PeerTls::open_with_usage(config, CertUsage::ServerAndClient)
+    }
+
+    /// Like [`PeerTls::open`], with the usage that later files need.
+    pub fn open_with_usage(config: TlsConfig, usage: CertUsage) -> Result<PeerTls, TlsError> {
         let files = Some(files::read_credentials(&config)?);
-        PeerTls::from_sources(Sources { files, issued: None, config, has_static_peers: true })
+        PeerTls::from_sources(Sources { files, issued: None, config, has_static_peers: true, usage })
     }
 
     /// Reads the files of a host that joins with a token, and checks them as the cluster will.
     pub fn open_for_host(config: TlsConfig, name: &str) -> Result<PeerTls, TlsError> {
-        let StagedTls(config, files) = StagedTls::read(config, Some(name))?;
-        PeerTls::from_sources(Sources { files: Some(files), issued: None, config, has_static_peers: false })
+        let usage = CertUsage::ServerAndClient;
+        let StagedTls(config, files) = StagedTls::read(config, Some(name), usage)?;
+        PeerTls::from_sources(Sources { files: Some(files), issued: None, config, has_static_peers: false, usage })
     }
 
     /// From memory; whether the dates are good is for the caller to know.
@@ -218,7 +232,9 @@ impl PeerTls {
 
     /// Reads and checks files that may take the place of those in use; uses nothing yet. They have to be this node's.
     pub fn stage(&self, config: TlsConfig) -> Result<StagedTls, TlsError> {
-        StagedTls::read(config, self.name().as_deref())
+        let sources = &self.configs.load_full().sources;
+        let usage = if sources.issued.is_some() { CertUsage::ServerAndClient } else { sources.usage };
+        StagedTls::read(config, self.name().as_deref(), usage)
     }
 
     /// Connections made from now on use this. Whether it is anything new.
@@ -357,16 +373,20 @@ pub fn missing_proof_message(name: &str) -> String {
 }
 
 impl StagedTls {
-    /// `name`: the node that the certificate has to name.
-    fn read(config: TlsConfig, name: Option<&str>) -> Result<StagedTls, TlsError> {
+    /// Reads and checks the files. `name`: the node that the certificate has to name.
+    pub fn read(config: TlsConfig, name: Option<&str>, usage: CertUsage) -> Result<StagedTls, TlsError> {
         let files = files::read_credentials(&config)?;
         let sources =
-            Sources { files: Some(files.clone()), issued: None, config: config.clone(), has_static_peers: true };
+            Sources { files: Some(files.clone()), issued: None, config: config.clone(), has_static_peers: true, usage };
         let member = sources.build()?.member.expect("there are files");
         // Peers believe the same CAs: they would turn this node away.
         let (leaf, between) = (&files.chain[0], &files.chain[1..]);
-        let verified = verify_chain(leaf, between, &files.roots)
-            .and_then(|()| member.client_verifier.verify_client_cert(leaf, between, UnixTime::now()));
+        let verified = verify_chain(leaf, between, &files.roots).and_then(|()| match usage {
+            CertUsage::Server => Ok(()),
+            CertUsage::ServerAndClient => {
+                member.client_verifier.verify_client_cert(leaf, between, UnixTime::now()).map(drop)
+            }
+        });
         let (cert, ca) = (config.cert_file.clone(), config.ca_file.clone());
         verified.map_err(|source| match source {
             rustls::Error::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. }) => {
