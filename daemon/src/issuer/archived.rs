@@ -27,7 +27,7 @@ impl Issuer {
     /// Returns whether this cluster can have tenants: it can seal private keys, and its upgrade is finalized.
     pub fn can_have_tenants(&self) -> Result<bool, StateError> {
         let version = self.inner.consensus.cluster_version()?;
-        Ok(self.inner.signer.sealer().is_ok() && version >= VERSION_OF_SESSIONS)
+        Ok(self.inner.signer.sealer().is_ok_and(|sealer| !sealer.lacks_join_tokens()) && version >= VERSION_OF_SESSIONS)
     }
 
     /// Adds these tenants with their clients, whose secrets stay valid. Returns how many were added.
@@ -36,7 +36,7 @@ impl Issuer {
         missing: &[Tenant],
         (archive, cluster_id): (&Store, [u8; 16]),
     ) -> Result<u64, IssuerError> {
-        let mut cert_files = 0;
+        let mut added = 0;
         for tenant in missing {
             let name = &tenant.name;
             let (old, clients) = {
@@ -57,9 +57,9 @@ impl Issuer {
                 clients = clients.len(),
                 "a tenant of the archive was restored and issues tokens again"
             );
-            cert_files += 1;
+            added += 1;
         }
-        Ok(cert_files)
+        Ok(added)
     }
 
     /// Returns the same keys, sealed with a data key of this cluster; or adds new keys if the old ones cannot be opened.

@@ -42,11 +42,7 @@ impl Signer {
     }
 
     pub(super) fn sealer(&self) -> Result<&SecretSealer, IssuerError> {
-        self.sealer.as_ref().ok_or_else(|| {
-            let text = "this cluster cannot encrypt private keys, because its certificates come from files or it has \
-                        none; tenants need a cluster with its own certificate authority";
-            IssuerError::Conflict(text.to_owned())
-        })
+        self.sealer.as_ref().ok_or(IssuerError::Sealing(ClusterCaError::NoCa))
     }
 
     pub(super) async fn generate_sealed_key(&self, tenant: &str) -> Result<NewKey, IssuerError> {

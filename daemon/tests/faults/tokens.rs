@@ -378,15 +378,19 @@ fn after_all_hosts_are_lost_an_archive_brings_the_issuer_back_and_holds_no_secre
     assert!(new["kid"] != jwt_part(&old, 0)["kid"] && known.contains(&new["kid"].as_str().unwrap().to_owned()));
     other.kill9();
 
-    // A cluster that does not support tenants still restores the keys and values.
+    // A cluster that does not support tenants, such as static peers before their first join token, still restores the keys and values.
+    let with_files = Cluster::start(2);
     let plain = cluster.extra_node(6, "[tls]\nmode = \"off\"\n");
     plain.start();
-    let restored = wait_until("it takes the archive", || {
-        let reply = plain.client().request("PUT", "/v1/cluster/archive?allow-cluster-change", &archive);
-        let reply = reply.map_err(|error| error.to_string())?;
-        ensure(reply.status == 200, reply.to_string())?;
-        Ok(reply.json::<Value>())
-    });
+    for node in [&plain, &with_files.nodes[0]] {
+        let restored = wait_until("it takes the archive", || {
+            let reply = node.client().request("PUT", "/v1/cluster/archive?allow-cluster-change", &archive);
+            let reply = reply.map_err(|error| error.to_string())?;
+            ensure(reply.status == 200, reply.to_string())?;
+            Ok(reply.json::<Value>())
+        });
+        assert_eq!(restored["tenants"], 0, "{restored}");
+        assert!(restored["left_behind"].to_string().contains("the tenants, because"), "{restored}");
+    }
     plain.kill9();
-    assert_eq!(restored["tenants"], 0, "{restored}");
 }

@@ -39,6 +39,11 @@ impl SecretSealer {
         SecretSealer(ca.clone())
     }
 
+    /// Returns whether the cluster has certificate files and no join token yet. Until then it has no CA, and cannot seal.
+    pub fn lacks_join_tokens(&self) -> bool {
+        self.0.tls().lacks_join_tokens()
+    }
+
     /// Seals a secret. The same `purpose` is required to open it.
     pub async fn seal(&self, secret: &[u8], purpose: &[u8]) -> Result<Vec<u8>, ClusterCaError> {
         for _ in 0..SEAL_ATTEMPTS_MAX {

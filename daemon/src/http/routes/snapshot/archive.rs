@@ -417,6 +417,8 @@ async fn plan_restore(
 ) -> Result<RestorePlan, ApiError> {
     let TrialRestore { archive_info, cluster_id, restored, skipped_key_count } = trial;
     let ours = context.cluster.consensus.identity().cluster_id;
+    let issuer = &context.cluster.issuer;
+    let skips_tenants = !issuer.can_have_tenants()? && !issuer.missing_tenants(restored.store())?.is_empty();
     let view = context.view(Consistency::Leader).await?;
     let archived = restored.store().view()?;
     let access = AclRestorePlan::decide(&archived, &view, *cluster_id != ours)?;
@@ -431,8 +433,11 @@ async fn plan_restore(
         AclRestorePlan::SkipArchivedTokens { tokens } => (None, 0, tokens),
         AclRestorePlan::Restore { mode, tokens } => (Some(api_mode(mode)), tokens, 0),
     };
-    let (settings, coverage) =
+    let (settings, mut coverage) =
         SettingsRestore::plan(&context.cluster.consensus, &archived, &view, *cluster_id != ours)?;
+    if skips_tenants {
+        coverage.left_behind.push("the tenants, because this cluster cannot encrypt their keys".to_owned());
+    }
     let response = RestoreResponse {
         archive: archive_info.clone(),
         cluster_id: uuid::Uuid::from_bytes(ours).to_string(),
