@@ -16,7 +16,7 @@ pub(crate) enum TenantCommand {
         konsulctl tenant create shop --issuer https://login.shop.example   # a host name of its own"
     )]
     Create {
-        /// Letters, digits, -, _ and .
+        /// Lower-case letters, digits, dots, - and _
         #[arg(value_name = "TENANT")]
         name: String,
         /// https://HOST/t/TENANT, or https://HOST
