@@ -5,6 +5,7 @@ use heed::{Env, EnvFlags, EnvOpenOptions, MdbError, WithoutTls};
 use konsul_api::number::to_u64;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 use rustix::fs::MemfdFlags;
+use rustix::io::Errno;
 use rustix::mm::{Advice, madvise};
 use std::ffi::{CString, c_int};
 use std::fs::{self, OpenOptions};
@@ -155,7 +156,9 @@ pub(super) fn remove_at_memory_fault(path: CString) {
 /// After the return, the instruction fails again, and the earlier action ends the process.
 #[expect(unsafe_code, reason = "restores the earlier handlers")]
 extern "C" fn on_memory_fault(_signal: c_int) {
-    if PATH_TO_REMOVE_AT_FAULT.get().is_some_and(|path| rustix::fs::unlink(path.as_c_str()).is_ok()) {
+    let removal = PATH_TO_REMOVE_AT_FAULT.get().map(|path| rustix::fs::unlink(path.as_c_str()));
+    // Several threads may fault at once, and this one may end the process before the one that removed the file has written the line.
+    if matches!(removal, Some(Ok(()) | Err(Errno::NOENT))) {
         let line = b"invalid memory access: the state may be damaged; it is rebuilt at the next start\n";
         rustix::io::write(io::stderr(), line).unwrap_or_default();
     }

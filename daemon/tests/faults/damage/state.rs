@@ -164,17 +164,22 @@ fn a_single_node_detects_state_damage_at_its_next_digest_comparison() {
 
 #[test]
 fn a_damaged_state_that_crashes_the_process_is_rebuilt_at_the_next_start() {
-    let cluster = Cluster::start(1);
-    let node = &cluster.nodes[0];
-    put(node, "kept", b"value");
-    assert_eq!(read_all(node, "kept")["kept"], b"value");
-    // The two first pages remain, so that the file can still be opened.
-    let file = fs::File::options().write(true).open(node.state_file()).unwrap();
-    file.set_len(u64::try_from(2 * rustix::param::page_size()).unwrap()).unwrap();
-    drop(node.get("/v1/kv/kept"));
-    assert_eq!(node.wait_exit().signal(), Some(rustix::process::Signal::BUS.as_raw()));
-    node.wait_log(&["it is rebuilt at the next start"]);
-    node.start();
-    cluster.wait_healthy();
-    assert_eq!(read_all(node, "kept")["kept"], b"value");
+    for has_other_thread_faulted in [false, true] {
+        let cluster = Cluster::start(1);
+        let node = &cluster.nodes[0];
+        put(node, "kept", b"value");
+        assert_eq!(read_all(node, "kept")["kept"], b"value");
+        if has_other_thread_faulted {
+            fs::remove_file(node.state_dir.join("TRUST")).unwrap();
+        }
+        // The two first pages remain, so that the file can still be opened.
+        let file = fs::File::options().write(true).open(node.state_file()).unwrap();
+        file.set_len(u64::try_from(2 * rustix::param::page_size()).unwrap()).unwrap();
+        drop(node.get("/v1/kv/kept"));
+        assert_eq!(node.wait_exit().signal(), Some(rustix::process::Signal::BUS.as_raw()));
+        node.wait_log(&["it is rebuilt at the next start"]);
+        node.start();
+        cluster.wait_healthy();
+        assert_eq!(read_all(node, "kept")["kept"], b"value");
+    }
 }
