@@ -7,7 +7,7 @@ use crate::format::{BATCH_HEADER_BYTES, BLOCK_BYTES, BatchPosition, SEGMENT_HEAD
 use crate::index::SegmentIndex;
 use crate::mutant::{self, Mutant};
 use crate::number::to_u64;
-use crate::segment::{AllocationError, Segment, SpareSegments};
+use crate::segment::{AllocationError, Segment, SpareSegments, SpareUsage};
 use crate::state::LogMetadata;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,6 +19,8 @@ pub(crate) struct SharedLog<D: Disk> {
     pub(crate) options: Options,
     index: Mutex<SegmentIndex<D::File>>,
     spares: Mutex<SpareSegments<D::File>>,
+    /// The usage of `spares` when it was last read.
+    last_spare_usage: Mutex<SpareUsage>,
     /// The preparer may have something to do.
     pub(crate) wake_preparer: Condvar,
     /// Bytes left in the segment that is written.
@@ -38,6 +40,7 @@ impl<D: Disk> SharedLog<D> {
             disk,
             options,
             index: Mutex::new(index),
+            last_spare_usage: Mutex::new(spares.usage(options.segment_bytes)),
             spares: Mutex::new(spares),
             wake_preparer: Condvar::new(),
             segment_bytes_left: AtomicU64::new(0),
@@ -65,19 +68,27 @@ impl<D: Disk> SharedLog<D> {
         self.spares.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the last known usage while the spare segments are locked, because their lock may be held as long as the disk stalls.
+    fn spare_usage(&self) -> SpareUsage {
+        let mut last = self.last_spare_usage.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Ok(spares) = self.spares.try_lock() {
+            *last = spares.usage(self.options.segment_bytes);
+        }
+        *last
+    }
+
+    /// Never waits for the disk, because the threads of consensus and of the metrics call it.
     pub(crate) fn disk_usage(&self) -> DiskUsage {
         let (segments_in_use, in_use) = {
             let index = self.index();
             (index.segments().count(), index.segments().map(|segment| segment.capacity_bytes).sum::<u64>())
         };
-        let spares = self.spares();
-        let retired: u64 = spares.purged.iter().map(|segment| segment.capacity_bytes).sum();
-        let old = to_u64(spares.recyclable_names.len()) * self.options.segment_bytes;
+        let spares = self.spare_usage();
         DiskUsage {
             segments_in_use,
-            total_bytes: in_use + spares.ready_bytes() + retired + old,
-            appendable_bytes: self.segment_bytes_left.load(Ordering::Relaxed) + spares.ready_bytes() + old,
-            prepared_segments: spares.ready.len(),
+            total_bytes: in_use + spares.reusable_bytes + spares.purged_bytes,
+            appendable_bytes: self.segment_bytes_left.load(Ordering::Relaxed) + spares.reusable_bytes,
+            prepared_segments: spares.ready_count,
             segments_prepared_late: spares.prepared_late_count,
             recycled_segments: spares.recycled_count,
         }

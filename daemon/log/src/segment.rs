@@ -2,6 +2,7 @@
 
 use crate::disk::{Disk, DiskFile};
 use crate::mutant::{self, Mutant};
+use crate::number::to_u64;
 use crate::prefill;
 use std::collections::VecDeque;
 use std::io;
@@ -113,6 +114,17 @@ pub(crate) struct SpareSegments<F> {
     on_time_streak: u32,
 }
 
+/// The sizes and counts of the spare segments.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SpareUsage {
+    /// Bytes of the segments that are ready or wait for reuse.
+    pub(crate) reusable_bytes: u64,
+    pub(crate) purged_bytes: u64,
+    pub(crate) ready_count: usize,
+    pub(crate) prepared_late_count: u64,
+    pub(crate) recycled_count: u64,
+}
+
 impl<F: DiskFile> SpareSegments<F> {
     pub(crate) fn new(
         next_number: u64,
@@ -157,6 +169,16 @@ impl<F: DiskFile> SpareSegments<F> {
 
     pub(crate) fn ready_bytes(&self) -> u64 {
         self.ready.iter().map(|segment| segment.capacity_bytes).sum()
+    }
+
+    pub(crate) fn usage(&self, segment_bytes: u64) -> SpareUsage {
+        SpareUsage {
+            reusable_bytes: self.ready_bytes() + to_u64(self.recyclable_names.len()) * segment_bytes,
+            purged_bytes: self.purged.iter().map(|segment| segment.capacity_bytes).sum(),
+            ready_count: self.ready.len(),
+            prepared_late_count: self.prepared_late_count,
+            recycled_count: self.recycled_count,
+        }
     }
 
     /// The segment after the one in use, with space for `length` bytes. Without one that is ready, it is made here and only

@@ -115,12 +115,14 @@ fn a_frozen_disk_is_reported_and_stops_neither_reads_nor_the_watchdog() {
     let mut messages =
         manager.messages_until(|message| message.contains("slow disk: ") && message.contains(" has waited for"));
     while began.elapsed() < WATCHDOG_TIMEOUT * 2 {
-        for path in ["/v1/kv/a?stale", "/v1/status/leader", "/metrics"] {
-            let reply = Http::with_timeout(address, SHORT_TIMEOUT).get(path);
-            reply.unwrap_or_else(|error| panic!("{path} after {:?}: {error}", began.elapsed()));
+        // The disk stays frozen until the loop ends, so a request that waits for it never succeeds.
+        for (path, status) in [("/v1/kv/a?stale", 404), ("/v1/status/leader", 200), ("/metrics", 200)] {
+            let reply = Http::new(address).get(path);
+            let reply = reply.unwrap_or_else(|error| panic!("{path} after {:?}: {error}", began.elapsed()));
+            assert_eq!(reply.status, status, "{path}: {reply}");
         }
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        socket.set_read_timeout(Some(SHORT_TIMEOUT)).unwrap();
+        socket.set_read_timeout(Some(LONG_TIMEOUT)).unwrap();
         socket.send_to(SOA_OF_CONSUL, resolver).unwrap();
         retry_on_eintr(|| socket.recv(&mut [0; 512])).expect("DNS is answered");
         messages.push(manager.message());
@@ -139,8 +141,6 @@ fn a_frozen_disk_is_reported_and_stops_neither_reads_nor_the_watchdog() {
 
 /// A query for the start of authority of `consul`.
 const SOA_OF_CONSUL: &[u8] = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x06consul\x00\x00\x06\x00\x01";
-/// Much longer than a response takes on a busy machine.
-const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer than the flush takes.
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 

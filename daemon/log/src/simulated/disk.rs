@@ -13,7 +13,12 @@ const SECTOR_BYTES: usize = 512;
 
 /// The disk; a clone is the same disk.
 #[derive(Clone)]
-pub(super) struct SimulatedDisk(Arc<Mutex<SimulatedDiskState>>);
+pub(super) struct SimulatedDisk {
+    state: Arc<Mutex<SimulatedDiskState>>,
+    during_directory_flush: Arc<Mutex<Option<Work>>>,
+}
+
+type Work = Box<dyn FnOnce() + Send>;
 
 struct SimulatedDiskState {
     random: StdRng,
@@ -107,7 +112,7 @@ impl SimulatedDiskState {
 
 impl SimulatedDisk {
     pub(super) fn new(seed: u64) -> SimulatedDisk {
-        SimulatedDisk(Arc::new(Mutex::new(SimulatedDiskState {
+        let state = SimulatedDiskState {
             random: StdRng::seed_from_u64(seed),
             files_by_id: BTreeMap::new(),
             next_file_id: 0,
@@ -120,11 +125,12 @@ impl SimulatedDisk {
             copies_on_write: false,
             device_free_sectors: usize::MAX,
             flush_count: 0,
-        })))
+        };
+        SimulatedDisk { state: Arc::new(Mutex::new(state)), during_directory_flush: Arc::default() }
     }
 
     fn machine(&self) -> std::sync::MutexGuard<'_, SimulatedDiskState> {
-        self.0.lock().unwrap()
+        self.state.lock().unwrap()
     }
 
     /// Cuts the power after so many more operations.
@@ -149,6 +155,11 @@ impl SimulatedDisk {
     /// The device has space for so many more sectors, whatever it promised.
     pub(super) fn set_free_sectors(&self, sectors: usize) {
         self.machine().device_free_sectors = sectors;
+    }
+
+    /// Stalls the whole disk in the next flush of the directory, until `work` has returned.
+    pub(super) fn stall_directory_flush(&self, work: impl FnOnce() + Send + 'static) {
+        *self.during_directory_flush.lock().unwrap() = Some(Box::new(work));
     }
 
     /// Flushes of files and of the directory until now.
@@ -262,7 +273,7 @@ impl Disk for SimulatedDisk {
         let mut machine = self.machine();
         machine.count_operation()?;
         let id = *machine.file_ids_by_name.get(name).ok_or(io::ErrorKind::NotFound)?;
-        Ok(SimulatedFile { machine: self.0.clone(), id })
+        Ok(SimulatedFile { machine: self.state.clone(), id })
     }
 
     fn create(&self, name: &str) -> io::Result<SimulatedFile> {
@@ -273,7 +284,7 @@ impl Disk for SimulatedDisk {
         machine.files_by_id.insert(id, FileContent::default());
         machine.file_ids_by_name.insert(name.to_owned(), id);
         machine.unsynced_name_changes.push(DirEntryChange::Create(name.to_owned(), id));
-        Ok(SimulatedFile { machine: self.0.clone(), id })
+        Ok(SimulatedFile { machine: self.state.clone(), id })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -288,6 +299,9 @@ impl Disk for SimulatedDisk {
         let mut machine = self.machine();
         machine.count_operation()?;
         machine.flush_count += 1;
+        if let Some(work) = self.during_directory_flush.lock().unwrap().take() {
+            work();
+        }
         machine.durable_ids_by_name = machine.file_ids_by_name.clone();
         machine.unsynced_name_changes.clear();
         Ok(())

@@ -4,6 +4,9 @@ use super::disk::SimulatedDisk;
 use super::workload::RandomWorkload;
 use crate::{Batch, EntryPosition, OpenedLog, Options};
 use std::ops::ControlFlow;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 /// Begins to read, and has everything purged and the segments used again before it goes on; whether it read what was there.
 pub(super) fn read_survives_purge() -> bool {
@@ -64,4 +67,20 @@ fn the_log_finds_the_first_index_from_which_its_tail_fits_a_byte_limit() {
     // A reader's mark is set every 16 KiB, so the response is at most that much lower than what was asked for.
     let half = first(50 * 1016);
     assert!((49..=67).contains(&half), "{half}");
+}
+
+#[test]
+fn the_disk_usage_is_known_while_the_rename_of_a_segment_waits_for_a_stalled_disk() {
+    let mut history = RandomWorkload::new(9);
+    let mut running = history.open_log().unwrap();
+    let (reader, before) = (running.reader.clone(), running.reader.disk_usage());
+    let (report, reported) = mpsc::channel();
+    history.disk.stall_directory_flush(move || {
+        let (send, usage) = mpsc::channel();
+        thread::spawn(move || send.send(reader.disk_usage()));
+        report.send(usage.recv_timeout(Duration::from_secs(60))).unwrap();
+    });
+    running.preparer.run_until_idle().unwrap();
+    assert_eq!(reported.try_recv(), Ok(Ok(before)));
+    assert_eq!(running.reader.disk_usage().prepared_segments, before.prepared_segments + 1);
 }
