@@ -24,7 +24,7 @@ pub(super) struct Sources {
     pub(super) config: TlsConfig,
     /// Whether the configuration lists the peers of this node.
     pub(super) has_static_peers: bool,
-    /// What the certificate in the files is needed for, as long as the cluster has issued none.
+    /// The usage that the certificate in the files must allow, as long as the cluster has issued none.
     pub(super) usage: CertUsage,
 }
 
