@@ -69,7 +69,8 @@ hosts_up() {
 hosts_network() {
   ip netns add "$SWITCH"
   ip -n "$SWITCH" link set lo up
-  ip -n "$SWITCH" link add br0 type bridge
+  # By default a bridge has the lowest MAC address of its ports. When that port leaves, the ARP caches of the other hosts would be wrong.
+  ip -n "$SWITCH" link add br0 address 02:00:00:00:00:fe type bridge
   ip -n "$SWITCH" link set br0 up
   # The address from which the tests reach all hosts.
   ip -n "$SWITCH" addr add "$(address 254)/24" dev br0
