@@ -104,6 +104,8 @@ class Watcher(threading.Thread):
 class Patroni(ClientTest):
     packages = (PATRONI, POSTGRES)
     nodes = 3
+    # With the default, a busy processor causes elections, during which Patroni demotes its primary.
+    settings = {"raft.timing": "wan"}
     access = ("--for=patroni:test",)
 
     def setUp(self):
@@ -112,19 +114,18 @@ class Patroni(ClientTest):
             self.addCleanup(member.kill)
             member.start()
 
-    def primary(self, but=None):
-        """The primary, as soon as there is one that takes writes."""
+    def wait_for_failover(self, old):
+        others = [member for member in self.members if member is not old]
+        until(f"another member than {old.name} is the primary", lambda: any(member.is_primary() for member in others), patience=6 * TTL)
+
+    def followed_primary(self):
+        """The primary, as soon as all others follow it. Patroni may fail over again until then, if one of its requests takes too long."""
 
         def look():
-            found = [member for member in self.members if member is not but and member.is_primary()]
-            return found and found[0]
+            others = [member for member in self.members if not member.is_replica()]
+            return len(others) == 1 and others[0].is_primary() and others[0]
 
-        return until("there is a primary", look, patience=6 * TTL)
-
-    def all_follow(self, primary):
-        for member in self.members:
-            if member is not primary:
-                until(f"{member.name} follows {primary.name}", member.is_replica, patience=6 * TTL)
+        return until("all members follow one primary", look, patience=6 * TTL)
 
     def write(self, primary, text):
         """Writes a line that all databases have afterwards."""
@@ -133,33 +134,32 @@ class Patroni(ClientTest):
             until(f"{member.name} has the line", lambda member=member: member.sql(f"SELECT 1 FROM lines WHERE text = '{text}'"))
 
     def test_patroni_never_has_two_primaries(self):
-        primary = self.primary()
-        self.all_follow(primary)
+        primary = self.followed_primary()
         watcher = Watcher(self.members)
         watcher.start()
         self.addCleanup(watcher.ended.set)
 
         self.write(primary, "before the primary was killed")
         primary.kill()
-        second = self.primary(but=primary)
+        self.wait_for_failover(primary)
         primary.start()
-        self.all_follow(second)
+        second = self.followed_primary()
 
         # Patroni on this node can no longer renew its session, and has to demote the database before another node takes over.
         self.write(second, "before the node of the primary froze")
         second.node.freeze()
-        third = self.primary(but=second)
+        self.wait_for_failover(second)
         second.node.thaw()
-        self.all_follow(third)
+        third = self.followed_primary()
 
         self.write(third, "before the primary and the leader of the cluster were killed")
         leader = self.cluster.leader()
         third.kill()
         leader.kill()
-        fourth = self.primary(but=third)
+        self.wait_for_failover(third)
         leader.start()
         third.start()
-        self.all_follow(fourth)
+        fourth = self.followed_primary()
 
         self.write(fourth, "at the end")
         self.assertEqual(fourth.sql("SELECT count(*) FROM lines"), "4")
