@@ -8,6 +8,7 @@
 )]
 
 pub mod acl;
+pub mod audit;
 pub mod backup;
 pub mod checks;
 pub mod cluster;
@@ -27,6 +28,7 @@ pub mod node;
 pub mod open_files;
 mod prepared_query;
 mod problems;
+pub mod restart;
 pub mod shutdown;
 mod standby;
 pub mod upstream;

@@ -22,7 +22,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The modules of konsuld and konsul-replication from the lowest to the highest layer. A module may only use modules of lower layers.
-const FLOORS: [&[&str]; 13] = [
+const FLOORS: [&[&str]; 14] = [
     &[
         "clock",
         "durable",
@@ -42,6 +42,7 @@ const FLOORS: [&[&str]; 13] = [
     &["checks", "storage"],
     &["peer"],
     &["raft"],
+    &["audit", "restart"],
     &["acl", "backup", "cluster"],
     &["issuer", "prepared_query", "problems"],
     &["dns", "leader"],

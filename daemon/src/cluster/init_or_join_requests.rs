@@ -4,6 +4,7 @@
 //! nothing about: how a cluster is formed or joined, HTTP.
 
 use super::token::Token;
+use crate::audit::Requester;
 use konsul_api::sync::lock;
 use std::sync::{Arc, Mutex};
 use tokio::sync::{mpsc, oneshot};
@@ -19,15 +20,6 @@ pub enum InitOrJoin {
         /// Members to ask (`host:port`), before those that the token and discovery name.
         preferred_contacts: Vec<String>,
     },
-}
-
-/// The client that made the request, for the audit.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Requester {
-    pub actor: String,
-    pub address: String,
-    /// Whether the client used the admin socket. If so, a cluster that it forms can be administered from its hosts.
-    pub used_admin_socket: bool,
 }
 
 /// A request, with the channel to the client that waits for the result.

@@ -1,7 +1,6 @@
 //! Forms a cluster and admits nodes to it.  Knows nothing about: keys and values.
 
 pub mod agent_entry;
-pub mod audit;
 mod bootstrap;
 pub mod ca;
 pub mod catalog_address;
@@ -22,10 +21,7 @@ pub mod leader_search;
 pub mod liveness;
 pub mod local_address;
 pub mod quorum_loss_recovery;
-pub mod reboot;
-pub mod reboot_impact;
 pub mod refusals;
-pub mod restart_lock;
 pub mod token;
 
 pub use bootstrap::{MayFormCluster, NewStaticPeer, join_or_form};

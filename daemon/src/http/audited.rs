@@ -2,7 +2,7 @@
 //! and deletions of many keys at once.
 
 use crate::acl::without_secrets;
-use crate::cluster::audit::{Audit, Event, Outcome, event};
+use crate::audit::{Audit, Event, Outcome, event};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::query::quoted;
 use crate::raft::{Consensus, Peer, TransferError};

@@ -1,9 +1,9 @@
 //! The configuration of the HTTP API, and the parts of the node that it uses.
 
 use crate::acl::AclResolver;
+use crate::audit::Audit;
 use crate::checks::{Catalog, HostChecks};
 use crate::clock::Clock;
-use crate::cluster::audit::Audit;
 use crate::cluster::datacenter::Datacenter;
 use crate::cluster::failure_rate_limit::FailureRateLimiter;
 use crate::cluster::identity::CertificateStatus;

@@ -10,7 +10,7 @@ use super::signer::SigningError;
 use super::tenants::Tenant;
 use super::{Issuer, IssuerError};
 use crate::acl::without_secrets;
-use crate::cluster::audit::{Event, Outcome, event};
+use crate::audit::{Event, Outcome, event};
 use crate::metrics::IssuerMetric;
 use crate::telemetry::chain;
 use konsul_api::sync::lock;

@@ -28,8 +28,8 @@ pub use message::{GrantError, IssuedToken, MESSAGE_TAG, RotationReason, TokenReq
 pub use records::TenantStore;
 pub use tenants::{Tenant, Tenants};
 
+use crate::audit::Audit;
 use crate::clock::Clock;
-use crate::cluster::audit::Audit;
 use crate::cluster::failure_rate_limit::FailureRateLimiter;
 use crate::cluster::identity::{ClusterCa, ClusterCaError, SecretSealer};
 use crate::metrics::IssuerMetrics;

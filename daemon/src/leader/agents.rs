@@ -8,9 +8,9 @@
 
 use super::LeaderDeps;
 use super::members::{CatalogRows, DesiredHost, HostUpdate, UNREACHABLE_OUTPUT, propose};
+use crate::audit::{Event, Outcome, event, split_origin};
 use crate::checks::{CatalogSubscription, subscribe_to_hosts};
 use crate::clock::Timestamp;
-use crate::cluster::audit::{Event, Outcome, event, split_origin};
 use crate::cluster::liveness::AgentLiveness;
 use crate::raft::Consistency;
 use crate::telemetry::{chain, events};

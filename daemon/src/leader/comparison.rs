@@ -2,7 +2,7 @@
 //! audit.
 
 use super::LeaderDeps;
-use crate::cluster::audit::{Event, Outcome, event};
+use crate::audit::{Event, Outcome, event};
 use crate::raft::{CompareError, ComparisonResult};
 use std::time::Duration;
 use tokio::time::Instant;

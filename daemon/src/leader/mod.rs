@@ -24,9 +24,9 @@ pub use agents::last_heard_in_output;
 pub use autopilot::{Report, ServerReport};
 pub use members::CONSUL_VERSION;
 
+use crate::audit::Audit;
 use crate::checks::ExternalChecks;
 use crate::clock::Clock;
-use crate::cluster::audit::Audit;
 use crate::cluster::catalog_address::CatalogAddressResolver;
 use crate::cluster::identity::ClusterCa;
 use crate::cluster::liveness::AgentLiveness;

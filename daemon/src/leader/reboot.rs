@@ -1,10 +1,10 @@
 //! The leader ends the turn of a host that has rebooted, and works as it did before.
 
 use super::LeaderDeps;
+use crate::audit::{Event, Outcome, event};
 use crate::clock::Timestamp;
-use crate::cluster::audit::{Event, Outcome, event};
-use crate::cluster::reboot::{self, RebootProgress};
-use crate::cluster::restart_lock::{RebootTurn, RestartLockError};
+use crate::restart::reboot::{self, RebootProgress};
+use crate::restart::restart_lock::{RebootTurn, RestartLockError};
 use crate::telemetry::chain;
 use konsul_state::{StateError, View};
 use std::time::Duration;

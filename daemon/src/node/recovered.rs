@@ -3,8 +3,8 @@
 //! The services of the lost members are kept at the same time, before the leader would remove them with their hosts, and the recovery is
 //! recorded.
 
+use crate::audit::{event, format_origin};
 use crate::backup::{RestoreError, first_index_after_jump, mark_lost_members_absent};
-use crate::cluster::audit::{event, format_origin};
 use crate::cluster::quorum_loss_recovery::QuorumLossRecovery;
 use crate::raft::{Consensus, Consistency, IndexJumpError, ProposeError, ReadError, ensure_log_beyond};
 use crate::telemetry::chain;

@@ -14,13 +14,13 @@ use super::{
     datacenter, enter, member_tasks, recovered, self_check, supervise, tls_ports,
 };
 use crate::acl::AclResolver;
+use crate::audit::{Audit, Requester};
 use crate::clock::Clock;
-use crate::cluster::audit::Audit;
 use crate::cluster::enrol::{Enroller, EnrollerDeps};
 use crate::cluster::identity::{
     CertificateFiles, CertificateRenewer, CertificateStatus, ClusterCa, IdentityFiles, PeerPort,
 };
-use crate::cluster::init_or_join_requests::{self, InitOrJoinHandle, InitOrJoinReceiver, InitOrJoinRequest, Requester};
+use crate::cluster::init_or_join_requests::{self, InitOrJoinHandle, InitOrJoinReceiver, InitOrJoinRequest};
 use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::local_address;
 use crate::cluster::token::Token;

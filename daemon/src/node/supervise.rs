@@ -1,9 +1,9 @@
 //! Reports the state of this node to the service manager, and determines when the node is ready.
 
 use crate::cluster::init_or_join_requests::InitOrJoinHandle;
-use crate::cluster::restart_lock;
 use crate::metrics::{Metrics, SecondsGauge, StorageMetrics, SupervisionMetrics};
 use crate::raft::{Consensus, Consistency};
+use crate::restart::restart_lock;
 use crate::systemd::{ReadyCondition, Supervisor, ThreadHealth, UnitStatus};
 use crate::telemetry::{self, events};
 use std::collections::BTreeMap;

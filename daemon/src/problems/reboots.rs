@@ -1,8 +1,8 @@
 //! The host that has the turn to reboot, and hosts that have waited for it for too long.
 
 use super::cluster::member_problem_id;
-use crate::cluster::reboot::{self, RebootProgress, RebootWait};
-use crate::cluster::restart_lock::RebootTurn;
+use crate::restart::reboot::{self, RebootProgress, RebootWait};
+use crate::restart::restart_lock::RebootTurn;
 use konsul_api::number::to_u64;
 use konsul_api::problems::{Explanation, Problem, ProblemKind, ProblemReason, Severity};
 use konsul_state::{StateError, View};
@@ -77,10 +77,10 @@ pub(super) fn long_waits(waiting: &[RebootWait], turn: Option<&RebootTurn>, now_
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::reboot_impact::HealthBaseline;
-    use crate::cluster::restart_lock::HostBoot;
     use crate::problems::catalog;
     use crate::problems::catalog::tests::{CriticalCheck, state_with_checks};
+    use crate::restart::reboot_impact::HealthBaseline;
+    use crate::restart::restart_lock::HostBoot;
 
     const DUE_MS: u64 = 1_000;
 

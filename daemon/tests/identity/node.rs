@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use konsul_state::{CreateJoinToken, JoinRole};
+use konsuld::audit::Audit;
 use konsuld::checks::ExternalChecks;
 use konsuld::clock::Clock;
 use konsuld::clock::rate::RateConfig;
 use konsuld::cluster::FoundingPromise;
-use konsuld::cluster::audit::Audit;
 use konsuld::cluster::ca::{IssueTimeAndLifetime, SealingKeys, Subject};
 use konsuld::cluster::catalog_address::CatalogAddressResolver;
 use konsuld::cluster::datacenter::ReportedDatacenter;

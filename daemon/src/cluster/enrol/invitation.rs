@@ -5,7 +5,8 @@
 
 use super::client::JoinCallError;
 use super::message::{EnrolResponse, RefusalCode, TokenProofEnvelope};
-use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinHandle, Requester};
+use crate::audit::Requester;
+use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinHandle};
 use crate::cluster::token::{Purpose, Token};
 use crate::peer::{self, EnrolParties, Joiner};
 use crate::tls::{JoinTrust, JoinerCertificate, TlsCredentials};

@@ -6,10 +6,10 @@
 
 use super::agent_names::{self, AgentNameArbiter, NameDecision};
 use super::message::{EnrolRequest, EnrolResponse, JoinGrant, RefusalCode, TokenProofEnvelope};
+use crate::audit::{Audit, JoinRefusalReason, describe_token, format_origin};
 use crate::clock::Clock;
 use crate::clock::rate::{RateConfig, RateLimit};
 use crate::cluster::FoundingPromise;
-use crate::cluster::audit::{Audit, JoinRefusalReason, describe_token, format_origin};
 use crate::cluster::ca::VerifiedCsrKey;
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::{ClusterCa, ClusterCaError, SignedChain};

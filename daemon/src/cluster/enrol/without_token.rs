@@ -5,7 +5,7 @@
 //! Once the cluster has issued a join token, agents have such certificates too. Then only the static peers join in this way.
 
 use super::server::Enroller;
-use crate::cluster::audit::JoinRefusalReason;
+use crate::audit::JoinRefusalReason;
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::{JoinRequest, JoinResponse};
 use crate::peer::{Encryption, PeerIdentity};

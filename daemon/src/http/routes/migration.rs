@@ -3,9 +3,9 @@
 //! The hosts coordinate the move from Consul through internal records: one with its state, and one report for each host. `konsulctl`
 //! defines their content. They are not keys, because the move replaces all keys, and because clients must not be able to change them.
 
+use crate::audit::event;
 use crate::backup::{self, ArchiveOrigin, ChunkSender, OwnedKvEntry};
 use crate::checks::{ChecksError, Job};
-use crate::cluster::audit::event;
 use crate::http::agent_api::AgentApiContext;
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};

@@ -1,14 +1,14 @@
 //! `/v1/internal/reboot/*`: the requests of `konsulctl reboot`. Only administrators of a host may send them. The connection determines the
-//! host, so an agent needs no token, and acts only for itself. The rules are in [`crate::cluster::reboot`].
+//! host, so an agent needs no token, and acts only for itself. The rules are in [`crate::restart::reboot`].
 
-use crate::cluster::audit::{Event, Outcome, event};
-use crate::cluster::reboot::{self, BootRequest};
+use crate::audit::{Event, Outcome, event};
 use crate::http::agent_api::AgentApiContext;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::query::parse_bool;
 use crate::http::route::{Handler, Method, Param, RequiredPermission, Route, RouteBuilder};
 use crate::raft::Consistency;
+use crate::restart::reboot::{self, BootRequest};
 use konsul_api::reboot::{DrainResponse, RebootCancellation, TIME_LIMIT_MS_MAX};
 use konsul_state::NAME_BYTES_MAX;
 

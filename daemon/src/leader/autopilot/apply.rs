@@ -2,7 +2,7 @@
 
 use super::super::LeaderDeps;
 use super::plan::{RemovalReason, Step};
-use crate::cluster::audit::{Event, Outcome, event};
+use crate::audit::{Event, Outcome, event};
 use crate::raft::{Change, ChangeError, ObservedMembership};
 use crate::telemetry::events;
 

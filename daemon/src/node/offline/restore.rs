@@ -5,11 +5,11 @@
 use super::archive::{archive_failure, open};
 use super::owner::switch_to_dir_owner;
 use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, command_failure, epoch_after, open_storage};
+use crate::audit::{event, format_origin};
 use crate::backup::{
     EphemeralKeys, Header, ReindexError, ReindexOutcome, first_index_after_jump, reindex_restored_state,
 };
 use crate::clock::Clock;
-use crate::cluster::audit::{event, format_origin};
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::quorum_loss_recovery::{ExcludedMember, LastRetainedEntry, QuorumLossRecovery};
 use crate::config::Config;

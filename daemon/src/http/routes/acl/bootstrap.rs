@@ -4,7 +4,7 @@
 use super::mode::authorize_mode_change;
 use super::token::{secret_response, to_api};
 use super::{AclMode, BODY_LIMIT, body::BootstrapBody, current_view_if_enabled};
-use crate::cluster::audit::event;
+use crate::audit::event;
 use crate::go_format::object;
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};

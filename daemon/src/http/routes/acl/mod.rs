@@ -12,7 +12,7 @@ pub(super) mod token;
 mod validate;
 
 use crate::acl::{AclGuard, accessor_of_secret};
-use crate::cluster::audit::event;
+use crate::audit::event;
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};

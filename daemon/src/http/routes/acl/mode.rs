@@ -3,7 +3,7 @@
 use super::{BODY_LIMIT, current_view_if_enabled};
 use crate::acl::api_mode;
 use crate::acl::{Caller, Principal, without_secrets};
-use crate::cluster::audit::event;
+use crate::audit::event;
 use crate::cluster::refusals::{ClusterRefusals, RecordedRefusals, clear_on_other_members, collect_from_members};
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited::AuditedOperation;

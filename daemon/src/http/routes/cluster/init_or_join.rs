@@ -1,7 +1,8 @@
 //! `POST /v1/cluster/init` and `POST /v1/cluster/join`: create a cluster with this node, or add this node to one.
 
 use super::invite;
-use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome, Requester};
+use crate::audit::Requester;
+use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome};
 use crate::cluster::token::{Purpose, Token, is_contact_address};
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::agent_api::ServerApi as _;

@@ -1,6 +1,6 @@
 //! `/v1/cluster/join-token` and `/v1/cluster/audit`: tokens for joining nodes, and the audit. Errors are JSON with accurate status codes.
 
-use crate::cluster::audit::{self, event};
+use crate::audit::{self, event};
 use crate::cluster::ca::{self, CaRecord};
 use crate::cluster::identity::JoinPrerequisitesError;
 use crate::cluster::token::{self, Purpose, Token, TokenId};

@@ -2,7 +2,7 @@
 //! Every node accepts these requests.
 
 use crate::acl::without_secrets;
-use crate::cluster::audit::{self, event};
+use crate::audit::{self, event};
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited::{self, AuditedOperation};
 use crate::http::context::{ApiRequest, MemberContext};

@@ -1,14 +1,14 @@
 //! `/v1/cluster/upgrade`: shows the version of every member, and raises the cluster version when an upgrade is complete. The members take
 //! turns to restart with `/v1/cluster/restart-turn`.
 
-use crate::cluster::audit::event;
+use crate::audit::event;
 use crate::cluster::clock_skew;
-use crate::cluster::restart_lock::{self, RestartLockError};
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, Route, RouteBuilder};
 use crate::raft::{self, MemberBinary, UpgradeError};
+use crate::restart::restart_lock::{self, RestartLockError};
 use konsul_api::cluster::RestartPermit;
 use konsul_api::time::rfc3339;
 use konsul_api::upgrade::{FinalizeResponse, UpgradeMember, UpgradeStatus};

@@ -4,7 +4,7 @@
 mod client;
 mod tenant;
 
-use crate::cluster::audit::event;
+use crate::audit::event;
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};

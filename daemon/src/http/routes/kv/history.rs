@@ -3,7 +3,7 @@
 use super::changes::{NewestChangeGroups, to_api};
 use super::{LITERAL_KEY, bool_response, check_key};
 use crate::acl::AclGuard;
-use crate::cluster::audit::event;
+use crate::audit::event;
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::limits::LiveLimits;

@@ -1,6 +1,6 @@
 //! `/v1/operator/autopilot/*`: autopilot's configuration and its view of the servers, in Consul's format. Every node answers.
 
-use crate::cluster::audit::event;
+use crate::audit::event;
 use crate::go_format::duration;
 use crate::go_format::json::{Kind, Value};
 use crate::go_format::object::{self, FieldContext, FieldVisitor, JsonError, JsonType as _, Nanos, Object};

@@ -6,12 +6,12 @@
 //! old ones at once, so no reader ever sees a partial restore.
 
 use crate::acl::api_mode;
+use crate::audit::event;
 use crate::backup::{
     self, AclRestorePlan, AclSelection, AclSelectionError, Archive, ArchiveError, ArchiveFault, ArchiveOrigin,
     BackupJobFailure, ChunkSender, CreatorInfo, EphemeralKeys, JobResult, ReportError, RestoreError, RestoredState,
     SettingsRestore,
 };
-use crate::cluster::audit::event;
 use crate::cluster::identity::JoinPrerequisites;
 use crate::durable::create_unnamed_file;
 use crate::go_format::object::{self, FieldVisitor, Object};

@@ -3,12 +3,12 @@
 //! Saving streams one view of the state. Restoring verifies the whole archive before the first change, stages the entries through the
 //! log, and replaces the old ones at once, so no reader ever sees a partial restore.
 
+use crate::audit::event;
 use crate::backup::consul::container::{
     self, ArchiveError, Configuration, Meta, Server, UnpackLimits, VerifiedStateFile,
 };
 use crate::backup::consul::state_file::{FileSummary, StateReader, StateWriter};
 use crate::backup::{self, ChunkSender};
-use crate::cluster::audit::event;
 use crate::durable::create_unnamed_file;
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};

@@ -3,7 +3,7 @@
 use super::binding::{self, BindType, Grant};
 use super::method;
 use crate::acl::{JwtLoginMethod, LoginError, without_secrets};
-use crate::cluster::audit::event;
+use crate::audit::event;
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited;
 use crate::http::context::{ApiRequest, MemberContext};

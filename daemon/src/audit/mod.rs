@@ -9,13 +9,12 @@
 pub mod event;
 mod row_limits;
 
-use super::init_or_join_requests::Requester;
-use super::token::TokenId;
 use crate::clock::Clock;
 use crate::metrics::{ClusterMetrics, JoinMetric};
 use crate::raft::{Consensus, DuplicateProcess, ProposeError};
 use crate::tls::is_node_name;
 use konsul_api::sync::lock;
+use konsul_api::token::TokenId;
 use konsul_state::{AUDIT_BATCH_EVENTS_MAX, AUDIT_TEXT_BYTES_MAX, AuditEvent, JoinTokenRefusal};
 use row_limits::{OncePerDayLimiter, RefusalRowLimiter};
 use std::collections::VecDeque;
@@ -24,6 +23,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+/// Log searches and `log.level` select the audit by this name, which is older than the path of the module.
+const LOG_TARGET: &str = "konsuld::cluster::audit";
 /// Number of rows that wait to be written, which is impossible without a leader.
 const QUEUED_ROWS_MAX: usize = 1024;
 /// Pause between two tries to write, and between two sums of events without a row.
@@ -63,6 +64,15 @@ pub struct Event {
     /// The object of the event.
     pub target: String,
     pub outcome: Outcome,
+}
+
+/// The client that asked this node to create or join a cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Requester {
+    pub actor: String,
+    pub address: String,
+    /// Whether the client used the admin socket. If so, a cluster that it forms can be administered from its hosts.
+    pub used_admin_socket: bool,
 }
 
 /// The result of an event.
@@ -265,7 +275,7 @@ impl Audit {
             // A write that is given up may still succeed. In that case the last try writes its rows twice.
             let Some(written) = stop.run_until_cancelled(self.write_queued_rows(&consensus)).await else { break };
             if let Err(error) = written {
-                tracing::debug!(%error, "the audit cannot be written; the node tries again");
+                tracing::debug!(target: LOG_TARGET, %error, "the audit cannot be written; the node tries again");
                 self.shared.wake_writer.notify_one();
                 stop.run_until_cancelled(tokio::time::sleep(WRITE_INTERVAL)).await;
             }
@@ -275,6 +285,7 @@ impl Audit {
         let left = self.lock().rows.len();
         if left > 0 {
             tracing::warn!(
+                target: LOG_TARGET,
                 rows = left,
                 done = written.is_ok(),
                 "rows of the audit were not replicated; they are only in the log of this node"
@@ -304,8 +315,12 @@ impl Audit {
                 Ok(()) => {}
                 // Trying again would not help, and would delay all later rows.
                 Err(ProposeError::NotApplied(why)) => {
-                    tracing::error!(%why, rows = events.len(), "rows of the audit were refused; they are only in the \
-                                                                log of this node");
+                    tracing::error!(
+                        target: LOG_TARGET,
+                        %why,
+                        rows = events.len(),
+                        "rows of the audit were refused; they are only in the log of this node"
+                    );
                 }
                 Err(error) => return Err(error),
             }
@@ -391,7 +406,7 @@ fn duplicate_process_event(
     }
 }
 
-pub(super) fn describe_token(token: Option<TokenId>) -> String {
+pub(crate) fn describe_token(token: Option<TokenId>) -> String {
     token.map_or_else(String::new, |id| format!("token {id}"))
 }
 
@@ -405,9 +420,9 @@ fn truncated(text: &str) -> &str {
 fn log(event: &Event) {
     let Event { kind: event, actor: who, client_address: from, target: what, outcome } = event;
     match outcome {
-        Outcome::Done => tracing::info!(event, who, from, what, outcome = OUTCOME_OK, "audit"),
+        Outcome::Done => tracing::info!(target: LOG_TARGET, event, who, from, what, outcome = OUTCOME_OK, "audit"),
         Outcome::Refused(_) | Outcome::Unknown(_) => {
-            tracing::warn!(event, who, from, what, outcome = outcome.text(), "audit")
+            tracing::warn!(target: LOG_TARGET, event, who, from, what, outcome = outcome.text(), "audit")
         }
     }
 }
