@@ -1,10 +1,9 @@
 //! The kinds of objects of access control, and their paths in Consul's API.
 
 use crate::{
-    client::{ApiRequest, Client},
+    client::{ApiRequest, Client, path::Path},
     context::Context,
-    json::str_field,
-    path::Path,
+    format::json::str_field,
 };
 use anyhow::bail;
 use serde_json::Value;

@@ -1,6 +1,6 @@
 //! The command line: its commands, and a help text that lists them in groups.
 
-use crate::{cmd::Command, global_options::GlobalArgs};
+use crate::{cmd::Command, terminal::global_options::GlobalArgs};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use std::fmt::Write as _;
 

@@ -1,11 +1,10 @@
 //! A service on a host where nothing can be installed. The servers run its check. `services register --host` and `apply` define it.
 
 use crate::{
-    client::{ApiRequest, Client},
+    client::{ApiRequest, Client, path::Path},
     context::Context,
-    duration,
     exit::usage_error,
-    path::Path,
+    format::duration,
 };
 use konsul_api::catalog::{CHECKED_META_KEY, Check, Node, NodeServices, Service};
 use serde::Deserialize;

@@ -4,9 +4,8 @@
 //! last state is always read.
 
 use crate::{
-    client::{ApiRequest, is_transient},
+    client::{ApiRequest, is_transient, path::Path},
     context::Context,
-    path::Path,
 };
 use anyhow::Context as _;
 use futures_util::future::select_all;

@@ -7,28 +7,17 @@ mod apply;
 mod args;
 mod backup;
 mod backup_conf;
-mod bearer;
-mod checksum;
-mod child;
 mod client;
 mod cluster;
 mod cmd;
-mod complete;
-mod connection;
 mod context;
-mod difference;
-mod duration;
 mod exit;
 mod external_service;
 mod feed;
 mod file;
-mod global_options;
-mod hcl;
-mod hint;
+mod format;
+mod host;
 mod import;
-mod interrupt;
-mod journal;
-mod json;
 mod keys;
 mod load_generator;
 #[cfg(test)]
@@ -37,21 +26,17 @@ mod mangled;
 mod migration;
 mod notification;
 mod output;
-mod path;
 mod precondition;
-mod prompt;
-mod server;
-mod shell;
-mod tls;
-mod waiting;
+mod terminal;
 
 use crate::{
     args::Args,
-    client::{Client, ClientError},
+    client::{Client, ClientError, bearer},
     cluster::leaderless,
     context::Context,
     exit::{Exit, ExitError},
     output::{Output, StdoutClosed},
+    terminal::{complete, hint, waiting},
 };
 use std::process::ExitCode;
 

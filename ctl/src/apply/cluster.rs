@@ -6,10 +6,9 @@ use super::{
     plan::{ApplyStep, ClusterKvEntries},
 };
 use crate::{
-    client::{ApiRequest, ClientError},
+    client::{ApiRequest, ClientError, path::Path},
     context::Context,
     keys::writes::{BATCH_WRITES_MAX, KeyWrite, send, split_into_batches},
-    path::Path,
 };
 use anyhow::bail;
 use futures_util::future::try_join_all;

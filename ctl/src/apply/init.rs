@@ -7,7 +7,9 @@ use super::{
     plan::is_coordination_key,
     scope::{EMPTY_MANIFEST, MANIFEST_FILE, ManagedKeyScope, extend_manifest, read_manifest},
 };
-use crate::{context::Context, file, keys::entries::ExportedEntry, output::count_with_noun, path::Path as ApiPath};
+use crate::{
+    client::path::Path as ApiPath, context::Context, file, keys::entries::ExportedEntry, output::count_with_noun,
+};
 use anyhow::{Context as _, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::{kv::KvEntry, number::to_u64};

@@ -2,11 +2,10 @@
 
 use super::{directory::ConfigDirectory, plan::ApplyStep};
 use crate::{
-    client::{ApiRequest, ClientError},
+    client::{ApiRequest, ClientError, path::Path},
     context::Context,
-    difference::escape_line,
     exit::usage_error,
-    path::Path,
+    output::difference::escape_line,
 };
 use hyper::StatusCode;
 use serde::de::DeserializeOwned;

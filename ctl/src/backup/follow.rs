@@ -19,7 +19,7 @@ use super::{
     report,
     save::{self, SaveOccasion, SaveOptions, SavedArchive},
 };
-use crate::{context::Context, exit::Exit, file::ScratchFile, interrupt::StopSignals};
+use crate::{context::Context, exit::Exit, file::ScratchFile, host::interrupt::StopSignals};
 use anyhow::Context as _;
 use konsul_api::{
     archive::{BackupOperation, SegmentInfo},

@@ -1,6 +1,12 @@
 //! Requests log segments from a node.
 
-use crate::{client::ApiRequest, context::Context, duration, exit::precondition_error, file::ScratchFile, path::Path};
+use crate::{
+    client::{ApiRequest, path::Path},
+    context::Context,
+    exit::precondition_error,
+    file::ScratchFile,
+    format::duration,
+};
 use anyhow::Context as _;
 use konsul_api::archive::{SEGMENT_INFO_HEADER, SegmentInfo};
 use std::time::Duration;

@@ -18,10 +18,9 @@ use super::{
 };
 use crate::{
     context::Context,
-    duration::now_ms,
     exit::{Exit, ExitError, precondition_error},
     file::ScratchFile,
-    shell,
+    format::{duration::now_ms, shell},
 };
 use anyhow::Context as _;
 use konsul_api::{

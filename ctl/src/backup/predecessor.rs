@@ -7,7 +7,7 @@ use super::{
     },
     destination::{cluster_backups, listing::StoredArchive, location::BackupLocation},
 };
-use crate::{context::Context, exit::precondition_error, shell};
+use crate::{context::Context, exit::precondition_error, format::shell};
 use konsul_api::kv::NOTIFICATIONS_KEY;
 use serde_json::Value;
 

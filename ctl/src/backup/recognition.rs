@@ -13,7 +13,7 @@ use super::{
     },
     report, time_parser,
 };
-use crate::{backup_conf::BackupConf, context::Context, duration::now_ms, server::ServerAddress};
+use crate::{backup_conf::BackupConf, client::server::ServerAddress, context::Context, format::duration::now_ms};
 use konsul_api::{
     archive::{BackupStatus, DestinationObservation, HostBackup},
     cluster::ClusterStatus,

@@ -6,10 +6,9 @@ use super::{
     save::map_leaderless_error,
 };
 use crate::{
-    client::{ApiRequest, ApiResponse, ClientError},
+    client::{ApiRequest, ApiResponse, ClientError, path},
     context::Context,
     exit::{Exit, ExitError, precondition_error},
-    path,
 };
 use anyhow::Context as _;
 use konsul_api::archive::RestoreResponse;

@@ -22,12 +22,11 @@ use super::{
 };
 use crate::{
     backup_conf::{BackupConf, CONF_PATH},
-    checksum::Checksum,
-    client::{ApiRequest, ApiResponse, ClientError},
+    client::{ApiRequest, ApiResponse, ClientError, path},
     context::Context,
     exit::{Exit, ExitError, usage_error},
     file::ScratchFile,
-    path,
+    format::checksum::Checksum,
 };
 use anyhow::Context as _;
 use konsul_api::{

@@ -1,6 +1,6 @@
 //! Parses the times that users write.
 
-use crate::duration::{self, now_ms};
+use crate::format::duration::{self, now_ms};
 use chrono::{DateTime, Local, LocalResult, NaiveDateTime, NaiveTime, TimeZone as _};
 use konsul_api::time::millis;
 

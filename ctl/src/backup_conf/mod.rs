@@ -5,7 +5,7 @@
 
 mod syntax;
 
-use crate::checksum::short_hash;
+use crate::format::checksum::short_hash;
 use konsul_api::text;
 use object_store::aws::AmazonS3ConfigKey;
 use std::{collections::BTreeMap, env, fs, io, path::PathBuf};

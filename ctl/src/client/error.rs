@@ -1,6 +1,6 @@
 //! Errors of requests: no response, or a response that the caller cannot use.
 
-use crate::server::{AddressOrigin, ServerAddress};
+use crate::client::server::{AddressOrigin, ServerAddress};
 use hyper::{Method, StatusCode};
 use std::{fmt, io, path::PathBuf, time::Duration};
 

@@ -4,8 +4,8 @@ pub(crate) mod host_settings;
 pub(crate) mod leaderless;
 pub(crate) mod silent_agents;
 
+use crate::client::path::Path;
 use crate::client::{ApiRequest, Client};
-use crate::path::Path;
 use hyper::StatusCode;
 use konsul_api::health;
 use konsul_api::problems::Problems;

@@ -1,12 +1,11 @@
 //! `konsulctl audit`: prints the changes of the cluster, with the client that made each.
 
 use crate::{
-    client::is_transient,
+    client::{is_transient, path::Path},
     context::Context,
     exit::Exit,
-    interrupt,
+    host::interrupt,
     output::{self, Cell},
-    path::Path,
 };
 use konsul_api::audit::AuditRow;
 use std::time::Duration;

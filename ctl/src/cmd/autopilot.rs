@@ -1,12 +1,11 @@
 //! `konsulctl autopilot`: its configuration, and the health of the servers.
 
 use crate::{
-    client::{ApiRequest, Client, ClientError},
+    client::{ApiRequest, Client, ClientError, path::Path},
     context::Context,
-    duration,
     exit::Exit,
+    format::duration,
     output::{self, yes_no},
-    path::Path,
 };
 use hyper::StatusCode;
 use konsul_api::operator::{AutopilotConfiguration, AutopilotHealth, AutopilotState, ServerHealth, ServerState};

@@ -1,12 +1,14 @@
 //! `konsulctl cluster check`: checks within seconds whether a cluster is healthy. Changes nothing unless writing is allowed.
 
 use crate::{
-    client::{ApiRequest, Client},
+    client::{
+        ApiRequest, Client,
+        path::Path,
+        server::{ServerAddress, host_name},
+    },
     cluster::{fetch_health, leaderless},
     context::Context,
     exit::{Exit, precondition_error},
-    path::Path,
-    server::{ServerAddress, host_name},
 };
 use anyhow::Context as _;
 use futures_util::future;

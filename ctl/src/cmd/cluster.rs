@@ -9,15 +9,13 @@ use super::{
     token,
 };
 use crate::{
-    client::ApiRequest,
+    client::{ApiRequest, path::Path, server},
     cluster::{self, leaderless},
     context::Context,
-    duration::now_ms,
     exit::{Exit, usage_error},
+    format::duration::now_ms,
     output::{self, ApiNameCell, Cell, problem_cell, with_age, yes_no},
-    path::Path,
-    prompt::read_token,
-    server,
+    terminal::prompt::read_token,
 };
 use konsul_api::{
     cluster::{

@@ -2,7 +2,7 @@
 
 mod manual;
 
-use crate::{complete, context::Context, exit::Exit};
+use crate::{context::Context, exit::Exit, terminal::complete};
 use anyhow::Context as _;
 use clap_complete::Shell;
 use std::{

@@ -1,6 +1,11 @@
 //! `konsulctl drain`: delays the stop of a unit until clients no longer use its instance.
 
-use crate::{client::ApiRequest, context::Context, duration, exit::Exit, path::Path};
+use crate::{
+    client::{ApiRequest, path::Path},
+    context::Context,
+    exit::Exit,
+    format::duration,
+};
 use anyhow::{Context as _, bail};
 use hyper::StatusCode;
 use std::time::Duration;

@@ -82,7 +82,7 @@ pub(crate) struct MoveVotesArgs {
     #[arg(required = true, value_name = "NODE")]
     voters: Vec<String>,
     /// How long a new voter may take to catch up
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::duration::parse)]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::format::duration::parse)]
     wait: Duration,
     #[command(flatten)]
     force: ForceFlag,

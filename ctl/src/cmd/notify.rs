@@ -4,8 +4,8 @@ use crate::{
     backup_conf::{BackupConf, CONF_PATH, ENV_NOTIFY_TO, FileAccess},
     context::Context,
     exit::{Exit, precondition_error},
-    journal,
     notification::{self, settings::Settings},
+    output::journal,
 };
 use konsul_api::text::escape_multiline;
 

@@ -1,7 +1,12 @@
 //! `konsulctl operator raft`: the members in the terms of Consul's command line.
 
 use super::membership::CHANGE_TIMEOUT;
-use crate::{client::ApiRequest, context::Context, exit::Exit, output, path::Path};
+use crate::{
+    client::{ApiRequest, path::Path},
+    context::Context,
+    exit::Exit,
+    output,
+};
 use konsul_api::operator::{RaftConfiguration, RaftServer, TransferLeaderResult};
 use serde_json::json;
 

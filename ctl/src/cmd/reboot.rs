@@ -3,12 +3,14 @@
 
 use super::restart::{self, TURN_PATH};
 use crate::{
-    client::{ApiRequest, ClientError, is_transient},
+    client::{
+        ApiRequest, ClientError, is_transient,
+        path::Path,
+        server::{ADMIN_SOCKET, ServerAddress},
+    },
     context::Context,
     exit::{Exit, usage_error},
-    interrupt::StopSignals,
-    path::Path,
-    server::{ADMIN_SOCKET, ServerAddress},
+    host::interrupt::StopSignals,
 };
 use anyhow::{Context as _, bail, ensure};
 use futures_util::FutureExt as _;
@@ -53,7 +55,7 @@ pub(crate) struct RebootArgs {
     #[arg(long)]
     if_required: bool,
     /// Give up if this host has not got the turn within this time [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::format::duration::parse)]
     wait: Option<Duration>,
     /// If the host does not work again after this time, that is a problem of the cluster
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = parse_time_limit)]
@@ -70,13 +72,13 @@ pub(crate) struct RebootArgs {
 }
 
 fn parse_time_limit(text: &str) -> Result<Duration, String> {
-    let limit = crate::duration::parse(text)?;
+    let limit = crate::format::duration::parse(text)?;
     if millis(limit) <= TIME_LIMIT_MS_MAX { Ok(limit) } else { Err("the longest limit is 12h".to_owned()) }
 }
 
 /// A number without a unit means seconds, as elsewhere in a unit file.
 fn parse_drain_time(text: &str) -> Result<Duration, String> {
-    text.parse().map(Duration::from_secs).or_else(|_| crate::duration::parse(text))
+    text.parse().map(Duration::from_secs).or_else(|_| crate::format::duration::parse(text))
 }
 
 /// The result of one attempt.

@@ -6,13 +6,15 @@
 use super::autopilot;
 use crate::{
     backup::archive::daemon::KonsuldRunner,
-    client::{ApiRequest, ClientError},
+    client::{
+        ApiRequest, ClientError,
+        path::Path,
+        server::{ADMIN_SOCKET, ServerAddress},
+    },
     cluster::{self, leaderless},
     context::Context,
     exit::Exit,
     output::yes_no,
-    path::Path,
-    server::{ADMIN_SOCKET, ServerAddress},
 };
 use hyper::StatusCode;
 use konsul_api::{
@@ -52,7 +54,7 @@ pub(crate) struct CanRestartArgs {
     #[arg(long)]
     hand_over: bool,
     /// How long to wait until it can
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::duration::parse)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::format::duration::parse)]
     wait: Duration,
 }
 
@@ -307,7 +309,8 @@ fn evaluate_majority(
 
 /// Returns whether the leader has heard from the server within the time `waited`.
 fn has_recent_contact(server: &ServerHealth, waited: Duration) -> bool {
-    crate::duration::parse_go(&server.last_contact).is_some_and(|silent| silent + HEALTH_REPORT_AGE_MAX <= waited)
+    crate::format::duration::parse_go(&server.last_contact)
+        .is_some_and(|silent| silent + HEALTH_REPORT_AGE_MAX <= waited)
 }
 
 fn server_names(servers: &[&ServerHealth]) -> String {

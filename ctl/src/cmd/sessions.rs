@@ -1,11 +1,10 @@
 //! `konsulctl sessions`: lists and ends sessions, with their expiry and the locks that they hold.
 
 use crate::{
-    client::ApiRequest,
+    client::{ApiRequest, path::Path},
     context::Context,
     exit::Exit,
     output::{self, Cell},
-    path::Path,
 };
 use anyhow::bail;
 use konsul_api::{

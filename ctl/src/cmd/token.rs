@@ -3,8 +3,8 @@
 use crate::{
     client::ApiRequest,
     context::Context,
-    duration,
     exit::{Exit, usage_error},
+    format::duration,
     output::{self, ApiNameCell},
 };
 use anyhow::anyhow;

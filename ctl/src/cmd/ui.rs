@@ -1,10 +1,12 @@
 //! `konsulctl ui`: the two ways to open the web page in a browser.
 
 use crate::{
-    client::ApiRequest,
+    client::{
+        ApiRequest,
+        server::{self, DEFAULT_HTTP_PORT, ServerAddress},
+    },
     context::Context,
     exit::Exit,
-    server::{self, DEFAULT_HTTP_PORT, ServerAddress},
 };
 use konsul_api::acl::{Mode, ModeResponse};
 use serde::Serialize;

@@ -1,6 +1,9 @@
 //! Writes many keys with few requests. A write can depend on the last change of its key.
 
-use crate::{client::ApiRequest, context::Context, path::Path};
+use crate::{
+    client::{ApiRequest, path::Path},
+    context::Context,
+};
 use anyhow::bail;
 use hyper::StatusCode;
 use konsul_api::batch::{BatchOp, BatchRequest, BatchResponse};

@@ -1,7 +1,7 @@
 //! Reads acknowledged keys back from one server.
 
 use super::{data::ReadConsistency, failover_connection::FailoverConnection};
-use crate::server::ServerAddress;
+use crate::client::server::ServerAddress;
 use anyhow::{Context as _, bail};
 use futures_util::future::try_join_all;
 use std::{

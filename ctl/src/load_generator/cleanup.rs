@@ -5,7 +5,10 @@ use super::{
     closed_loop::{self, RunPlan},
     data::Dataset,
 };
-use crate::{client::ClientError, context::Context, path::Path};
+use crate::{
+    client::{ClientError, path::Path},
+    context::Context,
+};
 use indicatif::ProgressBar;
 
 /// Number of clients that remove keys.

@@ -7,7 +7,7 @@ use super::{
     report::{LatencyRecorder, Report, RunParameters},
     worker::Worker,
 };
-use crate::server::ServerAddress;
+use crate::client::server::ServerAddress;
 use anyhow::{Context as _, bail};
 use konsul_api::{sync::lock, time::millis};
 use std::{

@@ -4,7 +4,7 @@ use super::{
     data::OperationFailure,
     wire::{HttpConnection, Reply},
 };
-use crate::server::ServerAddress;
+use crate::client::server::ServerAddress;
 use anyhow::bail;
 use std::{sync::Arc, time::Duration};
 use tokio::time;

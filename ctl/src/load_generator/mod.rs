@@ -14,11 +14,9 @@ mod wire;
 pub(crate) mod worker;
 
 use crate::{
-    client::{ApiRequest, ClientError},
+    client::{ApiRequest, ClientError, path::Path, server::ServerAddress},
     context::Context,
-    interrupt,
-    path::Path,
-    server::ServerAddress,
+    host::interrupt,
 };
 use acked::AckLog;
 use anyhow::{Context as _, bail};

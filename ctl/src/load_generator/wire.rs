@@ -4,7 +4,7 @@
 //! module knows neither the keys and values nor the measurement.
 
 use super::data::OperationFailure;
-use crate::{bearer, connection::Stream, server::ServerAddress};
+use crate::client::{bearer, connection::Stream, server::ServerAddress};
 use std::{borrow::Cow, io, time::Duration};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -202,7 +202,7 @@ fn parse_number<T: std::str::FromStr>(value: &[u8]) -> Option<T> {
 #[cfg(test)]
 mod tests {
     use super::{HttpConnection, OperationFailure};
-    use crate::server::ServerAddress;
+    use crate::client::server::ServerAddress;
     use std::time::Duration;
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},

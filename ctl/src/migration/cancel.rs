@@ -4,7 +4,10 @@ use super::{
     host::{self, ConsulInstallation, removal, system},
     record::{self, Step},
 };
-use crate::{client::Client, exit::precondition_error, server::ADMIN_SOCKET};
+use crate::{
+    client::{Client, server::ADMIN_SOCKET},
+    exit::precondition_error,
+};
 use anyhow::ensure;
 
 pub(crate) async fn check_preconditions(konsul: &Client) -> anyhow::Result<()> {

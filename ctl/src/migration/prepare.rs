@@ -15,11 +15,11 @@ use crate::{
     context::Context,
     exit::{precondition_error, usage_error},
     file,
+    format::json::str_field,
     import::{
         acl::{AclMirror, DnsTokenByHost},
         transfer::may_filter_lists_silently,
     },
-    json::str_field,
 };
 use anyhow::Context as _;
 use konsul_api::{

@@ -2,11 +2,9 @@
 
 use super::loss::{LossKind, Losses};
 use crate::{
-    checksum::short_hash,
-    client::{self, ApiRequest, Client},
+    client::{self, ApiRequest, Client, path::Path},
     exit::precondition_error,
-    json::str_field,
-    path::Path,
+    format::{checksum::short_hash, json::str_field},
 };
 use anyhow::{Context as _, ensure};
 use hyper::header::HeaderValue;

@@ -4,7 +4,10 @@ use super::{
     message::Message,
     settings::{Receiver, Settings},
 };
-use crate::{child::Child, connection, tls};
+use crate::{
+    client::{connection, tls},
+    host::child::Child,
+};
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};

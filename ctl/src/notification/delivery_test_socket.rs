@@ -2,7 +2,7 @@
 //! messages. A request is one line, and so is the response; both are JSON.
 
 use super::{message::Message, settings::Settings};
-use crate::{backup_conf::CONF_PATH, duration::now_ms, exit::precondition_error, file};
+use crate::{backup_conf::CONF_PATH, exit::precondition_error, file, format::duration::now_ms};
 use anyhow::{Context as _, anyhow};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{

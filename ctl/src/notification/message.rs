@@ -259,7 +259,7 @@ impl Message {
 
     /// Creates a message about no problem.
     pub(super) fn for_delivery_test(cluster: &str, time: u64) -> Self {
-        let host = crate::server::host_name();
+        let host = crate::client::server::host_name();
         let text = format!("{cluster}: a test message of Konsul on {host}; nothing has failed");
         Self { id: format!("test-{host}-{time}"), time, text, failed: vec![], ended: vec![] }
     }

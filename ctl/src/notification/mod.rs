@@ -16,10 +16,10 @@ pub(crate) mod settings;
 
 use crate::{
     backup_conf::{BackupConf, ENV_NOTIFY_TO},
+    client::server::host_name,
     cluster::host_settings,
     context::Context,
-    duration::now_ms,
-    server::host_name,
+    format::duration::now_ms,
 };
 use anyhow::bail;
 use debouncer::{AlertDelays, ProblemDebouncer};

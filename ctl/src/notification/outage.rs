@@ -1,7 +1,7 @@
 //! An outage of the cluster, as this host sees it. The hosts cannot keep a common record then.
 
 use super::message::ProblemEntry;
-use crate::{file::AtomicFile, server::host_name};
+use crate::{client::server::host_name, file::AtomicFile};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, env, fs, path::PathBuf, time::Duration};

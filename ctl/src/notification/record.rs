@@ -6,10 +6,7 @@ use super::{
     message::{Message, ProblemChanges, ProblemEntry},
     resolution::ResolutionEvidence,
 };
-use crate::{
-    client::{ApiRequest, Client},
-    path::Path,
-};
+use crate::client::{ApiRequest, Client, path::Path};
 use anyhow::Context as _;
 use konsul_api::{
     kv::{KvEntry, NOTIFICATIONS_KEY as KEY},

@@ -6,8 +6,8 @@ use crate::{
         BackupConf, ENV_NOTIFY_AFTER as AFTER, ENV_NOTIFY_FORMAT as FORMAT, ENV_NOTIFY_RUNBOOK_HOST as RUNBOOK_HOST,
         ENV_NOTIFY_TO as TO,
     },
-    duration,
     exit::usage_error,
+    format::duration,
 };
 use hyper::Uri;
 use konsul_api::text::hex;

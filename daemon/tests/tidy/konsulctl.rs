@@ -4,30 +4,15 @@ use super::shape::{paths, paths_through_imports};
 use super::{Source, check_floors, line_of, modules_in, words};
 
 /// The modules from the lowest to the highest layer. A module may only use modules of lower layers.
-const FLOORS: [&[&str]; 12] = [
-    &[
-        "checksum",
-        "child",
-        "connection",
-        "difference",
-        "duration",
-        "exit",
-        "hcl",
-        "hint",
-        "journal",
-        "json",
-        "path",
-        "shell",
-        "tls",
-    ],
-    &["backup_conf", "interrupt", "output", "server"],
-    &["file", "global_options"],
-    &["bearer"],
+const FLOORS: [&[&str]; 11] = [
+    &["exit", "format"],
+    &["backup_conf", "host", "output"],
+    &["file"],
     &["client"],
-    &["complete", "context"],
-    &["acl", "cluster", "external_service", "feed", "keys", "precondition", "prompt"],
-    &["apply", "backup", "import", "load_generator", "notification", "waiting"],
-    &["migration"],
+    &["context"],
+    &["acl", "cluster", "external_service", "feed", "keys", "precondition"],
+    &["apply", "backup", "import", "load_generator", "notification"],
+    &["migration", "terminal"],
     &["cmd"],
     &["args"],
     &["main"],

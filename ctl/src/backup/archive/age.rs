@@ -10,9 +10,9 @@ use super::{
 };
 use crate::{
     backup_conf::{BackupConf, ENV_BACKUP_OPTIONS},
-    checksum::short_hash,
     exit::{Exit, ExitError, precondition_error},
     file::ScratchFile,
+    format::checksum::short_hash,
     precondition,
 };
 use anyhow::{Context as _, bail};

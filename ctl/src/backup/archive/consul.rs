@@ -4,8 +4,8 @@
 
 use super::age::ArchiveFile;
 use crate::{
-    checksum::Checksum,
     exit::{Exit, ExitError},
+    format::checksum::Checksum,
 };
 use anyhow::Context as _;
 use serde::Deserialize;

@@ -3,7 +3,7 @@
 //! A second file with checksums would double the requests to a bucket, and earlier versions would not remove it. They ignore this part of
 //! a name.
 
-use crate::checksum::Checksum;
+use crate::format::checksum::Checksum;
 use std::fmt;
 
 /// Enough against accidents. A forger could rename the file anyway.

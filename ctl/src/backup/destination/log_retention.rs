@@ -11,7 +11,7 @@ use crate::{
     backup::archive::{bundle::BundleWriter, daemon::KonsuldRunner},
     backup_conf::{BackupConf, ENV_ARCHIVE_KEEP},
     context::Context,
-    duration::now_ms,
+    format::duration::now_ms,
     output::Output,
 };
 use anyhow::{Context as _, bail};

@@ -3,8 +3,8 @@
 use super::{listing, location::BackupLocation};
 use crate::{
     backup::archive::{age::ArchiveFile, stamp::IntegrityStamp},
-    checksum::Checksum,
     file::{AtomicFile, Destination, ScratchFile, Stream},
+    format::checksum::Checksum,
     output::{Output, StdoutClosed},
 };
 use anyhow::{Context as _, bail};

@@ -7,10 +7,9 @@ use super::{
 };
 use crate::{
     backup::archive::{age::ArchiveFile, stamp::IntegrityStamp},
-    checksum::Checksum,
     context::Context,
-    duration::now_ms,
     exit::{Exit, ExitError},
+    format::{checksum::Checksum, duration::now_ms},
 };
 use anyhow::Context as _;
 use flate2::read::GzDecoder;

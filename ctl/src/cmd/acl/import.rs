@@ -1,13 +1,13 @@
 //! `konsulctl acl import`.
 
 use crate::{
+    client::server::ServerAddress,
     context::Context,
     exit::Exit,
     import::{
         acl::{self, ImportSummary},
         transfer,
     },
-    server::ServerAddress,
 };
 
 /// `konsulctl acl import`.

@@ -9,11 +9,10 @@ mod token;
 
 use crate::{
     acl::{ANONYMOUS_POLICY, ANONYMOUS_TOKEN_ID},
-    client::{ApiRequest, Client},
+    client::{ApiRequest, Client, path::Path},
     context::Context,
     exit::{Exit, usage_error},
     output::{self, yes_no},
-    path::Path,
 };
 use hyper::header::HeaderValue;
 use konsul_api::acl::{

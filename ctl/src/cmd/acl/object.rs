@@ -6,7 +6,7 @@ use crate::{
     context::Context,
     exit::{Exit, usage_error},
     file,
-    json::str_field,
+    format::json::str_field,
     output::{self, Cell},
 };
 use serde_json::Value;

@@ -6,8 +6,8 @@ use crate::{
     client::{ApiRequest, Client},
     context::Context,
     exit::Exit,
-    file, hcl,
-    json::str_field,
+    file,
+    format::{hcl, json::str_field},
 };
 use serde_json::{Value, json};
 

@@ -2,13 +2,12 @@
 
 use crate::{
     acl::ANONYMOUS_TOKEN_ID,
-    client::ApiRequest,
+    client::{ApiRequest, path::Path},
     cluster::silent_agents,
     context::Context,
-    duration::now_ms,
     exit::{Exit, ExitError},
+    format::duration::now_ms,
     output,
-    path::Path,
 };
 use konsul_api::{
     acl::{PermissionDenial, Token},

@@ -2,12 +2,12 @@
 
 use super::policy;
 use crate::{
-    client::ApiRequest,
+    client::{ApiRequest, path::Path},
     context::Context,
-    duration,
     exit::{Exit, usage_error},
-    file, output,
-    path::Path,
+    file,
+    format::duration,
+    output,
 };
 use konsul_api::acl::{PolicyOrRoleLink, ServiceIdentity, Token};
 use serde_json::json;

@@ -15,7 +15,7 @@ use crate::{
     context::Context,
     exit::{Exit, ExitError, precondition_error, usage_error},
     output::{StdoutClosed, count_with_noun},
-    prompt,
+    terminal::prompt,
 };
 use anyhow::{Context as _, bail};
 use konsul_api::{number::to_u64, text};

@@ -7,8 +7,8 @@ use crate::{
         plan::ApplyStep,
     },
     context::Context,
-    difference::{diff_lines, escape_line},
     keys::display::{describe_writer, format_time},
+    output::difference::{diff_lines, escape_line},
 };
 use konsul_api::{
     history::{ChangeKind, KeyChange},

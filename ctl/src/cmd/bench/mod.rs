@@ -5,8 +5,8 @@ mod check;
 use crate::{
     cluster::leaderless,
     context::Context,
-    duration,
     exit::Exit,
+    format::duration,
     load_generator::{
         BulkOptions, CommonOptions, DiscoveryLoadOptions, KvLoadOptions, WatchOptions, acked::AckLog,
         bulk_load::BulkMethod, data::ReadConsistency, parse_url_safe_key, put_unique_keys, report::Report,

@@ -2,11 +2,11 @@
 
 use super::{WatchFlag, decode_or_default, output_summary, status_cell};
 use crate::{
+    client::path::Path,
     context::Context,
     exit::Exit,
     feed::OptionalBody,
     output::{self, ApiNameCell},
-    path::Path,
 };
 use clap::ValueEnum;
 use konsul_api::catalog::Check;

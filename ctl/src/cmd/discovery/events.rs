@@ -1,7 +1,13 @@
 //! `konsulctl events`: events that clients send to each other.
 
 use super::{WatchFlag, decode_or_default};
-use crate::{client::ApiRequest, context::Context, exit::Exit, feed::OptionalBody, output, path::Path};
+use crate::{
+    client::{ApiRequest, path::Path},
+    context::Context,
+    exit::Exit,
+    feed::OptionalBody,
+    output,
+};
 use konsul_api::{event::Event, text};
 
 /// `konsulctl events`.

@@ -1,14 +1,14 @@
 //! `konsulctl services import`.
 
 use crate::{
+    client::server::ServerAddress,
     context::Context,
     exit::Exit,
+    host::interrupt,
     import::{
         discovery::{ImportSummary, Importer},
         transfer,
     },
-    interrupt,
-    server::ServerAddress,
 };
 
 /// `konsulctl services import`.

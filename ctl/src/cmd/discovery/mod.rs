@@ -11,12 +11,12 @@ pub(super) use checks::StatusFilter;
 pub(super) use services::instances_path;
 
 use crate::{
+    client::path::Path,
     context::Context,
     exit::Exit,
     feed::{ChangeFeed, OptionalBody, decode_or_default},
-    interrupt,
+    host::interrupt,
     output::{self, Cell},
-    path::Path,
 };
 use konsul_api::catalog::Check;
 use serde::de::IgnoredAny;

@@ -2,12 +2,11 @@
 
 use super::{WatchFlag, checks, decode_or_default, format_address, status_cell, worst_failing_check};
 use crate::{
-    client::ApiRequest,
+    client::{ApiRequest, path::Path},
     context::Context,
     exit::Exit,
     feed::OptionalBody,
     output::{self, ApiNameCell, Cell},
-    path::Path,
 };
 use anyhow::anyhow;
 use konsul_api::catalog::{Check, Node, NodeOverview, NodeServices, Service};

@@ -2,12 +2,11 @@
 
 use super::import::{self, ImportArgs};
 use crate::{
-    client::{ApiRequest, ApiResponse},
+    client::{ApiRequest, ApiResponse, path::Path},
     context::Context,
     exit::{Exit, usage_error},
     external_service::ExternalService,
     file,
-    path::Path,
 };
 use konsul_api::{agent::AgentService, headers};
 use serde_json::{Value, json};

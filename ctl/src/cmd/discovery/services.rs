@@ -5,11 +5,11 @@ use super::{
     WatchFlag, decode_or_default, failing_count_cell, format_address, output_summary, status_cell, worst_failing_check,
 };
 use crate::{
+    client::path::Path,
     context::Context,
     exit::Exit,
     feed::OptionalBody,
     output::{self, Cell},
-    path::Path,
 };
 use anyhow::bail;
 use konsul_api::catalog::{Instance, STANDBY_MARK, ServiceOverview};

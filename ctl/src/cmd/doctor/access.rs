@@ -2,7 +2,10 @@
 
 use super::finding::{Finding, ok, problem, unknown, warning};
 use super::settings::DaemonSettings;
-use crate::{client::ApiRequest, context::Context, server::ServerAddress};
+use crate::{
+    client::{ApiRequest, server::ServerAddress},
+    context::Context,
+};
 use hyper::header::HeaderValue;
 use konsul_api::acl::{AdminAccess, Mode, ModeResponse, PermissionDenial};
 use konsul_api::join_token::{JoinTokenInfo, JoinTokenState};

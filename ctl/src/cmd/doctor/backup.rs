@@ -14,7 +14,7 @@ use crate::{
     backup_conf::{BackupConf, CONF_PATH, ENV_BACKUP_OWN_COPY, FileAccess},
     cmd::snapshot::find_mistakes,
     context::Context,
-    duration::now_ms,
+    format::duration::now_ms,
     output,
 };
 use konsul_api::{

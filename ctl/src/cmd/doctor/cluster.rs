@@ -6,10 +6,9 @@ use super::{
     settings::{DaemonSettings, installed_version},
 };
 use crate::{
-    client::{ApiRequest, Client, ClientError},
+    client::{ApiRequest, Client, ClientError, server},
     cluster::leaderless,
     context::Context,
-    server,
 };
 use konsul_api::{
     cluster::{ClusterStatus, Role},

@@ -1,7 +1,7 @@
 //! Asks the node which files with services and checks it could not use. Only the node knows, because it reads them as its own user.
 
 use super::finding::{Finding, problem};
-use crate::{context::Context, path::Path};
+use crate::{client::path::Path, context::Context};
 use konsul_api::catalog::{Check, DEFINITION_ERRORS_CHECK_ID};
 use konsul_api::problems::Problems;
 use std::collections::BTreeMap;

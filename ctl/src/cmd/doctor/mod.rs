@@ -15,7 +15,7 @@ mod net;
 mod notifications;
 mod settings;
 
-use crate::{backup_conf::BackupConf, context::Context, duration::now_ms, exit::Exit, output};
+use crate::{backup_conf::BackupConf, context::Context, exit::Exit, format::duration::now_ms, output};
 use agent::DetectedNode;
 use finding::{Finding, FindingLevel};
 use host::DaemonProcess;

@@ -3,7 +3,7 @@
 use super::finding::{Finding, ok, problem, warning};
 use crate::{
     context::Context,
-    duration::now_ms,
+    format::duration::now_ms,
     notification::{NotifierStatus, notifier_status},
     output::{self, count_with_noun},
 };

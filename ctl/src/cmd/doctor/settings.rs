@@ -1,7 +1,7 @@
 //! The daemon's configuration. The doctor reads it from the daemon's binary, because only that binary knows the keys.
 
 use super::finding::{Finding, ok, problem};
-use crate::{backup::archive::daemon::KonsuldRunner, server::ADMIN_SOCKET};
+use crate::{backup::archive::daemon::KonsuldRunner, client::server::ADMIN_SOCKET};
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},

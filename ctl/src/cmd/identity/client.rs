@@ -1,11 +1,10 @@
 //! `konsulctl client`: applications that receive signed tokens of a tenant.
 
 use crate::{
-    client::ApiRequest,
+    client::{ApiRequest, path::Path},
     context::Context,
     exit::{Exit, usage_error},
     output,
-    path::Path,
 };
 use konsul_api::identity::{DeleteResponse, Tenant, TenantClient, TenantClientRequest};
 

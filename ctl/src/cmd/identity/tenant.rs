@@ -1,6 +1,12 @@
 //! `konsulctl tenant`: issuers of signed tokens.
 
-use crate::{client::ApiRequest, context::Context, duration, exit::Exit, output, path::Path};
+use crate::{
+    client::{ApiRequest, path::Path},
+    context::Context,
+    exit::Exit,
+    format::duration,
+    output,
+};
 use konsul_api::identity::{DeleteResponse, KeyRotationRequest, KeyStage, Tenant, TenantRequest};
 use std::time::Duration;
 

@@ -5,13 +5,13 @@ use super::{
     key::{Key, note_if_not_normalized},
 };
 use crate::{
+    client::path::Path,
     context::Context,
     exit::Exit,
     file::{AtomicFile, Destination, Stream},
     import::transfer::may_filter_lists_silently,
     keys::entries::{ExportedEntry, JsonObjectReader},
     output::Output,
-    path::Path,
 };
 use anyhow::{Context as _, bail};
 use indicatif::ProgressBar;

@@ -2,10 +2,9 @@
 
 use super::{history::no_history_message, key::Key};
 use crate::{
-    client::ApiRequest,
+    client::{ApiRequest, path::Path},
     context::Context,
     exit::{Exit, usage_error},
-    path::Path,
 };
 use anyhow::{bail, ensure};
 use konsul_api::history::History;

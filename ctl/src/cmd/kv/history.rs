@@ -2,12 +2,12 @@
 
 use super::key::Key;
 use crate::{
+    client::path::Path,
     context::Context,
-    duration::now_ms,
     exit::Exit,
+    format::duration::now_ms,
     keys::display::{describe_writer, format_time, value_as_table_cell},
     output::{self, ApiNameCell},
-    path::Path,
 };
 use konsul_api::{
     history::{History, KeyChange},
@@ -31,7 +31,7 @@ pub(crate) struct HistoryArgs {
     #[arg(long)]
     recurse: bool,
     /// Only changes that are younger than this
-    #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse_with_days)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::format::duration::parse_with_days)]
     since: Option<Duration>,
     /// Maximum number of changes, beginning with the newest
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u16).range(1..=1000))]

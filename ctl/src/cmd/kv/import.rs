@@ -4,8 +4,8 @@ use crate::{
     context::Context,
     exit::{Exit, usage_error},
     file::display_name,
+    host::interrupt,
     import::kv::{EntryReader, Options, progress_file::ProgressFile, send_all},
-    interrupt,
     keys::writes::split_into_batches,
 };
 use anyhow::Context as _;
@@ -39,7 +39,7 @@ pub(crate) struct ImportArgs {
     #[arg(long)]
     resume: bool,
     /// How long to retry a batch while the cluster has no leader or cannot be reached
-    #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = crate::duration::parse)]
+    #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = crate::format::duration::parse)]
     retry: Duration,
 }
 

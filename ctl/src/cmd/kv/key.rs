@@ -1,6 +1,6 @@
 //! Keys: how the command line names them, and how they are printed.
 
-use crate::{context::Context, exit::usage_error, path};
+use crate::{client::path, context::Context, exit::usage_error};
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use konsul_api::text;
 use std::{fmt, os::unix::ffi::OsStringExt as _};

@@ -8,13 +8,13 @@ use super::{
     key::{Key, note_if_not_normalized},
 };
 use crate::{
+    client::path::Path,
     context::Context,
     exit::Exit,
     keys::{
         display::escape_if_terminal,
         entries::{ExportedEntry, JsonObjectReader},
     },
-    path::Path,
 };
 use anyhow::Context as _;
 use konsul_api::text;

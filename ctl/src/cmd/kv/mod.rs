@@ -11,13 +11,12 @@ mod undoable;
 mod watch;
 
 use crate::{
-    client::{ApiRequest, ApiResponse},
+    client::{ApiRequest, ApiResponse, path::Path},
     context::Context,
     exit::{Exit, usage_error},
     file,
     keys::display::{escape_if_terminal, value_as_table_cell},
     output,
-    path::Path,
 };
 use anyhow::{Context as _, bail};
 use bytes::Bytes;

@@ -8,16 +8,15 @@ use super::{
     key::Key,
 };
 use crate::{
+    client::path::Path,
     context::Context,
-    difference::diff_lines,
     exit::Exit,
     keys::{
         display::{describe_writer, format_time},
         writes::{BATCH_WRITES_MAX, KeyWrite, send, split_into_batches},
     },
-    output::count_with_noun,
-    path::Path,
-    prompt,
+    output::{count_with_noun, difference::diff_lines},
+    terminal::prompt,
 };
 use anyhow::{Context as _, bail};
 use konsul_api::{

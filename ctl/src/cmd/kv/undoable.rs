@@ -2,11 +2,10 @@
 
 use super::{forget::fetch_newest_change, key::Key};
 use crate::{
-    client::{ApiRequest, ClientError},
+    client::{ApiRequest, ClientError, path::Path},
     context::Context,
     keys::writes::no_undo_reason,
-    path::Path,
-    prompt,
+    terminal::prompt,
 };
 use anyhow::bail;
 use hyper::StatusCode;

@@ -8,14 +8,13 @@ use super::{
     key::{Key, note_if_not_normalized},
 };
 use crate::{
-    client::is_transient,
+    client::{is_transient, path::Path},
     context::Context,
     exit::Exit,
     feed::{self, BLOCKING_WAIT, RETRY_DELAY_MIN, decode_or_default},
-    interrupt,
+    host::interrupt,
     keys::display::{escape_if_terminal, value_as_table_cell},
     output::ApiNameCell,
-    path::Path,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::{kv::KvEntry, text};

@@ -1,8 +1,8 @@
 //! The command that runs while the lock is held.
 
 use crate::{
-    child::{Child, ChildOutcome},
     exit::child_exit_code,
+    host::child::{Child, ChildOutcome},
 };
 use anyhow::Context as _;
 use rustix::{

@@ -9,12 +9,11 @@ mod session;
 mod unit_status;
 
 use crate::{
-    child::ChildOutcome,
     client::is_transient,
     context::Context,
-    duration,
     exit::{Exit, ExitError, precondition_error, usage_error},
-    interrupt::StopSignals,
+    format::duration,
+    host::{child::ChildOutcome, interrupt::StopSignals},
 };
 use period::Schedule;
 use session::{AcquiredLock, Acquisition, Session};

@@ -3,7 +3,7 @@
 //! A period lasts from one time in the timer's calendar to the next, so random delays do not matter. The value of the locked key records the
 //! last run. It is written together with the lock, before the command starts.
 
-use crate::{duration::now_ms, exit::usage_error, server::host_name};
+use crate::{client::server::host_name, exit::usage_error, format::duration::now_ms};
 use anyhow::{Context as _, ensure};
 use chrono::NaiveDateTime;
 use konsul_api::time::{parse_rfc3339, rfc3339};

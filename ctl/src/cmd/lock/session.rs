@@ -5,11 +5,9 @@ use super::{
     unit_status,
 };
 use crate::{
-    client::{ApiRequest, Client, ClientError, is_transient},
+    client::{ApiRequest, Client, ClientError, is_transient, path::Path, server::host_name},
     context::Context,
     feed::{self, decode_or_default},
-    path::Path,
-    server::host_name,
 };
 use anyhow::{Context as _, bail};
 use hyper::StatusCode;

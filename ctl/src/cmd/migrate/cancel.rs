@@ -11,7 +11,7 @@ use crate::{
             system::{self, systemctl},
         },
     },
-    prompt,
+    terminal::prompt,
 };
 use anyhow::ensure;
 use serde_json::json;

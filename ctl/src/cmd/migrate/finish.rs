@@ -7,7 +7,7 @@ use crate::{
         finish::{FinishResponses, request_finish_phase, require_server},
         record::{self, ConsulDependents, FinishPhase, MigrationState, PROTOCOL_VERSION, Step, StoredMigrationState},
     },
-    prompt,
+    terminal::prompt,
 };
 use anyhow::ensure;
 use serde_json::json;

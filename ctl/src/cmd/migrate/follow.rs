@@ -4,12 +4,12 @@ use crate::{
     client::ApiRequest,
     context::Context,
     exit::{Exit, precondition_error},
-    journal,
     migration::{
         cluster::LiveCluster,
         host::{self, ConsulInstallation, LiveHostEffects},
         protocol, record,
     },
+    output::journal,
 };
 use serde_json::json;
 

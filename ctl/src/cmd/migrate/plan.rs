@@ -1,7 +1,10 @@
 //! `konsulctl migrate plan`: shows what `prepare` finds on this host, and what `switch` finds in Consul's cluster.
 
 use crate::{
-    client::Client,
+    client::{
+        Client,
+        server::{self, ServerAddress},
+    },
     context::Context,
     exit::{Exit, is_precondition_error},
     import::transfer,
@@ -16,7 +19,6 @@ use crate::{
         loss::LossKind,
     },
     output::count_with_noun,
-    server::{self, ServerAddress},
 };
 use konsul_api::number::to_u64;
 use rustix::process::geteuid;

@@ -1,7 +1,7 @@
 //! `konsulctl migrate prepare`: sets up Konsul beside Consul on this host. It can be repeated until the switch.
 
 use crate::{
-    bearer,
+    client::bearer,
     context::Context,
     exit::{Exit, precondition_error, usage_error},
     migration::{
@@ -19,7 +19,7 @@ use crate::{
         protocol,
         record::{self, Step, StoredMigrationState},
     },
-    prompt::read_token,
+    terminal::prompt::read_token,
 };
 use hyper::header::HeaderValue;
 use konsul_api::{join_token::JoinRole, token::Token};

@@ -2,7 +2,7 @@
 
 use super::status::server_installation;
 use crate::{
-    bearer,
+    client::bearer,
     context::Context,
     exit::{Exit, ExitError, precondition_error},
     import::discovery::mirror,

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     context::Context,
     exit::{Exit, precondition_error},
-    prompt,
+    terminal::prompt,
 };
 use konsul_api::recover::{RecoverPlan, RecoverResponse};
 use std::path::PathBuf;

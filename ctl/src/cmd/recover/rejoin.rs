@@ -4,7 +4,7 @@ use super::{
     node::LocalNodeArgs,
     service::{ServiceControlArgs, check_recovery_needed},
 };
-use crate::{context::Context, exit::Exit, output::count_with_noun, prompt::read_token};
+use crate::{context::Context, exit::Exit, output::count_with_noun, terminal::prompt::read_token};
 use konsul_api::{recover::DiscardedWrites, token::Token};
 use std::path::PathBuf;
 

@@ -4,7 +4,7 @@ use crate::{
     cluster::fetch_health,
     context::Context,
     exit::{Exit, ExitError, precondition_error},
-    interrupt::StopSignals,
+    host::interrupt::StopSignals,
     output::Output,
 };
 use std::{

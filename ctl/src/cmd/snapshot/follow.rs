@@ -11,8 +11,8 @@ use crate::{
     },
     cmd::konsuld::KonsuldArgs,
     context::Context,
-    duration,
     exit::Exit,
+    format::duration,
 };
 use std::time::Duration;
 

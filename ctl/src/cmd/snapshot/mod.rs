@@ -27,7 +27,7 @@ use crate::{
     },
     context::Context,
     exit::Exit,
-    journal,
+    output::journal,
 };
 use konsul_api::archive::BackupOperation;
 use options::DecryptionKeyArgs;

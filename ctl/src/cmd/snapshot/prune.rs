@@ -15,7 +15,8 @@ use crate::{
     },
     context::Context,
     exit::{Exit, precondition_error, usage_error},
-    output, prompt,
+    output,
+    terminal::prompt,
 };
 use konsul_api::{archive::BackupOperation, cluster::ClusterStatus};
 

@@ -7,8 +7,8 @@ use crate::{
     client::ApiRequest,
     cluster::host_settings::{self, BACKUP_PATH},
     context::Context,
-    duration::now_ms,
     exit::Exit,
+    format::duration::now_ms,
     output,
 };
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};

@@ -17,10 +17,12 @@ use crate::{
         point_in_time::RestoreSource,
         restore::{RestoreOptions, RestoredArchive, replace_state, send, send_full_archive},
     },
+    client::path,
     cmd::konsuld::KonsuldArgs,
     context::Context,
     exit::{Exit, usage_error},
-    path, prompt, shell,
+    format::shell,
+    terminal::prompt,
 };
 use konsul_api::archive::{AclRestoreResponse, OfflineRestoreResponse};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Describes what a restore does: how old its state is, what it replaces, and what it keeps. The dry run, the prompt and the result use the
 //! same lines.
 
-use crate::{duration::now_ms, output};
+use crate::{format::duration::now_ms, output};
 use konsul_api::archive::{AclDifference, ArchiveInfo, RestoreResponse};
 
 /// Maximum number of policies, roles and tokens that are named.

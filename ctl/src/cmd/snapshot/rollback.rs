@@ -22,8 +22,8 @@ use crate::{
     cluster::silent_agents,
     cmd::{compare, konsuld::KonsuldArgs},
     context::Context,
-    duration::now_ms,
     exit::{Exit, ExitError, precondition_error, usage_error},
+    format::duration::now_ms,
     precondition,
 };
 use anyhow::anyhow;

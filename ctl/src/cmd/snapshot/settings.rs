@@ -6,8 +6,8 @@ use crate::{
         BackupConf, ENV_ARCHIVE_KEEP, ENV_ARCHIVE_OPTIONS, ENV_BACKUP_KEEP, ENV_BACKUP_OPTIONS, ENV_BACKUP_OWN_COPY,
         ENV_BACKUP_TO, ENV_VERIFY_OPTIONS, FileAccess,
     },
-    global_options::GlobalArgs,
     notification,
+    terminal::global_options::GlobalArgs,
 };
 use clap::{Args as _, Subcommand as _, error::ErrorKind};
 use std::path::Path;

@@ -11,8 +11,8 @@ use crate::{
     },
     context::Context,
     exit::Exit,
+    format::shell,
     output::{self, Cell},
-    shell,
 };
 use indicatif::HumanBytes;
 use konsul_api::{archive::ArchiveInfo, time::rfc3339};

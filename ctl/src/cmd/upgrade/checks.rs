@@ -5,7 +5,7 @@ use super::{
     nodes::{Node, NodeQueryRunner},
     ssh_runner::{self, SshRunner},
 };
-use crate::{duration::now_ms, exit::precondition_error, precondition};
+use crate::{exit::precondition_error, format::duration::now_ms, precondition};
 use anyhow::Context as _;
 use konsul_api::{
     archive::BackupStatus,

@@ -5,8 +5,8 @@ use super::{
     ssh_runner,
 };
 use crate::{
-    checksum::Checksum,
     exit::{precondition_error, usage_error},
+    format::checksum::Checksum,
     output::Output,
     precondition,
 };

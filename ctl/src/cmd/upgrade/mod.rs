@@ -10,11 +10,10 @@ mod run;
 mod ssh_runner;
 
 use crate::{
-    client::ApiRequest,
+    client::{ApiRequest, path::Path},
     context::Context,
     exit::Exit,
     output::{self, yes_no},
-    path::Path,
 };
 use agents::AgentVersions;
 use konsul_api::upgrade::{FinalizeResponse, UpgradeMember, UpgradeStatus};

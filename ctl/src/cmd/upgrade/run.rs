@@ -11,10 +11,10 @@ use super::{
 };
 use crate::{
     context::Context,
-    duration,
     exit::{Exit, ExitError},
-    interrupt::StopSignals,
-    prompt,
+    format::duration,
+    host::interrupt::StopSignals,
+    terminal::prompt,
 };
 use konsul_api::cluster::ClusterStatus;
 use serde::Serialize;

@@ -1,6 +1,6 @@
 //! Runs commands as root on the hosts of nodes, over SSH.
 
-use crate::{exit::precondition_error, precondition, shell::quoted};
+use crate::{exit::precondition_error, format::shell::quoted, precondition};
 use anyhow::Context as _;
 use std::{
     ffi::OsString,

@@ -1,10 +1,12 @@
 //! Runs the command that handles a state.
 
 use crate::{
-    child::{Child, ChildOutcome},
     exit::child_exit_code,
     feed::OptionalBody,
-    interrupt::StopSignals,
+    host::{
+        child::{Child, ChildOutcome},
+        interrupt::StopSignals,
+    },
 };
 use anyhow::Context as _;
 use rustix::process::{Signal, kill_process};

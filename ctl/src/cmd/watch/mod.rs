@@ -11,12 +11,12 @@ mod turn;
 
 use super::discovery;
 use crate::{
+    client::path::Path,
     context::Context,
-    duration,
     exit::{Exit, usage_error},
     feed::{ChangeFeed, OptionalBody, decode_or_default},
-    interrupt::StopSignals,
-    path::Path,
+    format::duration,
+    host::interrupt::StopSignals,
 };
 use anyhow::Context as _;
 use files::{DirectoryArgs, FileUpdater};

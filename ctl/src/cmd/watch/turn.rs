@@ -4,11 +4,10 @@
 //! because the change would break the next instance, too.
 
 use crate::{
-    client::{ApiRequest, is_transient},
+    client::{ApiRequest, is_transient, path::Path},
     context::Context,
-    duration,
     feed::{RETRY_DELAY_MIN, back_off},
-    path::Path,
+    format::duration,
 };
 use anyhow::Context as _;
 use konsul_api::{

@@ -3,8 +3,10 @@
 use super::inventory::AclInventory;
 use crate::{
     acl::ANONYMOUS_TOKEN_ID,
-    hcl::{self, field_text},
-    json::{array_field, str_field},
+    format::{
+        hcl::{self, field_text},
+        json::{array_field, str_field},
+    },
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,10 +7,12 @@ use super::{
 use crate::{
     acl::ANONYMOUS_TOKEN_ID,
     client::{Client, ClientError},
-    duration::now_ms,
-    hcl,
+    format::{
+        duration::now_ms,
+        hcl,
+        json::{array_field, str_field},
+    },
     import::transfer::{DryRunItem, PlanItem},
-    json::{array_field, str_field},
 };
 use serde_json::Value;
 

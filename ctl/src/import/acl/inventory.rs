@@ -8,8 +8,8 @@ use crate::{
     acl::{ANONYMOUS_TOKEN_ID, AUTH_METHOD_KIND, AclObjectKind, BINDING_RULE_KIND, POLICY_KIND, ROLE_KIND},
     client::{ApiRequest, Client},
     exit::precondition_error,
+    format::json::{array_field, str_field},
     import::transfer::Datacenters,
-    json::{array_field, str_field},
 };
 use hyper::{StatusCode, header::HeaderValue};
 use konsul_api::acl::{ModeResponse, PermissionCheck};

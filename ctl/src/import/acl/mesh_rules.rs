@@ -2,7 +2,7 @@
 //!
 //! They decide nothing in Konsul, whose state machine refuses them. So they move as comments, and become rules again on the way back.
 
-use crate::hcl;
+use crate::format::hcl;
 
 const MESH_RULE_KINDS: [&str; 2] = ["identity", "identity_prefix"];
 const COMMENT_PREFIX: &str = "# Only in Consul: ";

@@ -12,10 +12,12 @@ use crate::{
     acl::{ANONYMOUS_TOKEN_ID, AclObjectKind},
     client::{ApiRequest, Client},
     context::Context,
-    duration::now_ms,
     exit::precondition_error,
+    format::{
+        duration::now_ms,
+        json::{select_fields, str_field},
+    },
     import::transfer::{self, OmissionReport, PlanItem},
-    json::{select_fields, str_field},
 };
 use konsul_api::acl::{Mode, ModeRequest, ModeResponse};
 use serde_json::Value;

@@ -17,7 +17,11 @@ pub(crate) use inventory::read_default_token;
 pub(crate) use mirror::AclMirror;
 
 use super::transfer::{self, OmissionReport, PlanItem};
-use crate::{client::Client, context::Context, duration::now_ms, json::str_field};
+use crate::{
+    client::Client,
+    context::Context,
+    format::{duration::now_ms, json::str_field},
+};
 use anyhow::Context as _;
 use inventory::{AclInventory, DestinationState};
 use plan::{AclObject, ObjectType, Plan};

@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{
     acl::{ANONYMOUS_POLICY, ANONYMOUS_TOKEN_ID},
+    format::json::{array_field, select_fields, str_field, unknown_fields, without_empty_fields},
     import::transfer::{ImportDecision, MANAGEMENT_POLICY_ID, PlanItem},
-    json::{array_field, select_fields, str_field, unknown_fields, without_empty_fields},
 };
 use konsul_api::time::parse_rfc3339;
 use serde_json::{Value, json};

@@ -6,9 +6,8 @@ use super::{
 };
 use crate::{
     acl::{AUTH_METHOD_KIND, BINDING_RULE_KIND, POLICY_KIND, ROLE_KIND},
-    client::ApiRequest,
+    client::{ApiRequest, path::Path},
     context::Context,
-    path::Path,
 };
 
 /// Returns the request that creates the object, or replaces the one of the same name.

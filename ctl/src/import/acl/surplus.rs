@@ -6,8 +6,8 @@ use super::{
 };
 use crate::{
     acl::{ANONYMOUS_TOKEN_ID, AUTH_METHOD_KIND, AclObjectKind, BINDING_RULE_KIND, POLICY_KIND, ROLE_KIND},
+    format::json::str_field,
     import::transfer::MANAGEMENT_POLICY_ID,
-    json::str_field,
 };
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

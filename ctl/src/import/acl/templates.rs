@@ -1,9 +1,11 @@
 //! Turns the templated policies of Consul 1.17 and newer into plain policies, with the rules that Consul renders for them.
 
 use crate::{
-    checksum::short_hash,
     client::{ApiRequest, Client},
-    json::{array_field, str_field, unknown_fields, without_empty_fields},
+    format::{
+        checksum::short_hash,
+        json::{array_field, str_field, unknown_fields, without_empty_fields},
+    },
 };
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -13,8 +13,8 @@ use super::{
     templates::{RenderedTemplate, TEMPLATES_FIELD, policy_name, rule_without_template, templated_rule},
 };
 use crate::{
+    format::json::{array_field, select_fields, str_field, unknown_fields, without_empty_fields},
     import::transfer::{ImportDecision, MANAGEMENT_POLICY_ID, PlanItem},
-    json::{array_field, select_fields, str_field, unknown_fields, without_empty_fields},
 };
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

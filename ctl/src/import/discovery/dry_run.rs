@@ -7,8 +7,8 @@ use super::{
 };
 use crate::{
     client::Client,
+    format::json::{str_field, without_empty_fields},
     import::transfer::{DryRunItem, ImportDecision, PlanItem},
-    json::{str_field, without_empty_fields},
 };
 use serde_json::Value;
 

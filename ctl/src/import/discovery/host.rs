@@ -1,9 +1,8 @@
 //! A host of a catalog with its services and checks, and the requests that copy it.
 
 use crate::{
-    client::{ApiRequest, Client},
-    json::str_field,
-    path::Path,
+    client::{ApiRequest, Client, path::Path},
+    format::json::str_field,
 };
 use konsul_api::catalog::IMPORTED_FROM_META_KEY;
 use serde::de::DeserializeOwned;

@@ -2,10 +2,9 @@
 
 use super::host::{self, CatalogHost, NodesByName, SERVER_SERVICE_NAME};
 use crate::{
-    client::{ApiRequest, Client},
+    client::{ApiRequest, Client, path::Path},
+    format::json::str_field,
     import::transfer::{Datacenters, may_filter_lists_silently},
-    json::str_field,
-    path::Path,
 };
 use anyhow::bail;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::{
     client::{ApiRequest, Client},
+    format::json::{str_field, without_empty_fields},
     import::transfer::{self, Datacenters, OmissionReport, PlanItem},
-    json::{str_field, without_empty_fields},
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

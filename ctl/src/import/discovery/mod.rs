@@ -18,7 +18,7 @@ use crate::{
     client::{ApiRequest, Client, ClientError},
     context::Context,
     exit::{Exit, usage_error},
-    json::str_field,
+    format::json::str_field,
 };
 use anyhow::{Context as _, bail};
 use host::{CatalogHost, NodesByName, is_imported};

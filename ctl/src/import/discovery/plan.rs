@@ -5,8 +5,8 @@ use super::{
     inventory::CatalogInventory,
 };
 use crate::{
+    format::json::{array_field, str_field, without_empty_fields},
     import::transfer::{ImportDecision, PlanItem},
-    json::{array_field, str_field, without_empty_fields},
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,8 +2,8 @@
 
 use super::{host::CatalogHost, plan::is_same_query};
 use crate::{
+    format::json::{array_field, str_field, unknown_fields_message, unknown_row_fields, without_empty_fields},
     import::transfer::OmissionReport,
-    json::{array_field, str_field, unknown_fields_message, unknown_row_fields, without_empty_fields},
 };
 use serde_json::{Value, json};
 

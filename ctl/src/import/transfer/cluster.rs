@@ -2,11 +2,12 @@
 
 use super::MANAGEMENT_POLICY_ID;
 use crate::{
-    bearer,
-    client::{ApiRequest, Client},
+    client::{
+        ApiRequest, Client, bearer,
+        server::{AddressOrigin, ServerAddress},
+    },
     context::Context,
-    json::{array_field, str_field},
-    server::{AddressOrigin, ServerAddress},
+    format::json::{array_field, str_field},
 };
 use anyhow::Context as _;
 use serde_json::Value;

@@ -11,9 +11,8 @@ use super::{
     tokens::{AclLists, ImitatedClient},
 };
 use crate::{
-    client::{ApiRequest, Client},
-    json::{array_field, str_field},
-    path::Path,
+    client::{ApiRequest, Client, path::Path},
+    format::json::{array_field, str_field},
 };
 use hyper::StatusCode;
 use serde_json::Value;

@@ -6,10 +6,12 @@ use super::{
     tokens::{ImitatedClient, Permission},
 };
 use crate::{
-    connection::{self, ConnectionTask, Stream},
-    json::str_field,
-    path::Path,
-    tls,
+    client::{
+        connection::{self, ConnectionTask, Stream},
+        path::Path,
+        tls,
+    },
+    format::json::str_field,
 };
 use anyhow::ensure;
 use bytes::Bytes;

@@ -8,10 +8,12 @@ use super::{
 };
 use crate::{
     acl::ANONYMOUS_TOKEN_ID,
-    client::Client,
+    client::{
+        Client,
+        path::{Path, normalized_key},
+    },
+    format::json::str_field,
     import::acl::read_default_token,
-    json::str_field,
-    path::{Path, normalized_key},
 };
 use hickory_proto::rr::RecordType;
 use serde_json::Value;

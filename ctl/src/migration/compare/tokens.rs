@@ -2,8 +2,10 @@
 
 use crate::{
     client::Client,
-    hcl,
-    json::{array_field, str_field},
+    format::{
+        hcl,
+        json::{array_field, str_field},
+    },
 };
 use serde::Serialize;
 use serde_json::Value;

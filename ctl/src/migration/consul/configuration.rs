@@ -4,7 +4,7 @@ use super::process;
 use crate::{
     exit::usage_error,
     file,
-    hcl::{self, Fields, Format, Value},
+    format::hcl::{self, Fields, Format, Value},
 };
 use anyhow::anyhow;
 use std::{

@@ -8,8 +8,10 @@ use super::{
     },
 };
 use crate::{
-    duration,
-    hcl::{Fields, Value, field_text, find_field},
+    format::{
+        duration,
+        hcl::{Fields, Value, field_text, find_field},
+    },
     migration::loss::LossKind,
 };
 use serde_json::{Value as Json, json};
@@ -251,7 +253,7 @@ fn curl_config(watch: &Fields) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hcl;
+    use crate::format::hcl;
 
     #[test]
     fn the_generated_services_file_omits_definitions_and_fields_that_konsul_refuses() {

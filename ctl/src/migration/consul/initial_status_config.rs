@@ -9,7 +9,7 @@ use super::{
     definitions::{definition_blocks, is_in_container, name},
     stored::StoredRegistrations,
 };
-use crate::hcl::{self, Fields, Value, field_text};
+use crate::format::hcl::{self, Fields, Value, field_text};
 use konsul_api::migration::HostDefinitions;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,16 +5,15 @@ use super::finding::{
     MigrationImpact::{BehaviorDiffers, Copied, Lost, LostIfFeatureUsed, NotNeeded},
 };
 use crate::{
-    client::{ApiRequest, Client},
+    client::{ApiRequest, Client, server::ServerAddress},
     exit::precondition_error,
+    format::json::str_field,
     import::{
         acl, discovery,
         transfer::{Datacenters, DryRunItem, PlanItem, may_filter_lists_silently},
     },
-    json::str_field,
     migration::loss::LossKind,
     output::{count_with_noun, shorten_for_cell},
-    server::ServerAddress,
 };
 use hyper::StatusCode;
 use konsul_api::number::to_u64;

@@ -1,6 +1,6 @@
 //! Reads the Raft state of Consul's servers.
 
-use crate::{client::Client, json::str_field};
+use crate::{client::Client, format::json::str_field};
 use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 use serde_json::Value;

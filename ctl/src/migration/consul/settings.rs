@@ -7,8 +7,10 @@ use super::{
     finding::{Finding, MigrationImpact},
 };
 use crate::{
-    duration::parse_go,
-    hcl::{Fields, Value, field_text},
+    format::{
+        duration::parse_go,
+        hcl::{Fields, Value, field_text},
+    },
     migration::loss::LossKind as Kind,
 };
 use SettingRule::{CheckedPerBlock, Copied, Derived, Lost, LostIf, LostIfFeatureUsed, MigratedByOtherMeans, Unneeded};

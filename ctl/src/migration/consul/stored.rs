@@ -3,9 +3,11 @@
 //! Consul's API returns neither the definitions of checks nor tokens. The directory can also be read when Consul has ended.
 
 use crate::{
-    duration::now_ms,
     file,
-    json::{str_field, unknown_row_fields, without_empty_fields},
+    format::{
+        duration::now_ms,
+        json::{str_field, unknown_row_fields, without_empty_fields},
+    },
 };
 use anyhow::Context as _;
 use konsul_api::{duration, migration::CheckState};

@@ -1,11 +1,10 @@
 //! Finds the tokens with which the hosts answer DNS queries. Konsul's DNS gets their permissions, so a host has to prove its claim.
 
 use crate::{
-    client::Client,
+    client::{Client, path::Path},
+    format::json::str_field,
     import::acl::DnsTokenByHost,
-    json::str_field,
     migration::record::{ReportsByHost, proof_of_dns_token},
-    path::Path,
 };
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

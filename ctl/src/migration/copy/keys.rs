@@ -1,13 +1,11 @@
 //! Copies keys, sessions and locks.
 
 use crate::{
-    checksum::Checksum,
-    client::{ApiRequest, Client, ClientError},
-    duration,
+    client::{ApiRequest, Client, ClientError, path::Path},
+    format::{checksum::Checksum, duration},
     import::transfer::PlanItem,
     migration::consul::objects::unsupported_key_item,
     output::shorten_for_cell,
-    path::Path,
 };
 use anyhow::{Context as _, anyhow, ensure};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};

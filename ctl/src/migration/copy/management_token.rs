@@ -5,8 +5,8 @@
 
 use crate::{
     client::{ApiRequest, Client},
+    format::json::str_field,
     import::transfer::MANAGEMENT_POLICY_ID,
-    json::str_field,
     migration::{
         host::system::{self, ReadableBy},
         record::{MigrationState, TOKEN_DESCRIPTION},

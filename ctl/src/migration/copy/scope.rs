@@ -3,7 +3,7 @@
 use crate::{
     client::Client,
     context::Context,
-    json::str_field,
+    format::json::str_field,
     migration::{effect_traits::PortTarget, host::ConsulInstallation, record::MigrationState},
 };
 use anyhow::ensure;

@@ -2,15 +2,14 @@
 
 use super::{keys, management_token, scope::CopyContext};
 use crate::{
-    checksum::Checksum,
     client::{ApiRequest, Client},
     context::Context,
+    format::{checksum::Checksum, json::str_field},
     import::{
         acl::AclMirror,
         discovery::mirror::{self, CatalogMirror, TargetSystem},
         transfer::may_filter_lists_silently,
     },
-    json::str_field,
     migration::{
         consul::raft::RaftStatus,
         effect_traits::{ClusterCopier, PortTarget},

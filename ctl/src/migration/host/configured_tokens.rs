@@ -9,13 +9,15 @@ use super::{
 };
 use crate::{
     client::ApiRequest,
-    hcl::field_text,
-    migration::consul::{
-        behavior::{self, AGENT_TOKEN_SETTINGS},
-        configuration::{ConfigSource, effective_setting},
-        definitions,
+    format::hcl::field_text,
+    migration::{
+        consul::{
+            behavior::{self, AGENT_TOKEN_SETTINGS},
+            configuration::{ConfigSource, effective_setting},
+            definitions,
+        },
+        effect_traits::PortTarget,
     },
-    migration::effect_traits::PortTarget,
 };
 use anyhow::{Context as _, ensure};
 use serde::de::IgnoredAny;

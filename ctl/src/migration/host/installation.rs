@@ -2,7 +2,11 @@
 
 use super::{config::konsul_toml::DEFAULT_TOKEN_PATH, ports::ClientPort, system};
 use crate::{
-    client::Client,
+    client::{
+        Client,
+        server::{ADMIN_SOCKET, ServerAddress},
+        tls::{self, ClientCertFiles},
+    },
     exit::precondition_error,
     file,
     migration::{
@@ -14,8 +18,6 @@ use crate::{
         loss::Losses,
         record::{HostReport, PROTOCOL_VERSION, proof_of_dns_token},
     },
-    server::{ADMIN_SOCKET, ServerAddress},
-    tls::{self, ClientCertFiles},
 };
 use anyhow::Context as _;
 use hyper::header::HeaderValue;

@@ -1,6 +1,6 @@
 //! The addresses at which clients reach Consul, and the side ports on which either system runs while it does not have them.
 
-use crate::{migration::effect_traits::PortTarget, server::ServerAddress};
+use crate::{client::server::ServerAddress, migration::effect_traits::PortTarget};
 use serde::{Deserialize, Serialize};
 use std::net::{Ipv4Addr, SocketAddr};
 

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     client::{ApiRequest, Client},
     file,
-    json::str_field,
+    format::json::str_field,
     migration::{
         effect_traits::Marker,
         record::{self, TOKEN_DESCRIPTION},

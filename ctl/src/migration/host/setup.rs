@@ -12,12 +12,15 @@ use super::{
     system::{self, ReadableBy},
 };
 use crate::{
-    checksum::Checksum,
-    client::{Client, ClientError},
+    client::{
+        Client, ClientError,
+        server::{self, ServerAddress},
+        tls::{self, ClientCertFiles},
+    },
     exit::precondition_error,
-    file, hcl,
+    file,
+    format::{checksum::Checksum, hcl, json},
     import::{acl::read_default_token, transfer::Datacenters},
-    json,
     migration::{
         consul::{
             behavior,
@@ -30,8 +33,6 @@ use crate::{
         effect_traits::PortTarget,
         loss::LossKind,
     },
-    server::{self, ServerAddress},
-    tls::{self, ClientCertFiles},
 };
 use anyhow::Context as _;
 use hyper::header::HeaderValue;

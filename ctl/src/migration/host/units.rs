@@ -6,9 +6,8 @@ use super::{
     system::{self, systemctl},
 };
 use crate::{
-    client::{ApiRequest, Client},
+    client::{ApiRequest, Client, server::ADMIN_SOCKET},
     migration::effect_traits::{PortTarget, UnitAction},
-    server::ADMIN_SOCKET,
 };
 use anyhow::{bail, ensure};
 use konsul_api::{cluster::RestartPermit, operator::AutopilotHealth};

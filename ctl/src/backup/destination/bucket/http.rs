@@ -4,7 +4,7 @@
 //! deletes, and writes whose first outcome the caller can check.
 
 use super::progress::TransferProgress;
-use crate::{connection, tls};
+use crate::client::{connection, tls};
 use async_trait::async_trait;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};

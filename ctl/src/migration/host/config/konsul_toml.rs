@@ -1,7 +1,7 @@
 //! Derives Konsul's configuration from Consul's. Each line names its origin.
 
 use crate::{
-    duration,
+    format::duration,
     migration::{
         consul::{
             behavior,
@@ -184,7 +184,7 @@ fn convert_value(value: &str, form: ValueType) -> Option<Toml> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{hcl, migration::consul::configuration::parse_config_texts};
+    use crate::{format::hcl, migration::consul::configuration::parse_config_texts};
 
     #[test]
     fn the_last_value_of_a_setting_applies_and_names_its_file() {

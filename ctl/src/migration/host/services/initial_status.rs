@@ -3,8 +3,8 @@
 
 use super::{registrations::konsul_definitions, saved_checks};
 use crate::{
-    client::Client,
-    hcl::{self, Fields, Value},
+    client::{Client, path::Path as ApiPath},
+    format::hcl::{self, Fields, Value},
     migration::{
         consul::{
             configuration::{self, ConfigSource, TEMPORARY_CONFIG_FILES},
@@ -19,7 +19,6 @@ use crate::{
             system::{self, ReadableBy, exec_start_value, systemctl},
         },
     },
-    path::Path as ApiPath,
 };
 use anyhow::Context as _;
 use serde_json::Value as Json;

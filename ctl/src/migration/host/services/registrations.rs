@@ -1,10 +1,12 @@
 //! Copies the services and checks of this host between its agent of Consul and Konsul.
 
 use crate::{
-    client::{ApiRequest, Client, ClientError},
-    hcl,
+    client::{ApiRequest, Client, ClientError, path::Path as ApiPath},
+    format::{
+        hcl,
+        json::{select_fields, str_field, without_empty_fields},
+    },
     import::transfer::{self, OmissionReport},
-    json::{select_fields, str_field, without_empty_fields},
     migration::{
         consul::{
             configuration::ConfigSource,
@@ -13,7 +15,6 @@ use crate::{
         },
         host::installation::ConsulInstallation,
     },
-    path::Path as ApiPath,
 };
 use konsul_api::migration::{CheckState, HostDefinitions};
 use serde_json::{Value, json};

@@ -2,14 +2,13 @@
 
 use super::registrations::{Registration, konsul_definitions, send_with_token};
 use crate::{
-    client::{ApiRequest, Client},
-    json::{array_field, select_fields},
+    client::{ApiRequest, Client, path::Path},
+    format::json::{array_field, select_fields},
     migration::{
         consul::{definitions, stored::StoredRegistrations},
         effect_traits::PortTarget,
         host::installation::ConsulInstallation,
     },
-    path::Path,
 };
 use anyhow::bail;
 use serde_json::{Value, json};

@@ -2,8 +2,8 @@
 
 use crate::{
     client::{ApiRequest, Client},
+    format::json::{array_field, str_field},
     import::transfer,
-    json::{array_field, str_field},
     migration::{
         consul::{
             configuration::{self, ConfigSource},

@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{
     client::Client,
+    format::json::{array_field, unknown_fields_message},
     import::transfer::{self, OmissionReport},
-    json::{array_field, unknown_fields_message},
     migration::{
         consul::{
             configuration::{self, ConfigSource},

@@ -3,8 +3,8 @@
 //! The script of `konsulctl completion SHELL` runs this program for each word. So it must be fast and print no errors, whether or not a
 //! server answers.
 
-use crate::{
-    client::Client,
+use crate::client::{
+    Client,
     path::Path,
     server::{self, ServerAddress},
 };

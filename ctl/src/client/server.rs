@@ -1,6 +1,9 @@
 //! Addresses of servers: `http://host:port`, `https://host:port`, `host:port`, `host`, or `unix:///path` of a socket on this host.
 
-use crate::{connection::Stream, exit::usage_error, tls};
+use crate::{
+    client::{connection::Stream, tls},
+    exit::usage_error,
+};
 use rustix::fs::{Access, access};
 use std::{
     fmt,

@@ -1,7 +1,7 @@
 //! The access token of every request. It comes from the environment or a file, never from an argument: every user of a host can read the
 //! arguments of a process.
 
-use crate::{exit::usage_error, file, tls};
+use crate::{client::tls, exit::usage_error, file};
 use hyper::header::HeaderValue;
 use konsul_api::headers::ADMINISTRATOR_SCHEME;
 use std::sync::OnceLock;

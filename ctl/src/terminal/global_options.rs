@@ -1,8 +1,8 @@
 //! The options that every command accepts.
 
 use crate::{
-    duration,
-    server::{self, AddressOrigin, ServerAddress},
+    client::server::{self, AddressOrigin, ServerAddress},
+    format::duration,
 };
 use std::time::Duration;
 

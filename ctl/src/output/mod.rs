@@ -3,7 +3,10 @@
 //! Results go to stdout, notes and errors to stderr, progress to stderr and only if that is a terminal. A service sends notes
 //! and errors to the journal itself, with their priorities.
 
-use crate::{exit::Exit, journal};
+pub(crate) mod difference;
+pub(crate) mod journal;
+
+use crate::exit::Exit;
 use anyhow::Context as _;
 use comfy_table::{Color, ColumnConstraint, ContentArrangement, Table, Width, presets};
 use indicatif::{HumanDuration, ProgressBar, ProgressFinish, ProgressStyle};

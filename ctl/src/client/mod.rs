@@ -3,21 +3,21 @@
 //! The client tries the next server only if a connection fails. Once a request has been sent, its outcome is unknown, and only the caller
 //! knows whether repeating it is harmless. This module does not interpret or print the responses.
 
+pub(crate) mod bearer;
+pub(crate) mod connection;
 mod error;
+pub(crate) mod path;
 mod response;
+pub(crate) mod server;
+pub(crate) mod tls;
 
 pub(crate) use error::{ClientError, is_no_leader_message, is_transient};
 pub(crate) use response::ApiResponse;
 
-use crate::{
-    bearer,
-    connection::{self, ConnectionTask},
-    duration,
-    path::Path,
-    server::{AddressOrigin, ServerAddress},
-};
+use crate::format::duration;
 use anyhow::Context as _;
 use bytes::Bytes;
+use connection::ConnectionTask;
 use error::{RequestInfo, io_reason};
 use http_body_util::{BodyExt as _, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
@@ -28,7 +28,9 @@ use hyper::{
 };
 use indicatif::ProgressBar;
 use konsul_api::{error::root_cause_text, headers, number::to_u64, sync::lock};
+use path::Path;
 use serde::{Serialize, de::DeserializeOwned};
+use server::{AddressOrigin, ServerAddress};
 use std::{
     collections::HashMap,
     io,

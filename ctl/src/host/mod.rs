@@ -1,0 +1,4 @@
+//! The processes and services of the host on which konsulctl runs.
+
+pub(crate) mod child;
+pub(crate) mod interrupt;
