@@ -10,9 +10,9 @@ use crate::{
     },
     context::Context,
     exit::{Exit, usage_error},
-    host::interrupt::StopSignals,
+    host::{interrupt::StopSignals, program},
 };
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use futures_util::FutureExt as _;
 use konsul_api::{
     cluster::ClusterStatus,
@@ -30,6 +30,8 @@ const REQUEST_FILES: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];
 const INEFFECTIVE_MARK_PATH: &str = "/run/konsul-reboot-ineffective";
 const INEFFECTIVE_REASON: &str =
     "the last reboot has not ended the request for one, so the timer waits until you reboot by hand";
+const MAY_BE_EXPECTED: &str =
+    "the cluster may still expect a reboot of this host; end that with `konsulctl reboot --cancel HOST`";
 /// The pause between two attempts grows, because thousands of hosts may be waiting.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
@@ -147,9 +149,15 @@ pub(crate) async fn run(args: &RebootArgs, context: &Context) -> anyhow::Result<
         )));
     }
     let outcome = candidate.wait_and_reboot().await;
-    // A shutdown that has begun also ends this command and its child. The host then keeps the turn.
-    if !matches!(outcome, Ok(Exit::Done)) && !is_shutting_down() {
-        candidate.give_up().await;
+    if !matches!(outcome, Ok(Exit::Done)) {
+        // A shutdown that has begun also ends this command and its child. The host then keeps the turn.
+        match is_shutting_down() {
+            Ok(true) => {}
+            Err(error) if candidate.may_have_turn => {
+                context.output.warn(&format!("{error:#}; this host may be shutting down, so {MAY_BE_EXPECTED}"));
+            }
+            Ok(false) | Err(_) => candidate.give_up().await,
+        }
     }
     outcome
 }
@@ -172,8 +180,7 @@ impl Candidate<'_> {
             }
             if verdict.can_reboot {
                 output.print_result(&verdict, || verdict.describe("rebooting"))?;
-                let status = Command::new("systemctl").arg("reboot").status().context("run systemctl reboot")?;
-                ensure!(status.success(), "systemctl reboot has failed ({status})");
+                program::run("systemctl", &["reboot"])?;
                 return Ok(Exit::Done);
             }
             self.return_turn().await;
@@ -291,9 +298,7 @@ impl Candidate<'_> {
         let is_stale_wait =
             self.is_wait_reported && !self.args.if_required && self.report_boot(Some(false)).await.is_err();
         if self.may_have_turn || is_stale_wait {
-            let text =
-                "the cluster may still expect a reboot of this host; end that with `konsulctl reboot --cancel HOST`";
-            self.context.output.warn(text);
+            self.context.output.warn(MAY_BE_EXPECTED);
         }
     }
 }
@@ -302,20 +307,15 @@ fn is_unknown_route(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ClientError>().is_some_and(|error| error.status() == Some(404))
 }
 
-/// Returns what a program prints, or nothing if it cannot run.
-fn program_output(program: &str, arguments: &[&str]) -> String {
-    let output = Command::new(program).args(arguments).env("LC_ALL", "C").output();
-    output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
-}
-
-fn is_shutting_down() -> bool {
-    program_output("systemctl", &["is-system-running"]) == "stopping"
+fn is_shutting_down() -> anyhow::Result<bool> {
+    Ok(program::run("systemctl", &["show", "--value", "--property", "SystemState"])?.trim() == "stopping")
 }
 
 fn is_reboot_required() -> bool {
-    // The exit code of the program for RHEL and Fedora is the same for an error.
+    // Only RHEL and Fedora have this program. Its exit code for a required reboot is the same as for an error.
+    let hint = || Command::new("needs-restarting").arg("--reboothint").env("LC_ALL", "C").output();
     REQUEST_FILES.iter().any(|file| fs::exists(file).is_ok_and(|exists| exists))
-        || program_output("needs-restarting", &["--reboothint"]).contains("Reboot is required")
+        || hint().is_ok_and(|hint| String::from_utf8_lossy(&hint.stdout).contains("Reboot is required"))
 }
 
 fn was_reboot_ineffective() -> bool {
@@ -327,16 +327,22 @@ fn local_obstacle(context: &Context) -> Option<String> {
     if context.client.servers() != [ServerAddress::Unix(ADMIN_SOCKET.into())] {
         return None;
     }
-    let property = |name: &str, unit: &str| program_output("systemctl", &["show", "--value", "--property", name, unit]);
-    if property("ActiveState", "konsul-drain.service") != "active" {
+    let obstacle = obstructing_unit().unwrap_or_else(|error| Some(format!("systemd cannot be asked: {error:#}")));
+    obstacle.or_else(|| restart::configuration_mistake(context))
+}
+
+fn obstructing_unit() -> anyhow::Result<Option<String>> {
+    if program::unit_property("konsul-drain.service", "ActiveState")? != "active" {
         let text = "konsul-drain.service is not active, so this host would not leave DNS first; start it, or end the job \
                     that it waits for (`systemctl list-jobs`)";
-        return Some(text.to_owned());
+        return Ok(Some(text.to_owned()));
     }
-    let job = ["konsul-backup.service", "konsul-verify.service"]
-        .into_iter()
-        .find(|unit| property("SubState", unit) == "start");
-    job.map(|unit| format!("{unit} is running")).or_else(|| restart::configuration_mistake(context))
+    for unit in ["konsul-backup.service", "konsul-verify.service"] {
+        if program::unit_property(unit, "SubState")? == "start" {
+            return Ok(Some(format!("{unit} is running")));
+        }
+    }
+    Ok(None)
 }
 
 async fn cancel(host: &str, context: &Context) -> anyhow::Result<Exit> {
@@ -351,11 +357,11 @@ async fn cancel(host: &str, context: &Context) -> anyhow::Result<Exit> {
 
 /// Does nothing if only the unit stops.
 async fn drain(delay: Duration, context: &Context) -> anyhow::Result<Exit> {
-    if !is_shutting_down() {
+    if !is_shutting_down().context("this host has not left DNS")? {
         return Ok(Exit::Done);
     }
     // A request would start the daemon.
-    if program_output("systemctl", &["is-active", "konsul.service"]) != "active" {
+    if program::unit_property("konsul.service", "ActiveState").context("this host has not left DNS")? != "active" {
         context.output.warn("this host has not left DNS, because konsul.service does not run");
         return Ok(Exit::Done);
     }

@@ -14,6 +14,7 @@ use crate::{
     cluster::{self, leaderless},
     context::Context,
     exit::Exit,
+    host::program,
     output::yes_no,
 };
 use hyper::StatusCode;
@@ -26,7 +27,6 @@ use konsul_api::{
 use serde::Serialize;
 use std::{
     fs,
-    process::Command,
     time::{Duration, Instant},
 };
 
@@ -150,10 +150,8 @@ pub(super) fn configuration_mistake(context: &Context) -> Option<String> {
     if context.client.servers() != [ServerAddress::Unix(ADMIN_SOCKET.into())] {
         return None;
     }
-    let shown =
-        Command::new("systemctl").args(["show", "--property=MainPID", "--value", "konsul.service"]).output().ok()?;
-    let process = String::from_utf8(shown.stdout).ok()?;
-    let read = |file| fs::read_to_string(format!("/proc/{}/{file}", process.trim())).ok();
+    let process = program::unit_property("konsul.service", "MainPID").ok()?;
+    let read = |file| fs::read_to_string(format!("/proc/{process}/{file}")).ok();
     let (arguments, variables) = (read("cmdline")?, read("environ")?);
     let variables = variables.split('\0').filter_map(|variable| variable.split_once('='));
     let mut command = KonsuldRunner::default().command(None);

@@ -2,3 +2,4 @@
 
 pub(crate) mod child;
 pub(crate) mod interrupt;
+pub(crate) mod program;

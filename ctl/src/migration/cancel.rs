@@ -1,12 +1,13 @@
 //! Checks that this host may give up the move, and takes it out of the cluster.
 
 use super::{
-    host::{self, ConsulInstallation, removal, system},
+    host::{self, ConsulInstallation, removal},
     record::{self, Step},
 };
 use crate::{
     client::{Client, server::ADMIN_SOCKET},
     exit::precondition_error,
+    host::program,
 };
 use anyhow::ensure;
 
@@ -27,7 +28,7 @@ pub(crate) async fn leave_cluster(konsul: &Client) -> anyhow::Result<()> {
     if record::joined_hosts(konsul).await.is_ok_and(|hosts| hosts.len() == 1) {
         return Ok(());
     }
-    system::run_program("konsulctl", &["--server", &format!("unix://{ADMIN_SOCKET}"), "cluster", "leave", "--force"])
+    program::run_async("konsulctl", &["--server", &format!("unix://{ADMIN_SOCKET}"), "cluster", "leave", "--force"])
         .await
         .map(drop)
 }

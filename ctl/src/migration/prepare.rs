@@ -16,6 +16,7 @@ use crate::{
     exit::{precondition_error, usage_error},
     file,
     format::json::str_field,
+    host::program,
     import::{
         acl::{AclMirror, DnsTokenByHost},
         transfer::may_filter_lists_silently,
@@ -106,7 +107,7 @@ pub(crate) async fn is_member(konsul: &Client) -> anyhow::Result<bool> {
             Ok(status) => !status.cluster_id.is_empty(),
             Err(error) if is_ours => return Err(error.into()),
             Err(_stopped) => {
-                let data = system::run_program("konsuld", &["data", "inspect"]).await.unwrap_or_default();
+                let data = program::run_async("konsuld", &["data", "inspect"]).await.unwrap_or_default();
                 data.parse::<Value>().is_ok_and(|data| !str_field(&data, "cluster_id").is_empty())
             }
         };
@@ -176,7 +177,7 @@ impl SetupEffects for LiveSetupEffects<'_> {
                 let draft = system::state_path("konsul.toml");
                 write_file_durably(&draft, &config.content, ReadableBy::Root)?;
                 let checked =
-                    system::run_program("konsuld", &["--check-config", "--config", &draft.display().to_string()]).await;
+                    program::run_async("konsuld", &["--check-config", "--config", &draft.display().to_string()]).await;
                 checked
                     .map_err(|error| precondition_error(format!("Konsul refuses the settings of Consul: {error}")))?;
                 system::remove_file_durably(&draft)

@@ -9,6 +9,7 @@ use crate::{
     client::{ApiRequest, Client, ClientError, server},
     cluster::leaderless,
     context::Context,
+    host::program,
 };
 use konsul_api::{
     cluster::{ClusterStatus, Role},
@@ -17,7 +18,6 @@ use konsul_api::{
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
-    process::Command,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 use x509_parser::pem::Pem;
@@ -139,10 +139,10 @@ fn diagnose_no_status(error: &anyhow::Error, settings: &DaemonSettings) -> Findi
 pub(super) struct SystemdUnitProperties(String);
 
 impl SystemdUnitProperties {
+    /// Returns `None` if systemd cannot be asked, as in a container.
     pub(super) fn query() -> Option<SystemdUnitProperties> {
         const PROPERTY_OPTION: &str = "--property=ExecMainPID,ExecMainStatus,MainPID,NRestarts";
-        let shown = Command::new("systemctl").args(["show", PROPERTY_OPTION, "konsul.service"]).output().ok()?;
-        String::from_utf8(shown.stdout).ok().map(SystemdUnitProperties)
+        program::run("systemctl", &["show", PROPERTY_OPTION, "konsul.service"]).ok().map(SystemdUnitProperties)
     }
 
     pub(super) fn value(&self, name: &str) -> Option<&str> {
@@ -160,8 +160,8 @@ impl SystemdUnitProperties {
 fn check_restart_loop(service: &SystemdUnitProperties) -> Option<Finding> {
     let count = service.value("NRestarts")?.parse::<u64>().ok().filter(|count| *count >= CRASH_LOOP_RESTARTS_MIN)?;
     let arguments = ["--unit=konsul", "--priority=err", "--lines=3", "--output=cat", "--quiet", "--no-pager"];
-    let journal = Command::new("journalctl").args(arguments).output().map(|shown| shown.stdout).unwrap_or_default();
-    let why = last_error(&String::from_utf8_lossy(&journal)).map(|line| format!(": {line}")).unwrap_or_default();
+    let journal = program::run("journalctl", &arguments).ok();
+    let why = journal.as_deref().and_then(last_error).map(|line| format!(": {line}")).unwrap_or_default();
     let found = format!("konsul.service does not answer, and has restarted {count} times{why}");
     Some(problem("cluster", found, "correct that; for more, see: sudo journalctl --unit konsul"))
 }

@@ -3,12 +3,11 @@
 //! A period lasts from one time in the timer's calendar to the next, so random delays do not matter. The value of the locked key records the
 //! last run. It is written together with the lock, before the command starts.
 
-use crate::{client::server::host_name, exit::usage_error, format::duration::now_ms};
+use crate::{client::server::host_name, exit::usage_error, format::duration::now_ms, host::program};
 use anyhow::{Context as _, ensure};
 use chrono::NaiveDateTime;
 use konsul_api::time::{parse_rfc3339, rfc3339};
 use serde::{Deserialize, Serialize};
-use std::process::Command;
 
 /// A run that has started later than this after now was recorded with a wrong clock.
 const CLOCK_SKEW_MS_MAX: u64 = 5 * 60_000;
@@ -38,7 +37,7 @@ impl JobRun {
 
 impl Schedule {
     pub(super) fn of_timer(timer: &str) -> anyhow::Result<Schedule> {
-        let shown = output_of("systemctl", &["show", "--value", "--property=TimersCalendar", "--", timer])?;
+        let shown = program::unit_property(timer, "TimersCalendar")?;
         let expressions = calendar_expressions(&shown);
         if expressions.is_empty() {
             return Err(usage_error(format!(
@@ -63,22 +62,13 @@ impl Schedule {
         );
         let base_time = format!("--base-time=@{}", started_ms / 1_000);
         for expression in &self.expressions {
-            let shown = output_of("systemd-analyze", &["calendar", &base_time, "--", expression])?;
+            let shown = program::run("systemd-analyze", &["calendar", &base_time, "--", expression])?;
             if next_elapse_ms(&shown)?.is_some_and(|next_ms| next_ms <= now_ms) {
                 return Ok(None);
             }
         }
         Ok(Some(run))
     }
-}
-
-/// Runs a program of systemd in the time zone of the host, which timers use.
-fn output_of(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
-    let mut command = Command::new(program);
-    let output = command.args(arguments).env("LC_ALL", "C").env("SYSTEMD_COLORS", "0").env_remove("TZ").output();
-    let output = output.with_context(|| format!("run {program}"))?;
-    ensure!(output.status.success(), "{program} has failed: {}", String::from_utf8_lossy(&output.stderr).trim());
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 fn calendar_expressions(shown: &str) -> Vec<String> {

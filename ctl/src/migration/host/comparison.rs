@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{
     client::Client,
+    host::program,
     migration::{
         compare::{self, ComparisonScope, DnsComparisonScope, Endpoint, ListenerPair},
         consul::{
@@ -52,7 +53,7 @@ impl Drop for StandbyBypassSecret {
 pub(super) async fn run(host: &ConsulInstallation, konsul: &Client, state: &MigrationState) -> anyhow::Result<Losses> {
     let of_http = StandbyBypassSecret::create("comparison-http.secret")?;
     let of_dns = StandbyBypassSecret::create("comparison-dns.secret")?;
-    let id = system::run_program("systemctl", &["show", "--value", "--property=MainPID", "konsul.service"]).await?;
+    let id = program::run_async("systemctl", &["show", "--value", "--property=MainPID", "konsul.service"]).await?;
     let listeners = |is_dns: bool, secret: &StandbyBypassSecret| -> anyhow::Result<Vec<ListenerPair>> {
         let ports = host.ports.iter().filter(|port| (port.protocol == Protocol::Dns) == is_dns);
         ports.map(|port| listeners_to_compare(*port, host.service.unit.clone(), id.trim(), secret)).collect()

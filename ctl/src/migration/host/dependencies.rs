@@ -8,7 +8,7 @@ use super::{
     system::{self, ReadableBy, list_dir, systemctl},
     units,
 };
-use crate::{client::Client, file, migration::record::ConsulDependents};
+use crate::{client::Client, file, host::program, migration::record::ConsulDependents};
 use anyhow::{Context as _, ensure};
 use nix::unistd::{Group, User, getgrouplist};
 use std::{
@@ -285,7 +285,7 @@ impl<'h> DependencyTakeover<'h> {
         consul_placeholder::make_placeholder_permanent(self.installation).await?;
         if restart_due.exists() {
             // Konsul would not start again with a mistake in its configuration.
-            system::run_program("konsuld", &["--print-config"]).await?;
+            program::run_async("konsuld", &["--print-config"]).await?;
             ensure!(
                 units::try_reserve_konsul_restart().await,
                 "Konsul has to restart, and the cluster cannot spare it yet"
@@ -300,14 +300,14 @@ impl<'h> DependencyTakeover<'h> {
 async fn add_watch_user(like: &User) -> anyhow::Result<()> {
     let gid = format!("--gid={}", like.gid);
     if Group::from_name(WATCH_USER)?.is_none() {
-        system::run_program("groupadd", &["--system", "--non-unique", &gid, WATCH_USER]).await?;
+        program::run_async("groupadd", &["--system", "--non-unique", &gid, WATCH_USER]).await?;
     }
     if User::from_name(WATCH_USER)?.is_none() {
         let groups = getgrouplist(&CString::new(like.name.as_str())?, like.gid)?;
         let groups: Vec<String> = groups.iter().filter(|it| **it != like.gid).map(ToString::to_string).collect();
         let ids = [&format!("--uid={}", like.uid), &gid, "--groups", &groups.join(","), WATCH_USER];
         let options = ["--system", "--non-unique", "--no-create-home", "--home-dir=/", "--shell=/usr/sbin/nologin"];
-        system::run_program("useradd", &[options, ids].concat()).await?;
+        program::run_async("useradd", &[options, ids].concat()).await?;
     }
     Ok(())
 }

@@ -3,14 +3,14 @@
 use crate::{
     exit::precondition_error,
     file::{self, AtomicFile},
+    host::program,
 };
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use nix::unistd::Group;
 use std::{
     fs::{self, Permissions},
     os::unix::fs::{PermissionsExt as _, fchown},
     path::{Path, PathBuf},
-    process::Command,
 };
 
 /// The users who may read a file.
@@ -96,18 +96,8 @@ pub(super) fn konsul_group() -> anyhow::Result<Group> {
     Group::from_name("konsul").ok().flatten().context("the group konsul does not exist; install the package")
 }
 
-/// Runs a command. Returns its output, or fails with its messages. Other tasks continue meanwhile.
-pub(crate) async fn run_program(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
-    let mut command = Command::new(program);
-    command.args(arguments);
-    let line = format!("{program} {}", arguments.join(" "));
-    let done = tokio::task::spawn_blocking(move || command.output()).await?.with_context(|| format!("run {line}"))?;
-    ensure!(done.status.success(), "{line} has failed: {}", String::from_utf8_lossy(&done.stderr).trim());
-    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
-}
-
 pub(crate) async fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
-    run_program("systemctl", arguments).await.map(drop)
+    program::run_async("systemctl", arguments).await.map(drop)
 }
 
 /// Returns the words as the value of `ExecStart=`.

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{
     client::{ApiRequest, Client, server::ADMIN_SOCKET},
+    host::program,
     migration::effect_traits::{PortTarget, UnitAction},
 };
 use anyhow::{bail, ensure};
@@ -28,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Returns whether the cluster can spare this node for a restart, and reserves the turn for it.
 pub(super) async fn try_reserve_konsul_restart() -> bool {
     let server = format!("unix://{ADMIN_SOCKET}");
-    system::run_program("konsulctl", &["--server", &server, "cluster", "can-restart", "--hand-over"]).await.is_ok()
+    program::run_async("konsulctl", &["--server", &server, "cluster", "can-restart", "--hand-over"]).await.is_ok()
         || may_restart_with_two_voters(&installation::konsul_admin_client()).await
 }
 
@@ -42,7 +43,7 @@ async fn may_restart_with_two_voters(konsul: &Client) -> bool {
 
 /// Returns when systemd has noticed the end of the process. An earlier stop would run `ExecStop=`, which often is `consul leave`.
 async fn kill(unit: &str) -> anyhow::Result<()> {
-    let id = system::run_program("systemctl", &["show", "--value", "--property=MainPID", unit]).await?;
+    let id = program::run_async("systemctl", &["show", "--value", "--property=MainPID", unit]).await?;
     // This fails if the unit does not run.
     systemctl(&["kill", "--signal=KILL", unit]).await.ok();
     let end = Instant::now() + KILL_TIMEOUT;
@@ -85,7 +86,7 @@ impl ConsulInstallation {
         if systemctl(&["is-failed", unit]).await.is_err() {
             return Ok(());
         }
-        let messages = system::run_program("journalctl", &["--output=cat", "--lines=500", "--unit", unit]).await?;
+        let messages = program::run_async("journalctl", &["--output=cat", "--lines=500", "--unit", unit]).await?;
         bail!("Consul does not start:\n{}", failure_excerpt(&messages))
     }
 

@@ -1,14 +1,16 @@
 //! What Consul's unit adds to its configuration: variables for its child processes, and other units that depend on it.
 
-use crate::migration::{
-    consul::{
-        behavior,
-        configuration::ConfigSource,
-        finding::{Finding, MigrationImpact},
-        process::ConsulProcess,
+use crate::{
+    host::program,
+    migration::{
+        consul::{
+            behavior,
+            configuration::ConfigSource,
+            finding::{Finding, MigrationImpact},
+            process::ConsulProcess,
+        },
+        loss::LossKind,
     },
-    host::system,
-    loss::LossKind,
 };
 use anyhow::Context as _;
 use std::{collections::BTreeMap, fs, time::Duration};
@@ -95,7 +97,7 @@ pub(crate) async fn unit_findings(
             "that unit keeps running, but starts only while Consul's exists",
         ),
     ] {
-        let others = system::run_program("systemctl", &["show", "--value", "--property", property, unit]).await?;
+        let others = program::run_async("systemctl", &["show", "--value", "--property", property, unit]).await?;
         found.extend(
             others.split_whitespace().map(|it| verdict.into_finding(format!("{setting}={unit} of {it}"), detail)),
         );

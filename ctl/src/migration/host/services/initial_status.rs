@@ -5,6 +5,7 @@ use super::{registrations::konsul_definitions, saved_checks};
 use crate::{
     client::{Client, path::Path as ApiPath},
     format::hcl::{self, Fields, Value},
+    host::program,
     migration::{
         consul::{
             configuration::{self, ConfigSource, TEMPORARY_CONFIG_FILES},
@@ -68,7 +69,7 @@ impl ConsulUnit {
 
     /// Returns whether the command of the unit can be replaced without skipping a script around Consul.
     async fn is_started_directly(&self) -> anyhow::Result<bool> {
-        Ok(starts_without_wrapper(&system::run_program("systemctl", &["cat", &self.unit]).await?))
+        Ok(starts_without_wrapper(&program::run_async("systemctl", &["cat", &self.unit]).await?))
     }
 
     /// Writes a file of Consul's configuration, which may have tokens.
