@@ -101,14 +101,14 @@ step_build() { run_tests --no-run && run_tests --no-run --test '*'; }
 step_tidy() { run_tests --test tidy; }
 step_clippy() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --lib --bins --examples --test '*'; }
 # A test is among the targets, because tests enable more features of the dependencies, which are then not compiled again.
-step_plain() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --no-default-features --test catalog; }
-step_unit() { run_tests --lib --bins --test cli --test wire --test tidy; }
+step_plain() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --no-default-features --test tidy; }
+step_unit() { run_tests --lib --bins --test cli --test tidy && run_tests --test short wire::; }
 step_test() { run_tests; }
 # Some unit tests check more as root, and CI runs `cargo test` as an ordinary user.
-step_faults() { rust_parts --test faults --test surface && rust_parts --lib --bins -- root; }
-step_systemd() { rust_parts --test systemd; }
-step_discovery() { rust_parts --test discovery; }
-step_cluster() { rust_parts --test cluster --test faults; }
+step_faults() { rust_parts --test long -- faults:: surface:: && rust_parts --lib --bins -- root; }
+step_systemd() { rust_parts --test long -- systemd::; }
+step_discovery() { rust_parts --test long -- discovery::; }
+step_cluster() { rust_parts --test short --test long -- cluster:: faults::; }
 
 # Runs a command as root in a separate network namespace, where no port is in use and packets may be filtered.
 in_own_network() {
@@ -236,9 +236,9 @@ step_previous() {
 }
 step_upgrade() {
   step_previous &&
-    PREVIOUS_KONSULD=$PWD/target/previous/debug/konsuld rust_parts --test faults -- upgraded traced one_gibibyte --ignored --nocapture
+    PREVIOUS_KONSULD=$PWD/target/previous/debug/konsuld rust_parts --test long -- upgraded traced one_gibibyte --ignored --nocapture
 }
-step_agents() { rust_parts --test faults -- many_agents agent_upgrade --ignored --nocapture --test-threads "$(nproc)"; }
+step_agents() { rust_parts --test long -- many_agents agent_upgrade --ignored --nocapture --test-threads "$(nproc)"; }
 
 # packages_twice DIRECTORY COMMAND OPTION...: runs scripts/package twice, with the command in between, and compares the packages.
 packages_twice() {

@@ -1,7 +1,7 @@
 //! Finds EC2 instances by their tags, using a server that checks signatures.
 
-use crate::TestNode;
-use crate::moto::Moto;
+use crate::discovery::TestNode;
+use crate::discovery::moto::Moto;
 use konsuld::cluster::discovery::{AwsConfig, AwsEnvironment, DiscoveryConfig, Method};
 use serde::Deserialize;
 

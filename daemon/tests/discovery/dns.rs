@@ -1,8 +1,8 @@
 //! Real DNS behaviour: records of all kinds, unavailable servers, and changing records.
 
-use crate::dnsmasq::Dnsmasq;
-use crate::wait::give_up;
-use crate::{TestNode, WAIT_TIMEOUT};
+use crate::discovery::{TestNode, WAIT_TIMEOUT};
+use crate::support::dnsmasq::Dnsmasq;
+use crate::support::wait::give_up;
 use konsuld::cluster::discovery::{DiscoveryConfig, DnsConfig, Method};
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,8 @@
 //! A node with a DNS server.
 
-use crate::client::{self, Address, Request};
-use crate::port::own_address;
-use crate::recording::{DnsTransport, query};
+use crate::dns::recording::{DnsTransport, query};
+use crate::support::own_address;
+use crate::wire::client::{self, Address, Request};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};

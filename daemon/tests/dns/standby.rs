@@ -1,8 +1,8 @@
 //! A node beside a Consul that is in charge.
 
-use crate::client::{self, Request};
-use crate::recording::{DnsTransport, query};
-use crate::server::{Server, ask};
+use crate::dns::recording::{DnsTransport, query};
+use crate::dns::server::{Server, ask};
+use crate::wire::client::{self, Request};
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::rdata::opt::EdnsOption;
 use std::fs;

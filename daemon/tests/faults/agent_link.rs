@@ -1,6 +1,6 @@
 //! All requests of an agent share one connection: many blocking queries, slow clients, and servers that stop or have another version.
 
-use crate::agent_reads::wait_blocking_queries;
+use crate::faults::agent_reads::wait_blocking_queries;
 use crate::support::agents::{
     WEB, agents, join, register, token_of, wait_addresses, wait_ready, wait_status, with_dns_on_spare_hosts,
 };

@@ -1,6 +1,6 @@
 //! All agents are upgraded at the same moment, as by a tool that manages the packages of many hosts.
 
-use crate::agent_copies::define;
+use crate::faults::agent_copies::define;
 use crate::support::agents::use_token_file;
 use crate::support::agents::{token_of, wait_ready};
 use crate::support::cluster::Formation;

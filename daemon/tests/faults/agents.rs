@@ -1,6 +1,6 @@
 //! Agents: hosts without a copy of the data, which serve their programs through the servers of a cluster.
 
-use crate::first_release;
+use crate::faults::first_release;
 use crate::support::agents::{
     EXIT_REMOVED, WEB, agents, register, servers, token_of, use_token_file, wait_addresses, wait_ready, wait_status,
 };

@@ -1,8 +1,8 @@
 //! An attacker on the network of a real cluster, who has everything except a valid token. The cluster refuses and records every attempt,
 //! and clients do not notice it.
 
-use crate::forged::{unknown_token, with_wrong_secret};
-use crate::old_tls::tls_1_1_hello;
+use crate::faults::forged::{unknown_token, with_wrong_secret};
+use crate::faults::old_tls::tls_1_1_hello;
 use crate::support::cluster::Formation;
 use crate::support::konsulctl;
 use crate::support::wait::ensure;

@@ -3,7 +3,7 @@
 
 mod outage;
 
-use crate::moto::Moto;
+use crate::discovery::moto::Moto;
 use crate::support::archives::export;
 use crate::support::ctl::konsulctl;
 use crate::support::{Cluster, Node};

@@ -1,7 +1,7 @@
 //! A node whose state differs from that of the others although it matches its checksum. The cluster detects it, fences it, and restores
 //! it.
 
-use crate::damage::flip;
+use crate::faults::damage::flip;
 use crate::support::ctl::konsulctl;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Http, Node, Options, wait_until};

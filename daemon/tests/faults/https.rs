@@ -1,6 +1,6 @@
 //! The API over TLS: accepted certificates and clients. Renewing the certificate fails no request.
 
-use crate::old_tls::tls_1_1_hello;
+use crate::faults::old_tls::tls_1_1_hello;
 use crate::support::cluster::Formation;
 use crate::support::ctl::konsulctl as program;
 use crate::support::konsulctl;

@@ -1,6 +1,8 @@
 //! A fault that only a follower or an agent itself can observe reaches the verdict of the leader.
 
-use crate::progress::{LARGE, Role, assign_role, put_repeatedly, server_of, wait_reported, wait_restart_refused};
+use crate::faults::progress::{
+    LARGE, Role, assign_role, put_repeatedly, server_of, wait_reported, wait_restart_refused,
+};
 use crate::support::agents::{self, addresses, wait_ready};
 use crate::support::stopped_threads::StoppedThreads;
 use crate::support::wait::ensure;

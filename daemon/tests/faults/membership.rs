@@ -1,7 +1,7 @@
 //! Members that leave, are removed, lose and regain their votes, or move. Requested changes are made, except for those that would stop the
 //! cluster.
 
-use crate::pause::{NONE, Shared, StopsClients, client};
+use crate::faults::pause::{NONE, Shared, StopsClients, client};
 use crate::support::members::{call, member, wait_audited, wait_members};
 use crate::support::node::own_binary;
 use crate::support::wait::ensure;

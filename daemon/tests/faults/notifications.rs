@@ -1,6 +1,6 @@
 //! `konsulctl notify` on every server of a cluster: a webhook gets each message once, whatever happens to servers and to the webhook.
 
-use crate::backup_jobs::{FOLLOW, Host, wait_problems};
+use crate::faults::backup_jobs::{FOLLOW, Host, wait_problems};
 use crate::support::agents::register;
 use crate::support::send_as;
 use crate::support::wait::ensure;

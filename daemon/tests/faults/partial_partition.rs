@@ -1,7 +1,7 @@
 //! Five nodes with partial network failures, in which some nodes can only receive and others can only send. Only one leader at a time
 //! acknowledges writes, isolated nodes refuse requests within a lease, and the cluster recovers by itself.
 
-use crate::linearizability::Recording;
+use crate::faults::linearizability::Recording;
 use crate::support::wait::ensure;
 use crate::support::workload::{WriteRecord, check_order};
 use crate::support::{Cluster, Node, Options, Outcome, Timing, Writers, agents, check_writes, net, skip, wait_until};

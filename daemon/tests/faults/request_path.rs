@@ -6,7 +6,7 @@
 
 mod proxy;
 
-use crate::progress::{
+use crate::faults::progress::{
     LARGE, Role, assign_role, attempt, put_repeatedly, server_of, set_address, wait_reported, wait_restart_refused,
 };
 use crate::support::agents::{self, NAME, addresses};

@@ -1,7 +1,7 @@
 //! A cluster is upgraded from the previous version to this one, rolled back and upgraded again, while clients write and read.
 
-use crate::linearizability::{Recording, assert_linearizable_under_faults};
-use crate::own_certificates;
+use crate::faults::linearizability::{Recording, assert_linearizable_under_faults};
+use crate::faults::own_certificates;
 use crate::support::node::own_binary;
 use crate::support::wait::ensure;
 use crate::support::workload::longest_gap;

@@ -1,6 +1,6 @@
 //! Hosts that join as agents: the cluster knows their keys, and they are not members.
 
-use crate::node::{Node, now_ms, wait_for};
+use crate::identity::node::{Node, now_ms, wait_for};
 use konsul_state::{
     CheckStatus, CreateJoinToken, HostRows, JOIN_TOKEN_USES_UNLIMITED, JoinRole, RemoveAgent, SERF_HEALTH,
 };

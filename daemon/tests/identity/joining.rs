@@ -1,7 +1,7 @@
 //! Joining with a token, and the reasons for which it is refused.
 
-use crate::forged::{unknown_token, with_wrong_secret};
-use crate::node::{Node, applicant, can_write, now_ms, port, promise, response_text, wait_for};
+use crate::identity::forged::{unknown_token, with_wrong_secret};
+use crate::identity::node::{Node, applicant, can_write, now_ms, port, promise, response_text, wait_for};
 use konsul_state::RevokeJoinToken;
 use konsuld::cluster::datacenter::ReportedDatacenter;
 use konsuld::cluster::enrol::{

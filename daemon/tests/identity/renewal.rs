@@ -1,6 +1,6 @@
 //! Certificates that are valid for seconds, in a cluster that continues without interruption.
 
-use crate::node::{Node, NodeOptions, can_write, now_ms, port, wait_for};
+use crate::identity::node::{Node, NodeOptions, can_write, now_ms, port, wait_for};
 use konsuld::cluster::identity::IdentityFiles;
 use std::time::Duration;
 

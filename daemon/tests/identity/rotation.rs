@@ -1,6 +1,6 @@
 //! Replaces the CA of a running cluster.
 
-use crate::node::{Node, can_write, wait_for};
+use crate::identity::node::{Node, can_write, wait_for};
 use konsuld::cluster::ca::RotationStage;
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Agents. They have a key of their own, and no certificate of the cluster.
 
-use crate::cluster_ca::{material, new_ca, transport};
-use crate::fake::{CLUSTER, Server};
-use crate::refused::CLOSE_TIMEOUT;
+use crate::peer::cluster_ca::{material, new_ca, transport};
+use crate::peer::fake::{CLUSTER, Server};
+use crate::peer::refused::CLOSE_TIMEOUT;
 use konsuld::peer::{Limits, Transport};
 use konsuld::tls::{AgentProtocol, AgentTls, PeerTls, TlsVersion};
 use rcgen::{KeyPair, PublicKeyData as _};

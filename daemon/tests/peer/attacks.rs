@@ -1,9 +1,9 @@
 //! Attacks on the peer port of a cluster with its own CA.
 
-use crate::cluster_ca::{HOUR, issued, material, member, new_ca, tls, transport};
-use crate::fake::{Server, connect_as};
-use crate::old_tls::tls_1_1_hello;
-use crate::refused::{CLOSE_TIMEOUT, code, identity, refusal};
+use crate::peer::cluster_ca::{HOUR, issued, material, member, new_ca, tls, transport};
+use crate::peer::fake::{Server, connect_as};
+use crate::peer::old_tls::tls_1_1_hello;
+use crate::peer::refused::{CLOSE_TIMEOUT, code, identity, refusal};
 use bytes::Bytes;
 use konsuld::peer::{CallError, ConnectError, HandshakeError, NodeIdStatus, NotSentReason, RefusedCode};
 use std::sync::atomic::Ordering;

@@ -1,7 +1,7 @@
 //! Forwarded requests and joins.
 
-use crate::certs::TestCa;
-use crate::fake::{BARRIER_CALLS, CLUSTER, Server, client_identity, connect_as, echo_response, pair};
+use crate::peer::certs::TestCa;
+use crate::peer::fake::{BARRIER_CALLS, CLUSTER, Server, client_identity, connect_as, echo_response, pair};
 use bytes::Bytes;
 use konsuld::peer::{CallError, LocalIdentity, NoResponseReason, NotSentReason, Transport};
 use konsuld::raft_types::NodeInfo;

@@ -1,6 +1,6 @@
 //! Certificates of a cluster's own CA, issued in the same way as by the leader.
 
-use crate::fake::CLUSTER;
+use crate::peer::fake::CLUSTER;
 use konsuld::clock::Clock;
 use konsuld::cluster::ca::{Ca, IssueTimeAndLifetime, Subject, new_csr};
 use konsuld::peer::{LocalIdentity, Transport};

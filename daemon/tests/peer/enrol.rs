@@ -1,8 +1,8 @@
 //! Clients that have no certificate yet, and members that pretend to have none.
 
-use crate::cluster_ca::{material, member, new_ca, tls, transport};
-use crate::fake::{Server, connect_as, echo_response};
-use crate::refused::{CLOSE_TIMEOUT, assert_only_welcome, hello};
+use crate::peer::cluster_ca::{material, member, new_ca, tls, transport};
+use crate::peer::fake::{Server, connect_as, echo_response};
+use crate::peer::refused::{CLOSE_TIMEOUT, assert_only_welcome, hello};
 use bytes::Bytes;
 use konsuld::peer::{EnrolError, Transport, enrol};
 use konsuld::tls::{JoinTrust, MemberId, PeerTls, TlsVersion, connect_to_join};

@@ -1,6 +1,6 @@
 //! A server whose handler records requests and echoes them, and a client for it.
 
-use crate::certs::TestCa;
+use crate::peer::certs::TestCa;
 use bytes::Bytes;
 use konsuld::metrics::PeerMetrics;
 use konsuld::peer::{

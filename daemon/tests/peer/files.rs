@@ -1,7 +1,7 @@
 //! Unusable certificate files: the error names the file and a remedy.
 
-use crate::certs::TestCa;
-use crate::fake::{Server, client_identity, connect_as};
+use crate::peer::certs::TestCa;
+use crate::peer::fake::{Server, client_identity, connect_as};
 use bytes::Bytes;
 use konsuld::peer::Transport;
 use konsuld::tls::{PeerTls, TlsConfig, TlsError};

@@ -1,8 +1,8 @@
 //! Encrypted and unencrypted connections, and the transition between them.
 
-use crate::cluster_ca::{material, member, new_ca, tls};
-use crate::fake::{Server, connect_as};
-use crate::refused::refusal;
+use crate::peer::cluster_ca::{material, member, new_ca, tls};
+use crate::peer::fake::{Server, connect_as};
+use crate::peer::refused::refusal;
 use bytes::Bytes;
 use konsuld::peer::{ConnectError, Encryption, Transport};
 use std::sync::atomic::Ordering;

@@ -1,7 +1,7 @@
 //! Raft requests, sent through openraft's traits.
 
-use crate::certs::TestCa;
-use crate::fake::{CLUSTER, HELD_TERM, Server, client_identity, connect_as, other_vote, pair, vote};
+use crate::peer::certs::TestCa;
+use crate::peer::fake::{CLUSTER, HELD_TERM, Server, client_identity, connect_as, other_vote, pair, vote};
 use bytes::Bytes;
 use konsuld::peer::{PeerClient, Pool, Transport};
 use konsuld::raft_types::{

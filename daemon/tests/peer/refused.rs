@@ -1,7 +1,7 @@
 //! A client with a wrong identity is refused, and learns the reason if that helps it.
 
-use crate::certs::TestCa;
-use crate::fake::{CLUSTER, Server, client_identity, connect_as, pair};
+use crate::peer::certs::TestCa;
+use crate::peer::fake::{CLUSTER, Server, client_identity, connect_as, pair};
 use bytes::Bytes;
 use konsuld::peer::{
     CallError, ConnectError, HandshakeError, LocalIdentity, NodeIdStatus, NotSentReason, Pool, RefusedCode, Transport,

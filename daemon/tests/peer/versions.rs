@@ -1,7 +1,7 @@
 //! Old TLS versions on the peer port, tested with hand-written client messages.
 
-use crate::cluster_ca::{material, new_ca};
-use crate::fake::Server;
+use crate::peer::cluster_ca::{material, new_ca};
+use crate::peer::fake::Server;
 use konsuld::peer::Transport;
 use konsuld::tls::{PeerTls, TlsVersion};
 use std::sync::atomic::Ordering;

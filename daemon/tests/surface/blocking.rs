@@ -1,8 +1,8 @@
 //! Blocking queries: a write through the leader wakes a client that waits on a follower, and an index never decreases.
 
-use crate::client::{self, Address, RawResponse};
 use crate::support::{Cluster, Node, Options, wait_until};
-use crate::three_voters;
+use crate::surface::client::{self, Address, RawResponse};
+use crate::surface::three_voters;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};

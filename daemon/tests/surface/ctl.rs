@@ -6,7 +6,7 @@ mod restart;
 
 use crate::support::ctl::konsulctl;
 use crate::support::{Cluster, wait_until};
-use crate::three_voters;
+use crate::surface::three_voters;
 use coverage::COVERAGE;
 use konsuld::http::{Method, ROUTES, Route};
 use serde_json::Value;

@@ -1,8 +1,8 @@
 //! Reads of keys are served without the HTTP library. Clients notice only the higher speed.
 
-use crate::client::{self, Address, RawResponse, Request};
 use crate::support::{Node, wait_until};
-use crate::three_voters;
+use crate::surface::client::{self, Address, RawResponse, Request};
+use crate::surface::three_voters;
 use serde_json::{Value, json};
 use std::io::{BufReader, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};

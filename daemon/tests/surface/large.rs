@@ -1,8 +1,8 @@
 //! Large lists, uploads and transactions: complete for their clients, and with bounded memory.
 
-use crate::client::{self, Address, RawResponse, Request};
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, wait_until};
+use crate::surface::client::{self, Address, RawResponse, Request};
 use flate2::read::GzDecoder;
 use konsul_api::batch::{BatchOp, BatchRequest};
 use konsul_api::kv::KvEntry;

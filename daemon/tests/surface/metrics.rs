@@ -1,7 +1,7 @@
 //! The content of a cluster's metrics.
 
 use crate::support::{Node, wait_until};
-use crate::three_voters;
+use crate::surface::three_voters;
 use konsuld::metrics::Metrics;
 use std::collections::BTreeSet;
 

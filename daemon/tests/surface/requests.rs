@@ -1,10 +1,10 @@
 //! Unusual requests of real clients: each one gets a response, and every key can be addressed. Web pages of other origins cannot use the
 //! API.
 
-use crate::client::{self, Address, RawResponse, Request};
 use crate::support::wait::retry_on_eintr;
 use crate::support::{Cluster, Node, Options, wait_until};
-use crate::three_voters;
+use crate::surface::client::{self, Address, RawResponse, Request};
+use crate::surface::three_voters;
 use konsul_api::operator::RaftConfiguration;
 use std::io::{BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};

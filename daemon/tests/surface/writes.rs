@@ -1,8 +1,8 @@
 //! Tests every writing route of the table on followers, and checks that followers answer all other routes themselves.
 
-use crate::client::{self, Address, RawResponse, Request};
 use crate::support::{Cluster, Node, wait_until};
-use crate::three_voters;
+use crate::surface::client::{self, Address, RawResponse, Request};
+use crate::surface::three_voters;
 use konsul_api::cluster::{ClusterStatus, Role};
 use konsuld::http::{Method, ROUTES, RequestBody, Route, WritesState};
 use std::net::SocketAddr;

@@ -1,8 +1,8 @@
 //! The admin socket: the same API for the administrators of this host, who are identified by their processes.
 
-use crate::launch::{Daemon, Manager, Service};
 use crate::support::own_address;
 use crate::support::{Http, wait_until};
+use crate::systemd::launch::{Daemon, Manager, Service};
 use rustix::process::{getgid, getuid};
 use serde_json::Value;
 use std::fs;

@@ -1,8 +1,8 @@
 //! File descriptors that the service manager keeps for the next process.
 
-use crate::launch::{Daemon, Manager, Service};
 use crate::support::own_address;
 use crate::support::{Http, skip};
+use crate::systemd::launch::{Daemon, Manager, Service};
 use rustix::process::geteuid;
 use std::fs::File;
 use std::os::fd::OwnedFd;

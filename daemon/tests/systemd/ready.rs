@@ -1,8 +1,8 @@
 //! The notifications to the service manager at start and stop.
 
-use crate::launch::{Manager, Service};
 use crate::support::own_address;
 use crate::support::{Http, certs, wait_until};
+use crate::systemd::launch::{Manager, Service};
 use rustix::process::Signal;
 use std::fs;
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! Files and settings that a member needs for its next start.
 
-use crate::admin::{node_args, ready, send};
-use crate::launch::{Manager, Service};
+use crate::systemd::admin::{node_args, ready, send};
+use crate::systemd::launch::{Manager, Service};
 
 #[test]
 fn a_member_with_an_unreadable_join_token_file_starts_and_stops_without_an_error() {

@@ -1,9 +1,9 @@
 //! Sockets that the service manager passes to the daemon.
 
-use crate::launch::{Manager, Service, listener, status};
 use crate::support::own_address;
 use crate::support::wait::retry_on_eintr;
 use crate::support::{Http, net, skip};
+use crate::systemd::launch::{Manager, Service, listener, status};
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};

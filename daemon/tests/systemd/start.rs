@@ -1,8 +1,8 @@
 //! A daemon that is started manually, with an unusual pipe, directory or signal.
 
-use crate::launch::{Manager, Service};
 use crate::support::own_address;
 use crate::support::{Http, wait_until};
+use crate::systemd::launch::{Manager, Service};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::process::Signal;
 use std::fs::{self, File};

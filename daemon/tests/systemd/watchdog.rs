@@ -1,10 +1,10 @@
 //! The watchdog: notified while the node makes progress, and triggered after a thread that the node depends on has stalled.
 
-use crate::launch::{Daemon, Manager, Service, threads};
 use crate::support::own_address;
 use crate::support::stopped_threads::StoppedThreads;
 use crate::support::wait::retry_on_eintr;
 use crate::support::{Http, mount, skip, wait_until};
+use crate::systemd::launch::{Daemon, Manager, Service, threads};
 use std::fs;
 use std::net::UdpSocket;
 use std::path::PathBuf;

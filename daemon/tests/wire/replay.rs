@@ -1,9 +1,9 @@
 //! Replays recorded steps: fills in values of earlier responses, sends the request, waits, and compares the response.
 
-use crate::client::{self, Address, RawResponse, Request};
-use crate::exceptions::{self, Exception};
-use crate::matching;
 use crate::support::wait::{ensure, wait_until};
+use crate::wire::client::{self, Address, RawResponse, Request};
+use crate::wire::exceptions::{self, Exception};
+use crate::wire::matching;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
 use std::collections::BTreeMap;

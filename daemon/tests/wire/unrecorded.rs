@@ -1,7 +1,7 @@
 //! Requests of current clients that the recordings lack, sent to one server.
 
-use crate::Node;
-use crate::client::{self, Address, RawResponse, Request};
+use crate::wire::Node;
+use crate::wire::client::{self, Address, RawResponse, Request};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};

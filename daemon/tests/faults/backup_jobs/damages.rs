@@ -1,7 +1,7 @@
 //! Each damage of a backup destination, in a directory and in a bucket, with and without encryption. No server has the private key.
 
 use super::{Host, SAVE, VERIFY, bucket_settings, new_key, wait_problems};
-use crate::moto::Moto;
+use crate::discovery::moto::Moto;
 use crate::support::archives::put;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, wait_until};

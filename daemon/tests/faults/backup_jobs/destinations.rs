@@ -3,7 +3,7 @@
 use super::{
     ACCEPT_MISSING, FOLLOW, Host, KillOnDrop, LACKS_BACKUP, SAVE, VERIFY, bucket_settings, files_below, wait_problems,
 };
-use crate::moto::Moto;
+use crate::discovery::moto::Moto;
 use crate::support::archives::put;
 use crate::support::cluster::Formation;
 use crate::support::wait::ensure;

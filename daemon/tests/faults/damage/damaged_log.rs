@@ -1,7 +1,7 @@
 //! A node with a damaged log returns by itself, but only while the others are a majority.
 
 use super::{files, flip_log, put};
-use crate::membership::clone_member;
+use crate::faults::membership::clone_member;
 use crate::support::agents::EXIT_REMOVED;
 use crate::support::wait::ensure;
 use crate::support::workload::read_all;

@@ -1,15 +1,10 @@
 //! Commands and outcomes that any released version wrote are still read with the same meaning, and so are records (`formats/records.rs`).
 //! A line of a file is `name:hex`. UPDATE=1 adds lines for new names. It never changes a line, because log entries are permanent.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-#[path = "../../tests/mangled/mod.rs"]
-mod mangled;
-#[path = "formats/records.rs"]
 mod records;
 
-use common::{TestStore, encoded};
+use crate::common::{TestStore, encoded};
+use crate::mangled::fuzz;
 use konsul_state::{
     AclAuthMethod, AclBindType, AclBindingRule, AclMode, AclPolicy, AclRole, AclToken, AclWrite, AdmitMember,
     Attribution, AuditEvent, Author, CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, CheckPoint, CheckReport,
@@ -20,7 +15,6 @@ use konsul_state::{
     SessionWrite, StagedEntry, TokenLocality, TxnEntry, TxnFailure, TxnOp, TxnResult, UpgradeCluster, UseJoinToken,
     WriteClusterRecord, Writer,
 };
-use mangled::fuzz;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 

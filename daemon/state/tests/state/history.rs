@@ -1,10 +1,6 @@
 //! The history of keys: which changes are kept, for how long, and how they are removed.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
-use common::{TestStore, encoded};
+use crate::common::{TestStore, encoded};
 use konsul_state::{
     AclChecked, Attribution, Author, CatalogWrite, ChangeKind, Command, CommandTimes, Digest, ForgetHistory,
     FormCluster, Index, KeepHistory, KvWrite, LockWrite, Node, Outcome, Proposal, Registration, Restore, Session,

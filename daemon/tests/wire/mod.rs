@@ -3,21 +3,17 @@
 //! `fixtures/*.json` are the unchanged recordings. `exceptions.rs` lists the steps that this server does not support yet or answers
 //! differently on purpose, each with its reason. No other step is skipped.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::expect_used, reason = "tests")]
-
 mod access;
-mod client;
+pub(crate) mod client;
 mod exceptions;
 mod ids;
 mod matching;
 mod newer;
 mod parameters;
 mod replay;
-#[allow(dead_code, unused_imports, clippy::explicit_write, reason = "shared with tests that use the rest of it")]
-#[path = "../support/mod.rs"]
-mod support;
 mod unrecorded;
 
+use crate::support::Cluster;
 use client::Address;
 use exceptions::Exception;
 use replay::Replay;
@@ -25,7 +21,6 @@ use serde_json::Value;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use support::Cluster;
 
 /// One server replays all areas. It starts empty, and the areas are in the order of the recording.
 const AREAS: [(&str, &str); 7] = [
@@ -57,7 +52,7 @@ impl Node {
     /// Starts a cluster of one with these settings.
     fn start_with(settings: &[&str]) -> Node {
         let data = tempfile::tempdir().expect("make a temporary directory");
-        let address = Address(support::own_address());
+        let address = Address(crate::support::own_address());
         let mut command = command(data.path(), address.0);
         for setting in settings {
             command.args(["--set", setting]);

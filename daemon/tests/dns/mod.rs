@@ -1,11 +1,5 @@
 //! DNS over real sockets: the answers of Consul 1.8.7, changes, limits and restarts.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::expect_used, reason = "tests")]
-
-#[path = "../wire/client.rs"]
-mod client;
-#[path = "../support/port.rs"]
-mod port;
 mod recording;
 mod server;
 mod standby;

@@ -5,15 +5,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
-#[path = "tidy/figures.rs"]
 mod figures;
-#[path = "tidy/konsulctl.rs"]
+mod journal_catalog;
 mod konsulctl;
-#[path = "tidy/names.rs"]
 mod names;
-#[path = "tidy/shape.rs"]
 mod shape;
-#[path = "tidy/wings.rs"]
 mod wings;
 
 use shape::paths;

@@ -1,9 +1,5 @@
 //! Real processes that are killed, paused, isolated and damaged, and whose disks fill up. Acknowledged writes survive, and a node that
 //! cannot know the current state refuses to answer.
-//!
-//! These tests take long, or need root or other programs. `scripts/test faults` runs them.
-
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::expect_used, reason = "tests")]
 
 mod agent_copies;
 mod agent_fleet;
@@ -44,8 +40,6 @@ mod local_faults;
 mod locks;
 mod many_agents;
 mod membership;
-#[path = "../discovery/moto.rs"]
-mod moto;
 mod newcomers;
 mod notifications;
 #[path = "../peer/old_tls.rs"]
@@ -73,9 +67,6 @@ mod second_site;
 mod secrets;
 mod segments;
 mod snapshot;
-#[allow(dead_code, unused_imports, clippy::explicit_write, reason = "shared with tests that use the rest of it")]
-#[path = "../support/mod.rs"]
-mod support;
 mod token_join;
 mod tokens;
 #[cfg(feature = "otlp")]

@@ -1,10 +1,6 @@
 //! Properties of the store that the model does not cover: positions, refusals, snapshots, and the limit for tombstones.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
-use common::{TestStore, encoded, list};
+use crate::common::{TestStore, encoded, list};
 use konsul_state::{
     AdmitMember, Changes, CheckPoint, Command, DecodeError, DeletionTarget, Entry, FormCluster, Index, KEY_BYTES_MAX,
     KvBatch, KvWrite, Outcome, Record, RecordLoader, Restore, StagedEntry, StateError, Store, TXN_RESULT_BYTES_MAX,

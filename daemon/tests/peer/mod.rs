@@ -1,11 +1,5 @@
 //! Tests of the peer protocol with real TLS sockets on loopback, and a fake handler behind them.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "tests end where something is wrong, and make files and tasks as they like"
-)]
-
 mod agents;
 mod attacks;
 mod calls;

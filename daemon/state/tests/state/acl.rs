@@ -1,10 +1,6 @@
 //! Access control: the permissions of tokens, policies and roles, and commands that are refused after a revocation of permissions.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
-use common::TestStore;
+use crate::common::TestStore;
 use konsul_state::{
     AclAuthMethod, AclBindType, AclBindingRule, AclChecked, AclMode, AclPolicy, AclRole, AclToken, AclWrite, Command,
     EnableAcl, FormCluster, Identities, Index, KvWrite, Level, MANAGEMENT_POLICY_ID, NodeIdentity, Outcome, Proposal,

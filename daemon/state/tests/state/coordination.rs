@@ -1,10 +1,6 @@
 //! Hosts, services, checks, sessions and locks: the effects of a command, including those on dependent rows.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
-use common::{TestStore, encoded};
+use crate::common::{TestStore, encoded};
 use konsul_state::{
     CatalogOp, CatalogRow, CatalogTable, CatalogVerb, CatalogWrite, Changes, Check, CheckReport, CheckStatus, Command,
     CommandTimes, Deregistration, EVENTS_MAX, EndSessionsAndRestore, Event, ExpireSessions, FormCluster, HostRows,

@@ -1,12 +1,6 @@
 //! Hosts with an agent: how they join and are removed, and the rows that a server sends to them.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-#[path = "../../tests/mangled/mod.rs"]
-mod mangled;
-
-use common::TestStore;
+use crate::common::TestStore;
 use konsul_state::{
     CatalogWrite, Changes, Check, CheckReport, CheckStatus, Command, CreateJoinToken, HostRows, JOIN_TOKEN_NO_EXPIRY,
     JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JoinRole, JoinTokenRefusal, Locality, Node, Outcome, Proposal,
@@ -215,7 +209,7 @@ fn a_subset_of_sent_rows_equals_the_subset_read_from_the_state() {
         let expected = view.host_rows_subset("web7", services, checks).unwrap();
         assert_eq!(rows.subset(services, checks).unwrap(), expected, "{services:?} {checks:?}");
     }
-    mangled::fuzz(&[sent], |bytes| drop(HostRows::decode(bytes)));
+    crate::mangled::fuzz(&[sent], |bytes| drop(HostRows::decode(bytes)));
 }
 
 #[test]

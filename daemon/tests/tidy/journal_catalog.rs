@@ -1,15 +1,9 @@
 //! Checks that every numbered event is documented for operators, and is logged somewhere.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
+use super::root;
 use konsuld::telemetry::events;
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
-
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
-}
 
 /// Returns the entries of the catalog by number: the headers and the text of each.
 fn catalog() -> BTreeMap<String, (BTreeMap<String, String>, String)> {

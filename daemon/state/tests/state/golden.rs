@@ -3,11 +3,7 @@
 //!
 //! Words are separated by blanks, and `""` is the empty word. Every command uses the next log index, starting with 2.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
-use common::{TestStore, encoded, list};
+use crate::common::{TestStore, encoded, list};
 use konsul_state::{
     AdmitMember, AuditEvent, AuditId, AuditRow, Changes, CheckPoint, Command, CreateJoinToken, Entry, FormCluster,
     JoinRole, JoinToken, KvBatch, KvWrite, ListLimit, Outcome, Restore, RetireMember, RevokeJoinToken, StagedEntry,

@@ -1,19 +1,10 @@
 //! Discovery of contact points with real servers: dnsmasq, and moto for EC2.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::expect_used, reason = "tests")]
-
 mod aws;
 mod dns;
-#[allow(dead_code, reason = "shared with tests that use the rest of it")]
-#[path = "../support/dnsmasq.rs"]
-mod dnsmasq;
-#[path = "../support/janitor.rs"]
-mod janitor;
-mod moto;
-#[allow(dead_code, reason = "shared with tests that use the rest of it")]
-#[path = "../support/wait.rs"]
-mod wait;
+pub(crate) mod moto;
 
+use crate::support::wait::give_up;
 use konsuld::clock::Clock;
 use konsuld::cluster::discovery::{ContactPoint, Discovery, DiscoveryConfig};
 use konsuld::metrics::Metrics;
@@ -86,7 +77,7 @@ impl TestNode {
                 return found;
             }
             if began.elapsed() > WAIT_TIMEOUT {
-                wait::give_up(began.elapsed(), what, &format!("{found:?}, {:?}", self.discovery.failing_methods()));
+                give_up(began.elapsed(), what, &format!("{found:?}, {:?}", self.discovery.failing_methods()));
             }
             tokio::time::sleep(self.discovery.next_pause()).await;
         }

@@ -1,10 +1,6 @@
 //! The cluster's own tables: join tokens compared with a model, their limits, and stores of a version without these tables.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
-use common::{TestStore, encoded};
+use crate::common::{TestStore, encoded};
 use heed::CommitOrAbort;
 use heed::types::Bytes;
 use konsul_state::{

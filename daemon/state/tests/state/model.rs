@@ -1,10 +1,6 @@
 //! Compares the state machine with a simple model: the same commands must give the same responses, entries and indexes.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
-use common::{TestStore, encoded, list};
+use crate::common::{TestStore, encoded, list};
 use konsul_state::{
     AdmitMember, Changes, Command, EntryList, Index, KvBatch, KvWrite, ListIndexScan, ListLimit, Outcome, RecordLoader,
     Restore, StagedEntry, StateError, TxnEntry, TxnFailure, TxnOp, TxnOutcome, TxnResult, View,

@@ -1,10 +1,6 @@
 //! The fixed limits of the state, lowered so that they are reached: a client that fills one does not disturb another client.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-mod common;
-
-use common::{TestStore, encoded, list};
+use crate::common::{TestStore, encoded, list};
 use konsul_state::{
     AUDIT_BATCH_EVENTS_MAX, AUDIT_ROWS_MAX, AclAuthMethod, AclBindingRule, AclPolicy, AclRole, AclToken, AclWrite,
     Attribution, AuditEvent, Author, CatalogWrite, Changes, Check, Command, CreateJoinToken, EVENTS_MAX, Event,

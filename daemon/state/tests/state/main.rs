@@ -1,0 +1,17 @@
+//! The tests of the state machine, on a real LMDB database. They are one binary, which compiles `common` once.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+mod acl;
+mod agents;
+mod cluster;
+mod common;
+mod coordination;
+mod formats;
+mod golden;
+mod history;
+mod limits;
+#[path = "../../../tests/mangled/mod.rs"]
+mod mangled;
+mod model;
+mod store;

@@ -1,0 +1,18 @@
+//! Clusters of real processes that form, elect, replicate, are killed and paused, and one journey through each feature.
+
+mod access;
+mod agent_dns;
+mod agents;
+mod applications;
+mod backup;
+mod catalog;
+mod checks;
+mod crash;
+mod datacenter;
+mod host_settings;
+mod lock_command;
+mod reboot;
+mod recursors;
+mod redirects;
+mod snapshot;
+mod version;
