@@ -390,11 +390,18 @@ groups_are_gone() {
   done
 }
 
+# Adds the CPU time of host $1 to that of the current step of scripts/test, which cannot wait for the processes of a host.
+record_cpu_time() {
+  local usage=/sys/fs/cgroup/unified/$HOSTS_NAME-$1/cpu.stat
+  [[ -z ${CPU_TIMES:-} || ! -e $usage ]] || awk '$1 == "usage_usec" { printf "0m%ds\n", $2 / 1e6 }' "$usage" >>"$CPU_TIMES"
+}
+
 hosts_down() {
   local dir n pid
   for dir in "$HOSTS_DIR"/[0-9]*; do
     [[ -e $dir/nspawn ]] || continue
     n=$(basename "$dir")
+    record_cpu_time "$n"
     pid=$(init_of "$n" 2>/dev/null) && kill -KILL "$pid"
     kill -KILL "$(cat "$dir/nspawn")" 2>/dev/null
     wait_until "host $n is down" 30 is_gone "$(cat "$dir/nspawn")"
