@@ -155,11 +155,12 @@ host_boot() {
 
 # bats runs teardown functions in a trap. There, a `return` without a number returns the earlier status.
 
-# Prints the process id of PID 1 of host $1 on this machine.
+# Prints the process id of PID 1 of host $1 on this machine. Every command on a host needs it, so this starts no program.
 init_of() {
-  local child
-  for child in $(pgrep -P "$(cat "$HOSTS_DIR/$1/nspawn")"); do
-    if grep --quiet --extended-regexp '^NSpid:.*\s1$' "/proc/$child/status" 2>/dev/null; then
+  local nspawn child
+  nspawn=$(<"$HOSTS_DIR/$1/nspawn") && [[ -e /proc/$nspawn ]] || return 1
+  for child in $(<"/proc/$nspawn/task/$nspawn/children"); do
+    if [[ $(<"/proc/$child/status") == *$'\t1\nNSpgid:'* ]] 2>/dev/null; then
       echo "$child"
       return 0
     fi
@@ -417,7 +418,7 @@ hosts_down() {
 # wait_until WHAT SECONDS COMMAND...: repeats the command until it succeeds. After the timeout it fails and prints WHAT. SECONDS is the time
 # on an idle machine. The timeout is longer, because the machine may compile at the same time. CI repeats a file only if it has failed here.
 wait_until() {
-  local what=$1 end=$((SECONDS + 4 * $2))
+  local what=$1 began=$SECONDS end=$((SECONDS + 4 * $2))
   shift 2
   until "$@" >/dev/null 2>&1; do
     if ((SECONDS >= end)); then
@@ -425,6 +426,7 @@ wait_until() {
       "$@" >&2
       return 1
     fi
-    sleep 0.2
+    # Each try starts several programs, so the pause grows with the wait.
+    if ((SECONDS - began < 8)); then sleep "0.$((2 + SECONDS - began))"; else sleep 1; fi
   done
 }

@@ -39,8 +39,15 @@ disk_thaw() {
 # Starts a program on host 1 that continuously resolves the name of a service.
 names_begin() {
   on 1 rm -f /run/enough
-  on 1 bash -c 'while [[ ! -e /run/enough ]]; do getent hosts web.service.consul || echo lost; sleep 0.01; done' \
-    >"$BATS_TEST_TMPDIR/names" 3>&- &
+  on 1 python3 -u - >"$BATS_TEST_TMPDIR/names" 3>&- <<'END' &
+import os, socket, time
+while not os.path.exists("/run/enough"):
+    try:
+        print(socket.gethostbyname("web.service.consul"))
+    except OSError:
+        print("lost")
+    time.sleep(0.02)
+END
   echo $! >"$BATS_TEST_TMPDIR/names.pid"
 }
 

@@ -251,7 +251,13 @@ packages_twice() {
     scripts/package --out "$again" "$@" &&
     diff <(cd "$once" && sha256sum ./*) <(cd "$again" && sha256sum ./*)
 }
-step_package() { packages_twice target/package/test true --profile test; }
+step_package() {
+  if [[ -n ${BRIEF:-} ]]; then
+    scripts/package --profile test && packaging/tests/lint target/package/test
+  else
+    packages_twice target/package/test true --profile test
+  fi
+}
 # Removes only the crates of this workspace. A complete second build would take as long as all other steps.
 forget_release() {
   cargo clean --quiet --release --target-dir target/package --package konsuld --package konsulctl \

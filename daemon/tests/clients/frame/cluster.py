@@ -24,15 +24,16 @@ class Timeout(AssertionError):
 
 def until(what, look, patience=PATIENCE_S):
     """Waits until `look` returns something true, and returns it."""
-    end, why = time.monotonic() + patience, ""
-    while time.monotonic() < end:
+    began, why = time.monotonic(), ""
+    while time.monotonic() < began + patience:
         try:
             found = look()
             if found:
                 return found
         except (OSError, ValueError) as error:
             why = f" ({error})"
-        time.sleep(0.05)
+        # Some looks start programs, so the pause grows with the wait.
+        time.sleep(min(0.05 + (time.monotonic() - began) / 10, 0.5))
     raise Timeout(f"{what}: not within {patience} s{why}")
 
 
