@@ -24,11 +24,11 @@ debian() (
     tar -C "$2" -x >&2
 )
 
-# Prints the path of a Debian root file system of suite $1. It is created once in target/, and again if the list of packages has changed.
+# Prints the path of a Debian root file system of suite $1. It is created once, and again if the list of packages has changed.
 root_of() {
-  local dir=$REPO/target/hosts/$1${ROOT_VARIANT:+-$ROOT_VARIANT} lock
+  local dir=${KONSUL_TEST_CACHE:-$REPO/target}/hosts/$1${ROOT_VARIANT:+-$ROOT_VARIANT} lock
   # Two steps may need it at the same time. The lock ends with the subshell of the caller.
-  mkdir -p "$REPO/target/hosts" && exec {lock}>"$dir.lock" && flock "$lock" || return
+  mkdir -p "${dir%/*}" && exec {lock}>"$dir.lock" && flock "$lock" || return
   if [[ $(cat "$dir/.made" 2>/dev/null) != "$ROOT_PACKAGES" ]]; then
     # The download is repeated once, because the network may fail.
     debian "$1" "$dir" || debian "$1" "$dir" || return

@@ -5,8 +5,8 @@ OPENTOFU_PACKAGES=(opentofu=1.11.5 terraform-provider-consul=2.23.0)
 
 # Prints the path of a directory with bin/tofu, and with the provider below plugins. It is created if necessary, which needs micromamba.
 opentofu_environment() { # root of the repository
-  local dir=$1/target/opentofu
-  mkdir -p "$1/target"
+  local dir=${KONSUL_TEST_CACHE:-$1/target}/opentofu
+  mkdir -p "${dir%/*}"
   (
     flock 9
     [[ $(cat "$dir/.made" 2>/dev/null) != "${OPENTOFU_PACKAGES[*]}" ]] || exit 0

@@ -1,6 +1,8 @@
 # The steps of scripts/test, and the programs that each of them needs.
 # shellcheck shell=bash disable=SC2034
 
+# shellcheck source=scripts/lib/cache.bash
+. scripts/lib/cache.bash
 # shellcheck source=scripts/lib/parts.bash
 . scripts/lib/parts.bash
 
@@ -97,7 +99,10 @@ run_tests() { cargo test --locked --no-fail-fast "$@"; }
 
 step_fmt() { cargo fmt --all --check; }
 # Cargo selects the tests of the long tier only by name or pattern.
-step_build() { run_tests --no-run && run_tests --no-run --test '*'; }
+step_build() {
+  [[ -e target/debug ]] || cache_restore dependencies || echo "scripts/test: compiling all dependencies"
+  run_tests --no-run --lib --bins --test '*' && cache_store dependencies < <(compiled_dependencies)
+}
 step_tidy() { run_tests --test tidy; }
 step_clippy() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --lib --bins --examples --test '*'; }
 # A test is among the targets, because tests enable more features of the dependencies, which are then not compiled again.
@@ -200,7 +205,7 @@ step_grafana() {
 }
 step_runbooks() { run_part pages is_python_timeout in_own_network runbooks/tests/run; }
 install_cargo_deny() {
-  local prefix=$PWD/target/cargo-deny
+  local prefix=${KONSUL_TEST_CACHE:-$PWD/target}/cargo-deny
   PATH=$PATH:$prefix/bin
   ! command -v cargo-deny >/dev/null || return 0
   if command -v micromamba >/dev/null; then
@@ -219,20 +224,21 @@ step_advisories() {
   cargo deny --locked check --disable-fetch advisories
 }
 
-# Both versions share the compiled dependencies in the build directory. The build includes a test, because tests need more features of the
-# dependencies. Versions of cargo before 1.91 have no build directory, and compile the dependencies again. The previous version runs in
+# Both versions share the compiled dependencies in the build directory. With examples among its targets, cargo selects the same features of
+# them as for tests. Versions of cargo before 1.91 have no build directory, and compile the dependencies again. The previous version runs in
 # few tests, so its optimisation would cost more than it saves.
 step_previous() {
   local commit before=target/previous
   commit=$(grep --invert-match '^#' daemon/tests/previous)
   git cat-file -e "$commit^{commit}" 2>/dev/null || skip "this clone has no commit $commit; run: git fetch --unshallow"
-  [[ $(cat $before/built 2>/dev/null) != "$commit" ]] || return 0
+  [[ $(cat $before/built 2>/dev/null) != "$commit" ]] && ! cache_restore previous "$commit" || return 0
   # shellcheck source=/dev/null
   . scripts/lib/previous.bash && previous_source "$commit" $before/src &&
-    CARGO_BUILD_BUILD_DIR=$PWD/target cargo build --workspace --all-features --features tokio/test-util --bin konsuld --test catalog \
+    CARGO_BUILD_BUILD_DIR=$PWD/target cargo build --workspace --all-features --features tokio/test-util --bin konsuld --examples \
       --config profile.dev.opt-level=0 --config profile.dev.package.konsul-replication.opt-level=0 \
       --manifest-path $before/src/Cargo.toml --target-dir $before &&
-    echo "$commit" >$before/built
+    echo "$commit" >$before/built &&
+    cache_store previous "$commit" <<<$'previous/debug/konsuld\nprevious/built'
 }
 step_upgrade() {
   step_previous &&

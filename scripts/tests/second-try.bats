@@ -11,7 +11,7 @@ setup_file() {
   sed 's/as_ordinary_user cargo test/true/' "$repo/.ci/run" >.ci/run
   sed 's/^CHECKS=.*/CHECKS=(production)/; s/^logs=/REST=(mixed)\n&/' "$repo/scripts/test" >scripts/test
   chmod +x .ci/run scripts/test
-  cp "$repo"/scripts/lib/{steps,parts}.bash scripts/lib
+  cp "$repo"/scripts/lib/{cache,steps,parts}.bash scripts/lib
   cat >>scripts/lib/steps.bash <<'END'
 NEEDS=()
 step_production() { :; }

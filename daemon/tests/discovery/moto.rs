@@ -1,4 +1,4 @@
-//! moto, a simulation of AWS, in a virtual environment below the target directory.
+//! moto, a simulation of AWS, in a virtual environment in the cache of the tests or below the target directory.
 
 use serde::de::DeserializeOwned;
 use std::fs::{self, File};
@@ -52,7 +52,8 @@ impl<T> Drop for Moto<T> {
 
 /// Creates the virtual environment if it does not exist. This takes a minute and needs PyPI.
 fn environment() -> PathBuf {
-    let parent = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let parent = std::env::var("KONSUL_TEST_CACHE").ok().filter(|cache| !cache.is_empty());
+    let parent = Path::new(parent.as_deref().unwrap_or(env!("CARGO_TARGET_TMPDIR")));
     let name: String = MOTO.chars().map(|c| if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' }).collect();
     let (dir, done) = (parent.join(&name), parent.join(format!("{name}.done")));
     // Another test process may be creating it.
