@@ -24,6 +24,7 @@ declare -A NEEDS=(
   [unit]=$BUILDS
   [test]=$BUILDS
   [plain]=$BUILDS
+  [minimum]=$BUILDS
   [previous]="$BUILDS git"
   [deny]=$BUILDS
   [advisories]="$BUILDS git"
@@ -58,6 +59,7 @@ NEEDS[opentofu]="${NEEDS[hosts]} openssl"
 NEEDS[moves]=${NEEDS[migrate]}
 NEEDS[reboots]="${NEEDS[hosts]} haproxy"
 NEEDS[applications]="${NEEDS[reboots]} nginx"
+NEEDS[quiet]="$BUILDS nft ${NEEDS[clients]}"
 NEEDS[cluster]=${NEEDS[faults]}
 # The Debian packages of the programs that have another name.
 declare -A PACKAGE_OF=(
@@ -93,7 +95,7 @@ skip() {
 
 # Debian 12 lacks micromamba, and its Go is too old.
 need_go() { command -v go >/dev/null || skip "needs Go 1.26.7 or newer, for example from https://go.dev/dl"; }
-need_micromamba() { command -v micromamba >/dev/null || skip "needs micromamba, to install OpenTofu from conda-forge"; }
+need_micromamba() { command -v micromamba >/dev/null || skip "needs micromamba, to install $1 from conda-forge"; }
 
 run_tests() { cargo test --locked --no-fail-fast "$@"; }
 
@@ -105,14 +107,31 @@ step_build() {
 }
 step_tidy() { run_tests --test tidy; }
 step_clippy() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --lib --bins --examples --test '*'; }
-# A test is among the targets, because tests enable more features of the dependencies, which are then not compiled again.
-step_plain() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --no-default-features --test tidy; }
+# With examples among its targets, cargo selects the same features of the dependencies as for tests. etcd-load needs a feature of its own.
+step_plain() {
+  RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint cargo build --locked --no-default-features --features konsulctl/etcd-load \
+    --bin konsuld --bin etcd-load --examples
+}
+step_minimum() {
+  local version prefix
+  need_micromamba Rust
+  version=$(sed --quiet 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+  prefix=${KONSUL_TEST_CACHE:-$PWD/target}/rust-$version
+  [[ -x $prefix/bin/cargo ]] || micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "rust=$version" ||
+    return
+  PATH=$prefix/bin:$PATH run_tests --no-run --target-dir target/minimum
+}
 step_unit() { run_tests --lib --bins --test cli --test tidy && run_tests --test short wire::; }
 step_test() { run_tests; }
 # Some unit tests check more as root, and CI runs `cargo test` as an ordinary user.
 step_faults() { rust_parts --test long -- faults:: surface:: && rust_parts --lib --bins -- root; }
 step_systemd() { rust_parts --test long -- systemd::; }
 step_discovery() { rust_parts --test long -- discovery::; }
+# These tests have the time limits that the manual promises, or the default timing of Raft.
+step_quiet() {
+  export KONSUL_TEST_QUIET_MACHINE=1
+  rust_parts --test long -- --test-threads 1 request_path boot_order && run_part patroni is_python_timeout daemon/tests/clients/run patroni
+}
 step_cluster() { rust_parts --test short --test long -- cluster:: faults::; }
 
 # Runs a command as root in a separate network namespace, where no port is in use and packets may be filtered.
@@ -125,7 +144,15 @@ in_own_network() {
   fi
 }
 
-step_demo() { in_own_network scripts/demo --bin target/debug; }
+# The demo builds its programs itself. A newcomer compiles only once if those are the programs of the tests.
+step_demo() {
+  local output=$FAILED_PARTS.output
+  in_own_network scripts/demo 2>&1 | tee "$output" || return
+  ! grep --quiet '^ *Compiling ' "$output" || {
+    echo "scripts/test: the demo and the tests do not share their build, or the step build has not run"
+    return 1
+  }
+}
 
 # sources INTERPRETER GLOB...: lists the files whose first line names this interpreter, or whose names match. Git knows what to ignore.
 sources() {
@@ -134,7 +161,7 @@ sources() {
     git grep --untracked --files-with-matches '' -- "${@:2}"
   } | sort --unique
 }
-step_shellcheck() { sources 'sh|bash' '*.bash' '*.bats' | xargs shellcheck --external-sources; }
+step_shellcheck() { sources 'sh|bash' '*.bash' '*.bats' '*.sh' | xargs shellcheck --external-sources; }
 # Tests need no types, but those that have some are checked, too.
 step_python() {
   local files file modules=() scripts=() ruff mypy
@@ -153,7 +180,7 @@ step_python() {
 step_formats() {
   local opentofu formatter=target/tmp/google-java-format-$JAVA_FORMAT_VERSION-all-deps.jar
   need_go
-  need_micromamba
+  need_micromamba OpenTofu
   [[ -e $formatter ]] || mvn --batch-mode --quiet org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy \
     -Dartifact="com.google.googlejavaformat:google-java-format:$JAVA_FORMAT_VERSION:jar:all-deps" -DoutputDirectory="$PWD/target/tmp" || return
   # shellcheck source=/dev/null
@@ -300,7 +327,7 @@ step_reboots() { on_hosts packaging/tests/reboots.bats; }
 step_applications() { on_hosts packaging/tests/applications.bats; }
 step_install() { on_hosts packaging/tests/{packages,minimal,beside}.bats; }
 step_deploy() { on_hosts packaging/tests/{ansible,image}.bats; }
-step_opentofu() { need_micromamba && on_hosts packaging/tests/opentofu.bats; }
+step_opentofu() { need_micromamba OpenTofu && on_hosts packaging/tests/opentofu.bats; }
 step_tls() { step_previous && on_hosts packaging/tests/tls.bats; }
 step_typed() { on_hosts packaging/tests/runbooks.bats; }
 step_disaster() { on_hosts packaging/tests/disaster.bats; }

@@ -17,6 +17,8 @@ POSTGRES = Debian("bookworm", "postgresql-15", "postgresql-client-15", "libpq5",
 # PostgreSQL refuses to run as root. A user namespace gives root another name, so that PostgreSQL can still read the packages.
 AS_USER = ["unshare", "--user", "--map-user=1000", "--map-group=1000", "--ipc"] if os.geteuid() == 0 else []
 BIN = POSTGRES.dir / "usr/lib/postgresql/15/bin"
+# The strict form of the test, which `scripts/test quiet` runs alone.
+IS_QUIET_MACHINE = "KONSUL_TEST_QUIET_MACHINE" in os.environ
 # The minimum in seconds that Patroni accepts. Its session expires after this time.
 TTL = 20
 
@@ -105,7 +107,7 @@ class Patroni(ClientTest):
     packages = (PATRONI, POSTGRES)
     nodes = 3
     # With the default, a busy processor causes elections, during which Patroni demotes its primary.
-    settings = {"raft.timing": "wan"}
+    settings = {} if IS_QUIET_MACHINE else {"raft.timing": "wan"}
     access = ("--for=patroni:test",)
 
     def setUp(self):
@@ -116,16 +118,20 @@ class Patroni(ClientTest):
 
     def wait_for_failover(self, old):
         others = [member for member in self.members if member is not old]
-        until(f"another member than {old.name} is the primary", lambda: any(member.is_primary() for member in others), patience=6 * TTL)
+        return until(f"another member than {old.name} is the primary",
+                     lambda: next((member for member in others if member.is_primary()), None), patience=6 * TTL)
 
-    def followed_primary(self):
-        """The primary, as soon as all others follow it. Patroni may fail over again until then, if one of its requests takes too long."""
+    def followed_primary(self, elected=None):
+        """The primary, as soon as all others follow it. On a busy machine, Patroni may have replaced the elected one by then."""
 
         def look():
             others = [member for member in self.members if not member.is_replica()]
             return len(others) == 1 and others[0].is_primary() and others[0]
 
-        return until("all members follow one primary", look, patience=6 * TTL)
+        primary = until("all members follow one primary", look, patience=6 * TTL)
+        if IS_QUIET_MACHINE and elected:
+            self.assertEqual(primary.name, elected.name, "a needless failover")
+        return primary
 
     def write(self, primary, text):
         """Writes a line that all databases have afterwards."""
@@ -141,25 +147,25 @@ class Patroni(ClientTest):
 
         self.write(primary, "before the primary was killed")
         primary.kill()
-        self.wait_for_failover(primary)
+        elected = self.wait_for_failover(primary)
         primary.start()
-        second = self.followed_primary()
+        second = self.followed_primary(elected)
 
         # Patroni on this node can no longer renew its session, and has to demote the database before another node takes over.
         self.write(second, "before the node of the primary froze")
         second.node.freeze()
-        self.wait_for_failover(second)
+        elected = self.wait_for_failover(second)
         second.node.thaw()
-        third = self.followed_primary()
+        third = self.followed_primary(elected)
 
         self.write(third, "before the primary and the leader of the cluster were killed")
         leader = self.cluster.leader()
         third.kill()
         leader.kill()
-        self.wait_for_failover(third)
+        elected = self.wait_for_failover(third)
         leader.start()
         third.start()
-        fourth = self.followed_primary()
+        fourth = self.followed_primary(elected)
 
         self.write(fourth, "at the end")
         self.assertEqual(fourth.sql("SELECT count(*) FROM lines"), "4")

@@ -1,5 +1,6 @@
 # Installs a package from standard input. Exits with 0 only if the program of the package runs afterwards.
 # $1: name of the package; $2: "restart": restart a service that runs another program, or none
+# shellcheck shell=sh
 runs_what_is_installed() { cmp -s /usr/bin/konsuld "/proc/$(systemctl show --property=MainPID --value konsul.service)/exe"; }
 dir=$(mktemp -d) || exit
 trap 'rm -rf "$dir"' EXIT
