@@ -135,9 +135,6 @@ remove_node4() {
 
 @test "the same variable switches TLS off, and the previous version runs on the same data" {
   switch_tls false
-  # The previous version refuses that variable with static peers.
-  local n
-  for n in 1 2 3; do set_variables "$n" tls KONSUL_RAFT_TLS_VERIFY_PEER=true; done
   switch_program "$PREVIOUS"
   switch_program "$CURRENT"
   switch_tls true

@@ -4,39 +4,11 @@ use crate::support::ctl::konsulctl;
 use crate::support::node::tail;
 use crate::support::workload::read_all;
 use crate::support::{Cluster, Node};
-use bytes::Bytes;
 use konsul_api::upgrade::UpgradeStatus;
-use konsuld::metrics::Metrics;
-use konsuld::raft_types::{EncodedCommand, Entry, EntryPayload, IOFlushed, LogId};
-use konsuld::storage::{Storage, StorageConfig};
-use konsuld::watch::Watches;
-use openraft::storage::RaftLogStorage;
 use std::process::Command;
 
 /// Exit code of a binary that is too old for its cluster. A restart does not help.
 const EXIT_TOO_OLD: i32 = 5;
-
-/// Appends an entry to the log of a stopped node, as if a newer leader had sent it.
-fn append(node: &Node, command: &'static [u8]) {
-    let config = StorageConfig {
-        data_dir: node.data_dir.clone(),
-        state_dir: node.state_dir.clone(),
-        map_bytes_max: 1 << 30,
-        prezero_bytes: 0,
-        tail_bytes_max: 1 << 20,
-        payload_bytes_max: 1 << 20,
-        held_state_dir_fds: Vec::new(),
-    };
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    runtime.block_on(async {
-        let mut storage = Storage::open(&config, Watches::new(), &Metrics::new("n", "c").storage).unwrap();
-        let last = storage.log.get_log_state().await.unwrap().last_log_id.unwrap();
-        let next = LogId::new(*last.committed_leader_id(), last.index + 1);
-        let payload = EntryPayload::Normal(EncodedCommand(Bytes::from_static(command)));
-        storage.log.append([Entry { log_id: next, payload }], IOFlushed::noop()).await.unwrap();
-        storage.close().await.unwrap();
-    });
-}
 
 fn upgrade_status(node: &Node) -> UpgradeStatus {
     let reply = node.get("/v1/cluster/upgrade").unwrap();
@@ -52,7 +24,7 @@ fn an_unknown_command_stops_the_node_before_it_is_applied_and_a_restart_does_not
     let before = read_all(node, "k/");
     node.terminate();
     // The kind of this command is not known to any binary.
-    append(node, &[1, 99, 7]);
+    node.append_to_log(&[1, 99, 7]);
     for _ in 0..2 {
         node.start();
         let status = node.wait_exit();

@@ -294,7 +294,7 @@ fn a_token_without_an_address_is_refused_at_once() {
 
 #[test]
 fn agent_tokens_cannot_be_created_before_the_upgrade_is_finalized() {
-    let cluster = first_release::prepared();
+    let cluster = first_release::prepared(0);
     let server = &cluster.nodes[0];
     server.start();
     cluster.wait_healthy();

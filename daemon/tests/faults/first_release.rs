@@ -40,10 +40,10 @@ fn check(node: &Node) {
     assert_eq!(autopilot["MaxTrailingLogs"], 251);
 }
 
-/// Prepares a node with this data directory.
-pub(crate) fn prepared() -> Cluster {
+/// Prepares a node with this data directory, and this number of spare hosts.
+pub(crate) fn prepared(spare: usize) -> Cluster {
     let formation = Formation::Custom("form = \"init\"".to_owned());
-    let cluster = Cluster::prepare(Options { nodes: 1, formation, ..Options::default() });
+    let cluster = Cluster::prepare(Options { nodes: 1, spare, formation, ..Options::default() });
     let home = cluster.nodes[0].data_dir.parent().unwrap();
     tar::Archive::new(zstd::Decoder::new(ARCHIVE).unwrap()).unpack(home).unwrap();
     cluster
@@ -52,7 +52,7 @@ pub(crate) fn prepared() -> Cluster {
 #[test]
 fn data_of_the_first_release_is_preserved_and_its_log_is_converted() {
     for has_state in [true, false] {
-        let cluster = prepared();
+        let cluster = prepared(0);
         let node = &cluster.nodes[0];
         if !has_state {
             // It is rebuilt from the snapshot and the log.

@@ -1,13 +1,13 @@
 //! A cluster is upgraded from the previous version to this one, rolled back and upgraded again, while clients write and read.
 
 use crate::faults::linearizability::{Recording, assert_linearizable_under_faults};
-use crate::faults::own_certificates;
+use crate::faults::{first_release, own_certificates};
 use crate::support::node::own_binary;
 use crate::support::wait::ensure;
 use crate::support::workload::longest_gap;
 use crate::support::{Cluster, Node, Options, Writers, agents, check_writes, konsulctl, send_as, wait_until};
 use konsul_api::upgrade::UpgradeStatus;
-use konsul_state::VERSION_MAX;
+use konsul_state::{Proposal, UpgradeCluster, VERSION_MAX, VERSION_OF_AGENTS};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use std::time::Instant;
 /// Requests without a response time out early, and snapshots are built frequently.
 const RAFT_CONFIG: &str = "hold = \"1s\"\npropose_timeout = \"1s\"\nsnapshot_entries = 500\nkeep_entries = 100";
 /// The newest cluster version that the previous binary supports.
-const PREVIOUS_VERSION: u32 = 4;
+const PREVIOUS_VERSION: u32 = 5;
 
 fn previous_binary() -> PathBuf {
     std::env::var_os("PREVIOUS_KONSULD").expect("PREVIOUS_KONSULD names the konsuld of the version before").into()
@@ -63,7 +63,7 @@ fn swap_binary(node: &Node, to: &Path, rebuild: bool) {
     node.start();
 }
 
-/// Returns the upgrade status of a node with this version. The previous version does not have this route.
+/// Returns the upgrade status of a node with this version.
 fn upgrade_status(node: &Node) -> UpgradeStatus {
     let reply = node.get("/v1/cluster/upgrade").unwrap();
     assert_eq!(reply.status, 200, "{reply}");
@@ -116,21 +116,16 @@ fn static_peers_with_certificate_files_admit_an_agent_after_their_upgrade() {
     let cluster = Cluster::with(Options { nodes: 3, spare: 1, binary: Some(before.clone()), ..Options::default() });
     let (first, agent) = (&cluster.nodes[0], &cluster.spare[0]);
     let writers = Writers::start(&cluster.addresses(), 3, "w");
-    for node in &cluster.nodes[..2] {
+    for node in &cluster.nodes {
         swap_binary(node, &own, false);
         cluster.wait_healthy();
     }
-    let why = konsulctl::run_failing(first, "cluster generate-token --role agent");
-    assert!(why.contains("n3 is not ready") && why.contains("upgrade it"), "{why}");
-    swap_binary(&cluster.nodes[2], &own, false);
-    cluster.wait_healthy();
 
     agent.install(&own);
     own_certificates::remove_static_peers(agent);
     agents::join(agent, &agents::token_of(first));
     own_certificates::assert_serves(agent, "upgraded");
 
-    // The previous version ignores the CA of the cluster.
     for program in [&before, &own] {
         for node in &cluster.nodes {
             swap_binary(node, program, false);
@@ -201,14 +196,20 @@ fn a_history_of_servers_with_both_versions_is_linearizable() {
 #[test]
 #[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
 fn newer_fields_wait_for_the_end_of_the_upgrade_and_do_not_disturb_an_agent_of_the_previous_version() {
-    let options = Options { nodes: 1, spare: 1, binary: Some(previous_binary()), ..Options::default() };
-    let cluster = konsulctl::joined_cluster_of(&previous_binary(), options);
+    // Both binaries would begin with the newest cluster version, and would finalize all steps at once.
+    let cluster = first_release::prepared(1);
     let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
-    agents::join(agent, &agents::token_of(server));
-    server.terminate();
-    server.install(&own_binary());
     server.start();
-    agents::wait_ready(server);
+    cluster.wait_healthy();
+    server.terminate();
+    let mut upgrade = Vec::new();
+    UpgradeCluster { target_version: VERSION_OF_AGENTS }.encode(&mut upgrade);
+    server.append_to_log(&upgrade);
+    server.start();
+    cluster.wait_healthy();
+    assert_eq!(upgrade_status(server).cluster_version, VERSION_OF_AGENTS);
+    agent.install(&previous_binary());
+    agents::join(agent, &agents::token_of(server));
     let root = &konsulctl::run_ok(server, "acl enable");
     let put = |host: &Node, path: &str, body: Value| send_as(host, root, &format!("PUT /v1/{path}"), &body.to_string());
     let service = json!({ "Service": "web", "SocketPath": "/run/web", "Locality": { "Zone": "a" } });
@@ -234,11 +235,7 @@ fn newer_fields_wait_for_the_end_of_the_upgrade_and_do_not_disturb_an_agent_of_t
 #[test]
 #[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
 fn a_restore_into_the_previous_version_warns_of_another_datacenter() {
-    // The previous version reads only the archives of an upgrade that is not finalized.
-    let http = "datacenter = \"fra1\"\n";
-    let source = Cluster::with(Options { nodes: 1, http, binary: Some(previous_binary()), ..Options::default() });
-    swap_binary(&source.nodes[0], &own_binary(), false);
-    source.wait_healthy();
+    let source = Cluster::with(Options { nodes: 1, http: "datacenter = \"fra1\"\n", ..Options::default() });
     let archive = source.dir.join("fra1.kbs").display().to_string();
     konsulctl::run_ok(&source.nodes[0], &format!("snapshot save {archive}"));
     let target = Cluster::with(Options { nodes: 1, binary: Some(previous_binary()), ..Options::default() });

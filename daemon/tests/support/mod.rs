@@ -16,6 +16,7 @@ pub(crate) mod http;
 mod invariants;
 pub(crate) mod janitor;
 pub(crate) mod konsulctl;
+mod log_entry;
 pub(crate) mod members;
 pub(crate) mod mount;
 pub(crate) mod net;
