@@ -116,10 +116,17 @@ fn static_peers_with_certificate_files_admit_an_agent_after_their_upgrade() {
     let cluster = Cluster::with(Options { nodes: 3, spare: 1, binary: Some(before.clone()), ..Options::default() });
     let (first, agent) = (&cluster.nodes[0], &cluster.spare[0]);
     let writers = Writers::start(&cluster.addresses(), 3, "w");
-    for node in &cluster.nodes {
+    for node in &cluster.nodes[..2] {
         swap_binary(node, &own, false);
         cluster.wait_healthy();
     }
+    let last = &cluster.nodes[2];
+    last.terminate();
+    let why = konsulctl::run_failing(first, "cluster generate-token --role agent");
+    assert!(why.contains("n3 is not ready"), "{why}");
+    last.install(&own);
+    last.start();
+    cluster.wait_healthy();
 
     agent.install(&own);
     own_certificates::remove_static_peers(agent);
