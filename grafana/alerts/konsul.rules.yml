@@ -1,4 +1,4 @@
-# Alerts for Konsul. Each links to its runbook on the web page of the node that Prometheus' external label runbook_host names.
+# Alerts for Konsul. Each links to its runbook in the web UI of the node that Prometheus' external label runbook_host names.
 # For each, tests/ has a case that fires and one that does not.
 #
 # Nodes add the labels `cluster`, `cluster_id` and `node` to every series. Several clusters may have the same name, but not the
@@ -45,7 +45,7 @@ groups:
   - name: konsul-problems
     rules:
       - alert: KonsulProblem
-        # Every problem of the web page, except those that have an alert of their own below.
+        # Every problem that the web UI shows, except those that have an alert of their own below.
         expr: |
           max by (cluster, cluster_id, reason, runbook) (konsul_problems{
             reason!~"no_leader|tolerance_reduced|split_brain|state_full|disk_full|service_failing|member_down|host_silent",
@@ -55,7 +55,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.cluster }} has a problem: {{ $labels.reason }} ({{ $value }})"
-          description: "The web page and `sudo konsulctl doctor` name the hosts, the cause and the next step."
+          description: "The web UI and `sudo konsulctl doctor` show the hosts, the cause and the next step."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/{{ $labels.runbook }}'
 
   - name: konsul-consensus
@@ -70,7 +70,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.cluster }} has no leader: writes fail"
-          description: "No node of the cluster has led for 30 s. Writes and default reads fail; stale reads work."
+          description: "The cluster has had no leader for 30 s. Writes and default reads fail; stale reads work."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/no-leader.md'
       - alert: KonsulSplitBrain
         # An old leader and its successor may overlap in one scrape.
@@ -78,8 +78,8 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.cluster }}: {{ $value }} nodes report that they lead"
-          description: "More than one node has reported for 30 s that a majority acknowledges it as the leader."
+          summary: "{{ $labels.cluster }}: {{ $value }} nodes claim to be the leader"
+          description: "For 30 s, more than one node has reported that it is the leader and has quorum."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/split-brain.md'
       - alert: KonsulClusterSplit
         # Also fires if Prometheus reaches only the side that was recovered.
@@ -87,8 +87,8 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "Former members continue {{ $labels.cluster }} separately"
-          description: "Both sides may accept writes since a recovery. Send all clients to one side."
+          summary: "Former members of {{ $labels.cluster }} are running as a separate cluster"
+          description: "After a forced recovery, both sides may be accepting writes. Send all clients to one side."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/split-brain.md'
       - alert: KonsulQuorumLost
         expr: |
@@ -100,8 +100,8 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.cluster }}: only {{ $value }} nodes answer, fewer than a majority"
-          description: "Without a majority every write fails. Start the other nodes before you do anything else."
+          summary: "{{ $labels.cluster }} has lost quorum (nodes reporting: {{ $value }})"
+          description: "Without quorum, every write fails. Start the other nodes before you do anything else."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/quorum-loss.md'
       - alert: KonsulQuorumAtRisk
         expr: |
@@ -110,8 +110,8 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.cluster }} survives {{ $value }} more failures, fewer than intended"
-          description: "A voter is down, unhealthy, or was never added. The cluster works, with less in reserve."
+          summary: "{{ $labels.cluster }} has a failure tolerance of {{ $value }}, lower than intended"
+          description: "A voter is down, unhealthy, or was never added. The cluster is available, with less redundancy."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/quorum-at-risk.md'
       - alert: KonsulNoToleranceLeft
         expr: |
@@ -132,8 +132,8 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.cluster }}: {{ $value }} members do not answer Prometheus or the leader"
-          description: "The members are down, cut off, or not among the targets of Prometheus."
+          summary: "{{ $labels.cluster }} has unreachable servers: {{ $value }}"
+          description: "Prometheus or the leader cannot reach them. They are down, cut off, or missing from the Prometheus targets."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/node-down.md'
       - alert: KonsulFrequentElections
         expr: |
@@ -142,8 +142,8 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.cluster }} changed its leader {{ $value | humanize }} times in 15 minutes"
-          description: "Each change stops writes for about a second. Usual causes: a slow disk, the network, or a host without free CPU time."
+          summary: "{{ $labels.cluster }} changed leader {{ $value | humanize }} times in 15 minutes"
+          description: "Each change pauses writes for about a second. Usual causes: a slow disk, the network, or CPU starvation."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/frequent-elections.md'
       - alert: KonsulNoProgress
         expr: konsul_raft_progress_wait_seconds > 10
@@ -151,7 +151,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "A log entry has waited for {{ $value | humanizeDuration }} on {{ $labels.node }} of {{ $labels.cluster }}"
-          description: "The node does not keep up. Its state is outdated, and the cluster cannot count on it. If it leads, writes wait."
+          description: "The node is not keeping up, so its state is stale and the cluster cannot rely on it. If it is the leader, writes stall."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replication-lag.md'
       - alert: KonsulReplicationLagHigh
         expr: |
@@ -170,7 +170,7 @@ groups:
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.cluster }}: peer {{ $labels.peer }} does not catch up, {{ $value | humanizeDuration }} behind"
+          summary: "{{ $labels.cluster }}: peer {{ $labels.peer }} is not catching up, {{ $value | humanizeDuration }} behind"
           description: "The peer has been behind for 10 minutes. It cannot take over if the leader fails."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replication-lag.md'
       - alert: KonsulFollowerCannotCatchUp
@@ -188,8 +188,8 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.node }} of {{ $labels.cluster }} took {{ $value | humanizeDuration }} for its last restore"
-          description: "The log reaches back less than twice that time. A node that restores a snapshot may soon never catch up. Raise raft.keep_entries."
+          summary: "{{ $labels.node }} of {{ $labels.cluster }} took {{ $value | humanizeDuration }} to restore its last snapshot"
+          description: "The log covers less than twice that time, so a node that restores a snapshot may never catch up. Raise raft.keep_entries."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replication-lag.md'
       - alert: KonsulPeerRttHigh
         expr: |
@@ -198,7 +198,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.cluster }}: a heartbeat to peer {{ $labels.peer }} takes {{ $value | humanizeDuration }}"
-          description: "One heartbeat in a hundred has a round-trip time above 260 ms. Slower ones cause elections."
+          description: "The p99 round-trip time of heartbeats is above 260 ms. Slower heartbeats cause elections."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/replication-lag.md'
       - alert: KonsulClockSkew
         expr: |
@@ -222,7 +222,7 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.node }} of {{ $labels.cluster }} has run the old binary for an hour after an upgrade"
+          summary: "{{ $labels.node }} of {{ $labels.cluster }} still runs the old binary an hour after an upgrade"
           description: "The package restarts the service only when the cluster can do without this node, and tries again every 5 minutes."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/version-skew.md'
 
@@ -234,7 +234,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} refuses new data: its disk or its state is full"
-          description: "If this node leads, the whole cluster refuses writes that add data. Reads and deletes work. Free space, or let another node lead."
+          description: "If this node is the leader, the whole cluster refuses writes that add data. Reads and deletes work. Free space, or transfer leadership."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/disk-full.md'
       - alert: KonsulDiskFillPredicted
         expr: predict_linear(konsul_store_free_bytes[1h], 4 * 3600) < 0
@@ -242,7 +242,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.node }} of {{ $labels.cluster }} will be full within 4 hours"
-          description: "This continues the trend of the last hour. Below storage.free_reserve the node refuses new data."
+          description: "Extrapolated from the last hour. Below storage.free_reserve the node refuses new data."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/disk-full.md'
       - alert: KonsulMapNearlyFull
         expr: konsul_store_map_used_bytes / konsul_store_map_bytes > 0.8
@@ -250,7 +250,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The state on {{ $labels.node }} of {{ $labels.cluster }} has reached {{ $value | humanizePercentage }} of storage.map_size"
-          description: "Shortly before 100 % the cluster refuses new data. Delete keys, or raise storage.map_size on every node and restart one after the other."
+          description: "Shortly before 100 % the cluster refuses new data. Delete keys, or raise storage.map_size on every node and restart them one at a time."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/disk-full.md'
       - alert: KonsulMapFull
         expr: konsul_store_map_used_bytes / konsul_store_map_bytes > 0.95
@@ -258,7 +258,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The state on {{ $labels.node }} of {{ $labels.cluster }} has reached {{ $value | humanizePercentage }} of storage.map_size"
-          description: "The cluster refuses new data now or very soon. Delete keys, or raise storage.map_size on every node and restart one after the other."
+          description: "The cluster refuses new data now or very soon. Delete keys, or raise storage.map_size on every node and restart them one at a time."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/disk-full.md'
       - alert: KonsulMapFillPredicted
         expr: predict_linear(konsul_store_map_used_bytes[1h], 4 * 3600) > konsul_store_map_bytes
@@ -266,7 +266,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The state on {{ $labels.node }} of {{ $labels.cluster }} will reach storage.map_size within 4 hours"
-          description: "This continues the trend of the last hour."
+          description: "Extrapolated from the last hour."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/disk-full.md'
       - alert: KonsulFsyncSlow
         expr: |
@@ -275,7 +275,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A log flush on {{ $labels.node }} of {{ $labels.cluster }} takes {{ $value | humanizeDuration }}"
-          description: "One flush in a hundred takes longer than 0.1 s. Writes wait for it."
+          description: "The p99 flush latency is above 0.1 s, which slows down writes."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/slow-disk.md'
       - alert: KonsulFsyncVerySlow
         expr: |
@@ -284,7 +284,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "A log flush on {{ $labels.node }} of {{ $labels.cluster }} takes {{ $value | humanizeDuration }}"
-          description: "One flush in a hundred takes longer than a second: the disk is failing or overloaded."
+          description: "The p99 flush latency is above 1 s: the disk is failing or overloaded."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/slow-disk.md'
       - alert: KonsulApplySlow
         expr: |
@@ -293,15 +293,15 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A write through {{ $labels.node }} of {{ $labels.cluster }} takes {{ $value | humanize }} ms"
-          description: "One write in a hundred takes longer than 150 ms."
+          description: "The p99 write latency is above 150 ms."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/slow-disk.md'
       - alert: KonsulStateDigestMismatch
         expr: increase(konsul_raft_state_digest_mismatch_total[30m]) > 0
         for: 0m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.cluster }}: the nodes have different data, as {{ $labels.node }} found"
-          description: "The same log made different states, so data is damaged on a node. A node that differs from the majority is fenced; without a majority none is."
+          summary: "{{ $labels.cluster }}: the nodes' data differs (detected by {{ $labels.node }})"
+          description: "The same log produced different states, so data is damaged on a node. A node that differs from the majority is fenced; without a majority none is."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/corrupted-storage.md'
       # Excludes clusters that are configured to compare less often than twice an hour, or only on request.
       - alert: KonsulStatesNotCompared
@@ -313,16 +313,16 @@ groups:
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.cluster }}: the data of the nodes is not compared"
-          description: "For an hour no comparison found a majority with the same state. Damaged data on a node would stay unnoticed."
+          summary: "{{ $labels.cluster }}: the nodes' data is not being compared"
+          description: "No comparison in the last hour found a majority with the same state. Damaged data would go unnoticed."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/corrupted-storage.md'
       - alert: KonsulNodeFenced
         expr: konsul_raft_fenced == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.node }} of {{ $labels.cluster }} is fenced: it answers no clients"
-          description: "The state of this node differs from that of the majority. It stays fenced until its state is rebuilt and compared."
+          summary: "{{ $labels.node }} of {{ $labels.cluster }} is fenced and refuses clients"
+          description: "This node's state differs from the majority's. It stays fenced until its state is rebuilt and compared."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/corrupted-storage.md'
       - alert: KonsulSnapshotDamaged
         expr: increase(konsul_raft_snapshot_damaged_total[1h]) > 0
@@ -343,7 +343,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.cluster }} fail"
-          description: "More than one response in a hundred was a 5xx for 10 minutes."
+          description: "The 5xx rate has been above 1 % for 10 minutes."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/request-errors.md'
       - alert: KonsulRequestsFail
         expr: |
@@ -353,7 +353,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.cluster }} fail"
-          description: "More than one response in twenty was a 5xx for 5 minutes."
+          description: "The 5xx rate has been above 5 % for 5 minutes."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/request-errors.md'
 
   - name: konsul-identity
@@ -398,7 +398,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} refused new {{ $labels.of }}"
-          description: "The new files have a mistake, so the old ones stay in use. The log and /health/ready name the mistake."
+          description: "The new files are invalid, so the old ones stay in use. The log and /health/ready show the error."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/local-fault.md'
       - alert: KonsulDuplicateProcess
         expr: sum by (cluster, cluster_id) (increase(konsul_duplicate_processes_total[1h])) > 0
@@ -406,15 +406,15 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.cluster }}: two processes have the identity of one node"
-          description: "The disk of a member was copied, and both copies run. The second one was rejected. The audit names both addresses."
+          description: "A member's disk was copied, and both copies are running. The second was rejected. The audit log has both addresses."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/node-down.md'
       - alert: KonsulJoinsRefused
         expr: sum by (cluster, cluster_id) (increase(konsul_join_attempts_total{result!="granted"}[15m])) > 5
         for: 0m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.cluster }} refused {{ $value | humanize }} attempts to join in 15 minutes"
-          description: "A host uses an old token, or an attacker guesses tokens."
+          summary: "{{ $labels.cluster }} refused {{ $value | humanize }} join attempts in 15 minutes"
+          description: "A host is using an outdated token, or an attacker is guessing tokens."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/add-node.md'
 
   - name: konsul-backup
@@ -427,7 +427,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The last backup of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old"
-          description: "No backup succeeded for two days. After a disaster, everything written since then would be lost."
+          description: "No backup has succeeded for two days. After a disaster, everything written since then would be lost."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/backup-restore.md'
       - alert: KonsulBackupNever
         # Only clusters that existed two days ago.
@@ -450,8 +450,8 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "No backup of {{ $labels.cluster }} was tested for a week"
-          description: "Backups exist, but none was restored as a test. They may be unusable."
+          summary: "No backup of {{ $labels.cluster }} has been tested for a week"
+          description: "Backups exist, but none has passed a restore test in that time. They may be unusable."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/backup-restore.md'
       - alert: KonsulBackupFailing
         # The problem outlasts a restart, and stays until the job succeeds. The counter also has the failures without a leader, which
@@ -469,7 +469,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A backup of {{ $labels.cluster }} failed ({{ $labels.kind }})"
-          description: "base: no archive was saved. rehearsal: the saved archive could not be restored as a test. The unit retries for an hour."
+          description: "base: no archive was saved. rehearsal: the saved archive failed its restore test. The unit retries for an hour."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/backup-restore.md'
       - alert: KonsulLogNotKept
         # Only where the log is kept at all.
@@ -486,8 +486,8 @@ groups:
         for: 0m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.cluster }} was recovered without a majority, as {{ $labels.node }} reports"
-          description: "An operator continued the cluster with one node. Writes may be lost, and older nodes are rejected."
+          summary: "{{ $labels.cluster }} was recovered without quorum (reported by {{ $labels.node }})"
+          description: "An operator forced a recovery from a single node. Writes may be lost, and older nodes are rejected."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/quorum-loss.md'
 
   - name: konsul-services
@@ -500,8 +500,8 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} services of {{ $labels.cluster }} have no instance that works"
-          description: "Clients that look for them by DNS or by health find nothing. `konsulctl services` shows which ones they are."
+          summary: "{{ $value }} services of {{ $labels.cluster }} have no healthy instance"
+          description: "DNS and health queries for them return nothing. `konsulctl services` lists them."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/services-failing.md'
       - alert: KonsulAgentsSilent
         # Hosts that are gone for good are silent, too, until they are removed. They do not fall silent at the same time.
@@ -511,8 +511,8 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} agents of {{ $labels.cluster }} are silent, many since the same time"
-          description: "The network has probably failed, and not the hosts. After a minute their services are no longer found."
+          summary: "{{ $value }} agents of {{ $labels.cluster }} are silent, and many went silent at once"
+          description: "This is probably a network failure, not a host failure. After a minute, clients no longer find their services."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/agent-silent.md'
       - alert: KonsulAgentDown
         expr: |
@@ -522,7 +522,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Silent agents in {{ $labels.cluster }}: {{ $value }}"
-          description: "Their services are not found. Start each host, or remove it from the cluster."
+          description: "Clients cannot find their services. Start each host, or remove it from the cluster."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/agent-silent.md'
       - alert: KonsulChecksLate
         expr: sum by (cluster, cluster_id, node) (increase(konsul_agent_checks_late_total[10m])) > 10
@@ -530,23 +530,23 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Health checks on {{ $labels.node }} of {{ $labels.cluster }} are late: {{ $value | humanize }} in 10 minutes"
-          description: "Too many slow checks run at the same time. The host notices failures of its services too late."
+          description: "Too many slow checks run at the same time. The host is slow to detect failing services."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/services-failing.md'
       - alert: KonsulDefinitionErrors
         expr: max by (cluster, cluster_id, node) (konsul_agent_definition_errors) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} mistakes in the service definitions on {{ $labels.node }} of {{ $labels.cluster }}"
-          description: "Definitions with a mistake are not in force. The log of the service names the file and the line."
+          summary: "{{ $value }} errors in the service definitions on {{ $labels.node }} of {{ $labels.cluster }}"
+          description: "Invalid definitions are not applied. The node's log shows the file and line."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/services-failing.md'
       - alert: KonsulSessionsEnding
         expr: sum by (cluster, cluster_id) (increase(konsul_sessions_ended_total{reason!="client"}[10m])) > 20
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanize }} sessions of {{ $labels.cluster }} were ended in 10 minutes, not by their clients"
-          description: "Clients lose their locks: they die, hang, or do not reach the cluster, or their checks fail."
+          summary: "{{ $value | humanize }} sessions of {{ $labels.cluster }} ended unexpectedly in 10 minutes"
+          description: "Clients are losing their locks, because they crash, hang, cannot reach the cluster, or fail their checks."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/sessions-ending.md'
       - alert: KonsulClientsRefused
         expr: |
@@ -556,8 +556,8 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanize }} requests to {{ $labels.cluster }} were refused in 10 minutes for lack of permissions"
-          description: "A client has the wrong token or too few permissions, or probes what a token allows."
+          summary: "{{ $value | humanize }} requests to {{ $labels.cluster }} were denied in 10 minutes"
+          description: "A client has the wrong token or too few permissions, or is probing what a token allows."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/access-denied.md'
       - alert: KonsulTokensRefused
         expr: |
@@ -568,7 +568,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value | humanize }} requests to {{ $labels.cluster }} for signed tokens had a wrong secret in 10 minutes"
-          description: "An application has an old secret, or someone guesses secrets. The audit names client and address."
+          description: "An application has an outdated secret, or an attacker is guessing secrets. The audit log has the client and address."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/tokens-refused.md'
       - alert: KonsulTokensUnavailable
         expr: |
@@ -587,7 +587,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The signing keys of {{ $labels.cluster }} should have been rotated {{ $value | humanizeDuration }} ago"
-          description: "The leader waits while the clocks of the voters differ by more than a minute."
+          description: "The leader waits while the voters' clocks differ by more than a minute."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/tokens-refused.md'
       - alert: KonsulDnsFailing
         expr: |
@@ -609,5 +609,5 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A DNS recursor of {{ $labels.node }} in {{ $labels.cluster }} fails"
-          description: "A recursor does not reply, or over a quarter of the lookups of other names fail. The log of the node names the recursors."
+          description: "A recursor is not responding, or over a quarter of forwarded queries fail. The node's log lists the recursors."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/dns-failing.md'

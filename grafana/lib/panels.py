@@ -225,13 +225,13 @@ def dashboard(page: Json) -> Json:
         "skipUrlSync": False,
     }
     marks = {
-        "name": "Change of leader",
+        "name": "Leader change",
         "datasource": DATASOURCE,
         "enable": True,
         "hide": False,
         "iconColor": "orange",
         "expr": 'sum by (cluster) (changes(konsul_raft_term{cluster="$cluster", cluster_id=~"$cluster_id|"}[$__rate_interval])) > 0',
-        "titleFormat": "Change of leader",
+        "titleFormat": "Leader change",
     }
     return {
         "uid": page["slug"],

@@ -281,7 +281,7 @@ def try_server_faults(cluster, overview):
     name = cluster.follower()
     with stopped_thread(cluster.pid(name), "apply"):
         cluster.must("kv", "put", "grafana/news", "waits", server=cluster.nodes[until("a node leads", cluster.leader)]["http"])
-        overview.wait_fault("a server without progress", "KonsulNoProgress", f"Behind: {name}", "Failure tolerance: 0",
+        overview.wait_fault("a server without progress", "KonsulNoProgress", f"Lag: {name}", "Failure tolerance: 0",
                             "Problems: no_progress")
         until("KonsulProblem is pending", lambda: overview.prometheus.query('ALERTS{runbook="replication-lag.md"}'))
     overview.wait_recovered()
@@ -399,12 +399,12 @@ def try_alert(cluster, other, prometheus, overview):
     if prometheus.alert(alert, cluster) == "firing":
         raise Fault(f"{alert} fires over a change of leader")
     print(f"kill -9 of the leader, {first}: {second} leads, {alert} does not fire")
-    overview.wait_fault("a dead server", "KonsulNodeDown", f"Behind: {first} down", "Failure tolerance: 0", "Problems: member_down")
+    overview.wait_fault("a dead server", "KonsulNodeDown", f"Lag: {first} down", "Failure tolerance: 0", "Problems: member_down")
     cluster.kill(second)
     began = time.monotonic()
     until(f"{alert} fires", lambda: prometheus.alert(alert, cluster) == "firing")
     print(f"kill -9 of {second} too: no leader, {alert} fires after {time.monotonic() - began:.0f} s")
-    overview.wait_fault("a lost majority", "KonsulQuorumLost", "Serves: no leader", f"Firing alerts: {alert}", "Problems: unknown")
+    overview.wait_fault("a lost majority", "KonsulQuorumLost", "Available: no leader", f"Firing alerts: {alert}", "Problems: unknown")
     for stopped in (cluster, other):
         stopped.env("start")
     for started in (cluster, other):

@@ -15,7 +15,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
               summary: "The last backup of c is 2d 12h 0m 0s old"
-              description: "No backup succeeded for two days. After a disaster, everything written since then would be lost."
+              description: "No backup has succeeded for two days. After a disaster, everything written since then would be lost."
               runbook_url: http://localhost:8500/ui/runbooks/backup-restore.md
 
   - name: backups that are verified, and some that never were
@@ -31,8 +31,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "No backup of c was tested for a week"
-              description: "Backups exist, but none was restored as a test. They may be unusable."
+              summary: "No backup of c has been tested for a week"
+              description: "Backups exist, but none has passed a restore test in that time. They may be unusable."
               runbook_url: http://localhost:8500/ui/runbooks/backup-restore.md
 
   - name: backups that come about, and one that failed
@@ -51,7 +51,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c, kind: base }
             exp_annotations:
               summary: "A backup of c failed (base)"
-              description: "base: no archive was saved. rehearsal: the saved archive could not be restored as a test. The unit retries for an hour."
+              description: "base: no archive was saved. rehearsal: the saved archive failed its restore test. The unit retries for an hour."
               runbook_url: http://localhost:8500/ui/runbooks/backup-restore.md
 
   - name: a cluster that goes on as it was, and one that was recovered by force
@@ -66,8 +66,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, node: n1 }
             exp_annotations:
-              summary: "c was recovered without a majority, as n1 reports"
-              description: "An operator continued the cluster with one node. Writes may be lost, and older nodes are rejected."
+              summary: "c was recovered without quorum (reported by n1)"
+              description: "An operator forced a recovery from a single node. Writes may be lost, and older nodes are rejected."
               runbook_url: http://localhost:8500/ui/runbooks/quorum-loss.md
 
   - name: a cluster that never had a backup, one that had, and one of yesterday

@@ -17,7 +17,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations: &c_has_no_leader
               summary: "c has no leader: writes fail"
-              description: "No node of the cluster has led for 30 s. Writes and default reads fail; stale reads work."
+              description: "The cluster has had no leader for 30 s. Writes and default reads fail; stale reads work."
               runbook_url: http://localhost:8500/ui/runbooks/no-leader.md
 
   - name: a fail-over of a few seconds
@@ -47,8 +47,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations:
-              summary: "c: only 0 nodes answer, fewer than a majority"
-              description: "Without a majority every write fails. Start the other nodes before you do anything else."
+              summary: "c has lost quorum (nodes reporting: 0)"
+              description: "Without quorum, every write fails. Start the other nodes before you do anything else."
               runbook_url: http://localhost:8500/ui/runbooks/quorum-loss.md
 
   - name: two leaders for one scrape, then for long; another cluster has its own
@@ -65,8 +65,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations:
-              summary: "c: 2 nodes report that they lead"
-              description: "More than one node has reported for 30 s that a majority acknowledges it as the leader."
+              summary: "c: 2 nodes claim to be the leader"
+              description: "For 30 s, more than one node has reported that it is the leader and has quorum."
               runbook_url: http://localhost:8500/ui/runbooks/split-brain.md
 
   - name: of three nodes one is gone, then two
@@ -85,8 +85,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "c: 1 members do not answer Prometheus or the leader"
-              description: "The members are down, cut off, or not among the targets of Prometheus."
+              summary: "c has unreachable servers: 1"
+              description: "Prometheus or the leader cannot reach them. They are down, cut off, or missing from the Prometheus targets."
               runbook_url: http://localhost:8500/ui/runbooks/node-down.md
       - { eval_time: 15m, alertname: KonsulQuorumLost, exp_alerts: [] }
       - eval_time: 17m
@@ -94,8 +94,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations:
-              summary: "c: only 1 nodes answer, fewer than a majority"
-              description: "Without a majority every write fails. Start the other nodes before you do anything else."
+              summary: "c has lost quorum (nodes reporting: 1)"
+              description: "Without quorum, every write fails. Start the other nodes before you do anything else."
               runbook_url: http://localhost:8500/ui/runbooks/quorum-loss.md
 
   - name: five voters lose one, then another; followers know nothing
@@ -116,8 +116,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "c survives 1 more failures, fewer than intended"
-              description: "A voter is down, unhealthy, or was never added. The cluster works, with less in reserve."
+              summary: "c has a failure tolerance of 1, lower than intended"
+              description: "A voter is down, unhealthy, or was never added. The cluster is available, with less redundancy."
               runbook_url: http://localhost:8500/ui/runbooks/quorum-at-risk.md
       - eval_time: 30m
         alertname: KonsulNoToleranceLeft
@@ -141,8 +141,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "c changed its leader 7.5 times in 15 minutes"
-              description: "Each change stops writes for about a second. Usual causes: a slow disk, the network, or a host without free CPU time."
+              summary: "c changed leader 7.5 times in 15 minutes"
+              description: "Each change pauses writes for about a second. Usual causes: a slow disk, the network, or CPU starvation."
               runbook_url: http://localhost:8500/ui/runbooks/frequent-elections.md
 
   - name: a node without progress, and one with a slow disk
@@ -158,7 +158,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c, node: n2 }
             exp_annotations:
               summary: "A log entry has waited for 2m 0s on n2 of c"
-              description: "The node does not keep up. Its state is outdated, and the cluster cannot count on it. If it leads, writes wait."
+              description: "The node is not keeping up, so its state is stale and the cluster cannot rely on it. If it is the leader, writes stall."
               runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
 
   - name: a peer that lacks one old entry, one that lacks many new ones, and one that is off for some minutes
@@ -186,7 +186,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c, peer: "2" }
             exp_annotations:
-              summary: "c: peer 2 does not catch up, 30s behind"
+              summary: "c: peer 2 is not catching up, 30s behind"
               description: "The peer has been behind for 10 minutes. It cannot take over if the leader fails."
               runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
 
@@ -221,8 +221,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, node: n3 }
             exp_annotations:
-              summary: "n3 of c took 2m 0s for its last restore"
-              description: "The log reaches back less than twice that time. A node that restores a snapshot may soon never catch up. Raise raft.keep_entries."
+              summary: "n3 of c took 2m 0s to restore its last snapshot"
+              description: "The log covers less than twice that time, so a node that restores a snapshot may never catch up. Raise raft.keep_entries."
               runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
 
   - name: heartbeats of a millisecond, and of half a second
@@ -241,7 +241,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c, peer: "3" }
             exp_annotations:
               summary: "c: a heartbeat to peer 3 takes 509.4ms"
-              description: "One heartbeat in a hundred has a round-trip time above 260 ms. Slower ones cause elections."
+              description: "The p99 round-trip time of heartbeats is above 260 ms. Slower heartbeats cause elections."
               runbook_url: http://localhost:8500/ui/runbooks/replication-lag.md
 
   - name: a clock that is right, and one that is two seconds behind

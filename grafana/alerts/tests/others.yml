@@ -15,7 +15,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c, node: n2 }
             exp_annotations:
               summary: "n2 of c refuses new data: its disk or its state is full"
-              description: "If this node leads, the whole cluster refuses writes that add data. Reads and deletes work. Free space, or let another node lead."
+              description: "If this node is the leader, the whole cluster refuses writes that add data. Reads and deletes work. Free space, or transfer leadership."
               runbook_url: http://localhost:8500/ui/runbooks/disk-full.md
 
   - name: a disk that fills up, and one that stays
@@ -31,7 +31,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c, node: n2 }
             exp_annotations:
               summary: "The disk of n2 of c will be full within 4 hours"
-              description: "This continues the trend of the last hour. Below storage.free_reserve the node refuses new data."
+              description: "Extrapolated from the last hour. Below storage.free_reserve the node refuses new data."
               runbook_url: http://localhost:8500/ui/runbooks/disk-full.md
 
   - name: a map half full, one nearly full, one full, one that fills up
@@ -55,7 +55,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c, node: full }
             exp_annotations:
               summary: "The state on full of c has reached 97% of storage.map_size"
-              description: "The cluster refuses new data now or very soon. Delete keys, or raise storage.map_size on every node and restart one after the other."
+              description: "The cluster refuses new data now or very soon. Delete keys, or raise storage.map_size on every node and restart them one at a time."
               runbook_url: http://localhost:8500/ui/runbooks/disk-full.md
       - eval_time: 85m
         alertname: KonsulMapNearlyFull
@@ -63,12 +63,12 @@ tests:
           - exp_labels: { severity: warning, cluster: c, node: full }
             exp_annotations:
               summary: "The state on full of c has reached 97% of storage.map_size"
-              description: "Shortly before 100 % the cluster refuses new data. Delete keys, or raise storage.map_size on every node and restart one after the other."
+              description: "Shortly before 100 % the cluster refuses new data. Delete keys, or raise storage.map_size on every node and restart them one at a time."
               runbook_url: http://localhost:8500/ui/runbooks/disk-full.md
           - exp_labels: { severity: warning, cluster: c, node: near }
             exp_annotations:
               summary: "The state on near of c has reached 85% of storage.map_size"
-              description: "Shortly before 100 % the cluster refuses new data. Delete keys, or raise storage.map_size on every node and restart one after the other."
+              description: "Shortly before 100 % the cluster refuses new data. Delete keys, or raise storage.map_size on every node and restart them one at a time."
               runbook_url: http://localhost:8500/ui/runbooks/disk-full.md
       - eval_time: 85m
         alertname: KonsulMapFillPredicted
@@ -76,7 +76,7 @@ tests:
           - exp_labels: { severity: warning, cluster: e, node: rises }
             exp_annotations:
               summary: "The state on rises of e will reach storage.map_size within 4 hours"
-              description: "This continues the trend of the last hour."
+              description: "Extrapolated from the last hour."
               runbook_url: http://localhost:8500/ui/runbooks/disk-full.md
 
   - name: flushes of a millisecond, of 0.2 s and of three seconds
@@ -99,12 +99,12 @@ tests:
           - exp_labels: { severity: warning, cluster: c, node: slow }
             exp_annotations:
               summary: "A log flush on slow of c takes 203.8ms"
-              description: "One flush in a hundred takes longer than 0.1 s. Writes wait for it."
+              description: "The p99 flush latency is above 0.1 s, which slows down writes."
               runbook_url: http://localhost:8500/ui/runbooks/slow-disk.md
           - exp_labels: { severity: warning, cluster: c, node: worst }
             exp_annotations:
               summary: "A log flush on worst of c takes 3.26s"
-              description: "One flush in a hundred takes longer than 0.1 s. Writes wait for it."
+              description: "The p99 flush latency is above 0.1 s, which slows down writes."
               runbook_url: http://localhost:8500/ui/runbooks/slow-disk.md
       - eval_time: 20m
         alertname: KonsulFsyncVerySlow
@@ -112,7 +112,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c, node: worst }
             exp_annotations:
               summary: "A log flush on worst of c takes 3.26s"
-              description: "One flush in a hundred takes longer than a second: the disk is failing or overloaded."
+              description: "The p99 flush latency is above 1 s: the disk is failing or overloaded."
               runbook_url: http://localhost:8500/ui/runbooks/slow-disk.md
 
   - name: writes of four milliseconds and of half a second
@@ -131,7 +131,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c, node: n2 }
             exp_annotations:
               summary: "A write through n2 of c takes 509.4 ms"
-              description: "One write in a hundred takes longer than 150 ms."
+              description: "The p99 write latency is above 150 ms."
               runbook_url: http://localhost:8500/ui/runbooks/slow-disk.md
 
   - name: a snapshot that is damaged
@@ -164,16 +164,16 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c, node: n1 }
             exp_annotations:
-              summary: "c: the nodes have different data, as n1 found"
-              description: "The same log made different states, so data is damaged on a node. A node that differs from the majority is fenced; without a majority none is."
+              summary: "c: the nodes' data differs (detected by n1)"
+              description: "The same log produced different states, so data is damaged on a node. A node that differs from the majority is fenced; without a majority none is."
               runbook_url: http://localhost:8500/ui/runbooks/corrupted-storage.md
       - eval_time: 15m
         alertname: KonsulNodeFenced
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c, node: n3 }
             exp_annotations:
-              summary: "n3 of c is fenced: it answers no clients"
-              description: "The state of this node differs from that of the majority. It stays fenced until its state is rebuilt and compared."
+              summary: "n3 of c is fenced and refuses clients"
+              description: "This node's state differs from the majority's. It stays fenced until its state is rebuilt and compared."
               runbook_url: http://localhost:8500/ui/runbooks/corrupted-storage.md
       - { eval_time: 60m, alertname: KonsulStateDigestMismatch, exp_alerts: [] }
       - { eval_time: 60m, alertname: KonsulNodeFenced, exp_alerts: [] }
@@ -201,8 +201,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "c: the data of the nodes is not compared"
-              description: "For an hour no comparison found a majority with the same state. Damaged data on a node would stay unnoticed."
+              summary: "c: the nodes' data is not being compared"
+              description: "No comparison in the last hour found a majority with the same state. Damaged data would go unnoticed."
               runbook_url: http://localhost:8500/ui/runbooks/corrupted-storage.md
 
   - name: one in a thousand requests fails, then one in fifty, then one in ten
@@ -220,7 +220,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
               summary: "2.041% of the requests to c fail"
-              description: "More than one response in a hundred was a 5xx for 10 minutes."
+              description: "The 5xx rate has been above 1 % for 10 minutes."
               runbook_url: http://localhost:8500/ui/runbooks/request-errors.md
       - eval_time: 80m
         alertname: KonsulRequestsFail
@@ -228,7 +228,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations:
               summary: "9.091% of the requests to c fail"
-              description: "More than one response in twenty was a 5xx for 5 minutes."
+              description: "The 5xx rate has been above 5 % for 5 minutes."
               runbook_url: http://localhost:8500/ui/runbooks/request-errors.md
 
   - name: certificates that are renewed in time, late, and not at all
@@ -309,7 +309,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c, node: n1, of: certificates }
             exp_annotations:
               summary: "n1 of c refused new certificates"
-              description: "The new files have a mistake, so the old ones stay in use. The log and /health/ready name the mistake."
+              description: "The new files are invalid, so the old ones stay in use. The log and /health/ready show the error."
               runbook_url: http://localhost:8500/ui/runbooks/local-fault.md
 
   - name: one process for each node, and a copy of one
@@ -324,7 +324,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations:
               summary: "c: two processes have the identity of one node"
-              description: "The disk of a member was copied, and both copies run. The second one was rejected. The audit names both addresses."
+              description: "A member's disk was copied, and both copies are running. The second was rejected. The audit log has both addresses."
               runbook_url: http://localhost:8500/ui/runbooks/node-down.md
 
   - name: nodes that join, and an attacker who guesses tokens
@@ -339,8 +339,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "c refused 15 attempts to join in 15 minutes"
-              description: "A host uses an old token, or an attacker guesses tokens."
+              summary: "c refused 15 join attempts in 15 minutes"
+              description: "A host is using an outdated token, or an attacker is guessing tokens."
               runbook_url: http://localhost:8500/ui/runbooks/add-node.md
 
   - name: an upgrade that is finished, and one that is not
@@ -373,6 +373,6 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, node: n2 }
             exp_annotations:
-              summary: "n2 of c has run the old binary for an hour after an upgrade"
+              summary: "n2 of c still runs the old binary an hour after an upgrade"
               description: "The package restarts the service only when the cluster can do without this node, and tries again every 5 minutes."
               runbook_url: http://localhost:8500/ui/runbooks/version-skew.md

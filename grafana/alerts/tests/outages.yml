@@ -15,15 +15,15 @@ tests:
           - exp_labels: { severity: critical, cluster: c, cluster_id: a }
             exp_annotations: &c_has_no_leader
               summary: "c has no leader: writes fail"
-              description: "No node of the cluster has led for 30 s. Writes and default reads fail; stale reads work."
+              description: "The cluster has had no leader for 30 s. Writes and default reads fail; stale reads work."
               runbook_url: http://localhost:8500/ui/runbooks/no-leader.md
       - eval_time: 3h
         alertname: KonsulQuorumLost
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c, cluster_id: a }
             exp_annotations: &c_has_no_quorum
-              summary: "c: only 0 nodes answer, fewer than a majority"
-              description: "Without a majority every write fails. Start the other nodes before you do anything else."
+              summary: "c has lost quorum (nodes reporting: 0)"
+              description: "Without quorum, every write fails. Start the other nodes before you do anything else."
               runbook_url: http://localhost:8500/ui/runbooks/quorum-loss.md
       - eval_time: 24h
         alertname: KonsulNoLeader
@@ -59,15 +59,15 @@ tests:
           - exp_labels: { severity: critical, cluster: dc1, cluster_id: b }
             exp_annotations:
               summary: "dc1 has no leader: writes fail"
-              description: "No node of the cluster has led for 30 s. Writes and default reads fail; stale reads work."
+              description: "The cluster has had no leader for 30 s. Writes and default reads fail; stale reads work."
               runbook_url: http://localhost:8500/ui/runbooks/no-leader.md
       - eval_time: 4h
         alertname: KonsulQuorumLost
         exp_alerts:
           - exp_labels: { severity: critical, cluster: dc1, cluster_id: b }
             exp_annotations:
-              summary: "dc1: only 0 nodes answer, fewer than a majority"
-              description: "Without a majority every write fails. Start the other nodes before you do anything else."
+              summary: "dc1 has lost quorum (nodes reporting: 0)"
+              description: "Without quorum, every write fails. Start the other nodes before you do anything else."
               runbook_url: http://localhost:8500/ui/runbooks/quorum-loss.md
 
   - name: nodes that do not name the id of their cluster are upgraded one after the other

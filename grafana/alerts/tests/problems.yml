@@ -19,23 +19,23 @@ tests:
           - exp_labels: { severity: warning, cluster: c, reason: two_voters, runbook: add-node.md }
             exp_annotations:
               summary: "c has a problem: two_voters (1)"
-              description: "The web page and `sudo konsulctl doctor` name the hosts, the cause and the next step."
+              description: "The web UI and `sudo konsulctl doctor` show the hosts, the cause and the next step."
               runbook_url: http://localhost:8500/ui/runbooks/add-node.md
       - eval_time: 8m
         alertname: KonsulClusterSplit
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations:
-              summary: "Former members continue c separately"
-              description: "Both sides may accept writes since a recovery. Send all clients to one side."
+              summary: "Former members of c are running as a separate cluster"
+              description: "After a forced recovery, both sides may be accepting writes. Send all clients to one side."
               runbook_url: http://localhost:8500/ui/runbooks/split-brain.md
       - eval_time: 12m
         alertname: KonsulNodeDown
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "c: 2 members do not answer Prometheus or the leader"
-              description: "The members are down, cut off, or not among the targets of Prometheus."
+              summary: "c has unreachable servers: 2"
+              description: "Prometheus or the leader cannot reach them. They are down, cut off, or missing from the Prometheus targets."
               runbook_url: http://localhost:8500/ui/runbooks/node-down.md
       - eval_time: 40m
         alertname: KonsulBackupFailing
@@ -43,5 +43,5 @@ tests:
           - exp_labels: { severity: warning, cluster: c, kind: rehearsal }
             exp_annotations:
               summary: "A backup of c failed (rehearsal)"
-              description: "base: no archive was saved. rehearsal: the saved archive could not be restored as a test. The unit retries for an hour."
+              description: "base: no archive was saved. rehearsal: the saved archive failed its restore test. The unit retries for an hour."
               runbook_url: http://localhost:8500/ui/runbooks/backup-restore.md

@@ -15,8 +15,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "2 services of c have no instance that works"
-              description: "Clients that look for them by DNS or by health find nothing. `konsulctl services` shows which ones they are."
+              summary: "2 services of c have no healthy instance"
+              description: "DNS and health queries for them return nothing. `konsulctl services` lists them."
               runbook_url: http://localhost:8500/ui/runbooks/services-failing.md
 
   - name: agents that fell silent together, and agents that were switched off one after the other
@@ -38,8 +38,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations:
-              summary: "7 agents of c are silent, many since the same time"
-              description: "The network has probably failed, and not the hosts. After a minute their services are no longer found."
+              summary: "7 agents of c are silent, and many went silent at once"
+              description: "This is probably a network failure, not a host failure. After a minute, clients no longer find their services."
               runbook_url: http://localhost:8500/ui/runbooks/agent-silent.md
       - { eval_time: 35m, alertname: KonsulAgentsSilent, exp_alerts: [] }
 
@@ -56,7 +56,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
               summary: "Silent agents in c: 1"
-              description: "Their services are not found. Start each host, or remove it from the cluster."
+              description: "Clients cannot find their services. Start each host, or remove it from the cluster."
               runbook_url: http://localhost:8500/ui/runbooks/agent-silent.md
 
   - name: checks that are late for long, and a few after a start
@@ -72,7 +72,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c, node: n1 }
             exp_annotations:
               summary: "Health checks on n1 of c are late: 30 in 10 minutes"
-              description: "Too many slow checks run at the same time. The host notices failures of its services too late."
+              description: "Too many slow checks run at the same time. The host is slow to detect failing services."
               runbook_url: http://localhost:8500/ui/runbooks/services-failing.md
 
   - name: files with mistakes, and files without
@@ -87,8 +87,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, node: n1 }
             exp_annotations:
-              summary: "3 mistakes in the service definitions on n1 of c"
-              description: "Definitions with a mistake are not in force. The log of the service names the file and the line."
+              summary: "3 errors in the service definitions on n1 of c"
+              description: "Invalid definitions are not applied. The node's log shows the file and line."
               runbook_url: http://localhost:8500/ui/runbooks/services-failing.md
 
   - name: clients that end their sessions, and clients that lose them
@@ -103,8 +103,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "40 sessions of c were ended in 10 minutes, not by their clients"
-              description: "Clients lose their locks: they die, hang, or do not reach the cluster, or their checks fail."
+              summary: "40 sessions of c ended unexpectedly in 10 minutes"
+              description: "Clients are losing their locks, because they crash, hang, cannot reach the cluster, or fail their checks."
               runbook_url: http://localhost:8500/ui/runbooks/sessions-ending.md
 
   - name: many requests without permission raise the alert, and a few do not
@@ -121,8 +121,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "300 requests to c were refused in 10 minutes for lack of permissions"
-              description: "A client has the wrong token or too few permissions, or probes what a token allows."
+              summary: "300 requests to c were denied in 10 minutes"
+              description: "A client has the wrong token or too few permissions, or is probing what a token allows."
               runbook_url: http://localhost:8500/ui/runbooks/access-denied.md
 
   - name: few wrong secrets, and many
@@ -140,7 +140,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
               summary: "50 requests to c for signed tokens had a wrong secret in 10 minutes"
-              description: "An application has an old secret, or someone guesses secrets. The audit names client and address."
+              description: "An application has an outdated secret, or an attacker is guessing secrets. The audit log has the client and address."
               runbook_url: http://localhost:8500/ui/runbooks/tokens-refused.md
 
   - name: a node that signs, and one that cannot
@@ -173,7 +173,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
               summary: "The signing keys of c should have been rotated 1d 1h 0m 0s ago"
-              description: "The leader waits while the clocks of the voters differ by more than a minute."
+              description: "The leader waits while the voters' clocks differ by more than a minute."
               runbook_url: http://localhost:8500/ui/runbooks/tokens-refused.md
 
   - name: DNS that works, and DNS that fails
@@ -211,12 +211,12 @@ tests:
           - exp_labels: { severity: warning, cluster: c, node: n1 }
             exp_annotations:
               summary: "A DNS recursor of n1 in c fails"
-              description: "A recursor does not reply, or over a quarter of the lookups of other names fail. The log of the node names the recursors."
+              description: "A recursor is not responding, or over a quarter of forwarded queries fail. The node's log lists the recursors."
               runbook_url: http://localhost:8500/ui/runbooks/dns-failing.md
           - exp_labels: { severity: warning, cluster: c, node: n2 }
             exp_annotations:
               summary: "A DNS recursor of n2 in c fails"
-              description: "A recursor does not reply, or over a quarter of the lookups of other names fail. The log of the node names the recursors."
+              description: "A recursor is not responding, or over a quarter of forwarded queries fail. The node's log lists the recursors."
               runbook_url: http://localhost:8500/ui/runbooks/dns-failing.md
 
   - name: a night of planned reboots, and one in which a further agent is silent
@@ -242,5 +242,5 @@ tests:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
               summary: "Silent agents in c: 2"
-              description: "Their services are not found. Start each host, or remove it from the cluster."
+              description: "Clients cannot find their services. Start each host, or remove it from the cluster."
               runbook_url: http://localhost:8500/ui/runbooks/agent-silent.md
