@@ -11,9 +11,9 @@ const ANONYMOUS = '00000000-0000-0000-0000-000000000002';
 /** @type {[text: string, permission: Permission][]} */
 const PERMISSIONS = [
   ['read all keys', { Resource: 'key', Access: 'read', Segment: '' }],
-  ['change all keys', { Resource: 'key', Access: 'write', Segment: '' }],
+  ['write all keys', { Resource: 'key', Access: 'write', Segment: '' }],
   ['register services', { Resource: 'service', Access: 'write', Segment: '' }],
-  ['see the condition of the cluster', { Resource: 'operator', Access: 'read', Segment: '' }],
+  ['view the cluster status', { Resource: 'operator', Access: 'read', Segment: '' }],
   ['administer the cluster', { Resource: 'operator', Access: 'write', Segment: '' }],
   ['manage access control', { Resource: 'acl', Access: 'write', Segment: '' }],
 ];
@@ -23,10 +23,10 @@ export async function access(view) {
   const { mode, token } = await whoNow();
   if (mode === 'off') {
     view.show(
-      title('Everybody who opens this page can change everything'),
-      h('p', {}, 'Access control is off. Switch it on, on a host of the cluster:'),
+      title('Anyone who opens this page can change everything'),
+      h('p', {}, 'Access control is off. To enable it, run this on a server:'),
       command('sudo konsulctl acl enable'),
-      h('p.quiet.below', {}, 'To find out first what it would refuse, add --watch. That protects nothing yet.'),
+      h('p.quiet.below', {}, 'Add --watch to log what would be denied, without enforcing anything yet.'),
     );
     return;
   }
@@ -35,7 +35,7 @@ export async function access(view) {
   const [heading, ...rest] = token ? await signedIn(token) : signInForm(view, await granted().catch(() => ''));
   view.show(
     heading,
-    mode === 'watch' && h('div.box', {}, h('p', {}, 'Access control only watches: everybody can still change data.')),
+    mode === 'watch' && h('div.box', {}, h('p', {}, 'Access control is in watch mode: anyone can still change data.')),
     rest,
     mayRead && h('p', {}, link('tokens', '', 'All tokens and policies')),
     mayRead && !session.outage && (await refused()),
@@ -76,8 +76,12 @@ async function signedIn(token) {
 function signInForm(view, permissions) {
   if (!isSecureContext) {
     return [
-      title('A token cannot be typed here'),
-      h('p', {}, 'This connection is not encrypted, so others could read the token. This prints two safe ways:'),
+      title('Sign-in needs a secure connection'),
+      h(
+        'p',
+        {},
+        'This connection is not encrypted, so others could read the token. This command shows two secure alternatives:',
+      ),
       command('konsulctl ui'),
     ];
   }
@@ -89,7 +93,7 @@ function signInForm(view, permissions) {
     signIn(input.value.trim()).catch((error) => {
       if (view.signal.aborted) return;
       const isUnknown = error.message.includes('ACL not found');
-      complain(isUnknown ? 'The cluster does not know this token, or it has expired.' : error.message);
+      complain(isUnknown ? 'This token is unknown or has expired.' : error.message);
     });
   };
   // Password managers only store a password with a name.
@@ -101,18 +105,18 @@ function signInForm(view, permissions) {
       {},
       'Without a token you have the permissions of this host’s default token, or the anonymous ones if it has none.',
     ),
-    permissions && h('p', {}, h('strong', {}, `You may already ${permissions}.`)),
+    permissions && h('p', {}, h('strong', {}, `You can already ${permissions}.`)),
     h(
       'form',
       { onsubmit },
       user,
       h('div.field', {}, h('label', { for: 'token' }, 'Token'), input),
-      h('p.quiet', {}, 'It stays in this browser until you close the tab.'),
+      h('p.quiet', {}, 'The token stays in this browser until you close the tab.'),
       complaint(),
       h('button.main', {}, 'Sign in'),
     ),
     h('h2', {}, 'No token?'),
-    h('p', {}, 'An administrator creates one on a host of the cluster:'),
+    h('p', {}, 'An administrator can create one on a server:'),
     command('sudo konsulctl acl token create --policy app --description "team-shop"'),
   ];
 }
@@ -129,7 +133,7 @@ async function refused() {
     throw error;
   }
   const newest = found.sort((a, b) => b.last.localeCompare(a.last)).slice(0, 20);
-  if (newest.length === 0) return [h('h2', {}, 'Refused requests'), h('p.quiet', {}, 'No refusal is known.')];
+  if (newest.length === 0) return [h('h2', {}, 'Denied requests'), h('p.quiet', {}, 'None recorded.')];
   const rows = newest.map((refusal) => {
     const { accessor, from, missing, resource, name, prefix, access, times, last } = refusal;
     const kind = prefix ? `${resource}_prefix` : resource;
@@ -145,8 +149,13 @@ async function refused() {
     };
   });
   return [
-    h('h2', {}, 'Refused requests'),
-    h('p', {}, 'Each with the rule that would allow it. To add one: ', h('code', {}, 'konsulctl acl policy write')),
-    table('Refused requests', [['Token'], ['Missing rule', 'full'], ['Times', 'number'], ['Last', 'narrow']], rows),
+    h('h2', {}, 'Denied requests'),
+    h(
+      'p',
+      {},
+      'Each row shows the rule that would allow the request. To add one: ',
+      h('code', {}, 'konsulctl acl policy write'),
+    ),
+    table('Denied requests', [['Token'], ['Missing rule', 'full'], ['Count', 'number'], ['Latest', 'narrow']], rows),
   ];
 }

@@ -121,7 +121,7 @@ export async function ask(path, options = {}) {
   if (session.token && (await meet()).cluster_mark !== session.cluster) {
     store(NOBODY);
     dispatchEvent(new Event('stranger'));
-    throw new Refusal(403, 'This address leads to another cluster now.', null);
+    throw new Refusal(403, 'This address now points to a different cluster.', null);
   }
   return send(path, options, session.token ? { 'X-Consul-Token': session.token } : {});
 }
@@ -138,8 +138,8 @@ export async function askUndoable(path, options) {
   } catch (error) {
     const why = error instanceof Refusal && /could not be undone: ([^;]*)/.exec(error.message)?.[1];
     if (!why) throw error;
-    if (confirm(`This cannot be undone: ${why}. Do it all the same?`)) return ask(path, options);
-    throw new Refusal(409, 'you have kept the old values.', null);
+    if (confirm(`This cannot be undone: ${why}. Continue anyway?`)) return ask(path, options);
+    throw new Refusal(409, 'you cancelled the change.', null);
   }
 }
 

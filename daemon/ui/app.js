@@ -122,23 +122,23 @@ function open() {
 function failure(error) {
   if (!(error instanceof Refusal)) {
     const isSilent = error instanceof TypeError && session.outage?.silent;
-    if (isSilent) return [title('This node does not respond'), h('p', {}, 'The page tries again every 2 seconds.')];
-    return [title('This page has a defect'), h('pre', {}, String(error))];
+    if (isSilent) return [title('This node is not responding'), h('p', {}, 'Retrying every 2 seconds.')];
+    return [title('Unexpected error in the web UI'), h('pre', {}, String(error))];
   }
   const toSignIn = h('p', {}, link('access', '', session.token ? 'Use another token' : 'Sign in'));
   if (error.status === 403 && error.message.includes('ACL not found')) {
-    return [title('Your token is unknown, or it has expired'), toSignIn];
+    return [title('Your token is unknown or has expired'), toSignIn];
   }
   if (error.status === 403) {
-    const missing = error.missing && h('p', {}, 'This needs the permission ', h('code', {}, error.missing), '.');
-    return [title('You may not see this'), missing, toSignIn];
+    const missing = error.missing && h('p', {}, 'Required permission: ', h('code', {}, error.missing), '.');
+    return [title('Permission denied'), missing, toSignIn];
   }
   return [
-    title('This did not work'),
+    title('The request failed'),
     h('p', {}, error.message || `Status ${error.status}`),
     error.message.startsWith('No cluster leader') && nextStep('start the servers that are down', '', 'no-leader.md'),
     error.message.includes('reaches none of its servers') &&
-      nextStep('if they run, check the connection from this host', '', 'agent-silent.md'),
+      nextStep('if they are running, check the connection from this host', '', 'agent-silent.md'),
   ];
 }
 
@@ -161,12 +161,12 @@ async function showOutage() {
   }
   const at = clock(outage.since);
   if (outage.silent) {
-    const text = ' You see what it knew then. The page tries again every 2 seconds.';
+    const text = ' Showing its data from that time. Retrying every 2 seconds.';
     return line.replaceChildren(h('p', {}, h('strong', {}, `This node has not responded since ${at}.`), text));
   }
   const tell = (/** @type {string} */ node) =>
     line.replaceChildren(
-      h('p', {}, h('strong', {}, `You see what ${node} knew at ${at}.`), ' Nothing can be changed now.'),
+      h('p', {}, h('strong', {}, `Showing data from ${node} as of ${at}.`), ' Changes are disabled.'),
     );
   tell('this node');
   if (!(await may('operator', 'read'))) return;

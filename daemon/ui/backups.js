@@ -21,7 +21,7 @@ function answer({ saved, verified }) {
   if (!saved) return 'There is no backup yet';
   if (!verified) return 'No backup has been tested yet';
   const isSame = verified.index === saved.index && verified.time >= saved.time;
-  return isSame ? 'The last backup passed its test' : 'An earlier backup passed its test';
+  return isSame ? 'The last backup passed its restore test' : 'An earlier backup passed its restore test';
 }
 
 /** @param {BackupDestination} destination */
@@ -30,10 +30,9 @@ const encryption = (destination) =>
 
 /** @param {Backups} backups */
 function period({ restorable, failures = [] }) {
-  if (!restorable) return 'unknown until a test has read the destination';
+  if (!restorable) return 'not checked yet';
   const [from, until] = [restorable.from, restorable.until].map((time) => when(Date.parse(time)));
-  const span =
-    restorable.from === restorable.until ? ['the state of ', from] : ['every point in time from ', from, ' to ', until];
+  const span = restorable.from === restorable.until ? ['only ', from] : ['from ', from, ' to ', until];
   const isInDoubt = failures.some(({ kind }) => kind !== 'settings');
   return isInDoubt ? [state('unknown', 'Unknown'), ' Before the failure: ', span] : [span, ', as last tested'];
 }
@@ -49,18 +48,18 @@ export function backups(view) {
       view.show(
         title(problems.length ? capital(problems[0].text) : answer(data)),
         facts(
-          ['Destination', destination ? h('span.mono', {}, destination.location) : 'none is reported'],
+          ['Destination', destination ? h('span.mono', {}, destination.location) : 'none reported'],
           !!destination && ['Encryption', encryption(destination)],
-          ['Can be restored', period(data)],
+          ['Point-in-time recovery range', period(data)],
           ['Last backup', described(saved)],
-          !!on_shelf && on_shelf.index !== saved?.index && ['Last in the backup destination', described(on_shelf)],
+          !!on_shelf && on_shelf.index !== saved?.index && ['Last backup at the destination', described(on_shelf)],
           ['Last restore test', described(verified)],
         ),
-        problems.length > 0 && problemTable('Problems of backups', problems),
+        problems.length > 0 && problemTable('Backup problems', problems),
         h('h2', {}, 'Back up now'),
-        h('p', {}, 'On a server, this saves a backup and restores it as a test:'),
+        h('p', {}, 'On a server, this takes a backup and tests that it can be restored:'),
         command('sudo konsulctl snapshot backup'),
-        h('p.below', {}, h('a', { href: 'runbooks/backup-restore.md' }, 'Runbook: save and restore')),
+        h('p.below', {}, h('a', { href: 'runbooks/backup-restore.md' }, 'Runbook: back up and restore')),
       );
     },
   );

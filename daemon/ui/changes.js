@@ -40,7 +40,7 @@ export function changes(view, prefix) {
    */
   async function draw({ enabled, why_not, changes }, filtered) {
     if (filtered && changes.length === 0)
-      return view.show(prefix && crumbs(`${prefix}x`), ...unseen('change', 'key:read'));
+      return view.show(prefix && crumbs(`${prefix}x`), ...unseen('changes', 'key:read'));
     const mayWrite = await may('key', 'write', prefix);
     /** What a newer row has changed is not offered again. */
     const seen = new Set();
@@ -74,9 +74,11 @@ export function changes(view, prefix) {
     const older = oldest && { before: String(oldest.index), before_key: exactKey(oldest) };
     view.show(
       prefix && crumbs(`${prefix}x`),
-      title(prefix ? `Changes in ${prefix}` : 'Changes of all keys'),
-      !enabled && h('p', {}, `No history is kept: ${why_not ?? 'it is switched off'}`),
-      enabled && rows.length === 0 && h('p.quiet', {}, `No key changed ${before ? 'before' : 'in the last 30 days'}.`),
+      title(prefix ? `Changes in ${prefix}` : 'All key changes'),
+      !enabled && h('p', {}, `History is unavailable: ${why_not ?? 'it is disabled'}`),
+      enabled &&
+        rows.length === 0 &&
+        h('p.quiet', {}, before ? 'No older changes.' : 'No changes in the last 30 days.'),
       rows.length > 0 && table('Changes', COLUMNS, rows),
       h(
         'div.actions',
@@ -142,7 +144,7 @@ export async function restoreDeleted(prefix, first, last, isWanted) {
     before = `${oldest.index}&before_key=${exactKey(oldest)}`;
   }
   const kept = found.size - count;
-  return `${plural(count, 'key')} restored.${kept > 0 ? ` ${plural(kept, 'key')} existed again, and stayed unchanged.` : ''}`;
+  return `${plural(count, 'key')} restored.${kept > 0 ? ` Skipped ${plural(kept, 'key')} that had been recreated.` : ''}`;
 }
 
 /**

@@ -16,7 +16,7 @@ const TYPED_FROM = 100;
  */
 export async function remove(view, name) {
   const isPrefix = name.endsWith('/');
-  if (!(await may('key', 'write', name))) return view.show(crumbs(name), title('You may not delete this'));
+  if (!(await may('key', 'write', name))) return view.show(crumbs(name), title('No permission to delete this'));
   const back = () => (location.hash = address('keys', name));
   const list = () => read(keyPath('kv', name, isPrefix ? 'keys' : ''), view.signal);
   const [found, past, held] = await Promise.all([
@@ -36,11 +36,11 @@ export async function remove(view, name) {
     const command = `konsulctl kv delete --recurse ${name}`;
     view.show(
       crumbs(name),
-      title(`${plural(keys.length, 'key')} are too many for this page`),
+      title(`${plural(keys.length, 'key')} are too many to delete here`),
       h(
         'p',
         {},
-        `It deletes at most ${KEYS_MAX.toLocaleString('en')}, because more cannot be restored. In a terminal:`,
+        `The limit is ${KEYS_MAX.toLocaleString('en')}, because larger deletions cannot be undone. Use the command line:`,
       ),
       h('pre', {}, command),
     );
@@ -54,12 +54,12 @@ export async function remove(view, name) {
     const send = past.data.enabled ? askUndoable : ask;
     const isSame = JSON.stringify((await list()).data) === JSON.stringify(found.data);
     if (!isSame || !(await send(path, { method: 'DELETE' })).data) {
-      say('Nothing is deleted, because somebody else has just changed this. Look at it again.');
+      say('Nothing was deleted, because another client has just changed this. Review it and try again.');
       // Draws this view anew.
       dispatchEvent(new Event('hashchange'));
       return;
     }
-    const done = isPrefix ? `${plural(keys.length, 'key')} deleted. ` : `“${name}” is deleted. `;
+    const done = isPrefix ? `${plural(keys.length, 'key')} deleted. ` : `“${name}” deleted. `;
     say(done, past.data.enabled && writes('Restore', () => undo(name, keys, past.index)));
     location.hash = address('keys', name.replace(/[^/]*\/?$/, ''));
   };
@@ -68,7 +68,7 @@ export async function remove(view, name) {
     title(`Delete ${what}${isPrefix ? ` with ${plural(keys.length, 'key')}` : ''}?`),
     held.length > 0 && h('div.box.bad', {}, ...held.map(({ key, holder }) => warning(key, holder))),
     isPrefix &&
-      h('p', {}, 'These keys go: ', h('span.mono', {}, named(keys.map((key) => key.slice(name.length) || key))), '.'),
+      h('p', {}, 'Keys to delete: ', h('span.mono', {}, named(keys.map((key) => key.slice(name.length) || key))), '.'),
     past.data.enabled
       ? h('p', {}, `You can restore ${keys.length === 1 ? 'it' : 'all of them'} for 30 days.`)
       : h('p', {}, h('strong', {}, 'This cannot be undone'), `: no history is kept. ${past.data.why_not ?? ''}`),
@@ -92,7 +92,7 @@ export async function remove(view, name) {
  * @param {string} holder
  */
 const warning = (key, holder) =>
-  h('p', {}, h('strong', {}, `“${key}” is a lock that ${holder} holds now.`), ' It loses the lock at once.');
+  h('p', {}, h('strong', {}, `“${key}” is locked by ${holder}.`), ' Deleting the key releases the lock immediately.');
 
 /**
  * Finds the locks that are held now, as far as the visitor may see them.
@@ -123,7 +123,7 @@ async function undo(name, keys, index) {
   } catch (error) {
     const why = error instanceof Error ? error.message : String(error);
     say(
-      `Not everything is restored: ${why} `,
+      `The restore is incomplete: ${why} `,
       writes('Try again', () => undo(name, keys, index)),
     );
   }

@@ -51,7 +51,7 @@ export function compare(a, b) {
   return lines;
 }
 
-/** The number of equal lines that are shown beside each change. */
+/** The number of unchanged lines that are shown beside each change. */
 const BESIDE = 3;
 
 /**
@@ -73,7 +73,7 @@ export function diff(before, after, about) {
     if (at > 0 && !isNear[at - 1]) return [];
     const end = isNear.indexOf(true, at);
     const count = (end < 0 ? lines.length : end) - at;
-    return [h('span.gap', {}, `${plural(count, 'equal line')}`)];
+    return [h('span.gap', {}, `${plural(count, 'unchanged line')}`)];
   });
   return h('pre.diff', { tabindex: 0, role: 'region', 'aria-label': about }, ...shown);
 }

@@ -155,7 +155,7 @@ export function copyButton(text) {
     const pressed = /** @type {HTMLElement} */ (event.target);
     pressed.textContent = await navigator.clipboard.writeText(text).then(
       () => 'Copied',
-      () => 'Not copied',
+      () => 'Copy failed',
     );
     setTimeout(() => (pressed.textContent = 'Copy'), 2_000);
   };
@@ -296,11 +296,11 @@ export function crumbs(key) {
  * @param {string} permission
  */
 export const unseen = (what, permission) => [
-  title(`You may not see any ${what}`),
+  title(`No permission to see ${what}`),
   h(
     'p',
     {},
-    'This needs the permission ',
+    'Required permission: ',
     h('code', {}, permission),
     '. ',
     link('access', '', 'Sign in'),

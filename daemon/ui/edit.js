@@ -30,7 +30,7 @@ export async function edit(view, name) {
   const isMixed = value?.includes('\r') && /[\r\n]/.test(value.replaceAll('\r\n', ''));
   if (value === null || isMixed) {
     const command = h('code', {}, 'konsulctl kv put');
-    const why = isMixed ? 'This page would change the line ends' : 'This value is not text';
+    const why = isMixed ? 'Editing here would change the line endings' : 'This value is not text';
     view.show(crumbs(name), title(why), h('p', {}, 'Write the value with ', command, '.'));
     return;
   }
@@ -67,11 +67,11 @@ function form(view, place, draft, isKept = false) {
   const onsubmit = (/** @type {Event} */ event) => {
     event.preventDefault();
     if (!key && named.value.endsWith('/')) {
-      complain('A name that ends in / would be a prefix. Add the name of the key.');
+      complain('A name that ends in / is a prefix. Add a key name.');
       return;
     }
     const breaks = isObject(text(base?.Value) ?? '') && !isObject(draft.value);
-    if (breaks && !confirm('The value was JSON, and now it is not. Save it all the same?')) return;
+    if (breaks && !confirm('The value is no longer valid JSON. Save anyway?')) return;
     save(view, place, { ...draft, key: key || named.value }).catch(explain);
   };
   const cancel = () => {
@@ -83,11 +83,11 @@ function form(view, place, draft, isKept = false) {
   view.show(
     crumbs(name),
     title(base ? `Edit “${key.split('/').at(-1)}”` : key ? `Create “${key.split('/').at(-1)}”` : 'New key'),
-    isKept && h('p.quiet', {}, 'This is your text from before. It is not saved yet, and “Cancel” discards it.'),
+    isKept && h('p.quiet', {}, 'Your unsaved draft was restored. “Cancel” discards it.'),
     h(
       'form',
       { onsubmit },
-      !key && h('div.field', {}, h('label', { for: 'name' }, 'Name, with its prefix'), named),
+      !key && h('div.field', {}, h('label', { for: 'name' }, 'Full key name'), named),
       h('div.field', {}, h('label', { for: 'value' }, 'Value'), area),
       complaint(),
       h('div.actions', {}, submit, button('Cancel', cancel)),
@@ -111,8 +111,8 @@ function isObject(value) {
 /** @param {Error} error */
 function explain(error) {
   const hasEnded = error instanceof Refusal && error.message.includes('ACL not found');
-  const why = hasEnded ? 'your token has expired. Sign in again under “Access”. Your text stays here.' : error.message;
-  complain(`It is not saved: ${why}`);
+  const why = hasEnded ? 'your token has expired. Sign in again under “Access”. Your draft is kept.' : error.message;
+  complain(`Not saved: ${why}`);
 }
 
 /**
@@ -128,7 +128,7 @@ async function save(view, place, draft) {
   const path = keyPath('kv', key, `cas=${base?.ModifyIndex ?? 0}&flags=${base?.Flags ?? 0}`);
   if ((await send(path, { method: 'PUT', body: value })).data) {
     ofTab.set(place, '');
-    say(`“${key}” is saved.`);
+    say(`“${key}” saved.`);
     location.hash = address('keys', key);
     return;
   }
@@ -154,17 +154,19 @@ function conflict(view, place, draft, past) {
   };
   view.show(
     crumbs(key),
-    title(`Somebody else changed “${name}” while you edited it`),
+    title(`“${name}” changed while you were editing it`),
     h('p', {}, `${writer} ${what}. Yours is not saved yet.`),
-    h('h2', {}, 'From the saved value to yours'),
-    theirs === null ? h('p', {}, 'The saved value is not text.') : diff(theirs, value, 'From the saved value to yours'),
+    h('h2', {}, 'Your changes to the saved value'),
+    theirs === null
+      ? h('p', {}, 'The saved value is not text.')
+      : diff(theirs, value, 'Your changes to the saved value'),
     complaint(),
     h(
       'div.actions',
       {},
-      button('Take the saved value', take, 'main'),
-      button('Edit mine again', () => form(view, place, draft)),
-      writes('Save mine instead', () => save(view, place, draft).catch(explain), 'bad'),
+      button('Discard mine', take, 'main'),
+      button('Keep editing', () => form(view, place, draft)),
+      writes('Overwrite with mine', () => save(view, place, draft).catch(explain), 'bad'),
     ),
   );
 }

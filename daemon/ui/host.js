@@ -27,7 +27,7 @@ export function host(view, name) {
       ]);
       const path = h('p.path', {}, link('hosts', '', 'Hosts'));
       if (!catalog?.Node) {
-        view.show(path, title(`There is no host ${name}`), h('p', {}, 'Or you may not see it.'));
+        view.show(path, title(`Host ${name} not found`), h('p', {}, 'Or you lack permission to see it.'));
         return;
       }
       const sessions = mayLock ? (await ask(`cluster/sessions?node=${encodeURIComponent(name)}`)).sessions : [];
@@ -41,12 +41,12 @@ export function host(view, name) {
         path,
         title(name),
         h('p', {}, here.length === 0 && condition(checks.length ? 'passing' : 'unchecked'), ` ${catalog.Node.Address}`),
-        here.length > 0 && [h('h2', {}, 'Fails now'), problemTable('Fails now', here)],
+        here.length > 0 && [h('h2', {}, 'Current problems'), problemTable('Current problems', here)],
         h('h2', {}, 'If you restart this host'),
         rows.length
-          ? table('What a restart of this host does', [['What'], ['Then']], rows)
-          : h('p', {}, 'Nothing stops: no service is registered here.'),
-        !mayLock && h('p.quiet.below', {}, 'Its locks are not listed: that needs the permission operator:read.'),
+          ? table('Impact of a restart', [['Affected'], ['Impact']], rows)
+          : h('p', {}, 'No impact: no services are registered here.'),
+        !mayLock && h('p.quiet.below', {}, 'Listing its locks requires the operator:read permission.'),
         h('h2', {}, 'Checks'),
         checkTable(checks),
       );
@@ -61,8 +61,8 @@ export function host(view, name) {
 function ofCluster(name, { found, failure_tolerance }) {
   const member = found.get(name);
   if (!member) return [];
-  const stops = [h('strong', {}, 'takes no changes'), ' until it is back.'];
-  const then = failure_tolerance > 0 ? 'continues on the other members.' : stops;
+  const stops = [h('strong', {}, 'accepts no writes'), ' until this host is back.'];
+  const then = failure_tolerance > 0 ? 'stays available on the other servers.' : stops;
   return [{ key: 'cluster', cells: ['The cluster', then] }];
 }
 
@@ -81,8 +81,8 @@ function ofServices(here, checks, everywhere) {
   const rows = [...counts].map(([service, count]) => {
     const all = everywhere.find((other) => other.name === service);
     const others = all ? all.passing + all.warning + (count && all.standby) - count : 0;
-    const down = count ? 'is down.' : 'is down already.';
-    const up = `continues with ${others} other ${others === 1 ? 'instance' : 'instances'}.`;
+    const down = count ? 'goes down.' : 'is already down.';
+    const up = `stays up with ${others} other ${others === 1 ? 'instance' : 'instances'}.`;
     return { service, others, then: others > 0 ? up : h('strong', {}, down) };
   });
   rows.sort((a, b) => Number(a.others > 0) - Number(b.others > 0));
@@ -97,7 +97,7 @@ function ofLocks(sessions) {
       const cause = checks.length ? 'when a check of its session fails' : 'only when its session is ended';
       // As in Consul, a session expires after twice its TTL.
       const time = ttl ? `within ${duration(2 * parseDuration(ttl))}` : cause;
-      const then = [`${end} ${time}. `, link('sessions', id, name || id), ' holds it now.'];
+      const then = [`${end} ${time}. `, link('sessions', id, name || id), ' holds it.'];
       return { key: `lock ${key}`, cells: [['Lock ', link('keys', key, h('span.mono', {}, key))], then] };
     }),
   );

@@ -20,11 +20,14 @@ export async function members(signal) {
   return { found, failure_tolerance: status.failure_tolerance };
 }
 
-/** @param {string} status */
-export function condition(status) {
-  if (status === 'critical') return state('bad', 'Fails');
+/**
+ * @param {string} status
+ * @param {string} good the word for "passing"
+ */
+export function condition(status, good = 'Healthy') {
+  if (status === 'critical') return state('bad', 'Critical');
   if (status === 'unchecked') return state('unknown', 'Not checked');
-  return status === 'warning' ? state('warn', 'Warns') : state('good', 'Works');
+  return status === 'warning' ? state('warn', 'Warning') : state('good', good);
 }
 
 /**
@@ -37,7 +40,7 @@ export function checkTable(checks) {
   const row = (/** @type {Check} */ { CheckID, Name, Status, Output, Notes, ServiceName }) => ({
     key: CheckID,
     cells: [
-      condition(Status),
+      condition(Status, 'Passing'),
       [`${ServiceName || 'Host'}: ${Name || CheckID}`, [Notes, Output].map((text) => text && h('span.said', {}, text))],
     ],
   });
@@ -69,11 +72,11 @@ const hasProblem = ({ status }) => status === 'critical' || status === 'warning'
 /** @param {Host[]} all */
 function answer(all) {
   const failing = all.filter(hasProblem).length;
-  if (failing) return `${failing} of ${plural(all.length, 'host')} ${failing === 1 ? 'has' : 'have'} a problem`;
-  if (session.outage) return 'The health of hosts is unknown';
+  if (failing) return `${failing} of ${plural(all.length, 'host')} ${failing === 1 ? 'is' : 'are'} unhealthy`;
+  if (session.outage) return 'Host health is unknown';
   const unchecked = all.filter(({ status }) => status === 'unchecked').length;
-  if (unchecked) return `No host has a problem, but ${unchecked} ${unchecked === 1 ? 'is' : 'are'} not checked`;
-  return all.length === 1 ? 'The only host works' : `All ${plural(all.length, 'host')} work`;
+  if (unchecked) return `No host is failing, but ${unchecked} ${unchecked === 1 ? 'is' : 'are'} not checked`;
+  return all.length === 1 ? 'The only host is healthy' : `All ${plural(all.length, 'host')} are healthy`;
 }
 
 /** @param {Host} host */
@@ -86,7 +89,7 @@ function row({ name, status, address, role, version, services }) {
 /** @param {View} view */
 export function hosts(view) {
   const order = steady((/** @type {Host} */ host) => host.name);
-  const search = searchField(view, 'Find by name, address, role or version', draw);
+  const search = searchField(view, 'Search by name, address, role or version', draw);
   const sort = sorter(view, draw, {
     State: (/** @type {Host} */ host) => STATUSES.indexOf(host.status),
     Host: (host) => host.name,
@@ -103,8 +106,8 @@ export function hosts(view) {
 
   function draw() {
     if (all.length === 0) {
-      const advice = h('p', {}, link('access', '', 'Sign in'), ' with a token that may read hosts.');
-      return view.show(title('You may not see any host'), advice);
+      const advice = h('p', {}, link('access', '', 'Sign in'), ' with a token that can read hosts.');
+      return view.show(title('No permission to see hosts'), advice);
     }
     const fits = search.matcher();
     const version = (/** @type {Host} */ host) =>

@@ -15,7 +15,7 @@ export const isStandby = ({ Checks }) =>
 /** @param {Instance} instance */
 export function usage(instance) {
   if (isStandby(instance)) return state('unknown', 'Standby');
-  if (isLeftOut(instance)) return state('bad', 'Left out');
+  if (isLeftOut(instance)) return state('bad', 'Excluded');
   return state(instance.Checks.some((check) => check.Status !== 'passing') ? 'warn' : 'good', 'In use');
 }
 
@@ -49,7 +49,11 @@ export function instance(view, service) {
       const path = h('p.path', {}, link('services', '', 'Services'), ' / ', link('services', service));
       const found = all.find(({ Node, Service }) => Node.Node === host && Service.ID === id);
       if (!found)
-        return view.show(path, title('This instance is not registered'), h('p', {}, 'Or you may not see it.'));
+        return view.show(
+          path,
+          title('This instance is not registered'),
+          h('p', {}, 'Or you lack permission to see it.'),
+        );
       const { Node, Service, Checks } = found;
       view.show(
         path,
@@ -63,7 +67,9 @@ export function instance(view, service) {
           ['Host metadata', pairs(Node.Meta)],
         ),
         h('h2', {}, 'Checks'),
-        Checks.length ? checkTable(Checks) : h('p', {}, 'It has no check, so clients get it even if it is down.'),
+        Checks.length
+          ? checkTable(Checks)
+          : h('p', {}, 'No health checks: clients find this instance even if it is down.'),
       );
     },
   );

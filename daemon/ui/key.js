@@ -42,8 +42,8 @@ export function key(view, key) {
     const changed = newest && h('p.quiet', {}, WORDS[newest.kind], ' ', when(newest.time), writer);
     const go = (/** @type {string} */ to) => () => (location.hash = address(to, key));
     if (!entry) {
-      const create = mayWrite && h('div.actions', {}, button('Create it', go('edit'), 'main'));
-      return [crumbs(key), title(`There is no key “${name}”`), changed, create, ...history(null, past, mayWrite)];
+      const create = mayWrite && h('div.actions', {}, button('Create', go('edit'), 'main'));
+      return [crumbs(key), title(`Key “${name}” not found`), changed, create, ...history(null, past, mayWrite)];
     }
     const value = text(entry.Value);
     const length = bytes(entry.Value).length;
@@ -53,7 +53,7 @@ export function key(view, key) {
       title(name),
       changed ?? h('p.quiet', {}, `${size(length)}.`),
       entry.Session &&
-        h('div.box', {}, h('p', {}, 'Session ', link('sessions', entry.Session), ' holds the lock of this key.')),
+        h('div.box', {}, h('p', {}, 'Session ', link('sessions', entry.Session), ' holds the lock on this key.')),
       value === null ? h('p', {}, 'The value is not text.') : valueText(value),
       h(
         'div.actions',
@@ -79,7 +79,7 @@ export function key(view, key) {
    */
   function valueText(value) {
     const uncover = redrawAfter(() => (isCovered = false));
-    if (isCovered) return h('p', {}, 'The value may be a secret. ', button('Show it', uncover));
+    if (isCovered) return h('p', {}, 'The value may be a secret. ', button('Reveal', uncover));
     const isCut = value.length > SHOWN_MAX && !isWhole;
     const formatted = isCut ? null : indentedJson(value);
     const shown = isCut ? value.slice(0, SHOWN_MAX) : (isIndented && formatted) || value;
@@ -87,8 +87,8 @@ export function key(view, key) {
     const toggle = redrawAfter(() => (isIndented = !isIndented));
     return [
       h('pre', { tabindex: 0, role: 'region', 'aria-label': 'Value' }, shown),
-      isCut && h('p.quiet.below', {}, 'This is the beginning. ', button('Show all', showAll)),
-      formatted && h('p.below', {}, button(isIndented ? 'Show as stored' : 'Format the JSON', toggle)),
+      isCut && h('p.quiet.below', {}, 'The value is truncated. ', button('Show all', showAll)),
+      formatted && h('p.below', {}, button(isIndented ? 'Show as stored' : 'Format JSON', toggle)),
     ];
   }
 
@@ -100,16 +100,15 @@ export function key(view, key) {
    */
   function history(entry, { enabled, why_not, changes }, mayWrite) {
     const heading = h('h2', {}, 'History');
-    if (!enabled) return [heading, h('p.quiet', {}, `No history is kept: ${why_not ?? 'it is switched off'}`)];
+    if (!enabled) return [heading, h('p.quiet', {}, `History is unavailable: ${why_not ?? 'it is disabled'}`)];
     const hasOld = changes.some((change) => change.old);
-    const forget = () =>
-      ask(keyPath('cluster/history', key), { method: 'DELETE' }).then(done('The old values are forgotten.'));
+    const forget = () => ask(keyPath('cluster/history', key), { method: 'DELETE' }).then(done('History cleared.'));
     const question = [
-      h('p', {}, 'Forget all old values of this key? They cannot be restored. Backups keep their copies.'),
+      h('p', {}, 'Delete all previous values of this key? They cannot be restored. Backups keep their copies.'),
       h(
         'div.actions',
         {},
-        writes('Forget', () => forget().catch(view.fail), 'bad'),
+        writes('Clear history', () => forget().catch(view.fail), 'bad'),
         button('Cancel', askFor('')),
       ),
     ];
@@ -118,8 +117,8 @@ export function key(view, key) {
       h(
         'p.quiet',
         {},
-        'The last 10 values, for 30 days. ',
-        hasOld && mayWrite && writes('Forget old values…', askFor('forget')),
+        'The last 10 values are kept for 30 days. ',
+        hasOld && mayWrite && writes('Clear history…', askFor('forget')),
       ),
       asked === 'forget' && h('div.box.bad', { tabindex: -1 }, ...question),
       changes.length > 0 && h('ol.changes', {}, ...changes.map((_, at) => change(entry, changes, at, mayWrite))),
@@ -139,7 +138,7 @@ export function key(view, key) {
     const next = at === 0 ? entry?.Value : changes[at - 1].old?.value;
     const before = typeof old?.value === 'string' ? text(old.value) : null;
     const after = kind === 'deleted' ? '' : typeof next === 'string' ? text(next) : null;
-    const about = `Change of ${new Date(time).toLocaleString('en-GB')}`;
+    const about = `Change at ${new Date(time).toLocaleString('en-GB')}`;
     const difference = !isCovered && before !== null && after !== null && diff(before, after, about);
     const isAsked = asked === String(index);
     return h(
@@ -151,11 +150,11 @@ export function key(view, key) {
         h('strong', {}, when(time)),
         h('span', {}, by(writer, kind)),
         h('span.quiet', {}, `${WORDS[kind].toLowerCase()} it`),
-        old && mayWrite && !isAsked && writes('Restore the old value…', askFor(String(index))),
+        old && mayWrite && !isAsked && writes('Restore previous value…', askFor(String(index))),
       ),
       isAsked && old
         ? question(entry, old)
-        : difference || (old && h('p.quiet', {}, `The old value had ${size(old.size)}.`)),
+        : difference || (old && h('p.quiet', {}, `Previous value: ${size(old.size)}.`)),
     );
   }
 
@@ -166,12 +165,12 @@ export function key(view, key) {
   function question(entry, old) {
     const now = text(entry?.Value ?? '');
     const then = typeof old.value === 'string' ? text(old.value) : null;
-    const accept = () => restore(key, old, entry?.ModifyIndex ?? 0).then(done('The old value is restored.'));
+    const accept = () => restore(key, old, entry?.ModifyIndex ?? 0).then(done('Previous value restored.'));
     return h(
       'div.box',
       { tabindex: -1 },
       h('p', {}, h('strong', {}, 'Restore this value?'), ` It is from ${new Date(old.time).toLocaleString('en-GB')}.`),
-      now !== null && then !== null && diff(now, then, 'From the value of now to the old one'),
+      now !== null && then !== null && diff(now, then, 'Changes that the restore makes'),
       h(
         'div.actions',
         {},
@@ -206,7 +205,7 @@ const WORDS = { created: 'Created', changed: 'Changed', deleted: 'Deleted' };
 /** @param {string} value */
 async function copy(value) {
   await navigator.clipboard.writeText(value);
-  say('The value is copied.');
+  say('Value copied.');
 }
 
 /**
@@ -230,7 +229,7 @@ export async function restore(key, old, index) {
   const value = typeof old.value === 'string' ? old.value : await wholeValue(key, old.index);
   const path = keyPath('kv', key, `cas=${index}&flags=${old.flags}`);
   const { data: isWritten } = await askUndoable(path, { method: 'PUT', body: new Blob([bytes(value)]) });
-  if (!isWritten) throw new Refusal(409, `Somebody else has just changed ${key}. Look at it again.`, null);
+  if (!isWritten) throw new Refusal(409, `Another client has just changed ${key}. Review it and try again.`, null);
 }
 
 /**
@@ -242,6 +241,6 @@ export async function restore(key, old, index) {
 async function wholeValue(key, index) {
   const past = /** @type {KeyHistory} */ ((await read(keyPath('cluster/history', key, 'full'))).data);
   const value = past.changes.find((change) => change.old?.index === index)?.old?.value;
-  if (typeof value !== 'string') throw new Refusal(404, 'The history does not have this value any more.', null);
+  if (typeof value !== 'string') throw new Refusal(404, 'This value is no longer in the history.', null);
   return value;
 }

@@ -42,7 +42,7 @@ function readServers({ count, problems }, signal) {
     ([status, found]) =>
       () =>
         picture(status.data, found),
-    () => () => h('p.quiet.below', {}, 'The status of the servers is unknown.'),
+    () => () => h('p.quiet.below', {}, 'Server status is unavailable.'),
   );
 }
 
@@ -63,12 +63,17 @@ async function withoutCluster(view, error) {
       return;
     }
     view.show(
-      title('This host is in no cluster yet'),
-      h('p', {}, 'Create a cluster, in a terminal on this host:'),
+      title('This host has not joined a cluster yet'),
+      h('p', {}, 'To create a cluster, run this on the host:'),
       command('sudo konsulctl cluster init'),
-      h('p.below', {}, 'Or join one, with a token from a host that is in it:'),
+      h('p.below', {}, 'Or join one, with a token from one of its members:'),
       command('sudo konsulctl cluster join -'),
-      h('p.quiet.below', {}, status.node.waiting && `Now: ${status.node.waiting}. `, 'This page continues by itself.'),
+      h(
+        'p.quiet.below',
+        {},
+        status.node.waiting && `Status: ${status.node.waiting}. `,
+        'This page updates automatically.',
+      ),
     );
     await pause(2_000, view.signal);
   }
@@ -82,7 +87,7 @@ async function withoutCluster(view, error) {
  */
 function shown({ headline, count, planned = [], hidden = [], unknown = [], cluster, changes }, problems, servers) {
   const { outage } = session;
-  const heading = outage ? `Failed at ${clock(outage.since)}` : 'Fails now';
+  const heading = outage ? `Problems as of ${clock(outage.since)}` : 'Current problems';
   // A dead host is one row. It names what fails with it.
   const causes = problems.filter((problem) => !problem.explained_by);
   causes.sort((a, b) => Number(b.severity === 'critical') - Number(a.severity === 'critical'));
@@ -90,15 +95,16 @@ function shown({ headline, count, planned = [], hidden = [], unknown = [], clust
   // Only the cluster's operators get this problem, but every response says whether the node knows a leader.
   const isLeaderless = cluster.id ? !cluster.leader : outage?.silent === false;
   const isUntold = isLeaderless && !problems.some(({ id }) => id === 'quorum');
-  const nodes = link('hosts', '', `${cluster.working} of ${cluster.members} nodes`);
-  const reserve = `, and ${['none', 'one'][cluster.may_fail] ?? cluster.may_fail} may fail. `;
-  const majority = '. Writes need a majority of the voters. ';
+  const nodes = link('hosts', '', `${cluster.working} of ${plural(cluster.members, 'server')}`);
+  const reserve = `The cluster tolerates ${cluster.may_fail ? plural(cluster.may_fail, 'failure') : 'no failure'}. `;
+  const majority = 'Writes need a majority of the voters. ';
+  const healthy = cluster.working === 1 ? ' is healthy. ' : ' are healthy. ';
   const isBad = isLeaderless || problems.some(({ severity }) => severity === 'critical');
   const kind = isBad ? 'bad' : count ? 'warn' : hidden.length || unknown.length ? 'unknown' : 'good';
   const verdict = [
-    title(isUntold ? 'This node reaches no leader, so writes fail' : (headline ?? shortened(count))),
-    h('p', {}, nodes, cluster.working === 1 ? ' works' : ' work', isLeaderless ? majority : reserve, backup(cluster)),
-    isUntold && nextStep('start the nodes that are down', '', 'no-leader.md'),
+    title(isUntold ? 'This node cannot reach a leader, so writes fail' : (headline ?? shortened(count))),
+    h('p', {}, nodes, healthy, isLeaderless ? majority : reserve, backup(cluster)),
+    isUntold && nextStep('start the servers that are down', '', 'no-leader.md'),
     unknown.map((sentence) => h('p', {}, `${capital(sentence)}.`)),
   ];
   return [
@@ -106,20 +112,25 @@ function shown({ headline, count, planned = [], hidden = [], unknown = [], clust
     servers,
     causes.length > 0 && h('h2', {}, heading),
     causes.length > 0 && problemTable(heading, causes),
-    count > problems.length && h('p.quiet.below', {}, `The worst ${causes.length} of ${count - explained} problems.`),
+    count > problems.length &&
+      h('p.quiet.below', {}, `Showing the worst ${causes.length} of ${count - explained} problems.`),
     planned.length > 0 && [h('h2', {}, 'Planned'), problemTable('Planned', planned)],
     hidden.length > 0 && [
-      h('p.quiet.below', {}, `You may not see ${hidden.map(({ what, right }) => `${what} (${right})`).join(', ')}. `),
+      h(
+        'p.quiet.below',
+        {},
+        `You lack permission to see ${hidden.map(({ what, right }) => `${what} (${right})`).join(', ')}. `,
+      ),
       h('p', {}, link('access', '', session.token ? 'Use another token' : 'Sign in')),
     ],
-    h('h2', {}, 'Changed last'),
+    h('h2', {}, 'Recent changes'),
     changes.length
       ? table(
-          'Keys that changed last',
+          'Recently changed keys',
           [['Key'], ['Change', 'narrow'], ['By', 'wide'], ['When', 'narrow']],
           changes.map(changed),
         )
-      : h('p.quiet', {}, 'No change of a key that you may read is known.'),
+      : h('p.quiet', {}, 'No recent changes to keys that you can read.'),
     h('p.below', {}, link('changes', '', 'All changes')),
   ];
 }
@@ -138,7 +149,7 @@ export const allProblems = async (signal) => (await read('cluster/problems?all',
  * @param {number} count
  */
 const shortened = (count) =>
-  session.outage ? 'The cluster has no leader' : count ? plural(count, 'problem') : 'No failure is known';
+  session.outage ? 'The cluster has no leader' : count ? plural(count, 'problem') : 'No known problems';
 
 /** @param {string} text */
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
@@ -174,7 +185,7 @@ export const problemTable = (about, problems) =>
     about,
     [
       ['State', 'narrow'],
-      ['What', 'full'],
+      ['Problem', 'full'],
       ['Since', 'narrow'],
     ],
     problems.map(row),
@@ -183,7 +194,7 @@ export const problemTable = (about, problems) =>
 /** @param {Problem} problem */
 function row({ id, kind, severity, name, title = '', text, output, cause = output, since, next, step, runbook }) {
   const isBad = severity === 'critical';
-  const word = kind === 'maintenance' ? 'Maintenance' : isBad ? (kind === 'service' ? 'Down' : 'Failed') : 'Warning';
+  const word = kind === 'maintenance' ? 'Maintenance' : isBad ? (kind === 'service' ? 'Down' : 'Critical') : 'Warning';
   const view = { service: 'services', host: 'hosts', member: 'hosts', backup: 'backups' }[/** @type {string} */ (kind)];
   const what = title || text;
   const advice = step ? [step.host && `on ${step.host}`, step.advice].filter(Boolean).join(', ') : (next ?? '');

@@ -15,7 +15,7 @@ const PAGE_ROWS = 200;
  */
 export function keysOf(view, prefix) {
   const after = view.query.get('after') ?? '';
-  const search = searchField(view, 'Find by part of the name', draw);
+  const search = searchField(view, 'Search by name', draw);
   const sort = sorter(view, draw, {
     Name: (/** @type {Entry} */ { key }) => key,
     Changed: ({ time }) => time ?? 0,
@@ -40,10 +40,10 @@ export function keysOf(view, prefix) {
     const fits = search.matcher();
     const keys = all.keys.filter((key) => fits(key.slice(prefix.length)));
     const rows = keys.slice(0, PAGE_ROWS).map((key) => ({ key, cells: [link('keys', key, key.slice(prefix.length))] }));
-    const cut = keys.length > PAGE_ROWS && `. These are the first ${PAGE_ROWS}.`;
+    const cut = keys.length > PAGE_ROWS && `. Showing the first ${PAGE_ROWS}.`;
     return [
       h('p.quiet', { role: 'status' }, `${keys.length.toLocaleString('en')} of ${plural(all.keys.length, 'key')}`, cut),
-      rows.length > 0 && table('Found keys', [['Name']], rows),
+      rows.length > 0 && table('Search results', [['Name']], rows),
     ];
   }
 
@@ -59,7 +59,7 @@ export function keysOf(view, prefix) {
       h(
         'div.actions',
         {},
-        after && button('From the beginning', () => (location.hash = view.at({ after: '' }))),
+        after && button('First page', () => (location.hash = view.at({ after: '' }))),
         next && button(`Next ${PAGE_ROWS}`, () => (location.hash = view.at({ after: next }))),
       ),
     ];
@@ -90,7 +90,7 @@ export function keysOf(view, prefix) {
     () => path,
     async (/** @type {Level} */ data, filtered) => {
       if (filtered && data.entries.length === 0)
-        return view.show(prefix && crumbs(prefix), unseen('key here', 'key:read'));
+        return view.show(prefix && crumbs(prefix), unseen('these keys', 'key:read'));
       mayWrite = await may('key', 'write', prefix);
       // A search shows none of these data, and filtering many names again would take time.
       const isSame = all && search.typed();

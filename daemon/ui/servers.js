@@ -52,10 +52,10 @@ function server(member, hasLeader, problems) {
 function health(member, hasLeader, problems) {
   if (problems.some(({ reason }) => reason === 'no_progress')) return ['bad', 'Stalled'];
   if (member.state === 'down') return ['bad', 'Down'];
-  if (problems.some(({ severity }) => severity === 'critical')) return ['bad', 'Fails'];
-  if (member.state === 'unhealthy' || problems.length) return ['warn', 'Warns'];
+  if (problems.some(({ severity }) => severity === 'critical')) return ['bad', 'Critical'];
+  if (member.state === 'unhealthy' || problems.length) return ['warn', 'Warning'];
   if (!member.state) return ['unknown', 'Unknown'];
-  return hasLeader ? ['good', 'Works'] : ['unknown', 'Responds'];
+  return hasLeader ? ['good', 'Healthy'] : ['unknown', 'Reachable'];
 }
 
 /** @param {Member} member */

@@ -15,7 +15,12 @@ const idOf = ({ Node, Service }) => `${Node.Node} ${Service.ID}`;
 const reason = ({ CheckID, Name, Status, Notes, Output }) =>
   /^_(node|service)_maintenance/.test(CheckID)
     ? h('p', {}, h('strong', {}, 'In maintenance.'), ` ${Notes}`)
-    : h('p', {}, h('strong', {}, `${Name} ${Status === 'critical' ? 'fails' : 'warns'}.`), ` ${Output}`);
+    : h(
+        'p',
+        {},
+        h('strong', {}, `${Name} ${Status === 'critical' ? 'is failing' : 'reports a warning'}.`),
+        ` ${Output}`,
+      );
 
 /**
  * @param {View} view
@@ -35,7 +40,7 @@ export function service(view, name) {
   async function remove({ Node, Service }) {
     const body = JSON.stringify({ Node: Node.Node, ServiceID: Service.ID });
     await ask('catalog/deregister', { method: 'PUT', body });
-    say(`${name} on ${Node.Node} is removed.`);
+    say(`Removed ${name} on ${Node.Node}.`);
     again();
   }
 
@@ -65,7 +70,7 @@ export function service(view, name) {
     const isOut = isLeftOut(instance);
     const failing = Checks.filter((check) => check.Status !== 'passing');
     const passing = Checks.length - failing.length;
-    const rest = passing ? `${plural(passing, 'check')} ${passing === 1 ? 'passes' : 'pass'}` : 'No check passes';
+    const rest = passing ? `${plural(passing, 'check')} passing` : 'No passing checks';
     return {
       key: idOf(instance),
       cells: [
@@ -74,8 +79,8 @@ export function service(view, name) {
           h('a', { href: instanceAddress(instance) }, `${Service.ID} on ${Node.Node}`),
           ` ${endpoint(instance)} `,
           tagList(Service.Tags),
-          ...(isStandby(instance) ? [h('p', {}, 'It waits for its lock.')] : failing.map(reason)),
-          !isStandby(instance) && h('span.said', {}, Checks.length ? rest : 'It has no check'),
+          ...(isStandby(instance) ? [h('p', {}, 'Waiting for its lock.')] : failing.map(reason)),
+          !isStandby(instance) && h('span.said', {}, Checks.length ? rest : 'No health checks'),
           isOut && mayRemove && removal(instance),
         ],
       ],
@@ -85,8 +90,8 @@ export function service(view, name) {
   function draw() {
     const path = h('p.path', {}, link('services', '', 'Services'));
     if (instances.length === 0) {
-      const why = h('p', {}, 'You see a service only with service:read and node:read.');
-      view.show(path, title(isFiltered ? `You may not see ${name}` : `${name} is not registered`), why);
+      const why = h('p', {}, 'Viewing a service requires service:read and node:read.');
+      view.show(path, title(isFiltered ? `No permission to see ${name}` : `${name} is not registered`), why);
       return;
     }
     const inUse = instances.filter((instance) => !isLeftOut(instance)).length;
@@ -103,8 +108,8 @@ export function service(view, name) {
         h(
           'p.quiet.below',
           {},
-          `These are ${ROWS_MAX} of them.`,
-          !view.query.has('sort') && ' Those that are left out come first.',
+          `Showing ${ROWS_MAX} of them.`,
+          !view.query.has('sort') && ' Excluded instances come first.',
         ),
     );
   }

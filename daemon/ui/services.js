@@ -12,9 +12,9 @@ const ROWS_MAX = 500;
 const STATES = [
   ['bad', 'Down'],
   ['warn', 'Degraded'],
-  ['warn', 'Warns'],
+  ['warn', 'Warning'],
   ['unknown', 'Not checked'],
-  ['good', 'Works'],
+  ['good', 'Healthy'],
 ];
 
 /**
@@ -30,7 +30,7 @@ function rank({ passing, warning, critical, standby, unchecked }) {
 /** @param {View} view */
 export function services(view) {
   const order = steady((/** @type {ServiceRow} */ service) => service.name);
-  const search = searchField(view, 'Find by name or tag', draw);
+  const search = searchField(view, 'Search by name or tag', draw);
   const sort = sorter(view, draw, {
     State: rank,
     Service: ({ name }) => name,
@@ -61,7 +61,7 @@ export function services(view) {
     view,
     () => 'cluster/services',
     (/** @type {ServiceRow[]} */ data, filtered) => {
-      if (data.length === 0 && filtered) return view.show(unseen('service', 'service:read'));
+      if (data.length === 0 && filtered) return view.show(unseen('services', 'service:read'));
       rows = order(data.sort((a, b) => rank(a) - rank(b)));
       draw();
     },
@@ -73,17 +73,17 @@ const COLUMNS = [['State', 'narrow'], ['Service'], ['Healthy', 'number'], ['Tags
 
 /** @param {ServiceRow[]} rows */
 function answer(rows) {
-  if (rows.length === 0) return 'No service is registered yet';
+  if (rows.length === 0) return 'No services are registered yet';
   // Without a leader, the cluster records no failure, not even that of the missing nodes.
-  if (session.outage) return `The health of services is unknown since ${clock(session.outage.since)}`;
+  if (session.outage) return `Service health has been unknown since ${clock(session.outage.since)}`;
   const [down, degraded] = [0, 1].map((wanted) => rows.filter((service) => rank(service) === wanted).length);
   const are = (/** @type {number} */ count) => (count === 1 ? 'is' : 'are');
   const some = (/** @type {number} */ count) => `${count} of ${plural(rows.length, 'service')} ${are(count)}`;
   if (down) return `${some(down)} down${degraded ? `, and ${degraded} ${are(degraded)} degraded` : ''}`;
   if (degraded) return `${some(degraded)} degraded`;
   const unchecked = rows.filter((service) => service.unchecked).length;
-  if (unchecked) return `No service fails, but ${unchecked} ${are(unchecked)} not checked`;
-  return rows.length === 1 ? 'The only service works' : `All ${plural(rows.length, 'service')} work`;
+  if (unchecked) return `No service is failing, but ${unchecked} ${are(unchecked)} not checked`;
+  return rows.length === 1 ? 'The only service is healthy' : `All ${plural(rows.length, 'service')} are healthy`;
 }
 
 /** @param {ServiceRow} service */

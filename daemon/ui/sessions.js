@@ -19,17 +19,17 @@ const lockCount = ({ locks }) => `${locks.length >= LOCKS_MAX ? 'at least ' : ''
 
 /** @param {SessionRow} session */
 function lifetime({ ttl, expires_in_ms, checks }) {
-  const left = expires_in_ms ? `, ends in ${duration(expires_in_ms)} (2×TTL) unless renewed` : '';
-  return `${ttl ? `TTL ${ttl}${left}` : 'No TTL'}. ${checks.length ? `Checks: ${checks.join(', ')}` : 'No check'}.`;
+  const left = expires_in_ms ? `, expires in ${duration(expires_in_ms)} (2×TTL) unless renewed` : '';
+  return `${ttl ? `TTL ${ttl}${left}` : 'No TTL'}. ${checks.length ? `Checks: ${checks.join(', ')}` : 'No checks'}.`;
 }
 
 /** @param {SessionRow} session */
 function effect(session) {
   const { locks, behavior, lock_delay_ms } = session;
-  if (locks.length === 0) return 'It holds no lock.';
+  if (locks.length === 0) return 'It holds no locks.';
   const what = behavior === 'delete' ? 'deletes the locked keys' : 'keeps the values';
-  const when = lock_delay_ms ? `after ${duration(lock_delay_ms)}` : 'at once';
-  return `This releases ${lockCount(session)} and ${what}. Another client can acquire a lock ${when}, even if this application still runs.`;
+  const when = lock_delay_ms ? `after ${duration(lock_delay_ms)}` : 'immediately';
+  return `This releases ${lockCount(session)} and ${what}. Another client can acquire a lock ${when}, even if this application is still running.`;
 }
 
 /**
@@ -78,7 +78,7 @@ export function sessions(view, only) {
       h(
         'div.actions',
         {},
-        writes('End the session', () => end(session), 'bad'),
+        writes('End session', () => end(session), 'bad'),
         button('Cancel', askFor('')),
       ),
     );
@@ -96,7 +96,7 @@ export function sessions(view, only) {
         [link('sessions', id, nameOf(session)), ' on ', link('hosts', node), h('span.said', {}, lifetime(session))],
         [
           named.map(({ key }) => h('div.mono', {}, key === '<hidden>' ? key : link('keys', key))),
-          (isCut || locks.length === 0) && h('span.said', {}, `It holds ${isCut ? lockCount(session) : 'no lock'}.`),
+          (isCut || locks.length === 0) && h('span.said', {}, `Holds ${isCut ? lockCount(session) : 'no locks'}.`),
           isAsked ? question(session) : writable.includes(node) && h('div.actions', {}, writes('End…', askFor(id))),
         ],
       ],
@@ -119,7 +119,7 @@ export function sessions(view, only) {
       h(
         'div.actions',
         {},
-        after && button('From the beginning', () => (location.hash = view.at({ after: '' }))),
+        after && button('First page', () => (location.hash = view.at({ after: '' }))),
         next && button('Next page', () => (location.hash = view.at({ after: next }))),
       ),
     );

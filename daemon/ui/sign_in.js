@@ -48,7 +48,7 @@ async function identify() {
     return { mode, token: await ownToken() };
   } catch (error) {
     if (!(error instanceof Refusal && error.status === 403)) throw error;
-    if (session.token) say('Your token is unknown, or it has expired. Sign in again.');
+    if (session.token) say('Your token is unknown or has expired. Sign in again.');
     store(NOBODY);
     return { mode, token: null };
   }
@@ -90,7 +90,7 @@ addEventListener('pageshow', leave);
 // A hidden tab has no connection, so it does not notice that the address leads to another cluster.
 document.addEventListener('visibilitychange', () => !document.hidden && renew().catch(() => {}));
 addEventListener('stranger', () => {
-  say('This address leads to another cluster now. Sign in to it.');
+  say('This address now points to a different cluster. Sign in again.');
   use(NOBODY);
 });
 if (!session.token) channel.postMessage('ask');

@@ -26,14 +26,14 @@ export async function tokens(view, name) {
   );
   if (session.outage) {
     addEventListener('outage', () => dispatchEvent(new Event('identity')), { signal: view.signal });
-    return view.show(path, title('Tokens and policies need a leader'), h('p', {}, 'This page continues by itself.'));
+    return view.show(path, title('Tokens and policies need a leader'), h('p', {}, 'This page updates automatically.'));
   }
   const get = async (/** @type {string} */ what) => (await ask(`acl/${what}`, { signal: view.signal })).data;
   /** @type {[Token[], Role[], Policy[]]} */
   const [all, roles, policies] = await Promise.all([get('tokens?hide-secrets'), get('roles'), get('policies')]);
   all.sort((a, b) => a.Description.localeCompare(b.Description));
   if (!name) return list(view, path, all, roles, policies);
-  if (!policies.some(({ Name }) => Name === name)) return view.show(path, title(`There is no policy ${name}`));
+  if (!policies.some(({ Name }) => Name === name)) return view.show(path, title(`Policy ${name} not found`));
   view.show(path, policy(await get(`policy/name/${name}`), all, roles));
 }
 
@@ -45,7 +45,7 @@ export async function tokens(view, name) {
  * @param {Policy[]} policies
  */
 function list(view, path, all, roles, policies) {
-  const search = searchField(view, 'Find a token by description, accessor ID, policy or role', draw);
+  const search = searchField(view, 'Search tokens by description, accessor ID, policy or role', draw);
   const ofRoles = roles.map((role) => ({ key: role.Name, cells: [role.Name, grants(role)] }));
   const ofPolicies = policies.map(({ Name, Description }) => ({
     key: Name,
@@ -63,7 +63,7 @@ function list(view, path, all, roles, policies) {
       h('p.quiet', {}, 'Secrets are never shown. To change permissions, use ', h('code', {}, 'konsulctl acl'), '.'),
       search.field,
       tokenTable(sort.sorted(found), sort),
-      roles.length > 0 && [h('h2', {}, 'Roles'), table('Roles', [['Role'], ['Permissions from']], ofRoles)],
+      roles.length > 0 && [h('h2', {}, 'Roles'), table('Roles', [['Role'], ['Granted through']], ofRoles)],
       h('h2', {}, 'Policies'),
       table('Policies', [['Policy'], ['Description', 'full']], ofPolicies),
     );
@@ -84,7 +84,7 @@ function policy({ Name, Description, Rules, Datacenters }, all, roles) {
     title(`Policy ${Name}`),
     Description && h('p', {}, Description),
     Datacenters && Datacenters.length > 0 && h('p', {}, `It applies only in ${Datacenters.join(', ')}.`),
-    h('pre', { tabindex: 0, role: 'region', 'aria-label': 'Rules' }, Rules?.trim() || 'It has no rules.'),
+    h('pre', { tabindex: 0, role: 'region', 'aria-label': 'Rules' }, Rules?.trim() || 'No rules.'),
     h('h2', {}, 'Tokens with this policy'),
     tokenTable(all.filter((token) => hasIt(token) || token.Roles?.some((role) => withIt.includes(role.Name)))),
   ];
@@ -95,15 +95,15 @@ function policy({ Name, Description, Rules, Datacenters }, all, roles) {
  * @param {Sorter} [sort]
  */
 function tokenTable(found, sort) {
-  if (found.length === 0) return h('p.quiet', {}, 'No such token exists.');
+  if (found.length === 0) return h('p.quiet', {}, 'No matching tokens.');
   const row = (/** @type {Token} */ token) => {
     const { AccessorID, ExpirationTime } = token;
     const expiry = ExpirationTime && h('span.said', {}, 'Expires ', when(Date.parse(ExpirationTime)));
     return { key: AccessorID, cells: [[tokenName(token), h('span.said', {}, AccessorID), expiry], grants(token)] };
   };
   return [
-    table('Tokens', [['Token'], ['Permissions from', 'full']], found.slice(0, ROWS_MAX).map(row), sort),
-    found.length > ROWS_MAX && h('p.quiet.below', {}, `These are the first ${ROWS_MAX} of ${found.length} tokens.`),
+    table('Tokens', [['Token'], ['Granted through', 'full']], found.slice(0, ROWS_MAX).map(row), sort),
+    found.length > ROWS_MAX && h('p.quiet.below', {}, `Showing the first ${ROWS_MAX} of ${found.length} tokens.`),
   ];
 }
 

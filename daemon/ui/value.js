@@ -63,10 +63,10 @@ export function by(writer, kind = '') {
     case 'user':
       return writer.name || `user ${writer.id}`;
     case 'node':
-      return `no token, through ${writer.name || writer.id}`;
+      return `no token, via ${writer.name || writer.id}`;
     case 'restore':
       return 'a restore';
     default:
-      return kind === 'deleted' ? 'the end of its session' : 'unknown';
+      return kind === 'deleted' ? 'session end' : 'unknown';
   }
 }

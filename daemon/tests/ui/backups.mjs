@@ -18,12 +18,12 @@ export async function backups(cluster, browser) {
   };
   const archive = join(scratch, 'backup.kbs');
   await after(['save', archive], 'No backup has been tested yet');
-  await after(['verify', archive], 'The last backup passed its test');
+  await after(['verify', archive], 'The last backup passed its restore test');
   const { verified } = JSON.parse(await cluster.ask('GET', 'cluster/backup'));
   assert.equal(await visit.page.locator('dd time').last().getAttribute('datetime'), verified.time);
   await inspect(visit, 'backups');
-  await after(['save', join(scratch, 'later.kbs')], 'An earlier backup passed its test');
-  await visit.text('unknown until a test has read the destination');
+  await after(['save', join(scratch, 'later.kbs')], 'An earlier backup passed its restore test');
+  await visit.text('not checked yet');
 
   // These are the reports of the daily job.
   const destination = { location: 's3://backups/konsul', encryption: 'age' };
@@ -35,7 +35,7 @@ export async function backups(cluster, browser) {
   await visit.page.reload();
   await visit.text(destination.location);
   await visit.text('Encrypted with age');
-  await visit.text(/every point in time from .*08:00 to .*09:00/);
+  await visit.text(/from .*08:00 to .*09:00/);
   await visit.close();
   await context.close();
 }

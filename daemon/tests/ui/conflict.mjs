@@ -10,19 +10,19 @@ export async function conflict(cluster, browser) {
   await first.page.getByRole('textbox', { name: 'Value' }).fill('size = 20\nwait = 5s');
   await second.page.getByRole('textbox', { name: 'Value' }).fill('size = 10\nwait = 9s');
   await first.click('Save');
-  await first.text('“app/pool” is saved.');
+  await first.text('“app/pool” saved.');
 
   await second.click('Save');
-  await second.heading('Somebody else changed “pool” while you edited it');
-  const difference = second.page.getByRole('region', { name: 'From the saved value to yours' });
+  await second.heading('“pool” changed while you were editing it');
+  const difference = second.page.getByRole('region', { name: 'Your changes to the saved value' });
   assert.deepEqual(await difference.locator('del').allTextContents(), ['size = 20', 'wait = 5s']);
   assert.deepEqual(await difference.locator('ins').allTextContents(), ['size = 10', 'wait = 9s']);
   assert.equal(await cluster.ctl(['kv', 'get', 'app/pool']), 'size = 20\nwait = 5s', 'nothing is lost');
 
-  await second.click('Edit mine again');
+  await second.click('Keep editing');
   await second.page.getByRole('textbox', { name: 'Value' }).fill('size = 20\nwait = 9s');
   await second.click('Save');
-  await second.text('“app/pool” is saved.');
+  await second.text('“app/pool” saved.');
   assert.equal(await cluster.ctl(['kv', 'get', 'app/pool']), 'size = 20\nwait = 9s');
   await Promise.all([first.close(), second.close()]);
   await Promise.all(contexts.map((context) => context.close()));

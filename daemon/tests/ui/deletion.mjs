@@ -19,7 +19,7 @@ export async function deletion(cluster, browser) {
   const visit = await Visit.open(context, `${cluster.nodes[0].http}/ui/#/keys/app/many/`);
   await visit.click('Delete prefix…');
   await visit.heading(`Delete the prefix “many/” with ${counted(KEYS + 1)}?`);
-  await visit.text('“app/many/lock” is a lock that “shop worker” on n1 holds now.');
+  await visit.text('“app/many/lock” is locked by “shop worker” on n1.');
   visit.mayWrite = true;
   await visit.click(`Delete ${counted(KEYS + 1)}`);
   await visit.text('Type app/many/ to confirm.');
@@ -29,7 +29,7 @@ export async function deletion(cluster, browser) {
   await cluster.ask('PUT', 'kv/app/many/%FF', 'new');
   await visit.click(`Delete ${counted(KEYS + 1)}`);
   await visit.heading(`Delete the prefix “many/” with ${counted(KEYS + 2)}?`);
-  await visit.text('Nothing is deleted, because somebody else has just changed this.');
+  await visit.text('Nothing was deleted, because another client has just changed this.');
   await confirm();
   await visit.click(`Delete ${counted(KEYS + 2)}`);
   await visit.text(`${counted(KEYS + 2)} deleted.`);

@@ -13,19 +13,19 @@ export async function edit(cluster, browser) {
   await visit.click('Services', 'link');
   await visit.heading(/service/);
   await visit.page.goBack();
-  await visit.text('This is your text from before.');
+  await visit.text('Your unsaved draft was restored.');
   await visit.page.reload();
-  await visit.page.getByRole('link', { name: 'Skip to the content' }).press('Enter');
+  await visit.page.getByRole('link', { name: 'Skip to content' }).press('Enter');
   assert.equal(await visit.page.getByRole('textbox', { name: 'Value' }).inputValue(), 'green');
   visit.mayWrite = true;
   await visit.click('Save');
-  await visit.text('“app/color” is saved.');
+  await visit.text('“app/color” saved.');
   await visit.page.getByRole('region', { name: 'Value' }).getByText('green').waitFor();
   assert.equal(await cluster.ctl(['kv', 'get', 'app/color']), 'green');
 
-  await visit.click('Restore the old value…');
+  await visit.click('Restore previous value…');
   await visit.click('Restore');
-  await visit.text('The old value is restored.');
+  await visit.text('Previous value restored.');
   await visit.page.getByRole('region', { name: 'Value' }).getByText('blue').waitFor();
   visit.mayWrite = false;
   assert.equal(await cluster.ctl(['kv', 'get', 'app/color']), 'blue');
@@ -42,7 +42,7 @@ export async function edit(cluster, browser) {
   };
   for (const [at, value] of ['a\r\nb\n', 'a\rb'].entries()) {
     await open(`app/mixed-${at}`, value);
-    await visit.heading('This page would change the line ends');
+    await visit.heading('Editing here would change the line endings');
     await visit.click('Keys', 'link');
     await visit.heading('Keys');
   }
@@ -50,7 +50,7 @@ export async function edit(cluster, browser) {
   visit.mayWrite = true;
   await visit.page.getByRole('textbox', { name: 'Value' }).fill('a\nc\n');
   await visit.click('Save');
-  await visit.text('“app/lines” is saved.');
+  await visit.text('“app/lines” saved.');
   assert.equal(await cluster.ask('GET', 'kv/app/lines?raw'), 'a\r\nc\r\n');
 
   // The history of a long value shows the lines that changed.
@@ -59,20 +59,20 @@ export async function edit(cluster, browser) {
   const body = lines.with(199, '199: off').join('\n');
   await fetch(`${cluster.nodes[0].http}/v1/kv/app/long?undoable`, { method: 'PUT', body });
   await visit.page.goto(`${cluster.nodes[0].http}/ui/#/keys/app/long`);
-  const difference = visit.page.getByRole('region', { name: /^Change of/ }).first();
+  const difference = visit.page.getByRole('region', { name: /^Change at/ }).first();
   await difference.getByText('199: off').waitFor();
-  assert.deepEqual(await difference.locator('.gap').allTextContents(), ['196 equal lines', '97 equal lines']);
+  assert.deepEqual(await difference.locator('.gap').allTextContents(), ['196 unchanged lines', '97 unchanged lines']);
 
   // Where no history is kept, the page writes all the same.
   await cluster.ctl(['kv', 'forget', 'secret/', '--recurse', '--always']);
   await open('secret/color', 'blue');
   await visit.page.getByRole('textbox', { name: 'Value' }).fill('green');
   await visit.click('Save');
-  await visit.text('“secret/color” is saved.');
+  await visit.text('“secret/color” saved.');
   await visit.click('Delete…');
   await visit.text('This cannot be undone');
   await visit.click('Delete');
-  await visit.text('“secret/color” is deleted.');
+  await visit.text('“secret/color” deleted.');
   await visit.close();
   await context.close();
 

@@ -13,7 +13,7 @@ export async function failing_check(cluster, browser) {
   const requests = visit.requests.filter((url) => !url.includes('index='));
   assert.ok(requests.length <= REQUESTS_MAX, requests.join(' '));
   assert.ok(!requests.some((url) => url.includes('runbook')), 'runbooks are loaded on demand');
-  await visit.server(/^n\d leader Works\s*Lag\s*none\s*Disk\s*writable$/);
+  await visit.server(/^n\d leader Healthy\s*Lag\s*none\s*Disk\s*writable$/);
   await visit.text('No agents');
 
   await visit.page.getByRole('link', { name: 'Konsul dc1' }).waitFor();

@@ -20,7 +20,7 @@ export async function instances(cluster, browser) {
   const context = await newContext(browser, { bypassCSP: true });
   const visit = await Visit.open(context, `${cluster.nodes[0].http}/ui/#/services/`);
   const row = (name) => visit.page.getByRole('row', { name }).waitFor();
-  await row('Works cart 3 of 3');
+  await row('Healthy cart 3 of 3');
   // Only the hosts fail, so the list of problems does not contain the service.
   await Promise.all(HOSTS.slice(1).map((host) => register(host, 'critical')));
   await row('Degraded cart 1 of 3');
@@ -30,10 +30,10 @@ export async function instances(cluster, browser) {
   await visit.click('cart #1 on cart2', 'link');
   await visit.heading('cart #1 on cart2');
   const facts = await visit.page.getByRole('definition').allTextContents();
-  assert.deepEqual(facts, ['Left out', '10.0.1.2:8080', 'v2 <b>canary', 'version = 2.4.1', 'cart2', 'rack = a4']);
+  assert.deepEqual(facts, ['Excluded', '10.0.1.2:8080', 'v2 <b>canary', 'version = 2.4.1', 'cart2', 'rack = a4']);
   assert.deepEqual(await visit.page.locator('.tag').allTextContents(), ['v2', '<b>canary']);
-  await row('Fails Host: ping no route to host');
-  await row('Works cart: HTTP GET /health: 200 OK');
+  await row('Critical Host: ping no route to host');
+  await row('Passing cart: HTTP GET /health: 200 OK');
   await inspect(visit, 'instance');
 
   await Promise.all(HOSTS.map((Node) => cluster.ask('PUT', 'catalog/deregister', { Node })));

@@ -11,14 +11,14 @@ const VIEWS = {
   overview: ['', /search is down/],
   services: ['services/', /services is down/],
   service: ['services/checkout', /^checkout$/],
-  hosts: ['hosts/', /^No host has a problem, but \d+ (is|are) not checked$/],
+  hosts: ['hosts/', /^No host is failing, but \d+ (is|are) not checked$/],
   host: ['hosts/n1', /^n1$/],
   prefix: ['keys/app/shop/', /^shop\/$/],
   key: ['keys/app/shop/database', /^database$/],
   edit: ['edit/app/shop/database', /^Edit/],
   delete: ['delete/app/shop/', /^Delete/],
   changes: ['changes/app/', /^Changes/],
-  access: ['access/', /^Everybody/],
+  access: ['access/', /^Anyone/],
 };
 
 async function fill(cluster) {

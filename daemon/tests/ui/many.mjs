@@ -22,7 +22,7 @@ export async function many(cluster, browser) {
   await head.click();
   assert.equal((await listed())[0], 'batch-0999');
   await visit.click(/^Show all/);
-  await visit.page.getByLabel('Find by name or tag').fill('batch-0999');
+  await visit.page.getByLabel('Search by name or tag').fill('batch-0999');
   await visit.text(/^1 of/);
   assert.equal(await visit.page.getByRole('row').count(), 2, 'the head and one service');
 
@@ -43,9 +43,9 @@ export async function many(cluster, browser) {
   await visit.heading('000200');
   await visit.page.goBack();
   await visit.page.getByRole('link', { name: '000200', exact: true }).waitFor();
-  await visit.page.getByLabel('Find by part of the name').fill('1');
-  await visit.text('of 20,001 keys. These are the first 200.');
-  await visit.page.getByLabel('Find by part of the name').fill('<');
+  await visit.page.getByLabel('Search by name').fill('1');
+  await visit.text('of 20,001 keys. Showing the first 200.');
+  await visit.page.getByLabel('Search by name').fill('<');
   await visit.click(STRANGE, 'link');
   await visit.heading(STRANGE);
   await visit.text('The value is not text.');

@@ -35,7 +35,7 @@ export async function outage(cluster, browser) {
   const visit = await Visit.open(contexts[0], `${address}access/`);
   await visit.signIn(token);
   await visit.page.goto(`${address}keys/app/color`);
-  await visit.click('Restore the old value…');
+  await visit.click('Restore previous value…');
   const restore = visit.page.getByRole('button', { name: 'Restore', exact: true });
   assert.ok(await restore.isEnabled());
 
@@ -43,29 +43,29 @@ export async function outage(cluster, browser) {
   visit.mayFail = true;
   await cluster.env('stop', 'n2', 'n3');
   const line = visit.page.locator('#outage');
-  await line.getByText(/^You see what .* knew at \d\d:\d\d\.$/).waitFor();
+  await line.getByText(/^Showing data from .* as of \d\d:\d\d\.$/).waitFor();
   await visit.page.getByRole('region', { name: 'Value', exact: true }).getByText('blue').waitFor();
   assert.ok(await restore.isDisabled());
   await visit.click('Services', 'link');
-  await visit.heading(/^The health of services is unknown since/);
+  await visit.heading(/^Service health has been unknown since/);
   await visit.page.getByRole('cell', { name: 'Unknown' }).first().waitFor();
   await visit.click('Hosts', 'link');
-  await visit.page.getByRole('row', { name: /^Fails n2/ }).waitFor();
+  await visit.page.getByRole('row', { name: /^Critical n2/ }).waitFor();
   await visit.page.getByRole('row', { name: /^Unknown n1/ }).waitFor();
   await visit.click('Overview', 'link');
   await visit.heading(/no leader/);
   await visit.server(/^n2 voter Down\s*Lag\s*unknown\s*Disk\s*unknown$/);
-  await visit.server(/^n1 voter Responds/);
+  await visit.server(/^n1 voter Reachable/);
   const problem = visit.page.getByRole('row', { name: /reaches no leader/ });
   await problem.getByRole('link', { name: 'Runbook' }).click();
   await visit.heading(NO_LEADER);
   await visit.click('Overview', 'link');
-  await line.getByText('You see what').waitFor();
+  await line.getByText('Showing data from').waitFor();
 
   // This visitor arrives during the outage, without a token.
   const late = await Visit.open(contexts[1], address);
   late.mayFail = true;
-  await late.heading('This node reaches no leader, so writes fail');
+  await late.heading('This node cannot reach a leader, so writes fail');
   await inspect(late, 'outage');
   await late.click('Runbook', 'link');
   await late.heading(NO_LEADER);
@@ -74,7 +74,7 @@ export async function outage(cluster, browser) {
   await late.click('Access', 'link');
   await late.page.getByLabel('Token').fill('00000000-0000-4000-8000-000000000000');
   await late.click('Sign in');
-  await late.text('The cluster does not know this token');
+  await late.text('This token is unknown or has expired');
   await late.signIn(token);
   await late.page.goto(`${address}keys/app/color`);
   await late.page.getByRole('region', { name: 'Value', exact: true }).getByText('blue').waitFor();
@@ -88,7 +88,7 @@ export async function outage(cluster, browser) {
   await late.heading('Tokens and policies need a leader');
 
   await cluster.env('start');
-  await line.getByText('You see what').waitFor({ state: 'detached' });
+  await line.getByText('Showing data from').waitFor({ state: 'detached' });
   visit.mayFail = false;
   await visit.heading(/^(?!.*no leader)/);
   await late.heading(/^\d+ tokens/);

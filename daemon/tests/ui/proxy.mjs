@@ -29,11 +29,11 @@ async function write(cluster, context, address, key) {
   assert.ok(visit.page.url().endsWith('/ui/'));
   await visit.click('Keys', 'link');
   await visit.click('New key');
-  await visit.page.getByLabel('Name, with its prefix').fill(key);
+  await visit.page.getByLabel('Full key name').fill(key);
   await visit.page.getByRole('textbox', { name: 'Value' }).fill('1');
   visit.mayWrite = true;
   await visit.click('Save');
-  await visit.text(`“${key}” is saved.`);
+  await visit.text(`“${key}” saved.`);
   assert.equal(await cluster.ctl(['kv', 'get', key]), '1');
   await visit.click('Runbooks', 'link');
   await visit.click('a disk is full', 'link');

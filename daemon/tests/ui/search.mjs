@@ -7,10 +7,10 @@ export async function search(cluster, browser) {
   await Promise.all(keys.map((key) => cluster.ask('PUT', `kv/${key}`, 1)));
   const context = await newContext(browser, { bypassCSP: true });
   const visit = await Visit.open(context, `${cluster.nodes[0].http}/ui/#/keys/mail/`);
-  const field = visit.page.getByLabel('Find by part of the name');
+  const field = visit.page.getByLabel('Search by name');
   await field.pressSequentially('smtp');
   await visit.text('2 of 3 keys');
-  const found = visit.page.getByRole('table', { name: 'Found keys' }).getByRole('link');
+  const found = visit.page.getByRole('table', { name: 'Search results' }).getByRole('link');
   assert.deepEqual(await found.allTextContents(), ['eu/SMTP-relay', 'us/backup_smtp']);
   assert.equal(visit.requests.filter((url) => url.includes('/v1/kv/')).length, 1, 'the names are read once');
   await inspect(visit, 'search');

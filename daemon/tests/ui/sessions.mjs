@@ -10,7 +10,7 @@ export async function sessions(cluster, browser) {
 
   const context = await newContext(browser, { bypassCSP: true });
   const visit = await Visit.open(context, `${cluster.nodes[0].http}/ui/#/hosts/n1`);
-  await visit.text('is deleted within 60 min. nightly holds it now.');
+  await visit.text('is deleted within 60 min. nightly holds it.');
   await visit.click('jobs/nightly', 'link');
   await visit.click(id, 'link');
   await visit.heading(`Session ${id}`);
@@ -25,7 +25,7 @@ export async function sessions(cluster, browser) {
   await visit.click('Cancel');
   await begin();
   visit.mayWrite = true;
-  await visit.click('End the session');
+  await visit.click('End session');
   await visit.text('The session “nightly” has ended.');
   await visit.heading('1 session, 0 with locks');
   const left = JSON.parse(await cluster.ask('GET', 'session/list')).map(({ ID }) => ID);

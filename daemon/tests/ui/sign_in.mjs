@@ -21,7 +21,7 @@ async function withDefaultToken(cluster, context, address) {
   const before = readFileSync(config, 'utf8');
   await reload(before.replace('[http]\n', `[http]\ndefault_token_file = "${file}"\n`), 200);
   const visit = await Visit.open(context, `${address}#/access/`);
-  await visit.text('You may already read all keys, change all keys.');
+  await visit.text('You can already read all keys, write all keys.');
   await visit.close();
   await reload(before, 403);
   await cluster.ctl(['acl', 'token', 'delete', created.AccessorID]);
@@ -36,10 +36,10 @@ export async function sign_in(cluster, browser) {
   await cluster.ctl(['acl', 'enable', '--watch']);
   await first.click('Access', 'link');
   await first.page.getByLabel('Token').waitFor();
-  await first.text('Access control only watches');
+  await first.text('Access control is in watch mode');
   await cluster.ctl(['acl', 'enable']);
   await first.click('Keys', 'link');
-  await first.heading('You may not see any key here');
+  await first.heading('No permission to see these keys');
   await cluster.ctl(['acl', 'policy', 'write', 'reader', '-'], RULES);
   const token = await cluster.ctl(['acl', 'token', 'create', '--policy', 'reader', '--description', 'team-shop']);
   await first.click('Access', 'link');
@@ -47,7 +47,7 @@ export async function sign_in(cluster, browser) {
   first.mayFail = true;
   await first.page.getByLabel('Token').fill('00000000-0000-4000-8000-000000000000');
   await first.click('Sign in');
-  await first.text('The cluster does not know this token');
+  await first.text('This token is unknown or has expired');
   first.mayFail = false;
   await first.page.getByLabel('Token').fill(token);
   await first.click('Sign in');
@@ -58,7 +58,7 @@ export async function sign_in(cluster, browser) {
   await second.heading('You are signed in as team-shop');
   await second.page.goto(`${address}#/keys/app/color`);
   await second.page.getByRole('region', { name: 'Value' }).getByText('blue').waitFor();
-  for (const name of ['Edit', 'Delete…', 'Restore the old value…']) {
+  for (const name of ['Edit', 'Delete…', 'Restore previous value…']) {
     assert.equal(await second.page.getByRole('button', { name }).count(), 0, name);
   }
   await second.click('Access', 'link');
@@ -92,7 +92,7 @@ export async function sign_in(cluster, browser) {
   first.mayFail = second.mayFail = true;
   await cluster.ctl(['acl', 'token', 'delete', id]);
   await first.page.goto(`${address}#/keys/app/`);
-  await first.heading('Your token is unknown, or it has expired');
+  await first.heading('Your token is unknown or has expired');
   await first.click('Use another token', 'link');
   await first.page.getByLabel('Token').waitFor();
   await Promise.all([first.close(), second.close()]);

@@ -29,7 +29,7 @@ export async function tokens(cluster, browser) {
   await rows.filter({ hasText: /^ledger.*role accounting$/ }).waitFor();
   await inspect(visit, 'tokens');
   assert.ok(!(await visit.page.content()).includes(own));
-  await visit.page.getByLabel('Find a token').fill('INVOICES');
+  await visit.page.getByLabel('Search tokens').fill('INVOICES');
   assert.equal(await rows.count(), 1);
 
   await rows.getByRole('link', { name: 'billing' }).click();
@@ -52,7 +52,7 @@ export async function tokens(cluster, browser) {
   await limited.click('Sessions', 'link');
   await limited.page.getByRole('row', { name: /^payroll on .*<hidden>$/ }).waitFor();
   await limited.page.goto(`${cluster.nodes[0].http}/ui/#/services/consul`);
-  await limited.heading('You may not see consul');
+  await limited.heading('No permission to see consul');
   await limited.close();
   await limited.page.context().close();
   await cluster.ask('PUT', `session/destroy/${id}`);

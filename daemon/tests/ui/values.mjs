@@ -11,11 +11,11 @@ export async function values(cluster, browser) {
   const value = visit.page.getByRole('region', { name: 'Value', exact: true });
   await visit.text('The value may be a secret.');
   assert.doesNotMatch(await visit.page.locator('main').innerText(), /first-one|second-one/);
-  await visit.click('Show it');
+  await visit.click('Reveal');
   await value.getByText('second-one').waitFor();
 
   await visit.page.goto(`${cluster.nodes[0].http}/ui/#/keys/shown/limits`);
-  await visit.click('Format the JSON');
+  await visit.click('Format JSON');
   await visit.text('Show as stored');
   const lines = ['{', '  "id": 18446744073709551615,', '  "names": [', '    "a, {b}"', '  ],', '  "none": {}', '}'];
   assert.equal(await value.innerText(), lines.join('\n'));
