@@ -100,13 +100,13 @@ need_micromamba() { command -v micromamba >/dev/null || skip "needs micromamba, 
 run_tests() { cargo test --locked --no-fail-fast "$@"; }
 
 step_fmt() { cargo fmt --all --check; }
-# Cargo selects the tests of the long tier only by name or pattern.
+# Cargo selects the tests of the long tier only by name.
 step_build() {
   [[ -e target/debug ]] || cache_restore dependencies || echo "scripts/test: compiling all dependencies"
-  run_tests --no-run --lib --bins --test '*' && cache_store dependencies < <(compiled_dependencies)
+  run_tests --no-run --tests --test long && cache_store dependencies < <(compiled_dependencies)
 }
 step_tidy() { run_tests --test tidy; }
-step_clippy() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --lib --bins --examples --test '*'; }
+step_clippy() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --tests --test long; }
 # With examples among its targets, cargo selects the same features of the dependencies as for tests. etcd-load needs a feature of its own.
 step_plain() {
   RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint cargo build --locked --no-default-features --features konsulctl/etcd-load \
@@ -121,10 +121,10 @@ step_minimum() {
     return
   PATH=$prefix/bin:$PATH run_tests --no-run --target-dir target/minimum
 }
-step_unit() { run_tests --lib --bins --test cli --test tidy && run_tests --test short wire::; }
+step_unit() { run_tests --lib --bin konsulctl --test cli --test tidy && run_tests --test short wire::; }
 step_test() { run_tests; }
 # Some unit tests check more as root, and CI runs `cargo test` as an ordinary user.
-step_faults() { rust_parts --test long -- faults:: surface:: && rust_parts --lib --bins -- root; }
+step_faults() { rust_parts --test long -- faults:: surface:: && rust_parts --lib --bin konsulctl -- root; }
 step_systemd() { rust_parts --test long -- systemd::; }
 step_discovery() { rust_parts --test long -- discovery::; }
 # These tests have the time limits that the manual promises, or the default timing of Raft.

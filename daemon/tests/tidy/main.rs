@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+mod exceptions;
 mod figures;
 mod journal_catalog;
 mod konsulctl;

@@ -1,9 +1,7 @@
 //! Checks the sizes of functions and types, and cycles between modules and between methods, in every crate.
 
-mod exceptions;
-
+use super::exceptions::{LARGE_TYPES, LONG_FUNCTIONS, METHOD_CYCLES, MODULE_CYCLES, WIDE_TYPES};
 use super::{Source, blank_tests, line_of, module_path, sources, words};
-use exceptions::{LARGE_TYPES, LONG_FUNCTIONS, METHOD_CYCLES, MODULE_CYCLES, WIDE_TYPES};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A longer function has more than one responsibility.
