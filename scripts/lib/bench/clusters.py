@@ -159,7 +159,7 @@ class Konsul(ConsulApi):
 
     @property
     def dns(self) -> tuple[str, int]:
-        """The address of DNS. One node has it, because all of them have the same default port."""
+        """The address of DNS, which only one node of the demo serves."""
         for url in self.urls:
             for found in answer(f"{url}/v1/cluster/status")["node"]["listening"]:
                 if found["name"] == "dns":
@@ -181,8 +181,16 @@ class Konsul(ConsulApi):
         # scripts/demo is the parent of the old process, which may remain as a zombie.
         while runs(self.pids[node]):
             time.sleep(0.005)
-        with open(os.path.join(os.path.dirname(self.disk(node)), f"restart-{node}.log"), "a", encoding="utf-8") as log:
-            command = [self.program, "--config", self.nodes[node]["config"]]
+        directory = os.path.dirname(self.disk(node))
+        command = [self.program, "--config", self.nodes[node]["config"]]
+        if not os.path.exists(self.disk(node)):
+            # The node has lost its certificate with its data, so it joins like a new one.
+            token = os.path.join(directory, f"join-{node}.token")
+            with open(token, "w", encoding="utf-8") as file:
+                generate = [self.ctl, "--server", self.urls[node - 1], "cluster", "generate-token"]
+                subprocess.run(generate, stdout=file, stderr=subprocess.DEVNULL, check=True)
+            command += ["--set", f"cluster.join_token_file={token}"]
+        with open(os.path.join(directory, f"restart-{node}.log"), "a", encoding="utf-8") as log:
             self.nodes[node]["pid"] = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True).pid
 
     def stop(self) -> None:
