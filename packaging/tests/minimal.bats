@@ -14,7 +14,7 @@ setup_file() {
   ROOT_PACKAGES=systemd,systemd-sysv,sudo,$(sed --regexp-extended 's/[(|][^,]*//g; s/ //g' <<<"$depends")
   ROOT_VARIANT=minimal
   hosts_up kn
-  hosts_user "$REPO/README.md" "$REPO/daemon/docs/operate.md" "$REPO/runbooks/secure-cluster.md"
+  hosts_user "$REPO/README.md" "$REPO"/daemon/docs/{production,operate}.md "$REPO/runbooks/secure-cluster.md"
 }
 
 # Prints the findings on host $1 that are not ok, and fails if there are any. The clock and the disk are those of the test machine.
@@ -44,7 +44,7 @@ doctor_is_content() {
 @test "the doctor has no warning on a cluster that is secured and monitored by the manual" {
   local n recipient listen
   recipient=$(age-keygen 2>/dev/null | age-keygen -y)
-  listen=$(grep --only-matching 'listen = [^ ]*' "$REPO/grafana/prometheus.example.yml")
+  listen=$(grep --only-matching 'listen = [^ ]*' "$REPO/daemon/docs/production.md" | cut --delimiter=\\ --fields=1)
   documented 1 "sudo konsulctl acl enable"
   documented 1 "sudo konsulctl ca export >konsul-ca.pem"
   for n in 1 2 3; do

@@ -11,7 +11,7 @@ setup_file() {
   UNITS="konsul.service konsul-http.socket konsul-https.socket konsul-rpc.socket konsul-dns.socket konsul-admin.socket"
   TIMERS="konsul-backup.timer konsul-verify.timer"
   export UNITS TIMERS
-  hosts_user "$REPO/README.md" "$REPO/daemon/docs/operate.md" "$REPO/runbooks/secure-cluster.md"
+  hosts_user "$REPO/README.md" "$REPO"/daemon/docs/{production,operate}.md "$REPO/runbooks/secure-cluster.md"
 }
 
 tells_its_part() { [[ $(documented "$1" "systemctl status konsul") =~ Status:.*(leader|follower).*term ]]; }
