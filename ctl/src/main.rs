@@ -9,6 +9,11 @@ mod backup;
 mod backup_conf;
 mod client;
 mod cluster;
+#[allow(
+    rustdoc::broken_intra_doc_links,
+    rustdoc::invalid_html_tags,
+    reason = "the comments of arguments are help texts"
+)]
 mod cmd;
 mod context;
 mod exit;

@@ -1,6 +1,6 @@
 //! Files that are either complete or absent after a power cut.
 //!
-//! [`write`] creates a temporary file, syncs it, renames it and syncs the directory. A reader sees either the old or the new bytes,
+//! [`write()`] creates a temporary file, syncs it, renames it and syncs the directory. A reader sees either the old or the new bytes,
 //! never a mixture. When `write` has returned, the new bytes are permanent.
 
 use std::ffi::OsString;

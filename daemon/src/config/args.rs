@@ -9,6 +9,7 @@ use std::path::PathBuf;
 ///
 /// Flags win over the environment (KONSUL_<SECTION>_<KEY>), and the environment wins over the file.
 /// `--print-default-config` documents every key.
+#[allow(rustdoc::invalid_html_tags, reason = "the comments are help texts")]
 #[derive(Debug, Clone, Parser)]
 #[command(name = "konsuld", version, max_term_width = 100)]
 pub struct Args {

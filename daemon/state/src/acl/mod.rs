@@ -1,6 +1,6 @@
 //! Access control: the permissions of clients. The rules are pure functions; policies, roles and tokens are rows.
 //!
-//! To check a request, a node reads the token, its rules and the data in one [`View`]. A write carries the index up to which its node
+//! To check a request, a node reads the token, its rules and the data in one [`crate::View`]. A write carries the index up to which its node
 //! knew all revocations of permissions ([`AclChecked`]). If a later one has changed its [`PermissionBasis`], the write is not applied,
 //! and the node checks it again.
 

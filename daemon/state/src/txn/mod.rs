@@ -25,7 +25,7 @@ use heed::RoTxn;
 use quoted::quoted;
 use results::{ResultCollector, entry_bytes};
 
-/// The largest size of one transaction's results in the log: keys, values, and [`ENTRY_OVERHEAD_BYTES`] for each entry. A larger
+/// The largest size of one transaction's results in the log: keys, values, and a fixed overhead for each entry. A larger
 /// transaction is refused before it is proposed, see [`View::txn_result_bytes`].
 pub const TXN_RESULT_BYTES_MAX: usize = 8 << 20;
 
