@@ -3,7 +3,10 @@
 
 use super::datacenter::ReportedDatacenter;
 use super::enrol::{self, JoinOutcome, JoiningNode, RefusalCode};
-use super::entry::{JOIN_TIMEOUT, JoinParameters, NO_CONTACT_MESSAGE, NewNodeConfig, RETRY_DELAY_MAX, RETRY_DELAY_MIN};
+use super::entry::{
+    JOIN_TIMEOUT, JoinParameters, NO_CONTACT_MESSAGE, NewNodeConfig, RETRY_DELAY_MAX, RETRY_DELAY_MIN,
+    describe_failed_discovery,
+};
 use super::identity::IdentityFiles;
 use super::init_or_join_requests::InitOrJoinError;
 use super::token::{Purpose, Token};
@@ -149,10 +152,13 @@ pub async fn join(parameters: &JoinParameters<'_>, me: &NewNodeConfig) -> Result
     loop {
         let found = discovery.find_contact_points().await.into_iter().map(|point| point.address);
         let contacts: Vec<String> = preferred_contacts.iter().chain(token.contacts()).cloned().chain(found).collect();
-        let round = match candidate.try_contacts(&contacts, me.files()).await {
+        let mut round = match candidate.try_contacts(&contacts, me.files()).await {
             Ok(identity) => return Ok(identity),
             Err(round) => round,
         };
+        if contacts.is_empty() {
+            round.last_error = discovery.why_nothing_found().as_deref().map(describe_failed_discovery);
+        }
         let is_final = round.refusal.as_ref().is_some_and(|(code, _)| *code != RefusalCode::TryLater);
         let error = round.into_error();
         if *is_interactive && (is_final || started.elapsed() >= JOIN_TIMEOUT) {

@@ -34,6 +34,7 @@ pub(super) const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 const FIRST_NODE_ID: u64 = 1;
 /// The error of a host that has no address to ask.
 pub(super) const NO_CONTACT_MESSAGE: &str = "no contact point is known; specify one with `--via host:port`";
+const NO_CONTACT_YET_MESSAGE: &str = "no contact point is known yet: specify one with --via, or configure discovery";
 
 /// The node that wants to join or form a cluster.
 #[derive(Debug, Clone)]
@@ -166,8 +167,10 @@ struct JoinRoundResults {
     non_members: NonMemberResponses,
     refusal: Option<(RefusalCode, String)>,
     reached_count: usize,
-    /// The error of the last node that was not reached.
-    last_error: Option<String>,
+    /// The errors of the nodes that were not reached, in the order of the requests.
+    errors: Vec<String>,
+    /// The reason why discovery has found nothing.
+    discovery_failure: Option<String>,
     /// A contact point that is this node itself: a member published an address that is valid on its own host only.
     self_contact: Option<String>,
 }
@@ -211,7 +214,8 @@ pub async fn join_with_token(
             me.peer_listen,
             contacts.first().map(|(_, at)| *at),
         );
-        let mut round = JoinRoundResults { self_contact, ..JoinRoundResults::default() };
+        let discovery_failure = parameters.discovery.why_nothing_found();
+        let mut round = JoinRoundResults { discovery_failure, self_contact, ..JoinRoundResults::default() };
         match rpc {
             Ok(rpc) => {
                 applicant.rpc_address = rpc;
@@ -220,7 +224,7 @@ pub async fn join_with_token(
                 }
             }
             Err(error) if parameters.is_interactive => return Err(failed(&error)),
-            Err(error) => round.last_error = Some(error.to_string()),
+            Err(error) => round.errors.push(error.to_string()),
         }
         if parameters.has_founding_majority(&applicant, &round)
             && began.elapsed() < FORM_CLUSTER_WINDOW
@@ -232,7 +236,7 @@ pub async fn join_with_token(
         if parameters.is_interactive {
             parameters.check_may_retry(&round, started)?;
         }
-        let text = round.summary(contacts.len());
+        let text = format!("joining with a token; {}", round.summary(contacts.len()));
         if reported.as_ref() != Some(&text) {
             tracing::info!(contacts = contacts.len(), reached = round.reached_count, "{text}");
             parameters.report_waiting_reason(&text);
@@ -305,7 +309,7 @@ impl JoinParameters<'_> {
                 Err(error) => {
                     let why = chain(&error);
                     tracing::debug!(contact = %name, %why, "cannot reach a contact point");
-                    round.last_error = Some(why);
+                    round.errors.push(why);
                 }
             }
         }
@@ -366,32 +370,41 @@ impl JoinParameters<'_> {
     }
 }
 
+/// Returns the message of a host that has no address to ask, although discovery is configured.
+pub(super) fn describe_failed_discovery(why: &str) -> String {
+    format!("discovery finds no contact point: {why}")
+}
+
 impl JoinRoundResults {
     fn summary(&self, contacts: usize) -> String {
-        match (&self.refusal, contacts) {
-            (Some((_, why)), _) => format!("joining with a token; not admitted yet: {why}"),
-            (None, 0) => match self.self_contact_hint() {
-                Some(why) => format!("joining with a token; {why}"),
-                None => "joining with a token; no contact point is known yet: specify one with --via, or configure \
-                         discovery"
-                    .to_owned(),
-            },
-            (None, _) => {
+        let reached = self.reached_count;
+        let no_contact = || self.why_no_contact().unwrap_or_else(|| NO_CONTACT_YET_MESSAGE.to_owned());
+        // Not the last error, because the order of SRV records is random, and each new summary is logged.
+        match (&self.refusal, self.errors.iter().min()) {
+            (Some((_, why)), _) => format!("not admitted yet: {why}"),
+            (None, _) if contacts == 0 => no_contact(),
+            (None, Some(error)) if reached == 0 => {
+                let discovery = self.discovery_failure.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
                 format!(
-                    "joining with a token; {} of {contacts} contact points answer, but none belongs to a cluster",
-                    self.reached_count
+                    "0 of {contacts} contact points answer ({error}){discovery}; check that these nodes run, and that this \
+                     is their peer port (8300 by default)"
                 )
             }
+            (None, _) => format!("{reached} of {contacts} contact points answer, but none belongs to a cluster"),
         }
     }
 
     fn failure_reason(&self) -> String {
         let waited = JOIN_TIMEOUT.as_secs();
-        match &self.last_error {
+        match self.errors.last() {
             Some(why) => format!("no member was reached for {waited} s: {why}"),
             None if self.reached_count > 0 => format!("no reachable node has been in a cluster for {waited} s"),
-            None => self.self_contact_hint().unwrap_or_else(|| NO_CONTACT_MESSAGE.to_owned()),
+            None => self.why_no_contact().unwrap_or_else(|| NO_CONTACT_MESSAGE.to_owned()),
         }
+    }
+
+    fn why_no_contact(&self) -> Option<String> {
+        self.discovery_failure.as_deref().map(describe_failed_discovery).or_else(|| self.self_contact_hint())
     }
 
     fn self_contact_hint(&self) -> Option<String> {

@@ -107,9 +107,13 @@ async fn records_that_are_added_later_are_found() {
     let node = TestNode::new(&config(&server));
     assert_eq!(node.discover().await, [""; 0]);
     assert_eq!(node.discovery.failing_methods(), Vec::new(), "an empty list is an answer");
+    let why = node.discovery.why_nothing_found().unwrap();
+    assert!(why.starts_with("no SRV records for _konsul._tcp.example.test ("), "{why}");
+    assert_eq!(node.log.count(&why), 1);
     server.restart(3600, &refs(&[srv("n1.example.test", 8300, 1), host("n1", "127.0.0.11")]));
     let found = node.discover_until("contact point", |found| !found.is_empty()).await;
     assert_eq!((found, node.log.count("no contact points")), (vec!["127.0.0.11:8300".to_owned()], 1));
+    assert_eq!(node.discovery.why_nothing_found(), None);
 }
 
 #[tokio::test]

@@ -51,7 +51,11 @@ pub(super) async fn discover(config: &DnsConfig, resolver: &TokioResolver) -> Re
     let name = format!("{}.{domain}", config.service);
     let records = match resolver.lookup(name.as_str(), RecordType::SRV).await {
         Ok(found) => found,
-        Err(error) if error.is_no_records_found() => return domain_addresses(config, resolver, &domain).await,
+        Err(error) if error.is_no_records_found() => {
+            let answer = if error.is_nx_domain() { "NXDOMAIN" } else { "empty answer" };
+            let no_srv = format!("no SRV records for {} ({answer})", name.trim_end_matches('.'));
+            return domain_addresses(config, resolver, &domain, no_srv).await;
+        }
         Err(source) => return Err(DnsError { name, source: Box::new(source) }),
     };
     let holds = shortest_ttl(records.answers());
@@ -65,7 +69,7 @@ pub(super) async fn discover(config: &DnsConfig, resolver: &TokioResolver) -> Re
     let (usable, mut wrong) = partition_usable(&name, services.take(RECORDS_MAX));
     let ordered = order_by_priority_weight(usable, &mut rand::rng());
     let resolved = join_all(ordered.iter().map(|srv| lookup_addresses(resolver, &srv.target))).await;
-    let mut answer = DiscoveryResult { contact_points: Vec::new(), ttl: holds, warnings: Vec::new() };
+    let mut answer = DiscoveryResult::new(holds);
     let mut failed = None;
     for (srv, found) in ordered.iter().zip(resolved) {
         match found {
@@ -88,23 +92,24 @@ pub(super) async fn discover(config: &DnsConfig, resolver: &TokioResolver) -> Re
     }
 }
 
-/// Returns the addresses of the domain itself, if a port is configured for them.
+/// Returns the addresses of the domain itself, if a port is configured for them. `no_srv` describes the query that found nothing.
 async fn domain_addresses(
     config: &DnsConfig,
     resolver: &TokioResolver,
     domain: &str,
+    no_srv: String,
 ) -> Result<DiscoveryResult, DnsError> {
-    let nothing = DiscoveryResult { contact_points: Vec::new(), ttl: Duration::ZERO, warnings: Vec::new() };
+    let nothing = |why| DiscoveryResult { no_records: Some(why), ..DiscoveryResult::new(Duration::ZERO) };
     let Some(port) = config.port else {
-        return Ok(nothing);
+        return Ok(nothing(no_srv));
     };
     let found = lookup_addresses(resolver, domain).await;
-    let found = found.map_err(|source| DnsError { name: domain.to_owned(), source: Box::new(source) })?;
-    Ok(found.map_or(nothing, |(addresses, ttl)| DiscoveryResult {
-        contact_points: contact_points(&addresses, port),
-        ttl,
-        warnings: Vec::new(),
-    }))
+    Ok(match found.map_err(|source| DnsError { name: domain.to_owned(), source: Box::new(source) })? {
+        Some((addresses, ttl)) => {
+            DiscoveryResult { contact_points: contact_points(&addresses, port), ..DiscoveryResult::new(ttl) }
+        }
+        None => nothing(format!("{no_srv}, and {} has no address", config.domain)),
+    })
 }
 
 fn contact_points(addresses: &[IpAddr], port: u16) -> Vec<String> {

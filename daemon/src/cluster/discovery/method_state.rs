@@ -14,6 +14,15 @@ pub(super) struct DiscoveryResult {
     pub(super) ttl: Duration,
     /// Messages about records that cannot be used.
     pub(super) warnings: Vec<String>,
+    /// The query and its answer, if the answer had no records at all.
+    pub(super) no_records: Option<String>,
+}
+
+impl DiscoveryResult {
+    /// Returns a result to which contact points and warnings are added.
+    pub(super) fn new(ttl: Duration) -> DiscoveryResult {
+        DiscoveryResult { contact_points: Vec::new(), ttl, warnings: Vec::new(), no_records: None }
+    }
 }
 
 /// The reason why a method gave no response.
@@ -29,7 +38,7 @@ pub(super) struct Failure {
 enum LoggedState {
     NotLoggedYet,
     FoundContacts,
-    NoContacts,
+    NoContacts { why: String },
     Failing { operation: String, why: String },
 }
 
@@ -83,7 +92,15 @@ impl MethodState {
     pub(super) fn failure(&self) -> Option<&str> {
         match &self.last_logged {
             LoggedState::Failing { why, .. } => Some(why),
-            LoggedState::NotLoggedYet | LoggedState::FoundContacts | LoggedState::NoContacts => None,
+            LoggedState::NotLoggedYet | LoggedState::FoundContacts | LoggedState::NoContacts { .. } => None,
+        }
+    }
+
+    /// Returns why the last attempt found no contact point, whether it failed or not.
+    pub(super) fn why_nothing_found(&self) -> Option<&str> {
+        match &self.last_logged {
+            LoggedState::Failing { why, .. } | LoggedState::NoContacts { why } => Some(why),
+            LoggedState::NotLoggedYet | LoggedState::FoundContacts => None,
         }
     }
 
@@ -105,8 +122,12 @@ impl MethodState {
             self.consecutive_failures = 0;
             response.ttl.clamp(RESULT_TTL_MIN, if wrong.is_empty() { RESULT_TTL_MAX } else { BAD_RECORDS_TTL_MAX })
         };
-        let text =
-            if response.contact_points.is_empty() { LoggedState::NoContacts } else { LoggedState::FoundContacts };
+        let text = if response.contact_points.is_empty() {
+            let reasons: Vec<&str> = response.no_records.iter().chain(&wrong).map(String::as_str).collect();
+            LoggedState::NoContacts { why: reasons.join("; ") }
+        } else {
+            LoggedState::FoundContacts
+        };
         let is_new = text != self.last_logged || sorted(&self.contact_points) != sorted(&response.contact_points);
         self.next_query_at = now.plus(pause);
         self.warnings = wrong;
@@ -143,7 +164,11 @@ mod tests {
 
     fn response(points: &[&str], ttl_s: u64, wrong: &[&str]) -> DiscoveryResult {
         let owned = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
-        DiscoveryResult { contact_points: owned(points), ttl: Duration::from_secs(ttl_s), warnings: owned(wrong) }
+        DiscoveryResult {
+            contact_points: owned(points),
+            warnings: owned(wrong),
+            ..DiscoveryResult::new(Duration::from_secs(ttl_s))
+        }
     }
 
     fn failure(what: &str) -> Failure {

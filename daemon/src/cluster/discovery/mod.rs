@@ -212,12 +212,20 @@ impl Discovery {
         self.providers.iter().filter_map(failure).collect()
     }
 
+    /// Describes the query and the answer of each method that found nothing the last time; `None`: there is no such method.
+    pub fn why_nothing_found(&self) -> Option<String> {
+        let why = |source: &ProviderWithState| source.state().why_nothing_found().map(str::to_owned);
+        let reasons: Vec<String> = self.providers.iter().filter_map(why).collect();
+        (!reasons.is_empty()).then(|| reasons.join("; "))
+    }
+
     async fn query(&self, source: &ProviderWithState) {
         let method = source.provider.method();
         let outcome = match tokio::time::timeout(QUERY_TIMEOUT, source.provider.query()).await {
             Ok(outcome) => outcome,
             Err(_elapsed) => {
-                let operation = format!("no response within {} s", QUERY_TIMEOUT.as_secs());
+                let query = source.provider.describe_query();
+                let operation = format!("{query}: no response within {} s", QUERY_TIMEOUT.as_secs());
                 Err(Failure { why: operation.clone(), operation })
             }
         };
@@ -227,7 +235,7 @@ impl Discovery {
         match outcome {
             Ok(response) => {
                 let (is_new, wrong) = track.record_result(response, now, jitter());
-                log_result(method, is_new, &wrong, track.contact_points());
+                log_result(method, is_new, &wrong, &track);
             }
             Err(failure) => {
                 self.metrics.failures.get_or_create(&label).inc();
@@ -255,6 +263,14 @@ impl Provider {
         }
     }
 
+    fn describe_query(&self) -> String {
+        match self {
+            Provider::Dns { config, .. } => format!("query DNS for {}.{}", config.service, config.domain),
+            Provider::Static { seeds, .. } => format!("resolve the seeds {}", seeds.join(", ")),
+            Provider::Aws(_) => "ask EC2 for instances".to_owned(),
+        }
+    }
+
     async fn query(&self) -> Result<DiscoveryResult, Failure> {
         match self {
             Provider::Dns { config, server: dns_server } => {
@@ -274,15 +290,15 @@ fn failure(error: &(dyn Error + 'static)) -> Failure {
     Failure { operation: error.to_string(), why: chain(error) }
 }
 
-fn log_result(method: Method, is_new: bool, new_wrong: &[String], points: &[String]) {
+fn log_result(method: Method, is_new: bool, new_wrong: &[String], state: &MethodState) {
     let method = method.name();
     for record in new_wrong {
         tracing::warn!(method, %record, "skipped an invalid record");
     }
-    let contact_points = points.join(" ");
-    match (is_new, points) {
-        (true, []) => tracing::warn!(method, "found no contact points; discovery continues"),
-        (true, _) => tracing::info!(method, contact_points, "contact points found"),
+    let contact_points = state.contact_points().join(" ");
+    match (is_new, state.why_nothing_found()) {
+        (true, Some(why)) => tracing::warn!(method, "found no contact points: {why}; retrying"),
+        (true, None) => tracing::info!(method, contact_points, "contact points found"),
         (false, _) => tracing::debug!(method, contact_points, "found the same contact points"),
     }
 }

@@ -21,7 +21,7 @@ pub(super) struct SeedsError {
 
 /// Returns the addresses of the seeds, in the order of the list.
 pub(super) async fn discover(seeds: &[String], resolver: &TokioResolver) -> Result<DiscoveryResult, SeedsError> {
-    let mut response = DiscoveryResult { contact_points: Vec::new(), ttl: IP_LITERAL_TTL, warnings: Vec::new() };
+    let mut response = DiscoveryResult::new(IP_LITERAL_TTL);
     let mut failed = None;
     for (seed, found) in seeds.iter().zip(join_all(seeds.iter().map(|seed| resolve(seed, resolver))).await) {
         match found {

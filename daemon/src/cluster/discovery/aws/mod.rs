@@ -58,7 +58,7 @@ impl AwsDiscovery {
         };
         let endpoint = self.config.endpoint.clone().unwrap_or_else(|| describe_instances::endpoint(&region));
         let credentials = sources.credentials().await.map_err(AwsError::Credentials)?;
-        let mut response = DiscoveryResult { contact_points: Vec::new(), ttl: RESULT_TTL, warnings: Vec::new() };
+        let mut response = DiscoveryResult::new(RESULT_TTL);
         let mut next = None;
         for _ in 0..PAGES_MAX {
             let body = describe_instances::request_form(
@@ -79,6 +79,11 @@ impl AwsDiscovery {
         }
         // EC2 guarantees no order, so the addresses are sorted to stay in the same one.
         response.contact_points.sort();
+        if response.contact_points.is_empty() && response.warnings.is_empty() {
+            let value = self.config.tag_value.as_ref().map(|value| format!("={value}")).unwrap_or_default();
+            let key = &self.config.tag_key;
+            response.no_records = Some(format!("no running EC2 instance in {region} has the tag {key}{value}"));
+        }
         Ok(response)
     }
 }
