@@ -231,7 +231,13 @@ impl PeerHandler for PeerRequestHandler {
             Ok(request) => self.admit(&from, request).await,
             Err(error) => JoinResponse::Refused { why: error.to_string() },
         };
-        tracing::info!(name = %from.name, from = %from.address, ?answer, "a node requested to join");
+        let outcome = match &answer {
+            JoinResponse::Granted { node_id, .. } => format!("admitted as node {node_id}"),
+            JoinResponse::NotMember { .. } => "this node is not in a cluster yet".to_owned(),
+            JoinResponse::NotLeader { .. } => "this node is not the leader".to_owned(),
+            JoinResponse::Refused { why } => format!("refused: {why}"),
+        };
+        tracing::info!(name = %from.name, from = %from.address, answer = %outcome, "a node requested to join");
         Bytes::from(answer.encode())
     }
 

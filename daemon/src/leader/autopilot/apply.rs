@@ -10,6 +10,7 @@ use crate::telemetry::events;
 pub(super) async fn apply(deps: &LeaderDeps, seen: &ObservedMembership, step: &Step) {
     let change = match step {
         Step::HandOver { to } => {
+            tracing::info!(to, "autopilot transfers leadership, because this node is about to be removed");
             if let Err(error) = deps.consensus.membership().step_down_to(*to).await {
                 tracing::warn!(to, %error, "leadership was not transferred; autopilot tries again");
             }
@@ -25,11 +26,11 @@ pub(super) async fn apply(deps: &LeaderDeps, seen: &ObservedMembership, step: &S
     match deps.consensus.membership().apply_change(seen, &change).await {
         Ok(()) => count_step(deps, seen, step),
         Err(ChangeError::NotLeader | ChangeError::ConcurrentChange) => {
-            tracing::info!(?step, "another client changed the membership at the same time; autopilot starts again");
+            tracing::info!(%change, "another client changed the membership at the same time; autopilot starts again");
         }
         Err(error) => {
             let cause = std::error::Error::source(&error).map(ToString::to_string);
-            tracing::warn!(?step, %error, cause, "autopilot did not change the membership; it tries again");
+            tracing::warn!(%change, %error, cause, "autopilot did not change the membership; it tries again");
         }
     }
 }

@@ -101,11 +101,8 @@ impl Autopilot {
         self.deps.consensus.membership().publish_autopilot_report(self.term, report.encode().into());
     }
 
-    /// Logs the plan. A step that has to be planned again is logged again.
+    /// Logs the notes of the plan. Its step is logged when it is applied.
     fn log_plan(&self, plan: &Plan) {
-        if let Some(step) = &plan.step {
-            tracing::info!(?step, "autopilot");
-        }
         // Notes may contain counters that change in each round. They are compared without them, and logged only if something else
         // has changed.
         if !plan.notes.iter().flat_map(|note| words_without_counters(note)).eq(self

@@ -85,6 +85,22 @@ pub enum Change {
     Move { id: u64, info: NodeInfo },
 }
 
+impl std::fmt::Display for Change {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Change::Flatten => write!(f, "complete an unfinished change"),
+            Change::Promote { id, replaces, demotes } => {
+                write!(f, "promote node {id}")?;
+                replaces.iter().try_for_each(|old| write!(f, ", remove node {old}"))?;
+                demotes.iter().try_for_each(|silent| write!(f, ", demote node {silent}"))
+            }
+            Change::Demote { id } => write!(f, "demote node {id}"),
+            Change::Remove { id } => write!(f, "remove node {id}"),
+            Change::Move { id, .. } => write!(f, "update the name and addresses of node {id}"),
+        }
+    }
+}
+
 /// The reason why a change was not made, or why its outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
@@ -223,8 +239,8 @@ impl Membership {
         for gone in removed_node_ids(change) {
             self.retire_node_id(gone).await?;
         }
+        tracing::info!(%change, "the membership changes");
         let (change, retain) = to_openraft(seen, change);
-        tracing::info!(?change, "the membership changes");
         let based_on = [Precondition::LastMembershipLogId { last_membership_log_id: seen.membership_log_id }];
         let changed = self.replica.raft.change_membership_if(change, retain, based_on);
         match tokio::time::timeout(CHANGE_TIMEOUT, changed).await {
