@@ -174,9 +174,9 @@ pub(crate) async fn describe_cluster(context: &MemberContext) -> ClusterStatus {
     described.tls_enabled = Some(described.node.certificate.is_some());
     for member in &mut described.members {
         member.encryption = certificates.encryption(member.id).map(|encryption| encryption.as_str().to_owned());
-        member.behind_ms = match conditions.get(member.id).and_then(|known| known.last_index) {
-            Some(_) if member.lag == Some(0) => Some(0),
-            Some(last) => raft::lag_time(consensus, last).map(millis),
+        member.behind_ms = match member.lag.zip(conditions.get(member.id).and_then(|known| known.last_index)) {
+            Some((0, _)) => Some(0),
+            Some((_, last)) => raft::lag_time(consensus, last).map(millis),
             None => None,
         };
     }
@@ -244,6 +244,8 @@ fn member_to_api(member: raft::MemberStatus, conditions: &ClusterHealth) -> Memb
         (false, true) => Role::Follower,
         (false, false) => Role::Learner,
     };
+    // A new leader counts from 0 until a member answers. A voter has had the log, so its lag is unknown then, and not the whole log.
+    let is_position_unknown = member.is_voter && condition.is_some_and(|known| known.last_index == Some(0));
     Member {
         id: member.peer.id,
         name: member.peer.info.name,
@@ -251,7 +253,7 @@ fn member_to_api(member: raft::MemberStatus, conditions: &ClusterHealth) -> Memb
         http: member.peer.info.http_url,
         role,
         voter: member.is_voter,
-        lag: condition.and_then(|known| known.lag_entries),
+        lag: condition.and_then(|known| known.lag_entries).filter(|lag| *lag == 0 || !is_position_unknown),
         behind_ms: None,
         last_contact_ms: condition.and_then(|known| known.last_contact).map(millis),
         encryption: None,
@@ -384,6 +386,8 @@ mod tests {
         let whole = reported(server(2, 40, 4_999, true), server(3, 40, 5_000, true));
         assert_eq!((whole.healthy, whole.failure_tolerance), (Some(true), 1));
         assert_eq!((whole.members[1].lag, whole.members[1].last_contact_ms), (Some(1), Some(40)));
+        let after_election = reported(server(2, 40, 5_000, true), server(3, 2_000, 0, false));
+        assert_eq!(after_election.members[2].lag, None, "it has never answered this leader");
         let table = [
             (server(3, 12_000, 5_000, false), MemberState::Down, "silent for 12 s"),
             (server(3, 40, 3_000, false), MemberState::Unhealthy, "2000 entries behind"),
