@@ -111,7 +111,7 @@ async fn print_response_notes(context: &Context) {
     }
 }
 
-/// Prints the reason of a failure and, if the cluster has no leader, which of its nodes answer.
+/// Prints the reason of a failure. If the cluster has no leader, that is the cause, and it comes first.
 async fn report_failure(error: &anyhow::Error, context: &Context) -> Exit {
     if error.is::<StdoutClosed>() {
         return Exit::Done;
@@ -129,7 +129,13 @@ async fn report_failure(error: &anyhow::Error, context: &Context) -> Exit {
         && (exit == Exit::Leaderless || !status.has_quorum)
     {
         exit = Exit::Leaderless;
-        text = format!("{text}\n{}", leaderless::describe_missing_quorum(&status));
+        let diagnosis = leaderless::describe_missing_quorum(&status);
+        let can_read_stale = hint::has_unused_option("stale", &command_line(), &args::command());
+        let stale = if can_read_stale { ", or read with `--stale`" } else { "" };
+        // Any other error says more than the diagnosis, for example that the outcome of a write is unknown.
+        let is_redundant =
+            error.chain().next().and_then(|first| first.downcast_ref()).is_some_and(ClientError::only_says_no_leader);
+        text = if is_redundant { format!("{diagnosis}{stale}") } else { format!("{diagnosis}{stale}\n{text}") };
     }
     if let Some(consul) = context
         .client
@@ -142,9 +148,13 @@ async fn report_failure(error: &anyhow::Error, context: &Context) -> Exit {
     exit
 }
 
+fn command_line() -> Vec<String> {
+    std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect()
+}
+
 /// Prints a result of the parser: help and version are successful, everything else is an error.
 fn report_parse_error(error: clap::Error) -> Exit {
-    let args: Vec<String> = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
+    let args = command_line();
     let mut error = hint::reject_accidental_help(error, &args);
     hint::add_suggestion(&mut error, &args, &args::command());
     if error.use_stderr() && args.iter().any(|arg| arg == "--json") {

@@ -1,6 +1,5 @@
 //! konsuld runs one node from its start to its end.
 
-use clap::Parser;
 use konsuld::config::{Args, LoadedConfig, RequestedOutput};
 use konsuld::node::{AdmittedAgent, ExitReason, Node, NodeError, TraceCollector, offline};
 use konsuld::open_files;
@@ -37,7 +36,7 @@ fn main() -> ExitCode {
     // Only their owner can read new files. Shared ones, such as the admin socket, set their own mode.
     umask(Mode::RWXG | Mode::RWXO);
     // Invalid arguments end the process here, before anything is opened.
-    let args = Args::parse();
+    let args = Args::parse_or_exit();
     if let Err(error) = storage::check_page_size(rustix::param::page_size()) {
         return report_failure(&error, EXIT_BAD_CONFIG);
     }

@@ -17,6 +17,7 @@ const NO_LEADER_MESSAGES: [&str; 4] = [
 pub(crate) struct RequestInfo {
     pub(crate) server: ServerAddress,
     pub(crate) method: Method,
+    /// The path without the query, whose parameters mean nothing to users of the command line.
     pub(crate) path: String,
 }
 
@@ -53,8 +54,8 @@ pub(crate) enum ClientError {
     /// The connection broke.
     #[error("the connection to {} broke during {call}: {reason}{}{}", .call.server, unknown_outcome_suffix(.call), connection_hint_suffix(.call, .reason))]
     ConnectionLost { call: RequestInfo, reason: String },
-    /// The server refused the request, or failed.
-    #[error("{} answered {status} to {call}{}", .call.server, detail_suffix(.text))]
+    /// The server refused the request, or failed. Its message has the cause and the next step, so it comes first.
+    #[error("{}", describe_error_status(.call, *.status, .text))]
     ErrorStatus { call: RequestInfo, status: StatusCode, text: String },
     /// The response does not have the form that the API specifies.
     #[error("{} sent an unexpected response to {call}; is that a Konsul server?", .call.server)]
@@ -100,6 +101,11 @@ impl ClientError {
     pub(crate) fn is_leaderless(&self) -> bool {
         let is_refusal = |status: StatusCode| status.is_server_error() || status == StatusCode::CONFLICT;
         self.status_and_text().is_some_and(|(status, text)| is_refusal(status) && is_no_leader_message(text))
+    }
+
+    /// Returns whether the server reported that it has no leader, and nothing else.
+    pub(crate) fn only_says_no_leader(&self) -> bool {
+        self.status_and_text().is_some_and(|(_, text)| text.eq_ignore_ascii_case(NO_LEADER_MESSAGES[0]))
     }
 
     fn status_and_text(&self) -> Option<(StatusCode, &str)> {
@@ -161,8 +167,9 @@ fn unknown_outcome_suffix(call: &RequestInfo) -> &'static str {
     }
 }
 
-fn detail_suffix(text: &str) -> String {
-    if text.is_empty() { String::new() } else { format!(": {text}") }
+fn describe_error_status(call: &RequestInfo, status: StatusCode, text: &str) -> String {
+    let exchange = format!("{} answered {status} to {call}", call.server);
+    if text.is_empty() { exchange } else { format!("{text} ({exchange})") }
 }
 
 /// Describes a failed connection, without the error number of the operating system.

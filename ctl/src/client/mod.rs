@@ -129,7 +129,7 @@ impl ApiRequest {
     }
 
     fn request_info(&self, server: &ServerAddress) -> RequestInfo {
-        RequestInfo { server: server.clone(), method: self.method.clone(), path: self.path.as_str().to_owned() }
+        RequestInfo { server: server.clone(), method: self.method.clone(), path: self.path.without_query().to_owned() }
     }
 }
 

@@ -5,7 +5,7 @@ use konsul_api::{
     cluster::{ClusterStatus, Member, MemberState},
     number::majority,
 };
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 /// Timeout of the status request, which includes the server's own requests to the other nodes.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,23 +23,36 @@ pub(crate) async fn fetch_status(client: &Client) -> Option<ClusterStatus> {
     None
 }
 
-/// Describes in one sentence which nodes answer, and how many are needed.
+/// Describes in one sentence which nodes are missing, and what to do.
 pub(crate) fn describe_missing_quorum(status: &ClusterStatus) -> String {
     let voters: Vec<&Member> = status.members.iter().filter(|member| member.voter).collect();
     let needed = majority(voters.len());
-    let answering = voters.iter().filter(|member| is_reachable(member)).count();
-    let next = if answering < needed {
-        format!("a leader needs {needed} of {} voters: start the others", voters.len())
-    } else {
-        "these can elect a leader, which takes about a second: if they do not, see their logs".to_owned()
+    let reachable = voters.iter().filter(|member| is_reachable(member)).count();
+    let next = match needed.saturating_sub(reachable) {
+        0 => "these can elect a leader, which takes about a second: try again, and check their logs if it lasts"
+            .to_owned(),
+        missing => format!("a quorum needs {needed} of {} voters, so start or reconnect {missing} more", voters.len()),
     };
-    format!("no leader: {}; {next}, or see `konsulctl cluster status`", describe_reachability(status))
+    format!("no leader: {}; {next}", describe_reachability(status))
 }
 
-/// `1 of 3 nodes reachable (n1 yes, n2 no: connection refused, …)`.
+/// `1 of 3 nodes reachable (n2, n3: connection refused)`.
 pub(crate) fn describe_reachability(status: &ClusterStatus) -> String {
-    let each: Vec<String> = status.members.iter().map(describe_member).collect();
-    format!("{} ({})", describe_reachable_count(status), each.join(", "))
+    let mut names_by_problem: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for member in &status.members {
+        let problem = member.problem.as_deref().or(match member.state {
+            Some(MemberState::Alive | MemberState::Unhealthy) => None,
+            Some(MemberState::Down) => Some("down"),
+            None => Some("unknown"),
+        });
+        if let Some(problem) = problem {
+            names_by_problem.entry(problem).or_default().push(&member.name);
+        }
+    }
+    let problems: Vec<String> =
+        names_by_problem.iter().map(|(problem, names)| format!("{}: {problem}", names.join(", "))).collect();
+    let count = describe_reachable_count(status);
+    if problems.is_empty() { count } else { format!("{count} ({})", problems.join("; ")) }
 }
 
 /// `1 of 3 nodes reachable`.
@@ -52,18 +65,6 @@ pub(crate) fn describe_reachable_count(status: &ClusterStatus) -> String {
 
 fn is_reachable(member: &Member) -> bool {
     matches!(member.state, Some(MemberState::Alive | MemberState::Unhealthy))
-}
-
-fn describe_member(member: &Member) -> String {
-    let response = match member.state {
-        Some(MemberState::Alive | MemberState::Unhealthy) => "yes",
-        Some(MemberState::Down) => "no",
-        None => "unknown",
-    };
-    match &member.problem {
-        Some(problem) => format!("{} {response}: {problem}", member.name),
-        None => format!("{} {response}", member.name),
-    }
 }
 
 /// Ends a command that found no leader: prints which nodes answer, and returns the exit code.
@@ -103,12 +104,12 @@ mod tests {
         let (up, down) = (Some("alive"), Some("down"));
         assert_eq!(
             describe_missing_quorum(&status_with(&[up, down, down])),
-            "no leader: 1 of 3 nodes reachable (n1 yes, n2 no: connection refused, n3 no: connection refused); a leader \
-             needs 2 of 3 voters: start the others, or see `konsulctl cluster status`"
+            "no leader: 1 of 3 nodes reachable (n2, n3: connection refused); a quorum needs 2 of 3 voters, so start or \
+             reconnect 1 more"
         );
         assert!(describe_missing_quorum(&status_with(&[up, up, down])).contains("2 of 3 nodes reachable"));
         assert!(describe_missing_quorum(&status_with(&[up, up, down])).contains("these can elect a leader"));
         let unsure = describe_reachability(&status_with(&[up, None, None]));
-        assert_eq!(unsure, "at least 1 of 3 nodes reachable (n1 yes, n2 unknown, n3 unknown)");
+        assert_eq!(unsure, "at least 1 of 3 nodes reachable (n2, n3: unknown)");
     }
 }

@@ -38,16 +38,16 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// `konsulctl cluster …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Form a new cluster, with the answering node as its first member
-    #[command(after_help = "If the node has an admin socket, as after an installation from the packages, only \
-                            administrators of the hosts may administer the cluster, by `sudo konsulctl`.\n\n\
+    /// Create a new cluster with this node as its first server
+    #[command(after_help = "If the node has an admin socket, as it does when installed from a package, administering \
+        the cluster requires `sudo konsulctl` on one of its hosts.\n\n\
                             Examples:\n  sudo konsulctl cluster init\n  \
                             sudo konsulctl cluster init && sudo konsulctl cluster generate-token")]
     Init,
-    /// Have the answering node join a cluster, as a member or as an agent, as the token says
+    /// Join this node to a cluster, as a server or an agent depending on the token
     #[command(
-        after_help = "Do not write the token on the command line: every user of the host can read it there (ps), and \
-                      logs and shell histories keep it.\n\n\
+        after_help = "Avoid passing the token on the command line, where other users can see it with ps and where it \
+                      ends up in logs and shell history.\n\n\
                       Examples:\n  sudo konsulctl cluster join -            # then paste the token\n  \
                       sudo konsulctl cluster join --token-file token.txt\n  \
                       ssh n1 sudo konsulctl cluster generate-token | sudo konsulctl cluster join -\n  \
@@ -60,21 +60,21 @@ pub(crate) enum ClusterCommand {
         /// Read the token from this file
         #[arg(long, value_name = "FILE")]
         token_file: Option<PathBuf>,
-        /// Address at which a member listens for other nodes; may be repeated, or separated by commas [default: the addresses in the token
+        /// Peer address of a server to contact; may be repeated, or separated by commas [default: the addresses in the token
         /// and those that discovery finds]
         #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
         via: Vec<String>,
-        /// On a server: add the node with this name, which waits with a certificate of your CA
+        /// On a server: add the waiting node with this name, which needs a certificate from your own CA
         #[arg(long, value_name = "NAME", requires = "address", conflicts_with_all = ["token", "token_file", "via"])]
         node_id: Option<String>,
-        /// Address at which that node listens for other nodes
+        /// Peer address of that node
         #[arg(long, value_name = "HOST:PORT", requires = "node_id", conflicts_with_all = ["token", "token_file", "via"])]
         address: Option<String>,
     },
-    /// Show the cluster as the answering node sees it
+    /// Show the health, leader and members of the cluster
     #[command(after_help = "Examples:\n  konsulctl cluster status\n  konsulctl cluster status --json")]
     Status,
-    /// Check each server and the cluster within seconds
+    /// Run a quick smoke test of each server and the cluster
     #[command(
         after_help = "Prints a line for each check: \"ok\", or \"BAD\" with the problem and its remedy. Specify all \
                       servers with --server, because only these are checked. Without --write, the command changes \
@@ -89,7 +89,7 @@ pub(crate) enum ClusterCommand {
     Leader,
     /// List the members
     Peers,
-    /// Build a snapshot on the answering node, so that its log can be purged; or save and restore the whole cluster
+    /// Take a Raft snapshot on this node so that its log can be compacted; for backups, see `konsulctl snapshot`
     #[command(
         after_help = "Examples:\n  konsulctl cluster snapshot\n  konsulctl cluster snapshot save --file backup.kbs\n  \
             konsulctl cluster snapshot restore --file backup.kbs --dry-run"
@@ -110,22 +110,22 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_name = "NODE")]
         to: Option<String>,
     },
-    /// Check whether the answering node may restart while the cluster continues
+    /// Check whether this node can restart without the cluster losing its quorum
     CanRestart(restart::CanRestartArgs),
-    /// Remove a running node from the cluster: it transfers leadership, is removed, and stops
+    /// Gracefully remove a running node: it hands over leadership, leaves the cluster and stops
     #[command(
-        after_help = "Refused if the cluster would stop, or would survive fewer failures than before. Use --force in \
-                      the second case.\n\n\
+        after_help = "The command refuses if the cluster would lose its quorum. If it would only tolerate fewer \
+                      failures, --force overrides the refusal.\n\n\
                       Examples:\n  konsulctl cluster leave\n  konsulctl cluster leave --node-id 3"
     )]
     Leave {
-        /// Id or name of the node [default: the answering one]
+        /// Id or name of the node [default: this node]
         #[arg(long, value_name = "NODE")]
         node_id: Option<String>,
         #[command(flatten)]
         force: ForceFlag,
     },
-    /// Remove a member permanently, running or not; to join again, it has to start with an empty data directory
+    /// Remove a member permanently, whether or not it is running; to rejoin, it needs an empty data directory
     #[command(after_help = "An agent is removed with its services, checks and sessions.\n\n\
                       Examples:\n  konsulctl cluster remove n3\n  konsulctl cluster remove 3 --force\n  \
                       konsulctl cluster remove web7")]
@@ -135,23 +135,23 @@ pub(crate) enum ClusterCommand {
         #[command(flatten)]
         force: ForceFlag,
     },
-    /// Make a learner a voter, at once if it has caught up
+    /// Promote a learner to a voter as soon as it has caught up
     Promote {
         /// Id or name of the node
         node: String,
     },
-    /// Make a voter a learner, which autopilot does not promote
+    /// Demote a voter to a learner; autopilot will not promote it again
     Demote {
         /// Id or name of the node
         node: String,
         #[command(flatten)]
         force: ForceFlag,
     },
-    /// Let exactly these members vote, for example those of another site; the others become learners
+    /// Make exactly these members the voters, for example to switch sites; all others become learners
     #[command(
-        after_help = "Without a failed write: members get their votes before others lose them, and leadership moves in \
-                      between. If it is interrupted, the same command continues. It stops if another move takes the \
-                      votes that it has given.\n\n\
+        after_help = "No write fails, because the new voters are promoted first, then leadership moves, and only then \
+                      are the old voters demoted. If the command is interrupted, run it again. It stops if a \
+                      concurrent `cluster move` demotes a voter that it has promoted.\n\n\
                       Examples:\n  sudo konsulctl cluster move m1 m2 m3\n  sudo konsulctl cluster move n1 n2 n3"
     )]
     Move(membership::MoveVotesArgs),
@@ -163,11 +163,11 @@ pub(crate) enum ClusterCommand {
     },
     /// Compare the states of all members now; exit code 1 unless all are known and equal
     Compare,
-    /// Create a token for nodes that join
+    /// Create a join token for new nodes
     GenerateToken(token::GenerateTokenArgs),
-    /// List the tokens, without their secrets
+    /// List the join tokens, without their secrets
     Tokens,
-    /// Revoke a token: no node can join with it afterwards
+    /// Revoke a join token
     #[command(after_help = "Nodes that have joined with it stay in the cluster.\n\n\
         Examples:\n  konsulctl cluster tokens\n  konsulctl cluster revoke-token abcdefg2")]
     RevokeToken {
@@ -381,7 +381,9 @@ fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Opt
     pairs.extend(agent.map(|agent| ("This host", Cell::new(agent))));
     pairs.extend(status.tls_enabled.map(|is_on| ("TLS between nodes", Cell::new(if is_on { "yes" } else { "no" }))));
     if let Some(own) = &node.certificate {
-        let by = own.authority.map_or_else(|| "from files".to_owned(), |number| format!("from CA {number}"));
+        let by = own
+            .authority
+            .map_or_else(|| "from files".to_owned(), |number| format!("CA {number}, renews automatically"));
         pairs.push(("Certificate", Cell::new(format!("until {} ({by})", own.not_after))));
     }
     pairs.extend(node.warnings.iter().map(|warning| ("Warning", problem_cell(warning))));

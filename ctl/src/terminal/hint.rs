@@ -39,6 +39,27 @@ const COMMAND_EQUIVALENTS: [(&str, &str); 30] = [
     ("ps", "konsulctl services"),
     ("acl bootstrap", "sudo konsulctl acl enable"),
 ];
+/// Verbs that tools use for the same operation. The first one that exists is suggested.
+const VERB_SYNONYMS: [&[&str]; 5] = [
+    &["write", "create", "put", "add"],
+    &["write", "set", "put", "update", "edit"],
+    SHOW_VERBS,
+    &["list", "ls"],
+    &["delete", "remove", "destroy", "del", "rm"],
+];
+const SHOW_VERBS: &[&str] = &["show", "get", "info", "read", "inspect", "describe"];
+
+/// Options that users guess, an option that the command must have for the advice to apply, and the advice. The first match is used.
+const OPTION_ADVICE: [(&[&str], &str, &str); 7] = [
+    (&["prefix", "recursive", "r"], "recurse", "use --recurse for all keys under a prefix"),
+    (&["recurse", "recursive", "r"], "prefix", "use --prefix PREFIX for all keys under a prefix"),
+    (&["o", "output", "format"], "json", "use --json for JSON output"),
+    (&["token"], "token-file", "use --token-file FILE, because other users can read the command line"),
+    (&["token"], "server", "set KONSUL_HTTP_TOKEN, because other users can read the command line"),
+    (&["token-file"], "server", "set KONSUL_HTTP_TOKEN_FILE to the file with the access token"),
+    (&["http-addr", "addr", "endpoint", "endpoints", "url"], "server", "use --server URL to choose the server"),
+];
+
 /// Returns the error, except for Consul's `-http-addr=…`. The parser reads it as `-h`, and the printed help would look like success.
 pub(crate) fn reject_accidental_help(error: Error, args: &[String]) -> Error {
     let is_address = |arg: &&String| arg.starts_with("-http-addr");
@@ -61,15 +82,31 @@ pub(crate) fn add_suggestion(error: &mut Error, args: &[String], whole: &Command
         ErrorKind::InvalidSubcommand => {
             given(ContextKind::InvalidSubcommand).and_then(|word| suggest_command(&word, args, whole))
         }
-        ErrorKind::UnknownArgument => given(ContextKind::InvalidArg)
-            .and_then(|found| suggest_separator(&found, args, whole).or_else(|| suggest_option(&found, args, whole))),
+        ErrorKind::UnknownArgument => given(ContextKind::InvalidArg).and_then(|found| {
+            suggest_separator(&found, args, whole)
+                .or_else(|| suggest_option(&found, args, whole))
+                .or_else(|| suggest_without_verb(args, whole))
+        }),
+        ErrorKind::ArgumentConflict => {
+            given(ContextKind::InvalidSubcommand).and_then(|_| suggest_without_verb(args, whole))
+        }
         _ => None,
     };
     if let Some(hint) = hint {
         // The parser's own suggestion only compares letters, and suggests "metrics" for "members".
         error.remove(ContextKind::SuggestedSubcommand);
+        error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![hint.into()]));
     }
+}
+
+/// Returns whether the command in these arguments has this option, and the arguments do not use it.
+pub(crate) fn has_unused_option(name: &str, args: &[String], whole: &Command) -> bool {
+    has_option(&path(args, whole), name) && !args.contains(&format!("--{name}"))
+}
+
+fn has_option(path: &[&Command], name: &str) -> bool {
+    path.iter().flat_map(|command| command.get_arguments()).any(|arg| arg.get_long() == Some(name))
 }
 
 /// Returns the commands that these arguments name, from the program itself to the last one that exists.
@@ -105,10 +142,32 @@ fn suggest_command(word: &str, args: &[String], whole: &Command) -> Option<Strin
     if let Some(group) = whole.get_subcommands().find_map(inside).filter(|_| is_first) {
         return Some(format!("did you mean `konsulctl {group} {word}`?"));
     }
-    let near = path.last()?.get_subcommands();
-    let near = near.map(|known| (damerau_levenshtein(known.get_name(), word), known.get_name()));
-    let (_, known) = near.min().filter(|(distance, _)| *distance * 3 <= word.len())?;
-    Some(format!("did you mean `{} {known}`?", names.join(" ")))
+    let last = path.last()?;
+    let mut synonyms =
+        VERB_SYNONYMS.iter().filter(|verbs| verbs.contains(&word)).flat_map(|verbs| verbs.iter().copied());
+    let synonym = synonyms.find(|verb| last.find_subcommand(verb).is_some());
+    let near = last.get_subcommands().map(|known| (damerau_levenshtein(known.get_name(), word), known.get_name()));
+    let near = near.min().filter(|(distance, _)| *distance * 3 <= word.len()).map(|(_, known)| known);
+    if let Some(known) = synonym.or(near) {
+        return Some(format!("did you mean `{group}{known}`?"));
+    }
+    (names[1..] == ["watch"]).then(|| {
+        let (kind, option) = if word.ends_with('/') { ("prefix", "--prefix ") } else { ("key", "") };
+        format!(
+            "to print changes, use `konsulctl kv watch {option}{word}`; to run a command, `konsulctl watch {kind} {word} -- \
+             COMMAND`"
+        )
+    })
+}
+
+/// Suggests a line like `konsulctl services show web` or `konsulctl checks list` without its verb, which these commands do not have.
+fn suggest_without_verb(args: &[String], whole: &Command) -> Option<String> {
+    let path = path(args, whole);
+    let [_, command] = path.as_slice() else { return None };
+    let at = args.iter().position(|arg| arg == command.get_name())? + 1;
+    let verb = args.get(at)?.as_str();
+    let is_needless = verb == "list" || (SHOW_VERBS.contains(&verb) && command.get_positionals().next().is_some());
+    is_needless.then(|| format!("did you mean `konsulctl {}`?", [&args[..at], &args[at + 1..]].concat().join(" ")))
 }
 
 /// Suggests `--` for a line like `konsulctl lock x sleep 1`, where it must precede the command to run.
@@ -118,14 +177,19 @@ fn suggest_separator(found: &str, args: &[String], whole: &Command) -> Option<St
     is_missing.then(|| format!("write -- before the command to run: -- {found} …"))
 }
 
-/// Suggests two dashes. Consul's options have one dash, so the parser reads `-recurse` as `-r`, `-e` and so on.
+/// Suggests two dashes, or the equivalent of an option that other tools have.
 fn suggest_option(found: &str, args: &[String], whole: &Command) -> Option<String> {
-    let with_one_dash = |arg: &&String| arg.len() > 2 && arg.starts_with(found) && !arg.starts_with("--");
-    let name = args.iter().find(with_one_dash)?.trim_start_matches('-').split('=').next()?;
+    // Consul's options have one dash, so the parser reads `-recurse` as `-r`, `-e` and so on.
+    let typed = args.iter().find(|arg| found.starts_with('-') && arg.starts_with(found))?;
+    let name = typed.trim_start_matches('-').split('=').next()?;
     // An option of Consul that has another name here.
     let name = if name == "modify-index" { "index" } else { name };
-    let has = |command: &&Command| command.get_arguments().any(|arg| arg.get_long() == Some(name));
-    path(args, whole).iter().any(has).then(|| format!("options begin with two dashes: --{name}"))
+    let path = path(args, whole);
+    if has_option(&path, name) {
+        return (!typed.starts_with("--")).then(|| format!("options begin with two dashes: --{name}"));
+    }
+    let advice = OPTION_ADVICE.iter().find(|(guesses, needed, _)| guesses.contains(&name) && has_option(&path, needed));
+    advice.map(|(_, _, advice)| (*advice).to_owned())
 }
 
 #[cfg(test)]
@@ -163,6 +227,20 @@ mod tests {
             ("konsulctl logs", "`journalctl --unit konsul --follow`"),
             ("konsulctl lock x sleep 1", "write -- before the command"),
             ("konsulctl watch key x sleep 1", "write -- before the command"),
+            ("konsulctl watch app/color", "`konsulctl kv watch app/color`"),
+            ("konsulctl watch app/", "`konsulctl watch prefix app/ -- COMMAND`"),
+            ("konsulctl kv get --prefix app/", "use --recurse"),
+            ("konsulctl kv watch app/ --recurse", "use --prefix PREFIX"),
+            ("konsulctl services -o json", "use --json"),
+            ("konsulctl kv get a --token=x", "set KONSUL_HTTP_TOKEN,"),
+            ("konsulctl kv get -token x a", "set KONSUL_HTTP_TOKEN,"),
+            ("konsulctl cluster join --token x", "use --token-file FILE"),
+            ("konsulctl --endpoints x kv get a", "use --server URL"),
+            ("konsulctl acl policy create web", "`konsulctl acl policy write`"),
+            ("konsulctl acl role read web", "`konsulctl acl role show`"),
+            ("konsulctl services show web", "`konsulctl services web`"),
+            ("konsulctl nodes get n1", "`konsulctl nodes n1`"),
+            ("konsulctl checks list --state critical", "`konsulctl checks --state critical`"),
         ] {
             let reported = error_text(line);
             assert!(reported.contains("tip: ") && reported.contains(meant), "{line}: {reported}");

@@ -1,4 +1,4 @@
-//! Prints for users at a terminal what a slow request waits for, and how long that may take. Scripts get no such line.
+//! Prints for users at a terminal what a slow request waits for. Scripts get no such line.
 
 use crate::{cluster::leaderless, context::Context};
 use std::{convert::Infallible, time::Duration};
@@ -24,9 +24,8 @@ pub(crate) async fn report_slow_request(context: &Context) -> Infallible {
             continue;
         }
         let text = match leaderless {
-            Some(status) => {
-                format!("waiting for a leader, for up to {timeout:?}: {}", leaderless::describe_reachability(&status))
-            }
+            // The server decides how long it waits, so the client's timeout would be a wrong promise.
+            Some(status) => format!("waiting for a leader: {}", leaderless::describe_reachability(&status)),
             None if pending.is_blocking => continue,
             None => format!("waiting for the response to {}, for up to {timeout:?}", pending.description),
         };

@@ -44,7 +44,7 @@ fn a_waiting_command_names_its_reason_at_a_terminal() {
     let shown = run_at_terminal(&server, 80, &[], "konsulctl --timeout 4s kv put a 1");
     let lines: Vec<&str> = shown.lines().filter(|line| line.starts_with("waiting")).collect();
     assert_eq!(lines.len(), 1, "{shown}");
-    assert!(lines[0].starts_with("waiting for a leader, for up to 4s: 1 of 3 nodes reachable"), "{shown}");
+    assert!(lines[0].starts_with("waiting for a leader: 1 of 3 nodes reachable"), "{shown}");
     assert!(shown.contains("did not answer PUT") && shown.contains("no leader: 1 of 3"), "{shown}");
 }
 

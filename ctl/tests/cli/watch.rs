@@ -90,7 +90,7 @@ fn a_watch_survives_an_index_reset_and_a_lost_leader() {
     server.put("p/b", b"2");
     assert_eq!(watch.line(), "set p/b 12 2");
     let reported = watch.stderr_line();
-    assert!(reported.contains("No cluster leader; trying again in 100ms"), "{reported}");
+    assert!(reported.contains("No cluster leader (") && reported.contains("; trying again in 100ms"), "{reported}");
     // The state is restored to an older one.
     server.with(|s| {
         s.is_leaderless = false;
@@ -111,4 +111,13 @@ fn a_watch_of_a_key_with_a_leading_slash_suggests_the_key_without_the_slash() {
     assert_eq!(watch.stderr_line(), "no key begins with '/app/color'; did you mean 'app/color'?");
     watch.child.kill().expect("kill");
     watch.end();
+}
+
+#[test]
+fn a_watch_of_a_key_that_looks_like_a_prefix_suggests_the_prefix_option() {
+    let server = Server::start();
+    let mut watch = Watch::start(&server, &["app/"]);
+    assert_eq!(watch.stderr_line(), "Note: this watches only the key app/; for the keys under it, use --prefix app/");
+    kill_process(Pid::from_child(&watch.child), Signal::INT).expect("kill");
+    assert_eq!(watch.end(), (Some(0), String::new()));
 }

@@ -2,12 +2,13 @@
 
 use super::keys;
 use super::settings::{Assignment, Origin, Problem};
+use clap::error::{ContextKind, ContextValue};
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 
-/// One node of a Konsul cluster, which stores configuration, finds services and holds locks.
+/// The Konsul daemon: a server or an agent for shared configuration, service discovery and locks.
 ///
-/// Flags win over the environment (KONSUL_<SECTION>_<KEY>), and the environment wins over the file.
+/// Flags override environment variables (KONSUL_<SECTION>_<KEY>), which override the configuration file.
 /// `--print-default-config` documents every key.
 #[allow(rustdoc::invalid_html_tags, reason = "the comments are help texts")]
 #[derive(Debug, Clone, Parser)]
@@ -40,13 +41,13 @@ pub struct Args {
     /// A node of the cluster, this one included; repeated for each (cluster.peers)
     #[arg(long, value_name = "ID=NAME@HOST:PORT")]
     peer: Vec<String>,
-    /// Join an existing cluster, never form one (cluster.form = "never")
+    /// Only join an existing cluster, never create one (cluster.form = "never")
     #[arg(long)]
     join_only: bool,
     /// Log level: off, error, warn, info, debug, trace (log.level)
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
-    /// Any other key; may be repeated
+    /// Set any configuration key; may be repeated
     #[arg(long, value_name = "KEY.PATH=VALUE")]
     set: Vec<String>,
     /// Work on files instead of running a node
@@ -55,7 +56,7 @@ pub struct Args {
     /// Check the configuration, the service files and the certificate files, and exit: 0 valid, 2 not
     #[arg(long)]
     pub check_config: bool,
-    /// Print the configuration in force with the source of each value, and exit
+    /// Print the effective configuration with the source of each value, and exit
     #[arg(long)]
     pub print_config: bool,
     /// Print a configuration file with every key, its default and its description, and exit
@@ -115,7 +116,7 @@ pub enum OfflineDataCommand {
         #[arg(long)]
         allow_lost_writes: bool,
     },
-    /// Make the configured node the only voter of its cluster, after a majority is lost for good. Use `konsulctl recover`,
+    /// Make the configured node the only voter of its cluster, after the quorum is permanently lost. Use `konsulctl recover`,
     /// which checks the conditions
     Recover {
         /// The node's id
@@ -166,16 +167,28 @@ pub enum OfflineArchiveCommand {
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
     },
-    /// Print the keys of an archive that begin so, in the form of `consul kv export`: 0 done, 4 damaged
+    /// Print the keys of an archive under a prefix, in the format of `consul kv export`: 0 done, 4 damaged
     Keys {
         /// The archive
         file: PathBuf,
-        /// How they begin
+        /// The prefix
         prefix: String,
     },
 }
 
 impl Args {
+    /// Parses the command line, or ends the process with the usage. Consul's `agent -dev` gets a hint.
+    pub fn parse_or_exit() -> Args {
+        Args::try_parse().unwrap_or_else(|mut error| {
+            if std::env::args_os().any(|arg| arg == "--dev" || arg == "-dev") {
+                let hint = "for a single-node test cluster, run `konsuld --config /dev/null --data-dir DIR`";
+                error.remove(ContextKind::SuggestedArg);
+                error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![hint.into()]));
+            }
+            error.exit()
+        })
+    }
+
     /// Returns whether to run a node, instead of only printing something or working on files.
     pub fn runs_node(&self) -> bool {
         self.offline.is_none() && !(self.check_config || self.print_config || self.print_default_config)

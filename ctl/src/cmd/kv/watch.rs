@@ -90,6 +90,11 @@ async fn follow(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
         if is_first && entries.is_empty() {
             watch.key.iter().chain(&watch.prefix).for_each(|key| note_if_not_normalized(key, context));
         }
+        if let Some(key) = watch.key.as_ref().filter(|key| is_first && (*key).as_ref().ends_with(b"/")) {
+            context
+                .output
+                .note(&format!("Note: this watches only the key {key}; for the keys under it, use --prefix {key}"));
+        }
         let changed = print_changes(&mut seen, &entries, is_first, context)?;
         if watch.once && changed && !is_first {
             return Ok(Exit::Done);
