@@ -6,6 +6,7 @@ pub(crate) mod silent_agents;
 
 use crate::client::path::Path;
 use crate::client::{ApiRequest, Client};
+use crate::output::count_with_noun;
 use hyper::StatusCode;
 use konsul_api::health;
 use konsul_api::problems::Problems;
@@ -15,6 +16,13 @@ use tokio::time::{sleep, timeout};
 /// The time limit for the restart of a host that has joined as an agent.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(15);
 const AGENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// `3 voters; the cluster tolerates 1 failure`.
+pub(crate) fn describe_tolerance(voters: u64, failure_tolerance: u64) -> String {
+    let failures =
+        if failure_tolerance == 0 { "no failure".to_owned() } else { count_with_noun(failure_tolerance, "failure") };
+    format!("{}; the cluster tolerates {failures}", count_with_noun(voters, "voter"))
+}
 
 /// Returns the health. Status 503 is a valid response here, not an error.
 pub(crate) async fn fetch_health(client: &Client, path: &str) -> anyhow::Result<health::Health> {

@@ -2,6 +2,7 @@
 
 use crate::{
     client::ApiRequest,
+    cluster::describe_tolerance,
     context::Context,
     exit::{Exit, ExitError, precondition_error},
     output::{ApiNameCell, count_with_noun},
@@ -33,7 +34,7 @@ const INCOMPLETE_MOVE_HINT: &str = "the move is incomplete; make sure that no ot
 /// A warning that was read.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ForceFlag {
-    /// Continue even if the cluster then survives fewer failures; a change that would stop the cluster is always refused
+    /// Continue even if the cluster will tolerate fewer failures; a change that would cost the quorum is always refused
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -255,8 +256,9 @@ fn describe(change: MembershipAction, response: &MembershipResponse) -> String {
     if let Some(pending) = pending {
         return format!("not yet: {pending}");
     }
-    let (before, voters) = (if *already { " (as before)" } else { "" }, count_with_noun(*voters, "voter"));
-    format!("{name} (node {id}) {}{before}; {voters}, of which {failure_tolerance} may fail", change.describe_result())
+    let before = if *already { " (as before)" } else { "" };
+    let tolerance = describe_tolerance(*voters, *failure_tolerance);
+    format!("{name} (node {id}) {}{before}; {tolerance}", change.describe_result())
 }
 
 #[cfg(test)]
@@ -311,14 +313,14 @@ mod tests {
             voters: 2,
             failure_tolerance: 0,
         };
-        let removed = "n3 (node 3) was removed from the cluster; 2 voters, of which 0 may fail";
+        let removed = "n3 (node 3) was removed from the cluster; 2 voters; the cluster tolerates no failure";
         assert_eq!(describe(MembershipAction::Remove, &response), removed);
         let agent = MembershipResponse { id: 0, name: "web7".to_owned(), ..response.clone() };
         assert_eq!(describe(MembershipAction::Remove, &agent), "web7 was removed from the cluster");
         let again = MembershipResponse { already: true, voters: 1, ..response.clone() };
         assert_eq!(
             describe(MembershipAction::Promote, &again),
-            "n3 (node 3) votes (as before); 1 voter, of which 0 may fail"
+            "n3 (node 3) votes (as before); 1 voter; the cluster tolerates no failure"
         );
         let later = MembershipResponse { done: false, pending: Some("n3 is 7 entries behind".to_owned()), ..response };
         assert_eq!(describe(MembershipAction::Promote, &later), "not yet: n3 is 7 entries behind");

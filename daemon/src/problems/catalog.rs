@@ -214,7 +214,7 @@ fn service_problem(service: &FailingService<'_>, total: u64) -> Option<Problem> 
     let severity = if is_down { Severity::Critical } else { Severity::Warning };
     let text = match is_down {
         true if standbys > 0 => format!("{name} has no active instance"),
-        true => format!("{name} has no instance that works"),
+        true => format!("{name} has no healthy instance"),
         false => format!("{count} of {total} instances of {name} do not work"),
     };
     Some(Problem {

@@ -44,7 +44,7 @@ pub(super) fn member_problems(
         let (reason, what, silence_ms) = match member.state {
             Some(MemberState::Down) => (ProblemReason::MemberDown, "does not answer", member.last_contact_ms),
             Some(MemberState::Unhealthy | MemberState::Alive) | None => {
-                let what = if awaits_state(status, member) { AWAITS_STATE_TEXT } else { "is not reliable" };
+                let what = if awaits_state(status, member) { AWAITS_STATE_TEXT } else { "is unhealthy" };
                 (ProblemReason::MemberUnhealthy, what, None)
             }
         };
@@ -76,7 +76,7 @@ pub(super) fn awaits_state(status: &ClusterStatus, member: &Member) -> bool {
 /// Replaces the claim that the cluster has no leader, because this member leads it.
 pub(super) fn blame_own_host(found: &mut [Problem], status: &ClusterStatus, leader: &str) {
     for problem in found.iter_mut().filter(|problem| problem.id == QUORUM_PROBLEM_ID) {
-        problem.text = format!("{} does not hear the leader {leader}: writes fail there", status.node.name);
+        problem.text = format!("{} has no contact with the leader {leader}: writes fail there", status.node.name);
         problem.explanation.cause = format!("check that {leader} can connect to its port for other nodes");
     }
 }
@@ -114,7 +114,7 @@ fn quorum_problem(status: &ClusterStatus, learners: &BTreeSet<u64>, missed: Opti
     }
     let reserve = match left {
         0 => found(Severity::Critical, "the next failure stops the cluster".to_owned()),
-        _ => found(Severity::Warning, format!("the cluster survives {left} more failures, fewer than intended")),
+        _ => found(Severity::Warning, format!("the cluster tolerates only {left} of the intended {intended} failures")),
     };
     let explained_by = Some(member_problem_id(&missed.name));
     reserve.map(|reserve| Problem { explanation: Explanation { explained_by, ..reserve.explanation }, ..reserve })
@@ -172,7 +172,7 @@ struct QueuedNotification {
 pub(super) fn undelivered_notifications(record: &[u8], now_ms: u64) -> Option<Problem> {
     let NotifierQueue { queue } = serde_json::from_slice(record).ok()?;
     let first = queue.first().filter(|first| now_ms.saturating_sub(first.time) > NOTIFICATION_AGE_MS_MAX)?;
-    let text = "the receiver of notifications does not accept them".to_owned();
+    let text = "the notification receiver does not accept messages".to_owned();
     let found = Problem::new("notifications".to_owned(), ProblemReason::NotificationsRefused, Severity::Warning, text);
     Some(Problem { count: to_u64(queue.len()), since: Some(first.time), ..found })
 }
@@ -259,8 +259,8 @@ pub(super) mod tests {
         assert_eq!(texts(&one), ["the member n3 does not answer", "the next failure stops the cluster"]);
         assert_eq!((one[0].since, one[1].severity), (Some(NOW_MS - 7_000), Severity::Critical));
         let of_five = found(&["alive", "alive", "alive", "alive", "unhealthy"], 1, true);
-        let fewer = "the cluster survives 1 more failures, fewer than intended";
-        assert_eq!(texts(&of_five), ["the member n5 is not reliable", fewer]);
+        let fewer = "the cluster tolerates only 1 of the intended 2 failures";
+        assert_eq!(texts(&of_five), ["the member n5 is unhealthy", fewer]);
         let alone = found(&["alive", "down", "down"], 0, false);
         assert_eq!(texts(&alone)[2], "n1 reaches no leader: writes fail there", "the others may have one");
         let most = found(&["alive", "alive", "down"], 0, false);

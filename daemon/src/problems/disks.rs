@@ -126,7 +126,7 @@ mod tests {
         let mut status = status(&["alive", "alive", "unhealthy"], 0, true);
         status.node.commit_index = 1_000;
         status.members[2].voter = false;
-        for (lag, expected) in [(1_000, "has not received the state yet"), (300, "is not reliable")] {
+        for (lag, expected) in [(1_000, "has not received the state yet"), (300, "is unhealthy")] {
             status.members[2].lag = Some(lag);
             let found = member_problems(&status, &BTreeSet::new(), &BTreeSet::new(), 0);
             assert_eq!(found[0].text, format!("the member n3 {expected}"));

@@ -208,7 +208,7 @@ fn hidden_scopes(guard: &AclGuard) -> Vec<HiddenByAcl> {
 fn unavailable_information(status: &ClusterStatus) -> Vec<String> {
     let why = match (&status.leader, status.healthy) {
         (None, _) => "without a leader, changes of services and hosts are not recorded",
-        (Some(_), None) => "the leader has not reported yet which members work",
+        (Some(_), None) => "the leader has not yet reported which members are healthy",
         (Some(_), Some(_)) => return Vec::new(),
     };
     vec![why.to_owned()]

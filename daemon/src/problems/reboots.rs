@@ -112,7 +112,7 @@ mod tests {
         assert_eq!(causes_at(0, &["a"]), ["a is rebooting, which interrupts 1 service"]);
         assert_eq!(
             causes_at(0, &["a", "b"]),
-            ["b is silent", "web has no instance that works", "a is rebooting, which interrupts 1 service"]
+            ["b is silent", "web has no healthy instance", "a is rebooting, which interrupts 1 service"]
         );
         assert_eq!(causes_at(DUE_MS, &["a"]), ["a has not returned from its reboot, so no other host reboots"]);
     }

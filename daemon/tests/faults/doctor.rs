@@ -213,7 +213,9 @@ fn the_doctor_finds_the_problems_of_a_running_cluster() {
     let ask = || Report::of(&doctor(&server, &config).output().unwrap());
     let well = ask();
     assert_eq!(well.code, Some(0), "{:#?}", well.findings);
-    for (check, found) in [("quorum", "3 voters, of which 1 may fail"), ("versions", "n1, n2, n3"), ("clocks", "")] {
+    for (check, found) in
+        [("quorum", "3 voters; the cluster tolerates 1 failure"), ("versions", "n1, n2, n3"), ("clocks", "")]
+    {
         well.assert_finding(check, "ok", found);
     }
     // The node has not applied this address yet.

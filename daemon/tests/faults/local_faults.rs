@@ -132,7 +132,7 @@ fn a_follower_that_accepts_no_connections_does_not_claim_that_the_cluster_has_no
     let cluster = Cluster::with(Options { nodes: 3, net: true, ..Options::default() });
     let (leader, at) = (&cluster.nodes[cluster.leader()], cluster.followers()[0]);
     cluster.net().add_host_rule(at + 1, "filter hook input", "tcp dport 8300 drop");
-    let expected = format!("{} does not hear the leader {}", cluster.nodes[at].name, leader.name);
+    let expected = format!("{} has no contact with the leader {}", cluster.nodes[at].name, leader.name);
     wait_until(&expected, || {
         let reply = cluster.nodes[at].get("/v1/cluster/problems?stale").map_err(|error| error.to_string())?;
         ensure(reply.status == 200 && reply.json::<Problems>().headline.starts_with(&expected), reply.to_string())

@@ -486,7 +486,7 @@ fn membership(ctl: &Ctl, cluster: &Cluster) {
     let demoted = ctl.json(leader.http, &format!("cluster demote {} --force", first.name));
     assert_eq!((&demoted["voters"], &demoted["failure_tolerance"]), (&2.into(), &0.into()));
     let words = ctl.run_ok(second.http, &format!("cluster promote {}", first.name));
-    assert!(words.contains("votes") && words.contains("3 voters, of which 1 may fail"), "{words}");
+    assert!(words.contains("votes") && words.contains("3 voters; the cluster tolerates 1 failure"), "{words}");
     assert!(ctl.run_failing(leader.http, "cluster remove n9").contains("no member"));
     assert!(ctl.run_failing(second.http, "cluster leave").contains("--force"));
     let words = ctl.run_ok(leader.http, &format!("cluster remove {} --force", first.name));

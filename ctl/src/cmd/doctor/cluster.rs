@@ -7,12 +7,13 @@ use super::{
 };
 use crate::{
     client::{ApiRequest, Client, ClientError, server},
-    cluster::leaderless,
+    cluster::{self, leaderless},
     context::Context,
     host::program,
 };
 use konsul_api::{
     cluster::{ClusterStatus, Role},
+    number::to_u64,
     upgrade::{UpgradeMember, UpgradeStatus},
 };
 use std::{
@@ -70,11 +71,7 @@ pub(super) async fn check(settings: &DaemonSettings, is_agent: bool, context: &C
     };
     let status = &reported.status;
     if status.members.is_empty() {
-        let waits = status.node.waiting.clone().unwrap_or_else(|| "this node is not in a cluster yet".to_owned());
-        let sudo = server::sudo_prefix();
-        let remedy =
-            format!("{sudo}konsulctl cluster init on the first node, {sudo}konsulctl cluster join - on the others");
-        findings.push(warning("cluster", waits, remedy));
+        findings.push(diagnose_no_cluster(status.node.waiting.as_deref()));
         return only(findings);
     }
     findings.push(check_quorum(status));
@@ -90,6 +87,19 @@ pub(super) async fn check(settings: &DaemonSettings, is_agent: bool, context: &C
     // A node that has always been alone in its cluster has no address for others.
     let addresses = status.members.iter().map(|member| member.rpc.clone()).filter(|rpc| !rpc.is_empty());
     ClusterFindings { findings, peer_addresses: addresses.collect(), is_leaderless: !status.has_quorum }
+}
+
+/// `activity`: what the node says that it does meanwhile.
+fn diagnose_no_cluster(activity: Option<&str>) -> Finding {
+    let sudo = server::sudo_prefix();
+    // A node that is already joining refuses `cluster init`.
+    let remedy = if activity.is_none_or(|text| text.contains("konsulctl cluster init")) {
+        format!("{sudo}konsulctl cluster init on the first node, {sudo}konsulctl cluster join - on the others")
+    } else {
+        "fix the cause, if one is named; the node retries by itself. To follow it: sudo journalctl --unit konsul --follow"
+            .to_owned()
+    };
+    warning("cluster", activity.unwrap_or("this node is not in a cluster yet"), remedy)
 }
 
 /// Reports whether a learner could continue the cluster if all voters were lost. Returns `None` for other nodes.
@@ -236,7 +246,7 @@ fn check_quorum(status: &ClusterStatus) -> Finding {
             "run this again in a moment",
         );
     }
-    let found = format!("{voters} voters, of which {} may fail", status.failure_tolerance);
+    let found = cluster::describe_tolerance(to_u64(voters), status.failure_tolerance.into());
     match (voters, status.failure_tolerance) {
         (1, _) => {
             warning(CHECK_NAME, "one voter: if it fails, the cluster stops", add_nodes_hint(status, "add two nodes", 2))
@@ -246,7 +256,7 @@ fn check_quorum(status: &ClusterStatus) -> Finding {
         }
         (_, 0) => problem(
             CHECK_NAME,
-            format!("{found}: the next failure stops the cluster{}", unhealthy_members(status)),
+            format!("{voters} voters, but the next failure stops the cluster{}", unhealthy_members(status)),
             see,
         ),
         (_, _) if status.healthy == Some(false) => {

@@ -57,21 +57,26 @@ pub(super) fn headline(response: Option<&Problems>, findings: &[Finding]) -> Str
         return response.headline.clone();
     }
     let first_line = |finding: &Finding| finding.found.lines().next().unwrap_or_default().to_owned();
-    let is_unanswered = |finding: &&Finding| match finding.verdict {
-        FindingLevel::Ok => false,
-        // A cluster with few voters still answers.
-        FindingLevel::Warning => finding.check == "cluster",
-        FindingLevel::Problem | FindingLevel::Unknown => ["cluster", "quorum"].contains(&finding.check),
-    };
-    let unanswered = findings.iter().find(is_unanswered);
-    if let Some(unanswered) = unanswered {
-        return format!("It is unknown what fails: {}", first_line(unanswered));
+    if let Some((state, finding)) = findings.iter().find_map(|finding| Some((unavailability(finding)?, finding))) {
+        return format!("{state}: {}", first_line(finding));
     }
     let worst = findings.iter().find(|finding| finding.verdict == FindingLevel::Problem);
     match (worst, response) {
         (Some(worst), _) => format!("This host has a problem with its {}: {}", worst.check, first_line(worst)),
         (None, Some(response)) => response.headline.clone(),
-        (None, None) => "It is unknown what fails: the server does not report it".to_owned(),
+        (None, None) => "The cluster could not be checked: the server does not report its problems".to_owned(),
+    }
+}
+
+/// Returns the start of the headline if this finding means that the cluster is, or may be, unavailable from this host.
+fn unavailability(finding: &Finding) -> Option<&'static str> {
+    match (finding.check, finding.verdict) {
+        ("cluster", FindingLevel::Problem) => Some("Konsul is down on this host"),
+        ("cluster", FindingLevel::Warning) => Some("This node does not serve a cluster yet"),
+        // A warning about the quorum is not listed, because a cluster with few voters still serves.
+        ("quorum", FindingLevel::Problem) => Some("The quorum is lost or at risk"),
+        ("cluster" | "quorum", FindingLevel::Unknown) => Some("The cluster could not be checked"),
+        _ => None,
     }
 }
 
@@ -125,7 +130,9 @@ mod tests {
             "This host has a problem with its free space: the disk is full"
         );
         let silent = unknown("cluster", "n1 did not answer", "start it");
-        assert_eq!(headline(None, &[full, silent]), "It is unknown what fails: n1 did not answer");
+        assert_eq!(headline(None, &[full, silent]), "The cluster could not be checked: n1 did not answer");
+        let stopped = super::super::finding::problem("cluster", "its version is too old", "upgrade it");
+        assert_eq!(headline(None, &[stopped]), "Konsul is down on this host: its version is too old");
         let alone = warning("quorum", "one voter", "add nodes");
         assert!(!headline(None, &[alone]).contains("one voter"));
     }

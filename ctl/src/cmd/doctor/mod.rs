@@ -28,7 +28,7 @@ use std::path::PathBuf;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Exit code 0 if no problem was found, 1 if there is one, 10 if the cluster has no leader. With \
-                  --strict, warnings are problems, too.\n\n\
+                  --strict, warnings count as problems.\n\n\
                   Examples:\n  konsulctl doctor\n  konsulctl doctor --json --strict\n  \
                   konsulctl doctor --config ./konsul.toml"
 )]
