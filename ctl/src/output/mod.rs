@@ -246,6 +246,11 @@ pub(crate) fn show_all_columns() {
     let _ = TABLE_LAYOUT.set(TableLayout::of_stdout(true));
 }
 
+/// Returns whether tables have to fit into a terminal.
+pub(crate) fn is_width_limited() -> bool {
+    TableLayout::current().width.is_some()
+}
+
 /// A text in a table or beside the name of a field. Clients choose many of these texts, so they are escaped when they are printed.
 #[derive(Debug, Clone)]
 pub(crate) struct Cell {

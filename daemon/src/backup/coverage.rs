@@ -23,6 +23,8 @@ enum Treatment {
     Settings,
     /// They follow from other tables, or are the bookkeeping of one log.
     Derived,
+    /// The cluster keeps its own, as every summary says.
+    Kept,
     /// The cluster does not get them. The summary has these words.
     LeftBehind(&'static str),
 }
@@ -53,10 +55,7 @@ fn treatment(table: Table) -> Treatment {
         | Table::ACL_POLICIES_BY_NAME
         | Table::ACL_ROLES_BY_NAME
         | Table::KV_HISTORY => Treatment::Derived,
-        Table::MEMBERS => Treatment::LeftBehind("the servers with their certificates and their reports of backups"),
-        Table::AGENTS => Treatment::LeftBehind("the list of agents"),
-        Table::JOIN_TOKENS => Treatment::LeftBehind("join tokens"),
-        Table::AUDIT => Treatment::LeftBehind("the audit"),
+        Table::MEMBERS | Table::AGENTS | Table::JOIN_TOKENS | Table::AUDIT => Treatment::Kept,
         Table::SESSIONS => Treatment::LeftBehind("sessions and their locks"),
         Table::LOCK_DELAYS => Treatment::LeftBehind("lock delays"),
         Table::EVENTS => Treatment::LeftBehind("events"),

@@ -42,7 +42,7 @@ pub(crate) struct BackupArgs {
     /// Keep all archives
     #[arg(long, conflicts_with_all = ["keep_last", "keep_daily", "keep_weekly", "keep_monthly"])]
     keep_all: bool,
-    /// The free space that a directory needs before anything is saved
+    /// Minimum free space in a destination directory
     #[arg(long, value_name = "MIB", default_value_t = 64, hide = true)]
     room: u64,
     /// Continue in a destination that lacks the earlier backups, because it was replaced or emptied on purpose

@@ -29,7 +29,7 @@ pub(crate) struct FollowArgs {
     /// Interval at which the log is written, at most 1m. If all hosts are lost, newer writes are lost
     #[arg(long, value_name = "DURATION", default_value = "6s", value_parser = duration::parse)]
     every: Duration,
-    /// Write the current log, and end
+    /// Write the current log, and exit
     #[arg(long)]
     once: bool,
     #[command(flatten)]

@@ -41,10 +41,10 @@ struct PastStateArgs {
     destination: BackupLocation,
     #[command(flatten)]
     at: TimeOrIndexArgs,
-    /// Id of the cluster, if the destination contains archives of several [default: the cluster of the answering node]
+    /// Id of the cluster, if the destination contains archives of several [default: this node's cluster]
     #[arg(long, value_name = "ID")]
     of_cluster: Option<String>,
-    /// The epoch to follow, if the cluster has continued separately on two sides
+    /// The recovery epoch to use, if the history has forked after a split brain
     #[arg(long, value_name = "EPOCH")]
     of_epoch: Option<u32>,
     #[command(flatten)]

@@ -31,12 +31,12 @@ use crate::{
 };
 use konsul_api::archive::BackupOperation;
 use options::DecryptionKeyArgs;
-use show::describe_archive;
+use show::describe_archive_with_hashes;
 
 /// `konsulctl snapshot …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Write one archive of the state to a file of your choice
+    /// Save a backup to a file of your choice
     #[command(
         after_help = "The file appears when it is complete, verified by its checksum and on disk; with --verify, after \
                       a test restore.\n\n\
@@ -61,7 +61,7 @@ pub(crate) enum SnapshotCommand {
                             met: nothing was done, 4 the archive cannot be restored: it was deleted, or the error \
                             names it, 7 saved, but the destination lacks the earlier backups, 10 no leader")]
     Backup(backup::BackupArgs),
-    /// Replace all keys by those of a backup, after saving the current state
+    /// Back up the current state, then replace all keys with those of a backup
     #[command(
         hide = true,
         after_help = "The servers verify the archive before the first change, replace every key at once on all nodes, \
@@ -76,7 +76,7 @@ pub(crate) enum SnapshotCommand {
                       but a node does not answer or has another state, 10 no leader"
     )]
     Rollback(rollback::RollbackArgs),
-    /// Replace all keys from an archive or a point in time, without saving the current state
+    /// Restore all keys from a backup or to a point in time, without saving the current state
     #[command(
         after_help = "The archive is verified by a test restore before the first change. Then every key is replaced at \
                       once, on all nodes. Missing services are registered again. Members, certificates, join tokens, the \
@@ -97,7 +97,7 @@ pub(crate) enum SnapshotCommand {
                       damaged, 5 made by a newer version, 10 no leader"
     )]
     Restore(RestoreArgs),
-    /// Copy the log to the backups continuously, so that the loss of all hosts costs only the last seconds
+    /// Archive the log continuously, for point-in-time recovery
     #[command(
         hide = true,
         after_help = "konsul-archive.service runs this command on every node, and only one copies the log, usually the leader. \
@@ -135,7 +135,7 @@ pub(crate) enum SnapshotCommand {
         #[command(flatten)]
         konsuld: KonsuldArgs,
     },
-    /// Test a saved file by restoring it into a temporary state, and compare the digest
+    /// Verify a backup with a test restore
     #[command(
         after_help = "To test the whole backup destination now, run `sudo systemctl restart konsul-verify` on each server.\n\n\
                             Examples:\n  konsulctl snapshot verify backup.kbs\n  \
@@ -143,12 +143,12 @@ pub(crate) enum SnapshotCommand {
                             Exit codes: 0 good, 1 failed, 3 konsuld is missing, 4 damaged, 5 made by a newer version"
     )]
     Verify(verify::VerifyArgs),
-    /// Show the backup destination, the last backup and test, the period that can be restored, and what has failed
+    /// Show the backup destination, the last backup and restore test, the point-in-time recovery range, and failed jobs
     Status,
-    /// Report that a job for backups has failed on this host, or end that problem
+    /// Report or clear the failure of a backup job on this host
     #[command(
         hide = true,
-        after_help = "A job that has failed is a problem until it succeeds.\n\n\
+        after_help = "`konsulctl status` reports a failed job until it succeeds.\n\n\
                             Examples:\n  sudo konsulctl snapshot report log --resolved   # after konsul-archive was switched off"
     )]
     Report(report::ReportArgs),
@@ -212,7 +212,7 @@ fn inspect(archive: &ArchiveFile, konsuld: &KonsuldRunner, context: &Context) ->
         ArchiveFormat::Consul => show::print_consul_archive(&consul::verify(archive)?, context),
         ArchiveFormat::Konsul => {
             let facts = konsuld.inspect(archive)?;
-            context.output.print_result(&facts, || describe_archive(&facts))
+            context.output.print_result(&facts, || describe_archive_with_hashes(&facts))
         }
     }
 }

@@ -28,7 +28,7 @@ pub(crate) struct PruneArgs {
     destination: BackupLocation,
     #[command(flatten)]
     keep: RetentionArgs,
-    /// Id of the cluster, if the destination contains archives of several [default: the cluster of the answering node]
+    /// Id of the cluster, if the destination contains archives of several [default: this node's cluster]
     #[arg(long, value_name = "ID", conflicts_with = "scheduled")]
     of_cluster: Option<String>,
     /// Remove all archives and the whole log of a former cluster

@@ -26,7 +26,7 @@ pub(crate) struct ReportArgs {
     /// The job: the daily backup (saved), the weekly test (verified), the archived log, or the settings
     #[arg(value_parser = PossibleValuesParser::new(BackupOperation::ALL.map(BackupOperation::as_str)).try_map(parse_kind))]
     pub(crate) job: BackupOperation,
-    /// End the problem of this job on this host, for example because the job was switched off
+    /// Clear the failure of this job on this host, for example after you disabled it
     #[arg(long, required_unless_present = "service_result", conflicts_with = "service_result")]
     resolved: bool,
     /// For the end of a unit: report a failure unless this is "success", or the job has reported one itself
@@ -107,7 +107,7 @@ fn describe(status: &BackupStatus) -> String {
             "unknown while a job fails".to_owned()
         }
         Some(period) => format!("{}, as last tested", describe_period(period)),
-        None => "unknown until the weekly test has read the destination back".to_owned(),
+        None => "not checked yet; the weekly restore test finds the point-in-time recovery range".to_owned(),
     };
     rows.push(("Restorable", restorable));
     for BackupFailure { kind, node, since, cause } in &status.failures {

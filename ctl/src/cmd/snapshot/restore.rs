@@ -22,8 +22,10 @@ use crate::{
     context::Context,
     exit::{Exit, usage_error},
     format::shell,
+    output::count_with_noun,
     terminal::prompt,
 };
+use chrono::DateTime;
 use konsul_api::archive::{AclRestoreResponse, OfflineRestoreResponse};
 use std::path::{Path, PathBuf};
 
@@ -116,16 +118,24 @@ pub(crate) async fn run(restore: RestoreArgs, context: &Context) -> anyhow::Resu
         return Box::pin(restore_acl(readable, &only, safety, context)).await;
     }
     if safety.dry_run || !safety.yes {
-        let Some(what) = verify_and_preview(readable, safety, context).await? else { return Ok(Exit::Done) };
-        let prompt = format!("Replace all keys in the cluster at {} by {what}?", context.client.servers()[0]);
-        confirm(&prompt, "restoring replaces all keys in the cluster; use --yes to confirm it", context)?;
+        let Some(question) = verify_and_preview(readable, safety, context).await? else { return Ok(Exit::Done) };
+        confirm(&question, "restoring replaces all keys in the cluster; use --yes to confirm it", context)?;
     }
     let restored = replace_state(readable, safety, context).await?;
-    context.output.print_result(&restored, || restored.describe(readable.name()))
+    // Without --yes, the summary has preceded the question.
+    let describe = if safety.yes { RestoredArchive::describe } else { RestoredArchive::describe_outcome };
+    context.output.print_result(&restored, || describe(&restored, readable.name()))
 }
 
 impl RestoredArchive {
     pub(super) fn describe(&self, name: &str) -> String {
+        match self {
+            Self::Konsul(done) => format!("{}\n{}", self.describe_outcome(name), summary::describe(done)),
+            Self::Consul(_) => self.describe_outcome(name),
+        }
+    }
+
+    fn describe_outcome(&self, name: &str) -> String {
         match self {
             Self::Konsul(done) => {
                 let services = match done.services {
@@ -139,10 +149,8 @@ impl RestoredArchive {
                     tenants => format!("; {tenants} tenants that were missing issue tokens again"),
                 };
                 let left_out = omitted_keys_note(done.keys_left_out);
-                let summary = summary::describe(done);
                 format!(
-                    "restored {name} of index {}: {} keys in place of {}, at index {}{left_out}{services}{tenants}\n\
-                     {summary}",
+                    "restored {name} of index {}: {} keys in place of {}, at index {}{left_out}{services}{tenants}",
                     done.archive.index, done.keys, done.keys_before, done.index
                 )
             }
@@ -187,13 +195,14 @@ fn restore_empty_host(
     })
 }
 
-/// Verifies an archive, and returns a description of it for the confirmation. A dry run prints it, and returns `None`. The server verifies
+/// Verifies an archive, and returns the question for the confirmation. A dry run describes it, and returns `None`. The server verifies
 /// the archive again before the change, because the file may change in the meantime.
 pub(super) async fn verify_and_preview(
     readable: &ArchiveFile,
     how: RestoreOptions,
     context: &Context,
 ) -> anyhow::Result<Option<String>> {
+    let server = &context.client.servers()[0];
     if readable.format()? == ArchiveFormat::Consul {
         if how.dry_run {
             let name = readable.name();
@@ -201,15 +210,22 @@ pub(super) async fn verify_and_preview(
                 "{name} is in Consul's format, and --dry-run supports only Konsul's archives"
             )));
         }
-        return Ok(Some(format!("the state of index {}", consul::verify(readable)?.index)));
+        let index = consul::verify(readable)?.index;
+        return Ok(Some(format!(
+            "Restore the backup of index {index}? It replaces all keys of the cluster at {server}."
+        )));
     }
     let would = Box::pin(send_full_archive(readable, RestoreOptions { dry_run: true, ..how }, context)).await?;
     if !how.dry_run {
         if !how.yes {
             context.output.note(&summary::describe(&would));
         }
-        let keys = would.keys;
-        return Ok(Some(format!("the {keys} keys of {} (now {})", would.archive.created, would.keys_before)));
+        return Ok(Some(format!(
+            "Restore the backup from {} ({})? It replaces the {} at {server} and releases all locks.",
+            in_minutes(&would.archive.created),
+            count_with_noun(would.keys, "key"),
+            count_with_noun(would.keys_before, "current key")
+        )));
     }
     context.output.print_result(&would, || {
         let left_out = omitted_keys_note(would.keys_left_out);
@@ -224,6 +240,12 @@ pub(super) async fn verify_and_preview(
         )
     })?;
     Ok(None)
+}
+
+/// Shortens `2026-12-30T23:15:19.215Z` to `2026-12-30 23:15 UTC`.
+fn in_minutes(time: &str) -> String {
+    DateTime::parse_from_rfc3339(time)
+        .map_or_else(|_| time.to_owned(), |time| time.to_utc().format("%Y-%m-%d %H:%M UTC").to_string())
 }
 
 /// Restores these policies, roles and tokens.

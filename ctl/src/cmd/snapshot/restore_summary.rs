@@ -1,5 +1,5 @@
-//! Describes what a restore does: how old its state is, what it replaces, and what it keeps. The dry run, the prompt and the result use the
-//! same lines.
+//! Describes what a restore does: how old its state is, what it replaces, and what it keeps. The dry run, the prompt and the result of an
+//! unprompted restore use the same lines.
 
 use crate::{format::duration::now_ms, output};
 use konsul_api::archive::{AclDifference, ArchiveInfo, RestoreResponse};
@@ -13,7 +13,9 @@ pub(super) fn describe(response: &RestoreResponse) -> String {
         describe_newest_write(&response.archive),
         "Replaced: all keys. Later writes are lost, and sessions that hold a lock end".to_owned(),
         "Added if missing: services, checks, prepared queries and tenants".to_owned(),
-        format!("Kept as they are now: {acl}existing registrations, members, certificates, join tokens and the audit"),
+        format!(
+            "Kept as they are now: {acl}existing registrations, servers, agents, certificates, join tokens and the audit log"
+        ),
     ];
     for (label, parts) in [
         ("Settings from the archive", &response.coverage.settings_restored),

@@ -30,10 +30,10 @@ pub(crate) struct SaveArgs {
     /// For a timer on every node: save only if the answering node leads, or acts for a leader with other settings
     #[arg(long, hide = true)]
     scheduled: bool,
-    /// Use the state of the answering node, which may be outdated
+    /// Save this node's local state, which may be stale but works without a leader
     #[arg(long)]
     stale: bool,
-    /// Test it by restoring it before it is encrypted and gets its name
+    /// Run a test restore before the archive is encrypted and saved
     #[arg(long)]
     verify: bool,
     /// Fail if the report to the cluster fails, and also report failures. Without this option, a backup is reported if possible. Metrics

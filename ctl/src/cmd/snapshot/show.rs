@@ -15,27 +15,38 @@ use crate::{
     output::{self, Cell},
 };
 use indicatif::HumanBytes;
-use konsul_api::{archive::ArchiveInfo, time::rfc3339};
+use konsul_api::{archive::ArchiveInfo, text::escape_single_line, time::rfc3339};
 use serde_json::json;
+use std::collections::BTreeMap;
 
 /// Formats the properties of an archive for users.
 pub(super) fn describe_archive(facts: &ArchiveInfo) -> String {
+    output::format_fields(&archive_fields(facts))
+}
+
+/// Also shows the hashes, which only help to compare archives.
+pub(super) fn describe_archive_with_hashes(facts: &ArchiveInfo) -> String {
+    let mut fields = vec![("Archive", facts.id.clone())];
+    fields.extend(archive_fields(facts));
+    fields.push(("Digest", facts.digest.clone()));
+    output::format_fields(&fields)
+}
+
+fn archive_fields(facts: &ArchiveInfo) -> Vec<(&'static str, String)> {
     let members = facts
         .members
         .iter()
         .map(|member| if member.voter { member.name.clone() } else { format!("{} (learner)", member.name) });
-    output::format_fields(&[
-        ("Archive", facts.id.clone()),
+    vec![
         ("Cluster", format!("{}, epoch {}", facts.cluster_id, facts.epoch)),
         ("Datacenter", facts.maker.datacenter.clone().unwrap_or_else(|| "not recorded".to_owned())),
         ("Index", format!("{}, term {}", facts.index, facts.term)),
         ("Created", format!("{} by {} ({})", facts.created, facts.maker.made_by, facts.maker.version)),
-        ("Last write", if facts.until.is_empty() { "of an unknown time".to_owned() } else { facts.until.clone() }),
+        ("Last write", if facts.until.is_empty() { "unknown".to_owned() } else { facts.until.clone() }),
         ("Members", members.collect::<Vec<_>>().join(", ")),
         ("Keys", facts.keys.to_string()),
-        ("Digest", facts.digest.clone()),
         ("File", format!("{} bytes, {} unpacked", facts.bytes, facts.plain_bytes)),
-    ])
+    ]
 }
 
 pub(crate) fn print_consul_archive(archive: &VerifiedArchive, context: &Context) -> anyhow::Result<Exit> {
@@ -72,11 +83,29 @@ pub(super) fn cluster_table(archives: &[StoredArchive], segments: &[StoredSegmen
     output::table(&["Cluster", "Size", "Newest file"], cluster_ids(archives).iter().map(row))
 }
 
+/// Lists archives. A whole path is too long for a row on most terminals, so each directory is a heading there.
+fn archive_table(archives: &[StoredArchive]) -> String {
+    const COLUMNS: [&str; 5] = ["Created", "Index", "Epoch", "Bytes", "File"];
+    if archives.is_empty() || !output::is_width_limited() {
+        return output::table(&COLUMNS, archives.iter().map(archive_row));
+    }
+    let mut by_directory: BTreeMap<&str, Vec<Vec<Cell>>> = BTreeMap::new();
+    for archive in archives {
+        let (directory, name) = archive.file.rsplit_once('/').unwrap_or((".", &archive.file));
+        let row = output::row(&[&archive.created, &archive.index, &archive.epoch, &archive.bytes, &name]);
+        by_directory.entry(directory).or_default().push(row);
+    }
+    let section = |(directory, rows): (&str, Vec<Vec<Cell>>)| {
+        // The path contains the epoch, the index and the time, too.
+        let table = output::table_with_optional_columns(&COLUMNS, &["Epoch", "Index", "Bytes", "Created"], rows);
+        format!("{}/\n{table}", escape_single_line(directory.as_bytes()))
+    };
+    by_directory.into_iter().map(section).collect::<Vec<_>>().join("\n\n")
+}
+
 pub(super) async fn list(destination: &BackupLocation, context: &Context) -> anyhow::Result<Exit> {
     let (archives, segments) = listing::archives_and_segments(destination, context.output).await?;
-    let exit = context.output.print_result(&archives, || {
-        output::table(&["Created", "Index", "Epoch", "Bytes", "File"], archives.iter().map(archive_row))
-    })?;
+    let exit = context.output.print_result(&archives, || archive_table(&archives))?;
     // On standard error, because scripts read the table above.
     if cluster_ids(&archives).len() > 1 {
         context.output.note(&format!(
