@@ -26,16 +26,15 @@ Examples:
 
 Environment:
   KONSUL_HTTP_ADDR, CONSUL_HTTP_ADDR   servers to use without --server, separated by commas
-  KONSUL_CACERT, CONSUL_CACERT         PEM file with the CA certificates for https:// servers [default: those of this host]
+  KONSUL_CACERT, CONSUL_CACERT         PEM file with the CA certificates for https:// servers [default: the system trust store]
   KONSUL_HTTP_TOKEN, CONSUL_HTTP_TOKEN   access token; KONSUL_HTTP_TOKEN_FILE names a file with it
   KONSUL_CLIENT_CERT, KONSUL_CLIENT_KEY   client certificate and key; also with the prefix CONSUL_
 
 Exit codes:
-  0 done, 1 failed, 2 wrong usage, 10 the cluster has no leader; of backups also 3 a precondition does not hold \
-(nothing was changed), 4 damaged, 5 made by a newer version; of upgrades and recoveries also 6 rolled back, 7 done in \
-part";
+  0 success, 1 failure, 2 usage error, 10 the cluster has no leader. Backups, upgrades and recoveries also use 3 \
+  precondition not met (nothing was changed), 4 damaged data, 5 written by a newer version, 6 rolled back, 7 partly done";
 
-/// Command line of Konsul, which stores configuration, finds services and holds locks.
+/// Manage Konsul: shared configuration, service discovery and locks for Linux servers.
 #[derive(Debug, Parser)]
 #[command(name = "konsulctl", bin_name = "konsulctl", version, after_help = EXAMPLES_HELP, arg_required_else_help = true, max_term_width = 120)]
 pub(crate) struct Args {

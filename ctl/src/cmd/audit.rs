@@ -18,15 +18,16 @@ const PAGE_ROWS: u32 = 1_000;
 
 /// `konsulctl audit`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "The cluster keeps the newest 10,000 rows. The log of each node contains the events of this \
-                        node for longer.\n\n\
+#[command(
+    after_help = "The cluster keeps the newest 10,000 entries. For older events, see the journal of each node.\n\n\
                         Examples:\n  konsulctl audit\n  konsulctl audit --limit 1000 --json\n  \
-                        konsulctl audit --follow")]
+                        konsulctl audit --follow"
+)]
 pub(crate) struct AuditArgs {
-    /// Maximum number of rows, beginning with the newest
+    /// Show at most this many of the newest entries
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
-    /// Continue with each new row until Ctrl-C; with --json one object per line
+    /// Keep printing new entries until Ctrl-C; with --json one object per line
     #[arg(long, short)]
     follow: bool,
 }

@@ -40,10 +40,10 @@ pub(crate) struct SetConfigurationArgs {
     /// Whether dead servers lose their votes, and are removed after 72 hours
     #[arg(long, value_name = "BOOL")]
     cleanup_dead_servers: Option<bool>,
-    /// A server without contact to the leader for longer than this is not healthy
+    /// How long a server may be out of contact with the leader before it is unhealthy
     #[arg(long, value_name = "DURATION", value_parser = duration::validate_go_syntax)]
     last_contact_threshold: Option<String>,
-    /// A server that lacks more log entries than this is not healthy
+    /// How many log entries a server may lag behind before it is unhealthy
     #[arg(long, value_name = "N")]
     max_trailing_logs: Option<u64>,
     /// Minimum number of voters after dead servers are removed; 0: three, or a majority of the configured ones
@@ -52,7 +52,7 @@ pub(crate) struct SetConfigurationArgs {
     /// How long a new server must be healthy before it votes
     #[arg(long, value_name = "DURATION", value_parser = duration::validate_go_syntax)]
     server_stabilization_time: Option<String>,
-    /// A server without contact to the leader for this time is dead: it loses its vote until it returns
+    /// How long a server may be out of contact before it counts as dead and loses its vote until it returns
     #[arg(long, value_name = "DURATION", value_parser = duration::validate_go_syntax)]
     dead_server_threshold: Option<String>,
 }

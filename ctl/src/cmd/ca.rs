@@ -21,7 +21,7 @@ const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
 /// `konsulctl ca …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum CaCommand {
-    /// Show the certificate authority (CA) that signs the nodes' certificates, and the members that its replacement waits for
+    /// Show the certificate authority (CA) that signs node certificates, and the progress of a rotation
     #[command(after_help = "Examples:\n  konsulctl ca status\n  konsulctl ca status --json")]
     Status,
     /// Print the CA certificates as PEM, for clients that connect by https://
@@ -30,10 +30,10 @@ pub(crate) enum CaCommand {
                             KONSUL_CACERT=konsul-ca.pem konsulctl --server https://n1:8501 kv get app/color\n  \
                             curl --cacert konsul-ca.pem https://n1:8501/v1/status/leader")]
     Export,
-    /// Start to replace the CA; this is complete when every member uses a certificate from the new one
+    /// Start a CA rotation, which completes when every member has a certificate from the new CA
     #[command(
-        after_help = "Both CAs are trusted until then. Do it some years before the CA expires, and with --compromised \
-    after a server was stolen; runbooks/stolen-host.md has the other steps.\n\nExamples:\n  konsulctl ca rotate\n  \
+        after_help = "Both CAs are trusted until then. Rotate the CA well before it expires. If a server was stolen, \
+                      use --compromised and follow runbooks/stolen-host.md.\n\nExamples:\n  konsulctl ca rotate\n  \
     konsulctl ca status\n  sudo konsulctl ca rotate --compromised"
     )]
     Rotate {

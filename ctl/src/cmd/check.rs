@@ -41,7 +41,7 @@ pub(crate) struct CheckArgs {
     /// Also write one key below smoke/, read it back from each server, and delete it
     #[arg(long)]
     write: bool,
-    /// Print the checks, and run none
+    /// List the checks without running them
     #[arg(long)]
     dry_run: bool,
 }

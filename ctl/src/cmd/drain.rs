@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// `konsulctl drain`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "This is for ExecStop= of a unit whose service has a `unit` check. That check turns critical when the \
+    after_help = "Use this as ExecStop= in a unit whose service has a `unit` check. That check turns critical when the \
     stop begins, and systemd ends the application only after this command. If the application has ended by itself, the command returns \
     at once.\n\n\
     To take a service or a host out of DNS by hand, use `konsulctl maintenance on`.\n\n\

@@ -53,10 +53,10 @@ pub(crate) enum Command {
     Batch(txn::BatchArgs),
     /// List services, or the instances of one
     Services(discovery::services::ServicesArgs),
-    /// Start or end the maintenance of a host or a service
+    /// Put a host or a service into maintenance mode, or take it out
     #[command(subcommand)]
     Maintenance(discovery::registration::MaintenanceCommand),
-    /// List the hosts of the catalog, or show one
+    /// List the hosts in the catalog, or show one
     Nodes(discovery::nodes::NodesArgs),
     /// List health checks
     Checks(discovery::checks::ChecksArgs),
@@ -64,7 +64,7 @@ pub(crate) enum Command {
     Events(discovery::events::EventsArgs),
     /// Run a command whenever something changes
     Watch(watch::WatchArgs),
-    /// Run a command while it holds a lock
+    /// Run a command while holding a lock
     Lock(lock::LockArgs),
     /// Inspect and end sessions, which hold locks
     #[command(subcommand)]
@@ -84,40 +84,41 @@ pub(crate) enum Command {
     /// Manage the applications that get a tenant's signed tokens
     #[command(subcommand)]
     Client(identity::client::ClientCommand),
-    /// Show who changed the cluster, from where, and with what result
+    /// Show the audit log: who changed the cluster, from where, and with what result
     Audit(audit::AuditArgs),
     /// Inspect and configure autopilot
     #[command(subcommand)]
     Autopilot(autopilot::AutopilotCommand),
-    /// Commands with the names of Consul's command line
+    /// Commands for compatibility with `consul operator`
     #[command(subcommand)]
     Operator(operator::OperatorCommand),
-    /// Save, verify, keep and restore backups
+    /// Create, verify and restore backups
     #[command(
         subcommand,
         after_help = "Use `backup` before a risky change: it uses the destination and the encryption of \
                       /etc/konsul/backup.conf, and counts as the last backup of the cluster. Use `save` for a copy that \
                       you keep yourself, for Consul's format, or with --stale while there is no leader.\n\n\
-                      Use `restore` to return to an archive or a point in time, for single policies, roles and tokens, or \
-                      after all hosts are lost. To bring back only some keys from the backup destination, use `get --restore`."
+                      Use `restore` to return to a backup or a point in time, to recover single policies, roles and \
+                      tokens, or to rebuild a cluster after all hosts are lost. To restore only some keys from the \
+                      backup destination, use `get --restore`."
     )]
     Snapshot(snapshot::SnapshotCommand),
-    /// Continue with one node when a majority is permanently lost
+    /// Recover a cluster that has permanently lost its quorum
     #[command(subcommand)]
     Recover(recover::RecoverCommand),
-    /// Upgrade the nodes one after the other, and finalize the upgrade
+    /// Run and finalize a rolling upgrade
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
     /// Delay the stop of a unit until its service has left DNS
     Drain(drain::DrainArgs),
-    /// Reboot this host when it is its turn, and no client notices
+    /// Reboot this host as soon as the cluster and its services can spare it
     Reboot(reboot::RebootArgs),
-    /// Replace Consul in place, without changing its clients
+    /// Migrate from Consul in place, without changing its clients
     #[command(subcommand)]
     Migrate(migrate::MigrateCommand),
-    /// Find problems of this host and its cluster, and show what to do about them
+    /// Diagnose this host and its cluster, and suggest fixes
     Doctor(doctor::DoctorArgs),
-    /// Send a message when something fails, and when it works again
+    /// Send notifications when problems begin and end
     Notify(notify::NotifyArgs),
     /// Check whether the server is alive and ready
     Health(node::HealthArgs),
@@ -130,12 +131,12 @@ pub(crate) enum Command {
     Status(node::StatusArgs),
     /// Print the OpenAPI document of the server's API
     Openapi,
-    /// Show how to open the web page in a browser
+    /// Show how to open the web UI
     Ui,
     /// Create certificates for TLS between nodes
     #[command(subcommand)]
     Tls(tls::TlsCommand),
-    /// Measure a cluster
+    /// Benchmark a cluster
     #[command(subcommand)]
     Bench(bench::BenchCommand),
     /// Print a completion script for a shell

@@ -29,7 +29,7 @@ pub(crate) struct HealthArgs {
 /// `konsulctl agent …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum AgentCommand {
-    /// Print the answering node's description
+    /// Print this node's description
     #[command(name = "self")]
     This,
 }

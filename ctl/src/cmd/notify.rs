@@ -12,8 +12,8 @@ use konsul_api::text::escape_multiline;
 /// `konsulctl notify`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-konsul-notify.service runs this command on every server. It sends one message when something fails, one when it \
-works again, and one when the cluster has no leader: see `konsul.service(8)`. These settings are in \
+konsul-notify.service runs this command on every server. It sends a notification when a problem begins, when it is \
+resolved, and when the cluster has no leader; see `konsul.service(8)`. These settings are in \
 /etc/konsul/backup.conf:
   KONSUL_NOTIFY_TO            address of a webhook, or mailto:NAME@HOST
   KONSUL_NOTIFY_FORMAT        json, chat ({\"text\": \"…\"}), teams or text [default: json]

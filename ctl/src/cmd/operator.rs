@@ -13,7 +13,7 @@ use serde_json::json;
 /// `konsulctl operator …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum OperatorCommand {
-    /// List and remove members, with the names of Consul's commands
+    /// List and remove members, like `consul operator raft`
     #[command(subcommand)]
     Raft(RaftCommand),
 }
@@ -28,7 +28,7 @@ pub(crate) enum RaftCommand {
         /// UUID of the member, or its node id
         #[arg(long, value_name = "ID", conflicts_with = "address", required_unless_present = "address")]
         id: Option<String>,
-        /// Its address between nodes
+        /// Its peer address
         #[arg(long, value_name = "IP:PORT")]
         address: Option<String>,
     },

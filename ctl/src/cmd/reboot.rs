@@ -42,11 +42,12 @@ const DRAIN_TIME_DEFAULT: Duration = Duration::from_secs(5);
 /// `konsulctl reboot`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "One host of the cluster has the turn at a time. A host gets it if the servers keep their majority, \
-    and each of its services has a passing instance on another host. A service without an instance on another host is named, and \
-    does not block. The turn ends when the host is back, and its checks pass as before.\n\n\
+    after_help = "A cluster-wide reboot lock ensures that only one host reboots at a time. A host gets the lock when \
+                  the servers would keep their quorum and each of its services has a passing instance on another \
+                  host. If a service runs only on this host, waiting cannot help, so the command warns and reboots. \
+                  The lock is released when the host is back and its checks pass as before.\n\n\
     konsul-reboot.timer runs this command every night, if you enable it.\n\n\
-    Exit code 0 if the host reboots, could reboot, or needs no reboot; 3 if it has not got the turn.\n\n\
+    Exit code 0 if the host reboots, could reboot, or needs no reboot; 3 if it did not get the lock.\n\n\
     Examples:\n  sudo konsulctl reboot --dry-run\n  sudo konsulctl reboot\n  sudo konsulctl reboot --cancel web7"
 )]
 pub(crate) struct RebootArgs {
@@ -56,13 +57,13 @@ pub(crate) struct RebootArgs {
     /// Do nothing unless the distribution says that a reboot is required
     #[arg(long)]
     if_required: bool,
-    /// Give up if this host has not got the turn within this time [default: no limit]
+    /// Give up if this host does not get the reboot lock within this time [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = crate::format::duration::parse)]
     wait: Option<Duration>,
-    /// If the host does not work again after this time, that is a problem of the cluster
+    /// How long the host may take to recover before `konsulctl status` reports it
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = parse_time_limit)]
     time_limit: Duration,
-    /// End the turn of a host and its wait, so that the others continue without it. Only a server can name another host
+    /// Release a host's reboot lock and cancel its pending reboot, so that other hosts can proceed. Only a server can name another host
     #[arg(long, value_name = "HOST", conflicts_with_all = ["dry_run", "if_required", "wait", "time_limit"])]
     cancel: Option<String>,
     /// Report the id of this boot to the cluster
@@ -176,7 +177,10 @@ impl Candidate<'_> {
                 return Ok(Exit::Interrupted);
             }
             if verdict.can_reboot && is_over() && self.args.wait != Some(Duration::ZERO) {
-                verdict = RebootVerdict { reason: "the turn came too late".to_owned(), ..RebootVerdict::default() };
+                verdict = RebootVerdict {
+                    reason: "the reboot lock became free too late".to_owned(),
+                    ..RebootVerdict::default()
+                };
             }
             if verdict.can_reboot {
                 output.print_result(&verdict, || verdict.describe("rebooting"))?;
@@ -348,9 +352,9 @@ fn obstructing_unit() -> anyhow::Result<Option<String>> {
 async fn cancel(host: &str, context: &Context) -> anyhow::Result<Exit> {
     let request = ApiRequest::delete(Path::new(TURN_PATH).with_param("host", host));
     let describe = |ended: &RebootCancellation| match (ended.had_turn, ended.was_waiting) {
-        (true, _) => format!("{host} no longer has the turn; the other hosts continue"),
+        (true, _) => format!("{host} no longer holds the reboot lock; the other hosts continue"),
         (false, true) => format!("{host} no longer counts as waiting for a reboot, until it asks again"),
-        (false, false) => format!("{host} neither has the turn nor waits for it; nothing was changed"),
+        (false, false) => format!("{host} neither holds the reboot lock nor waits for it; nothing was changed"),
     };
     context.send_and_print(&request, describe).await
 }

@@ -49,8 +49,8 @@ const KONSULD_EXIT_BAD_CONFIG: i32 = 2;
         Examples:\n  konsulctl cluster can-restart\n  konsulctl cluster can-restart --hand-over --wait 1m && systemctl restart konsul"
 )]
 pub(crate) struct CanRestartArgs {
-    /// Announce that it restarts now: no other node may restart until this one is back, or for half a minute. If it leads,
-    /// another node takes over first
+    /// Take the restart lock, so that no other node restarts until this one is back or 30 seconds have passed. A leader hands over
+    /// leadership first
     #[arg(long)]
     hand_over: bool,
     /// How long to wait until it can

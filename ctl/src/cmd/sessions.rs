@@ -19,7 +19,7 @@ const LISTED_LOCKS_MAX: usize = 100;
 /// `konsulctl sessions …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum SessionsCommand {
-    /// List sessions, when they end, and the keys that they hold
+    /// List sessions with their expiry and the locks that they hold
     #[command(
         after_help = "ENDS IN is the time until a session ends if its client does not renew it; twice its TTL at most.\n\n\
         Examples:\n  konsulctl sessions list\n  konsulctl sessions list --node n1 --json"
@@ -29,14 +29,14 @@ pub(crate) enum SessionsCommand {
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Print everything about a session
+    /// Show the details of a session
     #[command(after_help = "Exit code 1 if there is no such session.\n\n\
         Examples:\n  konsulctl sessions info 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d")]
     Info(SessionIdArg),
     /// End a session: its keys are released or deleted
     #[command(
-        after_help = "The client that created it loses its locks. For the lock delay of the session no other client gets \
-                      them, so that the first one has time to notice.\n\n\
+        after_help = "The client that created it loses its locks. Other clients can acquire them only after the \
+                      session's lock delay, which gives that client time to notice.\n\n\
                       Examples:\n  konsulctl sessions end 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d"
     )]
     End(SessionIdArg),

@@ -41,7 +41,7 @@ pub(crate) struct GenerateTokenArgs {
     /// Role of the new nodes [default: voter]
     #[arg(long, value_enum)]
     role: Option<JoinRoleArg>,
-    /// For the agents of an autoscaling group: valid until revoked, and a host is removed after one hour of silence
+    /// For the agents of an autoscaling group: valid until revoked, and a host is removed after it has been unreachable for an hour
     #[arg(long, conflicts_with_all = ["ttl", "uses", "bootstrap"])]
     autoscale: bool,
     /// Create one token for several new nodes that form a cluster together

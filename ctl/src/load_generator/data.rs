@@ -6,7 +6,7 @@ use serde::Serialize;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum ReadConsistency {
-    /// The answering node's own state
+    /// The node's local state
     Stale,
     /// The leader's lease: the default of the API
     Leader,

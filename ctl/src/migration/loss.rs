@@ -57,7 +57,7 @@ pub(crate) enum LossKind {
     Voters,
     /// `consul exec`
     Exec,
-    /// Another path or other files for the web page
+    /// A custom path or custom files for the web UI
     Ui,
     /// Settings that Konsul does not know
     UnknownSettings,

@@ -20,7 +20,7 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
         let mut recovered_since = None;
         loop {
             if let Err(error) = end_turn_if_settled(&deps, &mut recovered_since).await {
-                tracing::warn!(error = chain(&error), "the turn to reboot was not checked; the leader tries again");
+                tracing::warn!(error = chain(&error), "the reboot lock was not checked; the leader tries again");
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

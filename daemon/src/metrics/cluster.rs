@@ -55,7 +55,8 @@ impl ClusterMetrics {
             agents: register_default(registry, "agents", "Hosts that use the cluster without being members, as the leader counts them; other nodes report 0"),
             agents_silent: register_default(registry, "agents_silent", "Agents that the leader has not heard for 5 s or more; other nodes report 0"),
             mass_agent_outages: register_default(registry, "agents_outages", "How often many agents fell silent at the same time while this node led; a rise means that the network failed, and not the hosts"),
-            planned_reboots: register_default(registry, "planned_reboots", "Hosts that have the turn to reboot and are within their time, as the leader counts them: 0 or 1; other nodes report 0"),
+            planned_reboots: register_default(registry, "planned_reboots", "Hosts that hold the reboot lock and are \
+                within their time limit, as the leader counts them: 0 or 1; other nodes report 0"),
             duplicate_processes: duplicate_process_counter(registry),
             sessions: SessionMetrics::new(registry),
             problems: ProblemMetrics::new(registry),

@@ -145,7 +145,7 @@ fn a_host_whose_service_stays_broken_keeps_the_turn_until_it_is_cancelled_or_rem
     let cancel = format!("reboot --cancel {}", holder.name);
     assert!(konsulctl::run_failing(next, &cancel).contains("only administrators of a server"));
     assert!(take_turn(server, 0).is_some_and(|obstacle| obstacle.contains("overdue")));
-    assert!(konsulctl::run_ok(server, &cancel).contains("no longer has the turn"));
+    assert!(konsulctl::run_ok(server, &cancel).contains("no longer holds the reboot lock"));
     assert_eq!(take_turn(holder, 0), None);
     konsulctl::run_ok(holder, "cluster leave");
     assert_eq!(take_turn(server, 0), None);

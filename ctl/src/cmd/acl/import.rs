@@ -17,9 +17,9 @@ use crate::{
                   token become a policy, and so does each templated policy. A token whose rules cannot all be imported is left out. Clients without a \
                   token also keep the policies that they have here, because DNS needs them. Another import updates the \
                   objects of an earlier one, and deletes none.\n\n\
-                  The command lists the objects and settings that stay behind, and then exits with code 1. With a \
+                  If some objects or settings cannot be imported, the command lists them and exits with code 1. With a \
                   token that may not read all secrets, it changes nothing and exits with code 3. First run `sudo \
-                  konsulctl acl enable --watch` here, because tokens need access control in the mode watch or on.\n\n\
+                  konsulctl acl enable --watch` here, because tokens exist only while access control is in watch mode or on.\n\n\
                   Examples:\n  konsulctl acl import http://consul.example:8500 --token-file management.token"
 )]
 pub(crate) struct ImportArgs {

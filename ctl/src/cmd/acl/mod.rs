@@ -26,16 +26,16 @@ const ANONYMOUS_RULES: &str = "node_prefix \"\" { policy = \"read\" }\nservice_p
 /// `konsulctl acl …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum AclCommand {
-    /// Switch access control on, or only record what it would refuse
+    /// Enable access control, or only record what it would deny (--watch)
     Enable(EnableArgs),
-    /// Switch access control off: every client may do everything
+    /// Disable access control, so that every client has full access
     #[command(after_help = "Tokens, policies and roles are kept.\n\nExamples:\n  sudo konsulctl acl disable")]
     Disable,
     /// Choose which clients may administer the cluster while access control is off
     #[command(
         after_help = "Administration means changing members, join tokens, autopilot and the certificate authority, \
-                      reading backups and restoring them. With `hosts`, it needs sudo on a node; this is the default \
-                      of clusters that `sudo konsulctl cluster init` has formed. With access control on, a token with \
+                      reading backups and restoring them. With `hosts`, it requires sudo on a node, which is the \
+                      default for clusters created by `sudo konsulctl cluster init`. With access control on, a token with \
                       these permissions is sufficient on every node.\n\n\
                       Examples:\n  sudo konsulctl acl administration hosts"
     )]
@@ -44,10 +44,10 @@ pub(crate) enum AclCommand {
         #[arg(value_enum, value_name = "WHO")]
         who: AdminAccessArg,
     },
-    /// Show whether access control is off, watched or on
+    /// Show whether access control is off, in watch mode, or on
     #[command(after_help = "Examples:\n  konsulctl acl status\n  konsulctl acl status --json")]
     Status,
-    /// List the requests that were refused, or would have been
+    /// List the requests that were denied, or would have been in watch mode
     Refusals(refusals::RefusalsArgs),
     /// Check whether a token allows an operation
     #[command(
@@ -83,7 +83,7 @@ pub(crate) enum AclCommand {
     Rule(object::BindingRuleCommand),
     /// Copy policies, roles and tokens from a Consul cluster
     Import(import::ImportArgs),
-    /// Exchange the signed token of another issuer for an access token
+    /// Exchange a JWT from another issuer for an access token
     Login(login::LoginArgs),
     /// Delete the access token of a login
     #[command(after_help = "Deletes the token in KONSUL_HTTP_TOKEN or CONSUL_HTTP_TOKEN.\n\n\
@@ -102,7 +102,7 @@ pub(crate) enum AclCommand {
                   sudo konsulctl acl enable"
 )]
 pub(crate) struct EnableArgs {
-    /// Only record what would be refused. Each use clears the list of refusals
+    /// Only record what would be denied. Each use clears that list
     #[arg(long)]
     watch: bool,
     /// Permissions of clients without a token [default: unchanged; the first time discovery]

@@ -35,7 +35,7 @@ pub(crate) enum RoleCommand {
 /// `konsulctl acl method …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum AuthMethodCommand {
-    /// Create or replace an auth method: clients log in with signed tokens of an issuer
+    /// Create or replace an auth method: clients log in with JWTs from an issuer
     #[command(
         after_help = "The file is JSON, as for Consul's auth methods of the type jwt. Config has one of JWKSURL, OIDCDiscoveryURL and \
         JWTValidationPubKeys; BoundIssuer, BoundAudiences; ClaimMappings and ListClaimMappings, which name claims for binding \
@@ -49,7 +49,7 @@ pub(crate) enum AuthMethodCommand {
     /// Print an auth method
     #[command(after_help = "Examples:\n  konsulctl acl method show nomad")]
     Show(ObjectNameArg),
-    /// Delete an auth method, and all tokens of its logins
+    /// Delete an auth method and all tokens that were issued through it
     #[command(after_help = "Examples:\n  konsulctl acl method delete nomad")]
     Delete(ObjectNameArg),
 }

@@ -22,7 +22,7 @@ use std::{
 /// `konsulctl acl refusals`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Lists the refusals of all servers and agents, since the last `acl enable --watch` or the \
-                        last start of a server. Exit code 7 if one of them is silent.\n\n\
+                        last start of a server. Exit code 7 if one of them does not respond.\n\n\
                         Examples:\n  sudo konsulctl acl refusals\n  sudo konsulctl acl refusals --as-policy")]
 pub(crate) struct RefusalsArgs {
     /// Print a policy for each client that allows the refused requests. Review it before you use it

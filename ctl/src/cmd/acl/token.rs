@@ -21,7 +21,7 @@ pub(crate) enum TokenCommand {
     /// List all tokens, without their secrets
     #[command(after_help = "Examples:\n  konsulctl acl token list")]
     List,
-    /// Delete a token: every node refuses it from then on
+    /// Delete a token, which revokes it on every node
     #[command(after_help = "Examples:\n  konsulctl acl token delete 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d")]
     Delete {
         /// Accessor ID, as `acl token list` shows it

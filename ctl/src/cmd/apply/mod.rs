@@ -30,8 +30,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// `konsulctl diff`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The directory has keys as files like kv/app/color, policies like acl/policies/web.hcl, and roles \
-                  like acl/roles/web.json. Its file konsul-apply.toml names the prefixes that it owns, and the keys to \
+    after_help = "The directory holds keys as files such as kv/app/color, policies such as acl/policies/web.hcl, and \
+                  roles such as acl/roles/web.json. Its file konsul-apply.toml names the prefixes that it owns, and the keys to \
                   ignore.\n\n\
                   Exit codes: 0 no difference, 1 a difference, 2 a file is invalid or the cluster cannot be read, 10 \
                   no leader\n\n\
@@ -53,9 +53,9 @@ pub(crate) struct DiffArgs {
 /// `konsulctl apply`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Prints the difference, asks, and writes it. A key that another client changes meanwhile is not \
+    after_help = "Shows the changes, asks for confirmation, and applies them. A key that another client changes meanwhile is not \
                   overwritten: the command shows the new difference and asks again.\n\n\
-                  Exit codes: 0 done, also if differences stay that it counts, 1 failed or not confirmed, 2 wrong \
+                  Exit codes: 0 done (any remaining differences are counted in the output), 1 failed or not confirmed, 2 wrong \
                   usage, an invalid file, or most keys would be deleted without --prune=all, 3 with --yes: another \
                   client changed a key meanwhile, 10 no leader\n\n\
                   Examples:\n  \
@@ -73,7 +73,7 @@ pub(crate) struct ApplyArgs {
     /// With --init: leave this key and those below it alone, now and later. `*` stands for any text. May be repeated
     #[arg(long, value_name = "KEY", requires = "init", conflicts_with_all = ["prune", "yes", "hide_values"])]
     ignore: Vec<String>,
-    /// Also delete keys that the directory lacks, below the prefixes that it owns. `all`: even most of them
+    /// Also delete keys under the managed prefixes that are not in the directory. With `all`, even if that is most of them
     #[arg(long, value_name = "all", num_args = 0..=1, require_equals = true, default_missing_value = "some")]
     prune: Option<PruneLimit>,
     /// Do not ask for confirmation

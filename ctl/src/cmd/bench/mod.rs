@@ -18,8 +18,8 @@ use std::{path::PathBuf, time::Duration};
 /// `konsulctl bench …`.
 #[derive(Debug, clap::Subcommand)]
 #[command(
-    after_help = "The keys of a run are removed when it ends, except those of `load` and `put --acked`. If keys of an \
-                  earlier run exist, they are used and stay.\n\n\
+    after_help = "The keys of a run are removed when it ends, except those of `load` and `put --acked`. Keys left by \
+                  an earlier run are reused, and not removed.\n\n\
                   Examples:\n  konsulctl bench put --clients 64 --duration 30s\n  \
                   konsulctl bench get --mode strong --clients 64 --spread --json\n  \
                   konsulctl bench mixed --write-percent 20 --keys 100000\n  \

@@ -13,7 +13,7 @@ use konsul_api::{event::Event, text};
 /// `konsulctl events`.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
-#[command(after_help = "The answering server shows the newest 256 events that are addressed to it.\n\n\
+#[command(after_help = "Shows the newest 256 events that are addressed to this node.\n\n\
                         Examples:\n  konsulctl events\n  konsulctl events deploy --watch\n  \
                         konsulctl events fire deploy v2 --service web")]
 pub(crate) struct EventsArgs {

@@ -15,7 +15,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Copies hosts, services, the status of their checks, and prepared queries, which get new ids. The \
-                  command lists what stays behind, for example another name of the datacenter.\n\n\
+                  command lists what it cannot import, such as a different datacenter name.\n\n\
                   Hosts and queries that are already registered here stay unchanged. If both clusters have a host of \
                   the same name, its services are imported on a host NAME-consul, except those that are registered \
                   here, too. Imported hosts and services that the other cluster no longer has are removed.\n\n\
@@ -31,7 +31,7 @@ pub(crate) struct ImportArgs {
     /// File with a management token of the other cluster; `-` reads stdin [default: the same token as here]
     #[arg(long, value_name = "FILE")]
     token_file: Option<String>,
-    /// Continue, and import every change, until Ctrl-C
+    /// Keep importing changes until Ctrl-C
     #[arg(long)]
     watch: bool,
 }

@@ -15,7 +15,7 @@ use serde_json::json;
 
 /// `konsulctl nodes`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Lists the hosts of the catalog: servers, which are the members of the cluster, agents, and \
+#[command(after_help = "Lists the hosts in the catalog: servers, which are the members of the cluster, agents, and \
                         external hosts, which clients registered. `konsulctl cluster peers` shows the members as Raft \
                         sees them. VERSION is that of an agent; `konsulctl upgrade status` also shows those of the \
                         servers. Exit code 1 if there is no such host.\n\n\
@@ -28,7 +28,7 @@ pub(crate) struct NodesArgs {
     /// Show the services and checks of this host
     #[arg(value_name = "HOST")]
     name: Option<String>,
-    /// List only the servers and agents that the cluster does not hear
+    /// List only the servers and agents that have stopped reporting
     #[arg(long, conflicts_with = "name")]
     silent: bool,
     #[command(flatten)]

@@ -15,9 +15,9 @@ use std::path::PathBuf;
 /// `konsulctl services register` and `deregister`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum RegistrationCommand {
-    /// Register a service on the answering host, or on an external one
+    /// Register a service on this host, or on an external one
     Register(Box<RegisterArgs>),
-    /// Deregister a service of the answering host, with its checks
+    /// Deregister a service and its checks from this host
     Deregister {
         /// Id of the service, not its name
         id: String,
@@ -78,10 +78,10 @@ struct CheckArgs {
     /// Check that this address accepts connections
     #[arg(long, value_name = "HOST:PORT", requires = "name")]
     tcp: Option<String>,
-    /// Check this unit of systemd. It has to run a process: on Debian postgresql@15-main.service, not postgresql.service
+    /// Check this systemd unit. It has to run a process: on Debian postgresql@15-main.service, not postgresql.service
     #[arg(long, value_name = "UNIT", requires = "name")]
     unit: Option<String>,
-    /// Turn critical unless a client reports at least this often
+    /// TTL check: becomes critical unless the application reports within this time
     #[arg(long, value_name = "DURATION", requires = "name")]
     ttl: Option<String>,
 }
@@ -89,8 +89,8 @@ struct CheckArgs {
 /// `konsulctl maintenance`.
 #[derive(Debug, clap::Subcommand)]
 #[command(
-    after_help = "A service in maintenance has a critical check, so clients do not find it. The command applies to the \
-                  answering host.\n\n\
+    after_help = "A service in maintenance has a critical check, so clients do not find it. The command applies to \
+                  the host that receives the request.\n\n\
                   Examples:\n  konsulctl maintenance on --reason \"new disk\"\n  konsulctl maintenance on web\n  \
                   konsulctl maintenance off web"
 )]
@@ -103,7 +103,7 @@ pub(crate) enum MaintenanceCommand {
         #[arg(long, default_value = "")]
         reason: String,
     },
-    /// End the maintenance
+    /// End maintenance mode
     Off {
         /// Id of the service [default: the whole host]
         service: Option<String>,

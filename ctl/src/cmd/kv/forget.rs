@@ -24,7 +24,7 @@ pub(crate) struct ForgetArgs {
     /// Forget the old values of every key of the cluster
     #[arg(long)]
     all: bool,
-    /// Keep no old values from now on; with `false`, only keep them again
+    /// Also stop recording old values; `false` resumes recording and deletes nothing
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     always: Option<bool>,
 }

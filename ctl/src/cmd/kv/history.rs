@@ -20,7 +20,7 @@ use std::time::Duration;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The cluster keeps the last 10 values of a key for 30 days. Changes by one client within a minute \
-                  count as one. To get an old value back, use `konsulctl kv undo`.\n\n\
+                  count as one. To restore an old value, use `konsulctl kv undo`.\n\n\
                   Examples:\n  konsulctl kv history app/color\n  konsulctl kv history app/ --recurse --since 1d"
 )]
 pub(crate) struct HistoryArgs {
@@ -30,10 +30,10 @@ pub(crate) struct HistoryArgs {
     /// Print the changes of every key that starts with it, without values
     #[arg(long)]
     recurse: bool,
-    /// Only changes that are younger than this
+    /// Only changes within this period
     #[arg(long, value_name = "DURATION", value_parser = crate::format::duration::parse_with_days)]
     since: Option<Duration>,
-    /// Maximum number of changes, beginning with the newest
+    /// Show at most this many of the newest changes
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u16).range(1..=1000))]
     limit: u16,
 }

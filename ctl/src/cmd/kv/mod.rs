@@ -43,7 +43,7 @@ pub(crate) enum KvCommand {
         /// Only keys that start with it
         #[arg(default_value = "", hide_default_value = true, value_parser = Key::parser())]
         prefix: Key,
-        /// Cut each key after the first separator behind the prefix
+        /// List keys only up to the first separator after the prefix, like a directory
         #[arg(long, value_name = "S")]
         separator: Option<String>,
         #[command(flatten)]
@@ -51,7 +51,7 @@ pub(crate) enum KvCommand {
     },
     /// Write a key if it has not changed since the given index
     Cas(CasArgs),
-    /// Print who changed a key, and its old values
+    /// Show who changed a key, and its previous values
     History(history::HistoryArgs),
     /// Restore the value from before the last change
     Undo(undo::UndoArgs),
@@ -68,10 +68,10 @@ pub(crate) enum KvCommand {
 /// How fresh a read must be.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct ConsistencyArgs {
-    /// Use the state of the answering node, which may be outdated
+    /// Read this node's local state, which may be stale but works without a leader
     #[arg(long, conflicts_with_all = ["consistent", "leader"])]
     stale: bool,
-    /// Let a quorum confirm the leader first
+    /// Have a quorum confirm the leader before the read
     #[arg(long, conflicts_with = "leader")]
     consistent: bool,
     /// Trust the leader's lease [default]
@@ -106,7 +106,7 @@ pub(crate) struct GetArgs {
     /// Print the keys under the prefix
     #[arg(long)]
     keys: bool,
-    /// Cut each key after the first separator behind the prefix
+    /// List keys only up to the first separator after the prefix, like a directory
     #[arg(long, value_name = "S", requires = "keys")]
     separator: Option<String>,
     #[command(flatten)]

@@ -56,7 +56,7 @@ pub(super) async fn send(
     // Where a client has excluded keys from the history, a write is no surprise.
     if kind != MutationKind::Write || fetch_newest_change(key, false, context).await?.enabled {
         context.output.note(&format!("this cannot be undone: {why}"));
-        if can_ask && !prompt::ask_confirmation(&format!("{what} for good?"), "", context.output)? {
+        if can_ask && !prompt::ask_confirmation(&format!("{what} permanently?"), "", context.output)? {
             bail!("nothing was changed; to save keys in a file first, use `konsulctl kv export`");
         }
     }

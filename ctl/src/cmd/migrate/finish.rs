@@ -23,11 +23,12 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(90);
 /// `konsulctl migrate finish`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Run it once, on any server, after the switch. It shows what still depends on Consul on each host, and \
-                  asks. Afterwards there is no way back, and the files in Consul's directory have no effect.\n\n\
+    after_help = "Run it once, on any server, after the switch. It shows what still depends on Consul on each host, \
+                  and asks for confirmation. Afterwards a rollback is no longer possible, and the files in Consul's \
+                  directory have no effect.\n\n\
                   Each host copies the certificates and scripts that Konsul uses from Consul's directories, and then \
                   restarts Konsul when the cluster can spare it. It keeps the name of Consul's unit for the units that \
-                  require it, and disables konsul-migrate.service. The tokens that the move has created are deleted. \
+                  require it, and disables konsul-migrate.service. The tokens that were created for the migration are deleted. \
                   Consul itself is not removed.\n\n\
                   A host that is off finishes when it returns. The command can be repeated. Exit code 7 if a host has not \
                   finished.\n\n\

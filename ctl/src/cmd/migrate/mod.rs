@@ -17,25 +17,25 @@ use crate::{
 /// `konsulctl migrate …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum MigrateCommand {
-    /// Show what of a running Consul comes along, and what stays behind
+    /// Show what can be migrated from a running Consul cluster, and what cannot
     Plan(plan::PlanArgs),
-    /// Set up Konsul beside Consul on this host; clients notice nothing
+    /// Set up Konsul alongside Consul on this host, without affecting clients
     Prepare(prepare::PrepareArgs),
-    /// Show how far each host is, and where Consul and Konsul differ
+    /// Show the progress of each host, and where Consul and Konsul differ
     #[command(after_help = "Run it on a server. It changes nothing.\n\nExamples:\n  sudo konsulctl migrate status")]
     Status,
-    /// Give Konsul the data and the ports of Consul, on all hosts
+    /// Switch all hosts to Konsul, which takes over Consul's data and ports
     Switch(switch_and_back::SwitchArgs),
-    /// Give Consul the data and its ports again, on all hosts
+    /// Roll all hosts back to Consul, with the current data
     Back(switch_and_back::SwitchBackArgs),
-    /// End the move for good, on all hosts, so that Consul can be removed
+    /// Make the migration permanent on all hosts, so that Consul can be removed
     Finish(finish::FinishArgs),
-    /// Give up the move on this host, and delete Konsul's copy of the data
+    /// Cancel the migration on this host, and delete Konsul's copy of the data
     Cancel(cancel::CancelArgs),
-    /// Read the service files of Consul again; after the switch, the unit of Consul runs this command
+    /// Reload Consul's service files; after the switch, Consul's unit runs this command
     #[command(after_help = "Examples:\n  sudo konsulctl migrate reload")]
     Reload,
-    /// Carry out the switch and the way back on this host; konsul-migrate.service runs this command
+    /// Run the steps of a switch or rollback on this host; konsul-migrate.service runs this command
     Follow(follow::FollowArgs),
 }
 

@@ -36,12 +36,12 @@ const HOST_FINDING_SUBJECT: &str = "the unit, ports and certificates of Consul";
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Reads the objects of Consul's cluster, and the command line and configuration files of the Consul \
-                  agent on this host. Each object and each setting comes along, is not needed, or stays behind. The \
-                  plan names what stays behind or works differently in Konsul, and counts the rest; --json lists all. With sudo on a host of Consul, it is a dry run of \
+                  agent on this host. The plan lists the objects and settings that stay behind or work differently in \
+                  Konsul, and counts the rest; --json lists all. With sudo on a Consul host, it is a dry run of \
                   `prepare`; otherwise it says what it could not examine. The \
                   command changes nothing, prints no secrets, and needs no running Konsul. Run it on each host whose \
                   configuration differs.\n\n\
-                  Exit code 7 if something stays behind or stops the move, and 3 if the token may not read everything.\n\n\
+                  Exit code 7 if something stays behind or blocks the migration, and 3 if the token may not read everything.\n\n\
                   Examples:\n  sudo konsulctl migrate plan --token-file consul.token\n  \
                   konsulctl migrate plan http://consul.example:8500 --config ./consul.d --json"
 )]

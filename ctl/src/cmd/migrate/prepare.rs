@@ -32,8 +32,8 @@ const TLS_VARIABLES: [&str; 4] = ["CONSUL_CLIENT_CERT", "CONSUL_CLIENT_KEY", "KO
 /// `konsulctl migrate prepare`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Run it first on one server of Consul, with a management token if Consul has access control. That \
-                  forms the cluster of Konsul, and prints a token. Then run it with this token on each other host. \
+    after_help = "Run it first on one Consul server, with a management token if Consul has access control. That \
+                  creates the Konsul cluster, and prints a token. Then run it with this token on each other host. \
                   Servers become servers, and clients become agents. They have to reach the servers on port 18300.\n\n\
                   The command writes /etc/konsul/konsul.toml from Consul's configuration, starts Konsul on ports of \
                   127.0.0.1 where it refuses clients, and registers the services and checks of this host in it. Checks \
@@ -50,7 +50,7 @@ pub(crate) struct PrepareArgs {
     /// On the first server: file with a management token of Consul [default: the token in the environment]
     #[arg(long, value_name = "FILE", conflicts_with = "join")]
     token_file: Option<String>,
-    /// After the switch, on a client that was left out: go on despite losses of these kinds, separated by commas
+    /// After the switch, on a client that was left out: accept losses of these kinds, separated by commas
     #[arg(long, value_name = "KIND", value_delimiter = ',')]
     accept_losses: Vec<LossKind>,
 }

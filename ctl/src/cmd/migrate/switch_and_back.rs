@@ -25,9 +25,9 @@ use std::time::Duration;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Run it once, on any server. It copies everything while Consul runs. If something would stay behind, \
-                  it lists that and stops. Otherwise it ends Consul, copies the last changes, and gives Konsul the ports. \
+                  it lists that and stops. Otherwise it stops Consul, copies the last changes, and gives Konsul the ports. \
                   Writes pause for a few seconds, and open connections are closed. Tokens, sessions and locks stay.\n\n\
-                  The hosts carry out the steps, also if this command is interrupted. If a step fails, or a host is \
+                  The hosts run the steps themselves, even if this command is interrupted. If a step fails, or a host is \
                   lost, all of them start Consul again, which can end sessions. The command can be repeated. The services of a host in \
                   --without stay in the catalog, but their checks no longer run.\n\n\
                   Exit code 3 if Consul was not interrupted, 1 if it was started again, and 7 if Konsul serves the \
@@ -64,10 +64,10 @@ pub(crate) struct SwitchBackArgs {
 
 #[derive(Debug, clap::Args)]
 struct SwitchAttemptArgs {
-    /// Go on without this client of Consul; may be repeated, or separated by commas
+    /// Continue without this Consul client; may be repeated, or separated by commas
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     without: Vec<String>,
-    /// Go on despite losses of these kinds, separated by commas; without kinds, despite all, even unseen ones
+    /// Accept losses of these kinds, separated by commas; without a list, accept all, even those not shown yet
     #[arg(long, value_name = "KIND", value_delimiter = ',', num_args = 0..=1)]
     accept_losses: Option<Vec<LossKind>>,
 }

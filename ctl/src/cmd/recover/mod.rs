@@ -19,7 +19,7 @@ use std::path::PathBuf;
 /// `konsulctl recover …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum RecoverCommand {
-    /// Continue with the node of this host: ask the other members, copy its data, make it the only voter, start it
+    /// Recover the cluster from this node: check the other members, back up its data, and restart it as the only voter
     #[command(
         after_help = "Use this only if a majority is permanently lost. Run it on the host of the node that the plan \
                       chooses; a learner in another site will do. It first asks the other members, and refuses if a \
@@ -34,9 +34,9 @@ pub(crate) enum RecoverCommand {
                       but the node does not serve yet: see its log"
     )]
     Run(run::RecoverRunArgs),
-    /// Join again with this host, after its cluster continued without it
+    /// Rejoin this host to a cluster that was recovered without it
     #[command(
-        after_help = "For a member that a recovered cluster refuses, or that lost its majority for good. It stops the \
+        after_help = "For a member that a recovered cluster refuses, or that has permanently lost its quorum. It stops the \
                       node, and asks the cluster to admit it as a new member with the same name. Only then does it set \
                       the data aside. It counts the writes that the cluster lacks, and lists them in a file. With a \
                       token for a learner the node does not vote. After an interruption, run it again.\n\n\
@@ -56,7 +56,7 @@ pub(crate) enum RecoverCommand {
         #[command(flatten)]
         node: LocalNodeArgs,
     },
-    /// Show which node should continue, and what may be lost
+    /// Show which node to recover from, and which writes may be lost
     #[command(
         after_help = "Refused while a majority still has its data: then start those nodes, and nothing is lost.\n\n\
         Examples:\n  konsulctl recover plan n1.json n3.json --json >plan.json\n  konsulctl recover plan /var/lib/konsul\n\n\
@@ -69,7 +69,7 @@ pub(crate) enum RecoverCommand {
         #[command(flatten)]
         node: LocalNodeArgs,
     },
-    /// Make the stopped node on this host, which a plan has chosen, the only voter of the cluster
+    /// Apply a recovery plan: make the stopped node on this host the only voter
     #[command(
         after_help = "Unlike `recover run`, this asks no other member. The data is copied first. The cluster keeps \
                       its identity and gets a new epoch: nodes that come back with old data are refused and stop. They \

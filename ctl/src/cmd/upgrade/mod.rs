@@ -32,13 +32,13 @@ pub(crate) enum UpgradeCommand {
                       Examples:\n  konsulctl upgrade finalize"
     )]
     Finalize,
-    /// Upgrade one server after the other, and roll back the first one that is not healthy
+    /// Upgrade the servers one at a time, and roll back if one becomes unhealthy
     #[command(
         after_help = "The command begins with a follower, which it watches for the longest time, and ends with the \
                       leader, after a transfer of leadership. It continues with the next node only if the upgraded one \
                       is ready, has caught up and holds the same state as the others. A node that is not healthy is \
                       rolled back, and no other node is changed. After an interruption, the same command \
-                      continues the upgrade. It names the agents and their versions, but does not upgrade them.\n\n\
+                      continues the upgrade. It lists the agents and their versions, but does not upgrade them.\n\n\
                       The upgrade is not finalized: until `konsulctl upgrade finalize`, every node can return to the \
                       old version.\n\n\
                       Examples:\n  \

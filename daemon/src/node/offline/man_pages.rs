@@ -64,9 +64,9 @@ fn render_config_page() -> Roff {
     page.control("SH", ["NAME"]).text([roman("konsul.toml - configuration of konsuld")]);
     page.control("SH", ["SYNOPSIS"]).text([italic("/etc/konsul/konsul.toml")]);
     page.control("SH", ["DESCRIPTION"]).text([roman(
-        "A TOML file. Each key is also an environment variable, and a flag of konsuld, --set section.key=value: flags win \
-         over the environment, the environment wins over the file, the file over the defaults. A key that does not exist \
-         is refused, and so is a value that makes no sense; konsuld --check-config names every mistake with its line.",
+        "A TOML file. Each key is also an environment variable, and a flag of konsuld, --set section.key=value: flags \
+         override the environment, which overrides the file. Unknown keys and invalid values are rejected; konsuld \
+         --check-config reports each error with its line.",
     )]);
     for (section, about) in SECTIONS {
         page.control("SH", [format!("[{section}]").as_str()]).text([roman(about)]);

@@ -129,7 +129,7 @@ impl UiAssets {
 
 fn serve_file(host: &HostContext, request: &ApiRequest<'_>) -> ApiResult {
     if !host.config.ui {
-        return Err(ApiError::not_found("the web page is switched off: http.ui = false"));
+        return Err(ApiError::not_found("the web UI is switched off: http.ui = false"));
     }
     let path = std::str::from_utf8(request.path_suffix).unwrap_or_default();
     let index;
@@ -142,8 +142,8 @@ fn serve_file(host: &HostContext, request: &ApiRequest<'_>) -> ApiResult {
         (UI_ASSETS.runbook(name).ok_or_else(absent)?, value::MIME_HTML, value::NO_CACHE)
     } else {
         let found = UI_ASSETS.find(path);
-        let (text, content_type) = found
-            .ok_or_else(|| ApiError::not_found("this version of the web page has no such file; load /ui/ again"))?;
+        let (text, content_type) =
+            found.ok_or_else(|| ApiError::not_found("this version of the web UI has no such file; load /ui/ again"))?;
         (text, content_type, CACHE_IMMUTABLE)
     };
     let is_packed = gzip::is_accepted_by(request.headers);
