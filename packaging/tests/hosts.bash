@@ -9,7 +9,7 @@
 # Prints the address of host N.
 address() { echo "10.77.0.$1"; }
 
-# The packages of a host before Konsul is installed. A file of tests that sets others also names them, in ROOT_VARIANT.
+# The packages of a host before Konsul is installed. A file of tests may set others.
 ROOT_PACKAGES=systemd,systemd-sysv,systemd-resolved,dbus,libnss-systemd,iproute2,procps,ca-certificates,rpm,sudo,needrestart,openssh-server,age,chrony,python3-apt,curl
 
 # debian SUITE DIRECTORY: creates a Debian root file system.
@@ -24,12 +24,13 @@ debian() (
     tar -C "$2" -x >&2
 )
 
-# Prints the path of a Debian root file system of suite $1. It is created once, and again if the list of packages has changed.
+# Prints the path of a Debian root file system of suite $1. It is created once for each list of packages.
 root_of() {
-  local dir=${KONSUL_TEST_CACHE:-$REPO/target}/hosts/$1${ROOT_VARIANT:+-$ROOT_VARIANT} lock
+  local dir lock
+  dir=${KONSUL_TEST_CACHE:-$REPO/target}/hosts/$1-$(cksum <<<"$ROOT_PACKAGES" | cut --delimiter=' ' --fields=1)
   # Two steps may need it at the same time. The lock ends with the subshell of the caller.
   mkdir -p "${dir%/*}" && exec {lock}>"$dir.lock" && flock "$lock" || return
-  if [[ $(cat "$dir/.made" 2>/dev/null) != "$ROOT_PACKAGES" ]]; then
+  if [[ ! -e $dir/.made ]]; then
     # The download is repeated once, because the network may fail.
     debian "$1" "$dir" || debian "$1" "$dir" || return
     # Disabled until a test starts it.
@@ -157,10 +158,14 @@ host_boot() {
 
 # Prints the process id of PID 1 of host $1 on this machine. Every command on a host needs it, so this starts no program.
 init_of() {
-  local nspawn child
-  nspawn=$(<"$HOSTS_DIR/$1/nspawn") && [[ -e /proc/$nspawn ]] || return 1
-  for child in $(<"/proc/$nspawn/task/$nspawn/children"); do
-    if [[ $(<"/proc/$child/status") == *$'\t1\nNSpgid:'* ]] 2>/dev/null; then
+  local nspawn children=() child status
+  read -r nspawn <"$HOSTS_DIR/$1/nspawn" || return 1
+  # Both files end without a delimiter, and vanish with their process.
+  read -ra children 2>/dev/null <"/proc/$nspawn/task/$nspawn/children" || true
+  for child in "${children[@]}"; do
+    status=''
+    read -rd '' status 2>/dev/null <"/proc/$child/status" || true
+    if [[ $status == *$'\t1\nNSpgid:'* ]]; then
       echo "$child"
       return 0
     fi
@@ -391,7 +396,8 @@ groups_are_gone() {
   done
 }
 
-# Adds the CPU time of host $1 to that of the current step of scripts/test, which cannot wait for the processes of a host.
+# Adds the CPU time of host $1 to that of the current step of scripts/test, which cannot wait for the processes of a host. Hosts have
+# a control group of their own only on machines with the hybrid hierarchy; on others their time is missing.
 record_cpu_time() {
   local usage=/sys/fs/cgroup/unified/$HOSTS_NAME-$1/cpu.stat
   [[ -z ${CPU_TIMES:-} || ! -e $usage ]] || awk '$1 == "usage_usec" { printf "0m%ds\n", $2 / 1e6 }' "$usage" >>"$CPU_TIMES"

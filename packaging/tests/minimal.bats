@@ -12,7 +12,6 @@ setup_file() {
   depends=$(dpkg-deb --field "${PACKAGES:-$BATS_TEST_DIRNAME/../../target/package/test}"/konsul_*.deb Depends)
   # The hosts reach no mirror, so their root file system has the dependencies: without versions, and the first of alternatives.
   ROOT_PACKAGES=systemd,systemd-sysv,sudo,$(sed --regexp-extended 's/[(|][^,]*//g; s/ //g' <<<"$depends")
-  ROOT_VARIANT=minimal
   hosts_up kn
   hosts_user "$REPO/README.md" "$REPO"/daemon/docs/{production,operate}.md "$REPO/runbooks/secure-cluster.md"
 }

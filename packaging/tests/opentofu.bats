@@ -10,7 +10,7 @@ setup_file() {
   export HOSTS="1 2" OPENTOFU TF_VAR_expiry
   hosts_up kt
   # shellcheck source=/dev/null
-  . "$REPO/scripts/lib/opentofu.bash"
+  . "$REPO/scripts/lib/conda.bash"
   OPENTOFU=$(opentofu_environment "$REPO")
   TF_VAR_expiry=$(TZ=UTC-2 date --date='12 hours' --iso-8601=seconds)
 }

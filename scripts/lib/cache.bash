@@ -1,35 +1,48 @@
 # Keeps the results of slow builds in the directory $KONSUL_TEST_CACHE, for other clones. Without that variable, nothing is kept.
 # shellcheck shell=bash
 
-# Prints the name of an archive that is valid for the current compiler and dependencies, and for the inputs in $2….
+# Prints the name of an archive that is valid for the current compilers, their settings and the dependencies, and for the inputs in $2….
 cache_archive() {
   local key
-  key=$({ rustc --verbose --version && cat Cargo.lock Cargo.toml {ctl,daemon,daemon/*}/Cargo.toml && echo "${@:2}"; } | sha256sum) &&
-    echo "$KONSUL_TEST_CACHE/$1-${key::16}.tar"
+  key=$({
+    rustc --verbose --version && cc --version && cat Cargo.lock Cargo.toml {ctl,daemon,daemon/*}/Cargo.toml &&
+      env | sed --quiet --regexp-extended '/^(RUSTFLAGS|CFLAGS|CARGO_HOME|CARGO_PROFILE_[A-Z_]*)=/p' | sort && echo "${@:2}"
+  } | sha256sum) && echo "$KONSUL_TEST_CACHE/$1-${key::16}.tar"
 }
 
-# cache_restore NAME [INPUT...]: unpacks an archive into target/. Fails if there is none.
+# cache_restore DIRECTORY [INPUT...]: creates this directory of target/ from its archive. Fails if there is none.
 cache_restore() {
-  local archive
+  local archive unpacked=target/$1.unpacked
   [[ -n ${KONSUL_TEST_CACHE:-} ]] && archive=$(cache_archive "$@") && [[ -e $archive ]] || return
-  echo "scripts/test: using $archive"
-  mkdir -p target && tar --extract --no-same-owner --directory=target --file="$archive"
+  rm -rf "$unpacked" && mkdir -p "$unpacked" || return
+  # Cargo would trust a file that is cut short.
+  tar --extract --no-same-owner --directory="$unpacked" --file="$archive" || {
+    echo "scripts/test: warning: $archive cannot be unpacked, so it is built again"
+    rm -rf "$archive" "$unpacked"
+    return 1
+  }
+  rm -rf "target/$1" && mv "$unpacked" "target/$1" && echo "scripts/test: target/$1 is from $archive"
 }
 
-# cache_store NAME [INPUT...]: archives the files of target/ that the standard input lists, in place of those for other inputs.
+# cache_store DIRECTORY [INPUT...]: archives the files of this directory of target/ that the standard input lists, in place of the archive
+# for other inputs. A failure only costs later runs time.
 cache_store() {
-  local archive
+  local archive partial=${KONSUL_TEST_CACHE:-}/$1.partial
   [[ -n ${KONSUL_TEST_CACHE:-} ]] || return 0
-  archive=$(cache_archive "$@") || return
-  [[ ! -e $archive ]] || return 0
-  mkdir -p "$KONSUL_TEST_CACHE" && rm -f "$KONSUL_TEST_CACHE/$1"-*.tar* || return
-  # Cargo compares the times of files, and only this format keeps their fractions of a second.
-  tar --create --format=posix --directory=target --files-from=- --file="$archive.$$" && mv "$archive.$$" "$archive"
+  archive=$(cache_archive "$@") && (
+    flock 9 || exit
+    [[ ! -e $archive ]] || exit 0
+    trap 'rm -f "$partial"' EXIT
+    rm -f "$KONSUL_TEST_CACHE/$1"-*.tar
+    # Cargo compares the times of files, and only this format keeps their fractions of a second.
+    tar --create --format=posix --directory="target/$1" --files-from=- --file="$partial" && sync "$partial" && mv "$partial" "$archive"
+  ) 9>"$KONSUL_TEST_CACHE/$1.lock" && return
+  echo "scripts/test: warning: target/$1 cannot be stored in $KONSUL_TEST_CACHE"
 }
 
-# Lists what cargo has compiled for the dependencies, relative to target/. The programs of tests have names without a dot.
+# Lists what cargo has compiled for the dependencies, relative to target/debug. The programs of tests have names without a dot.
 compiled_dependencies() (
-  cd target &&
-    find debug/{build,.fingerprint} -mindepth 1 -maxdepth 1 ! -name 'konsul*' &&
-    find debug/deps -name '*.*' ! -name '*konsul*'
+  cd target/debug &&
+    find build .fingerprint -mindepth 1 -maxdepth 1 ! -name 'konsul*' &&
+    find deps -name '*.*' ! -name '*konsul*'
 )

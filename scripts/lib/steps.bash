@@ -102,8 +102,8 @@ run_tests() { cargo test --locked --no-fail-fast "$@"; }
 step_fmt() { cargo fmt --all --check; }
 # Cargo selects the tests of the long tier only by name.
 step_build() {
-  [[ -e target/debug ]] || cache_restore dependencies || echo "scripts/test: compiling all dependencies"
-  run_tests --no-run --tests --test long && cache_store dependencies < <(compiled_dependencies)
+  [[ -e target/debug ]] || cache_restore debug || echo "scripts/test: compiling all dependencies"
+  run_tests --no-run --tests --test long && cache_store debug < <(compiled_dependencies)
 }
 step_tidy() { run_tests --test tidy; }
 step_clippy() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --tests --test long; }
@@ -113,12 +113,10 @@ step_plain() {
     --bin konsuld --bin etcd-load --examples
 }
 step_minimum() {
-  local version prefix
+  local prefix
   need_micromamba Rust
-  version=$(sed --quiet 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-  prefix=${KONSUL_TEST_CACHE:-$PWD/target}/rust-$version
-  [[ -x $prefix/bin/cargo ]] || micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "rust=$version" ||
-    return
+  # shellcheck source=/dev/null
+  . scripts/lib/conda.bash && prefix=$(conda_environment "$PWD" "rust=$(sed --quiet 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)") || return
   PATH=$prefix/bin:$PATH run_tests --no-run --target-dir target/minimum
 }
 step_unit() { run_tests --lib --bin konsulctl --test cli --test tidy && run_tests --test short wire::; }
@@ -184,7 +182,7 @@ step_formats() {
   [[ -e $formatter ]] || mvn --batch-mode --quiet org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy \
     -Dartifact="com.google.googlejavaformat:google-java-format:$JAVA_FORMAT_VERSION:jar:all-deps" -DoutputDirectory="$PWD/target/tmp" || return
   # shellcheck source=/dev/null
-  . scripts/lib/opentofu.bash && opentofu=$(opentofu_environment "$PWD") &&
+  . scripts/lib/conda.bash && opentofu=$(opentofu_environment "$PWD") &&
     sources tofu '*.tf' | TF_CLI_CONFIG_FILE=/dev/null xargs "$opentofu/bin/tofu" fmt -check -diff &&
     sources java '*.java' | xargs java -XX:-UsePerfData -jar "$formatter" --dry-run --set-exit-if-changed &&
     sources go '*.go' | xargs gofmt -d
@@ -232,7 +230,7 @@ step_grafana() {
 }
 step_runbooks() { run_part pages is_python_timeout in_own_network runbooks/tests/run; }
 install_cargo_deny() {
-  local prefix=${KONSUL_TEST_CACHE:-$PWD/target}/cargo-deny
+  local prefix=$PWD/target/cargo-deny
   PATH=$PATH:$prefix/bin
   ! command -v cargo-deny >/dev/null || return 0
   if command -v micromamba >/dev/null; then
@@ -265,7 +263,7 @@ step_previous() {
       --config profile.dev.opt-level=0 --config profile.dev.package.konsul-replication.opt-level=0 \
       --manifest-path $before/src/Cargo.toml --target-dir $before &&
     echo "$commit" >$before/built &&
-    cache_store previous "$commit" <<<$'previous/debug/konsuld\nprevious/built'
+    cache_store previous "$commit" <<<$'debug/konsuld\nbuilt'
 }
 step_upgrade() {
   step_previous &&
