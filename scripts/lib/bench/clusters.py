@@ -184,7 +184,7 @@ class Konsul(ConsulApi):
         directory = os.path.dirname(self.disk(node))
         command = [self.program, "--config", self.nodes[node]["config"]]
         if not os.path.exists(self.disk(node)):
-            # The node has lost its certificate with its data, so it joins like a new one.
+            # The node has lost its certificate with its data, so it joins like a new one, as soon as the leader misses the old one.
             token = os.path.join(directory, f"join-{node}.token")
             with open(token, "w", encoding="utf-8") as file:
                 generate = [self.ctl, "--server", self.urls[node - 1], "cluster", "generate-token"]
