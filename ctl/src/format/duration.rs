@@ -1,25 +1,59 @@
-//! Durations in the notation of Consul's users: `500ms`, `10s`, `1m30s`. Also the current time.
+//! Durations in the notation of Consul's users and of unit files: `500ms`, `1m30s`, `1h 30min`. Also the current time.
 
 use konsul_api::{duration, time::millis};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+const NANOS_PER_SECOND: u128 = 1_000_000_000;
+/// The longest time span of systemd. It can be added to any point in time.
+const DURATION_MAX: Duration = Duration::from_micros(u64::MAX);
+/// The names of each unit. systemd's months and years are missing, because `1M` would be mistaken for a minute.
+const UNITS: [(&str, Duration); 8] = [
+    ("ns nsec", Duration::from_nanos(1)),
+    ("us usec µs μs", Duration::from_micros(1)),
+    ("ms msec", Duration::from_millis(1)),
+    ("s sec second seconds", Duration::from_secs(1)),
+    ("m min minute minutes", Duration::from_secs(60)),
+    ("h hr hour hours", Duration::from_secs(3600)),
+    ("d day days", Duration::from_secs(24 * 3600)),
+    ("w week weeks", Duration::from_secs(7 * 24 * 3600)),
+];
 
 /// Returns the current time in milliseconds since 1970.
 pub(crate) fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis)
 }
 
-/// Parses a duration of whole numbers. A bare number is rejected, because its unit is unknown.
+/// Parses a duration as Go or systemd spells it. A bare number is rejected, because its unit is unknown.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    let is_whole = text.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    parse_go(text).filter(|_| is_whole).ok_or_else(|| parse_error_message(text))
+    sum_of_parts(text).filter(|sum| *sum <= DURATION_MAX).ok_or_else(|| parse_error_message(text))
 }
 
-/// Parses a duration that may begin with days: `30d`, `1d12h`.
-pub(crate) fn parse_with_days(text: &str) -> Result<Duration, String> {
-    let Some((days, rest)) = text.split_once('d') else { return parse(text) };
-    let days = days.parse::<u64>().ok().and_then(|days| days.checked_mul(24 * 3600)).map(Duration::from_secs);
-    let rest = if rest.is_empty() { Duration::ZERO } else { parse(rest)? };
-    days.and_then(|days| days.checked_add(rest)).ok_or_else(|| parse_error_message(text))
+fn sum_of_parts(text: &str) -> Option<Duration> {
+    let mut sum = Duration::ZERO;
+    let mut rest = text.trim();
+    loop {
+        let (number, tail) = split_while(rest, |character| character.is_ascii_digit() || character == '.');
+        let (unit, tail) = split_while(tail, char::is_alphabetic);
+        let (_, unit) = UNITS.iter().find(|(names, _)| names.split(' ').any(|name| name == unit))?;
+        // The number is read as seconds, which gives it nine exact decimal places.
+        let billionths = match number.parse::<u64>() {
+            Ok(whole) => Duration::from_secs(whole),
+            Err(_) => parse_go(&format!("{number}s"))?,
+        };
+        let nanos = billionths.as_nanos().checked_mul(unit.as_nanos())? / NANOS_PER_SECOND;
+        let seconds = u64::try_from(nanos / NANOS_PER_SECOND).ok()?;
+        sum = sum.checked_add(Duration::new(seconds, u32::try_from(nanos % NANOS_PER_SECOND).ok()?))?;
+        rest = tail;
+        if rest.is_empty() {
+            return Some(sum);
+        }
+    }
+}
+
+/// Returns the leading characters that match, and the text after them and their following spaces.
+fn split_while(text: &str, matches: impl Fn(char) -> bool) -> (&str, &str) {
+    let (head, tail) = text.split_at(text.find(|character| !matches(character)).unwrap_or(text.len()));
+    (head, tail.trim_start())
 }
 
 /// Parses a duration, or a bare number of seconds, which scripts use.
@@ -41,9 +75,9 @@ pub(crate) fn parse_go(text: &str) -> Option<Duration> {
     u64::try_from(nanos).ok().map(Duration::from_nanos)
 }
 
-/// Checks a duration, and returns it unchanged for the server, which also accepts Go's fractions.
+/// Checks a duration, and returns it in Go's notation for the server.
 pub(crate) fn validate_go_syntax(given: &str) -> Result<String, String> {
-    if parse_go(given).is_some() { Ok(given.to_owned()) } else { Err(parse_error_message(given)) }
+    if parse_go(given).is_some() { Ok(given.to_owned()) } else { parse(given).map(duration::format_like_go) }
 }
 
 /// Formats a duration for a query string.
@@ -53,16 +87,17 @@ pub(crate) fn to_query_value(duration: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{parse, parse_seconds, parse_with_days, validate_go_syntax};
+    use super::{parse, parse_seconds, validate_go_syntax};
     use std::time::Duration;
 
     #[test]
-    fn parse_days_accepts_leading_days() {
-        for (text, hours) in [("1d", 24), ("30d", 720), ("1d12h", 36), ("2h", 2)] {
-            assert_eq!(parse_with_days(text), Ok(Duration::from_secs(3600 * hours)), "{text}");
+    fn the_spelling_of_systemd_is_accepted() {
+        let minutes = [("1min", 1), ("1h 30min", 90), ("2 hours", 120), ("1.5h", 90), ("60sec", 1), ("1d12h", 2160)];
+        for (text, minutes) in minutes.into_iter().chain([("1w", 10_080), ("999999d", 999_999 * 1440)]) {
+            assert_eq!(parse(text), Ok(Duration::from_secs(60 * minutes)), "{text}");
         }
-        for text in ["d", "-1d", "1d2", "99999999999999999d"] {
-            assert!(parse_with_days(text).is_err(), "{text}");
+        for text in ["d", "-1d", "1d2", "1M", "1 2s", "1..5s", "1mins", "99999999999999999d"] {
+            assert!(parse(text).is_err(), "{text}");
         }
     }
 
@@ -71,7 +106,7 @@ mod tests {
         for (text, ms) in [("500ms", 500), ("10s", 10_000), ("1m30s", 90_000), ("2h", 7_200_000), ("0s", 0)] {
             assert_eq!(parse(text), Ok(Duration::from_millis(ms)), "{text}");
         }
-        for text in ["", "10", "s", "-1s", "1.5s", "10 s", "5d", "99999999999999999999s", "18446744073709551615h"] {
+        for text in ["", "10", "s", "-1s", "99999999999999999999s", "18446744073709551615h"] {
             assert!(parse(text).is_err(), "{text} was accepted");
         }
     }
@@ -88,6 +123,7 @@ mod tests {
         for given in ["200ms", "60s", "1.5s", "1h30m"] {
             assert_eq!(validate_go_syntax(given), Ok(given.to_owned()));
         }
+        assert_eq!(validate_go_syntax("2d 5min"), Ok("48h5m0s".to_owned()));
         assert_eq!(
             validate_go_syntax("60"),
             Err("'60' is not a duration; write it like 500ms, 10s or 1m30s".to_owned())

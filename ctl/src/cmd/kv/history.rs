@@ -31,7 +31,7 @@ pub(crate) struct HistoryArgs {
     #[arg(long)]
     recurse: bool,
     /// Only changes within this period
-    #[arg(long, value_name = "DURATION", value_parser = crate::format::duration::parse_with_days)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::format::duration::parse)]
     since: Option<Duration>,
     /// Show at most this many of the newest changes
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u16).range(1..=1000))]
