@@ -1,8 +1,10 @@
 //! Reads files as a whole from any source, and replaces files completely or not at all.
 
+mod handle;
 mod output;
 mod scratch;
 
+pub(crate) use handle::DirHandle;
 pub(crate) use output::{AtomicFile, Destination, Stream, parent_dir};
 pub(crate) use scratch::ScratchFile;
 

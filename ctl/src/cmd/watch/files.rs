@@ -1,7 +1,7 @@
 //! `konsulctl watch prefix --directory`: writes the keys as files before the command runs.
 
 use super::{
-    directory::{FileAccess, KeyDirectory},
+    directory::{FileAccess, KeyDirectory, Layout},
     file_names::{Files, files_of},
     handler::{Handler, Outcome},
     turn::{HeldTurn, RestartTurn},
@@ -18,9 +18,14 @@ use std::path::PathBuf;
 /// The options of a prefix that becomes files.
 #[derive(Debug, clap::Args)]
 pub(super) struct DirectoryArgs {
-    /// Keep this directory equal to the prefix, with one file for each key. It must be new or empty, and becomes a symbolic link
+    /// Keep this directory equal to the prefix, with one file for each key. It must be new or empty. It becomes a symbolic link, so that
+    /// all files change at once
     #[arg(long, value_name = "DIR", conflicts_with = "partial")]
     pub(super) directory: Option<PathBuf>,
+    /// Keep a plain directory, and replace its files one by one. Choose this for an application that watches the directory with inotify,
+    /// and for a mount point
+    #[arg(long, requires = "directory")]
+    in_place: bool,
     /// Owner of the files [default: the user of this command]
     #[arg(long, value_name = "USER[:GROUP]", requires = "directory", value_parser = parse_owner)]
     owner: Option<Owner>,
@@ -86,7 +91,8 @@ impl<'c> FileUpdater<'c> {
         }
         let Owner { uid, gid } =
             args.owner.unwrap_or_else(|| Owner { uid: geteuid().as_raw(), gid: getegid().as_raw() });
-        let directory = KeyDirectory::open(path, FileAccess { uid, gid, mode: args.mode })?;
+        let layout = if args.in_place { Layout::InPlace } else { Layout::Versions };
+        let directory = KeyDirectory::open(path, layout, FileAccess { uid, gid, mode: args.mode })?;
         let mut updater = FileUpdater { prefix, directory, turn: None, is_command_due: true };
         if let Some(service) = &args.one_at_a_time {
             let turn = RestartTurn::new(service, context).await?;

@@ -43,6 +43,7 @@ Examples:
   konsulctl watch checks --state critical -- /usr/local/bin/notify
   konsulctl watch prefix app/ --once -- jq length
   konsulctl watch prefix web/ --directory /etc/web/settings --owner web --one-at-a-time web -- systemctl try-restart web
+  konsulctl watch prefix hosts/ --directory /etc/dnsmasq.hosts --in-place --mode 644
 
 To run a watch as a service, put these two lines into /etc/konsul/watch-NAME.conf, and run `systemctl enable --now konsul-watch@NAME`:
   WATCH=service web --passing

@@ -1,0 +1,85 @@
+//! The hidden directory in which a watch keeps its lists and prepares its files.
+
+use crate::{exit::usage_error, file::DirHandle};
+use anyhow::Context as _;
+use std::{
+    collections::BTreeSet,
+    ffi::{OsStr, OsString},
+    fs::File,
+    io::{self, Read as _, Write as _},
+    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+/// The beginning of the names under which files and links are written before they are renamed.
+const PENDING_PREFIX: &str = "pending";
+
+pub(super) struct Store {
+    /// The directory that contains the store.
+    pub(super) base: DirHandle,
+    pub(super) dir: Arc<DirHandle>,
+    pub(super) name: OsString,
+    /// Locked, so that no second watch writes the same directory.
+    _lock: File,
+}
+
+impl Store {
+    /// Opens or creates the store at `path`, which is an entry of `base`, and locks it.
+    pub(super) fn open(base: DirHandle, path: &Path) -> anyhow::Result<Store> {
+        let name = path.file_name().unwrap_or_default().to_owned();
+        let not_own = || usage_error(format!("{} is not a directory of this user", path.display()));
+        let dir = match base.create_dirs(&name) {
+            Err(error) if error.kind() == io::ErrorKind::NotADirectory => return Err(not_own()),
+            opened => opened.with_context(|| format!("create {}", path.display()))?,
+        };
+        // Another user could list files that the watch has not written, and so have them deleted.
+        if dir.metadata()?.uid() != rustix::process::geteuid().as_raw() {
+            return Err(not_own());
+        }
+        let lock = dir.as_file().with_context(|| format!("open {}", path.display()))?;
+        lock.try_lock()
+            .with_context(|| format!("lock {}; does another watch write this directory?", path.display()))?;
+        Ok(Store { base, dir: Arc::new(dir), name, _lock: lock })
+    }
+
+    /// Returns whether this directory contains the store.
+    pub(super) fn is_in(&self, base: &DirHandle) -> bool {
+        let id = |dir: &DirHandle| dir.metadata().ok().map(|found| (found.dev(), found.ino()));
+        base.open_dir(&self.name).is_ok_and(|dir| id(&dir) == id(&self.dir))
+    }
+
+    pub(super) fn pending_name(number: usize) -> OsString {
+        format!("{PENDING_PREFIX}{number}").into()
+    }
+
+    /// Removes what a failed or interrupted change has left. If that fails, the next change reports that the name exists.
+    pub(super) fn clear_pending(&self) {
+        let names = self.dir.names().unwrap_or_default();
+        let pending = names.iter().filter(|name| name.as_bytes().starts_with(PENDING_PREFIX.as_bytes()));
+        pending.for_each(|name| drop(self.dir.remove_file(name)));
+    }
+}
+
+/// Returns the error for a directory that the watch must not take over.
+pub(super) fn has_foreign_content(path: &Path) -> anyhow::Error {
+    usage_error(format!("{} has content that this command has not written; name a new directory", path.display()))
+}
+
+/// Reads a list of files, whose paths are separated by null bytes.
+pub(super) fn read_list(store: &DirHandle, name: &OsStr) -> io::Result<BTreeSet<PathBuf>> {
+    let mut list = Vec::new();
+    store.open_file(name)?.read_to_end(&mut list)?;
+    let paths = list.split(|byte| *byte == 0).filter(|path| !path.is_empty());
+    Ok(paths.map(|path| OsStr::from_bytes(path).into()).collect())
+}
+
+/// Writes a new list. The caller flushes it.
+pub(super) fn create_list<'p>(
+    store: &DirHandle,
+    name: &OsStr,
+    paths: impl IntoIterator<Item = &'p PathBuf>,
+) -> io::Result<()> {
+    let paths: Vec<&[u8]> = paths.into_iter().map(|path| path.as_os_str().as_bytes()).collect();
+    store.create_new_file(name)?.write_all(&paths.join(&0))
+}

@@ -1,0 +1,152 @@
+//! The layout in which all files change at once.
+//!
+//! The path is a symbolic link to one version of the files: `settings` → `.settings.konsul/v123`. A change builds the next version from
+//! hard links and new files, and replaces the link. Beside each version is its list. Files that are not in it move on to the next version.
+
+use super::{
+    store::{Store, create_list, has_foreign_content, read_list},
+    tree::{Change, FileTree, move_into, split},
+};
+use crate::{
+    cmd::watch::file_names::Files,
+    file::{DirHandle, parent_dir},
+    format::duration::now_ms,
+};
+use anyhow::{Context as _, bail};
+use rustix::fs::{AtFlags, linkat, symlinkat};
+use std::{
+    ffi::{OsStr, OsString},
+    io::{self, ErrorKind},
+    os::unix::ffi::OsStrExt as _,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::task::JoinSet;
+
+/// How long a replaced version stays, for readers that have opened it.
+pub(super) const REPLACED_VERSION_GRACE_PERIOD: Duration = Duration::from_secs(10);
+const VERSION_PREFIX: &str = "v";
+const LIST_EXTENSION: &str = "files";
+
+pub(super) fn store_name(link: &OsStr) -> OsString {
+    OsString::from_iter([OsStr::new("."), link, OsStr::new(".konsul")])
+}
+
+pub(super) fn open_store(path: &Path, link: &OsStr) -> anyhow::Result<Store> {
+    let parent = DirHandle::create_path(parent_dir(path)).with_context(|| format!("open {}", path.display()))?;
+    let is_empty = || parent.open_dir(link).and_then(|dir| dir.names()).is_ok_and(|names| names.is_empty());
+    if parent.contains(link) && linked_version(&parent, link).is_none() && !is_empty() {
+        return Err(has_foreign_content(path));
+    }
+    Store::open(parent, &path.with_file_name(store_name(link)))
+}
+
+/// Returns the name of the version that the link names, if it is a link into its store.
+pub(super) fn linked_version(parent: &DirHandle, link: &OsStr) -> Option<OsString> {
+    let target = parent.read_link(link).ok()?;
+    target.file_name().filter(|_| target.parent() == Some(store_name(link).as_ref())).map(OsStr::to_owned)
+}
+
+pub(super) fn linked_tree(store: &Store, link: &OsStr) -> io::Result<Option<FileTree>> {
+    let Some(version) = linked_version(&store.base, link) else { return Ok(None) };
+    let Ok(dir) = store.dir.open_dir(&version) else { return Ok(None) };
+    Ok(Some(FileTree { dir, paths: read_list(&store.dir, &list_name(&version))? }))
+}
+
+/// Links a new version. A task in `removals` removes the previous one later.
+pub(super) fn replace(
+    store: &Store,
+    link: &OsStr,
+    before: Option<&FileTree>,
+    change: &Change<'_>,
+    removals: &mut JoinSet<()>,
+) -> anyhow::Result<()> {
+    let foreign = before.map(|tree| tree.foreign_entries(change.files)).transpose()?.unwrap_or_default();
+    let replaced = linked_version(&store.base, link);
+    let (version, dir) = create_version(&store.dir)?;
+    let filled = create_list(&store.dir, &list_name(&version), change.files.keys())
+        .and_then(|()| fill_version(&dir, before, change));
+    if let Err(error) = filled.map_err(Into::into).and_then(|()| switch_link(store, link, &version)) {
+        if linked_version(&store.base, link).as_ref() != Some(&version) {
+            remove_version(&store.dir, &version);
+        }
+        return Err(error);
+    }
+    let Some((before, replaced)) = before.zip(replaced) else { return Ok(()) };
+    let store_dir = Arc::clone(&store.dir);
+    while removals.try_join_next().is_some() {}
+    removals.spawn(async move {
+        tokio::time::sleep(REPLACED_VERSION_GRACE_PERIOD).await;
+        remove_version(&store_dir, &replaced);
+    });
+    for entry in foreign {
+        let (directory, name) = split(&entry);
+        move_into(&before.dir.open_dir(directory)?, name, &dir, &entry)?;
+    }
+    Ok(())
+}
+
+fn create_version(store: &DirHandle) -> io::Result<(OsString, DirHandle)> {
+    let mut number = now_ms();
+    loop {
+        let version = OsString::from(format!("{VERSION_PREFIX}{number}"));
+        match store.create_new_dir(&version) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
+            created => return Ok((version, created?)),
+        }
+    }
+}
+
+fn fill_version(version: &DirHandle, before: Option<&FileTree>, change: &Change<'_>) -> io::Result<()> {
+    for (path, content) in change.files {
+        let (directory, name) = split(path);
+        let dir = version.create_dirs(directory)?;
+        let unchanged = before.filter(|_| !change.outdated.contains(path.as_path()));
+        let old_dir = unchanged.and_then(|tree| tree.dir.open_dir(directory).ok());
+        // The link fails if the file has just been deleted.
+        if old_dir.is_none_or(|old_dir| linkat(old_dir, name, &dir, name, AtFlags::empty()).is_err()) {
+            change.access.create_file(&dir, name, content)?;
+        }
+    }
+    // Without a flush, the files could be empty after a power cut.
+    version.sync_file_system()
+}
+
+fn switch_link(store: &Store, link: &OsStr, version: &OsStr) -> anyhow::Result<()> {
+    let pending = Store::pending_name(0);
+    // Relative, so that it also works in a container that has the parent directory.
+    symlinkat(Path::new(&store.name).join(version), &store.dir, &pending)?;
+    if store.base.open_dir(link).is_ok() {
+        match store.base.remove_dir(link) {
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                bail!("a mount point cannot become a symbolic link; add --in-place")
+            }
+            removed => removed?,
+        }
+    }
+    store.dir.rename(&pending, &store.base, link)?;
+    Ok(store.base.as_file()?.sync_all()?)
+}
+
+/// Removes all versions except the linked one.
+pub(super) fn remove_replaced(store: &Store, link: &OsStr) {
+    let linked = linked_version(&store.base, link);
+    let names = store.dir.names().unwrap_or_default();
+    let versions = names.iter().filter(|name| name.as_bytes().starts_with(VERSION_PREFIX.as_bytes()));
+    versions.filter(|name| Some(*name) != linked.as_ref()).for_each(|name| remove_version(&store.dir, name));
+}
+
+/// Removes what was written into a version. Whatever else it contains stays, and so does what cannot be removed now.
+fn remove_version(store: &DirHandle, version: &OsStr) {
+    let Ok(dir) = store.open_dir(version) else { return };
+    let list = list_name(version);
+    drop(FileTree { dir, paths: read_list(store, &list).unwrap_or_default() }.remove_except(&Files::new()));
+    if store.remove_dir(version).is_ok() {
+        drop(store.remove_file(&list));
+    }
+}
+
+fn list_name(version: &OsStr) -> OsString {
+    Path::new(version).with_extension(LIST_EXTENSION).into()
+}
