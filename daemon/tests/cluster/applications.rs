@@ -137,6 +137,26 @@ fn a_change_stops_at_the_first_host_whose_instance_does_not_work_again() {
 }
 
 #[test]
+fn a_lock_below_the_prefix_is_no_file_and_causes_no_restart() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    register(node, &json!({ "Name": "web", "Check": { "CheckID": "web", "TTL": "1h", "Status": "passing" } }));
+    let instances = || node.get("/v1/health/service/web?passing").unwrap().json::<Vec<Value>>();
+    wait_until("the instance works", || ensure(instances().len() == 1, "not yet"));
+    konsulctl::run_ok(node, "kv put web/password first");
+    // Like the restart of a standby, the command changes the lock.
+    let restart = r#"echo restarted; "$0" lock web/lock -- true"#;
+    let program = ctl::konsulctl();
+    let options = ["--one-at-a-time", "web", "--", "sh", "-c", restart, program.to_str().unwrap()];
+    let watch = Watch::start(node, &cluster.dir, "", &options);
+    watch.wait_log("restarted");
+    let has_turn = || node.get("/v1/kv/konsul/restarts/web").unwrap().status != 404;
+    wait_until("the turn ends", || ensure(!has_turn(), watch.log_text()));
+    assert_eq!(watch.log_text().lines().filter(|line| *line == "restarted").count(), 1);
+    assert_eq!(watch.read("lock"), "absent");
+}
+
+#[test]
 fn the_servers_check_an_external_host_that_a_command_or_a_directory_defines() {
     let cluster = agents(1, 1);
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];

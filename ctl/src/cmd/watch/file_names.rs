@@ -1,5 +1,6 @@
 //! Converts the keys below a prefix to the names of files.
 
+use crate::apply::directory::is_lock_key;
 use anyhow::{anyhow, bail, ensure};
 use konsul_api::{kv::KvEntry, text::escape_single_line};
 use std::{
@@ -15,7 +16,7 @@ const NAME_BYTES_MAX: usize = 255;
 /// The content of files, by relative path. No path leaves the directory, and none is below another one.
 pub(super) type Files = BTreeMap<PathBuf, Vec<u8>>;
 
-/// Returns one file for each key, or an error that names the first key that cannot be one.
+/// Returns one file for each key that is not a lock, or an error that names the first key that cannot be one.
 pub(super) fn files_of(prefix: &str, entries: Vec<KvEntry>) -> anyhow::Result<Files> {
     let wrong = |path: &Path, why: &dyn std::fmt::Display| {
         anyhow!(
@@ -24,7 +25,8 @@ pub(super) fn files_of(prefix: &str, entries: Vec<KvEntry>) -> anyhow::Result<Fi
         )
     };
     let mut files = Files::new();
-    for entry in entries {
+    // A lock changes whenever its holder is restarted, so as a file it would cause the next restart.
+    for entry in entries.into_iter().filter(|entry| !is_lock_key(entry.name(), entry.flags)) {
         let Some(name) = entry.name().strip_prefix(prefix.as_bytes()) else {
             bail!("{} is not below {prefix}", entry.key)
         };

@@ -107,6 +107,17 @@ impl<'c> FileUpdater<'c> {
         files_of(self.prefix, decode_or_default(body)?)
     }
 
+    /// Waits for a change after which the keys differ from the files. A change of a lock is none.
+    pub(super) async fn changed(&mut self, feed: &mut ChangeFeed<'_>) -> anyhow::Result<()> {
+        loop {
+            feed.changed().await?;
+            let body = feed.read_with_retry().await?.swap_remove(0);
+            if !self.files(&body).is_ok_and(|files| self.directory.has(&files)) {
+                return Ok(());
+            }
+        }
+    }
+
     pub(super) async fn update(
         &mut self,
         body: OptionalBody,
@@ -142,7 +153,7 @@ impl<'c> FileUpdater<'c> {
                 Outcome::Handled if was_due || has_changed => tokio::select! {
                     working = turn.wait_until_working(held) => working?,
                     // This may be the correction of a change that has broken the instance.
-                    changed = feed.changed() => return changed.map(|()| Outcome::Superseded),
+                    changed = Box::pin(self.changed(feed)) => return changed.map(|()| Outcome::Superseded),
                 },
                 Outcome::Stopped => return Ok(outcome),
                 // An instance that has worked may be broken now.

@@ -200,9 +200,12 @@ pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<
         handled = handled.filter(|_| pause.is_none());
         retry = if pause.is_none() { RETRY_DELAY_MIN } else { (retry * 2).min(RETRY_DELAY_MAX) };
         let next = async {
-            match pause {
-                None => feed.changed().await?,
-                Some(pause) => timeout(pause, feed.changed()).await.unwrap_or(Ok(()))?,
+            match (pause, &mut updater) {
+                (None, _) => feed.changed().await?,
+                (Some(pause), None) => timeout(pause, feed.changed()).await.unwrap_or(Ok(()))?,
+                (Some(pause), Some(files)) => {
+                    timeout(pause, Box::pin(files.changed(&mut feed))).await.unwrap_or(Ok(()))?
+                }
             }
             sleep(runs.settle).await;
             feed.read_with_retry().await
