@@ -1,7 +1,7 @@
 //! `konsulctl watch`: runs a command for each state.
 
 use super::{
-    run::{assert_code, konsulctl, run, stderr},
+    run::{assert_code, konsulctl, run, stderr, stdout},
     server::Server,
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -61,4 +61,29 @@ fn watch_once_exits_with_the_code_of_the_command() {
     let missing = run(&server, dir.path(), &["watch", "nodes", "--once", "--", "./none"]);
     assert_code(&missing, 1);
     assert!(stderr(&missing).contains("run ./none"), "{}", stderr(&missing));
+}
+
+#[test]
+fn a_command_line_of_the_unit_with_shell_syntax_runs_whole() {
+    let (server, dir) = (Server::start(), tempdir().expect("directory"));
+    let line = "echo stop && echo start # why";
+    let run_line = |variable: &str| {
+        let mut command = konsulctl(&server, dir.path());
+        command.env("COMMAND", variable).args(["watch", "key", "a", "--once", "--"]).args(line.split(' '));
+        stdout(&command.output().expect("run konsulctl"))
+    };
+    assert_eq!(run_line(line), "stop\nstart\n");
+    assert_eq!(run_line(""), "stop && echo start # why\n", "arguments from elsewhere stay arguments");
+}
+
+#[test]
+fn a_directory_in_place_stays_a_plain_directory() {
+    let (server, dir) = (Server::start(), tempdir().expect("directory"));
+    for key in ["a", "b"] {
+        server.put(&format!("p/{key}"), b"1");
+        let args = ["watch", "prefix", "p/", "--once", "--directory", "files", "--in-place"];
+        assert_code(&run(&server, dir.path(), &args), 0);
+        assert_eq!(fs::read(dir.path().join("files").join(key)).expect("a file"), b"1");
+    }
+    assert!(!dir.path().join("files").is_symlink());
 }

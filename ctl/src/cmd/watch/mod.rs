@@ -3,6 +3,7 @@
 //! The command receives the current state, not the change. It runs at the start, and again with the newest state after each change. A
 //! change during a run is handled in the next run. If the command fails, it runs again for the same state.
 
+mod command_line;
 mod directory;
 mod file_names;
 mod files;
@@ -47,7 +48,9 @@ Examples:
 
 To run a watch as a service, put these two lines into /etc/konsul/watch-NAME.conf, and run `systemctl enable --now konsul-watch@NAME`:
   WATCH=service web --passing
-  COMMAND=/usr/local/bin/write-backends")]
+  COMMAND=/usr/local/bin/write-backends
+
+If that line has an operator such as &&, | or >, /bin/sh runs it.")]
 pub(crate) struct WatchArgs {
     #[command(subcommand)]
     target: WatchTarget,
@@ -166,7 +169,13 @@ pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<
     if updater.is_none() && runs.command.is_empty() {
         return Err(usage_error("the command is missing; write it after --, as in `konsulctl watch key app/a -- cat`"));
     }
-    let mut handler = Handler { command: &runs.command, encode, stop: StopSignals::listen()? };
+    let line = std::env::var(command_line::VARIABLE).unwrap_or_default();
+    let in_shell = command_line::shell_command(&line, &runs.command);
+    if in_shell.is_some() {
+        context.output.note("COMMAND has shell syntax, so /bin/sh runs it");
+    }
+    let mut handler =
+        Handler { command: in_shell.as_ref().unwrap_or(&runs.command), encode, stop: StopSignals::listen()? };
     let feed = ChangeFeed::new(vec![path], context);
     let mut feed = if runs.partial { feed } else { feed.require_unfiltered() };
     // If no server can be reached at the start, the watch fails: the address is probably wrong, and systemd restarts a service anyway.
@@ -188,7 +197,7 @@ pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<
             Outcome::Handled => None,
             Outcome::Superseded => Some(Duration::ZERO),
             Outcome::Failed(code) => {
-                let name = runs.command[0].to_string_lossy();
+                let name = handler.command[0].to_string_lossy();
                 context.output.note(&format!("{name} ended with code {code}; it runs again in {retry:?}"));
                 Some(retry)
             }
