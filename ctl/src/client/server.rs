@@ -127,7 +127,10 @@ pub(crate) fn sudo_prefix() -> &'static str {
 
 /// Returns the name of this host, or an empty text if it is unknown.
 pub(crate) fn host_name() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+    // `ProcSubset=pid` hides the first file from a unit.
+    let name =
+        std::fs::read_to_string("/proc/sys/kernel/hostname").or_else(|_| std::fs::read_to_string("/etc/hostname"));
+    name.unwrap_or_default().trim().to_owned()
 }
 
 /// Returns the servers that the environment names, otherwise that of this host.

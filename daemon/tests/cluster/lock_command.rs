@@ -3,6 +3,9 @@
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, ctl, konsulctl, wait_until};
 use konsul_api::session::SessionStatus;
+use rustix::process::{Pid, Signal, kill_process};
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Command, Output, Stdio};
 
 /// Returns a `konsulctl lock` command with these arguments and a shell script to run.
@@ -87,9 +90,50 @@ fn a_lock_can_have_several_holders() {
     assert!(konsulctl::run_ok(node, &format!("sessions info {first}")).contains("jobs/b/1"));
     for command in &mut running {
         // SIGTERM is forwarded to the command, and the lock is released after the command has ended.
-        let pid = rustix::process::Pid::from_child(command);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+        kill_process(Pid::from_child(command), Signal::TERM).unwrap();
         assert_eq!(command.wait().unwrap().code(), Some(143));
     }
     assert_eq!(sessions(node), []);
+}
+
+#[test]
+fn in_a_unit_a_standby_serves_the_watchdog_and_a_reload_reaches_only_the_command() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let mut active = hold(node, "worker");
+    holder(node, "worker");
+    let socket = cluster.dir.join("notify");
+    let systemd = UnixDatagram::bind(&socket).unwrap();
+    systemd.set_nonblocking(true).unwrap();
+    let wait_message = |part: &str| {
+        wait_until(part, || {
+            let mut buffer = [0; 1024];
+            loop {
+                let length = systemd.recv(&mut buffer).map_err(|error| error.to_string())?;
+                if String::from_utf8_lossy(&buffer[..length]).contains(part) {
+                    return Ok(());
+                }
+            }
+        });
+    };
+    // At a reload, the command prints which signal has ended its child.
+    let script = "trap 'kill $!; wait $!; kill -l $?; exit' HUP; sleep 600 & echo ${WATCHDOG_PID:-unset}; wait";
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"SYSTEMD_EXEC_PID=$$ WATCHDOG_PID=$$ exec "$0" "$@""#]).arg(ctl::konsulctl());
+    command.args(["lock", "worker", "--standby", "--", "sh", "-c", script]);
+    command.env("KONSUL_HTTP_ADDR", format!("http://{}", node.http));
+    command.env("NOTIFY_SOCKET", &socket).env("WATCHDOG_USEC", "600000");
+    let mut standby = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    wait_message("READY=1");
+    kill_process(Pid::from_child(&standby), Signal::HUP).unwrap();
+    (0..3).for_each(|_| wait_message("WATCHDOG=1"));
+
+    kill_process(Pid::from_child(&active), Signal::TERM).unwrap();
+    active.wait().unwrap();
+    wait_message("STATUS=holds the lock");
+    let mut lines = BufReader::new(standby.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.next().unwrap(), "unset", "the command may serve the watchdog");
+    kill_process(Pid::from_child(&standby), Signal::HUP).unwrap();
+    assert_eq!(lines.next().unwrap(), "TERM");
+    standby.wait().unwrap();
 }

@@ -1,5 +1,6 @@
 //! The command that runs while the lock is held.
 
+use super::unit_status;
 use crate::{
     exit::child_exit_code,
     host::child::{Child, ChildOutcome},
@@ -20,22 +21,32 @@ const GRACE_PERIOD: Duration = Duration::from_secs(8);
 /// Interval between checks for remaining processes of the command.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The signals with which a unit makes its main process reload its settings or reopen its logs. They would end its other processes.
+const RELOAD_SIGNALS: [Signal; 3] = [Signal::HUP, Signal::USR1, Signal::USR2];
+/// The signals that end the command. systemd sends SIGABRT when the watchdog expires.
+const STOP_SIGNALS: [Signal; 4] = [Signal::TERM, Signal::INT, Signal::QUIT, Signal::ABORT];
+
+/// Lets the main process of a unit survive a reload while it waits for the lock. The command reads its settings when it starts.
+pub(super) fn ignore_reloads_in_unit() -> anyhow::Result<()> {
+    if unit_status::is_main_process() {
+        // A handler stays installed without its listener. Unlike an ignored signal, the command does not inherit it.
+        listen(RELOAD_SIGNALS)?;
+    }
+    Ok(())
+}
+
+fn listen(signals: impl IntoIterator<Item = Signal>) -> anyhow::Result<Vec<(Signals, Signal)>> {
+    let listeners = signals.into_iter().map(|passed| Ok((signal(SignalKind::from_raw(passed.as_raw()))?, passed)));
+    listeners.collect::<io::Result<_>>().context("wait for signals")
+}
+
 /// Runs the command to its end. Stops it when `lost` completes.
 pub(super) async fn run(
     command: &[OsString],
     environment: impl IntoIterator<Item = (&'static str, String)>,
     lost: impl Future<Output = ()>,
 ) -> anyhow::Result<ChildOutcome> {
-    let passed_on = [
-        (SignalKind::terminate(), Signal::TERM),
-        (SignalKind::hangup(), Signal::HUP),
-        (SignalKind::user_defined1(), Signal::USR1),
-        (SignalKind::user_defined2(), Signal::USR2),
-        (SignalKind::interrupt(), Signal::INT),
-        (SignalKind::quit(), Signal::QUIT),
-    ];
-    let passed_on = passed_on.into_iter().map(|(kind, passed)| Ok((signal(kind)?, passed)));
-    let mut passed_on: Vec<_> = passed_on.collect::<io::Result<_>>().context("wait for signals")?;
+    let mut passed_on = listen(RELOAD_SIGNALS.into_iter().chain(STOP_SIGNALS))?;
     // At a terminal, the command has no process group of its own, because it could not read from the terminal then. There, the terminal also
     // sends signals such as Ctrl-C to the command directly.
     let has_group = File::open("/dev/tty").is_err();
@@ -44,10 +55,16 @@ pub(super) async fn run(
     if has_group {
         prepared.process_group(0);
     }
+    let is_main_process = unit_status::is_main_process();
+    if is_main_process {
+        // An application serves the watchdog only if this variable names it or is absent.
+        prepared.env_remove("WATCHDOG_PID");
+    }
     let mut child = Child::start(&mut prepared)?;
     let pid = child.pid();
     let send = |signal: Signal| {
-        let sent = if has_group { kill_process_group(pid, signal) } else { kill_process(pid, signal) };
+        let is_reload = is_main_process && RELOAD_SIGNALS.contains(&signal);
+        let sent = if has_group && !is_reload { kill_process_group(pid, signal) } else { kill_process(pid, signal) };
         debug_assert!(matches!(sent, Ok(()) | Err(Errno::SRCH | Errno::PERM)), "{sent:?}");
     };
     tokio::pin!(lost);

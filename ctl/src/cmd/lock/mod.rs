@@ -18,6 +18,7 @@ use crate::{
 use period::Schedule;
 use session::{AcquiredLock, Acquisition, Session};
 use std::{ffi::OsString, time::Duration};
+use unit_status::Unit;
 
 /// The shortest TTL that every server accepts. It leaves the command time to end before the lock is free.
 const TTL_MIN: Duration = Duration::from_secs(10);
@@ -48,7 +49,9 @@ the lock unnoticed.
 If the lock is lost, the command and its child processes get SIGTERM, and after 8 seconds SIGKILL. At a terminal, only \
 the command itself gets them. Signals are forwarded to the command.
 
-As the main process of a unit with Type=notify, it is ready when it holds the lock. Until then, its status names the holder.
+As the main process of a unit with Type=notify, it is ready when it holds the lock. Until then, its status names the holder, \
+and it serves the watchdog and ignores reloads. With NotifyAccess=all, the command then serves the watchdog, and reports its own \
+readiness unless --standby has done so. In any unit, SIGHUP, SIGUSR1 and SIGUSR2 reach only the command, not its children.
 
 Exit code: that of the command, or 128 plus the signal that ended it; 3 if the lock was not free in time, 7 if it was lost.
 
@@ -57,7 +60,8 @@ Examples:
   konsulctl lock jobs/report --try 0s -- make report      # skipped if it runs elsewhere
   konsulctl lock jobs/convert -n 3 -- ./convert           # on three hosts at a time
   konsulctl lock worker/lock --standby -- worker          # in a unit: one instance, and a standby
-  konsulctl lock jobs/report --once-per report.timer -- report")]
+  konsulctl lock jobs/report --once-per report.timer -- report
+  konsulctl lock jobs/report --once-per 'Mon 02:00' -- report")]
 pub(crate) struct LockArgs {
     /// The key that is locked
     #[arg(value_name = "KEY")]
@@ -77,8 +81,9 @@ pub(crate) struct LockArgs {
     /// For a unit with Type=notify: be ready at once, so that the boot does not wait, and keep waiting through outages
     #[arg(long, conflicts_with_all = ["acquire_timeout", "once_per"])]
     standby: bool,
-    /// Exit with 0 if any host has started the command in the present period of this systemd timer. KEY records the last run
-    #[arg(long, value_name = "TIMER", conflicts_with = "limit")]
+    /// Exit with 0 if any host has started the command in the present period of this systemd timer, or of a calendar expression such as
+    /// daily. KEY records the last run
+    #[arg(long, value_name = "TIMER|CALENDAR", conflicts_with = "limit")]
     once_per: Option<String>,
     /// The command, and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
@@ -109,15 +114,33 @@ impl LockArgs {
     }
 }
 
+/// The command with all that was learned about it at the start.
+struct Job<'a> {
+    args: &'a LockArgs,
+    schedule: Option<Schedule>,
+    unit: Unit,
+}
+
 pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Exit> {
     if args.key.is_empty() {
         return Err(usage_error("the key is empty"));
     }
-    let schedule = args.once_per.as_deref().map(Schedule::of_timer).transpose()?;
+    let schedule = args.once_per.as_deref().map(Schedule::parse).transpose()?;
     let mut stop = StopSignals::listen()?;
+    child::ignore_reloads_in_unit()?;
+    let unit = Unit::new(args.standby, context);
     unit_status::report(&unit_status::waiting_status(&args.key, ""), args.standby)?;
+    let job = Job { args, schedule, unit };
+    tokio::select! {
+        ended = Box::pin(run_through_outages(&job, &mut stop, context)) => ended,
+        never = job.unit.serve_watchdog(context) => match never {},
+    }
+}
+
+async fn run_through_outages(job: &Job<'_>, stop: &mut StopSignals, context: &Context) -> anyhow::Result<Exit> {
+    let args = job.args;
     loop {
-        match run_with_session(args, schedule.as_ref(), &mut stop, context).await {
+        match run_with_session(job, stop, context).await {
             Err(error) if args.waits_through_outages() && (is_transient(&error) || error.is::<SessionLost>()) => {
                 context.output.warn(&format!("{error:#}; trying again"));
                 if tokio::time::timeout(OUTAGE_RETRY_DELAY, stop.recv()).await.is_ok() {
@@ -131,28 +154,24 @@ pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
     }
 }
 
-async fn run_with_session(
-    args: &LockArgs,
-    schedule: Option<&Schedule>,
-    stop: &mut StopSignals,
-    context: &Context,
-) -> anyhow::Result<Exit> {
-    let name = args.name();
+async fn run_with_session(job: &Job<'_>, stop: &mut StopSignals, context: &Context) -> anyhow::Result<Exit> {
+    let name = job.args.name();
     let session = tokio::select! {
-        session = Session::create(&name, args.ttl, schedule, context) => session?,
+        session = Session::create(&name, job.args.ttl, job.schedule.as_ref(), context) => session?,
         () = stop.recv() => return Ok(Exit::Interrupted),
     };
-    let ended = acquire_and_run(args, &session, stop, context).await;
+    let ended = acquire_and_run(job, &session, stop, context).await;
     session.end().await;
     ended
 }
 
 async fn acquire_and_run(
-    args: &LockArgs,
+    job: &Job<'_>,
     session: &Session<'_>,
     stop: &mut StopSignals,
     context: &Context,
 ) -> anyhow::Result<Exit> {
+    let args = job.args;
     let slots = args.candidate_keys();
     let acquisition = tokio::select! {
         why = session.keep_alive() => return Err(SessionLost(why).into()),
@@ -172,7 +191,7 @@ async fn acquire_and_run(
             return Err(precondition_error(format!("{} is locked{holder}; the command was not run", args.key)));
         }
     };
-    let ended = run_command(args, session, &taken, context).await;
+    let ended = run_command(job, session, &taken, context).await;
     let exit_code = match &ended {
         Ok(Exit::ChildCode(code)) => Some(*code),
         Err(error) if !error.is::<ExitError>() => Some(NOT_STARTED_CODE),
@@ -185,12 +204,12 @@ async fn acquire_and_run(
 }
 
 async fn run_command(
-    args: &LockArgs,
+    job: &Job<'_>,
     session: &Session<'_>,
     taken: &AcquiredLock,
     context: &Context,
 ) -> anyhow::Result<Exit> {
-    unit_status::report(&format!("holds the lock on {}", taken.key), true)?;
+    job.unit.hand_over(&taken.key)?;
     let environment = [
         ("KONSUL_LOCK_INDEX", taken.fencing_token.to_string()),
         ("KONSUL_LOCK_KEY", taken.key.clone()),
@@ -203,7 +222,7 @@ async fn run_command(
         };
         context.output.note(&format!("the lock on {} is lost: {why}; the command is stopped", taken.key));
     };
-    Ok(match child::run(&args.command, environment, lost).await? {
+    Ok(match child::run(&job.args.command, environment, lost).await? {
         ChildOutcome::Exited(code) => Exit::ChildCode(code),
         ChildOutcome::StoppedByParent => {
             let text = format!("the lock on {} was lost, and the command was stopped", taken.key);

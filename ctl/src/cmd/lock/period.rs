@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// A run that has started later than this after now was recorded with a wrong clock.
 const CLOCK_SKEW_MS_MAX: u64 = 5 * 60_000;
 
-/// The calendar of a systemd timer.
+/// The times at which periods begin, as calendar expressions of systemd.
 #[derive(Debug)]
 pub(super) struct Schedule {
     expressions: Vec<String>,
@@ -36,8 +36,22 @@ impl JobRun {
 }
 
 impl Schedule {
-    pub(super) fn of_timer(timer: &str) -> anyhow::Result<Schedule> {
-        let shown = program::unit_property(timer, "TimersCalendar")?;
+    /// Accepts the name of a timer, or a calendar expression. Only the timer needs D-Bus, which a hardened unit may be unable to use.
+    pub(super) fn parse(text: &str) -> anyhow::Result<Schedule> {
+        if text.ends_with(".timer") {
+            return Schedule::of_timer(text);
+        }
+        program::run("systemd-analyze", &["calendar", "--", text]).map_err(|error| {
+            usage_error(format!(
+                "--once-per needs a timer, such as report.timer, or a calendar, such as daily: {error:#}"
+            ))
+        })?;
+        Ok(Schedule { expressions: vec![text.to_owned()] })
+    }
+
+    fn of_timer(timer: &str) -> anyhow::Result<Schedule> {
+        let shown = program::unit_property(timer, "TimersCalendar")
+            .with_context(|| format!("read {timer}; a unit without D-Bus can give --once-per its calendar instead"))?;
         let expressions = calendar_expressions(&shown);
         if expressions.is_empty() {
             return Err(usage_error(format!(
