@@ -7,6 +7,7 @@ showMenu('runbooks', '../');
 for (const block of document.querySelectorAll('pre')) {
   const text = block.textContent.trimEnd();
   const lines = text.split(/^/m).map((line) => h('span', {}, line));
-  // A transcript also has prompts and output, which a shell must not get.
-  if (!text.startsWith('$ ')) block.replaceWith(h('div.command', {}, h('pre', {}, lines), copyButton(text)));
+  // Prompts and output must not reach a shell.
+  const hasOutput = text.startsWith('$ ') || block.querySelector('.language-text');
+  if (!hasOutput) block.replaceWith(h('div.command', {}, h('pre', {}, lines), copyButton(text)));
 }

@@ -495,9 +495,9 @@ fn every_runbook_is_complete_and_listed() {
             let is_missing = command.contains("scripts/") || command.contains("jq ");
             assert!(!is_missing, "{}: the packages lack a program of: {command}", path.display());
         }
-        // Tests run the commands of `bash` and `console` blocks. The other kinds are the contents of files.
+        // Tests run the commands of `bash` and `console` blocks, and compare `text` with their output. The rest are files.
         for kind in text.lines().filter_map(|line| line.strip_prefix("```")).step_by(2) {
-            let is_known = ["bash", "console", "conf", "ini", "toml"].contains(&kind);
+            let is_known = ["bash", "console", "text", "conf", "ini", "toml"].contains(&kind);
             assert!(is_known, "{}: no test would run the commands of a `{kind}` block", path.display());
         }
         let parts = ["Symptoms", "Look", "Decide", "Do", "Verify", "Roll back"];
