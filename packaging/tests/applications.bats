@@ -222,6 +222,27 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   [[ -z $(periods | uniq --repeated) ]]
 }
 
+@test "a hardened job runs once in the period of a calendar" {
+  printf '%s\n' '[Service]' Type=oneshot DynamicUser=yes ProcSubset=pid RestrictAddressFamilies=AF_INET StandardOutput=append:/var/log/hardened \
+    LoadCredential=token:/etc/konsul/hardened.token Environment=KONSUL_HTTP_TOKEN_FILE=%d/token \
+    'ExecStart=konsulctl lock jobs/hardened --once-per 2100-01-01 -- echo ran' | put_file 1 /etc/systemd/system/hardened.service
+  on 1 konsulctl acl policy write hardened - <<<'key "jobs/hardened" { policy = "write" } session_prefix "" { policy = "write" }'
+  on 1 konsulctl acl token create --policy hardened --description hardened | put_file 1 /etc/konsul/hardened.token 0600
+  on 1 systemctl start hardened
+  on 1 systemctl start hardened
+  [[ $(on 1 grep --count '^ran$' /var/log/hardened) == 1 ]]
+  [[ $(on 1 konsulctl kv get jobs/hardened | jq --raw-output .host) == n1 ]]
+}
+
+@test "with NotifyAccess=all, the command under a lock decides when its unit is ready" {
+  start_locked() {
+    on 1 systemd-run --collect --service-type=notify --property="NotifyAccess=$1" konsulctl lock "ready/$2" -- "${@:2}"
+  }
+  ! start_locked all true || false
+  start_locked all systemd-notify --ready
+  start_locked main true
+}
+
 @test "the standby takes over after a stop, and a service without an active instance is a problem" {
   on_network 1 dns-worker "$PROGRAM" resolver worker
   find_active
