@@ -27,7 +27,7 @@ debian() (
 # Prints the path of a Debian root file system of suite $1. It is created once for each list of packages.
 root_of() {
   local dir lock
-  dir=${KONSUL_TEST_CACHE:-$REPO/target}/hosts/$1-$(cksum <<<"$ROOT_PACKAGES" | cut --delimiter=' ' --fields=1)
+  dir=${TEST_CACHE:-$REPO/target}/hosts/$1-$(cksum <<<"$ROOT_PACKAGES" | cut --delimiter=' ' --fields=1)
   # Two steps may need it at the same time. The lock ends with the subshell of the caller.
   mkdir -p "${dir%/*}" && exec {lock}>"$dir.lock" && flock "$lock" || return
   if [[ ! -e $dir/.made ]]; then

@@ -1,4 +1,4 @@
-# Keeps the results of slow builds in the directory $KONSUL_TEST_CACHE, for other clones. Without that variable, nothing is kept.
+# Keeps the results of slow builds in the directory $TEST_CACHE, for other clones. Without that variable, nothing is kept.
 # shellcheck shell=bash
 
 # Prints the name of an archive that is valid for the current compilers, their settings and the dependencies, and for the inputs in $2….
@@ -7,13 +7,13 @@ cache_archive() {
   key=$({
     rustc --verbose --version && cc --version && cat Cargo.lock Cargo.toml {ctl,daemon,daemon/*}/Cargo.toml &&
       env | sed --quiet --regexp-extended '/^(RUSTFLAGS|CFLAGS|CARGO_HOME|CARGO_PROFILE_[A-Z_]*)=/p' | sort && echo "${@:2}"
-  } | sha256sum) && echo "$KONSUL_TEST_CACHE/$1-${key::16}.tar"
+  } | sha256sum) && echo "$TEST_CACHE/$1-${key::16}.tar"
 }
 
 # cache_restore DIRECTORY [INPUT...]: creates this directory of target/ from its archive. Fails if there is none.
 cache_restore() {
   local archive unpacked=target/$1.unpacked
-  [[ -n ${KONSUL_TEST_CACHE:-} ]] && archive=$(cache_archive "$@") && [[ -e $archive ]] || return
+  [[ -n ${TEST_CACHE:-} ]] && archive=$(cache_archive "$@") && [[ -e $archive ]] || return
   rm -rf "$unpacked" && mkdir -p "$unpacked" || return
   # Cargo would trust a file that is cut short.
   tar --extract --no-same-owner --directory="$unpacked" --file="$archive" || {
@@ -27,17 +27,17 @@ cache_restore() {
 # cache_store DIRECTORY [INPUT...]: archives the files of this directory of target/ that the standard input lists, in place of the archive
 # for other inputs. A failure only costs later runs time.
 cache_store() {
-  local archive partial=${KONSUL_TEST_CACHE:-}/$1.partial
-  [[ -n ${KONSUL_TEST_CACHE:-} ]] || return 0
+  local archive partial=${TEST_CACHE:-}/$1.partial
+  [[ -n ${TEST_CACHE:-} ]] || return 0
   archive=$(cache_archive "$@") && (
     flock 9 || exit
     [[ ! -e $archive ]] || exit 0
     trap 'rm -f "$partial"' EXIT
-    rm -f "$KONSUL_TEST_CACHE/$1"-*.tar
+    rm -f "$TEST_CACHE/$1"-*.tar
     # Cargo compares the times of files, and only this format keeps their fractions of a second.
     tar --create --format=posix --directory="target/$1" --files-from=- --file="$partial" && sync "$partial" && mv "$partial" "$archive"
-  ) 9>"$KONSUL_TEST_CACHE/$1.lock" && return
-  echo "scripts/test: warning: target/$1 cannot be stored in $KONSUL_TEST_CACHE"
+  ) 9>"$TEST_CACHE/$1.lock" && return
+  echo "scripts/test: warning: target/$1 cannot be stored in $TEST_CACHE"
 }
 
 # Lists what cargo has compiled for the dependencies, relative to target/debug. The programs of tests have names without a dot.

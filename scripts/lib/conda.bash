@@ -9,7 +9,7 @@ opentofu_environment() { # root of the repository
 # Prints the path of a directory with these packages. It is created if necessary, which needs micromamba.
 conda_environment() { # root of the repository, package=version...
   local dir
-  dir=${KONSUL_TEST_CACHE:-$1/target}/conda/$(tr --complement '[:alnum:].\n' - <<<"${*:2}")
+  dir=${TEST_CACHE:-$1/target}/conda/$(tr --complement '[:alnum:].\n' - <<<"${*:2}")
   mkdir -p "${dir%/*}"
   (
     flock 9

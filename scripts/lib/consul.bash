@@ -13,7 +13,7 @@ etcd_program() { # root of the repository
 
 # Prints the path of a program, and fetches the package first if necessary.
 debian_program() { # root of the repository, release, package, path in the package
-  local dir=${KONSUL_TEST_CACHE:-$1/target}/debian-$2 release=$2 package=$3 path=$4 own
+  local dir=${TEST_CACHE:-$1/target}/debian-$2 release=$2 package=$3 path=$4 own
   local program=$dir/${path##*/}
   mkdir -p "$dir"
   (

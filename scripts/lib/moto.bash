@@ -8,7 +8,7 @@ moto_environment() { # root of the repository
 
 # Prints the path of a virtual environment with a package. It is created if necessary, which needs PyPI.
 python_environment() { # root of the repository, package==version
-  local what=$2 dir=${KONSUL_TEST_CACHE:-$1/target/tmp} name
+  local what=$2 dir=${TEST_CACHE:-$1/target/tmp} name
   name=$(tr --complement '[:alnum:].\n' - <<<"$what")
   mkdir -p "$dir"
   (

@@ -52,7 +52,7 @@ impl<T> Drop for Moto<T> {
 
 /// Creates the virtual environment if it does not exist. This takes a minute and needs PyPI.
 fn environment() -> PathBuf {
-    let parent = std::env::var("KONSUL_TEST_CACHE").ok().filter(|cache| !cache.is_empty());
+    let parent = std::env::var("TEST_CACHE").ok().filter(|cache| !cache.is_empty());
     let parent = Path::new(parent.as_deref().unwrap_or(env!("CARGO_TARGET_TMPDIR")));
     let name: String = MOTO.chars().map(|c| if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' }).collect();
     let (dir, done) = (parent.join(&name), parent.join(format!("{name}.done")));

@@ -1,6 +1,6 @@
 """Programs and libraries as their registries have them, kept in a cache outside the repository.
 
-The cache is $KONSUL_TEST_CACHE, by default konsul-tests in the user's cache directory. Deleting it is safe.
+The cache is $TEST_CACHE, by default konsul-tests in the user's cache directory. Deleting it is safe.
 """
 
 import fcntl
@@ -19,7 +19,7 @@ class Missing(Exception):
 
 
 def cache():
-    given = os.environ.get("KONSUL_TEST_CACHE")
+    given = os.environ.get("TEST_CACHE")
     if given:
         return pathlib.Path(given)
     return pathlib.Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "konsul-tests"
@@ -55,7 +55,7 @@ class Package:
                 self.install()
                 complete.touch()
         except OSError as error:
-            raise Missing(f"{self} cannot be kept in {cache()}: {error}; set KONSUL_TEST_CACHE") from error
+            raise Missing(f"{self} cannot be kept in {cache()}: {error}; set TEST_CACHE") from error
 
     def run(self, *command, **options):
         """A step of an installation."""
