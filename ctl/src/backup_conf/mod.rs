@@ -3,7 +3,7 @@
 //! systemd passes the file to the services as their environment. A command that an operator runs reads it here, in the same way. The file
 //! may contain secrets, so no type has `Debug`, and no description of a line contains its value.
 
-mod syntax;
+pub(crate) mod syntax;
 
 use crate::format::checksum::short_hash;
 use konsul_api::text;

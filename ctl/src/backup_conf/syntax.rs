@@ -51,6 +51,12 @@ pub(super) fn parse_lines(bytes: &[u8]) -> Vec<LogicalLine> {
     }
 }
 
+/// Returns the names and values that the file assigns, in its order.
+pub(crate) fn assignments(bytes: &[u8]) -> impl Iterator<Item = (String, String)> {
+    let decode = |line: LogicalLine| String::from_utf8(line.name).ok().zip(String::from_utf8(line.value?).ok());
+    parse_lines(bytes).into_iter().filter_map(decode)
+}
+
 impl EnvFileReader<'_> {
     fn next_if(&mut self, is_wanted: impl Fn(u8) -> bool) -> Option<u8> {
         let byte = *self.bytes.next_if(|byte| is_wanted(**byte))?;
@@ -125,7 +131,7 @@ impl EnvFileReader<'_> {
 }
 
 /// Splits a value into the arguments that `$NAME` becomes in the command line of a unit.
-pub(super) fn split_arguments(value: &str) -> Vec<String> {
+pub(crate) fn split_arguments(value: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut quote = None;

@@ -105,6 +105,8 @@ pub enum SurveyReply {
     Removed,
     /// It runs, but cannot be asked, because its certificate or that of the asking node has expired.
     Expired,
+    /// A node runs there, but the handshake fails for this reason. It may be the member.
+    HandshakeFailed(String),
     /// Its host may be up, but no member answers there, for this reason.
     Silent(String),
     /// Its host cannot be reached, for this reason.

@@ -109,7 +109,11 @@ fn updated_split_brain_since_ms(
         SurveyReply::OlderEpoch if older_rounds < OLDER_EPOCH_REPLIES_MAX => known,
         SurveyReply::Expired => known,
         SurveyReply::OlderEpoch | SurveyReply::NewerEpoch => known.or(Some(now_ms)),
-        SurveyReply::Runs(_) | SurveyReply::Removed | SurveyReply::Silent(_) | SurveyReply::Unreachable(_) => None,
+        SurveyReply::Runs(_)
+        | SurveyReply::Removed
+        | SurveyReply::HandshakeFailed(_)
+        | SurveyReply::Silent(_)
+        | SurveyReply::Unreachable(_) => None,
     }
 }
 

@@ -25,8 +25,8 @@ pub(super) async fn probe(pool: &Pool, address: &str) -> SurveyReply {
 
 /// Returns what a failed request shows about the member.
 fn reply_from_error(error: &CallError) -> SurveyReply {
-    if is_certificate_expired(error) {
-        return SurveyReply::Expired;
+    if let Some(reply) = reply_from_tls_error(error) {
+        return reply;
     }
     let why = root_cause_text(error);
     let CallError::NotSent { reason: NotSentReason::Connect(cause), .. } = error else {
@@ -37,8 +37,18 @@ fn reply_from_error(error: &CallError) -> SurveyReply {
             RefusedCode::ClientEpochOutdated | RefusedCode::ConflictingEpochs => SurveyReply::NewerEpoch,
             RefusedCode::ServerEpochOutdated => SurveyReply::OlderEpoch,
             RefusedCode::NodeIdRetired => SurveyReply::Removed,
-            _not_this_member => SurveyReply::Silent(why),
+            RefusedCode::WrongCluster | RefusedCode::ServerNotMember | RefusedCode::SameIdentity => {
+                SurveyReply::Silent(why)
+            }
+            RefusedCode::NoCommonVersion
+            | RefusedCode::WrongNodeId
+            | RefusedCode::WrongName
+            | RefusedCode::Malformed
+            | RefusedCode::Other(_) => SurveyReply::HandshakeFailed(why),
         },
+        ConnectError::Tls { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
+            SurveyReply::HandshakeFailed(why)
+        }
         ConnectError::Connect { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused => {
             SurveyReply::Silent(why)
         }
@@ -56,15 +66,16 @@ fn reply_from_error(error: &CallError) -> SurveyReply {
     }
 }
 
-/// Returns whether either side has refused the connection because of an expired certificate.
-fn is_certificate_expired(error: &(dyn Error + 'static)) -> bool {
+/// Returns what an error of TLS shows. It needs a response, so a node runs, whichever side has refused the other.
+fn reply_from_tls_error(error: &(dyn Error + 'static)) -> Option<SurveyReply> {
     let of_tls = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref).and_then(|inner| inner.downcast_ref());
     match of_tls {
-        Some(rustls::Error::AlertReceived(alert)) => *alert == AlertDescription::CertificateExpired,
-        Some(rustls::Error::InvalidCertificate(why)) => {
-            matches!(why, CertificateError::Expired | CertificateError::ExpiredContext { .. })
-        }
-        Some(_) | None => error.source().is_some_and(is_certificate_expired),
+        Some(
+            rustls::Error::AlertReceived(AlertDescription::CertificateExpired)
+            | rustls::Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }),
+        ) => Some(SurveyReply::Expired),
+        Some(other) => Some(SurveyReply::HandshakeFailed(other.to_string())),
+        None => reply_from_tls_error(error.source()?),
     }
 }
 
@@ -77,15 +88,18 @@ mod tests {
     struct WrappingError(#[source] io::Error);
 
     #[test]
-    fn an_expired_certificate_of_either_peer_is_detected_in_the_error_chain() {
+    fn any_tls_error_in_the_error_chain_shows_a_running_node() {
         let table = [
             (rustls::Error::AlertReceived(AlertDescription::CertificateExpired), true),
             (rustls::Error::InvalidCertificate(CertificateError::Expired), true),
+            (rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer), false),
             (rustls::Error::AlertReceived(AlertDescription::UnknownCA), false),
         ];
-        for (cause, expected) in table {
+        for (cause, is_expired) in table {
             let error = WrappingError(io::Error::other(cause));
-            assert_eq!(is_certificate_expired(&error), expected, "{error:?}");
+            let reply = reply_from_tls_error(&error).unwrap();
+            assert_eq!(reply == SurveyReply::Expired, is_expired, "{error:?}");
         }
+        assert_eq!(reply_from_tls_error(&WrappingError(io::ErrorKind::UnexpectedEof.into())), None);
     }
 }

@@ -470,3 +470,29 @@ fn static_peers_admit_hosts_by_token_and_then_no_stranger_by_its_certificate() {
     }
     assert_serves(server, "without a list");
 }
+
+#[test]
+fn a_take_over_is_refused_if_the_other_servers_run_but_cannot_be_asked() {
+    let (cluster, ca) = start(3, 0);
+    let host = &cluster.nodes[0];
+    host.terminate();
+    let assert_refused = |words: &str| {
+        let output = konsulctl::run(host, &format!("recover run --dry-run --config {}", host.config.display()));
+        let why = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(3) && why.contains(words), "{output:?}");
+    };
+    fs::remove_file(files_of(host).key_file).unwrap();
+    assert_refused("the other members cannot be asked");
+
+    let other = CompanyCa::create(cluster.dir.join("other"));
+    other.issue(host);
+    fs::write(files_of(host).ca_file, other.read("root.pem")).unwrap();
+    assert_refused("would stop n2, n3 for good");
+
+    // As after a rotation of the cluster's own CA that this host has missed.
+    ca.issue(host);
+    fs::write(files_of(host).ca_file, ca.read("root.pem")).unwrap();
+    let identity = IdentityFiles::in_data_dir(&host.data_dir);
+    identity.store_roots(&PeerTls::open(files_of(host)).unwrap().file_credentials().unwrap().roots).unwrap();
+    assert_refused("would stop n2, n3 for good");
+}

@@ -2,17 +2,19 @@
 //!
 //! Both binaries are in the same package and directory. Only the daemon knows the format.
 
-use super::age::ArchiveFile;
+use super::{age::ArchiveFile, unit_environment};
 use crate::exit::{Exit, ExitError, precondition_error};
 use anyhow::Context as _;
 use konsul_api::archive::ArchiveInfo;
 use serde::de::DeserializeOwned;
 use std::{
+    env,
     path::{Path, PathBuf},
     process::Command,
 };
 
 const KONSULD_BINARY: &str = "konsuld";
+pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/konsul/konsul.toml";
 
 /// Where the daemon's binary is.
 #[derive(Debug, Clone, Default)]
@@ -23,7 +25,7 @@ pub(crate) struct KonsuldRunner {
 impl KonsuldRunner {
     fn path(&self) -> PathBuf {
         let beside =
-            || std::env::current_exe().ok().map(|own| own.with_file_name(KONSULD_BINARY)).filter(|path| path.exists());
+            || env::current_exe().ok().map(|own| own.with_file_name(KONSULD_BINARY)).filter(|path| path.exists());
         self.binary_path.clone().or_else(beside).unwrap_or_else(|| PathBuf::from(KONSULD_BINARY))
     }
 
@@ -34,6 +36,17 @@ impl KonsuldRunner {
             command.arg("--config").arg(config);
         }
         command
+    }
+
+    /// Returns the command `konsuld data`. For the node of `konsul.service`, it has the variables of that unit, unless the caller's environment
+    /// sets them. Another configuration file belongs to another node.
+    pub(crate) fn data_command(&self, config: Option<&Path>) -> anyhow::Result<Command> {
+        let mut command = self.command(config);
+        if config.is_none_or(|config| config == Path::new(DEFAULT_CONFIG_PATH)) {
+            command.envs(unit_environment::read()?.into_iter().filter(|(name, _)| env::var_os(name).is_none()));
+        }
+        command.arg("data");
+        Ok(command)
     }
 
     /// Returns the directories of the data and of the state in the configuration of this host. Returns none if that cannot be read.

@@ -1,7 +1,10 @@
 //! The data of the node on this host, which the daemon's binary reads.
 
 use crate::{
-    backup::archive::daemon::run_json, cmd::konsuld::KonsuldArgs, exit::is_precondition_error, file::read_any_encoding,
+    backup::archive::daemon::{DEFAULT_CONFIG_PATH, run_json},
+    cmd::konsuld::KonsuldArgs,
+    exit::is_precondition_error,
+    file::read_any_encoding,
     precondition,
 };
 use anyhow::Context as _;
@@ -13,9 +16,8 @@ use serde::de::DeserializeOwned;
 use std::{
     io::{self, Write as _},
     path::{Path, PathBuf},
+    process::Command,
 };
-
-const DEFAULT_CONFIG_PATH: &str = "/etc/konsul/konsul.toml";
 
 /// The node on this host.
 #[derive(Debug, clap::Args)]
@@ -36,7 +38,7 @@ impl LocalNodeArgs {
 
     /// Returns the remaining data of a node, in this directory or in that of the configuration.
     pub(super) fn inspect(&self, dir: Option<&Path>) -> anyhow::Result<StoppedNode> {
-        run_json(self.konsuld.runner().command(self.config.as_deref()).args(["data", "inspect"]).args(dir))
+        run_json(self.data_command()?.arg("inspect").args(dir))
     }
 
     /// Returns the data of the node on this host, or `None` if the node may be running: its data cannot be read then.
@@ -65,8 +67,8 @@ impl LocalNodeArgs {
     pub(super) fn recover(&self, plan: &RecoverPlan) -> anyhow::Result<RecoverResponse> {
         let last = plan.survivor.last;
         let [id, term, index] = [plan.survivor.node_id, last.term, last.index].map(|number| number.to_string());
-        let args = ["data", "recover", "--node-id", &id, "--term", &term, "--index", &index];
-        run_json(self.konsuld.runner().command(self.config.as_deref()).args(args))
+        let args = ["recover", "--node-id", &id, "--term", &term, "--index", &index];
+        run_json(self.data_command()?.args(args))
     }
 
     /// Asks the cluster of this token for admission. If it is granted, this node sets its data aside at its next start, and joins.
@@ -81,7 +83,11 @@ impl LocalNodeArgs {
         // A token or a list of members fits into the buffer of the pipe.
         writer.write_all(input)?;
         drop(writer);
-        run_json(self.konsuld.runner().command(self.config.as_deref()).arg("data").args(work).stdin(reader))
+        run_json(self.data_command()?.args(work).stdin(reader))
+    }
+
+    fn data_command(&self) -> anyhow::Result<Command> {
+        self.konsuld.runner().data_command(self.config.as_deref())
     }
 }
 

@@ -41,7 +41,7 @@ pub(super) fn last_position(member: &SurveyedMember) -> Option<LogPosition> {
 /// Returns the reason why a member could not be asked.
 pub(super) fn unreachable_reason(member: &SurveyedMember) -> Option<&str> {
     match &member.reply {
-        SurveyReply::Silent(why) | SurveyReply::Unreachable(why) => Some(why),
+        SurveyReply::HandshakeFailed(why) | SurveyReply::Silent(why) | SurveyReply::Unreachable(why) => Some(why),
         SurveyReply::Expired => Some("it runs, but a certificate has expired"),
         SurveyReply::Runs(_) | SurveyReply::NewerEpoch | SurveyReply::OlderEpoch | SurveyReply::Removed => None,
     }
@@ -49,16 +49,25 @@ pub(super) fn unreachable_reason(member: &SurveyedMember) -> Option<&str> {
 
 fn working_majority_risk(here: &StoppedNode, survey: &PreRecoverySurvey) -> Option<String> {
     let responses = |member: &SurveyedMember| {
-        member.voter && (last_position(member).is_some() || member.reply == SurveyReply::Expired)
+        member.voter
+            && matches!(member.reply, SurveyReply::Runs(_) | SurveyReply::Expired | SurveyReply::HandshakeFailed(_))
     };
     let others = member_names_where(survey, responses)?;
     let voters = here.members.iter().filter(|member| member.voter).count();
     let votes = here.members.iter().any(|member| member.id == here.node_id && member.voter);
     let available = survey.members.iter().filter(|member| responses(member)).count() + usize::from(votes);
+    let failed_handshake = survey.members.iter().find_map(|member| match &member.reply {
+        SurveyReply::HandshakeFailed(why) if member.voter => Some(format!(
+            ". The handshake with {} fails ({why}): correct the certificates, or stop that node if it is no longer a member",
+            member.name
+        )),
+        _ => None,
+    });
     (available >= majority(voters)).then(|| {
         format!(
             "{available} of {voters} voters are available, and a take-over would stop {others} for good: let the node of \
-             this host run, and no write is lost"
+             this host run, and no write is lost{}",
+            failed_handshake.unwrap_or_default()
         )
     })
 }
@@ -170,7 +179,7 @@ impl AcceptedRisks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use SurveyReply::{Expired, NewerEpoch, OlderEpoch, Removed, Runs, Silent, Unreachable};
+    use SurveyReply::{Expired, HandshakeFailed, NewerEpoch, OlderEpoch, Removed, Runs, Silent, Unreachable};
     use konsul_api::archive::ArchivedMember;
 
     fn reply_at(term: u64, index: u64) -> SurveyReply {
@@ -263,6 +272,13 @@ mod tests {
     fn a_take_over_is_refused_if_a_majority_of_voters_runs_but_rejects_an_expired_certificate() {
         let why = refusal(4, &[(1, Expired), (2, Expired)], false, &AcceptedRisks::default()).expect("a refusal");
         assert!(why.contains("stop n1, n2 for good: let the node of this host run"), "{why}");
+    }
+
+    #[test]
+    fn a_voter_whose_handshake_fails_counts_as_running() {
+        let replies = [(2, HandshakeFailed("UnknownCA".to_owned()))];
+        let why = refusal(1, &replies, false, &AcceptedRisks::default()).expect("a refusal");
+        assert!(why.contains("2 of 3 voters") && why.contains("n2 fails (UnknownCA)"), "{why}");
     }
 
     #[test]

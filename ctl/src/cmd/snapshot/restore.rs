@@ -175,8 +175,8 @@ fn restore_empty_host(
     konsuld: &KonsuldRunner,
     context: &Context,
 ) -> anyhow::Result<Exit> {
-    let mut command = konsuld.command(config);
-    archive.add_path_argument(command.args(["data", "restore"]))?;
+    let mut command = konsuld.data_command(config)?;
+    archive.add_path_argument(command.arg("restore"))?;
     let done: OfflineRestoreResponse = daemon::run_json(&mut command)?;
     context.output.print_result(&done, || {
         let mut notes = vec![summary::describe_newest_write(&done.archive)];

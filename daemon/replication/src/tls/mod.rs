@@ -344,7 +344,8 @@ impl PeerTls {
         Ok(AcceptedConnection::Peer { stream, identity })
     }
 
-    /// The client's side of a handshake. The server's chain is verified; which node it is, is for the caller to check.
+    /// The client's side of a handshake. The server's chain is verified; which node it is, is for the caller to check. The error has the
+    /// kind `PermissionDenied` if the server presents a proof of membership that this node cannot verify.
     pub async fn connect(
         &self,
         address: IpAddr,
@@ -358,7 +359,10 @@ impl PeerTls {
         let stream = connector.connect(ServerName::IpAddress(address.into()), stream).await?;
         let certified = loaded.peer_identity(stream.get_ref().1)?;
         if certified.member.is_none() && self.trusted_by_name() == TrustedByName::Nobody {
-            return Err(io::Error::other(missing_proof_message(&certified.name)));
+            let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first);
+            let proof = presented.and_then(|(leaf, others)| link::member_certificate(leaf, others));
+            let kind = if proof.is_some() { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other };
+            return Err(io::Error::new(kind, missing_proof_message(&certified.name)));
         }
         Ok((stream, certified))
     }

@@ -7,14 +7,14 @@ use crate::cluster::identity::IdentityFiles;
 use crate::cluster::quorum_loss_recovery::{ExcludedMember, QuorumLossRecovery};
 use crate::config::Config;
 use crate::metrics::PeerMetrics;
-use crate::node::build;
+use crate::node::build::{self, TransportError};
 use crate::node::member_probe::probe;
 use crate::peer::{LocalIdentity, Pool};
 use crate::storage::{self, Identity};
 use crate::telemetry::chain;
 use futures_util::future::join_all;
 use konsul_api::archive::ArchivedMember;
-use konsul_api::recover::{PreRecoverySurvey, SurveyReply, SurveyedMember};
+use konsul_api::recover::{PreRecoverySurvey, SurveyedMember};
 use std::io;
 use std::path::Path;
 
@@ -50,21 +50,33 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
         None => (members, epoch),
     };
     let local = LocalIdentity { cluster_id: Some(cluster_id), node_id, name, epoch: asking_epoch };
+    let others = members.into_iter().filter(|member| member.id != node_id).collect();
     let pool = transport.map(|transport| Pool::new(transport, local, PeerMetrics::default(), runtime.handle()));
-    let pool = pool.as_ref();
-    let requested = members.into_iter().filter(|member| member.id != node_id).map(|member| async move {
-        let reply = match pool {
-            Ok(pool) => probe(pool, &member.rpc).await,
-            Err(error) => SurveyReply::Silent(format!("read the certificates of this node: {}", chain(error))),
-        };
-        SurveyedMember { name: member.name, voter: member.voter, reply }
-    });
-    let members = runtime.block_on(join_all(requested));
+    let members = runtime.block_on(ask(others, pool))?;
     let cluster_id = uuid::Uuid::from_bytes(cluster_id).to_string();
     let missing_bytes =
         safety_copy::missing_disk_bytes(&dir).map_err(|error| command_failure("measure the log".to_owned(), &error))?;
     let data_dir = dir.display().to_string();
     Ok(PreRecoverySurvey { data_dir, cluster_id, node_id, epoch, lacks_sealing_key, missing_bytes, members })
+}
+
+/// Fails if this node cannot ask, because that says nothing about the members.
+async fn ask(members: Vec<ArchivedMember>, pool: Result<Pool, TransportError>) -> CommandResult<Vec<SurveyedMember>> {
+    if members.is_empty() {
+        return Ok(Vec::new());
+    }
+    let pool = &pool.map_err(|error| {
+        let why = format!(
+            "the other members cannot be asked, so they may still run; nothing was changed. Correct the certificates of \
+             this node first: {}",
+            chain(&error)
+        );
+        (EXIT_PRECONDITION, why)
+    })?;
+    let replies = members.into_iter().map(|member| async move {
+        SurveyedMember { reply: probe(pool, &member.rpc).await, name: member.name, voter: member.voter }
+    });
+    Ok(join_all(replies).await)
 }
 
 /// Returns the take-over that has made this node the only member, unless the node has run since.

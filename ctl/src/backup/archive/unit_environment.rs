@@ -1,0 +1,52 @@
+//! The settings that `konsul.service` passes to the daemon as variables. A command on the node's data needs them, too: without them, it may
+//! use another directory or other certificates than the node.
+
+use crate::{backup_conf::syntax, host::program};
+use anyhow::Context as _;
+use std::{collections::BTreeMap, fs, io, path::Path};
+
+const UNIT: &str = "konsul.service";
+/// Exists if systemd has booted this host: see sd_booted(3).
+const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
+
+/// Returns the variables of the unit, which need not run. Returns none on a host without systemd.
+pub(super) fn read() -> anyhow::Result<BTreeMap<String, String>> {
+    if !Path::new(SYSTEMD_RUNTIME_DIR).exists() {
+        return Ok(BTreeMap::new());
+    }
+    parse(&program::unit_property(UNIT, "Environment")?, &program::unit_property(UNIT, "EnvironmentFiles")?)
+}
+
+/// Takes two properties as `systemctl show` prints them. The files override `Environment=`, and each file overrides the earlier ones.
+fn parse(assignments: &str, files: &str) -> anyhow::Result<BTreeMap<String, String>> {
+    let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
+    let assignments = syntax::split_arguments(assignments);
+    let mut variables: BTreeMap<_, _> = assignments.iter().filter_map(|it| it.split_once('=')).map(owned).collect();
+    for (path, is_optional) in files.lines().filter_map(|line| line.rsplit_once(" (ignore_errors=")) {
+        let bytes = match fs::read(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && is_optional == "yes)" => continue,
+            read => read.with_context(|| format!("read {path}, an EnvironmentFile= of {UNIT}"))?,
+        };
+        variables.extend(syntax::assignments(&bytes));
+    }
+    variables.retain(|name, _| name.starts_with("KONSUL_"));
+    Ok(variables)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_variables_are_those_of_the_unit_and_its_files_in_the_order_of_systemd() {
+        let dir = tempfile::tempdir().expect("directory");
+        let file = dir.path().join("tls env");
+        fs::write(&file, "# renewed\nKONSUL_TLS_KEY_FILE='/new key'\nLD_PRELOAD=x\n").expect("write");
+        let assignments = r#"KONSUL_TLS_KEY_FILE=/old "KONSUL_TLS_CA_FILE=/a \"b\"" TZ=UTC"#;
+        let files = format!("{} (ignore_errors=no)\n/absent (ignore_errors=yes)", file.display());
+        let expected = [("KONSUL_TLS_CA_FILE", "/a \"b\""), ("KONSUL_TLS_KEY_FILE", "/new key")];
+        let expected = BTreeMap::from(expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        assert_eq!(parse(assignments, &files).expect("variables"), expected);
+        parse("", "/absent (ignore_errors=no)").expect_err("the unit would not start either");
+    }
+}
