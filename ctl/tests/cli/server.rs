@@ -538,6 +538,7 @@ fn status(state: &State, address: SocketAddr) -> ClusterStatus {
         members: vec![member(1, role), member(2, Role::Follower), member(3, Role::Follower)],
         failure_tolerance: u32::from(!state.is_leaderless),
         healthy: (!state.is_leaderless).then_some(true),
+        epoch: None,
         tls_enabled: Some(true),
         agents: (!state.is_leaderless).then_some(AgentCounts { count: 12, silent: 1 }),
     }

@@ -35,6 +35,9 @@ pub enum MemberState {
 pub struct ClusterStatus {
     /// The id of the cluster; empty before the node is a member.
     pub cluster_id: String,
+    /// The epoch, which identifies the last recovery without a majority; 0: there was none. Absent in responses of older binaries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<u32>,
     /// The answering node.
     pub node: NodeStatus,
     /// The leader, if this node knows one that is acknowledged by a quorum.

@@ -45,7 +45,7 @@ pub(crate) fn wait_audited(node: &Node, event: &str, parts: &[&str]) -> AuditRow
 pub(crate) fn call(tls: PeerTls, name: &str, id: u64, to: &Node) -> Result<Bytes, CallError> {
     let status = to.status().unwrap();
     let cluster_id = Some(*uuid::Uuid::parse_str(&status.cluster_id).unwrap().as_bytes());
-    let local = LocalIdentity { cluster_id, node_id: id, name: name.to_owned(), epoch: 0 };
+    let local = LocalIdentity { cluster_id, node_id: id, name: name.to_owned(), epoch: status.epoch.unwrap_or(0) };
     let info =
         NodeInfo { name: to.name.clone(), peer_address: format!("{}:8300", to.http.ip()), http_url: String::new() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

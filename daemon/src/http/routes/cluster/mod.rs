@@ -171,6 +171,7 @@ pub(crate) async fn describe_cluster(context: &MemberContext) -> ClusterStatus {
         expires_in_s: own.expires_in.as_secs(),
         authority: own.ca_generation,
     });
+    described.epoch = Some(consensus.identity().epoch);
     described.tls_enabled = Some(described.node.certificate.is_some());
     for member in &mut described.members {
         member.encryption = certificates.encryption(member.id).map(|encryption| encryption.as_str().to_owned());
@@ -213,6 +214,7 @@ fn cluster_status(status: raft::Status, conditions: &ClusterHealth) -> ClusterSt
         healthy: conditions.is_from_leader.then_some(healthy),
         leader: status.leader.map(leader_to_api),
         members: status.members.into_iter().map(|member| member_to_api(member, conditions)).collect(),
+        epoch: None,
         tls_enabled: None,
         agents: None,
         node: NodeStatus {
