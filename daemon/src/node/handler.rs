@@ -5,7 +5,7 @@ use crate::clock::Clock;
 use crate::cluster::catalog_address::{self, CatalogAddressResolver};
 use crate::cluster::clock_skew;
 use crate::cluster::datacenter;
-use crate::cluster::enrol::{Enroller, respond_as_non_member, respond_to_invitation};
+use crate::cluster::enrol::{Enroller, has_issued_join_tokens, respond_as_non_member, respond_to_invitation};
 use crate::cluster::identity::ClusterCa;
 use crate::cluster::init_or_join_requests::InitOrJoinHandle;
 use crate::cluster::liveness::{self, AgentLiveness};
@@ -182,6 +182,11 @@ impl PeerHandler for PeerRequestHandler {
                 NodeIdStatus::Unknown
             }
         }
+    }
+
+    fn needs_join_token(&self, name: &str) -> bool {
+        self.consensus.get().is_some_and(has_issued_join_tokens)
+            && !self.enroller.get().is_some_and(|enroller| enroller.is_static_peer(name))
     }
 
     async fn append(

@@ -496,3 +496,32 @@ fn a_take_over_is_refused_if_the_other_servers_run_but_cannot_be_asked() {
     identity.store_roots(&PeerTls::open(files_of(host)).unwrap().file_credentials().unwrap().roots).unwrap();
     assert_refused("would stop n2, n3 for good");
 }
+
+#[test]
+fn static_peers_admit_no_stranger_by_its_certificate_after_a_restore_on_an_empty_host() {
+    let cluster = Cluster::with(Options { nodes: 3, spare: 1, ..Options::default() });
+    let (first, agent) = (&cluster.nodes[0], &cluster.spare[0]);
+    let (ca_file, archive) = (cluster.dir.join("ca.pem"), cluster.dir.join("backup.kbs").display().to_string());
+    remove_static_peers(agent);
+    agents::join(agent, &agents::token_of(first));
+    run_ok(first, &format!("snapshot save {archive}"));
+    cluster.nodes.iter().chain([agent]).for_each(Node::kill9);
+    cluster.nodes.iter().for_each(Node::wipe);
+    run_ok(first, &format!("snapshot restore {archive} --empty-host --config {}", first.config.display()));
+    cluster.nodes.iter().for_each(Node::start);
+    cluster.wait_healthy();
+
+    let stranger = ask_without_token(&cluster, agent, &ca_file, first);
+    stranger.wait_log(&["not admitted", "n4 is not in cluster.peers"]);
+    stranger.kill9();
+    let tls = PeerTls::open(TlsConfig { ca_file, ..files_of(agent) }).unwrap();
+    assert_is_no_server(tls, agent, 77, first);
+
+    let token = agents::token_of(first);
+    agent.start();
+    wait_until("the agent joins again", || {
+        let output = konsulctl::run(agent, &format!("cluster join {token}"));
+        ensure(output.status.success(), format!("{output:?}"))
+    });
+    assert_serves(agent, "restored");
+}

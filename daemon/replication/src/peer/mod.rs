@@ -76,6 +76,11 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// Returns what the state says about a node id. Called for each connection of a member.
     fn id_status(&self, node_id: u64) -> NodeIdStatus;
 
+    /// Returns whether the state forbids a host with this name to become a member by its certificate alone.
+    fn needs_join_token(&self, _name: &str) -> bool {
+        false
+    }
+
     fn append(
         &self,
         request: AppendEntriesRequest,

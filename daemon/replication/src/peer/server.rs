@@ -308,7 +308,10 @@ impl<H: PeerHandler> ConnectionServer<H> {
             greeting
         };
         let myself = (&self.handler.local_identity(), greet);
-        let trusted = self.transport.tls().map_or(TrustedByName::All, PeerTls::trusted_by_name);
+        let trusted = |name: &str| match self.transport.tls().map(PeerTls::trusted_by_name) {
+            Some(TrustedByName::All) if self.handler.needs_join_token(name) => TrustedByName::Members,
+            trusted => trusted.unwrap_or(TrustedByName::All),
+        };
         let admitted = server_handshake(&mut wire, myself, trusted, |node_id| self.handler.id_status(node_id)).await;
         let (purpose, peer) = admitted.map_err(ConnectionError::Handshake)?;
         if let Some(disks) = self.handler.disk_states() {

@@ -11,3 +11,4 @@ pub use client::{GrantedMembership, JoinCallError, JoinOutcome, JoiningNode, joi
 pub use invitation::{invite, respond_to_invitation};
 pub use message::{EnrolRequest, EnrolResponse, JoinGrant, RefusalCode, TokenProofEnvelope};
 pub use server::{Enroller, EnrollerDeps, respond_as_non_member};
+pub use without_token::has_issued_join_tokens;

@@ -2,22 +2,39 @@
 //! can connect to the peer port. A removed node can join again in this way until its certificate expires or the CA
 //! is replaced, so each such join is recorded in the audit.
 //!
-//! Once the cluster has issued a join token, agents have such certificates too. Then only the static peers join in this way.
+//! Once the cluster has issued a join token, agents have such certificates too. Then only the static peers join in this way. The
+//! replicated state decides that, because a restore on an empty host loses the files of the cluster's CA.
 
 use super::server::Enroller;
 use crate::audit::JoinRefusalReason;
+use crate::cluster::ca::CA_RECORD_KEY;
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::{JoinRequest, JoinResponse};
 use crate::peer::{Encryption, PeerIdentity};
-use crate::raft::{AdmitError, ReportedClusterVersion};
+use crate::raft::{AdmitError, Consensus, ReportedClusterVersion};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
 use konsul_state::JoinRole;
 
+/// Returns whether the cluster has its own CA, which static peers create for their first join token. A state that cannot be read admits no
+/// stranger either.
+pub fn has_issued_join_tokens(consensus: &Consensus) -> bool {
+    let has_ca = consensus.state().view().and_then(|view| Ok(view.cluster_record(CA_RECORD_KEY.as_bytes())?.is_some()));
+    has_ca.unwrap_or_else(|error| {
+        tracing::warn!(error = chain(&error), "cannot read whether the cluster has issued join tokens");
+        true
+    })
+}
+
 impl Enroller {
+    /// Returns whether this name is in `cluster.peers`.
+    pub fn is_static_peer(&self, name: &str) -> bool {
+        self.deps.static_peers.iter().any(|peer| peer == name)
+    }
+
     /// Admits the node as a member, if this node leads.
     pub async fn admit_without_token(&self, from: &PeerIdentity, request: JoinRequest) -> JoinResponse {
-        let response = self.decide_without_token(request).await;
+        let response = self.decide_without_token(from, request).await;
         let (audit, address) = (&self.deps.audit, from.address.ip().to_canonical().to_string());
         match &response {
             JoinResponse::Granted { node_id, .. } => {
@@ -33,11 +50,13 @@ impl Enroller {
         response
     }
 
-    fn check_needs_no_token(&self, name: &str) -> Result<(), String> {
-        if self.deps.ca.as_ref().is_none_or(|ca| ca.tls().lacks_join_tokens()) {
+    fn check_needs_no_token(&self, from: &PeerIdentity) -> Result<(), String> {
+        // Without TLS, a host can claim any name.
+        if from.encryption == Encryption::Plain || !has_issued_join_tokens(&self.deps.consensus) {
             return Ok(());
         }
-        if !self.deps.static_peers.iter().any(|peer| peer == name) {
+        let name = &from.name;
+        if !self.is_static_peer(name) {
             return Err(format!(
                 "this cluster has issued join tokens, and {name} is not in cluster.peers of its servers: replace \
                  cluster.peers on {name} with cluster.form = \"init\", and join with a token"
@@ -46,9 +65,9 @@ impl Enroller {
         self.check_no_agent(name).map_err(|denial| denial.why)
     }
 
-    async fn decide_without_token(&self, request: JoinRequest) -> JoinResponse {
+    async fn decide_without_token(&self, from: &PeerIdentity, request: JoinRequest) -> JoinResponse {
         let consensus = &self.deps.consensus;
-        if let Err(why) = self.check_needs_no_token(&request.name) {
+        if let Err(why) = self.check_needs_no_token(from) {
             return JoinResponse::Refused { why };
         }
         match consensus.cluster_version().map(|version| request.versions.incompatibility_reason(version)) {

@@ -13,11 +13,11 @@ use crate::peer::protocol::{
 use crate::peer::stream::FramedConnection;
 use crate::tls::{CertIdentity, TrustedByName, missing_proof_message};
 
-/// Performs the server's side of the handshake. If it refuses the client, it sends the reason.
+/// Performs the server's side of the handshake. If it refuses the client, it sends the reason. `trusted` gets the client's name.
 pub(in crate::peer) async fn server_handshake(
     wire: &mut FramedConnection,
     (local, greet): (&LocalIdentity, impl Fn(u64) -> Greeting),
-    trusted: TrustedByName,
+    trusted: impl Fn(&str) -> TrustedByName,
     known: impl Fn(u64) -> NodeIdStatus,
 ) -> Result<(ConnectionPurpose, PeerIdentity), HandshakeError> {
     let admitted = read_hello(wire).await.and_then(|hello| {
@@ -25,7 +25,7 @@ pub(in crate::peer) async fn server_handshake(
         let is_proven = certifies_node_id(wire.cert_identity.as_ref(), hello.cluster_id, hello.node_id);
         let status = (hello.node_id != 0).then(|| known(hello.node_id));
         status.iter().try_for_each(|status| check_id_status(&hello, is_proven, status))?;
-        if !is_proven && !is_trusted_by_name(trusted, status.as_ref()) {
+        if !is_proven && !is_trusted_by_name(trusted(&hello.name), status.as_ref()) {
             return Err(local_refusal(RefusedCode::WrongNodeId, missing_proof_message(&hello.name)));
         }
         Ok((hello, version))
