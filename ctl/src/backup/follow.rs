@@ -6,6 +6,7 @@ use super::{
     archive::{age::Recipients, daemon::KonsuldRunner},
     destination::{
         bucket::CredentialsRejected,
+        history::History,
         listing,
         location::BackupLocation,
         log_end,
@@ -257,8 +258,8 @@ impl LogArchiver<'_> {
             return Ok(true);
         };
         // Before the log is requested: temporary files, which may be on the same disk, need the same space.
-        if let Some(cluster_id) = self.continuity.cluster_id() {
-            self.ensure_space(&cluster_id, 0).await?;
+        if let Some(history) = self.continuity.history() {
+            self.ensure_space(&history, 0).await?;
         }
         // The metric is about the log of the cluster, which a second copy must not hide.
         let kept = if self.is_primary_copy().await? { self.archived_index.get() } else { 0 };
@@ -289,7 +290,7 @@ impl LogArchiver<'_> {
     async fn resume_position(&self) -> anyhow::Result<LogCursor> {
         if let Some(waiting) = self.queue.borrow().back()
             && waiting.info.last >= self.purged_index.get()
-            && self.continuity.cluster_id().is_some()
+            && self.continuity.history().is_some()
         {
             return Ok(LogCursor::after(&waiting.info));
         }
@@ -306,18 +307,23 @@ impl LogArchiver<'_> {
             .read_failure
             .set_while_overdue(Box::pin(listing::archives_and_segments(destination, output)), output);
         let (archives, segments) = if is_new { (Vec::new(), Vec::new()) } else { list.await? };
-        let is_ours = |cluster: &str, last: u64| cluster == status.cluster_id && last >= self.purged_index.get();
-        let newest = archives.into_iter().find(|it| is_ours(&it.cluster_id, it.index) && !it.has_wrong_size());
+        let own = History::of_node(&status);
+        let is_ours =
+            |cluster: &str, epoch: u32, last: u64| own.contains(cluster, epoch) && last >= self.purged_index.get();
+        let newest =
+            archives.into_iter().find(|it| is_ours(&it.cluster_id, it.epoch, it.index) && !it.has_wrong_size());
         let Some(newest) = newest else {
             let SavedArchive { file, archive: saved, .. } = self.save_archive().await?;
-            self.continuity.resume(ContinuedFiles { cluster_id: saved.cluster_id, archive: file, segment: None });
+            let history = History::new(&saved.cluster_id, saved.epoch);
+            self.continuity.resume(ContinuedFiles { history, archive: file, segment: None });
             self.archived_index.set(saved.index);
             return Ok(LogCursor { index: saved.index, epoch: saved.epoch, previous_segment_id: String::new() });
         };
-        let usable = segments.into_iter().filter(|segment| is_ours(&segment.cluster_id, segment.last));
+        let usable = segments.into_iter().filter(|segment| is_ours(&segment.cluster_id, segment.epoch, segment.last));
         let last = usable.filter(|segment| segment.epoch == newest.epoch).max_by_key(|segment| segment.last);
         let segment = last.as_ref().map(|last| destination.display_file(&last.name));
-        self.continuity.resume(ContinuedFiles { cluster_id: newest.cluster_id, archive: newest.file, segment });
+        let history = History::new(&newest.cluster_id, newest.epoch);
+        self.continuity.resume(ContinuedFiles { history, archive: newest.file, segment });
         let at = match last {
             // An archive that was saved while the log was not kept leaves no gap.
             Some(last) => LogCursor { index: last.last, epoch: last.epoch, previous_segment_id: last.id },
@@ -394,17 +400,17 @@ impl LogArchiver<'_> {
 
     /// Removes or bundles old segments. A failure does not stop the writing of new ones.
     async fn prune_and_bundle(&self) {
-        let Some(cluster_id) = self.continuity.cluster_id() else { return };
+        let Some(history) = self.continuity.history() else { return };
         self.since_prune.take();
         let LogArchiverOptions { destination, log_limits, .. } = self.args;
-        if let Err(error) = log_retention::prune_and_bundle(destination, &cluster_id, *log_limits, self.context).await {
+        if let Err(error) = log_retention::prune_and_bundle(destination, &history, *log_limits, self.context).await {
             self.context.output.warn(&format!("old log segments were not removed: {error:#}"));
         }
     }
 
-    async fn ensure_space(&self, cluster_id: &str, bytes: u64) -> anyhow::Result<()> {
+    async fn ensure_space(&self, history: &History, bytes: u64) -> anyhow::Result<()> {
         let old_log = self.args.log_limits.eviction_policy();
-        log_retention::ensure_space(&self.args.destination, cluster_id, bytes, old_log, self.context.output).await
+        log_retention::ensure_space(&self.args.destination, history, bytes, old_log, self.context.output).await
     }
 
     /// Returns whether the destination has the files that the next segment continues. A single run has just listed them.
@@ -417,7 +423,7 @@ impl LogArchiver<'_> {
         if !self.is_intact().await? {
             return Ok(None);
         }
-        self.ensure_space(&waiting.info.cluster_id, waiting.info.bytes).await?;
+        self.ensure_space(&History::new(&waiting.info.cluster_id, waiting.info.epoch), waiting.info.bytes).await?;
         let name = listing::segment_name(&waiting.info, !self.args.recipients.is_empty())?;
         let name = if waiting.has_previous_segment { listing::name_with_continuation_marker(&name) } else { name };
         let mut draft = PendingArchive::for_destination(&self.args.destination, name, self.context.output).await?;

@@ -3,6 +3,7 @@
 use super::{
     archive::age::Recipients,
     destination::{
+        history::History,
         location::BackupLocation,
         log_end,
         read_back::{EpochInventory, ExpectedLogRange},
@@ -190,12 +191,13 @@ pub(crate) async fn plan_restore_test(
             ),
         )
     };
-    let empty = || lost("has no backup of this cluster");
+    let since = if status.epoch > Some(0) { " since its recovery" } else { "" };
+    let empty = || lost(&format!("has no backup of this cluster{since}"));
     let of_newest = |inventory: EpochInventory| RestoreTestPlan {
         expected_log: ExpectedLogRange { gaps_reported_until: inventory.newest_archive.index, last_index: 0 },
         inventory,
     };
-    let list = async || EpochInventory::list(target, &status.cluster_id, context).await;
+    let list = async || EpochInventory::list(target, &History::of_node(&status), context).await;
     if BackupConf::read().keeps_own_backups() {
         return list().await?.map(of_newest).ok_or_else(empty)?.with_log_end(target).map(JobOutcome::Done);
     }

@@ -1,7 +1,7 @@
 //! Notices that the destination changes under a running `snapshot follow`: it is unmounted, emptied, or replaced by an older copy.
 
 use super::{
-    destination::location::BackupLocation,
+    destination::{history::History, location::BackupLocation},
     log_health::LogArchiverHealth,
     recognition::{DestinationRecords, Sought},
 };
@@ -19,7 +19,7 @@ const RECORDS_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The files that the next segment continues.
 #[derive(Debug, Clone)]
 pub(super) struct ContinuedFiles {
-    pub(super) cluster_id: String,
+    pub(super) history: History,
     pub(super) archive: String,
     pub(super) segment: Option<String>,
 }
@@ -50,8 +50,8 @@ impl LogContinuity {
         }
     }
 
-    pub(super) fn cluster_id(&self) -> Option<String> {
-        self.files.borrow().as_ref().map(|files| files.cluster_id.clone())
+    pub(super) fn history(&self) -> Option<History> {
+        self.files.borrow().as_ref().map(|files| files.history.clone())
     }
 
     /// Returns whether the destination still has the files. Retention may have removed one, which only costs a new listing.
@@ -89,7 +89,7 @@ impl LogContinuity {
                 let Some(records) = DestinationRecords::fetch(destination, true, context).await? else { return Ok(()) };
                 let is_new = compared_revision != Some(records.revision());
                 if is_new || health.wrong_destination.is_set() {
-                    let problem = match self.cluster_id() {
+                    let problem = match self.history() {
                         Some(_) => records.find_missing_backup(Sought::Last, context).await?,
                         None => records.find_fault_while_idle(context).await?,
                     };

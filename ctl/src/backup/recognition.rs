@@ -8,6 +8,7 @@
 use super::{
     destination::{
         bucket::CredentialsRejected,
+        history::History,
         listing::{self, StoredArchive},
         location::BackupLocation,
     },
@@ -168,7 +169,8 @@ impl DestinationRecords {
         if self.destination.path().is_some() && !self.destination.exists(context.output).await? {
             return Ok(Vec::new());
         }
-        Ok(listing::of_cluster(&self.destination, &self.cluster_id, context.output).await?.0)
+        // After a recovery, the last backup is one of the former epoch.
+        Ok(listing::of_history(&self.destination, &History::all_epochs(&self.cluster_id), context.output).await?.0)
     }
 
     /// Returns the newest of the sought backups that is not among these archives, and the problem.

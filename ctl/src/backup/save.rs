@@ -10,6 +10,7 @@ use super::{
     },
     destination::{
         bucket::CredentialsRejected,
+        history::History,
         listing,
         location::BackupLocation,
         log_retention::{self, LogEvictionPolicy},
@@ -171,7 +172,8 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
     let (response, facts) = request_archive(save, context).await?;
     let old_log = save.log_eviction_policy.or_else(|| save.scheduled.then(LogEvictionPolicy::from_backup_conf));
     if let (Some(old_log), Some(location)) = (old_log, &save.destination) {
-        log_retention::ensure_space(location, &facts.cluster_id, facts.bytes, old_log, context.output).await?;
+        let history = History::new(&facts.cluster_id, facts.epoch);
+        log_retention::ensure_space(location, &history, facts.bytes, old_log, context.output).await?;
     }
     let mut draft = match (opened, &save.destination) {
         (Some(draft), _) => draft,

@@ -2,6 +2,7 @@
 
 mod damages;
 mod destinations;
+mod drills;
 mod losses;
 
 use crate::support::archives::put;

@@ -2,7 +2,7 @@
 //! is the log: `log/<first>-<last>-<time>-<id>.kls[.age]`, with older segments combined in files `….kls.tgz`. The names are sufficient to
 //! list and to prune. The id is followed by an [`IntegrityStamp`].
 
-use super::location::BackupLocation;
+use super::{history::History, location::BackupLocation};
 use crate::{
     backup::archive::{age, stamp::IntegrityStamp},
     exit::precondition_error,
@@ -278,15 +278,15 @@ pub(crate) fn newest_ms_by_epoch(
     times
 }
 
-/// Returns the files of one cluster, in the order of [`archives_and_segments`].
-pub(crate) async fn of_cluster(
+/// Returns the files of one history, in the order of [`archives_and_segments`].
+pub(crate) async fn of_history(
     destination: &BackupLocation,
-    cluster_id: &str,
+    history: &History,
     output: Output,
 ) -> anyhow::Result<(Vec<StoredArchive>, Vec<StoredSegment>)> {
     let (mut archives, mut segments) = archives_and_segments(destination, output).await?;
-    archives.retain(|archive| archive.cluster_id == cluster_id);
-    segments.retain(|segment| segment.cluster_id == cluster_id);
+    archives.retain(|archive| history.contains(&archive.cluster_id, archive.epoch));
+    segments.retain(|segment| history.contains(&segment.cluster_id, segment.epoch));
     Ok((archives, segments))
 }
 

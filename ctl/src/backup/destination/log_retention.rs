@@ -1,7 +1,8 @@
-//! Limits the size of the archived log of one cluster: old segments are bundled or removed, and the disk of a node is never filled. The log
+//! Limits the size of the archived log of one history: old segments are bundled or removed, and the disk of a node is never filled. The log
 //! after the newest archive always stays, because it is the only copy of the newest writes.
 
 use super::{
+    history::History,
     listing::{self, StoredArchive, StoredSegment},
     location::BackupLocation,
     pending_archive::PendingArchive,
@@ -15,7 +16,6 @@ use crate::{
     output::Output,
 };
 use anyhow::{Context as _, bail};
-use konsul_api::epoch::recovery_count;
 use rustix::fs::statvfs;
 use std::{
     fs,
@@ -87,7 +87,7 @@ impl LogRetention {
     }
 
     /// Returns the segments to remove: always from the beginning of the log, so that it gets no gap. The newest one is always kept, because
-    /// the next one continues it. `archives` and `segments` are those of one cluster.
+    /// the next one continues it. `archives` and `segments` are those of one history.
     fn segments_to_remove<'s>(
         &self,
         archives: &[StoredArchive],
@@ -133,8 +133,7 @@ impl LogRetention {
 
 /// Returns whether a restore of the newest state can do without the segment, because it has this archive.
 fn supersedes(archive: &StoredArchive, segment: &StoredSegment) -> bool {
-    (archive.epoch == segment.epoch && archive.index >= segment.last)
-        || recovery_count(archive.epoch) > recovery_count(segment.epoch)
+    archive.epoch == segment.epoch && archive.index >= segment.last
 }
 
 /// Returns groups of old segments, each of which becomes one bundle.
@@ -176,15 +175,15 @@ fn already_bundled(segments: &[StoredSegment]) -> impl Iterator<Item = &StoredSe
     segments.iter().filter(is_doubled)
 }
 
-/// Removes and bundles old segments of one cluster.
+/// Removes and bundles old segments of one history.
 pub(crate) async fn prune_and_bundle(
     destination: &BackupLocation,
-    cluster_id: &str,
+    history: &History,
     bounds: LogRetention,
     context: &Context,
 ) -> anyhow::Result<()> {
     let output = context.output;
-    let (archives, segments) = listing::of_cluster(destination, cluster_id, output).await?;
+    let (archives, segments) = listing::of_history(destination, history, output).await?;
     let beyond = if destination.is_shared_by_nodes() {
         Vec::new()
     } else {
@@ -193,7 +192,7 @@ pub(crate) async fn prune_and_bundle(
     for segment in beyond.into_iter().chain(already_bundled(&segments)) {
         prune::remove(destination, &segment.name, output).await?;
     }
-    let (_, segments) = listing::of_cluster(destination, cluster_id, output).await?;
+    let (_, segments) = listing::of_history(destination, history, output).await?;
     for some in bundle_groups(&segments) {
         write_bundle(destination, some, context).await?;
     }
@@ -274,10 +273,10 @@ fn segments_to_evict<'s>(
 }
 
 /// Checks that this many bytes can be written, and that a node on the same disk can continue after that. Removes the oldest log segments of
-/// the cluster if that is necessary, permitted and enough.
+/// the history if that is necessary, permitted and enough.
 pub(crate) async fn ensure_space(
     destination: &BackupLocation,
-    cluster_id: &str,
+    history: &History,
     bytes: u64,
     old_log: LogEvictionPolicy,
     output: Output,
@@ -288,7 +287,7 @@ pub(crate) async fn ensure_space(
         return Ok(());
     }
     if old_log == LogEvictionPolicy::RemoveIfDiskFull && dir.exists() {
-        let (archives, segments) = listing::of_cluster(destination, cluster_id, output).await?;
+        let (archives, segments) = listing::of_history(destination, history, output).await?;
         let evicted = segments_to_evict(&archives, &segments, space.missing_bytes(bytes));
         for segment in &evicted {
             prune::remove(destination, &segment.name, output).await?;
@@ -407,7 +406,7 @@ mod tests {
         let segments = segments(40, None);
         let limits = LogRetention { keep_days: Some(0), keep_mib: Some(0) };
         let removed = |archives: &[StoredArchive]| limits.segments_to_remove(archives, &segments, u64::MAX).len();
-        assert_eq!([removed(&[]), removed(&archive(0, 25)), removed(&archive(1, 1))], [0, 25, 39]);
+        assert_eq!([removed(&[]), removed(&archive(0, 25)), removed(&archive(1, 1))], [0, 25, 0]);
     }
 
     #[test]
@@ -424,7 +423,7 @@ mod tests {
         let unlimited = LogRetention::default().eviction_policy();
         assert_eq!(unlimited, LogEvictionPolicy::from_options("--every 2s"));
         // No disk has space for this many bytes.
-        let refused = ensure_space(&destination, "c", u64::MAX, unlimited, Output::new(false)).await;
+        let refused = ensure_space(&destination, &History::new("c", 0), u64::MAX, unlimited, Output::new(false)).await;
         let error = refused.expect_err("no space").to_string();
         assert!(error.contains("Free space") && error.contains("KONSUL_ARCHIVE_KEEP=--keep-days"), "{error}");
 

@@ -2,6 +2,7 @@
 
 pub(super) mod bucket;
 pub(crate) mod cluster_backups;
+pub(crate) mod history;
 pub(crate) mod listing;
 pub(crate) mod location;
 pub(super) mod log_end;

@@ -1,14 +1,13 @@
-//! Removes old archives of one cluster from a destination. Other clusters may share it, and have their own rules.
+//! Removes old archives of one history from a destination. Others may share it, and have their own rules.
 
 use super::{
+    history::History,
     listing::{self, StoredArchive, StoredSegment},
     location::BackupLocation,
     retention::RetentionPolicy,
 };
 use crate::{file, output::Output};
-use konsul_api::epoch::recovery_count;
 use serde::Serialize;
-use std::collections::BTreeMap;
 
 /// The decision about an archive.
 #[derive(Debug, Serialize)]
@@ -26,7 +25,7 @@ pub(crate) async fn remove(destination: &BackupLocation, name: &str, output: Out
     }
 }
 
-/// The files of one cluster to remove: the archives that no rule keeps, and the log before the oldest remaining one.
+/// The files to remove: the archives that no rule keeps, and the log before the oldest remaining one. Each epoch is judged separately.
 pub(crate) struct RetentionPlan {
     pub(crate) decisions: Vec<PruneDecision>,
     segments: Vec<StoredSegment>,
@@ -42,15 +41,16 @@ impl RetentionPlan {
         // The weekly test reports them.
         archives.retain(|archive| !archive.has_wrong_size());
         let mut decisions = Vec::new();
-        for of_one in group_by_history(archives) {
-            let days: Vec<_> = of_one.iter().map(|archive| archive.day).collect();
-            for (archive, kept) in of_one.into_iter().zip(keep.keep_mask(&days)) {
+        for of_epoch in archives.chunk_by(|a, b| a.epoch == b.epoch) {
+            let days: Vec<_> = of_epoch.iter().map(|archive| archive.day).collect();
+            for (archive, kept) in of_epoch.iter().cloned().zip(keep.keep_mask(&days)) {
                 decisions.push(PruneDecision { kept: kept || kept_indexes.contains(&archive.index), archive });
             }
         }
-        let kept = decisions.iter().filter(|decision| decision.kept);
-        let oldest = kept.map(|decision| (decision.archive.epoch, decision.archive.index)).min();
-        segments.retain(|segment| Some((segment.epoch, segment.last)) <= oldest);
+        let oldest_kept = |epoch: u32| {
+            decisions.iter().filter(|it| it.kept && it.archive.epoch == epoch).map(|it| it.archive.index).min()
+        };
+        segments.retain(|segment| Some(segment.last) <= oldest_kept(segment.epoch));
         Self { decisions, segments }
     }
 
@@ -66,14 +66,14 @@ impl RetentionPlan {
     }
 }
 
-/// Removes all archives and the whole log of a cluster. A dry run only reports the archives.
-pub(crate) async fn remove_cluster(
+/// Removes all archives and the whole log of a history. A dry run only reports the archives.
+pub(crate) async fn remove_history(
     destination: &BackupLocation,
-    cluster_id: &str,
+    history: &History,
     dry_run: bool,
     output: Output,
 ) -> anyhow::Result<Vec<PruneDecision>> {
-    let (archives, segments) = listing::of_cluster(destination, cluster_id, output).await?;
+    let (archives, segments) = listing::of_history(destination, history, output).await?;
     if !dry_run {
         // The archives go last, so that an interrupted run can be repeated.
         for name in segments.iter().map(|it| &it.name).chain(archives.iter().map(|it| &it.name)) {
@@ -83,14 +83,20 @@ pub(crate) async fn remove_cluster(
     Ok(archives.into_iter().map(|archive| PruneDecision { kept: false, archive }).collect())
 }
 
-/// Groups the sorted archives of a cluster. The other side of a split cluster is a separate group, so that neither side removes the
-/// archives of the side that an operator may choose.
-fn group_by_history(archives: Vec<StoredArchive>) -> Vec<Vec<StoredArchive>> {
-    let mut newest_epochs = BTreeMap::new();
-    let mut groups: BTreeMap<Option<u32>, Vec<StoredArchive>> = BTreeMap::new();
-    for archive in archives {
-        let newest = *newest_epochs.entry(recovery_count(archive.epoch)).or_insert(archive.epoch);
-        groups.entry((archive.epoch != newest).then_some(archive.epoch)).or_default().push(archive);
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_archives_of_one_epoch_displace_no_file_of_another_one() {
+        let destination = BackupLocation::Path("b".into());
+        let files = [(0, 10), (0, 20), (1_000_007, 900), (1_000_007, 910)].into_iter().flat_map(|(epoch, index)| {
+            let log = format!("c/e{epoch}/log/{}-{}-20261220T140000Z-1b.kls", index + 1, index + 10);
+            [(format!("c/e{epoch}/base/{index}-20261220T140000Z-1b.kbs"), 1), (log, 1)]
+        });
+        let keep = RetentionPolicy { keep_last: 1, keep_daily: 0, keep_weekly: 0, keep_monthly: 0 };
+        let plan = RetentionPlan::new(listing::parse_and_sort(&destination, files.collect()), keep, &[]);
+        assert_eq!(plan.removed_archives().map(|it| it.index).collect::<Vec<_>>(), [900, 10]);
+        assert_eq!(plan.segments.iter().map(|it| it.last).collect::<Vec<_>>(), [20, 910]);
     }
-    groups.into_values().collect()
 }

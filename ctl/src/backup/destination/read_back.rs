@@ -1,7 +1,8 @@
-//! Checks what a backup destination holds of one cluster, without the private key: sizes, checksums, and the chain of log segments.
+//! Checks what a backup destination holds of one history, without the private key: sizes, checksums, and the chain of log segments.
 
 use super::{
     cluster_backups::{ClusterBackups, RestorableSpan},
+    history::History,
     listing::{self, StoredArchive, StoredSegment},
     location::BackupLocation,
 };
@@ -20,7 +21,7 @@ use std::{fs, io};
 const READ_BACK_AGE_MS_MAX: u64 = 28 * 24 * 3600 * 1000;
 const NEW_BACKUP_HINT: &str = "save a new backup with `sudo konsulctl snapshot backup`";
 
-/// The files of the newest epoch of a cluster.
+/// The files of one epoch of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct EpochInventory {
     destination: BackupLocation,
@@ -76,31 +77,33 @@ fn check_bundle(bundle: &ArchiveFile) -> anyhow::Result<()> {
 }
 
 impl EpochInventory {
-    /// Returns `None` if the destination has no archive of the cluster.
+    /// Returns `None` if the destination has no archive of the history.
     pub(crate) async fn list(
         destination: &BackupLocation,
-        cluster: &str,
+        history: &History,
         context: &Context,
     ) -> anyhow::Result<Option<Self>> {
         if destination.path().is_some_and(|dir| dir.try_exists().is_ok_and(|exists| !exists)) {
             return Ok(None);
         }
-        Ok(Self::from_listing(destination, listing::archives_and_segments(destination, context.output).await?, cluster))
+        Ok(Self::from_listing(destination, listing::archives_and_segments(destination, context.output).await?, history))
     }
 
     /// Returns the present files, if they are others.
     pub(crate) async fn list_if_changed(&self, context: &Context) -> anyhow::Result<Option<Self>> {
-        Ok(Self::list(&self.destination, &self.newest_archive.cluster_id, context).await?.filter(|now| now != self))
+        let history = History::new(&self.newest_archive.cluster_id, self.newest_archive.epoch);
+        Ok(Self::list(&self.destination, &history, context).await?.filter(|now| now != self))
     }
 
     fn from_listing(
         destination: &BackupLocation,
         (mut archives, mut segments): (Vec<StoredArchive>, Vec<StoredSegment>),
-        cluster: &str,
+        history: &History,
     ) -> Option<Self> {
-        let newest_archive = archives.iter().find(|archive| archive.cluster_id == cluster)?.clone();
-        archives.retain(|archive| archive.cluster_id == cluster && archive.epoch == newest_archive.epoch);
-        segments.retain(|segment| segment.cluster_id == cluster && segment.epoch == newest_archive.epoch);
+        let newest_archive = archives.iter().find(|it| history.contains(&it.cluster_id, it.epoch))?.clone();
+        let history = History::new(&newest_archive.cluster_id, newest_archive.epoch);
+        archives.retain(|archive| history.contains(&archive.cluster_id, archive.epoch));
+        segments.retain(|segment| history.contains(&segment.cluster_id, segment.epoch));
         Some(Self { destination: destination.clone(), newest_archive, archives, segments })
     }
 
@@ -242,9 +245,12 @@ mod tests {
             };
             let archives = [10, 30].map(|index| format!("c/e0/base/{index}-20261220T140000Z-1b.kbs"));
             let files = log.split_whitespace().map(segment).chain(archives).map(|name| (name, 1)).collect();
-            let inventory =
-                EpochInventory::from_listing(&destination, listing::parse_and_sort(&destination, files), "c")
-                    .expect("archives");
+            let inventory = EpochInventory::from_listing(
+                &destination,
+                listing::parse_and_sort(&destination, files),
+                &History::new("c", 0),
+            )
+            .expect("archives");
             let found = inventory
                 .check_segment_chain(ExpectedLogRange { gaps_reported_until, last_index })
                 .err()
@@ -263,8 +269,12 @@ mod tests {
         let names =
             ["base/10-20261220T140000Z-1b.kbs", "log/11-28-20261220T150000Z-1b.kls", "base/30-20261220T150005Z-1b.kbs"];
         let files = names.map(|name| (format!("c/e0/{name}"), 1)).into();
-        let inventory = EpochInventory::from_listing(&destination, listing::parse_and_sort(&destination, files), "c")
-            .expect("archives");
+        let inventory = EpochInventory::from_listing(
+            &destination,
+            listing::parse_and_sort(&destination, files),
+            &History::new("c", 0),
+        )
+        .expect("archives");
         let [kept, renewed] = [10, 30].map(|gaps_reported_until| {
             inventory.clone().into_restorable_period(ExpectedLogRange { gaps_reported_until, last_index: 0 })
         });

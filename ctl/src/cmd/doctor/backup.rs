@@ -6,6 +6,7 @@ use crate::{
         archive::age::Recipients,
         destination::{
             cluster_backups::RestorableSpan,
+            history::History,
             location::{BackupLocation, DEFAULT_DIRECTORY},
             log_retention::is_nearly_full,
             read_back::EpochInventory,
@@ -76,7 +77,8 @@ pub(super) async fn check_restorable_period(conf: &BackupConf, context: &Context
     if let Some(finding) = check_reports(conf, &reported, &status.node.name) {
         return Some(finding);
     }
-    let list = Box::pin(EpochInventory::list(&destination, &status.cluster_id, context));
+    let history = History::of_node(&status);
+    let list = Box::pin(EpochInventory::list(&destination, &history, context));
     let inventory = match tokio::time::timeout(LIST_TIMEOUT, list).await {
         Ok(Ok(inventory)) => inventory,
         Ok(Err(error)) if destination.path().is_some() => {

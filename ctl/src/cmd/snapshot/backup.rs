@@ -2,12 +2,13 @@
 
 use super::{
     options::{DecryptionKeyArgs, RecipientsArgs, RetentionArgs},
-    prune::prune_own_cluster,
+    prune::prune_own_history,
     settings,
 };
 use crate::{
     backup::{
         destination::{
+            history::History,
             location::{BackupLocation, DEFAULT_DIRECTORY},
             prune::PruneDecision,
             retention::RetentionPolicy,
@@ -56,9 +57,9 @@ pub(crate) struct BackupArgs {
 }
 
 pub(super) async fn run(backup: BackupArgs, context: &Context) -> anyhow::Result<Exit> {
-    let cluster_id = backup.check_preconditions(context).await?;
+    let history = backup.check_preconditions(context).await?;
     if backup.dry_run {
-        backup.show_plan(&cluster_id, context).await?;
+        backup.show_plan(&history, context).await?;
         return Ok(Exit::Done);
     }
     let saved = backup.save(context).await?;
@@ -66,7 +67,7 @@ pub(super) async fn run(backup: BackupArgs, context: &Context) -> anyhow::Result
         backup.verify(&saved, context).await?;
     }
     if let Some(keep) = backup.retention() {
-        let fates = prune_own_cluster(&backup.destination(), &cluster_id, keep, false, context).await;
+        let fates = prune_own_history(&backup.destination(), &history, keep, false, context).await;
         let fates =
             fates.map_err(|error| anyhow!("the backup was saved, but older ones were not removed: {error:#}"))?;
         show_pruned(&fates, false, context)?;
@@ -95,8 +96,8 @@ impl BackupArgs {
         }
     }
 
-    /// Returns the id of the cluster, if a backup can be made now.
-    async fn check_preconditions(&self, context: &Context) -> anyhow::Result<String> {
+    /// Returns the history of the cluster, if a backup can be made now.
+    async fn check_preconditions(&self, context: &Context) -> anyhow::Result<History> {
         let encrypted = !self.recipients.options().or_from_backup_conf()?.is_empty();
         if self.decryption_key.options().is_given() && !encrypted {
             return Err(usage_error("--identity is only for encrypted archives: add --recipient"));
@@ -117,10 +118,11 @@ impl BackupArgs {
         if encrypted {
             precondition::require_program("age", "age", "encrypts archives")?;
         }
-        Ok(precondition::require_working_cluster(context).await?.cluster_id)
+        Ok(History::of_node(&precondition::require_working_cluster(context).await?))
     }
 
-    async fn show_plan(&self, cluster_id: &str, context: &Context) -> anyhow::Result<()> {
+    async fn show_plan(&self, history: &History, context: &Context) -> anyhow::Result<()> {
+        let cluster_id = &history.cluster_id;
         let encrypted = !self.recipients.options().or_from_backup_conf()?.is_empty();
         let plan = json!({ "cluster_id": cluster_id, "to": self.destination().to_string(), "verify": true, "encrypted": encrypted });
         context.output.print_step_result("plan", &plan, || {
@@ -140,11 +142,9 @@ impl BackupArgs {
             ));
         }
         match self.retention() {
-            Some(keep) => show_pruned(
-                &prune_own_cluster(&self.destination(), cluster_id, keep, true, context).await?,
-                true,
-                context,
-            ),
+            Some(keep) => {
+                show_pruned(&prune_own_history(&self.destination(), history, keep, true, context).await?, true, context)
+            }
             None => Ok(()),
         }
     }

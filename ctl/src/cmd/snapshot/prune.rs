@@ -5,6 +5,7 @@ use crate::{
     backup::{
         destination::{
             cluster_backups::cluster_ids,
+            history::History,
             listing,
             location::BackupLocation,
             prune::{self, PruneDecision, RetentionPlan},
@@ -31,6 +32,9 @@ pub(crate) struct PruneArgs {
     /// Id of the cluster, if the destination contains archives of several [default: this node's cluster]
     #[arg(long, value_name = "ID", conflicts_with = "scheduled")]
     of_cluster: Option<String>,
+    /// With --remove-all: only this epoch of the cluster, such as that of a drill or that before a recovery
+    #[arg(long, value_name = "EPOCH", requires = "remove_all")]
+    of_epoch: Option<u32>,
     /// Remove all archives and the whole log of a former cluster
     #[arg(long, requires = "of_cluster", conflicts_with_all = ["keep_last", "keep_daily", "keep_weekly", "keep_monthly"])]
     remove_all: bool,
@@ -65,18 +69,29 @@ impl PruneArgs {
         Ok(Some(chosen.ok_or_else(unclear)?.to_owned()))
     }
 
-    /// Shows what a cluster has in the destination, and asks before all of it is removed.
-    async fn confirm_removal(&self, id: &str, own: Option<&str>, context: &Context) -> anyhow::Result<()> {
-        if own.is_none_or(|own| own == id) {
-            let text = format!("only a node of another cluster can remove the backups of {id}; nothing was removed");
+    /// Shows what a history has in the destination, and asks before all of it is removed.
+    async fn confirm_removal(&self, removed: &History, own: Option<&History>, context: &Context) -> anyhow::Result<()> {
+        let id = &removed.cluster_id;
+        let is_other = |own: &History| own.cluster_id != *id || removed.epoch.is_some_and(|it| !own.contains(id, it));
+        if !own.is_some_and(is_other) {
+            let other = if removed.epoch.is_some() { "another cluster or epoch" } else { "another cluster" };
+            let text = format!("only a node of {other} can remove the backups of {id}; nothing was removed");
             return Err(precondition_error(text));
         }
-        let (archives, segments) = listing::of_cluster(&self.destination, id, context.output).await?;
-        context.output.note(&show::cluster_table(&archives, &segments));
-        let question =
-            "Remove all archives and the whole log of this cluster? It may still run, or wait for its restore.";
-        let refusal =
-            "this removes all archives and the whole log of that cluster; use --yes if it no longer needs them";
+        let (archives, segments) = listing::of_history(&self.destination, removed, context.output).await?;
+        if archives.is_empty() && segments.is_empty() {
+            let text =
+                format!("{} has no files of this epoch; `konsulctl snapshot list` shows the epochs", self.destination);
+            return Err(precondition_error(text));
+        }
+        context.output.note(&show::history_table(&archives, &segments));
+        let what = if removed.epoch.is_some() { "epoch" } else { "cluster" };
+        let question = &format!(
+            "Remove all archives and the whole log of this {what}? It may still run, or wait for its restore."
+        );
+        let refusal = &format!(
+            "this removes all archives and the whole log of that {what}; use --yes if it no longer needs them"
+        );
         let is_confirmed = self.yes || self.dry_run || prompt::ask_confirmation(question, refusal, context.output)?;
         anyhow::ensure!(is_confirmed, "not confirmed; nothing was removed");
         Ok(())
@@ -100,42 +115,46 @@ pub(super) async fn run(args: &PruneArgs, context: &Context) -> anyhow::Result<E
     // An operator may prune on a machine without a node.
     let own = match context.client.get::<ClusterStatus>("/v1/cluster/status").await {
         Err(error) if *scheduled => return Err(error.into()),
-        status => status.ok().map(|status| status.cluster_id).filter(|id| !id.is_empty()),
+        status => status.ok().as_ref().map(History::of_node).filter(|own| !own.cluster_id.is_empty()),
     };
-    let fates = match args.choose_cluster(own.as_deref(), context).await? {
-        None => Vec::new(),
-        Some(id) if *remove_all => {
-            args.confirm_removal(&id, own.as_deref(), context).await?;
-            prune::remove_cluster(destination, &id, *dry_run, context.output).await?
+    let chosen = args.choose_cluster(own.as_ref().map(|own| own.cluster_id.as_str()), context).await?;
+    let fates = match (chosen, &own) {
+        (None, _) => Vec::new(),
+        (Some(cluster_id), _) if *remove_all => {
+            let removed = History { cluster_id, epoch: args.of_epoch };
+            args.confirm_removal(&removed, own.as_ref(), context).await?;
+            prune::remove_history(destination, &removed, *dry_run, context.output).await?
         }
-        Some(id) if own.as_ref() == Some(&id) => prune_own_cluster(destination, &id, keep, *dry_run, context).await?,
-        Some(id) => apply_retention(destination, &id, keep, None, *dry_run, context).await?,
+        (Some(id), Some(own)) if own.cluster_id == id => {
+            prune_own_history(destination, own, keep, *dry_run, context).await?
+        }
+        (Some(id), _) => apply_retention(destination, &History::all_epochs(&id), keep, None, *dry_run, context).await?,
     };
     context.output.print_result(&fates, || describe(&fates, *dry_run))
 }
 
-/// Applies the rules to the cluster of the answering node, and keeps the archives by which its jobs recognize the destination.
-pub(super) async fn prune_own_cluster(
+/// Applies the rules to the history of the answering node, and keeps the archives by which its jobs recognize the destination.
+pub(super) async fn prune_own_history(
     destination: &BackupLocation,
-    cluster_id: &str,
+    history: &History,
     keep: RetentionPolicy,
     dry_run: bool,
     context: &Context,
 ) -> anyhow::Result<Vec<PruneDecision>> {
     let records = Box::pin(DestinationRecords::fetch(destination, false, context)).await?;
-    apply_retention(destination, cluster_id, keep, records.as_ref(), dry_run, context).await
+    apply_retention(destination, history, keep, records.as_ref(), dry_run, context).await
 }
 
 async fn apply_retention(
     destination: &BackupLocation,
-    cluster_id: &str,
+    history: &History,
     keep: RetentionPolicy,
     records: Option<&DestinationRecords>,
     dry_run: bool,
     context: &Context,
 ) -> anyhow::Result<Vec<PruneDecision>> {
     let kept_indexes = records.map(DestinationRecords::proving_indexes).unwrap_or_default();
-    let files = listing::of_cluster(destination, cluster_id, context.output).await?;
+    let files = listing::of_history(destination, history, context.output).await?;
     let plan = RetentionPlan::new(files, keep, &kept_indexes);
     if !dry_run {
         let removed: Vec<u64> = plan.removed_archives().map(|archive| archive.index).collect();

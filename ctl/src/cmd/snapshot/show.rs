@@ -4,7 +4,6 @@ use crate::{
     backup::{
         archive::consul::VerifiedArchive,
         destination::{
-            cluster_backups::cluster_ids,
             listing::{self, StoredArchive, StoredSegment},
             location::BackupLocation,
         },
@@ -17,7 +16,7 @@ use crate::{
 use indicatif::HumanBytes;
 use konsul_api::{archive::ArchiveInfo, text::escape_single_line, time::rfc3339};
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Formats the properties of an archive for users.
 pub(super) fn describe_archive(facts: &ArchiveInfo) -> String {
@@ -71,16 +70,23 @@ pub(crate) fn archive_row(archive: &StoredArchive) -> Vec<Cell> {
     output::row(&[&archive.created, &archive.index, &archive.epoch, &archive.bytes, &archive.file])
 }
 
-/// Lists the space that each cluster takes, and the time of its newest file.
-pub(super) fn cluster_table(archives: &[StoredArchive], segments: &[StoredSegment]) -> String {
-    let row = |id: &&str| {
-        let of_archives = archives.iter().filter(|it| it.cluster_id == *id).map(|it| (it.bytes, it.created_ms()));
-        let of_segments = segments.iter().filter(|it| it.cluster_id == *id).map(|it| (it.bytes, it.until_ms));
-        let files = of_archives.chain(of_segments);
+/// Returns the cluster and the epoch of each history that has files.
+fn histories<'f>(archives: &'f [StoredArchive], segments: &'f [StoredSegment]) -> BTreeSet<(&'f str, u32)> {
+    let of_segments = segments.iter().map(|it| (it.cluster_id.as_str(), it.epoch));
+    archives.iter().map(|it| (it.cluster_id.as_str(), it.epoch)).chain(of_segments).collect()
+}
+
+/// Lists the space that each history takes, and the time of its newest file.
+pub(super) fn history_table(archives: &[StoredArchive], segments: &[StoredSegment]) -> String {
+    let row = |(id, epoch): (&str, u32)| {
+        let of_archives = archives.iter().filter(|it| it.cluster_id == id && it.epoch == epoch);
+        let of_segments = segments.iter().filter(|it| it.cluster_id == id && it.epoch == epoch);
+        let files =
+            of_archives.map(|it| (it.bytes, it.created_ms())).chain(of_segments.map(|it| (it.bytes, it.until_ms)));
         let size = HumanBytes(files.clone().map(|(bytes, _)| bytes).sum()).to_string();
-        output::row(&[id, &size, &rfc3339(files.map(|(_, time_ms)| time_ms).max().unwrap_or(0))])
+        output::row(&[&id, &epoch, &size, &rfc3339(files.map(|(_, time_ms)| time_ms).max().unwrap_or(0))])
     };
-    output::table(&["Cluster", "Size", "Newest file"], cluster_ids(archives).iter().map(row))
+    output::table(&["Cluster", "Epoch", "Size", "Newest file"], histories(archives, segments).into_iter().map(row))
 }
 
 /// Lists archives. A whole path is too long for a row on most terminals, so each directory is a heading there.
@@ -107,11 +113,11 @@ pub(super) async fn list(destination: &BackupLocation, context: &Context) -> any
     let (archives, segments) = listing::archives_and_segments(destination, context.output).await?;
     let exit = context.output.print_result(&archives, || archive_table(&archives))?;
     // On standard error, because scripts read the table above.
-    if cluster_ids(&archives).len() > 1 {
+    if histories(&archives, &segments).len() > 1 {
         context.output.note(&format!(
-            "\n{}\nEach cluster removes only its own files. For one that no longer exists: konsulctl snapshot prune {} \
-             --of-cluster ID --remove-all",
-            cluster_table(&archives, &segments),
+            "\n{}\nEach cluster removes only the files of its current epoch. For those that you no longer need: konsulctl \
+             snapshot prune {} --of-cluster ID --of-epoch EPOCH --remove-all",
+            history_table(&archives, &segments),
             shell::quoted(&destination.to_string())
         ));
     }
