@@ -3,7 +3,7 @@
 use super::{
     destination::{history::History, location::BackupLocation},
     log_health::LogArchiverHealth,
-    recognition::{DestinationRecords, Sought},
+    recognition::DestinationRecords,
 };
 use crate::{context::Context, output::Output};
 use std::{
@@ -90,7 +90,7 @@ impl LogContinuity {
                 let is_new = compared_revision != Some(records.revision());
                 if is_new || health.wrong_destination.is_set() {
                     let problem = match self.history() {
-                        Some(_) => records.find_missing_backup(Sought::Last, context).await?,
+                        Some(_) => records.find_missing_backup(context).await?,
                         None => records.find_fault_while_idle(context).await?,
                     };
                     health.set_wrong_destination(problem, context.output);

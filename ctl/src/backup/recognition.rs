@@ -1,9 +1,10 @@
-//! Recognizes a backup destination by the backups that the cluster has recorded there. Its name is not enough: a share may not be mounted,
+//! Recognizes a backup destination by the last backup that the cluster has recorded there. Its name is not enough: a share may not be mounted,
 //! or an address may lead to another store.
 //!
 //! The same path may be one shared directory, or a local one on each host. It counts as shared once a server has seen the backup of another
 //! one there. Until then, a server looks for its own backups. It also looks for those of another server if only one of the two has the
-//! directory on a local disk, because that is how a forgotten mount looks.
+//! directory on a local disk, because that is how a forgotten mount looks. Two local disks are never shared, even if one has a copy of the
+//! other's backup.
 
 use super::{
     destination::{
@@ -12,11 +13,15 @@ use super::{
         listing::{self, StoredArchive},
         location::BackupLocation,
     },
-    report, time_parser,
+    report,
 };
-use crate::{backup_conf::BackupConf, client::server::ServerAddress, context::Context, format::duration::now_ms};
+use crate::{
+    backup_conf::{BackupConf, ENV_BACKUP_OPTIONS},
+    client::server::ServerAddress,
+    context::Context,
+};
 use konsul_api::{
-    archive::{BackupStatus, DestinationObservation, HostBackup},
+    archive::{BackupStatus, DEFAULT_DESTINATION, DestinationObservation, HostBackup},
     cluster::ClusterStatus,
 };
 use rustix::{
@@ -26,8 +31,6 @@ use rustix::{
 use serde_json::Value;
 use std::{net::IpAddr, path::Path};
 
-/// Only retention may remove a backup that is younger than this. A lifecycle rule may remove one that is a week old.
-const PROTECTED_AGE_MS: u64 = 6 * 24 * 3600 * 1000;
 const ACCEPT_LOSS_COMMAND: &str = "`sudo konsulctl snapshot backup --allow-missing-backups`";
 
 /// The cluster's records about a destination, as they apply to this host.
@@ -41,16 +44,9 @@ pub(crate) struct DestinationRecords {
     host_id: Option<u64>,
     is_own_copy: bool,
     is_on_local_disk: bool,
+    /// Whether `backup.conf` says that another tool may remove archives.
+    allows_missing: bool,
     reports: BackupStatus,
-}
-
-/// The backups that a caller looks for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sought {
-    /// The last one, which identifies the destination.
-    Last,
-    /// Also the recent ones before it.
-    Recent,
 }
 
 /// Returns whether a directory, which need not exist yet, is on a file system that only one host can mount. These are listed, because there
@@ -60,6 +56,12 @@ fn is_on_local_disk(dir: &Path) -> bool {
     const KINDS: [u64; 7] = [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010, 0xca45_1a4e, 0x794c_7630];
     let found = dir.ancestors().map(statfs).find(|found| !matches!(found, Err(Errno::NOENT))).and_then(Result::ok);
     found.is_some_and(|found| u64::try_from(found.f_type).is_ok_and(|kind| KINDS.contains(&kind)))
+}
+
+/// Returns whether the servers share this directory. Version 0.6.0 has also set the mark for local disks.
+pub(crate) fn is_shared_directory(reports: &BackupStatus, location: &str) -> bool {
+    let has_share = || reports.saved_by_host.iter().any(|it| it.location == location && !it.on_local_disk);
+    reports.shared_directory.as_deref() == Some(location) && (has_share() || !is_on_local_disk(Path::new(location)))
 }
 
 /// Returns whether this command runs on the host of the answering server. An agent passes on the status of a server.
@@ -101,6 +103,7 @@ impl DestinationRecords {
             cluster_id: status.cluster_id,
             host_id,
             is_own_copy: conf.keeps_own_backups(),
+            allows_missing: conf.options(ENV_BACKUP_OPTIONS).iter().any(|word| word == "--allow-missing-backups"),
             reports,
         }))
     }
@@ -144,15 +147,26 @@ impl DestinationRecords {
             if self.is_own_copy || it.own_copy {
                 Some(it.id) == self.host_id && it.own_copy == self.is_own_copy
             } else {
-                Some(it.id) == self.host_id || self.is_shared() || is_mounted_differently
+                Some(it.id) == self.host_id || (self.is_shared() && !self.are_both_local(it)) || is_mounted_differently
             }
         })
+    }
+
+    fn are_both_local(&self, backup: &HostBackup) -> bool {
+        self.is_on_local_disk && backup.on_local_disk
+    }
+
+    /// Returns the backup that has to be there. The default directory on a local disk has no mount or address that could be wrong, and
+    /// scripts move archives away from it.
+    fn required(&self) -> Option<HostBackup> {
+        let is_plain_default = |it: &HostBackup| self.location == DEFAULT_DESTINATION && self.are_both_local(it);
+        self.expected().next().filter(|last| !self.allows_missing && !is_plain_default(last))
     }
 
     /// Returns the backup of another server that would show that this directory is shared, unless that is known.
     fn backup_of_other_host(&self) -> Option<HostBackup> {
         let is_open = !self.is_shared() && !self.is_own_copy && self.host_id.is_some();
-        self.recorded().find(|it| is_open && !it.own_copy && Some(it.id) != self.host_id)
+        self.recorded().find(|it| is_open && !it.own_copy && Some(it.id) != self.host_id && !self.are_both_local(it))
     }
 
     /// Returns a value that changes when the destination needs another look.
@@ -173,23 +187,15 @@ impl DestinationRecords {
         Ok(listing::of_history(&self.destination, &History::all_epochs(&self.cluster_id), context.output).await?.0)
     }
 
-    /// Returns the newest of the sought backups that is not among these archives, and the problem.
-    fn first_missing(&self, archives: &[StoredArchive], sought: Sought, now_ms: u64) -> Option<(HostBackup, String)> {
+    /// Returns the problem, if these archives lack the required backup.
+    fn describe_missing(&self, archives: &[StoredArchive]) -> Option<(HostBackup, String)> {
         let has = |index: u64| archives.iter().any(|it| it.index == index && !it.has_wrong_size());
-        let is_recent = |it: &HostBackup| time_parser::parse(&it.time).is_ok_and(|ms| ms + PROTECTED_AGE_MS > now_ms);
-        let is_recognized = self.proving_indexes().into_iter().any(has);
-        let missing = if is_recognized {
-            self.expected().skip(1).find(|it| sought == Sought::Recent && is_recent(it) && !has(it.index))?
-        } else {
-            self.expected().next()?
-        };
+        let missing = self.required().filter(|_| !self.proving_indexes().into_iter().any(has))?;
         let HostBackup { node, index, time, .. } = &missing;
         let advice = if let Some(damaged) = archives.iter().find(|it| it.index == *index) {
             format!("{} is damaged. Remove it, then", damaged.file)
         } else if missing.on_local_disk && !self.is_on_local_disk {
             format!("{node} saved it on a local disk, probably below the mount point. Mount the share there, then")
-        } else if is_recognized {
-            "a later one is there, and retention has not removed this one. Find out what did, then".to_owned()
         } else {
             let check = if self.destination.path().is_some() { "the mount" } else { "AWS_ENDPOINT_URL" };
             format!("check {check}. Only if that is right now, and that backup is lost,")
@@ -201,13 +207,9 @@ impl DestinationRecords {
         Some((missing, problem))
     }
 
-    /// Returns the problem, if the destination lacks one of the sought backups.
-    pub(crate) async fn find_missing_backup(
-        &self,
-        sought: Sought,
-        context: &Context,
-    ) -> anyhow::Result<Option<String>> {
-        if self.expected().next().is_none() {
+    /// Returns the problem, if the destination lacks the last backup.
+    pub(crate) async fn find_missing_backup(&self, context: &Context) -> anyhow::Result<Option<String>> {
+        if self.required().is_none() {
             return Ok(None);
         }
         let archives = match self.list_archives(context).await {
@@ -218,7 +220,7 @@ impl DestinationRecords {
             }
             listed => listed?,
         };
-        let Some((missing, problem)) = self.first_missing(&archives, sought, now_ms()) else { return Ok(None) };
+        let Some((missing, problem)) = self.describe_missing(&archives) else { return Ok(None) };
         // Retention may have removed it since the records were read. It reports that first.
         let was_removed = self.reports.saved_by_host.contains(&missing)
             && !report::local_status(context).await?.saved_by_host.contains(&missing);
@@ -234,7 +236,7 @@ impl DestinationRecords {
         }
         // A server that has never had the mount finds all of its backups below the mount point.
         if !self.is_on_local_disk && self.expected().next().is_some_and(|last| last.on_local_disk) {
-            return self.find_missing_backup(Sought::Last, context).await;
+            return self.find_missing_backup(context).await;
         }
         Ok(None)
     }
@@ -254,7 +256,7 @@ impl DestinationRecords {
         report::send_observation(DestinationObservation { saved_index, reset, ..self.observation() }, context).await
     }
 
-    /// Reports the archives that retention is about to remove, so that later jobs do not expect them.
+    /// Reports the archives that retention is about to remove, so that the jobs of version 0.6.0 do not expect them.
     pub(crate) async fn report_removal(&self, indexes: &[u64], context: &Context) -> anyhow::Result<()> {
         let removed_indexes: Vec<u64> = self.recorded().map(|it| it.index).filter(|it| indexes.contains(it)).collect();
         if removed_indexes.is_empty() {
@@ -273,22 +275,21 @@ impl DestinationRecords {
     }
 }
 
-/// Returns the problem, if a job would not find the sought backups in this destination.
+/// Returns the problem, if a job would not find the last backup in this destination.
 pub(crate) async fn find_missing_backup(
     destination: &BackupLocation,
     is_scheduled: bool,
-    sought: Sought,
     context: &Context,
 ) -> anyhow::Result<Option<String>> {
     match Box::pin(DestinationRecords::fetch(destination, is_scheduled, context)).await? {
-        Some(records) => Box::pin(records.find_missing_backup(sought, context)).await,
+        Some(records) => Box::pin(records.find_missing_backup(context)).await,
         None => Ok(None),
     }
 }
 
 /// Warns before a restore from a directory that only has the name of the cluster's destination. A restore needs no records.
 pub(crate) async fn warn_unless_recognized(destination: &BackupLocation, context: &Context) {
-    if let Ok(Some(problem)) = find_missing_backup(destination, false, Sought::Last, context).await {
+    if let Ok(Some(problem)) = find_missing_backup(destination, false, context).await {
         context.output.warn(&format!("Note: {problem}"));
     }
 }
@@ -296,7 +297,7 @@ pub(crate) async fn warn_unless_recognized(destination: &BackupLocation, context
 #[cfg(test)]
 mod tests {
     use super::*;
-    use konsul_api::{archive::DEFAULT_DESTINATION, time::rfc3339};
+    use konsul_api::time::rfc3339;
     use serde_json::json;
 
     const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -306,7 +307,7 @@ mod tests {
     fn records(location: &str, savers: &[u64], is_seen_by_others: bool, host_id: Option<u64>) -> DestinationRecords {
         let at = json!({ "location": location, "encryption": "" });
         let saved = |(index, id): (u64, &u64)| {
-            json!({ "id": id, "node": "", "location": location, "own_copy": *id == 4, "on_local_disk": *id != 5,
+            json!({ "id": id, "node": "", "location": location, "own_copy": *id == 4, "on_local_disk": *id != 5 && location.starts_with('/'),
                     "index": index, "time": rfc3339(START_MS + index * DAY_MS) })
         };
         let reports = json!({
@@ -321,7 +322,8 @@ mod tests {
             cluster_id: String::new(),
             host_id,
             is_own_copy: host_id == Some(4),
-            is_on_local_disk: host_id != Some(5),
+            is_on_local_disk: host_id != Some(5) && location.starts_with('/'),
+            allows_missing: false,
             reports: serde_json::from_value(reports).expect("a status"),
         }
     }
@@ -332,8 +334,10 @@ mod tests {
             ("/b", &[1, 2, 1, 4][..], false, Some(1), &[3, 1][..]),
             ("/b", &[1, 2, 4], false, Some(3), &[]),
             ("/b", &[1, 2, 4], false, None, &[]),
-            ("/b", &[1, 2, 4], true, Some(3), &[2, 1]),
-            ("/b", &[1, 2, 4], true, None, &[2, 1]),
+            // The mark does not apply to two local disks.
+            ("/b", &[1, 2, 4], true, Some(3), &[]),
+            ("/b", &[5, 2, 4], true, Some(3), &[1]),
+            ("/b", &[5, 2, 4], true, None, &[1]),
             ("/b", &[1, 2, 4], true, Some(4), &[3]),
             ("/b", &[5, 2], false, Some(1), &[1]),
             ("/b", &[5, 2, 4], false, Some(5), &[2, 1]),
@@ -354,26 +358,28 @@ mod tests {
     }
 
     #[test]
-    fn the_last_backup_and_those_of_the_last_six_days_have_to_be_there_with_their_size() {
-        let records = records("/b", &[1; 9], false, Some(1));
-        for (present, emptied, sought, day, expected) in [
-            (4..=9, 0, Sought::Recent, 9, None),
-            (5..=9, 0, Sought::Recent, 9, Some((4, "retention has not removed"))),
-            (9..=9, 0, Sought::Recent, 9, Some((8, "retention has not removed"))),
-            (9..=9, 0, Sought::Last, 9, None),
-            (9..=9, 0, Sought::Recent, 90, None),
-            (1..=8, 0, Sought::Last, 90, Some((9, "check the mount"))),
-            (1..=9, 9, Sought::Last, 9, Some((9, "is damaged"))),
-            (1..=9, 7, Sought::Recent, 9, Some((7, "is damaged"))),
+    fn a_copy_of_another_servers_backup_does_not_make_local_disks_shared() {
+        let candidate = |savers| records("/b", savers, false, Some(3)).backup_of_other_host().map(|it| it.index);
+        assert_eq!([candidate(&[1, 2]), candidate(&[5, 2])], [None, Some(1)]);
+    }
+
+    #[test]
+    fn the_last_backup_has_to_be_there_with_its_size_except_in_the_default_directory_on_a_local_disk() {
+        for (location, saver, present, emptied, expected) in [
+            ("/b", 1, 9..=9, 0, None),
+            ("/b", 1, 1..=9, 7, None),
+            ("/b", 1, 1..=8, 0, Some("check the mount")),
+            ("/b", 1, 1..=9, 9, Some("is damaged")),
+            (DEFAULT_DESTINATION, 1, 1..=8, 0, None),
+            (DEFAULT_DESTINATION, 5, 1..=8, 0, Some("check the mount")),
         ] {
+            let records = records(location, &[saver; 9], false, Some(1));
             let file = |index| (format!("c/e0/base/{index}-20261220T140000Z-1b.kbs"), u64::from(index != emptied));
             let (archives, _) = listing::parse_and_sort(&records.destination, present.clone().map(file).collect());
-            let found = records.first_missing(&archives, sought, START_MS + day * DAY_MS);
-            assert_eq!(found.as_ref().map(|(it, _)| it.index), expected.map(|(index, _)| index), "{present:?}");
-            assert!(
-                found.zip(expected).is_none_or(|((_, problem), (_, words))| problem.contains(words)),
-                "{present:?}"
-            );
+            let found = records.describe_missing(&archives).map(|(_, problem)| problem);
+            assert_eq!(found.is_some(), expected.is_some(), "{location} with {present:?}: {found:?}");
+            assert!(found.zip(expected).is_none_or(|(problem, words)| problem.contains(words)), "{present:?}");
+            assert_eq!(DestinationRecords { allows_missing: true, ..records }.describe_missing(&archives), None);
         }
     }
 }

@@ -18,7 +18,7 @@ use super::{
         read_back,
     },
     job_assignment::{self, JobOutcome},
-    recognition::{DestinationRecords, Sought},
+    recognition::DestinationRecords,
     report, verify,
 };
 use crate::{
@@ -239,7 +239,7 @@ async fn report_if_recognized(
         None => None,
     };
     let missing = match &records {
-        Some(records) => records.find_missing_backup(Sought::Recent, context).await?,
+        Some(records) => records.find_missing_backup(context).await?,
         None => None,
     };
     if let Some(problem) = missing.as_ref().filter(|_| save.occasion != SaveOccasion::NewBeginning) {

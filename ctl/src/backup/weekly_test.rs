@@ -8,8 +8,7 @@ use super::{
     destination::{listing, location::BackupLocation, read_back::EpochInventory},
     job_assignment::{self, JobOutcome, RestoreTestPlan},
     point_in_time::{PointInTime, RestoreSource},
-    recognition::{self, Sought},
-    report,
+    recognition, report,
     save::{self, SaveOccasion, SaveOptions, SavedArchive},
     verify::{self, VerifyOptions},
 };
@@ -56,7 +55,7 @@ pub(crate) async fn attempt(
             JobOutcome::Done(rehearsal) => rehearsal,
             JobOutcome::Skipped(why) => return Ok(JobOutcome::Skipped(why)),
         };
-    if let Some(problem) = recognition::find_missing_backup(destination, true, Sought::Recent, context).await? {
+    if let Some(problem) = recognition::find_missing_backup(destination, true, context).await? {
         return Err(ExitError::with_code(Exit::DamagedArchive, problem));
     }
     let test = async |inventory: &EpochInventory| {

@@ -13,7 +13,7 @@ use crate::{
             prune::PruneDecision,
             retention::RetentionPolicy,
         },
-        recognition::{self, Sought},
+        recognition,
         save::{self, SaveOccasion, SaveOptions, SavedArchive},
         verify::{self, VerifyOptions},
     },
@@ -133,8 +133,7 @@ impl BackupArgs {
             )
         })?;
         if !self.allow_missing_backups
-            && let Some(problem) =
-                recognition::find_missing_backup(&self.destination(), false, Sought::Recent, context).await?
+            && let Some(problem) = recognition::find_missing_backup(&self.destination(), false, context).await?
         {
             return Err(ExitError::with_code(
                 Exit::PartlyDone,

@@ -2,7 +2,10 @@
 
 use super::settings;
 use crate::{
-    backup::report::{clear_failure, cluster_status, send_failure_cause},
+    backup::{
+        recognition,
+        report::{clear_failure, cluster_status, send_failure_cause},
+    },
     backup_conf::BackupConf,
     client::ApiRequest,
     cluster::host_settings::{self, BACKUP_PATH},
@@ -85,7 +88,7 @@ fn describe_last_run(done: Option<&CompletedBackup>) -> String {
 fn describe(status: &BackupStatus) -> String {
     let mut rows = Vec::from_iter(status.destination.as_ref().map(|at| ("Destination", at.to_string())));
     if let Some(at) = status.destination.as_ref().filter(|at| !at.is_bucket() && status.servers.len() > 1) {
-        let is_shared = status.shared_directory.as_ref() == Some(&at.location);
+        let is_shared = recognition::is_shared_directory(status, &at.location);
         let separate = "no: each server has only its own backups there, as far as the servers have seen";
         rows.push(("Shared", if is_shared { "yes" } else { separate }.to_owned()));
     }

@@ -10,7 +10,7 @@ use crate::{
         archive::format::ArchiveFormat,
         destination::location::BackupLocation,
         job_assignment::JobOutcome,
-        save::{SaveOptions, SavedArchive, SavedConsulArchive, save_archive, save_consul_archive},
+        save::{SaveOccasion, SaveOptions, SavedArchive, SavedConsulArchive, save_archive, save_consul_archive},
     },
     cmd::konsuld::KonsuldArgs,
     context::Context,
@@ -40,6 +40,9 @@ pub(crate) struct SaveArgs {
     /// and `snapshot status` show the reports
     #[arg(long, hide = true)]
     report: bool,
+    /// Continue in a destination that lacks the last backup, because another tool moves archives away
+    #[arg(long, requires = "to", hide = true)]
+    allow_missing_backups: bool,
     /// Format of the archive
     #[arg(long, value_enum, default_value_t = ArchiveFormat::Konsul)]
     format: ArchiveFormat,
@@ -65,6 +68,7 @@ impl SaveArgs {
             must_report_to_cluster: self.report,
             format: self.format,
             recipients: self.recipients.options(),
+            occasion: if self.allow_missing_backups { SaveOccasion::NewBeginning } else { SaveOccasion::Command },
             konsuld: self.konsuld.runner(),
             ..SaveOptions::default()
         }

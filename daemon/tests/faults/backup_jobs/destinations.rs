@@ -259,12 +259,12 @@ impl<'c> Site<'c> {
     }
 }
 
-fn check_table(cluster: &Cluster, store: Store, can_fill: bool) {
+fn check_table(cluster: &Cluster, store: Store) {
     let mut site = Site::start(cluster, store);
     assert!(site.daily_backup());
     site.start_archivers();
     site.write_until_restorable();
-    for (fault, problem) in TABLE.into_iter().filter(|(fault, _)| can_fill || !matches!(fault, Fault::NearlyFull)) {
+    for (fault, problem) in TABLE {
         site.check(fault, problem);
     }
     site.leader().run_ok(&site.line(VERIFY));
@@ -272,19 +272,22 @@ fn check_table(cluster: &Cluster, store: Store, can_fill: bool) {
 
 #[test]
 fn a_directory_has_every_write_or_is_a_problem() {
+    // A directory on a local disk does not count as shared.
+    if let Some(why) = mount::skip_reason() {
+        return skip(&why);
+    }
     let cluster = Cluster::start(3);
     let share = cluster.dir.join("share");
     fs::create_dir(&share).unwrap();
-    let why_not = mount::skip_reason();
     // This disk is smaller than the reserve for a node, which does not apply to it.
-    why_not.as_deref().map_or_else(|| mount::small_tmpfs(&share), skip);
-    check_table(&cluster, Store::Share(share), why_not.is_none());
+    mount::small_tmpfs(&share);
+    check_table(&cluster, Store::Share(share));
 }
 
 #[test]
 fn a_bucket_has_every_write_or_is_a_problem() {
     let stores = [(); 2].map(|()| Moto::start(include_str!("../../support/s3.py")));
-    check_table(&Cluster::start(3), Store::Buckets(Box::new(stores)), true);
+    check_table(&Cluster::start(3), Store::Buckets(Box::new(stores)));
 }
 
 #[test]

@@ -23,37 +23,41 @@ fn save_with_log(host: &Host<'_>) {
 }
 
 #[test]
-fn a_recent_backup_that_retention_has_not_removed_is_a_problem_if_it_is_gone_or_empty() {
+fn only_the_last_backup_is_a_problem_if_it_is_gone_or_empty() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let host = Host::new(&cluster, node, "");
     let problems = ["saved", "verified"].map(|job| format!("backup-{job}/{}", node.name));
-    for (is_last_emptied, words) in [(false, "retention has not removed"), (true, "is damaged")] {
-        (0..3).for_each(|_| save_with_log(&host));
-        host.run_ok("snapshot prune --scheduled TO --keep-last 2");
-        host.run_ok(VERIFY);
-        wait_problems(node, &[]);
+    (0..3).for_each(|_| save_with_log(&host));
+    archives(&host)[..2].iter().for_each(|file| fs::remove_file(file).unwrap());
+    save_with_log(&host);
+    host.run_ok(VERIFY);
+    wait_problems(node, &[]);
 
-        let mut earlier = archives(&host);
-        let last = earlier.pop().unwrap();
-        if is_last_emptied {
-            fs::write(last, "").unwrap();
-        } else {
-            earlier.iter().for_each(|file| fs::remove_file(file).unwrap());
-        }
-        for line in ["snapshot backup --dry-run", SAVE, SAVE] {
-            let output = host.run(line);
-            let why = String::from_utf8_lossy(&output.stderr);
-            assert!(output.status.code() == Some(7) && why.contains(LACKS_BACKUP) && why.contains(words), "{output:?}");
-        }
-        assert!(host.run_ok("snapshot status").contains("unknown while a job fails"));
-        assert_eq!(host.run(VERIFY).status.code(), Some(4));
-        wait_problems(node, &[&problems[0], &problems[1]]);
-
-        host.run_ok(ACCEPT_MISSING);
-        let status = host.status();
-        assert_eq!(status["restorable"]["from_index"], status["saved"]["index"], "the tested period is gone");
+    fs::write(archives(&host).pop().unwrap(), "").unwrap();
+    for line in ["snapshot backup --dry-run", SAVE, SAVE] {
+        let output = host.run(line);
+        let why = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(7) && why.contains(LACKS_BACKUP) && why.contains("is damaged"),
+            "{output:?}"
+        );
     }
+    assert!(host.run_ok("snapshot status").contains("unknown while a job fails"));
+    assert_eq!(host.run(VERIFY).status.code(), Some(4));
+    wait_problems(node, &[&problems[0], &problems[1]]);
+
+    host.run_ok(ACCEPT_MISSING);
+    let status = host.status();
+    assert_eq!(status["restorable"]["from_index"], status["saved"]["index"], "the tested period is gone");
+
+    // Another tool moves each archive away.
+    host.configure("KONSUL_BACKUP_OPTIONS=--allow-missing-backups");
+    for line in [&format!("{SAVE} --allow-missing-backups"), "snapshot backup"] {
+        archives(&host).iter().for_each(|file| fs::remove_file(file).unwrap());
+        host.run_ok(line);
+    }
+    wait_problems(node, &[&problems[1]]);
 }
 
 #[test]
