@@ -469,6 +469,18 @@ pub struct RestoreCoverage {
     /// The other parts of the archive that this cluster does not get, in words.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_behind: Vec<String>,
+    /// The instances of the archive that this cluster lacks, and registers again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub instances_restored: Vec<RestoredInstance>,
+}
+
+/// An instance of a service that a restore registers again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoredInstance {
+    /// The name of its host.
+    pub node: String,
+    /// Its id on that host.
+    pub id: String,
 }
 
 /// A policy, role or token of an archive that the cluster does not have in this form.

@@ -42,7 +42,7 @@ pub use header::{Header, archived_members};
 pub use held_keys::EphemeralKeys;
 pub use host_backups::record_observation;
 pub use point_in_time::{RestorePoint, RestorePointError, RestoreTarget};
-pub use registrations::{mark_lost_members_absent, restore_registrations};
+pub use registrations::{mark_lost_members_absent, missing_instances, restore_registrations};
 pub use reindex::{ReindexError, ReindexOutcome, reindex_restored_state};
 pub use replay::{ReplayError, create_archive_at_point, find_restore_point, replay};
 pub use report::{BackupRun, LastBackupRuns, ReportError, update_metrics};

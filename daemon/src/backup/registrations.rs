@@ -2,13 +2,15 @@
 //! are restored, because programs register themselves when they start, and not when a cluster is restored.
 
 use super::restore::RestoreError;
+use crate::checks::is_maintenance;
 use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use konsul_api::archive::RestoredInstance;
 use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_state::{
     CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, NotApplied, PreparedQuery,
-    PreparedQueryWrite, Proposal, Registration, RegistrationOrigin, SERF_HEALTH, Service, StateError, Store,
+    PreparedQueryWrite, Proposal, Registration, RegistrationOrigin, Row, SERF_HEALTH, Service, StateError, Store,
     VERSION_OF_SESSIONS, View,
 };
 
@@ -17,13 +19,28 @@ const CONCURRENT_HOSTS: usize = 32;
 /// Upper bound of the checks in one registration.
 const CHECKS_PER_WRITE: usize = 128;
 
+/// Returns the instances that a restore would register again.
+pub fn missing_instances(archive: &View, here: &View) -> Result<Vec<RestoredInstance>, StateError> {
+    let mut instances = Vec::new();
+    for node in read_host_names(archive)? {
+        let missing = missing_services(archive.services_of_node(&node)?, &here.services_of_node(&node)?);
+        instances.extend(missing.iter().map(|it| RestoredInstance { node: node.clone(), id: it.id.to_owned() }));
+    }
+    Ok(instances)
+}
+
 /// Registers what the archive has and the cluster lacks. Returns the number of restored services.
-pub async fn restore_registrations(consensus: &Consensus, archive: &Store) -> Result<u64, RestoreError> {
+pub async fn restore_registrations(
+    consensus: &Consensus,
+    archive: &Store,
+    is_of_other: bool,
+) -> Result<u64, RestoreError> {
     if consensus.cluster_version().map_err(archive_read_error)? < VERSION_OF_SESSIONS {
         return Ok(0);
     }
     let names = archive.view().and_then(|view| read_host_names(&view)).map_err(archive_read_error)?;
-    let hosts = stream::iter(names).map(|name| async move { restore_host(consensus, archive, &name).await });
+    let hosts =
+        stream::iter(names).map(|name| async move { restore_host(consensus, archive, &name, is_of_other).await });
     let services =
         hosts.buffer_unordered(CONCURRENT_HOSTS).try_fold(0, |sum, more| async move { Ok(sum + more) }).await?;
     for query in archive.view().and_then(|view| read_prepared_queries(&view)).map_err(archive_read_error)? {
@@ -83,11 +100,16 @@ async fn propose_ignoring_refusal<P: Proposal>(consensus: &Consensus, proposal: 
     }
 }
 
-async fn restore_host(consensus: &Consensus, archive: &Store, name: &str) -> Result<u64, RestoreError> {
+async fn restore_host(
+    consensus: &Consensus,
+    archive: &Store,
+    name: &str,
+    is_of_other: bool,
+) -> Result<u64, RestoreError> {
     let archived = archive.view().and_then(|view| view.host_rows(name)).map_err(archive_read_error)?;
     let now = consensus.state().view().and_then(|view| view.host_rows(name)).map_err(archive_read_error)?;
-    let missing =
-        missing_registrations(&archived, &now).map_err(|error| RestoreError::ReadArchive { why: chain(&error) })?;
+    let missing = missing_registrations(&archived, &now, is_of_other)
+        .map_err(|error| RestoreError::ReadArchive { why: chain(&error) })?;
     let mut services = 0;
     for registration in missing {
         services += u64::from(registration.service.is_some());
@@ -101,23 +123,41 @@ fn is_restorable(origin: RegistrationOrigin) -> bool {
     origin != RegistrationOrigin::Cluster
 }
 
-/// Returns the registrations of an archived host that `now` lacks.
-fn missing_registrations<'h>(archived: &'h HostRows, now: &HostRows) -> Result<Vec<Registration<'h>>, DecodeError> {
+fn missing_services<'h>(archived: Vec<Row<Service<'h>>>, present: &[Row<Service<'_>>]) -> Vec<Service<'h>> {
+    let is_missing = |id: &str| !present.iter().any(|row| row.value.id.eq_ignore_ascii_case(id));
+    let services = archived.into_iter().map(|row| row.value);
+    services.filter(|service| is_restorable(service.origin) && is_missing(service.id)).collect()
+}
+
+/// Returns the registrations of an archived host that `now` lacks. `is_of_other`: whether the archive is that of another cluster.
+fn missing_registrations<'h>(
+    archived: &'h HostRows,
+    now: &HostRows,
+    is_of_other: bool,
+) -> Result<Vec<Registration<'h>>, DecodeError> {
     let Some(node) = archived.node()?.map(|row| row.value) else { return Ok(Vec::new()) };
-    let (services_now, checks_now) = (now.services()?, now.checks()?);
-    let lacks_service = |id: &str| !services_now.iter().any(|row| row.value.id.eq_ignore_ascii_case(id));
+    let is_host_present = now.node()?.is_some();
+    let checks_now = now.checks()?;
     let lacks_check = |id: &str| !checks_now.iter().any(|row| row.value.id.eq_ignore_ascii_case(id));
-    let services: Vec<Service<'_>> = archived.services()?.into_iter().map(|row| row.value).collect();
-    let services = services.into_iter().filter(|service| is_restorable(service.origin) && lacks_service(service.id));
+    let services = missing_services(archived.services()?, &now.services()?);
+    // A host or an instance that is itself restored returns in maintenance, and so gets no requests.
+    let is_ended_maintenance = |check: &Check<'_>| {
+        !is_of_other
+            && is_maintenance(check)
+            && is_host_present
+            && !services.iter().any(|service| service.id.eq_ignore_ascii_case(check.service_id))
+    };
     let checks: Vec<Check<'_>> = archived.checks()?.into_iter().map(|row| row.value).collect();
     let was_member = checks.iter().any(|check| check.id == SERF_HEALTH && !is_restorable(check.origin));
     let checks: Vec<Check<'_>> = checks
         .into_iter()
         .filter(|check| is_restorable(check.origin) && check.id != SHUTDOWN_CHECK_ID && lacks_check(check.id))
+        .filter(|check| !is_ended_maintenance(check))
         .collect();
     // The id is left out: it may belong to a host that has another name now, and that host would lose it.
     let nameless = Node { id: "", ..node };
     let mut missing: Vec<Registration<'_>> = services
+        .into_iter()
         .map(|service| Registration { node: nameless.clone(), service: Some(service), ..Registration::default() })
         .collect();
     let parts = checks.chunks(CHECKS_PER_WRITE).map(|part| Registration {
@@ -126,7 +166,7 @@ fn missing_registrations<'h>(archived: &'h HostRows, now: &HostRows) -> Result<V
         ..Registration::default()
     });
     missing.extend(parts);
-    if now.node()?.is_some() {
+    if is_host_present {
         missing.iter_mut().for_each(|registration| registration.skip_node_update = true);
     } else if !was_member {
         missing.insert(0, Registration { node: nameless, ..Registration::default() });
@@ -178,7 +218,7 @@ pub async fn mark_lost_members_absent(consensus: &Consensus) -> Result<(), Resto
     let undecoded = |error: DecodeError| RestoreError::ReadArchive { why: chain(&error) };
     let lost = consensus.state().view().and_then(|view| other_servers(&view, &consensus.identity().name));
     for host in lost.map_err(archive_read_error)? {
-        let registrations = missing_registrations(&host, &HostRows::default()).map_err(undecoded)?;
+        let registrations = missing_registrations(&host, &HostRows::default(), false).map_err(undecoded)?;
         // The leader removes a host without registrations.
         let Some(node) = registrations.first().map(|first| first.node.name) else { continue };
         // This ends the sessions of the host, and removes the rows that described it as a member.

@@ -2,10 +2,14 @@
 //! unprompted restore use the same lines.
 
 use crate::{format::duration::now_ms, output};
-use konsul_api::archive::{AclDifference, ArchiveInfo, RestoreResponse};
+use konsul_api::{
+    archive::{AclDifference, ArchiveInfo, RestoreResponse, RestoredInstance},
+    text::escape_single_line,
+};
 
 /// Maximum number of policies, roles and tokens that are named.
 const LISTED_ACL_OBJECTS_MAX: usize = 20;
+const LISTED_INSTANCES_MAX: usize = 20;
 
 pub(super) fn describe(response: &RestoreResponse) -> String {
     let acl = if response.access_control.is_some() { "" } else { "policies, roles, tokens, " };
@@ -17,7 +21,9 @@ pub(super) fn describe(response: &RestoreResponse) -> String {
             "Kept as they are now: {acl}existing registrations, servers, agents, certificates, join tokens and the audit log"
         ),
     ];
+    let instances = name_instances(&response.coverage.instances_restored);
     for (label, parts) in [
+        ("Missing instances that return, even if they were removed on purpose", &instances),
         ("Settings from the archive", &response.coverage.settings_restored),
         ("Left behind", &response.coverage.left_behind),
     ] {
@@ -35,6 +41,13 @@ pub(super) fn describe(response: &RestoreResponse) -> String {
         lines.extend(datacenter_warning(&response.archive, &response.datacenter));
     }
     lines.join("\n")
+}
+
+fn name_instances(all: &[RestoredInstance]) -> Vec<String> {
+    let name = |it: &RestoredInstance| escape_single_line(format!("{} on {}", it.id, it.node).as_bytes());
+    let more = (all.len() > LISTED_INSTANCES_MAX)
+        .then(|| format!("and {} more, which --json lists", all.len() - LISTED_INSTANCES_MAX));
+    all.iter().take(LISTED_INSTANCES_MAX).map(name).chain(more).collect()
 }
 
 pub(super) fn describe_newest_write(archive: &ArchiveInfo) -> String {

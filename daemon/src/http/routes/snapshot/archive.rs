@@ -438,6 +438,7 @@ async fn plan_restore(
     if skips_tenants {
         coverage.left_behind.push("the tenants, because this cluster cannot encrypt their keys".to_owned());
     }
+    let instances_restored = backup::missing_instances(&archived, &view)?;
     let response = RestoreResponse {
         archive: archive_info.clone(),
         cluster_id: uuid::Uuid::from_bytes(ours).to_string(),
@@ -452,7 +453,7 @@ async fn plan_restore(
         tokens,
         tokens_left_out,
         datacenter: datacenter.to_owned(),
-        coverage: RestoreCoverage { acl_not_restored, ..coverage },
+        coverage: RestoreCoverage { acl_not_restored, instances_restored, ..coverage },
     };
     Ok(RestorePlan { response, acl_plan: access, settings })
 }
@@ -517,7 +518,8 @@ fn run_restore(
                 backup::restore_acl(&consensus, restored.store()).await?;
             }
             settings.apply(&consensus).await?;
-            let services = backup::restore_registrations(&consensus, restored.store()).await?;
+            let is_of_other = origin.cluster_id != Some(consensus.identity().cluster_id);
+            let services = backup::restore_registrations(&consensus, restored.store(), is_of_other).await?;
             let tenants = restore_tenants(&issuer, setup.as_ref(), restored.store(), origin).await?;
             Ok(RestoredCounts { services, tenants })
         };
