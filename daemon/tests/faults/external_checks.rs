@@ -2,7 +2,7 @@
 
 use crate::support::net::Net;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, net, send_as, skip, wait_until};
+use crate::support::{Cluster, Node, Options, konsulctl, net, send_as, skip, wait_until};
 use serde_json::{Value, json};
 use std::net::TcpListener;
 
@@ -66,4 +66,36 @@ fn a_thousand_external_checks_cause_no_write_and_no_election_and_outlast_a_leade
     cluster.wait_healthy();
     wait_results(next, "passing", 1_000);
     assert_eq!(passing(next), Ok(settled));
+}
+
+#[test]
+fn only_a_client_that_may_write_an_external_host_defines_its_checks() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    for (name, meta) in [("checked", json!({ "konsul-checked": "true" })), ("plain", json!({}))] {
+        let host = json!({ "Node": name, "Address": "10.7.7.7", "NodeMeta": meta, "Service": { "Service": "web" } });
+        assert_eq!(send_as(node, "", "PUT /v1/catalog/register", &host.to_string()).status, 200);
+    }
+    konsulctl::run_ok(node, "acl enable");
+    let secret = |token: Value| token["SecretID"].as_str().unwrap().to_owned();
+    let admin = secret(serde_json::from_str(&konsulctl::run_ok(node, "--json acl token create --management")).unwrap());
+    let identity = r#"{"ServiceIdentities":[{"ServiceName":"web"}]}"#;
+    let of_service = secret(send_as(node, &admin, "PUT /v1/acl/token", identity).json());
+    let tcp = json!({ "TCP": node.http, "Interval": "10s" });
+    for (token, host, definition, expected) in [
+        (&of_service, "checked", &tcp, [403, 409]),
+        (&of_service, "checked", &json!({}), [200, 200]),
+        (&of_service, "plain", &tcp, [200, 200]),
+        (&admin, "checked", &tcp, [200, 200]),
+    ] {
+        let check = json!({ "Node": host, "CheckID": "c", "Name": "c", "ServiceID": "web", "Definition": definition });
+        let register = json!({ "Node": host, "Address": "10.7.7.7", "SkipNodeUpdate": true, "Check": check });
+        let txn = json!([{ "Check": { "Verb": "set", "Check": check } }]);
+        let requests = [("PUT /v1/catalog/register", register), ("PUT /v1/txn", txn)];
+        assert_eq!(
+            requests.map(|(line, body)| send_as(node, token, line, &body.to_string()).status),
+            expected,
+            "{check}"
+        );
+    }
 }

@@ -2,10 +2,11 @@
 
 use super::host_protection;
 use crate::acl::AclGuard;
+use crate::checks::asks_for_checks;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
-use konsul_state::{Deregistration, HostRows, Level, Node, Registration, Resource, StateError, View};
+use konsul_state::{Check, Deregistration, HostRows, Level, Node, Registration, Resource, StateError, View};
 
 /// The services and checks on which permissions depend: those of all hosts in a [`View`], or those of one host.
 pub(crate) trait RegisteredRows {
@@ -152,6 +153,19 @@ pub(crate) fn authorize_check(
     authorize_existing_check(guard, rows, node, id)
 }
 
+/// Checks the permission to choose a request that the leader sends. The permission for a service is not enough for that, because the leader
+/// reaches more than the client. A host that is new or changes needs this permission anyway.
+pub(crate) fn authorize_external_check(
+    guard: &AclGuard,
+    view: &View,
+    node: &str,
+    check: &Check<'_>,
+) -> Result<(), ApiError> {
+    let is_run_by_leader =
+        !check.definition.is_empty() && view.node(node)?.is_some_and(|host| asks_for_checks(&host.value));
+    if is_run_by_leader { authorize_node(guard, node) } else { Ok(()) }
+}
+
 fn registers_only_host(wanted: &Registration<'_>) -> bool {
     wanted.service.is_none() && wanted.checks.is_empty()
 }
@@ -191,6 +205,7 @@ pub(super) fn authorize_register(guard: &AclGuard, view: &View, wanted: &Registr
     // A check may belong to the service in the same request, which was checked above. It may have belonged to another service before.
     let beside = wanted.service.as_ref().map(|service| service.id);
     wanted.checks.iter().try_for_each(|check| {
+        authorize_external_check(guard, view, node.name, check)?;
         if beside.is_some_and(|id| check.service_id.eq_ignore_ascii_case(id)) {
             authorize_existing_check(guard, view, node.name, check.id)
         } else {

@@ -110,6 +110,7 @@ fn authorize(guard: &AclGuard, view: &View, planned: &PlannedOp<'_>) -> Result<(
                 permissions::authorize_service(guard, view, node, service.id, service.name)
             }
             CatalogRow::Check(check) => {
+                permissions::authorize_external_check(guard, view, check.node, check)?;
                 permissions::authorize_check(guard, view, check.node, (check.id, check.service_id))
             }
         },
