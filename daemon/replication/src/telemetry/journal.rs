@@ -5,6 +5,7 @@
 
 use super::journal_writer::JournalWriter;
 use super::line::{common_fields, put_field, syslog_priority};
+use konsul_api::text::escape_single_line;
 use std::fmt::{self, Write as _};
 use std::io;
 use std::os::fd::AsFd;
@@ -91,7 +92,9 @@ struct FieldVisitor {
 }
 
 impl FieldVisitor {
+    /// Any value may contain text of a client, which must neither look like another line nor control a terminal.
     fn put(&mut self, field: &Field, value: &str) {
+        let value = &if field.name() == "backtrace" { value.to_owned() } else { escape_single_line(value.as_bytes()) };
         if field.name() == "message" {
             self.message.push_str(value);
             return;
@@ -145,9 +148,9 @@ mod tests {
     #[test]
     fn a_journal_entry_has_a_readable_message_and_a_fixed_set_of_searchable_fields() {
         let fields = logged_fields(|| {
-            tracing::warn!(message_id = events::LEADER_WON, term = 7, leader = %"n2\nREADY=1", took_ms = 12, "leader won");
+            tracing::warn!(message_id = events::LEADER_WON, term = 7, leader = %"n2\n\x1b[2J", took_ms = 12, "leader won");
         });
-        assert_eq!(fields["MESSAGE"], "leader won term=7 leader=n2\nREADY=1 took_ms=12");
+        assert_eq!(fields["MESSAGE"], r"leader won term=7 leader=n2\n\x1b[2J took_ms=12");
         assert_eq!(fields["MESSAGE_ID"], events::LEADER_WON);
         assert_eq!((fields["KONSUL_TERM"].as_str(), fields["KONSUL_NODE"].as_str()), ("7", "n1"));
         assert_eq!((fields["PRIORITY"].as_str(), fields["SYSLOG_IDENTIFIER"].as_str()), ("4", "konsuld"));
