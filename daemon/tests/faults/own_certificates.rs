@@ -309,11 +309,12 @@ fn a_server_adds_the_node_that_waits_at_an_address() {
     for refused in ["", "abc", &unknown, &agents::token_of(server)] {
         assert_eq!(add(refused).status, 403, "{refused}");
     }
+    wait_audited(server, "join", &["n3", "refused"]);
     assert_eq!(send_as(server, "", "POST /cluster/join", r#"{"node_id": 5, "join_token": "a"}"#).status, 400);
     wait_ready(by_command);
     assert_eq!([add(&token).status, add(&token).status], [200, 403]);
     cluster.wait_healthy_of(&[server, by_command, by_request]);
-    wait_audited(server, "join", &["n3"]);
+    wait_audited(server, "join", &["n3", " ok"]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The form of `POST /v1/cluster/join` that adds another node: a member hands it the token.
 
+use crate::audit::JoinRefusalReason;
 use crate::cluster::enrol::{self, JoinCallError};
 use crate::cluster::token::{self, Purpose, Token, is_contact_address};
 use crate::http::context::{ApiRequest, MemberContext};
@@ -9,6 +10,7 @@ use crate::raft::Consistency;
 use crate::telemetry::chain;
 use crate::tls::{PeerTls, is_node_name};
 use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
+use konsul_state::JoinTokenRefusal;
 
 pub(super) const USAGE: &str = "join request: to add a node, send its name and address, as in {\"node_id\": \"n4\", \
                                 \"address\": \"10.0.0.4:8300\", \"join_token\": \"konsul-join-v1.…\"}";
@@ -22,7 +24,7 @@ pub(super) async fn invite(context: &MemberContext, request: &ApiRequest<'_>, bo
     if !is_node_name(name) || !is_contact_address(address) || !body.token.is_empty() || !body.via.is_empty() {
         return Err(ApiError::bad_request(USAGE));
     }
-    let token = verify_token(context, join_token).await?;
+    let token = verify_token(context, request, name, join_token).await?;
     let files = context.cluster.certificates.tls.as_ref().and_then(PeerTls::file_credentials);
     let files = files.ok_or_else(|| ApiError::conflict(NO_FILES_MESSAGE))?;
     let consensus = &context.cluster.consensus;
@@ -44,16 +46,27 @@ pub(super) async fn invite(context: &MemberContext, request: &ApiRequest<'_>, bo
     Ok(request.respond_json(&JoinedResponse { cluster_id, node_id, name: name.clone(), restarts: false }))
 }
 
-/// Returns the token if a new server could join this cluster with it.
-async fn verify_token(context: &MemberContext, text: &str) -> Result<Token, ApiError> {
-    let refused = |why: &dyn std::fmt::Display| ApiError::forbidden(format!("`join_token`: {why}"));
-    let token = Token::parse(text).map_err(|error| refused(&error))?;
+/// Returns the token if a new server could join this cluster with it. A refusal gets a row in the audit.
+async fn verify_token(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    name: &str,
+    text: &str,
+) -> Result<Token, ApiError> {
+    let refused = |token: Option<&Token>, reason: JoinRefusalReason, why: &dyn std::fmt::Display| {
+        context.cluster.audit.join_refused(&request.client.to_string(), name, token.map(Token::id), reason);
+        ApiError::forbidden(format!("`join_token`: {why}"))
+    };
+    let token = Token::parse(text).map_err(|error| refused(None, JoinRefusalReason::Malformed, &error))?;
     let stored = context.view(Consistency::Leader).await?.join_token(&token.id().bytes())?;
     let stored = stored.filter(|stored| stored.public_key == token::public_key(&token));
-    let stored = stored.ok_or_else(|| refused(&"this cluster does not know it"))?;
-    stored.authorize_join(context.host.clock.wall().as_millis(), false).map_err(|why| refused(&why))?;
+    let unknown = JoinRefusalReason::Token(JoinTokenRefusal::Unknown);
+    let stored = stored.ok_or_else(|| refused(Some(&token), unknown, &"this cluster does not know it"))?;
+    let authorized = stored.authorize_join(context.host.clock.wall().as_millis(), false);
+    authorized.map_err(|why| refused(Some(&token), JoinRefusalReason::Token(why), &why))?;
     if !matches!(token.purpose(), Purpose::Join { .. }) {
-        return Err(refused(&"it is not for servers; use it with `konsulctl cluster join -` on the new host"));
+        let why = "it is not for servers; use it with `konsulctl cluster join -` on the new host";
+        return Err(refused(Some(&token), JoinRefusalReason::Malformed, &why));
     }
     Ok(token)
 }
