@@ -56,12 +56,16 @@ impl CompanyCa {
     }
 
     fn issue_for(&self, host: &Node, usages: &str) {
+        self.issue_at("-0", host, usages);
+    }
+
+    fn issue_at(&self, offset: &str, host: &Node, usages: &str) {
         let (name, files) = (&host.name, files_of(host));
         let options = format!(
             "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -CA issuing.pem -CAkey issuing.key -addext basicConstraints=CA:FALSE \
              -addext extendedKeyUsage={usages} -addext subjectAltName=URI:konsul://node/{name}"
         );
-        self.request(name, &options);
+        self.request_at(offset, name, &options);
         fs::copy(self.0.join(format!("{name}.key")), files.key_file).unwrap();
         fs::write(files.cert_file, self.read(&format!("{name}.pem")) + &self.read("issuing.pem")).unwrap();
     }
@@ -525,4 +529,21 @@ fn static_peers_admit_no_stranger_by_its_certificate_after_a_restore_on_an_empty
         ensure(output.status.success(), format!("{output:?}"))
     });
     assert_serves(agent, "restored");
+}
+
+#[test]
+fn a_renewal_is_used_although_it_arrives_early_and_beside_roots_that_end() {
+    let (cluster, ca) = start(1, 0);
+    let server = &cluster.nodes[0];
+    for (offset, name) in [("-40d", "expired"), ("-29d", "expiring"), ("+9d", "next")] {
+        ca.request_at(offset, name, &format!("-newkey ed25519 {CA_EXTENSIONS}"));
+    }
+    let roots = ["expired", "expiring", "next", "root"].map(|name| ca.read(&format!("{name}.pem")));
+    ca.issue_at("+8", server, "serverAuth,clientAuth");
+    fs::write(files_of(server).ca_file, roots.concat()).unwrap();
+    server.wait_log(&["new certificate files are in use"]);
+    assert_eq!(server.status().unwrap().node.warnings.iter().find(|warning| warning.contains("expire")), None);
+    server.terminate();
+    server.start();
+    wait_ready(server);
 }

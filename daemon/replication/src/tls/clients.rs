@@ -3,7 +3,7 @@
 //! By default a client sees the certificate that the node has of the cluster's own CA. It names the host and its
 //! addresses, and it is replaced while the node runs.
 
-use super::files::{read_private_key, read_valid_certs};
+use super::files::{read_private_key, read_roots, read_valid_certs};
 use super::verify::root_store_of;
 use super::{PeerTls, TlsError, warn_if_exposed};
 use arc_swap::ArcSwap;
@@ -154,7 +154,7 @@ impl ApiServerTls {
 
     fn client_cas(&self) -> Result<Option<RootCertStore>, TlsError> {
         let Some(path) = &self.config.client_ca_file else { return Ok(None) };
-        let roots = root_store_of(read_valid_certs("authority", path)?);
+        let roots = root_store_of(read_roots("authority", path)?);
         roots.map(Some).map_err(|source| TlsError::UnusableCa { path: path.clone(), source })
     }
 

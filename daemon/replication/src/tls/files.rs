@@ -57,7 +57,7 @@ pub enum TlsError {
     #[error("certificate {path} belongs to node {found}, but this node is {expected}; use this node's own certificate")]
     WrongNodeName { path: PathBuf, found: String, expected: String },
     #[error(
-        "certificate {cert} is not signed by a CA in {ca}; append its intermediate certificates to it, or add its root to that file"
+        "certificate {cert} is not signed by a CA in {ca}; append its intermediate certificates to it, or add its root to that file, where it must not have expired"
     )]
     NotSignedByCa { cert: PathBuf, ca: PathBuf, source: rustls::Error },
     #[error(
@@ -87,7 +87,7 @@ pub(super) fn read_credentials(config: &TlsConfig) -> Result<TlsCredentials, Tls
     let chain = read_valid_certs("certificate", &config.cert_file)?;
     let key = read_private_key(&config.key_file)?;
     warn_if_exposed("the private key", &config.key_file);
-    let roots = read_valid_certs("authority", &config.ca_file)?;
+    let roots = read_roots("authority", &config.ca_file)?;
     Ok(TlsCredentials { chain, key, roots, cross_signed: Vec::new() })
 }
 
@@ -97,6 +97,29 @@ fn read(file_kind: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
 
 /// At least one certificate, all parseable and valid now.
 pub(super) fn read_valid_certs(file_kind: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let certificates = read_certs(file_kind, path)?;
+    for (at, certificate) in certificates.iter().enumerate() {
+        check_dates(if at == 0 { file_kind } else { "a further certificate in" }, path, certificate)?;
+    }
+    Ok(certificates)
+}
+
+/// Returns the CAs that have not expired, and fails if there is none. A bundle often contains former roots, and the next one before its
+/// time.
+pub(super) fn read_roots(file_kind: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let mut roots = Vec::new();
+    let mut expired = None;
+    for root in read_certs(file_kind, path)? {
+        match check_dates(file_kind, path, &root) {
+            Ok(()) | Err(TlsError::NotYetValid { .. }) => roots.push(root),
+            Err(error @ TlsError::Expired { .. }) => expired = Some(error),
+            Err(error) => return Err(error),
+        }
+    }
+    expired.filter(|_| roots.is_empty()).map_or(Ok(roots), Err)
+}
+
+fn read_certs(file_kind: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let bytes = read(file_kind, path)?;
     let certificates = CertificateDer::pem_slice_iter(&bytes)
         .collect::<Result<Vec<_>, _>>()
@@ -106,9 +129,6 @@ pub(super) fn read_valid_certs(file_kind: &'static str, path: &Path) -> Result<V
     }
     if has_skipped_certs(&bytes, certificates.len()) {
         tracing::warn!("{}", skipped_message(path));
-    }
-    for (at, certificate) in certificates.iter().enumerate() {
-        check_dates(if at == 0 { file_kind } else { "a further certificate in" }, path, certificate)?;
     }
     Ok(certificates)
 }

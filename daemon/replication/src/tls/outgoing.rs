@@ -2,7 +2,7 @@
 
 use super::certificate::CertInfo;
 use super::clients::CertAndKeyFiles;
-use super::files::{TlsError, read_private_key, read_valid_certs};
+use super::files::{TlsError, read_private_key, read_roots, read_valid_certs};
 use crate::telemetry::chain;
 use konsul_api::sync::lock;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -61,7 +61,7 @@ impl CheckTls {
         let trust = match self.ca_file.clone() {
             _ if skips_verification => ServerTrust::Anyone,
             Some(path) => {
-                ServerTrust::GivenCas(read_on_blocking_thread(move || read_valid_certs("CA for checks", &path)).await?)
+                ServerTrust::GivenCas(read_on_blocking_thread(move || read_roots("CA for checks", &path)).await?)
             }
             None => ServerTrust::System,
         };

@@ -7,7 +7,9 @@
 use super::validity::{expiry_warning, validity_of_chain, why_not_valid_now};
 use crate::metrics::{CertificateMetric, Metrics, ReloadedPart};
 use crate::telemetry::chain;
-use crate::tls::{CertInfo, PeerTls, StagedTls, TlsConfig, TlsError, Validity, format_date};
+use crate::tls::{
+    CertInfo, PeerTls, StagedTls, TlsConfig, TlsCredentials, TlsError, Validity, format_date, verify_chain,
+};
 use konsul_api::sync::lock;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -36,10 +38,19 @@ struct Inner {
 struct PollState {
     /// State of the files at the last check.
     stamp_at_last_poll: Option<FileStamp>,
-    /// State of the files when they were last read, whether they were accepted or not.
+    /// State of the files when they were last read, whether they were accepted or not. `None`: they may become valid unchanged.
     stamp_at_last_read: Option<FileStamp>,
     /// The reason why they were not accepted.
     last_error: Option<String>,
+    /// The dates of the root that the certificate in use depends on.
+    root_validity: Option<Validity>,
+}
+
+/// Returns the dates of the root that this host's certificate depends on. Other roots in the file may expire without an effect.
+fn root_validity(files: &TlsCredentials) -> Option<Validity> {
+    let (leaf, between) = files.chain.split_first()?;
+    let issuers = files.roots.iter().filter(|root| verify_chain(leaf, between, std::slice::from_ref(root)).is_ok());
+    issuers.filter_map(|root| Some(CertInfo::parse(root).ok()?.validity)).max_by_key(|validity| validity.not_after_ms)
 }
 
 /// Identifies a state of the files: device, inode, size, modification and change time of each; `None`: the file does not exist.
@@ -67,7 +78,7 @@ impl CertificateFiles {
         let seen = PollState { stamp_at_last_read: Some(FileStamp::of(&config)), ..PollState::default() };
         let inner = Inner { tls: tls.clone(), metrics: metrics.clone(), state: Mutex::new(seen) };
         let cert_files = CertificateFiles { inner: Arc::new(inner) };
-        cert_files.update_metrics();
+        cert_files.record_expiries();
         Some(cert_files)
     }
 
@@ -102,7 +113,7 @@ impl CertificateFiles {
         (seen.stamp_at_last_read, seen.last_error) = (Some(read.0), None);
         drop(seen);
         self.inner.metrics.supervision.reload.count_reload(ReloadedPart::Certificates, true);
-        self.update_metrics();
+        self.record_expiries();
         if let Some(validity) = self.validity().filter(|_| new) {
             tracing::info!(valid_until = format_date(validity.not_after_ms), "new certificate files are in use");
         }
@@ -128,9 +139,10 @@ impl CertificateFiles {
         let files = self.inner.tls.file_credentials()?;
         let kinds =
             std::iter::once("this node's certificate").chain(std::iter::repeat("an intermediate CA in tls.cert_file"));
-        let roots = files.roots.iter().map(|root| (root, "a CA in tls.ca_file"));
-        files.chain.iter().zip(kinds).chain(roots).find_map(|(certificate, what)| {
-            let validity = CertInfo::parse(certificate).ok()?.validity;
+        let chain =
+            files.chain.iter().zip(kinds).filter_map(|(it, what)| Some((CertInfo::parse(it).ok()?.validity, what)));
+        let root = self.state().root_validity.map(|validity| (validity, "a CA in tls.ca_file"));
+        chain.chain(root).find_map(|(validity, what)| {
             // These certificates may be dated back, but it is unknown by how much.
             Some(format!("{}; replace the files", expiry_warning(what, validity, validity.length(), now_ms)?))
         })
@@ -155,19 +167,27 @@ impl CertificateFiles {
     fn record_invalid_files(&self, stamp: FileStamp, error: &TlsError) {
         let why = chain(error);
         let mut seen = self.state();
-        (seen.stamp_at_last_read, seen.last_error) = (Some(stamp), Some(why.clone()));
+        // The clock of the CA may be ahead. Then each poll reads the files again, and only the first one reports them.
+        let is_early = matches!(error, TlsError::NotYetValid { .. });
+        let is_repeated = is_early && seen.last_error.as_ref() == Some(&why);
+        (seen.stamp_at_last_read, seen.last_error) = ((!is_early).then_some(stamp), Some(why.clone()));
         drop(seen);
+        if is_repeated {
+            return;
+        }
         self.inner.metrics.supervision.reload.count_reload(ReloadedPart::Certificates, false);
         tracing::error!(error = why, "changed certificate files cannot be used; the old certificate stays in use");
     }
 
-    /// Updates the metrics with the expiry of the certificates in use.
-    fn update_metrics(&self) {
+    /// Records the expiry of the certificates in use, for the warning and the metrics.
+    fn record_expiries(&self) {
         let Some(files) = self.inner.tls.file_credentials() else { return };
         let end = |certificate| CertInfo::parse(certificate).ok().map(|facts| facts.validity.not_after_ms);
         let own = files.chain.first().and_then(end).map(|ms| (CertificateMetric::Node, ms));
-        let authorities = files.chain.iter().skip(1).chain(&files.roots);
-        let first = authorities.filter_map(end).min().map(|ms| (CertificateMetric::Authority, ms));
+        let root = root_validity(&files);
+        self.state().root_validity = root;
+        let authorities = files.chain.iter().skip(1).filter_map(end).chain(root.map(|root| root.not_after_ms));
+        let first = authorities.min().map(|ms| (CertificateMetric::Authority, ms));
         self.inner.metrics.identity.set_expiries(&own.into_iter().chain(first).collect::<Vec<_>>());
     }
 
