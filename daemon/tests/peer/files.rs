@@ -40,6 +40,11 @@ fn each_unusable_certificate_file_is_reported_with_its_own_error() {
     let error = refused(ca.issue("old", &params));
     assert!(matches!(error, TlsError::Expired { .. }) && error.to_string().contains("2020"), "{error}");
 
+    let mut params = TestCa::params(&["konsul://node/ca"]);
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let error = PeerTls::open_for_host(ca.issue("with-ca-flag", &params), "ca").unwrap_err();
+    assert!(matches!(error, TlsError::UnverifiableChain { .. }), "{error}");
+
     for uris in [&[][..], &["konsul://node/"], &["https://node/a"], &["konsul://node/a", "konsul://node/b"]] {
         let error = refused(ca.issue("unnamed", &TestCa::params(uris)));
         assert!(matches!(error, TlsError::NoNodeName { .. }), "{uris:?}: {error}");

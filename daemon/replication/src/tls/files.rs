@@ -61,6 +61,10 @@ pub enum TlsError {
     )]
     NotSignedByCa { cert: PathBuf, ca: PathBuf, source: rustls::Error },
     #[error(
+        "the chain of certificate {cert} is invalid, or uses an algorithm or extension that own-certificates.md excludes"
+    )]
+    UnverifiableChain { cert: PathBuf, source: rustls::Error },
+    #[error(
         "certificate {cert} is not valid for both ends of a connection; issue it with the extended key usages serverAuth and clientAuth"
     )]
     WrongKeyUsage { cert: PathBuf },

@@ -33,7 +33,7 @@ pub use verify::{JoinTrust, verify_chain};
 use arc_swap::ArcSwap;
 use configs::{LoadedConfigs, MemberConfigs, Sources};
 use konsul_api::sync::lock;
-use rustls::CertificateError::{InvalidPurpose, InvalidPurposeContext};
+use rustls::CertificateError::{BadSignature, InvalidPurpose, InvalidPurposeContext, UnknownIssuer};
 use rustls::client::{Resumption, WantsClientCert};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -396,7 +396,10 @@ impl StagedTls {
             rustls::Error::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. }) => {
                 TlsError::WrongKeyUsage { cert }
             }
-            source => TlsError::NotSignedByCa { cert, ca, source },
+            rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature) => {
+                TlsError::NotSignedByCa { cert, ca, source }
+            }
+            source => TlsError::UnverifiableChain { cert, source },
         })?;
         let found = member.identity.name;
         match name.filter(|own| *own != found) {
