@@ -547,3 +547,19 @@ fn a_renewal_is_used_although_it_arrives_early_and_beside_roots_that_end() {
     server.start();
     wait_ready(server);
 }
+
+#[test]
+fn an_agent_that_gets_its_files_first_works_before_and_after_its_server_gets_them() {
+    let cluster = konsulctl::joined_cluster(Options { nodes: 1, spare: 1, ..Options::default() });
+    let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
+    agents::join(agent, &agents::token_of(server));
+    let ca = CompanyCa::create(cluster.dir.join("company"));
+    let both = ca.read("root.pem") + &run_ok(server, "ca export");
+    for host in [agent, server] {
+        host.terminate();
+        ca.equip(host);
+        fs::write(files_of(agent).ca_file, &both).unwrap();
+        host.start();
+        assert_serves(agent, &host.name);
+    }
+}

@@ -117,13 +117,14 @@ impl AgentTls {
     }
 }
 
-/// Returns the name and the hash of the public key of a client. The client holds the key, and its name is only a claim. `is_linked`: its
-/// certificate is one of the operator's CA.
-pub(super) fn claimed_name_and_key_hash(connection: &CommonState, is_linked: bool) -> io::Result<(String, [u8; 32])> {
+/// Returns the name and the hash of the public key of a client. The client holds the key, and its name is only a claim. A node without
+/// certificate files honours a link, too, so that agents can get their files before the servers.
+pub(super) fn claimed_name_and_key_hash(connection: &CommonState, needs_link: bool) -> io::Result<(String, [u8; 32])> {
     let shown = || {
         let (leaf, others) = connection.peer_certificates()?.split_first()?;
         let facts = CertInfo::parse(leaf).ok()?;
-        let key = if is_linked { link::find(leaf, others)?.spki_sha256 } else { facts.spki_sha256 };
+        let linked = link::find(leaf, others).map(|link| link.spki_sha256);
+        let key = linked.or((!needs_link).then_some(facts.spki_sha256))?;
         Some((facts.identity?.name, key))
     };
     let identity = shown().filter(|(name, _)| is_node_name(name));
