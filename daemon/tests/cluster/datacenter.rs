@@ -52,6 +52,9 @@ fn a_joining_server_adopts_the_datacenter_name_or_is_refused_if_it_has_another()
     second.wait_joinable();
     konsulctl::run_ok(second, &joining);
     wait_name(second, "eu1");
+    let batch = br#"{"ops":[{"op":"delete","key":"a"}]}"#;
+    let write = |name| first.client().request("PUT", &format!("/v1/batch?dc={name}"), batch).unwrap().status;
+    assert_eq!(["eu1", "us1"].map(write), [200, 500]);
 
     configure(second, "us1");
     restart(second);

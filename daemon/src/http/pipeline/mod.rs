@@ -471,10 +471,9 @@ fn parse_common_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Resul
     if route.read_params != ReadParamSupport::Ignored && route.writes_state != WritesState::DependsOnBody {
         request.options = request.query.read_options(request.headers)?;
     }
-    // Newer versions of Consul know both names.
-    for named in
-        [DC.name, "datacenter"].iter().filter(|_| route.has_param(DC)).filter_map(|name| request.query.first(name))
-    {
+    // Consul ignores `dc` on some routes, and its newer versions know both names. Konsul's own routes have errors in JSON.
+    let has_dc = route.has_param(DC) || (route.error_format == ErrorFormat::Json && route.method != RouteMethod::Get);
+    for named in [DC.name, "datacenter"].iter().filter(|_| has_dc).filter_map(|name| request.query.first(name)) {
         check_datacenter(named, request.datacenter)?;
     }
     Ok(())
