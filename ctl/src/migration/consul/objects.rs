@@ -112,9 +112,9 @@ pub(crate) fn unsupported_key_item(key: &str) -> Option<DryRunItem> {
 pub(crate) async fn unsupported_objects(source: &Client) -> anyhow::Result<Vec<Finding>> {
     let mut items = import_findings(LossKind::Mesh, discovery::predict_mesh_losses(source).await?);
     for name in Datacenters::read(source).await?.federated {
-        items.push(
-            Lost(LossKind::Datacenters).into_finding(format!("datacenter {name}"), "requests to and from it fail"),
-        );
+        let why = "requests to and from it fail. If this datacenter is the primary, tokens stop working there, too: move the \
+                   primary last";
+        items.push(Lost(LossKind::Datacenters).into_finding(format!("datacenter {name}"), why));
     }
     for intention in read_list_if_supported("/v1/connect/intentions", source).await? {
         let what = format!(
