@@ -4,11 +4,11 @@ import { fileURLToPath } from 'node:url';
 import { inspect } from './inspect.mjs';
 import { Visit, newContext } from './support.mjs';
 
-const PICTURED = ['overview', 'key'];
+const PICTURED = ['overview', 'problems', 'key'];
 
 /** The address and the heading of each view that no other journey inspects. */
 const VIEWS = {
-  overview: ['', /search is down/],
+  problems: ['', /search is down/],
   services: ['services/', /services is down/],
   service: ['services/checkout', /^checkout$/],
   hosts: ['hosts/', /^No host is failing, but \d+ (is|are) not checked$/],
@@ -21,7 +21,7 @@ const VIEWS = {
   access: ['access/', /^Anyone/],
 };
 
-async function fill(cluster) {
+async function failServices(cluster) {
   for (const [name, status, note] of [
     ['billing', 'pass', ''],
     ['search', 'fail', 'connect to 10.0.0.11:9200: connection refused'],
@@ -35,6 +35,10 @@ async function fill(cluster) {
     Address: '10.0.0.12',
     Service: { Service: 'checkout', Port: 8080 },
   });
+}
+
+async function writeKeys(cluster) {
+  await cluster.ctl(['kv', 'put', 'features/new-checkout', 'on']);
   const database = (host) => `{\n  "url": "postgres://shop@${host}.example.net/shop",\n  "pool": 20\n}`;
   await cluster.ctl(['kv', 'put', 'app/shop/currency', 'EUR']);
   await cluster.ctl(['kv', 'put', 'app/shop/database', database('db1')]);
@@ -46,11 +50,11 @@ async function fill(cluster) {
 }
 
 export async function looks(cluster, browser) {
-  await fill(cluster);
+  await writeKeys(cluster);
   const context = await newContext(browser, { bypassCSP: true });
   const address = `${cluster.nodes[0].http}/ui/#/`;
   const visit = await Visit.open(context, address);
-  for (const [name, [path, heading]] of Object.entries(VIEWS)) {
+  const look = async (name, path, heading) => {
     await visit.page.goto(address + path);
     await visit.heading(heading);
     await inspect(visit, name);
@@ -59,7 +63,13 @@ export async function looks(cluster, browser) {
         path: fileURLToPath(new URL(`../../docs/images/ui-${name}.png`, import.meta.url)),
       });
     }
-  }
+  };
+  await visit.text('3 of 3 servers are healthy. The cluster tolerates 1 failure.');
+  await look('overview', '', /^Everything works$/);
+  await failServices(cluster);
+  // The failures arrive one by one.
+  await visit.page.getByRole('row', { name: /^Warning checkout/ }).waitFor();
+  for (const [name, [path, heading]] of Object.entries(VIEWS)) await look(name, path, heading);
   await visit.page.setViewportSize({ width: 360, height: 800 });
   await visit.click('Menu');
   await visit.click('Hosts', 'link');
