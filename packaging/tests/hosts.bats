@@ -1,13 +1,21 @@
 #!/usr/bin/env bats
 # The packages on hosts with a real systemd: installation, operation, restarts, upgrades and stalls. packages.bats removes them.
-# `scripts/test hosts` runs it.
+# The first test and the last ones type daemon/docs/production.md. `scripts/test hosts` runs it.
 # The tests depend on each other and run in this order.
 
 load hosts
+load pages
+load guides
 
 setup_file() {
   hosts_up kh 2
   cp "$PACKAGES"/konsul_*.deb "$HOSTS_DIR/konsul.deb"
+  guide_begin production
+}
+
+teardown_file() {
+  [[ ! -e $HOSTS_DIR/s3.pid ]] || kill "$(<"$HOSTS_DIR/s3.pid")"
+  hosts_down
 }
 
 teardown() {
@@ -104,18 +112,15 @@ install_deb() {
   on "$1" apt-get install --quiet --yes --allow-downgrades /root/konsul.deb
 }
 
-@test "three hosts: install, init, token, join, join make a healthy cluster" {
-  local n token
+@test "Install for production: three hosts get the package, form a healthy cluster, and obey systemctl" {
+  local n
+  for n in 1 2 3; do download "$n" "$(echo "$PACKAGES"/konsul_*.deb)"; done
+  type_section "Install the package"
   for n in 1 2 3; do
-    install_deb "$n" "$HOSTS_DIR/konsul.deb"
     [[ $(on "$n" systemctl is-enabled konsul.service konsul-http.socket konsul-https.socket konsul-rpc.socket konsul-dns.socket konsul-admin.socket | sort -u) == enabled ]]
-    wait_until "host $n answers" 20 is_alive "$n"
   done
-  on 1 konsulctl cluster init
-  token=$(on 1 konsulctl cluster generate-token --json | jq --raw-output .token)
-  on 2 konsulctl cluster join "$token"
-  token=$(on 1 konsulctl cluster generate-token --json | jq --raw-output .token)
-  on 3 konsulctl cluster join "$token"
+  type_section "Form the cluster"
+  type_section "Run it with systemctl"
   wait_until "the cluster is healthy" 60 is_well
   on 2 konsulctl kv put color blue
   [[ $(on 3 konsulctl kv get color) == blue ]]
@@ -520,4 +525,36 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   [[ $status -ne 0 ]]
   on 3 rm /etc/systemd/system/konsul.service.d/join.conf
   on 3 systemctl daemon-reload
+}
+
+@test "Install for production: access control, an agent, and encrypted backups in a bucket" {
+  local recipient
+  host_make 4 "$(root_of "$SUITE")"
+  HOSTS=4 hosts_user /dev/null
+  download 4 "$(echo "$PACKAGES"/konsul_*.deb)"
+  bucket_begin
+  type_section "Enable access control"
+  type_section "Send backups off the hosts" age-keygen
+  recipient=$(age-keygen -y "$(home 4)/konsul-backup.key")
+  EXAMPLES=$(jq --raw-output '"s|YOUR_KEY_ID|\(.access_key_id)|; s|YOUR_SECRET|\(.secret_access_key)|; s|https://s3.example.net|\(.endpoint)|"' \
+    "$HOSTS_DIR/s3.told")
+  EXAMPLES+="; s/age1…/$recipient/"
+  type_section "Send backups off the hosts"
+  type_section "Add agents"
+  # The commands of the last section.
+  copy konsul-backup.key 4 1
+  as_alice 1 "sudo /usr/share/konsul/scripts/restore s3://backups/konsul --identity konsul-backup.key --dry-run"
+}
+
+@test "Install for production: when two servers stop, Debian's Prometheus and Alertmanager deliver an alert to a webhook" {
+  # An earlier test has opened this port.
+  on 1 sed --in-place '/^\[https\]$/,+1d' /etc/konsul/konsul.toml
+  install_prometheus 4
+  webhooks_begin 4 "$BATS_TEST_TMPDIR/alerts"
+  type_section "Set up alerts" "ca export"
+  copy konsul-ca.pem 1 4
+  type_section "Set up alerts" amtool
+  wait_until "the pager has the alert" 30 grep '^/pager .*"status":"firing".*KonsulNoLeader.*/ui/runbooks/no-leader.md' "$BATS_TEST_TMPDIR/alerts"
+  type_section "Set up alerts"
+  guide_end
 }

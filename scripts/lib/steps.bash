@@ -60,6 +60,8 @@ NEEDS[moves]=${NEEDS[migrate]}
 NEEDS[reboots]="${NEEDS[hosts]} haproxy"
 NEEDS[applications]="${NEEDS[reboots]} nginx"
 NEEDS[quiet]="$BUILDS nft ${NEEDS[clients]}"
+# The steps above start from the shorter list.
+NEEDS[hosts]+=" dig dnsmasq prometheus amtool"
 NEEDS[cluster]=${NEEDS[faults]}
 # The Debian packages of the programs that have another name.
 declare -A PACKAGE_OF=(
@@ -320,7 +322,7 @@ on_hosts() {
   fi
   bats_parts command "$@"
 }
-step_hosts() { on_hosts packaging/tests/{hosts,agents}.bats; }
+step_hosts() { on_hosts packaging/tests/{hosts,agents,dns_srv}.bats; }
 step_reboots() { on_hosts packaging/tests/reboots.bats; }
 step_applications() { on_hosts packaging/tests/applications.bats; }
 step_install() { on_hosts packaging/tests/{packages,minimal,beside}.bats; }
