@@ -10,6 +10,7 @@ mod comparison;
 mod config;
 mod consistency;
 mod disks;
+mod forward;
 pub mod handlers;
 mod index_jump;
 mod member_requests;

@@ -206,15 +206,6 @@ impl Proposer {
         }
     }
 
-    /// Waits until this node follows another leader than `old`.
-    async fn until_leader_changes(&self, old: u64) {
-        let mut changes = self.replica.leadership.changes();
-        while self.replica.leadership.claimed_leader().is_none_or(|leader| leader == old) {
-            // Its sender lives as long as this node's consensus.
-            drop(changes.changed().await);
-        }
-    }
-
     /// Writes on this node, as the leader.
     pub(super) async fn propose_as_leader(&self, command: &Bytes, part_of: &[Parent]) -> AttemptResult {
         if part_of.is_empty() {
@@ -328,7 +319,7 @@ impl Proposer {
         let limit = self.replica.settings.propose_timeout + self.replica.settings.propose_timeout / 2;
         let unknown = || NotCommitted::OutcomeUnknown { waited_ms: millis(started.elapsed()) };
         let replaced = async {
-            self.until_leader_changes(leader.id).await;
+            self.replica.leadership.until_leader_changes(leader.id).await;
             // A late response may still arrive.
             tokio::time::sleep(self.replica.settings.lease).await;
         };
@@ -464,7 +455,7 @@ impl Proposer {
         tokio::select! {
             biased;
             tried = &mut tried => return tried,
-            () = self.until_leader_changes(leader) => {}
+            () = self.replica.leadership.until_leader_changes(leader) => {}
         }
         // The former leader may never answer. A new group writer takes the place of this one, so that other commands reach the new leader
         // at once.

@@ -7,8 +7,9 @@ mod confirm;
 
 use super::batch_window::BatchWindow;
 use super::consistency::Consistency;
+use super::forward::{NoLeaderFor, call_leader, retry_until_answered};
 use super::messages::Request;
-use super::replica::{RETRY_BACKOFF_MIN, Replica};
+use super::replica::Replica;
 use crate::raft_types::LeaderId;
 use crate::telemetry::trace;
 use confirm::confirm_leadership;
@@ -64,6 +65,12 @@ pub enum ReadError {
     /// The state of this node differs from that of the other members.
     #[error("this node is fenced: {why}; send the request to another one")]
     Fenced { why: String },
+}
+
+impl From<NoLeaderFor> for ReadError {
+    fn from(NoLeaderFor(waited): NoLeaderFor) -> ReadError {
+        ReadError::NoLeader { waited_ms: millis(waited) }
+    }
 }
 
 /// Readers that wait for the next round of one kind.
@@ -151,7 +158,9 @@ impl ReadGate {
         let needed = match consistency {
             Consistency::Stale => return Ok(ReadPermit { _gate: () }),
             Consistency::Leader if self.replica.leadership.has_lease() => self.known_commit_index(),
-            Consistency::Leader | Consistency::Strong => self.read_index_with_retry(consistency, started).await?,
+            Consistency::Leader | Consistency::Strong => {
+                retry_until_answered(&self.replica, || self.batched_read_index(consistency)).await?
+            }
         };
         self.catch_up(needed, started).await?;
         Ok(ReadPermit { _gate: () })
@@ -196,21 +205,6 @@ impl ReadGate {
     /// a follower that applies faster may show a newer state to a reader, which would then see an older one here.
     fn known_commit_index(&self) -> Index {
         Index::new(self.replica.pool.sent_commit_index().max(self.replica.storage.log.committed_index()))
-    }
-
-    /// Asks the leader or the quorum for an index. Without a leader, it repeats the request for as long as `raft.hold` allows.
-    async fn read_index_with_retry(&self, consistency: Consistency, started: Instant) -> Result<Index, ReadError> {
-        let mut backoff = RETRY_BACKOFF_MIN;
-        loop {
-            if let Some(index) = self.batched_read_index(consistency).await {
-                return Ok(index);
-            }
-            let waited = started.elapsed();
-            if waited >= self.replica.leader_wait_max() {
-                return Err(ReadError::NoLeader { waited_ms: millis(waited) });
-            }
-            self.replica.leadership.back_off(&mut backoff).await;
-        }
     }
 
     /// Returns an error if this node is fenced, because its state must not be shown then.
@@ -305,7 +299,7 @@ impl ReadGate {
         // The vote is read after the readers asked, because it has to prove that no other node had been elected by then.
         let last_vote = self.replica.last_vote().filter(|_| consistency == Consistency::Strong);
         let request = Request::ReadIndex { consistency, last_vote };
-        let index = self.replica.call(&leader, &request, self.replica.settings.lease * 2).await.ok()?;
+        let index = call_leader(&self.replica, &leader, &request).await?;
         self.replica.participation.log_agreement.is_comparable(index).then_some(index)
     }
 }

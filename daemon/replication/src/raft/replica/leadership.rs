@@ -95,6 +95,15 @@ impl Leadership {
         self.changes.subscribe()
     }
 
+    /// Waits until this node follows another leader than `old`, or leads itself.
+    pub(in crate::raft) async fn until_leader_changes(&self, old: u64) {
+        let mut changes = self.changes();
+        while self.claimed_leader().is_none_or(|leader| leader == old) {
+            // The sender lives as long as this value.
+            drop(changes.changed().await);
+        }
+    }
+
     /// Waits until the leadership changes, or until the backoff has passed, which doubles each time.
     pub(in crate::raft) async fn back_off(&self, backoff: &mut Duration) {
         let mut changes = self.changes();

@@ -1,6 +1,7 @@
 //! Probes the connection on which a follower forwards the requests of its clients. Entries and heartbeats arrive on other connections, which
 //! the leader opens, so they prove nothing about it.
 
+use super::super::forward::FORWARD_TIMEOUT;
 use super::super::messages::{LocalFault, Request};
 use super::super::reachability::unreachable_reason;
 use super::super::replica::{Peer, Replica};
@@ -12,10 +13,8 @@ use tokio::time::{Instant, MissedTickBehavior};
 /// The subject of the local fault.
 const LEADER_PATH: &str = "leader-path";
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// Longer than the time after which a silent connection is replaced, so the next probe uses a new one.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The path has a fault when probes have failed for this long. One lost connection or one pause of this process is not enough.
-const FAILURE_TIME_MAX: Duration = PROBE_TIMEOUT.saturating_mul(2);
+const FAILURE_TIME_MAX: Duration = FORWARD_TIMEOUT.saturating_mul(2);
 /// After a failure, a probe needs more than one jumbo frame. Small ones would pass a wrong MTU until the next large write.
 const PADDED_PROBE_BYTES: usize = 10 << 10;
 
@@ -32,7 +31,7 @@ pub(super) async fn watch_path_to_leader(replica: Arc<Replica>) {
             while other_leader(&replica).is_some_and(|now| now.id == leader.id) {
                 let began = Instant::now();
                 let failure = probe(&replica, &leader, !failed_for.is_zero()).await.err();
-                let took = began.elapsed().clamp(PROBE_INTERVAL, PROBE_TIMEOUT);
+                let took = began.elapsed().clamp(PROBE_INTERVAL, FORWARD_TIMEOUT);
                 failed_for = if failure.is_some() { failed_for + took } else { Duration::ZERO };
                 report(&replica, &leader, failure.filter(|_| failed_for >= FAILURE_TIME_MAX));
                 tick.tick().await;
@@ -53,8 +52,8 @@ async fn probe(replica: &Replica, leader: &Peer, is_padded: bool) -> Result<(), 
     if is_padded {
         request.resize(PADDED_PROBE_BYTES, 0);
     }
-    let response = replica.pool.call(leader.id, &leader.info, Bytes::from(request), PROBE_TIMEOUT).await;
-    response.map(drop).map_err(|error| unreachable_reason(&error, PROBE_TIMEOUT))
+    let response = replica.pool.call(leader.id, &leader.info, Bytes::from(request), FORWARD_TIMEOUT).await;
+    response.map(drop).map_err(|error| unreachable_reason(&error, FORWARD_TIMEOUT))
 }
 
 fn report(replica: &Replica, leader: &Peer, failure: Option<String>) {
