@@ -1,7 +1,8 @@
 //! The leader registers each agent in the catalog, and reports it critical while it is silent. Only differences are written.
 //!
 //! If many hosts fall silent at the same time, a network or the servers are probably the cause, and not the hosts. Then no further host
-//! turns critical for a while. Hosts that have announced their shutdown are exempt from both.
+//! turns critical for a while. Hosts that have announced their shutdown are exempt from both. No host turns critical while the other
+//! voters cannot reach the leader, because neither can the agents and the reports about them.
 //!
 //! Hosts of an autoscaling group are removed after a long silence. The times of silence are in the memory of the leader, so a new leader
 //! waits in full again.
@@ -12,7 +13,7 @@ use crate::audit::{Event, Outcome, event, split_origin};
 use crate::checks::{CatalogSubscription, subscribe_to_hosts};
 use crate::clock::Timestamp;
 use crate::cluster::liveness::AgentLiveness;
-use crate::raft::Consistency;
+use crate::raft::{Consistency, is_leader_unreachable};
 use crate::telemetry::{chain, events};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
@@ -195,6 +196,9 @@ impl AgentMonitor {
             looked.map_err(|error| chain(&error))?.map_err(|error| chain(&error))?;
         self.report_health(&plan);
         self.cached_hosts = due_changes.is_empty().then_some(hosts);
+        if due_changes.iter().any(HostChange::is_due_to_silence) && is_leader_unreachable(&consensus).await {
+            return Err("the other voters cannot reach this leader, so silent agents may be alive".to_owned());
+        }
         let mut written = Ok(());
         for due_changes in due_changes.chunks(CONCURRENT_WRITES) {
             let results = join_all(due_changes.iter().map(|due_changes| due_changes.write(&self.deps))).await;
@@ -339,6 +343,15 @@ async fn remove_autoscaled_host(deps: &LeaderDeps, name: &str) -> Result<(), Str
 }
 
 impl HostChange {
+    fn is_due_to_silence(&self) -> bool {
+        match self {
+            HostChange::Update { update, is_status_change, .. } => {
+                *is_status_change && update.status == CheckStatus::Critical
+            }
+            HostChange::Removal(_) => true,
+        }
+    }
+
     async fn write(&self, deps: &LeaderDeps) -> Result<(), String> {
         let consensus = &deps.consensus;
         let (host, update, is_status_change) = match self {

@@ -1,7 +1,8 @@
-//! A leader with a full disk refuses writes for the whole cluster, and one without progress answers none. It therefore transfers
-//! leadership to a voter that does better.
+//! A leader that cannot serve transfers leadership to a voter that does better.
+//!
+//! This is no duty of a term, because a leader without a vote never begins one.
 
-use crate::raft::{Consensus, LeaderFault};
+use crate::raft::{Consensus, LeaderFault, Role};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -10,28 +11,43 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Pause after a failed transfer, because each attempt costs this leader its lease.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Runs until `stop`, the end of the term.
-pub(super) async fn run(consensus: Consensus, stop: CancellationToken) {
+/// Runs until `stop`.
+pub(super) async fn run(consensus: &Consensus, stop: &CancellationToken) {
+    let mut changes = consensus.leadership_changes();
     let mut pause = POLL_INTERVAL;
-    while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
-        pause = POLL_INTERVAL;
-        // This leader works, or no other one is better.
-        let Some((fault, moved)) = consensus.membership().step_down_if_faulty().await else { continue };
-        let (fault, better) = match fault {
-            LeaderFault::DiskFull => ("the disk is full", "free space"),
-            LeaderFault::DiskStalled => ("the disk is stalled", "a faster disk"),
-            LeaderFault::NoProgress => ("this node makes no progress", "a shorter wait"),
+    loop {
+        let is_leader = consensus.status().role == Role::Leader;
+        pause = tokio::select! {
+            () = stop.cancelled() => return,
+            _ = changes.changed() => POLL_INTERVAL,
+            () = tokio::time::sleep(pause), if is_leader => hand_over_if_faulty(consensus).await,
         };
-        match moved {
-            Ok(to) => {
-                let to = to.info.name;
-                tracing::warn!(to, "{fault}: leadership was transferred to a member with {better}");
-            }
-            Err(error) => {
-                tracing::warn!(%error, "{fault}, but leadership was not transferred to a member with \
-                                        {better}; the leader tries again");
-                pause = RETRY_DELAY;
-            }
+    }
+}
+
+/// Returns the pause before the next check.
+async fn hand_over_if_faulty(consensus: &Consensus) -> Duration {
+    // This leader works, or no other one is better.
+    let Some((fault, moved)) = Box::pin(consensus.membership().step_down_if_faulty()).await else {
+        return POLL_INTERVAL;
+    };
+    let (fault, better) = match fault {
+        LeaderFault::NoVote => ("this node is a learner", "a vote"),
+        LeaderFault::DiskFull => ("the disk is full", "free space"),
+        LeaderFault::DiskStalled => ("the disk is stalled", "a faster disk"),
+        LeaderFault::NoProgress => ("this node makes no progress", "a shorter wait"),
+        LeaderFault::Unreachable => ("the other voters cannot reach this node", "working connections"),
+    };
+    match moved {
+        Ok(to) => {
+            let to = to.info.name;
+            tracing::warn!(to, "{fault}: leadership was transferred to a member with {better}");
+            POLL_INTERVAL
+        }
+        Err(error) => {
+            tracing::warn!(%error, "{fault}, but leadership was not transferred to a member with {better}; the leader \
+                                    tries again");
+            RETRY_DELAY
         }
     }
 }

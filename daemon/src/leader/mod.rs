@@ -94,7 +94,6 @@ impl LeaderTerm {
         term.tasks.spawn(sessions::run(term.deps.clone(), term.term, term.stop.clone()));
         term.tasks.spawn(services::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(external_checks::run(term.deps.clone(), term.stop.clone()));
-        term.tasks.spawn(handover::run(term.deps.consensus.clone(), term.stop.clone()));
         term.tasks.spawn(history::run(term.deps.consensus.clone(), term.stop.clone()));
         term.tasks.spawn(expiry::run(term.deps.clone(), term.stop.clone()));
         if let Some(ca) = term.deps.ca.clone() {
@@ -113,8 +112,13 @@ impl LeaderTerm {
     }
 }
 
-/// Starts and ends terms until `stop`.
+/// Does the work of a leader whenever this node is one, until `stop`.
 pub async fn run(deps: LeaderDeps, stop: CancellationToken) {
+    tokio::join!(run_terms(&deps, &stop), handover::run(&deps.consensus, &stop));
+}
+
+/// Starts and ends terms until `stop`.
+async fn run_terms(deps: &LeaderDeps, stop: &CancellationToken) {
     let mut leading: Option<LeaderTerm> = None;
     let seen = autopilot::SavedHealthTracker::default();
     let mut changes = deps.consensus.leadership_changes();

@@ -196,6 +196,48 @@ fn clients_continue_if_the_connections_from_the_leader_to_their_follower_fail() 
     run_row(Connection::LeaderToFollower, &[Fault::Refused, Fault::SilentBehindProxy]);
 }
 
+fn close_peer_port(cluster: &Cluster, at: usize) {
+    cluster.net().add_host_rule(at + 1, "filter hook input", &format!("tcp dport {PEER_PORT} drop"));
+}
+
+#[test]
+fn a_leader_that_the_other_voters_cannot_reach_hands_over_and_is_named() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = agents::with_agent(Options { nodes: 3, net: true, ..Options::default() });
+    let agent = &cluster.spare[0];
+    let old = assign_role(&cluster, Role::Leader);
+    let others = cluster.nodes_except(&[old]);
+    close_peer_port(&cluster, old);
+    cluster.leader_among(&others);
+    for host in others.iter().chain([&agent]) {
+        wait_until(&format!("the clients of {} work", host.name), || writes_and_reads(host));
+    }
+    wait_reported(others[0], &cluster.nodes[old]);
+}
+
+#[test]
+fn a_leader_stays_and_declares_no_agent_dead_if_no_server_accepts_requests() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = agents::with_agent(Options { nodes: 3, net: true, ..Options::default() });
+    agents::wait_status(&cluster.nodes[0], &cluster.spare[0], "serfHealth", "passing");
+    let term = cluster.wait_healthy().node.term;
+    let at = cluster.leader();
+    let leader = &cluster.nodes[at];
+    // Only the connections that the leader opens still work.
+    let rule = format!("ip saddr != {} tcp dport {PEER_PORT} drop", net::address(at + 1));
+    (1..AGENT).for_each(|server| cluster.net().add_host_rule(server, "filter hook input", &rule));
+    for follower in cluster.nodes_except(&[at]) {
+        follower.wait_log(&["the requests of this node do not reach the leader"]);
+    }
+    leader.wait_log(&["silent agents may be alive"]);
+    wait_until("the leader still serves its own clients", || writes_and_reads(leader));
+    assert_eq!(leader.status().unwrap().node.term, term);
+}
+
 /// Returns the packets that the host has sent.
 fn sent_packets(host: &Node) -> u64 {
     let devices = std::fs::read_to_string(format!("/proc/{}/net/dev", host.process_id())).unwrap();

@@ -1,8 +1,7 @@
 //! Passes appends, votes and transfers to openraft, with Konsul's rules for slow disks. The simulator runs the same functions.
 
-use crate::raft_types::{AppendResponse, ElectionCause, KonsulTypes};
+use crate::raft_types::{AppendResponse, ElectionCause, KonsulTypes, Membership};
 use crate::storage::ElectionGrace;
-use openraft::Raft;
 use openraft::alias::InstantOf;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{Fatal, RaftError};
@@ -11,6 +10,7 @@ use openraft::raft::{
 };
 use openraft::storage::RaftStateMachine;
 use openraft::type_config::TypeConfigExt as _;
+use openraft::{Raft, ServerState};
 use std::time::Duration;
 
 /// Pause between two checks whether a stopped disk works again.
@@ -54,6 +54,14 @@ pub async fn handle_vote<C: KonsulTypes, SM: RaftStateMachine<C>>(
         request.leadership_transfer_from = is_term_before.then_some(own_vote);
     }
     raft.vote(request).await
+}
+
+/// Returns whether this node leads although it is a learner. openraft lets a voter campaign until its demotion is committed, and makes only
+/// a removed leader step down.
+pub fn leads_as_learner<C: KonsulTypes<Membership = Membership>, SM: RaftStateMachine<C>>(raft: &Raft<C, SM>) -> bool {
+    let metrics = raft.server_metrics();
+    let now = metrics.borrow_watched();
+    now.state == ServerState::Leader && now.membership_config.membership().non_write_voter_ids().any(|id| id == now.id)
 }
 
 /// Begins a transfer as the leader. `flush`: how long a flush takes at present.

@@ -376,6 +376,11 @@ pub async fn find_unheard_leader(consensus: &Consensus) -> Option<String> {
     reachability::find_unheard_leader(&consensus.inner.replica).await
 }
 
+/// Returns whether a majority of the voters answers this leader, but cannot reach it.
+pub async fn is_leader_unreachable(consensus: &Consensus) -> bool {
+    membership::is_leader_unreachable(&consensus.inner.replica).await
+}
+
 /// Whether this node is stalled while another server is clearly faster, or a local fault prevents it from serving.
 pub fn is_outpaced(consensus: &Consensus) -> bool {
     consensus.inner.replica.progress_meter().is_outpaced()

@@ -3,12 +3,13 @@
 //! - `admit`: a new node gets an id and becomes a learner.
 //! - `seen`: the members as the leader sees them, and the changes that it can make. Autopilot decides which change is due.
 //! - `request`: the changes that operators request, on any node. `removal_guard` has the rules for refusing them.
-//! - `transfer`: transfers leadership. `voter_disks` says which voter can take over.
+//! - `transfer`: transfers leadership. `handover` says when a leader has to, and `voter_disks` which voter can take over.
 //! - `autopilot_config`, `learners`: records of the replicated state about the membership.
 //! - `report`: the findings of the leader's autopilot.
 
 mod admit;
 mod autopilot_config;
+mod handover;
 mod leader_changes;
 mod learners;
 mod removal_guard;
@@ -19,10 +20,12 @@ mod voter_disks;
 
 pub use admit::AdmitError;
 pub use autopilot_config::{AutopilotConfig, StoredAutopilotConfig};
+pub use handover::LeaderFault;
+pub(super) use handover::is_leader_unreachable;
 pub use leader_changes::{Change, ChangeError, LogPosition, ObservedMember, ObservedMembership};
 pub use learners::RecordWriteError;
+pub use transfer::TransferError;
 pub(super) use transfer::begin_transfer;
-pub use transfer::{LeaderFault, TransferError};
 pub(super) use voter_disks::fetch_report_for_peer;
 pub use voter_disks::{MemberDiskMonitor, MemberFault};
 

@@ -4,13 +4,10 @@
 //! not receive leadership on request while another voter has a better disk.
 
 use super::super::handlers;
-use super::super::messages::{PeerRefusal, PeerResult, Request, TransferStarted};
-use super::super::replica::{CallFailed, Peer, Replica, STALL_THRESHOLD};
+use super::super::messages::{EncodedAutopilotReport, PeerRefusal, PeerResult, Request, TransferStarted};
+use super::super::replica::{CallFailed, Peer, Replica};
 use super::Membership;
-use super::voter_disks::{
-    DiskCondition, faster_successor, fetch_voter_disks, probe_silent_via_successor, ranked_successors, voter_count,
-};
-use konsul_api::number::majority;
+use super::voter_disks::{DiskCondition, fetch_voter_disks, ranked_successors};
 use konsul_api::time::millis;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -45,17 +42,11 @@ pub enum TransferError {
 const FLUSHES_PER_TRANSFER: u32 = 8;
 /// The steps of a transfer that may need a new connection: its announcement, the vote, and the first heartbeat.
 const CONNECTS_PER_TRANSFER: u32 = 3;
-
-/// The reason why a leader gives way to another voter.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeaderFault {
-    DiskFull,
-    DiskStalled,
-    NoProgress,
-}
+/// Time limit for asking a successor whether it leads, if this node has not heard from it.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The voter that is asked to lead next.
-enum Successor {
+pub(super) enum Successor {
     /// The transfer fails if another one is elected.
     Required(Peer),
     /// Any other new leader is as good.
@@ -85,19 +76,6 @@ impl Membership {
         run_transfer(&self.replica, from, Successor::Required(target)).await.map(drop)
     }
 
-    /// Transfers leadership if this leader has a fault, and another voter would do better. `None` means that there is no such fault, or no
-    /// such voter.
-    pub async fn step_down_if_faulty(&self) -> Option<(LeaderFault, Result<Peer, TransferError>)> {
-        let from = self.replica.leader().filter(|_| self.replica.claims_leadership())?;
-        let by_disk = successor_on_disk_fault(&self.replica, &from).await;
-        let (fault, successor) = by_disk.or_else(|| outpacing_successor(&self.replica))?;
-        if fault == LeaderFault::NoProgress {
-            self.replica.progress_meter().record_handover(self.replica.clock.now());
-        }
-        let moved = run_transfer(&self.replica, from, Successor::Preferred(successor)).await;
-        Some((fault, moved.map(|(_, to, _)| to)))
-    }
-
     /// Transfers leadership if this node leads and another voter can take over.
     pub async fn transfer_if_leader(&self) {
         if !self.replica.claims_leadership() || self.replica.is_only_voter() {
@@ -112,45 +90,11 @@ impl Membership {
     }
 }
 
-/// Returns the successor of a leader that is stalled while a majority of the voters is clearly faster. If the successor lacks the entries
-/// that wait, the transfer only ends the heartbeats, and the voters hold an election.
-fn outpacing_successor(replica: &Replica) -> Option<(LeaderFault, Peer)> {
-    let own = Some(replica.progress()).filter(|own| own.is_stalled())?;
-    let reports = replica.progress_meter().member_reports(replica.clock.now());
-    let mut faster = replica.status().members;
-    faster.retain(|member| {
-        member.is_voter && reports.get(&member.peer.id).is_some_and(|it| it.is_faster(own.oldest_entry_wait))
-    });
-    if faster.len() < majority(voter_count(replica)) {
-        return None;
-    }
-    let successor =
-        faster.into_iter().min_by_key(|member| (!reports[&member.peer.id].has_space, member.lag_entries))?;
-    let fault = if replica.overdue_write_wait().is_some() { LeaderFault::DiskStalled } else { LeaderFault::NoProgress };
-    Some((fault, successor.peer))
-}
-
-/// Returns the successor of a leader whose disk is full, or has an overdue write. The first refuses writes, so that no entry waits, and the
-/// second does not have to wait until it is stalled.
-async fn successor_on_disk_fault(replica: &Replica, from: &Peer) -> Option<(LeaderFault, Peer)> {
-    if replica.space.is_short_of_space() {
-        let best = ranked_successors(replica, from)
-            .await
-            .into_iter()
-            .next()
-            .filter(|successor| successor.condition < DiskCondition::Full)?;
-        return Some((LeaderFault::DiskFull, best.peer));
-    }
-    let overdue = replica.overdue_write_wait()?;
-    let mut heirs = ranked_successors(replica, from).await;
-    if overdue >= STALL_THRESHOLD {
-        probe_silent_via_successor(replica, &mut heirs).await;
-    }
-    let successor = faster_successor(&heirs, voter_count(replica), replica.overdue_write_wait()?)?;
-    Some((LeaderFault::DiskStalled, successor.peer.clone()))
-}
-
-async fn run_transfer(replica: &Replica, from: Peer, to: Successor) -> Result<(Peer, Peer, Duration), TransferError> {
+pub(super) async fn run_transfer(
+    replica: &Replica,
+    from: Peer,
+    to: Successor,
+) -> Result<(Peer, Peer, Duration), TransferError> {
     let started = Instant::now();
     let (Successor::Required(target) | Successor::Preferred(target)) = &to;
     let wait = replica.settings.lease * 4
@@ -180,12 +124,19 @@ async fn run_transfer(replica: &Replica, from: Peer, to: Successor) -> Result<(P
         let left = (wait + replica.disk_meter().slowest_recent_flush() * FLUSHES_PER_TRANSFER)
             .saturating_sub(started.elapsed());
         if left.is_zero() {
-            return Err(timed_out());
+            let is_elected = is_unheard_leader(replica, target).await;
+            return if is_elected { Ok((from, target.clone(), started.elapsed())) } else { Err(timed_out()) };
         }
         // The leader is checked again after a change or a short pause.
         let pause = left.min(Duration::from_millis(5));
         drop(tokio::time::timeout(pause, changes.changed()).await);
     }
+}
+
+/// Asks the successor whether it leads, because a node that accepts no connections does not hear it. Only a leader has a report of autopilot.
+async fn is_unheard_leader(replica: &Replica, successor: &Peer) -> bool {
+    successor.id != replica.identity.node_id
+        && replica.call::<EncodedAutopilotReport>(successor, &Request::AutopilotReport, CONFIRM_TIMEOUT).await.is_ok()
 }
 
 /// Begins the transfer as the leader. From here on the lease proves nothing in this term, whether or not the transfer succeeds.

@@ -217,7 +217,7 @@ impl Leadership {
             let acked = match OwnVoterRole::from_metrics(metrics) {
                 OwnVoterRole::OnlyVoter => ALWAYS_ACKED,
                 OwnVoterRole::OneOfSeveral => acked,
-                // This node was removed from the voters, and openraft is about to transfer leadership by itself.
+                // This node is about to hand over: openraft sees to that if it was removed, and `handover` if it was demoted.
                 OwnVoterRole::NonVoter => TIME_NEVER,
             };
             self.observe_quorum_acks(metrics);

@@ -53,6 +53,10 @@ pub(in crate::raft) struct MemberProgress {
     pub(in crate::raft) progress: Progress,
     /// Whether it has the space to accept writes as the leader.
     pub(in crate::raft) has_space: bool,
+    /// Whether its requests do not reach its leader.
+    pub(in crate::raft) misses_leader: bool,
+    /// Whether it fetches the report of another member on request. Versions before 0.5.0 do not.
+    pub(in crate::raft) can_relay: bool,
     /// Its longest wait for an entry or for its disk, since the present wait of this node began.
     pub(in crate::raft) longest_wait: Duration,
     pub(in crate::raft) received_at: Timestamp,
@@ -137,6 +141,11 @@ impl ProgressMeter {
         lock(&self.history).last_follower_at = now;
     }
 
+    /// Returns for how long this node has led since a majority first acknowledged it.
+    pub(in crate::raft) fn time_as_leader(&self, now: Timestamp) -> Duration {
+        now.since(lock(&self.history).last_follower_at)
+    }
+
     /// Returns for how long the state of this node has lacked a committed entry.
     pub(in crate::raft) fn apply_wait(&self, now: Timestamp) -> Duration {
         match self.unapplied_since_ns.load(Ordering::Relaxed) {
@@ -157,7 +166,7 @@ impl ProgressMeter {
         STALL_THRESHOLD + last_write.min(STALL_THRESHOLD) * 2 + lock(&self.history).large_write_allowance
     }
 
-    /// Records that this node gives up leadership for lack of progress.
+    /// Records that this node gives up leadership for lack of progress, or because requests do not reach it.
     pub(in crate::raft) fn record_handover(&self, now: Timestamp) {
         lock(&self.history).handover_times.push(now);
     }
@@ -242,6 +251,8 @@ mod tests {
         MemberProgress {
             progress,
             has_space: true,
+            misses_leader: false,
+            can_relay: true,
             longest_wait: progress.oldest_entry_wait,
             received_at: at_second(s),
         }

@@ -4,17 +4,13 @@
 use super::super::forward::FORWARD_TIMEOUT;
 use super::super::messages::{LocalFault, Request};
 use super::super::reachability::unreachable_reason;
-use super::super::replica::{Peer, Replica};
+use super::super::replica::{LEADER_PATH, LEADER_PATH_FAILURE_TIME, Peer, Replica};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 
-/// The subject of the local fault.
-const LEADER_PATH: &str = "leader-path";
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// The path has a fault when probes have failed for this long. One lost connection or one pause of this process is not enough.
-const FAILURE_TIME_MAX: Duration = FORWARD_TIMEOUT.saturating_mul(2);
 /// After a failure, a probe needs more than one jumbo frame. Small ones would pass a wrong MTU until the next large write.
 const PADDED_PROBE_BYTES: usize = 10 << 10;
 
@@ -30,10 +26,13 @@ pub(super) async fn watch_path_to_leader(replica: Arc<Replica>) {
             // A node that hears no leader is not ready for that reason, and a new leader has another path.
             while other_leader(&replica).is_some_and(|now| now.id == leader.id) {
                 let began = Instant::now();
-                let failure = probe(&replica, &leader, !failed_for.is_zero()).await.err();
+                let failure = tokio::select! {
+                    response = probe(&replica, &leader, !failed_for.is_zero()) => response.err(),
+                    () = replica.leadership.until_leader_changes(leader.id) => break,
+                };
                 let took = began.elapsed().clamp(PROBE_INTERVAL, FORWARD_TIMEOUT);
                 failed_for = if failure.is_some() { failed_for + took } else { Duration::ZERO };
-                report(&replica, &leader, failure.filter(|_| failed_for >= FAILURE_TIME_MAX));
+                report(&replica, &leader, failure.filter(|_| failed_for >= LEADER_PATH_FAILURE_TIME));
                 tick.tick().await;
             }
             report(&replica, &leader, None);

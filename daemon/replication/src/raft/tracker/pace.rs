@@ -2,7 +2,7 @@
 //! one of its entries waits.
 
 use super::super::messages::{MemberReport, PeerResponse as _, PeerResult, Request};
-use super::super::replica::{MemberProgress, Peer, Replica, UNREPORTED_PROGRESS};
+use super::super::replica::{LEADER_PATH, MemberProgress, Peer, Replica, UNREPORTED_PROGRESS};
 use crate::peer::HealthProbeLink;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -38,13 +38,23 @@ async fn fetch_report(replica: &Replica, mut probe: HealthProbeLink, peer: Peer)
     let response =
         probe.call(&replica.pool, (peer.id, &peer.info), &Request::MemberReport.encode(), PROBE_INTERVAL).await;
     if let Some(Ok(Ok(examined))) = response.map(|response| PeerResult::<MemberReport>::decode(&response))
-        && let MemberReport { progress, disk_speed: Some(speed), has_space: Some(has_space), fence, .. } = examined
+        && let MemberReport {
+            progress, disk_speed: Some(speed), has_space: Some(has_space), fence, local_faults, ..
+        } = examined
         && !fence.is_fenced()
     {
+        let can_relay = progress.is_some();
         // Version 0.4.0 reports only its disk.
         let progress = progress.unwrap_or(UNREPORTED_PROGRESS);
         let longest_wait = progress.oldest_entry_wait.max(speed.slowest_write_last_2s);
-        let report = MemberProgress { progress, has_space, longest_wait, received_at: replica.clock.now() };
+        let report = MemberProgress {
+            progress,
+            has_space,
+            misses_leader: local_faults.contains_key(LEADER_PATH),
+            can_relay,
+            longest_wait,
+            received_at: replica.clock.now(),
+        };
         replica.progress_meter().record_report(peer.id, report);
     }
     (peer.id, probe)
