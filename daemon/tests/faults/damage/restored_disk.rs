@@ -3,9 +3,10 @@
 
 use crate::support::cluster::Formation;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, konsulctl, wait_until};
+use crate::support::{Cluster, Node, Options, Timing, konsulctl, wait_until};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 /// Snapshots are built frequently and the log is purged, so the entries that the node lacks are no longer in the log.
 const RAFT_CONFIG: &str = "snapshot_entries = 20\nkeep_entries = 5\ncompare_interval = \"0s\"";
@@ -156,6 +157,23 @@ fn one_of_three_voters_rejoins_under_a_new_id_even_if_its_restored_disk_lists_on
     assert_recovers(node, "k");
     let status = cluster.wait_healthy_of(&cluster.nodes.iter().chain(&cluster.spare).collect::<Vec<_>>());
     assert!(id(node) > before, "it votes under its old id {before}: {status:?}");
+}
+
+#[test]
+fn a_restarted_leader_gives_no_vote_before_it_has_asked_every_member_about_its_disk() {
+    /// The time for which a node waits for a member that does not answer. A busy machine can only extend it.
+    const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(1_500);
+    let cluster = Cluster::with(Options { nodes: 3, timing: Timing::Lan, ..Options::default() });
+    let at = cluster.leader();
+    let (restarted, others) = (&cluster.nodes[at], cluster.nodes_except(&[at]));
+    let [witness, candidate] = [others[0], others[1]];
+    witness.pause();
+    restarted.kill9();
+    let began = Instant::now();
+    restarted.start();
+    cluster.leader_among(&[restarted, candidate]);
+    assert!(began.elapsed() >= ANNOUNCE_TIMEOUT, "it voted without waiting for {}", witness.name);
+    witness.resume();
 }
 
 /// The keys that are written before each copy, and after the restore.

@@ -12,6 +12,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
+/// The part that a node may take in elections. It grows after the start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::raft) enum ElectionRole {
+    /// Another member may know that the disk of this node was restored, and so lacks entries that a candidate has to have.
+    None,
+    /// The node has announced itself to all members that it reaches.
+    Voter,
+    /// It has also made sure that the cluster has not continued without it.
+    Candidate,
+}
+
 /// The limits on the participation of this node.
 pub(in crate::raft) struct Participation {
     /// The reason why this node no longer belongs to the cluster.
@@ -25,8 +36,7 @@ pub(in crate::raft) struct Participation {
     /// The reason why this node must stop.
     failure_reason: watch::Sender<Option<String>>,
     started_at: Timestamp,
-    /// Whether this node has made sure since its start that the cluster has not continued without it.
-    may_campaign: AtomicBool,
+    election_role: watch::Sender<ElectionRole>,
     /// Whether the node has caught up with a leader since its start.
     has_caught_up: AtomicBool,
     /// The fenced members, as far as the leader knows.
@@ -49,7 +59,7 @@ impl Participation {
             is_draining: AtomicBool::new(false),
             failure_reason: watch::Sender::new(None),
             started_at,
-            may_campaign: AtomicBool::new(false),
+            election_role: watch::Sender::new(ElectionRole::None),
             has_caught_up: AtomicBool::new(false),
             fenced_members: Mutex::default(),
             progress_meter: ProgressMeter::default(),
@@ -119,11 +129,16 @@ impl Participation {
     }
 
     pub(in crate::raft) fn may_campaign(&self) -> bool {
-        self.may_campaign.load(Ordering::SeqCst)
+        *self.election_role.borrow() == ElectionRole::Candidate
     }
 
-    pub(in crate::raft) fn set_may_campaign(&self) {
-        self.may_campaign.store(true, Ordering::SeqCst);
+    pub(in crate::raft) async fn until_may_vote(&self) {
+        // The sender lives as long as this value.
+        drop(self.election_role.subscribe().wait_for(|role| *role != ElectionRole::None).await);
+    }
+
+    pub(in crate::raft) fn set_election_role(&self, role: ElectionRole) {
+        self.election_role.send_replace(role);
     }
 
     pub(in crate::raft) fn has_caught_up(&self) -> bool {

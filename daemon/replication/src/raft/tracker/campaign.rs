@@ -1,8 +1,8 @@
-//! Decides when a node may campaign after its start.
+//! Decides when a node may vote and campaign after its start.
 
 use super::super::announcer::Announcer;
 use super::super::messages::Request;
-use super::super::replica::{Peer, Replica};
+use super::super::replica::{ElectionRole, Peer, Replica};
 use crate::raft_types::NodeInfo;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// The maximum time to wait for the responses of all members before the first campaign.
+/// The maximum time to wait for the responses of all members before the first vote or campaign.
 const ANNOUNCE_ALL_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The pause before a voter that did not answer is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -27,7 +27,7 @@ pub(super) async fn allow_campaign_when_safe(replica: Arc<Replica>, announcer: A
     if !is_due || replica.participation.has_departed() || replica.pool.is_epoch_outdated() {
         return;
     }
-    replica.participation.set_may_campaign();
+    replica.participation.set_election_role(ElectionRole::Candidate);
     replica.update_campaigning();
     if !form
         && replica.is_only_voter()
@@ -41,10 +41,13 @@ pub(super) async fn allow_campaign_when_safe(replica: Arc<Replica>, announcer: A
 async fn until_campaign_is_safe(replica: &Replica, announcer: &Announcer) {
     // The members are known when the raft core answers its first request. If it has failed, the node stops.
     drop(replica.raft.with_raft_state(|_| ()).await);
-    // Another member may know of a recovery, or of another process with this node's identity.
-    let all_heard = timeout(ANNOUNCE_ALL_TIMEOUT, announcer.announce_to_all_once());
+    // Another member may know of a recovery, of a newer state of this node's disk, or of another process with its identity.
+    let all_heard = async {
+        drop(timeout(ANNOUNCE_ALL_TIMEOUT, announcer.announce_to_all_once()).await);
+        replica.participation.set_election_role(ElectionRole::Voter);
+    };
     if replica.is_only_voter() {
-        return drop(all_heard.await);
+        return all_heard.await;
     }
     let is_current = async {
         tokio::select! {
@@ -52,7 +55,7 @@ async fn until_campaign_is_safe(replica: &Replica, announcer: &Announcer) {
             () = check_for_newer_epoch(replica) => {}
         }
     };
-    let (_all_heard, ()) = tokio::join!(all_heard, is_current);
+    tokio::join!(all_heard, is_current);
 }
 
 async fn until_leader_is_heard(replica: &Replica) {
