@@ -29,6 +29,8 @@ use tokio::sync::Mutex;
 const TOKEN_FILE: &str = "rejoin-token";
 /// The directory with the key that the cluster has admitted before the data was set aside. It is removed with the token.
 const ADMITTED_KEY_DIR: &str = "rejoin-admission";
+/// The file that says that the cluster has discarded committed writes of this node. It is a fault until an operator deletes it.
+pub(super) const DISCARDED_WRITES_FILE: &str = "discarded-writes";
 /// The token is normally used within seconds, but the host may be switched off in between.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// Maximum number of members that the token lists.
@@ -72,6 +74,11 @@ impl RejoinMonitor {
     pub(super) async fn wait_for_disk_rollback(&self) -> String {
         remove_token(&self.data_dir);
         let how = self.consensus.until_disk_rollback().await;
+        if self.consensus.peer_disk_states().has_discarded_entries()
+            && let Err(error) = durable::write(&self.data_dir.join(DISCARDED_WRITES_FILE), how.as_bytes())
+        {
+            tracing::error!(error = chain(&error), "this node could not record that committed writes were discarded");
+        }
         if let Err(error) = storage::mark_disk_rollback(&self.data_dir, &how) {
             tracing::error!(
                 error = chain(&error),
@@ -123,7 +130,7 @@ impl RejoinMonitor {
     async fn prepare_rejoin(&self, how: &str) -> Result<(), PrepareRejoinError> {
         let identity = self.consensus.identity();
         let (name, now_ms) = (identity.name.as_str(), self.clock.wall().as_millis());
-        let what = format!("node {}: its disk was reset to an older state", identity.node_id);
+        let what = format!("node {}: {how}", identity.node_id);
         let row = AuditEvent {
             time_ms: now_ms,
             event: REJOIN_AUDIT_EVENT,
@@ -188,7 +195,7 @@ pub(super) fn create_token_command<'a>(
 pub(super) fn fence_if_rollback_marked(data_dir: &Path, disks: &DiskStateTracker) -> Result<(), NodeError> {
     let noted = storage::disk_rollback_reason(data_dir)
         .map_err(|source| NodeError::AccessMarkerFile { data_dir: data_dir.to_owned(), source })?;
-    noted.into_iter().for_each(|how| disks.record_own_rollback(how));
+    noted.into_iter().for_each(|how| disks.require_rejoin(how));
     Ok(())
 }
 

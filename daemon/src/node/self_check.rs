@@ -1,5 +1,6 @@
 //! Checks the parts of this host that no other one can observe, and records their faults. Parts such as the DNS interface record their own.
 
+use super::rejoin::DISCARDED_WRITES_FILE;
 use crate::clock::Clock;
 use crate::cluster::identity::{CERTIFICATE_FAULT, CertificateFiles, CertificateStatus};
 use crate::http::HostContext;
@@ -31,6 +32,7 @@ pub(super) fn watch_host(
             faults.watch_thread("http", "answer HTTP requests", &http_runtime),
             watch_connections(&faults, &refusals),
             watch_data_dir(&faults, &data_dir),
+            watch_discarded_writes(&faults, &data_dir),
         );
     }))
 }
@@ -94,4 +96,22 @@ async fn watch_data_dir(faults: &LocalFaults, data_dir: &Path) {
         faults.set("data-dir", fault);
         sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// The node works again after it has rejoined, but an operator has to learn of the loss. The file is written only before a restart.
+async fn watch_discarded_writes(faults: &LocalFaults, data_dir: &Path) {
+    let file = data_dir.join(DISCARDED_WRITES_FILE);
+    while let Ok(why) = tokio::fs::read_to_string(&file).await {
+        let fault = LocalFault {
+            text: "had committed writes that the cluster has lost".to_owned(),
+            cause: format!(
+                "{why}; they remain in put-back-* beside {}; delete that file to end this warning",
+                file.display()
+            ),
+            prevents_serving: false,
+        };
+        faults.set(DISCARDED_WRITES_FILE, Some(fault));
+        sleep(CHECK_INTERVAL).await;
+    }
+    faults.set(DISCARDED_WRITES_FILE, None);
 }

@@ -36,6 +36,8 @@ struct DiskStateTrackerInner {
     members: Mutex<MemberDiskStates>,
     /// Whether the disk of this node was rolled back. An atomic, because every request reads it.
     is_own_disk_rolled_back: AtomicBool,
+    /// Whether it only counts as rolled back, because the cluster has continued without entries that this node has committed.
+    has_discarded_entries: AtomicBool,
     /// The reason why the disk of this node counts as rolled back.
     own_rollback_reason: watch::Sender<Option<String>>,
     /// Index of the last log entry that this node can no longer send.
@@ -157,7 +159,7 @@ impl DiskStateTracker {
         if let (Some(seen), Some(now)) = (seen, self.own_state())
             && now < seen
         {
-            self.record_own_rollback(format!("{by} saw it at {seen}, but now it is at {now}"));
+            self.record_own_rollback(&format!("{by} saw it at {seen}, but now it is at {now}"));
         }
         self.is_own_disk_rolled_back()
     }
@@ -187,10 +189,28 @@ impl DiskStateTracker {
     }
 
     /// Records that the disk of this node was rolled back to an older state, and how that was detected.
-    pub fn record_own_rollback(&self, how: String) {
+    pub fn record_own_rollback(&self, how: &str) {
+        self.require_rejoin(format!("its disk was reset to an older state ({how})"));
+    }
+
+    /// Records that a majority has continued without entries that this node has committed. `last_index`: the last of them.
+    pub fn record_discarded_entries(&self, last_index: u64) {
+        self.shared.has_discarded_entries.store(true, Ordering::SeqCst);
+        self.require_rejoin(format!(
+            "committed writes up to log index {last_index} were discarded, because a majority with older disks has continued \
+             without them"
+        ));
+    }
+
+    pub fn has_discarded_entries(&self) -> bool {
+        self.shared.has_discarded_entries.load(Ordering::SeqCst)
+    }
+
+    /// Makes the disk of this node count as rolled back. The first reason is kept.
+    pub fn require_rejoin(&self, reason: String) {
         self.shared.own_rollback_reason.send_if_modified(|why| {
             let is_new = why.is_none();
-            why.get_or_insert(how);
+            why.get_or_insert(reason);
             is_new
         });
         self.shared.is_own_disk_rolled_back.store(true, Ordering::SeqCst);
@@ -200,12 +220,12 @@ impl DiskStateTracker {
         self.shared.is_own_disk_rolled_back.load(Ordering::SeqCst)
     }
 
-    /// Returns how it was detected that the disk of this node was rolled back; `None`: it was not.
+    /// Returns the reason why the disk of this node counts as rolled back; `None`: it does not.
     pub fn own_rollback_reason(&self) -> Option<String> {
         if self.is_own_disk_rolled_back() { self.shared.own_rollback_reason.borrow().clone() } else { None }
     }
 
-    /// Waits until the disk of this node is found to have been rolled back. Returns how that was detected.
+    /// Waits until the disk of this node is found to have been rolled back. Returns the reason.
     pub async fn until_own_rollback(&self) -> String {
         let mut changes = self.shared.own_rollback_reason.subscribe();
         let why = changes.wait_for(Option::is_some).await.map(|why| why.clone());
@@ -251,7 +271,7 @@ mod tests {
         index.store(99, Ordering::SeqCst);
         assert!(two.detect_own_rollback("one", greeting(&one, 2).seen_receiver_disk));
         let why = two.own_rollback_reason().unwrap();
-        assert_eq!(why, "one saw it at term 5, log index 100, but now it is at term 5, log index 99");
+        assert!(why.ends_with("(one saw it at term 5, log index 100, but now it is at term 5, log index 99)"), "{why}");
         assert!(one.is_rolled_back(2, one.highest_seen(2), &greeting(&two, 1)));
         assert_eq!(one.rolled_back_members(), BTreeSet::from([2]));
         one.retain(|id| id != 2);

@@ -73,8 +73,7 @@ impl DiskRollbackMonitor {
             how = self.until_own_rollback() => how,
         };
         let message_id = events::DISK_PUT_BACK;
-        tracing::error!(message_id, reason = %how, "the disk of this node was reset to an older state: it has to join \
-                                                    the cluster again");
+        tracing::error!(message_id, reason = %how, "this node has to join the cluster again");
         self.replica.metrics.raft.fenced.set(1);
         self.replica.update_campaigning();
         // Clients that wait for a change are woken, so that they receive the error.
@@ -88,7 +87,7 @@ impl DiskRollbackMonitor {
         let Some(since) = self.replica.leadership.record_log_conflict(is_conflict) else { return };
         if since >= self.replica.settings.lease * CONFLICT_LEASE_PERIODS_MAX && self.others_are_a_majority() {
             let how = format!("its leader has counted on entries that it lacks for {} ms", since.as_millis());
-            self.replica.pool.disk_states().record_own_rollback(how);
+            self.replica.pool.disk_states().record_own_rollback(&how);
         }
     }
 

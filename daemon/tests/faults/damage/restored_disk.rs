@@ -2,6 +2,7 @@
 //! shows its old state to clients.
 
 use crate::support::cluster::Formation;
+use crate::support::members::wait_audited;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, Timing, konsulctl, wait_until};
 use std::path::{Path, PathBuf};
@@ -191,7 +192,7 @@ fn set_all(node: &Node, value: &str) {
 
 /// Saves three disks one after the other, restores all, and starts the servers in this order. The last one starts after further writes.
 /// `elections`: how many there are before the last disk is saved.
-fn restore_all_disks(boot_order: [usize; 3], elections: usize) {
+fn restore_all_disks(boot_order: [usize; 3], elections: usize) -> Cluster {
     let cluster = Cluster::with(Options { nodes: 3, raft: "compare_interval = \"0s\"", ..Options::default() });
     let mut saved = Vec::new();
     for (at, node) in cluster.nodes.iter().enumerate() {
@@ -223,6 +224,7 @@ fn restore_all_disks(boot_order: [usize; 3], elections: usize) {
     });
     cluster.wait_healthy();
     cluster.assert_digests_equal();
+    cluster
 }
 
 /// Only the orders in which the newest disk is the last overwrite entries. `KONSUL_TEST_QUIET_MACHINE=1` adds the other four.
@@ -232,12 +234,24 @@ fn three_disks_that_were_saved_one_after_the_other_agree_again_in_every_boot_ord
     let has_all = std::env::var_os("KONSUL_TEST_QUIET_MACHINE").is_some();
     std::thread::scope(|scope| {
         for boot_order in orders.into_iter().filter(|order| has_all || order[2] == 2) {
-            scope.spawn(move || restore_all_disks(boot_order, 0));
+            scope.spawn(move || drop(restore_all_disks(boot_order, 0)));
         }
     });
 }
 
 #[test]
 fn a_restored_disk_with_a_later_term_does_not_overwrite_what_the_majority_has_committed_since() {
-    restore_all_disks([0, 1, 2], 4);
+    let cluster = restore_all_disks([0, 1, 2], 4);
+    let [asked, newest] = [&cluster.nodes[0], &cluster.nodes[2]];
+    wait_audited(asked, "member.rejoin", &[&newest.name, "committed writes", "were discarded"]);
+    let wait_until_reported = |expected: bool| {
+        wait_until(&format!("the status reports the loss: {expected}"), || {
+            let found = asked.get("/v1/cluster/problems").map_err(|error| error.to_string())?.text();
+            let text = format!("{} had committed writes that the cluster has lost", newest.name);
+            ensure(found.contains(&text) == expected, found)
+        });
+    };
+    wait_until_reported(true);
+    std::fs::remove_file(newest.data_dir.join("discarded-writes")).unwrap();
+    wait_until_reported(false);
 }

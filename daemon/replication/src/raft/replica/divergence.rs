@@ -51,11 +51,7 @@ pub(in crate::raft) async fn check_leader_log(
     }
     check_not_diverged(replica, leader.node_id).inspect_err(|_| {
         if commit.is_some_and(|commit| commit.leader_id == leader) {
-            let how = format!(
-                "a majority has continued without the entries that it had applied up to log index {}",
-                own.index
-            );
-            replica.pool.disk_states().record_own_rollback(how);
+            replica.pool.disk_states().record_discarded_entries(own.index);
         }
     })
 }

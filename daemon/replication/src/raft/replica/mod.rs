@@ -251,10 +251,9 @@ impl Replica {
 
     /// Returns the reason why this node no longer takes part, if its disk was restored to an older state.
     pub(super) fn rollback_reason(&self) -> Option<String> {
-        let how = self.pool.disk_states().own_rollback_reason()?;
+        let why = self.pool.disk_states().own_rollback_reason()?;
         Some(format!(
-            "its disk was reset to an older state ({how}); the node joins the cluster again by itself, under another \
-             id, as soon as a leader admits it"
+            "{why}; the node joins the cluster again by itself, under another id, as soon as a leader admits it"
         ))
     }
 
