@@ -3,7 +3,7 @@
 use super::rejoin::DISCARDED_WRITES_FILE;
 use crate::clock::Clock;
 use crate::cluster::identity::{CERTIFICATE_FAULT, CertificateFiles, CertificateStatus};
-use crate::http::HostContext;
+use crate::http::{HostContext, LiveLimits};
 use crate::metrics::RefusalCounters;
 use crate::raft::{LocalFault, LocalFaults};
 use crate::tls::AgentTls;
@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// A refused connection is a fault for this time.
+/// A refused connection or blocking query is a fault for this time.
 const REFUSAL_RETENTION: Duration = Duration::from_secs(60);
 
 /// Returns the task that keeps the faults current that servers and agents can have, until `stop`.
@@ -26,11 +26,13 @@ pub(super) fn watch_host(
     stop: &CancellationToken,
 ) -> impl Future<Output = Option<()>> + use<> {
     let (faults, refusals) = (host.faults.clone(), host.metrics.http.refusals.clone());
+    let limits = host.limits.clone();
     let (http_runtime, data_dir) = (http_runtime.clone(), data_dir.to_owned());
     stop.clone().run_until_cancelled_owned(Box::pin(async move {
         tokio::join!(
             faults.watch_thread("http", "answer HTTP requests", &http_runtime),
             watch_connections(&faults, &refusals),
+            watch_blocking_queries(&faults, &limits),
             watch_data_dir(&faults, &data_dir),
             watch_discarded_writes(&faults, &data_dir),
         );
@@ -60,25 +62,35 @@ fn renewal_fault(cause: String) -> LocalFault {
     LocalFault { text: "needs new certificate files".to_owned(), cause, prevents_serving: false }
 }
 
-/// The node stays ready, because it serves the connections that it has.
 async fn watch_connections(faults: &LocalFaults, refusals: &RefusalCounters) {
+    let mut failed_opens = 0;
+    let count = || {
+        // Without a free descriptor, a connection is not even accepted.
+        failed_opens += u64::from(File::open("/dev/null").is_err());
+        refusals.connection_limit.get() + refusals.client_connection_limit.get() + failed_opens
+    };
+    let limits = "http.connections_max, http.connections_per_client_max or the limit of open files";
+    watch_refusals(faults, "connections", limits, count).await;
+}
+
+async fn watch_blocking_queries(faults: &LocalFaults, limits: &LiveLimits) {
+    watch_refusals(faults, "blocking-queries", "http.watches_max", || limits.refused_blocking_queries()).await;
+}
+
+/// Records a fault for a while after each rise of `count`. The node stays ready, because it serves the clients that it has admitted.
+async fn watch_refusals(faults: &LocalFaults, subject: &str, limits: &str, mut count: impl FnMut() -> u64) {
+    let text = format!("refuses {} of clients", subject.replace('-', " "));
+    let cause = format!("they exceed {limits}");
     let (mut known_count, mut refused_at) = (0, None);
     loop {
-        let count = refusals.connection_limit.get() + refusals.client_connection_limit.get();
-        // Without a free descriptor, a connection is not even accepted.
-        if std::mem::replace(&mut known_count, count) != count || File::open("/dev/null").is_err() {
+        let count = count();
+        if std::mem::replace(&mut known_count, count) != count {
             refused_at = Some(Instant::now());
         }
-        let fault = refused_at.filter(|at| at.elapsed() < REFUSAL_RETENTION).map(|_| LocalFault {
-            text: "refuses connections of clients".to_owned(),
-            cause: "they exceed http.connections_max, http.connections_per_client_max or the limit of open files"
-                .to_owned(),
-            prevents_serving: false,
-        });
-        if faults.set("connections", fault.clone())
-            && let Some(LocalFault { cause, .. }) = fault
-        {
-            tracing::warn!(cause, "this node refuses connections of clients");
+        let is_recent = refused_at.is_some_and(|at| at.elapsed() < REFUSAL_RETENTION);
+        let fault = is_recent.then(|| LocalFault { text: text.clone(), cause: cause.clone(), prevents_serving: false });
+        if faults.set(subject, fault) && is_recent {
+            tracing::warn!(cause, "this node {text}");
         }
         sleep(CHECK_INTERVAL).await;
     }

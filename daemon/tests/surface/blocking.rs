@@ -1,5 +1,6 @@
 //! Blocking queries: a write through the leader wakes a client that waits on a follower, and an index never decreases.
 
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, wait_until};
 use crate::surface::client::{self, Address, RawResponse};
 use crate::surface::three_voters;
@@ -136,6 +137,10 @@ fn blocking_queries_beyond_the_limit_are_refused_until_one_ends() {
     let refused = get(node.http, &format!("/v1/kv/limit/2?index={seen}&wait=60s"));
     assert_eq!((refused.status, refused.header("Retry-After")), (429, Some("1")));
     assert!(String::from_utf8_lossy(&refused.body).contains("http.watches_max"));
+    wait_until("the status reports the refusal", || {
+        let found = node.get("/v1/cluster/problems").map_err(|error| error.to_string())?.text();
+        ensure(found.contains("refuses blocking queries of clients"), found)
+    });
     assert!(node.client().put("limit/0", "", b"w").unwrap().is_true());
     assert!(node.client().put("limit/1", "", b"w").unwrap().is_true());
     assert_eq!(waiters.map(|waiter| waiter.join().unwrap()), [200, 200]);

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use memory::MemoryBudget;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// A response up to this size does not count in the memory for responses.
@@ -85,6 +86,7 @@ struct LimitState {
     limits: ArcSwap<HttpLimits>,
     rate: ArcSwap<RateLimit>,
     memory: MemoryBudget,
+    refused_blocking_queries: AtomicU64,
 }
 
 impl LiveLimits {
@@ -94,6 +96,7 @@ impl LiveLimits {
             limits: ArcSwap::from_pointee(limits),
             rate,
             memory: MemoryBudget::from_process_limit(),
+            refused_blocking_queries: AtomicU64::new(0),
         }))
     }
 
@@ -104,6 +107,15 @@ impl LiveLimits {
             self.0.rate.store(Arc::new(RateLimit::new(limits.rate.clone())));
         }
         self.0.limits.store(Arc::new(limits));
+    }
+
+    pub(crate) fn count_refused_blocking_query(&self) {
+        self.0.refused_blocking_queries.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns how many blocking queries have exceeded `http.watches_max` since the start.
+    pub(crate) fn refused_blocking_queries(&self) -> u64 {
+        self.0.refused_blocking_queries.load(Ordering::Relaxed)
     }
 
     /// Returns the limits for brief use. The guard must not be held.

@@ -239,6 +239,7 @@ impl BlockingQueries {
         let max = self.reader.reader.limits.current().watches_max;
         if waiting >= max {
             self.waiting_clients.fetch_sub(1, Ordering::Relaxed);
+            self.reader.reader.limits.count_refused_blocking_query();
             return Err(ApiError::TooManyBlockingQueries { waiting, max });
         }
         self.metrics.blocking_queries.inc();
