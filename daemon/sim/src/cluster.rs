@@ -15,7 +15,7 @@ use konsul_replication::raft_types::NodeInfo;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, ServerState};
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -165,27 +165,17 @@ impl Cluster {
         let raft = raft.map_err(|error| format!("node {id}: {error}"))?;
         raft.run();
         spawn(stop_heartbeats_without_quorum(raft.clone(), self.mutant));
+        let has_announced = Arc::new(AtomicBool::new(self.mutant == Mutant::VotesAtOnce));
+        let known_disk_states = disks.clone();
         let node =
-            AttachedNode { raft: raft.clone(), incarnation, known_disk_states: disks.clone(), disk, election_grace };
-        self.network.attach(id, node);
+            AttachedNode { raft: raft.clone(), incarnation, known_disk_states, disk, election_grace, has_announced };
+        self.network.attach(id, node.clone());
         self.oracle.record(Event::Fault(format!("node {id} starts")));
-        self.lock_nodes().insert(
-            id,
-            RunningNode { id, incarnation, raft: raft.clone(), state_machine, peer_disk_states: disks.clone() },
-        );
-        if incarnation == 1 || self.mutant != Mutant::NeverElects {
-            let (this, campaigner) = (self.clone(), raft.clone());
-            spawn(async move {
-                // The node first contacts every member: one of them may know that its disk was reset.
-                let others = this.ids().into_iter().filter(|other| *other != id);
-                join_all(
-                    others.map(|other| this.network.call((id, incarnation), other, LEASE_DURATION, async |_| Ok(()))),
-                )
-                .await;
-                campaigner.runtime_config().elect(!disks.is_own_disk_rolled_back());
-                drop(disks.until_own_rollback().await);
-                campaigner.runtime_config().elect(false);
-            });
+        self.lock_nodes()
+            .insert(id, RunningNode { id, incarnation, raft: raft.clone(), state_machine, peer_disk_states: disks });
+        spawn(self.clone().take_part_in_elections(id, node));
+        if self.mutant != Mutant::LeadsAsLearner {
+            spawn(self.clone().hand_over_as_learner(id, incarnation));
         }
         if let Some(RunningNode { incarnation, raft, state_machine, .. }) = self.node(id) {
             spawn(sessions::run_expiry(self.network.clone(), (id, incarnation), raft, state_machine));
@@ -198,6 +188,35 @@ impl Cluster {
             }
         });
         Ok(())
+    }
+
+    /// Lets a node vote and campaign after it has contacted every member: one of them may know that its disk was reset.
+    async fn take_part_in_elections(self, id: u64, node: AttachedNode) {
+        let AttachedNode { raft, incarnation, known_disk_states, has_announced, .. } = node;
+        let others = self.ids().into_iter().filter(|other| *other != id);
+        join_all(others.map(|other| self.network.call((id, incarnation), other, LEASE_DURATION, async |_| Ok(()))))
+            .await;
+        has_announced.store(true, Ordering::SeqCst);
+        if incarnation == 1 || self.mutant != Mutant::NeverElects {
+            raft.runtime_config().elect(!known_disk_states.is_own_disk_rolled_back());
+            drop(known_disk_states.until_own_rollback().await);
+            raft.runtime_config().elect(false);
+        }
+    }
+
+    /// Transfers leadership to the voter with the longest log whenever this incarnation leads as a learner, as konsuld does.
+    async fn hand_over_as_learner(self, id: u64, incarnation: u64) {
+        while let Some(node) = self.node(id).filter(|node| node.incarnation == incarnation) {
+            if handlers::leads_as_learner(&node.raft) {
+                let metrics = node.raft.metrics().borrow_watched().clone();
+                let matched = metrics.replication.unwrap_or_default();
+                let voters = metrics.membership_config.membership().voter_ids();
+                if let Some(successor) = voters.max_by_key(|voter| matched.get(voter).copied()) {
+                    self.transfer_leadership(id, successor).await;
+                }
+            }
+            sleep(LEASE_DURATION).await;
+        }
     }
 
     /// Lets a node begin to transfer its leadership.

@@ -7,9 +7,12 @@
 use crate::cluster::{Cluster, LEASE_DURATION, RunningNode};
 use crate::event::Event;
 use crate::new_member_reads;
+use crate::slow_disks::wait_for_writing_leader;
 use crate::types::{now, sleep, spawn};
+use konsul_replication::peer::DiskState;
 use konsul_replication::raft_types::NodeInfo;
 use openraft::ChangeMembers;
+use openraft::async_runtime::WatchReceiver as _;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::collections::BTreeSet;
@@ -50,6 +53,45 @@ pub(crate) async fn run(cluster: &Cluster, rng: &mut StdRng) -> Result<(), Strin
     cluster.network.heal();
     sleep(LEASE_DURATION * 8).await;
     if is_fenced && !cluster.oracle.is_violated() { join_again(cluster, id).await } else { Ok(()) }
+}
+
+/// Resets the disk of the leader. It is a majority with the nodes that lack its last entries, and it hears their requests for a vote before
+/// it reaches the nodes that remember its disk.
+pub(crate) async fn restore_leader(cluster: &Cluster, rng: &mut StdRng) -> Result<(), String> {
+    heal(cluster).await?;
+    sleep(ACK_WAIT).await;
+    let Some(leader) = wait_for_writing_leader(cluster, None, RECOVERY_TIMEOUT).await else { return Ok(()) };
+    let mut witnesses: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader.id).collect();
+    let behind = witnesses.split_off(witnesses.len() / 2);
+    let image = cluster.disk(leader.id).image();
+    cut_off(cluster, &behind);
+    sleep(Duration::from_millis(rng.random_range(WRITE_PHASE_MS))).await;
+    report_own_disk(cluster, &leader, &witnesses);
+    cluster.kill(leader.id).await;
+    cluster.disk(leader.id).roll_back(image);
+    cluster.oracle.record(Event::Fault(format!("the disk of leader {} is put back to an older state", leader.id)));
+    cluster.network.heal();
+    for witness in witnesses {
+        for (from, to) in behind.iter().flat_map(|other| [(witness, *other), (*other, witness)]) {
+            cluster.network.cut_link(from, to);
+        }
+        cluster.network.slow_down(witness, leader.id);
+        cluster.network.slow_down(leader.id, witness);
+    }
+    sleep(Duration::from_millis(rng.random_range(WRITE_PHASE_MS))).await;
+    cluster.start(leader.id).await?;
+    sleep(LEASE_DURATION * 4).await;
+    let is_fenced = cluster.node(leader.id).is_some_and(|node| node.peer_disk_states.is_own_disk_rolled_back());
+    if is_fenced && !cluster.oracle.is_violated() { join_again(cluster, leader.id).await } else { Ok(()) }
+}
+
+/// Lets these followers remember the disk of their leader, which in konsuld reports it once a second.
+fn report_own_disk(cluster: &Cluster, leader: &RunningNode, followers: &[u64]) {
+    let metrics = leader.raft.metrics().borrow_watched().clone();
+    let last_log_id = metrics.replication.and_then(|matched| matched.get(&leader.id).copied().flatten());
+    for follower in followers.iter().filter_map(|id| cluster.node(*id)) {
+        follower.peer_disk_states.record(leader.id, DiskState { vote: Some(metrics.vote.leader_id), last_log_id });
+    }
 }
 
 fn cut_off(cluster: &Cluster, nodes: &[u64]) {

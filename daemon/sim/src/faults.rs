@@ -1,9 +1,11 @@
 //! Injects faults that are chosen by the seed.
 
+use crate::clients::Clients;
 use crate::cluster::Cluster;
 use crate::disk_rollback;
 use crate::distant_voters;
 use crate::event::Event;
+use crate::membership_changes;
 use crate::slow_disks;
 use crate::types::{now, sleep};
 use rand::RngExt as _;
@@ -33,15 +35,20 @@ pub enum FaultScenario {
     AllAtDistance,
     /// An idle cluster with round trips of up to 200 ms. The leader has to stay, and to be replaced in time when it is killed.
     Distance,
+    /// The leader crashes at some step of a promotion, a demotion or a move of a vote.
+    MembershipChanges,
+    /// The disk of the leader is reset to an older state, and only distant members know that.
+    RestoredLeaders,
 }
 
 /// Injects and repairs faults for the given time.
 pub(crate) async fn run(
-    cluster: &Cluster,
+    clients: &Clients,
     rng: &mut StdRng,
     (faults, time): (FaultScenario, Duration),
     transfers: bool,
 ) -> Result<(), String> {
+    let cluster = &clients.cluster;
     let until = now() + time;
     while now() < until && !cluster.oracle.is_violated() {
         sleep(Duration::from_millis(rng.random_range(FAULT_PAUSE_MS))).await;
@@ -58,6 +65,8 @@ pub(crate) async fn run(
                 inject_one(cluster, rng, transfers).await?;
             }
             FaultScenario::Distance => distant_voters::check_leader_failover(cluster, rng).await?,
+            FaultScenario::MembershipChanges => membership_changes::interrupt_one(clients, rng).await?,
+            FaultScenario::RestoredLeaders => disk_rollback::restore_leader(cluster, rng).await?,
             FaultScenario::SlowDisks => slow_disks::check_leader_failover(cluster, rng, transfers).await,
         }
         for id in cluster.ids() {

@@ -2,7 +2,7 @@
 //! network, the disks and the clocks are simulated from a seed.
 //!
 //! A run takes about a minute of simulated time. Nodes lose their power, links are cut in one or both directions, messages are lost
-//! or delayed, disks are slow or reset to an older state, leadership moves and logs are purged. Meanwhile clients write, read and
+//! or delayed, disks are slow or reset to an older state, leadership and votes move, and logs are purged. Meanwhile clients write, read and
 //! lock. The module `invariants` has the properties that must hold, one in each file. A run can be repeated exactly with its seed.
 //! [`Mutant`]s prove that the invariants detect a broken product.
 //!
@@ -20,6 +20,7 @@ mod faults;
 mod invariants;
 mod liveness;
 mod lock_clients;
+mod membership_changes;
 mod mutant;
 mod network;
 mod new_member_reads;
@@ -91,9 +92,9 @@ async fn simulate(seed: u64, Options { fault_duration, faults, mutant }: Options
     if !is_idle && matches!(mutant, Mutant::None | Mutant::SharesIndexes) {
         types::spawn(contending_writers::run(clients.clone(), rng.random()));
     }
-    faults::run(&cluster, &mut rng, (faults, fault_duration), transfers).await?;
+    faults::run(&clients, &mut rng, (faults, fault_duration), transfers).await?;
     if !oracle.is_violated() {
-        liveness::heal_and_check_recovery(&cluster, &clients).await?;
+        liveness::heal_and_check_recovery(&cluster, &clients, &mut rng).await?;
     }
     for id in cluster.ids() {
         cluster.kill(id).await;

@@ -1,9 +1,11 @@
 //! Checks that the cluster works again after all faults have ended, and that all nodes have the same state.
 
-use crate::clients::Clients;
-use crate::cluster::Cluster;
+use crate::clients::{Clients, WRITE_TIMEOUT};
+use crate::cluster::{Cluster, RunningNode};
 use crate::event::Event;
+use crate::lock_clients::{create_session, renew_session};
 use crate::types::{now, sleep};
+use rand::rngs::StdRng;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,8 +13,12 @@ use std::time::Duration;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Ends all faults, waits until a write is acknowledged and applied on every node, and reports the final values.
-pub(crate) async fn heal_and_check_recovery(cluster: &Cluster, clients: &Clients) -> Result<(), String> {
+/// Ends all faults, waits until every node has applied a write, reports the final values, and checks that every node serves clients.
+pub(crate) async fn heal_and_check_recovery(
+    cluster: &Cluster,
+    clients: &Clients,
+    rng: &mut StdRng,
+) -> Result<(), String> {
     let oracle = &cluster.oracle;
     clients.should_stop.store(true, Ordering::SeqCst);
     cluster.network.heal();
@@ -57,5 +63,30 @@ pub(crate) async fn heal_and_check_recovery(cluster: &Cluster, clients: &Clients
             oracle.record(Event::Left { node: node.id, key, number });
         }
     }
+    check_every_node_serves(clients, rng).await;
     Ok(())
+}
+
+/// Checks that a write, a read and the renewal of a session succeed through each running node in time.
+pub(crate) async fn check_every_node_serves(clients: &Clients, rng: &mut StdRng) {
+    let until = now() + RECOVERY_TIMEOUT;
+    for node in clients.cluster.running() {
+        while write_read_and_renew(clients, &node, rng).await.is_none() {
+            if now() > until {
+                return clients.cluster.oracle.record(Event::Stuck("every node serves writes, reads and renewals"));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+async fn write_read_and_renew(clients: &Clients, node: &RunningNode, rng: &mut StdRng) -> Option<()> {
+    let network = &clients.cluster.network;
+    let leader = clients.cluster.node(node.leader()?)?;
+    let from = (node.id, node.incarnation);
+    let write = network.call(from, leader.id, WRITE_TIMEOUT, |_| async { Ok(create_session(clients, rng).await) });
+    let session = write.await.ok()??.id;
+    clients.catch_up_for_read(node, false).await.then_some(())?;
+    let renew = |_| async { Ok(renew_session(clients, &leader, session).await) };
+    network.call(from, leader.id, WRITE_TIMEOUT, renew).await.ok()?.then_some(())
 }

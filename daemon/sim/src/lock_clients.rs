@@ -7,6 +7,7 @@ use crate::event::Event;
 use crate::mutant::Mutant;
 use crate::runtime::{SimInstant, SimRuntime};
 use crate::types::{now, sleep};
+use konsul_replication::raft::handlers;
 use konsul_replication::raft_types::EncodedCommand;
 use konsul_state::{CatalogWrite, Command, LockWrite, Node, Outcome, Registration, Session, SessionWrite};
 use openraft::async_runtime::{AsyncRuntime, WatchReceiver};
@@ -22,8 +23,8 @@ const SESSION_TTL: Duration = Duration::from_millis(500);
 const STEP_DELAY: Duration = Duration::from_millis(40);
 
 /// A session, as its client sees it.
-struct ClientSession {
-    id: [u8; 16],
+pub(crate) struct ClientSession {
+    pub(crate) id: [u8; 16],
     /// The node that renews the session, as long as it believes to be the leader.
     renewing_node: u64,
     /// The client relies on the session until this time.
@@ -101,7 +102,7 @@ pub(crate) async fn propose_encoded(clients: &Clients, command: &[u8]) -> Option
     Some(SimRuntime::timeout(WRITE_TIMEOUT, write).await.ok()?.ok()?.data)
 }
 
-async fn create_session(clients: &Clients, rng: &mut StdRng) -> Option<ClientSession> {
+pub(crate) async fn create_session(clients: &Clients, rng: &mut StdRng) -> Option<ClientSession> {
     let id = rng.random();
     let node = Node { name: SESSION_HOST_NAME, ..Node::default() };
     let registration = Registration { node, ..Registration::default() };
@@ -130,9 +131,11 @@ async fn renew_if_due(clients: &Clients, holder: &mut ClientSession) {
 }
 
 /// Asks the node to renew the session. Returns whether it did.
-async fn renew_session(clients: &Clients, node: &RunningNode, session: [u8; 16]) -> bool {
+pub(crate) async fn renew_session(clients: &Clients, node: &RunningNode, session: [u8; 16]) -> bool {
     let asks = clients.cluster.mutant != Mutant::RenewsUnasked;
-    if !node.leads() || (asks && !clients.catch_up_for_read(node, clients.allows_lease_reads).await) {
+    // In konsuld, a leader without a vote has no lease.
+    let may_have_lease = node.leads() && !handlers::leads_as_learner(&node.raft);
+    if !may_have_lease || (asks && !clients.catch_up_for_read(node, clients.allows_lease_reads).await) {
         return false;
     }
     node.state_machine.renew_session(session)

@@ -34,6 +34,10 @@ pub enum Mutant {
     DropsLateHeartbeats,
     /// A leader sends no heartbeats during a gap of its lease.
     SilentWithoutLease,
+    /// A leader that is a learner does not hand over.
+    LeadsAsLearner,
+    /// A node votes before it has asked the other members about its disk.
+    VotesAtOnce,
     /// No leader is elected after the first fault.
     NeverElects,
 }

@@ -18,6 +18,7 @@ use openraft::raft::{
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -27,6 +28,7 @@ const LATENCY_US: std::ops::Range<u64> = 100..900;
 const SLOW_LINK_LATENCY_US: std::ops::Range<u64> = 5_000..60_000;
 /// openraft's pause between attempts to reach an absent node.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+const ANNOUNCE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// One incarnation of a node, as other nodes reach it.
 #[derive(Clone)]
@@ -37,9 +39,19 @@ pub(crate) struct AttachedNode {
     pub(crate) known_disk_states: DiskStateTracker,
     pub(crate) disk: Disk,
     pub(crate) election_grace: ElectionGrace,
+    /// Whether the node has contacted all members since its start.
+    pub(crate) has_announced: Arc<AtomicBool>,
 }
 
 impl AttachedNode {
+    /// Returns an error if the node must not vote. As in konsuld, that is known only when it has contacted all members.
+    async fn check_may_vote(&self) -> Result<(), String> {
+        while !self.has_announced.load(Ordering::SeqCst) {
+            sleep(ANNOUNCE_POLL_INTERVAL).await;
+        }
+        self.check_no_rollback()
+    }
+
     /// Returns an error if the disk of the node was reset. Such a node gives no vote and acknowledges nothing.
     fn check_no_rollback(&self) -> Result<(), String> {
         if self.known_disk_states.is_own_disk_rolled_back() { Err("its disk was reset".to_owned()) } else { Ok(()) }
@@ -270,7 +282,7 @@ impl RaftNetworkV2<SimTypes> for RpcClient {
     ) -> Result<VoteResponse<SimTypes>, RpcError> {
         let cause = ElectionCause::take_from(&mut rpc);
         let serve = |node: AttachedNode| async move {
-            node.check_no_rollback()?;
+            node.check_may_vote().await?;
             handlers::handle_vote(&node.raft, rpc, cause).await.map_err(|e| e.to_string())
         };
         let response = self.call(&option, VOTE_TIMEOUT, serve).await?;
@@ -287,7 +299,7 @@ impl RaftNetworkV2<SimTypes> for RpcClient {
     ) -> Result<VoteResponse<SimTypes>, RpcError> {
         self.sender.election_grace.check_campaign_allowed().map_err(|why| unreachable_error(why.to_owned()))?;
         let serve = |node: AttachedNode| async move {
-            node.check_no_rollback()?;
+            node.check_may_vote().await?;
             node.election_grace.check_pre_vote_allowed()?;
             node.raft.pre_vote(rpc).await.map_err(|e| e.to_string())
         };

@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-use konsul_sim::{FaultScenario, Mutant, Options, Report, run};
+use konsul_sim::{FaultScenario, Mutant, Options, Report, Violation, run};
 use std::time::Duration;
 
 const SEEDS: u64 = 12;
@@ -113,6 +113,28 @@ fn a_leader_that_treats_network_latency_as_a_failure_is_caught() {
             "{mutant:?}"
         );
     }
+}
+
+/// Checks that a few runs with these faults are correct, and returns the first violation of the mutant.
+fn violation_only_with(mutant: Mutant, faults: FaultScenario) -> Violation {
+    let report = |seed, mutant| run(seed, Options { fault_duration: Duration::from_secs(15), faults, mutant }).unwrap();
+    for seed in 1..=SEEDS / 3 {
+        let report = report(seed, Mutant::None);
+        assert!(report.violation.is_none(), "seed {seed}: {:?}\n{}", report.violation, report.last_events.join("\n"));
+    }
+    (1..=SEEDS).find_map(|seed| report(seed, mutant).violation).unwrap_or_else(|| panic!("{mutant:?} passes"))
+}
+
+#[test]
+fn every_node_serves_after_an_interrupted_membership_change_unless_a_learner_keeps_leading() {
+    let violation = violation_only_with(Mutant::LeadsAsLearner, FaultScenario::MembershipChanges);
+    assert_eq!(violation.description, "every node serves writes, reads and renewals");
+}
+
+#[test]
+fn the_restored_disk_of_a_leader_loses_no_write_unless_it_votes_at_once() {
+    let violation = violation_only_with(Mutant::VotesAtOnce, FaultScenario::RestoredLeaders);
+    assert_eq!(violation.invariant, "leader_completeness", "{violation:?}");
 }
 
 #[test]
