@@ -124,7 +124,7 @@ pub(super) fn claimed_name_and_key_hash(connection: &CommonState, needs_link: bo
         let (leaf, others) = connection.peer_certificates()?.split_first()?;
         let facts = CertInfo::parse(leaf).ok()?;
         let linked = link::find(leaf, others).map(|link| link.spki_sha256);
-        let key = linked.or((!needs_link).then_some(facts.spki_sha256))?;
+        let key = linked.or_else(|| (!needs_link).then_some(facts.spki_sha256))?;
         Some((facts.identity?.name, key))
     };
     let identity = shown().filter(|(name, _)| is_node_name(name));
