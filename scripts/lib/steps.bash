@@ -102,13 +102,13 @@ need_micromamba() { command -v micromamba >/dev/null || skip "needs micromamba, 
 run_tests() { cargo test --locked --no-fail-fast "$@"; }
 
 step_fmt() { cargo fmt --all --check; }
-# Cargo selects the tests of the long tier only by name.
+# Cargo selects the tests of the long tier only by name or pattern, and ignores both beside --tests.
 step_build() {
   [[ -e target/debug ]] || cache_restore debug || echo "scripts/test: compiling all dependencies"
-  run_tests --no-run --tests --test long && cache_store debug < <(compiled_dependencies)
+  run_tests --no-run --lib --bin konsulctl --test '*' && cache_store debug < <(compiled_dependencies)
 }
 step_tidy() { run_tests --test tidy; }
-step_clippy() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --tests --test long; }
+step_clippy() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --lib --bin konsulctl --test '*'; }
 # With examples among its targets, cargo selects the same features of the dependencies as for tests. etcd-load needs a feature of its own.
 step_plain() {
   RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint cargo build --locked --no-default-features --features konsulctl/etcd-load \
