@@ -5,9 +5,7 @@ use std::time::{Duration, Instant};
 
 /// Longer than any operation takes, even on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between these limits, the pause between two polls is a tenth of the time so far.
-const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
-const POLL_INTERVAL_MAX: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Calls `poll` until it succeeds. Its error describes the observed state.
 pub(crate) fn wait_until<T>(what: &str, poll: impl FnMut() -> Result<T, String>) -> T {
@@ -26,7 +24,7 @@ pub(crate) fn wait_within<T>(limit: Duration, what: &str, mut poll: impl FnMut()
         match poll() {
             Ok(found) => return found,
             Err(seen) if began.elapsed() > limit => give_up(began.elapsed(), what, &seen),
-            Err(_) => std::thread::sleep((began.elapsed() / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)),
+            Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
     }
 }
