@@ -342,7 +342,7 @@ fn a_restore_names_the_instances_that_return_and_does_not_repeat_a_maintenance_t
     change("deregister/web", "");
 
     let plan = konsulctl::run_ok(node, &format!("snapshot restore {file} --dry-run"));
-    assert!(plan.contains("on purpose: web on n1\n"), "{plan}");
+    assert!(plan.ends_with("on purpose: web on n1"), "{plan}");
     konsulctl::run_ok(node, &format!("snapshot restore {file} --yes"));
     let critical = node.get("/v1/health/state/critical").unwrap().text();
     assert!(
