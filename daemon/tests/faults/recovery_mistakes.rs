@@ -217,6 +217,25 @@ fn rejoins(survivor: &Node, n1: &Node, n5: &Node) {
 }
 
 #[test]
+fn a_host_with_a_wrong_clock_or_without_its_certificate_does_not_take_running_servers_for_dead() {
+    let cluster = joined_cluster(Options { nodes: 3, ..Options::default() });
+    let host = &cluster.nodes[2];
+    host.terminate();
+    let assert_refused_with_clock = |offset: &str, words: &str| {
+        let mut command = Command::new("faketime");
+        command.args(["-f", offset]).arg(program()).args(["recover", "run", "--dry-run", "--dead", "n1", "--dead", "n2"]);
+        command.arg("--config").arg(&host.config).env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(host));
+        let output = command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").output().unwrap();
+        let why = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(3) && why.contains(words), "{offset}: {output:?}");
+    };
+    assert_refused_with_clock("+400d", "check the clocks of both hosts");
+    assert_refused_with_clock("-400d", "check the clocks of both hosts");
+    fs::remove_file(host.data_dir.join("tls/node.pem")).unwrap();
+    assert_refused_with_clock("+0", "the other members cannot be asked");
+}
+
+#[test]
 fn two_competing_recoveries_are_reported_and_the_discarded_writes_are_listed() {
     let cluster = joined_cluster(Options { nodes: 3, ..Options::default() });
     let [n1, n2, n3] = cluster.nodes.as_slice() else { panic!("three nodes") };

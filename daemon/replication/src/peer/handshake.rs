@@ -301,7 +301,8 @@ impl Dialer {
     }
 }
 
-/// Replaces the error about the dates of a certificate. Nodes renew theirs early, so a wrong clock is the likelier cause.
+/// Replaces the error about the dates of a certificate. Nodes renew theirs early, so a wrong clock is the likelier cause. The
+/// kind `PermissionDenied` shows that the peer has answered.
 fn with_clock_advice(error: io::Error) -> io::Error {
     use rustls::CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     let state = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
@@ -311,7 +312,7 @@ fn with_clock_advice(error: io::Error) -> io::Error {
     };
     let text =
         format!("by the clock of this host, the certificate of the peer {state}; check the clocks of both hosts");
-    io::Error::new(error.kind(), text)
+    io::Error::new(io::ErrorKind::PermissionDenied, text)
 }
 
 /// Returns whether requests of this purpose rely on what the other node acknowledged before.

@@ -9,7 +9,7 @@ use crate::config::Config;
 use crate::metrics::PeerMetrics;
 use crate::node::build::{self, TransportError};
 use crate::node::member_probe::probe;
-use crate::peer::{LocalIdentity, Pool};
+use crate::peer::{LocalIdentity, Pool, Transport};
 use crate::storage::{self, Identity};
 use crate::telemetry::chain;
 use futures_util::future::join_all;
@@ -35,7 +35,7 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
     let runtime = network_runtime()?;
     let _entered = runtime.enter();
     // Possibly only root can read these files.
-    let transport = build::peer_transport(&config, true);
+    let transport = build::peer_transport(&config, true).and_then(|transport| require_certificate(transport, &dir));
     let lacks_sealing_key = is_entered && !has_sealing_key(&config)?;
     drop(switch_to_dir_owner(&dir, None));
     let Some(Identity { cluster_id, node_id, name, epoch, .. }) = storage::member_identity(&dir) else {
@@ -58,6 +58,14 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
         safety_copy::missing_disk_bytes(&dir).map_err(|error| command_failure("measure the log".to_owned(), &error))?;
     let data_dir = dir.display().to_string();
     Ok(PreRecoverySurvey { data_dir, cluster_id, node_id, epoch, lacks_sealing_key, missing_bytes, members })
+}
+
+/// Without a certificate, each handshake would fail before it reaches the member.
+fn require_certificate(transport: Transport, data_dir: &Path) -> Result<Transport, TransportError> {
+    if transport.tls().is_some_and(|tls| tls.presented_credentials().is_none()) {
+        return Err(TransportError::IdentityFileMissing { path: data_dir.join("tls") });
+    }
+    Ok(transport)
 }
 
 /// Fails if this node cannot ask, because that says nothing about the members.
