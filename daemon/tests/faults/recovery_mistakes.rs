@@ -223,7 +223,15 @@ fn a_host_with_a_wrong_clock_or_without_its_certificate_does_not_take_running_se
     host.terminate();
     let assert_refused_with_clock = |offset: &str, words: &str| {
         let mut command = Command::new("faketime");
-        command.args(["-f", offset]).arg(program()).args(["recover", "run", "--dry-run", "--dead", "n1", "--dead", "n2"]);
+        command.args(["-f", offset]).arg(program()).args([
+            "recover",
+            "run",
+            "--dry-run",
+            "--dead",
+            "n1",
+            "--dead",
+            "n2",
+        ]);
         command.arg("--config").arg(&host.config).env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(host));
         let output = command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").output().unwrap();
         let why = String::from_utf8_lossy(&output.stderr);

@@ -3,7 +3,10 @@
 //! Both binaries are in the same package and directory. Only the daemon knows the format.
 
 use super::{age::ArchiveFile, unit_environment};
-use crate::exit::{Exit, ExitError, precondition_error};
+use crate::{
+    exit::{Exit, ExitError, precondition_error},
+    output::Output,
+};
 use anyhow::Context as _;
 use konsul_api::archive::ArchiveInfo;
 use serde::de::DeserializeOwned;
@@ -40,13 +43,21 @@ impl KonsuldRunner {
 
     /// Returns the command `konsuld data`. For the node of `konsul.service`, it has the variables of that unit, unless the caller's environment
     /// sets them. Another configuration file belongs to another node.
-    pub(crate) fn data_command(&self, config: Option<&Path>) -> anyhow::Result<Command> {
+    pub(crate) fn data_command(&self, config: Option<&Path>) -> Command {
         let mut command = self.command(config);
         if config.is_none_or(|config| config == Path::new(DEFAULT_CONFIG_PATH)) {
-            command.envs(unit_environment::read()?.into_iter().filter(|(name, _)| env::var_os(name).is_none()));
+            match unit_environment::read() {
+                Ok(variables) => {
+                    drop(command.envs(variables.into_iter().filter(|(name, _)| env::var_os(name).is_none())))
+                }
+                // A user other than root may not be allowed to ask. A recovery refuses by itself if it then lacks certificates.
+                Err(error) => {
+                    Output::new(false).warn(&format!("the variables of konsul.service are not used: {error:#}"))
+                }
+            }
         }
         command.arg("data");
-        Ok(command)
+        command
     }
 
     /// Returns the directories of the data and of the state in the configuration of this host. Returns none if that cannot be read.

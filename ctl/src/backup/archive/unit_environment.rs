@@ -3,7 +3,7 @@
 
 use crate::{backup_conf::syntax, host::program};
 use anyhow::Context as _;
-use std::{collections::BTreeMap, fs, io, path::Path};
+use std::{collections::BTreeMap, fs, path::Path};
 
 const UNIT: &str = "konsul.service";
 /// Exists if systemd has booted this host: see sd_booted(3).
@@ -22,12 +22,12 @@ fn parse(assignments: &str, files: &str) -> anyhow::Result<BTreeMap<String, Stri
     let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
     let assignments = syntax::split_arguments(assignments);
     let mut variables: BTreeMap<_, _> = assignments.iter().filter_map(|it| it.split_once('=')).map(owned).collect();
-    for (path, is_optional) in files.lines().filter_map(|line| line.rsplit_once(" (ignore_errors=")) {
-        let bytes = match fs::read(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && is_optional == "yes)" => continue,
-            read => read.with_context(|| format!("read {path}, an EnvironmentFile= of {UNIT}"))?,
-        };
-        variables.extend(syntax::assignments(&bytes));
+    for (pattern, _) in files.lines().filter_map(|line| line.rsplit_once(" (ignore_errors=")) {
+        for path in glob::glob(pattern).with_context(|| format!("expand {pattern}, an EnvironmentFile= of {UNIT}"))? {
+            let path = path?;
+            let bytes = fs::read(&path).with_context(|| format!("read {}", path.display()))?;
+            variables.extend(syntax::assignments(&bytes));
+        }
     }
     variables.retain(|name, _| name.starts_with("KONSUL_"));
     Ok(variables)
@@ -43,10 +43,10 @@ mod tests {
         let file = dir.path().join("tls env");
         fs::write(&file, "# renewed\nKONSUL_TLS_KEY_FILE='/new key'\nLD_PRELOAD=x\n").expect("write");
         let assignments = r#"KONSUL_TLS_KEY_FILE=/old "KONSUL_TLS_CA_FILE=/a \"b\"" TZ=UTC"#;
-        let files = format!("{} (ignore_errors=no)\n/absent (ignore_errors=yes)", file.display());
+        let files = format!("{}/*env (ignore_errors=no)\n/absent (ignore_errors=yes)", dir.path().display());
         let expected = [("KONSUL_TLS_CA_FILE", "/a \"b\""), ("KONSUL_TLS_KEY_FILE", "/new key")];
         let expected = BTreeMap::from(expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
         assert_eq!(parse(assignments, &files).expect("variables"), expected);
-        parse("", "/absent (ignore_errors=no)").expect_err("the unit would not start either");
+        parse("", &format!("{} (ignore_errors=no)", dir.path().display())).expect_err("a directory cannot be read");
     }
 }

@@ -38,7 +38,7 @@ impl LocalNodeArgs {
 
     /// Returns the remaining data of a node, in this directory or in that of the configuration.
     pub(super) fn inspect(&self, dir: Option<&Path>) -> anyhow::Result<StoppedNode> {
-        run_json(self.data_command()?.arg("inspect").args(dir))
+        run_json(self.data_command().arg("inspect").args(dir))
     }
 
     /// Returns the data of the node on this host, or `None` if the node may be running: its data cannot be read then.
@@ -68,7 +68,7 @@ impl LocalNodeArgs {
         let last = plan.survivor.last;
         let [id, term, index] = [plan.survivor.node_id, last.term, last.index].map(|number| number.to_string());
         let args = ["recover", "--node-id", &id, "--term", &term, "--index", &index];
-        run_json(self.data_command()?.args(args))
+        run_json(self.data_command().args(args))
     }
 
     /// Asks the cluster of this token for admission. If it is granted, this node sets its data aside at its next start, and joins.
@@ -83,10 +83,10 @@ impl LocalNodeArgs {
         // A token or a list of members fits into the buffer of the pipe.
         writer.write_all(input)?;
         drop(writer);
-        run_json(self.data_command()?.args(work).stdin(reader))
+        run_json(self.data_command().args(work).stdin(reader))
     }
 
-    fn data_command(&self) -> anyhow::Result<Command> {
+    fn data_command(&self) -> Command {
         self.konsuld.runner().data_command(self.config.as_deref())
     }
 }

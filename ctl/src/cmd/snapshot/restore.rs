@@ -175,7 +175,7 @@ fn restore_empty_host(
     konsuld: &KonsuldRunner,
     context: &Context,
 ) -> anyhow::Result<Exit> {
-    let mut command = konsuld.data_command(config)?;
+    let mut command = konsuld.data_command(config);
     archive.add_path_argument(command.arg("restore"))?;
     let done: OfflineRestoreResponse = daemon::run_json(&mut command)?;
     context.output.print_result(&done, || {
