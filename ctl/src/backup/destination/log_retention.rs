@@ -310,7 +310,8 @@ pub(crate) async fn ensure_space(
     );
     let remedy = match old_log {
         LogEvictionPolicy::RemoveIfDiskFull => {
-            "free space there, or name another destination in KONSUL_BACKUP_TO".to_owned()
+            "free space there, or name another destination in KONSUL_BACKUP_TO. `konsulctl snapshot list` shows backups from \
+             before a recovery, which are never removed automatically".to_owned()
         }
         LogEvictionPolicy::NeverRemove => format!(
             "the log there has no bounds, so none of it is removed. Free space, or set bounds in /etc/konsul/backup.conf, for example \
