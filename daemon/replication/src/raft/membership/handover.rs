@@ -123,12 +123,14 @@ async fn reachable_successor(replica: &Replica) -> Option<Peer> {
     let reports = replica.progress_meter().member_reports(replica.clock.now());
     let complaint = |voter: Peer| reports.get(&voter.id).filter(|it| it.misses_leader).map(|report| (voter, *report));
     let mut cut_off: Vec<(Peer, MemberProgress)> = other_voters(replica).into_iter().filter_map(complaint).collect();
+    // The successor needs a majority that stores its entries. Otherwise the clients of this leader would lose their service, too.
+    cut_off.retain(|(_, report)| !report.progress.is_stalled());
     if cut_off.len() < needed {
         return None;
     }
     cut_off.sort_by_key(|(_, report)| (!report.has_space, report.progress.recent_handovers));
     for (candidate, report) in &cut_off {
-        if report.progress.is_stalled() || report.progress.recent_handovers >= RECENT_HANDOVERS_MAX {
+        if report.progress.recent_handovers >= RECENT_HANDOVERS_MAX {
             continue;
         }
         let others = cut_off.iter().filter(|(other, _)| other.id != candidate.id);
