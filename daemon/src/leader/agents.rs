@@ -192,14 +192,15 @@ impl AgentMonitor {
         let view = consensus.view(&permit).map_err(|error| chain(&error))?;
         // There may be thousands of hosts.
         let looked = tokio::task::spawn_blocking(move || scan_hosts(&view, &agents, times, wall_ms)).await;
-        let HostScan { plan, due_changes, hosts } =
+        let HostScan { plan, mut due_changes, hosts } =
             looked.map_err(|error| chain(&error))?.map_err(|error| chain(&error))?;
         self.report_health(&plan);
         self.cached_hosts = due_changes.is_empty().then_some(hosts);
-        if due_changes.iter().any(HostChange::is_due_to_silence) && is_leader_unreachable(&consensus).await {
-            return Err("the other voters cannot reach this leader, so silent agents may be alive".to_owned());
-        }
         let mut written = Ok(());
+        if due_changes.iter().any(HostChange::is_due_to_silence) && is_leader_unreachable(&consensus).await {
+            due_changes.retain(|change| !change.is_due_to_silence());
+            written = Err("the other voters cannot reach this leader, so silent agents may be alive".to_owned());
+        }
         for due_changes in due_changes.chunks(CONCURRENT_WRITES) {
             let results = join_all(due_changes.iter().map(|due_changes| due_changes.write(&self.deps))).await;
             written = results.into_iter().fold(written, Result::and);
