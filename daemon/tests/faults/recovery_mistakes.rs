@@ -223,22 +223,14 @@ fn a_host_with_a_wrong_clock_or_without_its_certificate_does_not_take_running_se
     host.terminate();
     let assert_refused_with_clock = |offset: &str, words: &str| {
         let mut command = Command::new("faketime");
-        command.args(["-f", offset]).arg(program()).args([
-            "recover",
-            "run",
-            "--dry-run",
-            "--dead",
-            "n1",
-            "--dead",
-            "n2",
-        ]);
+        command.args(["-f", offset]).arg(program()).args(["recover", "run", "--dry-run"]);
         command.arg("--config").arg(&host.config).env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(host));
         let output = command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").output().unwrap();
         let why = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(3) && why.contains(words), "{offset}: {output:?}");
+        assert!(output.status.code() == Some(EXIT_REFUSED) && why.contains(words), "{offset}: {output:?}");
     };
-    assert_refused_with_clock("+400d", "check the clocks of both hosts");
-    assert_refused_with_clock("-400d", "check the clocks of both hosts");
+    assert_refused_with_clock("+400d", "would stop n1, n2 for good");
+    assert_refused_with_clock("-400d", "would stop n1, n2 for good");
     fs::remove_file(host.data_dir.join("tls/node.pem")).unwrap();
     assert_refused_with_clock("+0", "the other members cannot be asked");
 }
