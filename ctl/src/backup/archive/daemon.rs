@@ -48,7 +48,7 @@ impl KonsuldRunner {
         if config.is_none_or(|config| config == Path::new(DEFAULT_CONFIG_PATH)) {
             match unit_environment::read() {
                 Ok(variables) => {
-                    drop(command.envs(variables.into_iter().filter(|(name, _)| env::var_os(name).is_none())))
+                    command.envs(variables.into_iter().filter(|(name, _)| env::var_os(name).is_none()));
                 }
                 // A user other than root may not be allowed to ask. A recovery refuses by itself if it then lacks certificates.
                 Err(error) => {
