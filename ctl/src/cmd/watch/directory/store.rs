@@ -21,7 +21,17 @@ pub(super) struct Store {
     pub(super) dir: Arc<DirHandle>,
     pub(super) name: OsString,
     /// Locked, so that no second watch writes the same directory.
-    _lock: File,
+    _lock: LockedFile,
+}
+
+/// Unlocks when it is dropped. Closing is not enough, because a child process has a copy of the descriptor until it executes its program.
+struct LockedFile(File);
+
+impl Drop for LockedFile {
+    fn drop(&mut self) {
+        // After a failure, the lock ends with the last descriptor.
+        drop(self.0.unlock());
+    }
 }
 
 impl Store {
@@ -40,7 +50,7 @@ impl Store {
         let lock = dir.as_file().with_context(|| format!("open {}", path.display()))?;
         lock.try_lock()
             .with_context(|| format!("lock {}; does another watch write this directory?", path.display()))?;
-        Ok(Store { base, dir: Arc::new(dir), name, _lock: lock })
+        Ok(Store { base, dir: Arc::new(dir), name, _lock: LockedFile(lock) })
     }
 
     /// Returns whether this directory contains the store.
