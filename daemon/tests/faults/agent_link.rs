@@ -48,12 +48,15 @@ fn server_of_watchers(cluster: &Cluster) -> &Node {
 
 /// Lets clients of the agent wait for a new key during `meanwhile`. None may get an error, and all must get the key.
 fn while_watched(cluster: &Cluster, key: &str, meanwhile: impl FnOnce()) {
+    // They begin with a blocking query, because the agent would queue so many other reads, and refuse them on a slow machine.
+    let missing = cluster.spare[0].get(&format!("/v1/kv/{key}")).unwrap();
+    assert_eq!(missing.status, 404, "{missing}");
     let watchers = (0..WATCHERS).map(|n| {
+        let mut reply = missing.clone();
         // Each query differs from the others by its `wait`.
         let (mut client, path) =
             (Http::with_timeout(cluster.spare[0].http, WATCH_TIMEOUT), format!("/v1/kv/{key}?wait={}s", 300 + n));
         thread::spawn(move || {
-            let mut reply = client.get(&path).unwrap();
             while reply.status == 404 {
                 reply = client.get(&format!("{path}&index={}", reply.header("X-Consul-Index").unwrap())).unwrap();
             }
