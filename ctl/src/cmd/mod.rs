@@ -67,8 +67,7 @@ pub(crate) enum Command {
     /// Run a command while holding a lock
     Lock(lock::LockArgs),
     /// Inspect and end sessions, which hold locks
-    #[command(subcommand)]
-    Sessions(sessions::SessionsCommand),
+    Sessions(sessions::SessionsArgs),
     /// Inspect and change the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),

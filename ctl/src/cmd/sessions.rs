@@ -16,9 +16,17 @@ use std::time::Duration;
 /// The maximum number of locks that the server lists per session.
 const LISTED_LOCKS_MAX: usize = 100;
 
+/// `konsulctl sessions`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Without a command, it lists all sessions.\n\nExamples:\n  konsulctl sessions")]
+pub(crate) struct SessionsArgs {
+    #[command(subcommand)]
+    command: Option<SessionsCommand>,
+}
+
 /// `konsulctl sessions …`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum SessionsCommand {
+enum SessionsCommand {
     /// List sessions with their expiry and the locks that they hold
     #[command(
         after_help = "ENDS IN is the time until a session ends if its client does not renew it; twice its TTL at most.\n\n\
@@ -44,14 +52,14 @@ pub(crate) enum SessionsCommand {
 
 /// The session of `konsulctl sessions info` and `end`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct SessionIdArg {
+struct SessionIdArg {
     /// Id of the session, as `sessions list` shows it
     #[arg(value_name = "ID")]
     id: String,
 }
 
-pub(crate) async fn run(sessions: SessionsCommand, context: &Context) -> anyhow::Result<Exit> {
-    match sessions {
+pub(crate) async fn run(args: SessionsArgs, context: &Context) -> anyhow::Result<Exit> {
+    match args.command.unwrap_or(SessionsCommand::List { node: None }) {
         SessionsCommand::List { node } => list(node.as_deref(), context).await,
         SessionsCommand::Info(SessionIdArg { id }) => show_session(&find_session(&id, context).await?, context),
         SessionsCommand::End(SessionIdArg { id }) => end_session(&find_session(&id, context).await?, context).await,

@@ -402,6 +402,7 @@ fn states_and_versions(ctl: &Ctl, node: SocketAddr) {
 fn locks(ctl: &Ctl, node: SocketAddr) {
     ctl.run_ok(node, "lock jobs/backup -- true");
     assert_eq!(ctl.run_ok(node, "sessions list"), "no sessions\n");
+    assert_eq!(ctl.run_ok(node, "sessions"), "no sessions\n");
     assert!(ctl.run_failing(node, "sessions end 8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d").contains("no such session"));
     ctl.run_ok(node, "kv delete jobs/backup");
 }
