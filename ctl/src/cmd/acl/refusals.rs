@@ -28,7 +28,7 @@ pub(crate) struct RefusalsArgs {
     /// Print a policy for each client that allows the refused requests. Review it before you use it
     #[arg(long)]
     as_policy: bool,
-    /// With --json: print an object with the list as `refusals`, and the beginning of the period that it covers as `since`
+    /// With --json: print an object with the list as `refusals`, and the start of its period as `since` (null if a server is older)
     #[arg(long, conflicts_with = "as_policy")]
     with_period: bool,
 }
