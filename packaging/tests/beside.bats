@@ -140,7 +140,7 @@ END
   wait_until "Consul serves" 60 secure kv put color blue
   run on 2 konsulctl migrate plan
   echo "$output"
-  [[ $status -eq 7 && $output == *"Stays behind"*"the variable SITE of consul.service"*"BindsTo=consul.service of bound.service"* ]]
+  [[ $status -eq 7 && $output == *"Not carried over"*"the variable SITE of consul.service"*"BindsTo=consul.service of bound.service"* ]]
   [[ $output == *"migrate finish"*dc1-server-consul-0.pem*--accept-losses=checks,units. ]]
   # The plan names what `prepare` refuses, and neither changes the host.
   for setting in 'acl { enabled = true }' 'check { name = "without an interval" tcp = "localhost:1" }'; do

@@ -265,7 +265,7 @@ install_deb() {
   for n in 1 2 3; do load_begin "$n"; done
   run roll --user admin
   echo "$output"
-  [[ $status -eq 0 && $(grep 'its turn' <<<"$output" | tail --lines=1) == "n$leader: its turn" ]]
+  [[ $status -eq 0 && $(grep ': upgrading$' <<<"$output" | tail --lines=1) == "n$leader: upgrading" ]]
   new=$(dpkg-deb --fsys-tarfile "$HOSTS_DIR/upgrade.deb" | tar --extract --to-stdout ./usr/bin/konsuld | sha256sum | cut --delimiter=' ' --fields=1)
   for n in 1 2 3; do
     load_end "$n"

@@ -62,7 +62,7 @@ is_on_standby() {
 @test "the plan changes nothing, lists only what needs a decision, and finds that nothing stays behind" {
   run documented 1 "sudo konsulctl migrate plan --token-file consul.token"
   echo "$output"
-  [[ $status -eq 0 && $output == "Comes along: "*"Works differently"*konsul-agents*/metrics*set-agent-token*"Nothing stays behind"* ]]
+  [[ $status -eq 0 && $output == "Carried over: "*"Works differently"*konsul-agents*/metrics*set-agent-token*"Nothing"*" would be lost"* ]]
   [[ $output != *"policy app"* ]]
   on 1 test ! -e /var/lib/konsul-migrate
   run on 1 konsulctl migrate switch
@@ -183,7 +183,7 @@ is_on_standby() {
   run on 1 konsulctl migrate back
   on 1 systemctl stop squatter.socket
   echo "$output"
-  [[ $status -eq 3 && $output == *"on n1: the move needs the address 127.0.0.1:28500"* ]]
+  [[ $status -eq 3 && $output == *"on n1: the migration needs the address 127.0.0.1:28500"* ]]
   on 1 konsulctl migrate switch
 }
 

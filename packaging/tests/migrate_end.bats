@@ -120,7 +120,7 @@ settings_of() { on "$1" sh -c 'find /etc/konsul /etc/systemd/system /var/lib/kon
 @test "a dry run of finish names the dependencies, and leaves the way back open" {
   run migrate 1 finish --dry-run
   echo "$output"
-  [[ $status -eq 0 && $output == *"n2, /etc/consul.d/check"*"n1, /etc/consul.d/dc1-server"*app.service*"runs as consul"*"handler runs"*"no way back"* ]]
+  [[ $status -eq 0 && $output == *"n2, /etc/consul.d/check"*"n1, /etc/consul.d/dc1-server"*app.service*"runs as consul"*"handler runs"*"cannot roll back"* ]]
   fails_with 2 --yes migrate 1 finish
   fails_with 3 "on a server" migrate 2 finish --yes
   put_file 2 /etc/consul.d/secret.hcl 0600 <<<'service { name = "secret" prot = 1 }'
@@ -144,7 +144,7 @@ settings_of() { on "$1" sh -c 'find /etc/konsul /etc/systemd/system /var/lib/kon
   host_stop 2
   rmdir "$HOSTS_DIR/2/root$obstacle"
   wait_until "host 1 finishes" 60 has_no_process 1 konsul-migrate.service
-  for command in switch back prepare cancel; do fails_with 3 "the move is finished" migrate 1 "$command"; done
+  for command in switch back prepare cancel; do fails_with 3 "the migration is finished" migrate 1 "$command"; done
   host_boot 2
   wait_until "host 2 finishes" 60 all_hosts_are finished
   migrate 1 finish

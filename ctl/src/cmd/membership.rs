@@ -29,7 +29,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The next step after a request of a move has failed.
-const INCOMPLETE_MOVE_HINT: &str = "the move is incomplete; make sure that no other one runs, and repeat this command";
+const INCOMPLETE_MOVE_HINT: &str =
+    "the switchover is incomplete; make sure that no other one is running, and repeat this command";
 
 /// A warning that was read.
 #[derive(Debug, clap::Args)]
@@ -192,7 +193,7 @@ fn check_majority(status: &ClusterStatus) -> anyhow::Result<()> {
         return Ok(());
     }
     let text = format!(
-        "{} reaches no majority of the voters, and a move needs one; nothing was changed. If they are lost, take over: \
+        "{} reaches no majority of the voters, and a switchover needs one; nothing was changed. If they are lost, take over: \
          sudo konsulctl recover run --dry-run",
         status.node.name
     );
@@ -208,7 +209,7 @@ async fn verify_voters(is_expected: impl Fn(&Member) -> bool, context: &Context)
         if Instant::now() >= end {
             let change = if other.voter { "got" } else { "lost" };
             let text = format!(
-                "{} has {change} its vote meanwhile, perhaps by another move; when that has ended, repeat this command",
+                "{} has {change} its vote meanwhile, perhaps by another switchover; when that has ended, repeat this command",
                 other.name
             );
             return Err(ExitError::with_code(Exit::PartlyDone, text));

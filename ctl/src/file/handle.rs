@@ -32,7 +32,7 @@ const DIRECTORY_FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFla
 #[derive(Debug)]
 pub(crate) struct DirHandle(File);
 
-/// What the lookup of a path does about a directory that does not exist.
+/// Selects whether the lookup of a path creates a missing directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum IfMissing {
     Create,

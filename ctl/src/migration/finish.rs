@@ -89,5 +89,5 @@ pub(crate) async fn request_finish_phase(
     if is_unchanged && record.write(konsul).await? {
         return Ok(());
     }
-    Err(precondition_error("another command has changed the move meanwhile; see `sudo konsulctl migrate status`"))
+    Err(precondition_error("another command has changed the migration meanwhile; see `sudo konsulctl migrate status`"))
 }

@@ -114,7 +114,7 @@ pub(crate) async fn is_member(konsul: &Client) -> anyhow::Result<bool> {
     if is_used && !is_ours {
         return Err(precondition_error(
             "this host already belongs to a cluster of Konsul, and the switch would replace its data; nothing was changed. \
-             To use it for the move, stop Konsul, and move /var/lib/konsul away",
+             To use it for the migration, stop Konsul, and move /var/lib/konsul away",
         ));
     }
     Ok(is_used)
@@ -142,7 +142,7 @@ pub(crate) async fn check_may_begin_migration(
     }
     if may_filter_lists_silently(consul).await? {
         return Err(precondition_error(
-            "the move needs a management token of Consul; name a file that has it with --token-file",
+            "the migration needs a Consul management token; pass its file with --token-file",
         ));
     }
     Ok(())
@@ -230,7 +230,10 @@ async fn begin_migration(host: &ConsulInstallation, consul: &Client, context: &C
     if record.index == 0 {
         copy::raise_index_of_konsul(RaftStatus::read(consul).await?.last_index + RAFT_INDEX_HEADROOM, konsul).await?;
     }
-    anyhow::ensure!(record.write(konsul).await?, "another command has changed the move meanwhile; repeat this one");
+    anyhow::ensure!(
+        record.write(konsul).await?,
+        "another command has changed the migration meanwhile; repeat this one"
+    );
     Ok(())
 }
 

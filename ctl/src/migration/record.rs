@@ -249,7 +249,7 @@ impl StoredMigrationState {
     /// Reads the state. If it still has the index `seen`, waits for a change for at most `wait`.
     pub(crate) async fn read_blocking(seen: u64, wait: Duration, konsul: &Client) -> anyhow::Result<Self> {
         let response = konsul.send_expecting_success(&ApiRequest::get(STATE_PATH).blocking(seen, wait)).await?;
-        let index = response.index().context("the state of the move has no index")?;
+        let index = response.index().context("the migration state has no index")?;
         Ok(response.json::<Option<MigrationState>>().await?.map(|state| Self { state, index }).unwrap_or_default())
     }
 
@@ -259,7 +259,7 @@ impl StoredMigrationState {
         loop {
             match Self::read_blocking(0, Duration::ZERO, konsul).await {
                 Err(error) if client::is_transient(&error) && Instant::now() < end => sleep(RETRY_DELAY).await,
-                record => return record.context("read the state of the move"),
+                record => return record.context("read the migration state"),
             }
         }
     }
@@ -272,7 +272,7 @@ impl StoredMigrationState {
     pub(super) fn require_existing(self) -> anyhow::Result<Self> {
         if self.index == 0 {
             return Err(precondition_error(
-                "no move is prepared; run `sudo konsulctl migrate prepare` on a server of Consul",
+                "no migration is prepared; run `sudo konsulctl migrate prepare` on a server of Consul",
             ));
         }
         Ok(self)
@@ -295,7 +295,7 @@ impl MigrationState {
             return Ok(());
         }
         Err(precondition_error(
-            "the move is finished, and there is no way back. To add a host, stop Consul there, and join it with a token of \
+            "the migration is finished, and cannot be undone. To add a host, stop Consul there, and join it with a token of \
              `sudo konsulctl cluster generate-token --role agent`",
         ))
     }

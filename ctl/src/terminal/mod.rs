@@ -1,4 +1,4 @@
-//! What a user types and sees around a command: common options, completion, hints, prompts and notes about a wait.
+//! The parts of the command line that all commands share: options, completion, hints, prompts and notes about a wait.
 
 pub(crate) mod complete;
 pub(crate) mod global_options;

@@ -224,7 +224,7 @@ class Plan(WithBoth):
         # Without proxies and intentions, neither these settings nor this entry have an effect.
         old.ask("PUT", "config", {"Kind": "service-defaults", "Name": "db"})
         (files / "notes.txt").write_text("Consul does not read this.")
-        self.assertIn("Nothing stays behind", self.plan(old, "--config", files, code=0))
+        self.assertIn("would be lost. Check", self.plan(old, "--config", files, code=0))
         (files / "b.json").write_text('{"encrypt": "gossip secret')
         said = self.plan(old, "--config", files, code=7)
         self.assertIn("b.json: they are unknown: line 1", said)

@@ -42,7 +42,7 @@ pub(super) async fn run(args: &CancelArgs, context: &Context) -> anyhow::Result<
     let deleted: Vec<String> = removal::prepared_files()?.iter().map(|path| path.display().to_string()).collect();
     if !args.yes {
         let prompt =
-            format!("This stops Konsul, and deletes:\n  {}\nCancel the move on this host?", deleted.join("\n  "));
+            format!("This stops Konsul, and deletes:\n  {}\nCancel the migration on this host?", deleted.join("\n  "));
         let refusal = "this deletes the data of Konsul on this host; confirm it with --yes";
         ensure!(prompt::ask_confirmation(&prompt, refusal, output)?, "not confirmed; nothing was changed");
     }
@@ -61,6 +61,6 @@ pub(super) async fn run(args: &CancelArgs, context: &Context) -> anyhow::Result<
     }
     removal::undo_preparation().await?;
     output.print_result(&json!({ "deleted": deleted }), || {
-        "The move is cancelled on this host. Backups outside of /var/lib/konsul-backup were not deleted.".to_owned()
+        "The migration is cancelled on this host. Backups outside /var/lib/konsul-backup were not deleted.".to_owned()
     })
 }

@@ -60,7 +60,7 @@ impl FinishResponses {
 
     fn describe_outcome(&self) -> String {
         self.describe_remaining_work("These hosts finish when possible")
-            + "The move is finished. Services are defined in /etc/konsul/services.d, and Consul can be removed"
+            + "The migration is finished. Services are defined in /etc/konsul/services.d, and Consul can be removed"
             + if self.missing.is_empty() { "." } else { " from the other hosts." }
     }
 }
@@ -80,8 +80,8 @@ pub(super) async fn run(args: &FinishArgs, context: &Context) -> anyhow::Result<
         if args.dry_run {
             return Ok(Exit::Done);
         }
-        let refusal = "there is no way back to Consul afterwards; confirm that with --yes";
-        let is_confirmed = args.yes || prompt::ask_confirmation("Finish the move?", refusal, context.output)?;
+        let refusal = "you cannot roll back to Consul afterwards; confirm that with --yes";
+        let is_confirmed = args.yes || prompt::ask_confirmation("Finish the migration?", refusal, context.output)?;
         ensure!(is_confirmed, "not confirmed; nothing was changed");
         request_finish_phase(&mut record, FinishPhase::Decided, konsul).await?;
     }
@@ -95,7 +95,7 @@ async fn show_dependencies(record: &mut StoredMigrationState, context: &Context)
     let konsul = &context.client;
     if record.state.step != Step::Switched {
         return Err(precondition_error(format!(
-            "the move can be finished only after the switch; now: {}",
+            "the migration can be finished only after the switch; now: {}",
             record.state.step.describe()
         )));
     }
@@ -112,13 +112,13 @@ async fn show_dependencies(record: &mut StoredMigrationState, context: &Context)
     for name in &record.state.without - &record::joined_hosts(konsul).await? {
         responses
             .missing
-            .insert(name, "was left out; `migrate prepare` takes it over only until the move is finished".into());
+            .insert(name, "was left out; `migrate prepare` takes it over only until `migrate finish`".into());
     }
     context.output.print_step_result("dependencies", &responses, || {
         responses.merged_paragraph("Depends on Consul, and is taken over", |it| &it.taken_over)
             + &responses.describe_remaining_work("The dependencies of these hosts are unknown")
-            + "Finishing disables konsul-migrate.service and deletes the tokens that the move has created. Afterwards, the \
-               files in Consul's directory have no effect, and there is no way back."
+            + "Finishing disables konsul-migrate.service and deletes the tokens that the migration created. Afterwards, the \
+               files in Consul's directory have no effect, and you cannot roll back."
     })
 }
 

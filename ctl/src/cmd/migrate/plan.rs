@@ -36,12 +36,12 @@ const HOST_FINDING_SUBJECT: &str = "the unit, ports and certificates of Consul";
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Reads the objects of Consul's cluster, and the command line and configuration files of the Consul \
-                  agent on this host. The plan lists the objects and settings that stay behind or work differently in \
+                  agent on this host. The plan lists the objects and settings that are lost or work differently in \
                   Konsul, and counts the rest; --json lists all. With sudo on a Consul host, it is a dry run of \
                   `prepare`; otherwise it says what it could not examine. The \
                   command changes nothing, prints no secrets, and needs no running Konsul. Run it on each host whose \
                   configuration differs.\n\n\
-                  Exit code 7 if something stays behind or blocks the migration, and 3 if the token may not read everything.\n\n\
+                  Exit code 7 if something would be lost or blocks the migration, and 3 if the token may not read everything.\n\n\
                   Examples:\n  sudo konsulctl migrate plan --token-file consul.token\n  \
                   konsulctl migrate plan http://consul.example:8500 --config ./consul.d --json"
 )]
@@ -65,7 +65,7 @@ struct GroupedFindings<'f> {
     differs: Vec<FindingRow<'f>>,
     until_finish: Vec<FindingRow<'f>>,
     not_examined: Vec<FindingRow<'f>>,
-    /// Also has what cannot be read or stops the move, because scripts take an empty list for success.
+    /// Also has what cannot be read or blocks the migration, because scripts take an empty list for success.
     stays_behind: Vec<FindingRow<'f>>,
     stops: Vec<FindingRow<'f>>,
 }
@@ -142,7 +142,7 @@ async fn derive_setup(args: &PlanArgs, agents: &[ConsulProcess]) -> Result<HostS
     } else if !geteuid().is_root() {
         "use sudo"
     } else if agents.iter().all(|agent| agent.unit().is_none()) {
-        "it is no service of systemd, which `prepare` needs; from-consul.md describes the move without systemd"
+        "`prepare` needs Consul to be a systemd service; from-consul.md describes the migration without systemd"
     } else {
         return Box::pin(HostSetupPlan::derive_despite_blockers()).await.map_err(|error| {
             // The settings for TLS to a named URL may not suit the local agent.
@@ -191,8 +191,8 @@ fn describe(findings: &[Finding]) -> String {
         ("Needs Consul's files until `migrate finish` takes it over", lines(MigrationImpact::NeedsConsulUntilFinish)),
         ("Not examined", lines(MigrationImpact::NotExamined)),
         ("Cannot be read", lines(MigrationImpact::UnreadableConfig)),
-        ("Stays behind", losses.to_string()),
-        ("Stops the move", lines(MigrationImpact::BlocksPrepare)),
+        ("Not carried over", losses.to_string()),
+        ("Blocks the migration", lines(MigrationImpact::BlocksPrepare)),
     ];
     let has = |verdict| findings.iter().any(|it| it.impact == verdict);
     let summary = if has(MigrationImpact::BlocksPrepare) {
@@ -200,17 +200,17 @@ fn describe(findings: &[Finding]) -> String {
     } else if has(MigrationImpact::UnreadableConfig) {
         "The plan is incomplete without these settings.".to_owned()
     } else if losses.is_empty() {
-        let scope = if has(MigrationImpact::NotExamined) { " of what was examined" } else { "" };
-        format!("Nothing stays behind{scope}. Check whether a client depends on what works differently.")
+        let scope = if has(MigrationImpact::NotExamined) { " that was examined" } else { "" };
+        format!("Nothing{scope} would be lost. Check whether a client depends on what works differently.")
     } else {
         let count = count_with_noun(to_u64(losses.lines().len()), "item");
-        format!("The move would leave {count} behind. `migrate switch` then needs {}.", losses.accept_losses_argument())
+        format!("The migration would lose {count}. `migrate switch` then needs {}.", losses.accept_losses_argument())
     };
     let groups = groups.iter().filter(|(_, lines)| !lines.is_empty());
     let groups: String = groups.map(|(heading, lines)| format!("{heading}:\n{lines}\n\n")).collect();
     let [copied, not_needed] = [MigrationImpact::Copied, MigrationImpact::NotNeeded]
         .map(|verdict| count_with_noun(to_u64(findings.iter().filter(|it| it.impact == verdict).count()), "item"));
-    format!("Comes along: {copied}. Not needed: {not_needed}. --json lists them.\n\n{groups}{summary}")
+    format!("Carried over: {copied}. Not needed: {not_needed}. --json lists them.\n\n{groups}{summary}")
 }
 
 #[cfg(test)]
@@ -236,9 +236,9 @@ mod tests {
             MigrationImpact::LostIfFeatureUsed(LossKind::Datacenters).into_finding("retry_join_wan", "b"),
             MigrationImpact::Lost(LossKind::Datacenters).into_finding("dc2", "c"),
         ]);
-        let expected = "Comes along: 0 items. Not needed: 1 item. --json lists them.\n\n\
-                        Stays behind:\n  datacenters:\n    dc2: c\n    retry_join_wan: b\n\n\
-                        The move would leave 2 items behind. `migrate switch` then needs --accept-losses=datacenters.";
+        let expected = "Carried over: 0 items. Not needed: 1 item. --json lists them.\n\n\
+                        Not carried over:\n  datacenters:\n    dc2: c\n    retry_join_wan: b\n\n\
+                        The migration would lose 2 items. `migrate switch` then needs --accept-losses=datacenters.";
         assert_eq!(describe(&findings), expected);
     }
 }

@@ -78,7 +78,7 @@ pub(super) async fn run(args: &PrepareArgs, context: &Context) -> anyhow::Result
     // Consul has no servers after the switch. Konsul then replaces it at once, so no `switch` follows that could ask.
     if !setup.can_reach_consul_servers && installation.losses.kinds().any(|kind| !args.accept_losses.contains(&kind)) {
         return Err(precondition_error(format!(
-            "this would stay behind; nothing was changed:\n{}\nIf no client needs it, repeat the command with {}",
+            "this would be lost; nothing was changed:\n{}\nIf no client needs it, repeat the command with {}",
             installation.losses,
             installation.losses.accept_losses_argument()
         )));
@@ -141,7 +141,7 @@ fn describe(PrepareResult { host, token, .. }: &PrepareResult, losses: &Losses, 
     let state = if is_late { "switched. Konsul serves" } else { "prepared. Consul still serves" };
     let mut text = format!("{host} is {state} its clients.\n");
     if !losses.is_empty() {
-        text.push_str(&format!("\nStays behind:\n{losses}\n"));
+        text.push_str(&format!("\nNot carried over:\n{losses}\n"));
     }
     if is_late {
         return text.trim_end().to_owned();

@@ -146,12 +146,12 @@ fn describe(status: &MigrationStatus, losses: &Losses) -> String {
     let rows = status.hosts.iter().map(|(name, state)| output::row(&[name, &state.to_string()]));
     let mut parts = vec![format!("Now: {}", status.step.describe()), output::table(&["HOST", "STATE"], rows)];
     parts.extend(status.failure.iter().map(|why| format!("The last attempt has failed: {why}")));
-    parts.extend((!losses.is_empty()).then(|| format!("Stays behind:\n{losses}")));
+    parts.extend((!losses.is_empty()).then(|| format!("Not carried over:\n{losses}")));
     parts.extend((!status.differences.is_empty()).then(|| format!("Differs:\n  {}", status.differences.join("\n  "))));
     parts.extend(status.unknown.clone());
     let is_ready = status.hosts.values().all(|state| *state == HostState::Prepared) && status.differences.is_empty();
     if is_ready && status.unknown.is_none() {
-        let next = if losses.is_empty() { "Next" } else { "If no client needs what stays behind" };
+        let next = if losses.is_empty() { "Next" } else { "If no client needs what would be lost" };
         let option = if losses.is_empty() { String::new() } else { format!(" {}", losses.accept_losses_argument()) };
         parts.push(format!(
             "Both systems have the same services and checks. {next}: sudo konsulctl migrate switch{option}"

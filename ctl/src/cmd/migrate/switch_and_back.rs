@@ -24,7 +24,7 @@ use std::time::Duration;
 /// `konsulctl migrate switch`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Run it once, on any server. It copies everything while Consul runs. If something would stay behind, \
+    after_help = "Run it once, on any server. It copies everything while Consul runs. If something would be lost, \
                   it lists that and stops. Otherwise it stops Consul, copies the last changes, and gives Konsul the ports. \
                   Writes pause for a few seconds, and open connections are closed. Tokens, sessions and locks stay.\n\n\
                   The hosts run the steps themselves, even if this command is interrupted. If a step fails, or a host is \
@@ -145,7 +145,7 @@ async fn watch_attempt(mut state: MigrationState, goal: Step, context: &Context)
     }
     let losses = if was_over { Losses::default() } else { state.losses.clone() };
     if !losses.is_empty() {
-        let heading = if state.step == goal { "Stayed behind, or differs" } else { "Would stay behind, or differs" };
+        let heading = if state.step == goal { "Not carried over, or different" } else { "Would be lost, or differ" };
         output.print_step_result(
             "losses",
             &json!({ "stays_behind": losses.lines(), "by_kind": losses.lines_by_kind() }),

@@ -149,7 +149,7 @@ pub(crate) enum SnapshotCommand {
     #[command(
         hide = true,
         after_help = "`konsulctl status` reports a failed job until it succeeds.\n\n\
-                            Examples:\n  sudo konsulctl snapshot report log --resolved   # after konsul-archive was switched off"
+                            Examples:\n  sudo konsulctl snapshot report log --resolved   # after konsul-archive was disabled"
     )]
     Report(report::ReportArgs),
     /// List the archives in a backup destination

@@ -179,7 +179,7 @@ impl<'a> RollingUpgrade<'a> {
     /// Upgrades one node. An error ends the whole upgrade.
     async fn upgrade_node(&mut self, turn: &NodeUpgrade) -> anyhow::Result<()> {
         let node = &turn.node;
-        self.report_step("turn", node, "its turn")?;
+        self.report_step("turn", node, "upgrading")?;
         self.hand_over_leadership(node).await?;
         self.wait_until_restartable(node).await?;
         let soak = Duration::from_secs(turn.soak_s);

@@ -109,7 +109,7 @@ fn reason_to_keep(&ObjectToDelete { object_type, object, .. }: &ObjectToDelete<'
 struct WriteBackPlanner<'w> {
     consul: &'w AclInventory,
     konsul: &'w AclInventory,
-    /// The items of Consul that could not come along.
+    /// The items of Consul that could not be copied.
     uncopied_item_names: &'w BTreeSet<String>,
 }
 
@@ -150,7 +150,7 @@ impl WriteBackPlanner<'_> {
                 if !original.is_null() && !is_legacy && is_same_object(object.object_type, &object.body, original) {
                     decision = ImportDecision::NotNeeded("it has not changed".to_owned());
                 } else if !original.is_null() && self.uncopied_item_names.contains(&label) {
-                    decision = ImportDecision::NotCopied("Consul keeps its own, which could not come along".to_owned());
+                    decision = ImportDecision::NotCopied("Consul keeps its own, which could not be copied".to_owned());
                 }
             }
             reduced.push(PlanItem { label, decision });

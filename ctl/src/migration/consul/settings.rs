@@ -27,7 +27,7 @@ enum SettingRule {
     MigratedByOtherMeans(&'static str),
     /// It is not needed, for this reason.
     Unneeded(&'static str),
-    /// Unless it is switched off, it stays behind with this effect.
+    /// Unless it is disabled, it stays behind with this effect.
     Lost(Kind, &'static str),
     /// If its value and the other settings meet the condition, it stays behind with this effect. Otherwise, the last rule applies.
     LostIf(fn(&Value, &[ConfigSource]) -> bool, Kind, &'static str, &'static SettingRule),
@@ -195,7 +195,7 @@ const SETTING_RULES: &[(&str, SettingRule)] = &[
         LostIf(
             |value, all| behavior::has_ui(all) && !is_empty_or_disabled(value) && !value.equals_str("/ui/"),
             Kind::Ui,
-            "Konsul serves its own web page, at /ui/",
+            "Konsul serves its own web UI, at /ui/",
             NO_EFFECT_RULE,
         ),
     ),
@@ -384,7 +384,7 @@ fn apply_rule(rule: SettingRule, name: &str, value: &Value, all: &[ConfigSource]
         Unneeded(why) => MigrationImpact::NotNeeded.into_finding(name, why),
         LostIf(applies, .., otherwise) if !applies(value, all) => return apply_rule(*otherwise, name, value, all),
         Lost(..) | LostIfFeatureUsed(..) if is_empty_or_disabled(value) => {
-            MigrationImpact::NotNeeded.into_finding(name, "it is switched off")
+            MigrationImpact::NotNeeded.into_finding(name, "it is disabled")
         }
         Lost(..) | LostIf(..) if is_overridden() => {
             MigrationImpact::NotNeeded.into_finding(name, "a later value overrides it")

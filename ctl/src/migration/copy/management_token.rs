@@ -51,7 +51,7 @@ pub(super) fn take_operator_token() -> anyhow::Result<Option<HeaderValue>> {
     Ok(secret.map(HeaderValue::try_from).transpose()?)
 }
 
-/// Makes sure that Consul knows the token of the move, which this client sends.
+/// Makes sure that Consul knows the migration's token, which this client sends.
 pub(super) async fn ensure_in_consul(
     secret: &HeaderValue,
     offered: Option<HeaderValue>,
@@ -79,7 +79,7 @@ async fn create_in_consul(
     consul: &Client,
 ) -> anyhow::Result<()> {
     let advice = "name a management token that Consul had at the switch with --token-file";
-    let Some(offered) = offered else { bail!("Consul does not know the token of the move; {advice}") };
+    let Some(offered) = offered else { bail!("Consul does not know the migration's token; {advice}") };
     let mut token = management_token_body();
     (token["AccessorID"], token["SecretID"]) = (json!(state.accessor), secret.to_str()?.into());
     match consul

@@ -311,7 +311,7 @@ async fn peer_addresses(
     let peers: Vec<SocketAddr> = consul.get("/v1/status/peers").await?;
     let own = || peers.iter().map(SocketAddr::ip).find(|ip| UdpSocket::bind((*ip, 0)).is_ok());
     let advertised =
-        configured.or_else(own).ok_or_else(|| precondition_error("this server is no member of Consul's cluster"))?;
+        configured.or_else(own).ok_or_else(|| precondition_error("this server is not a member of Consul's cluster"))?;
     Ok((listen.ip(), advertised))
 }
 

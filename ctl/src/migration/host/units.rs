@@ -71,7 +71,8 @@ impl ConsulInstallation {
         ensure!(Path::new(binary).exists(), "{binary} no longer exists; install Consul again");
         for port in &self.ports {
             let address = port.address_of(target);
-            let step = || format!("the move needs the address {address}; `ss -lntup` shows the process that has it");
+            let step =
+                || format!("the migration needs the address {address}; `ss -lntup` shows the process that has it");
             let datagrams = (port.protocol == Protocol::Dns).then(|| UdpSocket::bind(address).map(drop));
             let errors = [TcpListener::bind(address).err(), datagrams.and_then(Result::err)];
             // Other errors concern an address that this host no longer has.

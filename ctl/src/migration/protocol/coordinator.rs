@@ -131,7 +131,7 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
         }
         self.update_state(|state| state.losses = self.losses.truncated_for_storage()).await?;
         bail!(
-            "the items under {} would stay behind or differ. Correct them; if no client needs them, repeat the command with {}",
+            "the items under {} would be lost or differ. Correct them; if no client needs them, repeat the command with {}",
             refused.join(", "),
             self.losses.accept_losses_argument()
         )

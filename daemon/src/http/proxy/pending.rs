@@ -384,7 +384,7 @@ impl PersistentQueue {
             durable::write(&self.path, &encode_json(&changes))
         };
         if changes.is_empty() {
-            tracing::info!("no change of the services and checks of this host waits for a server any more");
+            tracing::info!("this host has no more queued changes of services and checks");
         }
         self.changes.send_replace(changes);
         written

@@ -31,10 +31,10 @@ use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 pub(crate) const ROUTES: &[Route] = &[
-    route(Method::Get, "/v1/internal/migration/state", "Read the state of the move from Consul")
+    route(Method::Get, "/v1/internal/migration/state", "Read the state of the migration from Consul")
         .read_params(ReadParamSupport::Blocking)
         .handler(Handler::OnMember(|context, request, _| Box::pin(read_state(context, request)))),
-    route(Method::Put, "/v1/internal/migration/state", "Replace the state of the move")
+    route(Method::Put, "/v1/internal/migration/state", "Replace the state of the migration")
         .params(&[CAS])
         .body(JSON_BODY)
         .handler(Handler::OnMember(|context, request, body| Box::pin(set_state(context, request, body)))),

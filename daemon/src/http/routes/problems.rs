@@ -28,7 +28,7 @@ use std::time::Duration;
 pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster_api(
     Method::Get,
     "/v1/cluster/problems",
-    "List everything that fails now, and describe the condition of the cluster",
+    "List the current problems, and summarize the cluster's health",
 )
 .permission(RequiredPermission::CatalogRead)
 .read_params(ReadParamSupport::Blocking)

@@ -284,7 +284,7 @@ impl<'i> Planner<'i> {
             let silent_s = self.age(dead.heard_at).as_secs();
             if !self.policy.cleanup_dead_servers {
                 self.add_note(format!(
-                    "{dead} has been without contact for {silent_s} s; removing dead servers is switched off"
+                    "{dead} has been without contact for {silent_s} s; removing dead servers is disabled"
                 ));
             } else if voters <= fewest {
                 let left = voters - 1;

@@ -42,7 +42,7 @@ impl KonsulToml {
         let mut config = Self::default();
         config.set("cluster.form", "init", "`migrate prepare`, which forms or joins the cluster");
         config.set("http.allowed_hosts", vec!["*"], "Consul, which accepts every host name");
-        config.set("http.ui", behavior::has_ui(documents), "Consul's setting for its web page");
+        config.set("http.ui", behavior::has_ui(documents), "Consul's setting for its web UI");
         config.set_dns(documents);
         for (name, key, form) in settings::copied_settings() {
             let Some((value, origin)) = effective_setting(documents, name) else { continue };

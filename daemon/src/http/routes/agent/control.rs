@@ -54,14 +54,14 @@ pub(super) async fn set_agent_token(context: AgentApiContext<'_>, request: &ApiR
     if ![&b"agent"[..], b"acl_agent_token"].contains(&request.path_suffix) {
         return Err(ApiError::refused_with_500(
             "nodes identify themselves by certificates and need no token; only clients use tokens. To change the default \
-             token, write it into the file of http.default_token_file, and reload. During a move from Consul, also \
+             token, write it into the file of http.default_token_file, and reload. During a migration from Consul, also \
              write it into Consul's file",
         ));
     }
     if consul_files::is_move_unfinished() {
         return Err(ApiError::refused_with_500(
             "the token was not set. Konsul needs none, but `konsulctl migrate back` starts Consul with the token in its \
-             files; replace it there, or end the move with `konsulctl migrate finish`",
+             files; replace it there, or end the migration with `konsulctl migrate finish`",
         ));
     }
     tracing::warn!(

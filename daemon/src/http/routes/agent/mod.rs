@@ -116,7 +116,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::AgentApi(|context, request, _| Box::pin(control::force_leave(context, request)))),
     local_put_route(
         "/v1/agent/token/{kind}",
-        "Refused during a move from Consul, and for other kinds than `agent`; otherwise only logged, because nodes need no token",
+        "Refused during a migration from Consul, and for other kinds than `agent`; otherwise only logged, because nodes need no token",
     )
     .permission(RequiredPermission::Write(Resource::Agent))
     .params(&[TOKEN_KIND])

@@ -87,7 +87,7 @@ impl Object<'_> for BackupReport {
         let kinds = BackupOperation::ALL.map(|kind| (kind.as_str(), kind));
         list.enum_field("kind", &mut self.kind, &kinds, "The operation.");
         list.field("failed", &mut self.failed, "Whether the operation failed. The numbers are then ignored.");
-        list.field("cause", &mut self.cause, "Why it failed. With a cause, it is a problem until it succeeds.");
+        list.field("cause", &mut self.cause, "Why it failed. With a cause, it is reported until it succeeds.");
         list.field("resolved", &mut self.resolved, "Whether the report only ends such a problem of this node.");
         list.field("index", &mut self.index, "The log index of the archive.");
         list.field("bytes", &mut self.bytes, "The size of the archive.");

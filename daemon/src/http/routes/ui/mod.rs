@@ -30,10 +30,10 @@ use sha2::{Digest as _, Sha256};
 use std::sync::{LazyLock, OnceLock};
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::get("/ui/{path}", "Read the web page, or one of its files")
+    RouteBuilder::get("/ui/{path}", "Read the web UI, or one of its files")
         .params(&[PATH])
         .handler(Handler::AboutProcess(|node, request| serve_file(node.host(), request))),
-    RouteBuilder::get("/", "A greeting; browsers are redirected to the web page")
+    RouteBuilder::get("/", "A greeting; browsers are redirected to the web UI")
         .handler(Handler::AboutProcess(|node, request| Ok(root_response(node.host(), request)))),
 ];
 
@@ -129,7 +129,7 @@ impl UiAssets {
 
 fn serve_file(host: &HostContext, request: &ApiRequest<'_>) -> ApiResult {
     if !host.config.ui {
-        return Err(ApiError::not_found("the web UI is switched off: http.ui = false"));
+        return Err(ApiError::not_found("the web UI is disabled: http.ui = false"));
     }
     let path = std::str::from_utf8(request.path_suffix).unwrap_or_default();
     let index;
