@@ -13,7 +13,7 @@ use crate::support::agents::{self, NAME, addresses};
 use crate::support::cluster::Formation;
 use crate::support::repeated::Repeated;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, net, skip, wait_until};
+use crate::support::{Cluster, Node, Options, joined_cluster, net, skip, wait_until};
 use konsul_api::problems::Problems;
 use konsul_api::session::SessionCreated;
 use proxy::Proxy;
@@ -218,22 +218,55 @@ fn a_leader_that_the_other_voters_cannot_reach_hands_over_and_is_named() {
 }
 
 #[test]
-fn a_leader_stays_and_declares_no_agent_dead_if_no_server_accepts_requests() {
+fn a_leader_that_accepts_no_new_connections_is_named_and_hands_over_when_a_follower_needs_one() {
     if let Some(why) = net::skip_reason() {
         return skip(&why);
     }
-    let cluster = agents::with_agent(Options { nodes: 3, net: true, ..Options::default() });
-    agents::wait_status(&cluster.nodes[0], &cluster.spare[0], "serfHealth", "passing");
+    let cluster = Cluster::with(Options { nodes: 3, net: true, ..Options::default() });
+    let at = cluster.leader();
+    let (old, others) = (&cluster.nodes[at], cluster.nodes_except(&[at]));
+    cluster.net().add_host_rule(at + 1, "filter hook input", &format!("tcp dport {PEER_PORT} tcp flags syn drop"));
+    let fault = format!("{} accepts no new connections", old.name);
+    wait_until(&fault, || {
+        attempt(old, "GET", "/v1/cluster/problems?stale", b"").and_then(|found| ensure(found.contains(&fault), found))
+    });
+    others[0].kill9();
+    others[0].start();
+    for host in &others {
+        wait_until(&format!("the clients of {} work", host.name), || writes_and_reads(host));
+    }
+    assert_ne!(cluster.leader_among(&others), at);
+    wait_reported(others[0], old);
+}
+
+#[test]
+fn a_leader_stays_and_updates_only_the_agents_that_it_hears_if_no_server_accepts_requests() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = joined_cluster(Options { nodes: 3, spare: 2, net: true, ..Options::default() });
+    let [unheard, returning] = [&cluster.spare[0], &cluster.spare[1]];
+    let token = agents::token_of(&cluster.nodes[0]);
+    cluster.spare.iter().for_each(|host| agents::join(host, &token));
+    returning.kill9();
+    agents::wait_status(&cluster.nodes[0], returning, "serfHealth", "critical");
+    agents::wait_status(&cluster.nodes[0], unheard, "serfHealth", "passing");
     let term = cluster.wait_healthy().node.term;
     let at = cluster.leader();
     let leader = &cluster.nodes[at];
-    // Only the connections that the leader opens still work.
-    let rule = format!("ip saddr != {} tcp dport {PEER_PORT} drop", net::address(at + 1));
-    (1..AGENT).for_each(|server| cluster.net().add_host_rule(server, "filter hook input", &rule));
+    // Only the connections that the leader opens still work, and those of one agent to the leader.
+    for server in 1..AGENT {
+        let allowed = net::address(if server == at + 1 { AGENT + 1 } else { at + 1 });
+        let rule = format!("ip saddr != {allowed} tcp dport {PEER_PORT} drop");
+        cluster.net().add_host_rule(server, "filter hook input", &rule);
+    }
     for follower in cluster.nodes_except(&[at]) {
         follower.wait_log(&["the requests of this node do not reach the leader"]);
     }
     leader.wait_log(&["silent agents may be alive"]);
+    returning.start();
+    agents::wait_status(leader, returning, "serfHealth", "passing");
+    agents::wait_status(leader, unheard, "serfHealth", "passing");
     wait_until("the leader still serves its own clients", || writes_and_reads(leader));
     assert_eq!(leader.status().unwrap().node.term, term);
 }

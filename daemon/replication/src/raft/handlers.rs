@@ -1,7 +1,8 @@
-//! Passes appends, votes and transfers to openraft, with Konsul's rules for slow disks. The simulator runs the same functions.
+//! Passes appends, votes and transfers to openraft, with Konsul's rules for slow disks and hand-overs. The simulator runs the same functions.
 
 use crate::raft_types::{AppendResponse, ElectionCause, KonsulTypes, Membership};
 use crate::storage::ElectionGrace;
+use futures_util::future::{join, join_all};
 use openraft::alias::InstantOf;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{Fatal, RaftError};
@@ -62,6 +63,18 @@ pub fn leads_as_learner<C: KonsulTypes<Membership = Membership>, SM: RaftStateMa
     let metrics = raft.server_metrics();
     let now = metrics.borrow_watched();
     now.state == ServerState::Leader && now.membership_config.membership().non_write_voter_ids().any(|id| id == now.id)
+}
+
+/// Returns whether a candidate and the voters that it reaches in both directions are at least `needed`. `reaches` tries one direction.
+pub async fn is_connected_to_majority<F: Future<Output = bool>>(
+    candidate_id: u64,
+    voter_ids: &[u64],
+    needed: usize,
+    reaches: impl Fn(u64, u64) -> F,
+) -> bool {
+    let others = voter_ids.iter().copied().filter(|id| *id != candidate_id);
+    let attempts: Vec<_> = others.map(|id| join(reaches(candidate_id, id), reaches(id, candidate_id))).collect();
+    1 + join_all(attempts).await.into_iter().filter(|both| *both == (true, true)).count() >= needed
 }
 
 /// Begins a transfer as the leader. `flush`: how long a flush takes at present.

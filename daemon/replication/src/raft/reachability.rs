@@ -1,8 +1,9 @@
-//! Checks which members answer this node.
+//! Checks which members answer this node, and asks them whether they reach each other.
 
-use super::messages::{EncodedAutopilotReport, Request};
-use super::replica::Replica;
+use super::messages::{EncodedAutopilotReport, IsReached, PeerRefusal, PeerResult, Request};
+use super::replica::{CallFailed, Peer, Replica};
 use crate::peer::{CallError, NoResponseReason, NotSentReason, PeerIdentity, Pool};
+use crate::raft_types::NodeInfo;
 use bytes::Bytes;
 use futures_util::future;
 use konsul_api::error::root_cause_text;
@@ -11,6 +12,11 @@ use std::time::Duration;
 
 /// Time limit for the response of a member. It is longer than one attempt to connect, whose error is more informative.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_200);
+/// Time limit for a handshake and a request, apart from distance. The shared connection of the member that waits for the result would be
+/// replaced after 2 s.
+const NEW_CONNECTION_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// More than one jumbo frame. Small probes would pass a wrong MTU until the next large write.
+const PADDED_PROBE_BYTES: usize = 10 << 10;
 
 /// Returns whether each of the other members answers this node, by node id, with the reason if it does not. Asks all of them concurrently,
 /// over the connections between nodes: those prove which node answers, which an address of a member's HTTP API does not.
@@ -34,6 +40,36 @@ pub(super) async fn find_unheard_leader(replica: &Replica) -> Option<String> {
         report.is_ok().then_some(peer.info.name)
     });
     future::join_all(requests).await.into_iter().flatten().next()
+}
+
+/// Returns a request that needs several packets, and that a member answers from memory.
+pub(super) fn padded_probe() -> Bytes {
+    let mut request = Request::ProcessRunId.encode();
+    request.resize(PADDED_PROBE_BYTES, 0);
+    Bytes::from(request)
+}
+
+/// Asks a member to probe another one over a new connection. A firewall may still pass the established ones, but a new leader needs new ones.
+pub(super) async fn probe_via(replica: &Replica, from: &Peer, to: u64) -> Result<bool, CallFailed> {
+    let limit = NEW_CONNECTION_TIMEOUT + replica.settings.lease + network_time(replica) * 2;
+    replica.call(from, &Request::ProbeMember { id: to }, limit).await.map(|IsReached(is_reached)| is_reached)
+}
+
+/// Handles that request.
+pub(super) async fn probe_for_peer(replica: &Replica, id: u64) -> PeerResult<IsReached> {
+    let peer = replica.peer(id).ok_or_else(|| PeerRefusal::UnreadableRequest(format!("there is no member {id}")))?;
+    let limit = NEW_CONNECTION_TIMEOUT + network_time(replica);
+    Ok(IsReached(responds_on_new_connection(replica, peer, padded_probe(), limit).await))
+}
+
+/// Sends a request to the present address of a member, over a connection of its own.
+pub(super) async fn responds_on_new_connection(replica: &Replica, peer: Peer, request: Bytes, limit: Duration) -> bool {
+    let info = NodeInfo { peer_address: replica.pool.address_of(peer.id, &peer.info), ..peer.info };
+    replica.pool.call_on_new_connection(peer.id, &info, request, limit).await.is_ok()
+}
+
+fn network_time(replica: &Replica) -> Duration {
+    replica.storage.log.election_grace().network_time_per_step()
 }
 
 /// Returns what the member at this address says about itself in a handshake. The caller needs no running consensus, and the member

@@ -11,6 +11,7 @@ use super::messages::{
     Request, SessionRenewed,
 };
 use super::proposer::Proposer;
+use super::reachability::probe_for_peer;
 use super::reads::ReadGate;
 use super::replica::{Replica, check_leader_log, check_not_diverged};
 use super::sessions::SessionRenewer;
@@ -162,6 +163,7 @@ impl PeerServer {
             }
             Ok(Request::MemberReport) => self.state_comparer.own_report().encode(),
             Ok(Request::RelayMemberReport { id }) => fetch_report_for_peer(&self.replica, id).await.encode(),
+            Ok(Request::ProbeMember { id }) => probe_for_peer(&self.replica, id).await.encode(),
             Ok(Request::MajorityDigest { majority }) => {
                 IsFenced(self.state_comparer.apply_majority_digest(&majority).await).encode()
             }

@@ -4,16 +4,19 @@
 
 use super::super::handlers;
 use super::super::messages::{MemberReport, PeerRefusal, Request};
-use super::super::replica::{CallFailed, LEADER_PATH_FAILURE_TIME, MemberProgress, Peer, Replica, STALL_THRESHOLD};
+use super::super::reachability::probe_via;
+use super::super::replica::{
+    CallFailed, LEADER_PATH_FAILURE_TIME, MemberProgress, PEER_PORT, Peer, Replica, STALL_THRESHOLD,
+};
 use super::Membership;
 use super::transfer::{Successor, TransferError, run_transfer};
-use super::voter_disks::{DiskCondition, faster_successor, probe_silent_via_successor, ranked_successors, voter_count};
-use futures_util::future::join_all;
+use super::voter_disks::{DiskCondition, faster_successor, probe_silent_via_successor, ranked_successors};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use konsul_api::number::majority;
+use std::collections::BTreeMap;
 
 /// A voter that has recently handed over this often does not succeed an unreachable leader. So leadership stops moving if all servers have
-/// a fault that only large requests show.
+/// a fault that the probes do not show.
 const RECENT_HANDOVERS_MAX: usize = 2;
 
 /// The reason why a leader gives way to another voter.
@@ -24,7 +27,7 @@ pub enum LeaderFault {
     DiskFull,
     DiskStalled,
     NoProgress,
-    /// The requests of a majority of the voters do not reach it, although its own messages reach them.
+    /// A majority of the voters cannot reach it, although its own messages reach them.
     Unreachable,
 }
 
@@ -46,9 +49,9 @@ impl Membership {
 /// Returns whether a majority of the voters answers this leader, but fails to reach it when it asks them to try. Then the silence of
 /// other hosts proves nothing.
 pub(in crate::raft) async fn is_leader_unreachable(replica: &Replica) -> bool {
-    let needed = majority(voter_count(replica));
+    let needed = majority(replica.voter_count());
     let reports = replica.progress_meter().member_reports(replica.clock.now());
-    let mut voters = other_voters(replica);
+    let mut voters = replica.other_voters();
     voters.retain(|voter| reports.get(&voter.id).is_none_or(|report| report.can_relay));
     let mut attempts: FuturesUnordered<_> =
         voters.iter().map(|voter| reaches(replica, voter, replica.identity.node_id)).collect();
@@ -83,7 +86,7 @@ fn outpacing_successor(replica: &Replica) -> Option<(LeaderFault, Peer)> {
     faster.retain(|member| {
         member.is_voter && reports.get(&member.peer.id).is_some_and(|it| it.is_faster(own.oldest_entry_wait))
     });
-    if faster.len() < majority(voter_count(replica)) {
+    if faster.len() < majority(replica.voter_count()) {
         return None;
     }
     let successor =
@@ -108,7 +111,7 @@ async fn successor_on_disk_fault(replica: &Replica, from: &Peer) -> Option<(Lead
     if overdue >= STALL_THRESHOLD {
         probe_silent_via_successor(replica, &mut heirs).await;
     }
-    let successor = faster_successor(&heirs, voter_count(replica), replica.overdue_write_wait()?)?;
+    let successor = faster_successor(&heirs, replica.voter_count(), replica.overdue_write_wait()?)?;
     Some((LeaderFault::DiskStalled, successor.peer.clone()))
 }
 
@@ -119,39 +122,49 @@ async fn reachable_successor(replica: &Replica) -> Option<Peer> {
     if replica.progress_meter().time_as_leader(replica.clock.now()) < LEADER_PATH_FAILURE_TIME {
         return None;
     }
-    let needed = majority(voter_count(replica));
+    let needed = majority(replica.voter_count());
     let reports = replica.progress_meter().member_reports(replica.clock.now());
-    let complaint = |voter: Peer| reports.get(&voter.id).filter(|it| it.misses_leader).map(|report| (voter, *report));
-    let mut cut_off: Vec<(Peer, MemberProgress)> = other_voters(replica).into_iter().filter_map(complaint).collect();
-    // The successor needs a majority that stores its entries. Otherwise the clients of this leader would lose their service, too.
-    cut_off.retain(|(_, report)| !report.progress.is_stalled());
+    let voter_ids: Vec<u64> = replica.other_voters().iter().map(|voter| voter.id).collect();
+    let is_port_closed = replica.participation.local_faults.cause_of(PEER_PORT).is_some();
+    let cut_off = cut_off_voters(voter_ids, &reports, is_port_closed);
     if cut_off.len() < needed {
         return None;
     }
-    cut_off.sort_by_key(|(_, report)| (!report.has_space, report.progress.recent_handovers));
-    for (candidate, report) in &cut_off {
-        if report.progress.recent_handovers >= RECENT_HANDOVERS_MAX {
-            continue;
-        }
-        let others = cut_off.iter().filter(|(other, _)| other.id != candidate.id);
-        let links = join_all(others.map(|(other, _)| reach_each_other(replica, candidate, other))).await;
-        if 1 + links.into_iter().filter(|works| *works).count() >= needed {
-            return Some(candidate.clone());
+    for id in &cut_off {
+        if reports[id].progress.recent_handovers < RECENT_HANDOVERS_MAX
+            && handlers::is_connected_to_majority(*id, &cut_off, needed, |from, to| connects(replica, from, to)).await
+        {
+            return replica.peer(*id);
         }
     }
     None
 }
 
-fn other_voters(replica: &Replica) -> Vec<Peer> {
-    let voters = replica.status().members.into_iter().filter(|member| member.is_voter);
-    voters.map(|voter| voter.peer).filter(|voter| voter.id != replica.identity.node_id).collect()
+/// Returns the voters that cannot reach this leader and could serve without it, the best successor first.
+///
+/// A port that is closed only to new connections cuts off all of them, but not before a member has lost its connection. Until then this
+/// leader serves every client, and its own clients would fail under a successor.
+fn cut_off_voters(mut ids: Vec<u64>, reports: &BTreeMap<u64, MemberProgress>, is_port_closed: bool) -> Vec<u64> {
+    let are_all_cut_off = is_port_closed && reports.values().any(|report| report.misses_leader);
+    // The successor needs a majority that stores its entries.
+    ids.retain(|id| {
+        reports.get(id).is_some_and(|it| (are_all_cut_off || it.misses_leader) && !it.progress.is_stalled())
+    });
+    ids.sort_by_key(|id| (!reports[id].has_space, reports[id].progress.recent_handovers));
+    ids
 }
 
-async fn reach_each_other(replica: &Replica, one: &Peer, other: &Peer) -> bool {
-    tokio::join!(reaches(replica, one, other.id), reaches(replica, other, one.id)) == (Some(true), Some(true))
+/// Returns whether one member can open a connection to another one. Versions before 0.7.0 try only the connection that they have.
+async fn connects(replica: &Replica, from: u64, to: u64) -> bool {
+    let Some(from) = replica.peer(from) else { return false };
+    match probe_via(replica, &from, to).await {
+        Ok(is_reached) => is_reached,
+        Err(CallFailed::Refused(_)) => reaches(replica, &from, to).await == Some(true),
+        Err(CallFailed::Transport(_) | CallFailed::Decode(_)) => false,
+    }
 }
 
-/// Asks a member to send a request to another one. Returns whether that has succeeded, or `None` if the member does not answer.
+/// Asks a member to send a request to another one over its shared connection. Returns whether that has succeeded, or `None` if the member does not answer.
 async fn reaches(replica: &Replica, from: &Peer, to: u64) -> Option<bool> {
     let limit = replica.settings.lease * 2 + replica.storage.log.election_grace().network_time_per_step();
     match replica.call::<MemberReport>(from, &Request::RelayMemberReport { id: to }, limit).await {

@@ -179,10 +179,6 @@ impl MemberDiskMonitor {
     }
 }
 
-pub(super) fn voter_count(replica: &Replica) -> usize {
-    replica.status().members.iter().filter(|member| member.is_voter).count()
-}
-
 /// Returns the voters that can lead instead of this one, best first.
 pub(super) async fn ranked_successors(replica: &Replica, of: &Peer) -> Vec<MemberDisk> {
     fetch_voter_disks(replica, |id| id != of.id).await

@@ -20,8 +20,8 @@ pub use membership::{
 pub use progress::{EntryRefusal, Progress};
 pub use proposal::{Committed, NotCommitted};
 pub(super) use response::{
-    EncodedAutopilotReport, IsFenced, LastVote, MemberServiceResponse, PeerAddresses, PeerRefusal, PeerResponse,
-    PeerResult, RemainingTtls, SessionRenewed, TransferStarted,
+    EncodedAutopilotReport, IsFenced, IsReached, LastVote, MemberServiceResponse, PeerAddresses, PeerRefusal,
+    PeerResponse, PeerResult, RemainingTtls, SessionRenewed, TransferStarted,
 };
 
 use super::consistency::Consistency;
@@ -60,6 +60,8 @@ pub(super) enum Request<'a> {
     MemberReport,
     /// Asks a node to fetch that report from another member. Versions before 0.5.0 answer [`PeerRefusal::UnreadableRequest`].
     RelayMemberReport { id: u64 },
+    /// Asks a node to probe another member over a new connection. Versions before 0.7.0 answer [`PeerRefusal::UnreadableRequest`].
+    ProbeMember { id: u64 },
     /// Sends the digest that a majority of the voters holds at a check point.
     MajorityDigest { majority: MajorityDigest },
     /// Compares the states of all members now.
@@ -112,10 +114,7 @@ impl<'a> Request<'a> {
                 out.bool(*consistency == Consistency::Strong);
                 put_last_vote(&mut out, *last_vote);
             }
-            Request::TransferLeadership { successor_id } => {
-                out.u8(2);
-                out.u64(*successor_id);
-            }
+            Request::TransferLeadership { successor_id } => put_kind_and_id(&mut out, 2, *successor_id),
             Request::ChangeMembership { request } => {
                 out.u8(16);
                 membership::put_request(&mut out, request);
@@ -144,10 +143,8 @@ impl<'a> Request<'a> {
             Request::RemainingTtls { sessions } => put_sessions(&mut out, sessions),
             Request::RevocationIndex => out.u8(27),
             Request::PeerAddresses => out.u8(28),
-            Request::RelayMemberReport { id } => {
-                out.u8(29);
-                out.u64(*id);
-            }
+            Request::RelayMemberReport { id } => put_kind_and_id(&mut out, 29, *id),
+            Request::ProbeMember { id } => put_kind_and_id(&mut out, 30, *id),
             Request::MemberService { request } => {
                 out.u8(3);
                 out.raw(request);
@@ -186,7 +183,8 @@ impl<'a> Request<'a> {
             27 => Ok(Request::RevocationIndex),
             28 => Ok(Request::PeerAddresses),
             29 => Ok(Request::RelayMemberReport { id: from.u64("node id")? }),
-            found => Err(DecodeError::Unknown { what: "request kind", found: found.into(), known_max: 29 }),
+            30 => Ok(Request::ProbeMember { id: from.u64("node id")? }),
+            found => Err(DecodeError::Unknown { what: "request kind", found: found.into(), known_max: 30 }),
         }
     }
 }
@@ -196,6 +194,11 @@ fn versioned_writer() -> Writer {
     let mut out = Writer::new();
     out.u8(MESSAGE_VERSION);
     out
+}
+
+fn put_kind_and_id(out: &mut Writer, kind: u8, node_id: u64) {
+    out.u8(kind);
+    out.u64(node_id);
 }
 
 fn put_disk_states(out: &mut Writer, seen: &[(u64, DiskState)]) {

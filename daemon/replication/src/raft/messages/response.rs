@@ -12,7 +12,7 @@ use konsul_state::{DecodeError, Index, Outcome, Reader, Writer};
 use std::time::Duration;
 
 /// The highest kind of a response.
-const RESPONSE_KIND_MAX: u8 = 28;
+const RESPONSE_KIND_MAX: u8 = 29;
 
 /// A response, or the reason why the request was not processed.
 pub(in crate::raft) type PeerResult<A> = Result<A, PeerRefusal>;
@@ -98,6 +98,10 @@ pub(in crate::raft) struct EncodedAutopilotReport(pub(in crate::raft) Bytes);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) struct IsFenced(pub(in crate::raft) bool);
 
+/// Whether the answering node has reached the member that it was asked to probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::raft) struct IsReached(pub(in crate::raft) bool);
+
 /// The leader that the answering node last voted for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) struct LastVote(pub(in crate::raft) Option<LeaderId>);
@@ -167,6 +171,7 @@ impl_response!(25, ProcessRunId, |process, out| out.u64(process.0), |from| from.
 impl_response!(26, SessionRenewed, |renewed, out| out.bool(renewed.0), |from| from.bool("session").map(SessionRenewed));
 impl_response!(27, RemainingTtls, put_remaining_ttls, read_remaining_ttls);
 impl_response!(28, PeerAddresses, put_addresses, read_addresses);
+impl_response!(29, IsReached, |reached, out| out.bool(reached.0), |from| from.bool("reached").map(IsReached));
 
 fn read_remaining_bytes(from: &mut Reader<'_>) -> Bytes {
     Bytes::copy_from_slice(from.rest())

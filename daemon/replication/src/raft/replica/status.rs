@@ -196,6 +196,15 @@ impl Replica {
         self.status().members.into_iter().map(|member| member.peer).filter(|peer| peer.id != myself).collect()
     }
 
+    pub(in crate::raft) fn other_voters(&self) -> Vec<Peer> {
+        let voters = self.status().members.into_iter().filter(|member| member.is_voter);
+        voters.map(|voter| voter.peer).filter(|voter| voter.id != self.identity.node_id).collect()
+    }
+
+    pub(in crate::raft) fn voter_count(&self) -> usize {
+        self.status().members.iter().filter(|member| member.is_voter).count()
+    }
+
     /// Returns the reasons why this node is not ready to serve, one sentence each. Empty means that it is ready.
     pub(in crate::raft) fn not_ready_reasons(&self) -> Vec<String> {
         let status = self.status();

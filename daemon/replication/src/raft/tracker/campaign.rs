@@ -2,8 +2,8 @@
 
 use super::super::announcer::Announcer;
 use super::super::messages::Request;
+use super::super::reachability::responds_on_new_connection;
 use super::super::replica::{ElectionRole, Peer, Replica};
-use crate::raft_types::NodeInfo;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -69,12 +69,9 @@ async fn until_leader_is_heard(replica: &Replica) {
 /// An earlier attempt proves nothing: after a power cut the network may be up later than this node, or its certificate may have expired.
 async fn check_for_newer_epoch(replica: &Replica) {
     until_majority_responds(replica).await;
-    let requested = replica.other_members().into_iter().map(|peer| async move {
-        // The shared connection may still wait for an attempt that began before.
-        let info = NodeInfo { peer_address: replica.pool.address_of(peer.id, &peer.info), ..peer.info };
-        drop(replica.pool.call_on_new_connection(peer.id, &info, probe_request(), ANNOUNCE_ALL_TIMEOUT).await);
-    });
-    join_all(requested).await;
+    // The shared connection may still wait for an attempt that began before.
+    let request = |peer| responds_on_new_connection(replica, peer, probe_request(), ANNOUNCE_ALL_TIMEOUT);
+    join_all(replica.other_members().into_iter().map(request)).await;
 }
 
 /// Waits until a majority of the voters has answered. Returns at once if this node has no vote.

@@ -3,7 +3,7 @@
 
 use super::super::forward::FORWARD_TIMEOUT;
 use super::super::messages::{LocalFault, Request};
-use super::super::reachability::unreachable_reason;
+use super::super::reachability::{padded_probe, unreachable_reason};
 use super::super::replica::{LEADER_PATH, LEADER_PATH_FAILURE_TIME, Peer, Replica};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -11,8 +11,6 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// After a failure, a probe needs more than one jumbo frame. Small ones would pass a wrong MTU until the next large write.
-const PADDED_PROBE_BYTES: usize = 10 << 10;
 
 /// Keeps the fault current until the node stops.
 pub(super) async fn watch_path_to_leader(replica: Arc<Replica>) {
@@ -45,13 +43,10 @@ fn other_leader(replica: &Replica) -> Option<Peer> {
     replica.leader().filter(|leader| leader.id != replica.identity.node_id)
 }
 
-/// Any response suffices. The leader answers this request from memory.
+/// Any response suffices. Probes are padded after a failure, so that a wrong MTU stays a fault.
 async fn probe(replica: &Replica, leader: &Peer, is_padded: bool) -> Result<(), String> {
-    let mut request = Request::ProcessRunId.encode();
-    if is_padded {
-        request.resize(PADDED_PROBE_BYTES, 0);
-    }
-    let response = replica.pool.call(leader.id, &leader.info, Bytes::from(request), FORWARD_TIMEOUT).await;
+    let request = if is_padded { padded_probe() } else { Bytes::from(Request::ProcessRunId.encode()) };
+    let response = replica.pool.call(leader.id, &leader.info, request, FORWARD_TIMEOUT).await;
     response.map(drop).map_err(|error| unreachable_reason(&error, FORWARD_TIMEOUT))
 }
 

@@ -7,6 +7,7 @@ mod housekeeping;
 mod leader_path;
 mod liveness;
 mod pace;
+mod peer_port;
 
 pub(super) use gauges::Gauges;
 pub(super) use liveness::CoreLiveness;
@@ -29,6 +30,7 @@ pub(super) fn start(replica: &Arc<Replica>, announcer: &Announcer, gauges: &Gaug
     replica.tasks.spawn(async move { housekeeper.run().await });
     replica.tasks.spawn(pace::collect_progress_reports(Arc::clone(replica)));
     replica.tasks.spawn(leader_path::watch_path_to_leader(Arc::clone(replica)));
+    replica.tasks.spawn(peer_port::watch_peer_port(Arc::clone(replica)));
     replica.tasks.spawn(super::snapshot::verify_periodically(Arc::clone(replica)));
     replica.tasks.spawn(async move { in_touch.run().await });
 }
