@@ -2,6 +2,7 @@
 
 use crate::disk::Disk;
 use crate::event::Event;
+use crate::handover;
 use crate::mutant::Mutant;
 use crate::network::{AttachedNode, Network, RpcSender};
 use crate::oracle::Oracle;
@@ -174,9 +175,7 @@ impl Cluster {
         self.lock_nodes()
             .insert(id, RunningNode { id, incarnation, raft: raft.clone(), state_machine, peer_disk_states: disks });
         spawn(self.clone().take_part_in_elections(id, node));
-        if self.mutant != Mutant::LeadsAsLearner {
-            spawn(self.clone().hand_over_as_learner(id, incarnation));
-        }
+        spawn(self.clone().hand_over_if_faulty(id, incarnation));
         if let Some(RunningNode { incarnation, raft, state_machine, .. }) = self.node(id) {
             spawn(sessions::run_expiry(self.network.clone(), (id, incarnation), raft, state_machine));
         }
@@ -204,16 +203,13 @@ impl Cluster {
         }
     }
 
-    /// Transfers leadership to the voter with the longest log whenever this incarnation leads as a learner, as konsuld does.
-    async fn hand_over_as_learner(self, id: u64, incarnation: u64) {
+    /// Transfers leadership whenever this incarnation leads but cannot serve, as konsuld does.
+    async fn hand_over_if_faulty(self, id: u64, incarnation: u64) {
         while let Some(node) = self.node(id).filter(|node| node.incarnation == incarnation) {
-            if handlers::leads_as_learner(&node.raft) {
-                let metrics = node.raft.metrics().borrow_watched().clone();
-                let matched = metrics.replication.unwrap_or_default();
-                let voters = metrics.membership_config.membership().voter_ids();
-                if let Some(successor) = voters.max_by_key(|voter| matched.get(voter).copied()) {
-                    self.transfer_leadership(id, successor).await;
-                }
+            if let Some(successor) =
+                handover::find_successor(&self.network, &node.raft, (id, incarnation), self.mutant).await
+            {
+                self.transfer_leadership(id, successor).await;
             }
             sleep(LEASE_DURATION).await;
         }

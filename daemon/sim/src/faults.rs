@@ -5,6 +5,7 @@ use crate::cluster::Cluster;
 use crate::disk_rollback;
 use crate::distant_voters;
 use crate::event::Event;
+use crate::firewalls;
 use crate::membership_changes;
 use crate::slow_disks;
 use crate::types::{now, sleep};
@@ -39,6 +40,10 @@ pub enum FaultScenario {
     MembershipChanges,
     /// The disk of the leader is reset to an older state, and only distant members know that.
     RestoredLeaders,
+    /// One node accepts no connections, or opens none. The others have to serve their clients.
+    Firewalls,
+    /// All of them, while some connections can be opened in one direction only.
+    AllBehindFirewalls,
 }
 
 /// Injects and repairs faults for the given time.
@@ -67,6 +72,14 @@ pub(crate) async fn run(
             FaultScenario::Distance => distant_voters::check_leader_failover(cluster, rng).await?,
             FaultScenario::MembershipChanges => membership_changes::interrupt_one(clients, rng).await?,
             FaultScenario::RestoredLeaders => disk_rollback::restore_leader(cluster, rng).await?,
+            FaultScenario::Firewalls => firewalls::block_one_node(clients, rng).await?,
+            FaultScenario::AllBehindFirewalls => {
+                if rng.random_bool(0.4) {
+                    cluster.network.heal();
+                    firewalls::block_at_random(cluster, rng);
+                }
+                inject_one(cluster, rng, transfers).await?;
+            }
             FaultScenario::SlowDisks => slow_disks::check_leader_failover(cluster, rng, transfers).await,
         }
         for id in cluster.ids() {

@@ -1,10 +1,10 @@
 //! Simulates clusters of Konsul. They use openraft with konsuld's configuration and the replicated state of konsul-state. The
 //! network, the disks and the clocks are simulated from a seed.
 //!
-//! A run takes about a minute of simulated time. Nodes lose their power, links are cut in one or both directions, messages are lost
-//! or delayed, disks are slow or reset to an older state, leadership and votes move, and logs are purged. Meanwhile clients write, read and
-//! lock. The module `invariants` has the properties that must hold, one in each file. A run can be repeated exactly with its seed.
-//! [`Mutant`]s prove that the invariants detect a broken product.
+//! A run takes about a minute of simulated time. Nodes lose their power, links are cut in one or both directions, firewalls block
+//! connections, messages are lost or delayed, disks are slow or reset to an older state, leadership and votes move, and logs are purged.
+//! Meanwhile clients write, read and lock. The module `invariants` has the properties that must hold, one in each file. A run can be repeated
+//! exactly with its seed. [`Mutant`]s prove that the invariants detect a broken product.
 //!
 //! Threads, sockets, LMDB's files of the log, and konsuld's own reads by lease are not simulated. Tests with real processes cover
 //! them.
@@ -17,6 +17,8 @@ mod disk_rollback;
 mod distant_voters;
 mod event;
 mod faults;
+mod firewalls;
+mod handover;
 mod invariants;
 mod liveness;
 mod lock_clients;
@@ -70,7 +72,9 @@ async fn simulate(seed: u64, Options { fault_duration, faults, mutant }: Options
     let mut rng = StdRng::seed_from_u64(seed);
     let oracle = Oracle::new(seed);
     let nodes = if rng.random_bool(0.7) { 3 } else { 5 };
-    let transfers = rng.random_bool(0.5);
+    // A leader behind a firewall hands over by itself.
+    let transfers =
+        rng.random_bool(0.5) || matches!(faults, FaultScenario::Firewalls | FaultScenario::AllBehindFirewalls);
     let cluster = Cluster::new(nodes, Network::new(rng.random(), mutant), oracle.clone(), mutant)?;
     cluster.form().await?;
     // Each write would also renew the lease.

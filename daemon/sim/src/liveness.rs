@@ -63,14 +63,14 @@ pub(crate) async fn heal_and_check_recovery(
             oracle.record(Event::Left { node: node.id, key, number });
         }
     }
-    check_every_node_serves(clients, rng).await;
+    check_nodes_serve(clients, rng, None).await;
     Ok(())
 }
 
-/// Checks that a write, a read and the renewal of a session succeed through each running node in time.
-pub(crate) async fn check_every_node_serves(clients: &Clients, rng: &mut StdRng) {
+/// Checks that a write, a read and the renewal of a session succeed in time, through each running node except a faulty one.
+pub(crate) async fn check_nodes_serve(clients: &Clients, rng: &mut StdRng, faulty_id: Option<u64>) {
     let until = now() + RECOVERY_TIMEOUT;
-    for node in clients.cluster.running() {
+    for node in clients.cluster.running().into_iter().filter(|node| Some(node.id) != faulty_id) {
         while write_read_and_renew(clients, &node, rng).await.is_none() {
             if now() > until {
                 return clients.cluster.oracle.record(Event::Stuck("every node serves writes, reads and renewals"));

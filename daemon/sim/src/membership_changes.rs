@@ -46,7 +46,7 @@ pub(crate) async fn interrupt_one(clients: &Clients, rng: &mut StdRng) -> Result
     cluster.kill(leader.id).await;
     sleep(Duration::from_millis(rng.random_range(DOWNTIME_MS))).await;
     cluster.start(leader.id).await?;
-    liveness::check_every_node_serves(clients, rng).await;
+    liveness::check_nodes_serve(clients, rng, None).await;
     Ok(())
 }
 

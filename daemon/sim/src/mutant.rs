@@ -36,6 +36,8 @@ pub enum Mutant {
     SilentWithoutLease,
     /// A leader that is a learner does not hand over.
     LeadsAsLearner,
+    /// A leader that the other voters cannot reach does not hand over.
+    LeadsUnreachable,
     /// A node votes before it has asked the other members about its disk.
     VotesAtOnce,
     /// No leader is elected after the first fault.

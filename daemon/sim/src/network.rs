@@ -62,6 +62,8 @@ struct Inner {
     rng: StdRng,
     nodes: BTreeMap<u64, AttachedNode>,
     cut_links: BTreeSet<(u64, u64)>,
+    /// The first node cannot open connections to the second. It still responds on those that the second one opens.
+    blocked_connections: BTreeSet<(u64, u64)>,
     slow_links: BTreeSet<(u64, u64)>,
     /// The number of lost messages per thousand.
     loss_per_mille: u32,
@@ -85,6 +87,7 @@ impl Network {
             rng: StdRng::seed_from_u64(seed),
             nodes: BTreeMap::new(),
             cut_links: BTreeSet::new(),
+            blocked_connections: BTreeSet::new(),
             slow_links: BTreeSet::new(),
             loss_per_mille: 0,
             extra_round_trip: Duration::ZERO,
@@ -110,6 +113,15 @@ impl Network {
         self.lock().cut_links.insert((from, to));
     }
 
+    /// Drops the requests of one node to another, but not its responses, as a firewall does.
+    pub(crate) fn block_connections(&self, from: u64, to: u64) {
+        self.lock().blocked_connections.insert((from, to));
+    }
+
+    pub(crate) fn are_connections_blocked(&self, from: u64, to: u64) -> bool {
+        self.lock().blocked_connections.contains(&(from, to))
+    }
+
     pub(crate) fn slow_down(&self, from: u64, to: u64) {
         self.lock().slow_links.insert((from, to));
     }
@@ -125,6 +137,7 @@ impl Network {
     pub(crate) fn heal(&self) {
         let mut inner = self.lock();
         inner.cut_links.clear();
+        inner.blocked_connections.clear();
         inner.slow_links.clear();
         inner.loss_per_mille = 0;
         inner.extra_round_trip = Duration::ZERO;
@@ -180,7 +193,7 @@ impl Network {
             sleep(limit.saturating_sub(now() - began)).await;
             Err(format!("node {to} did not answer in {limit:?}"))
         };
-        if !self.is_running(from.0, from.1) {
+        if !self.is_running(from.0, from.1) || self.are_connections_blocked(from.0, to) {
             return lost().await;
         }
         let Some(there) = self.latency_unless_lost(from.0, to) else { return lost().await };

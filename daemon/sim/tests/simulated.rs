@@ -132,6 +132,17 @@ fn every_node_serves_after_an_interrupted_membership_change_unless_a_learner_kee
 }
 
 #[test]
+fn the_other_nodes_serve_beside_a_firewalled_one_unless_it_keeps_leading() {
+    let report = |faults, mutant| run(1, Options { fault_duration: Duration::from_secs(6), faults, mutant }).unwrap();
+    for faults in [FaultScenario::Firewalls, FaultScenario::AllBehindFirewalls] {
+        let report = report(faults, Mutant::None);
+        assert!(report.violation.is_none(), "{faults:?}: {:?}\n{}", report.violation, report.last_events.join("\n"));
+    }
+    let violation = report(FaultScenario::Firewalls, Mutant::LeadsUnreachable).violation.unwrap();
+    assert_eq!(violation.description, "every node serves writes, reads and renewals");
+}
+
+#[test]
 fn the_restored_disk_of_a_leader_loses_no_write_unless_it_votes_at_once() {
     let violation = violation_only_with(Mutant::VotesAtOnce, FaultScenario::RestoredLeaders);
     assert_eq!(violation.invariant, "leader_completeness", "{violation:?}");
