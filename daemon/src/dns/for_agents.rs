@@ -1,9 +1,11 @@
 //! Answers the queries of agents, and sends them each change of the answers that they follow.
 //!
-//! One thread does this for all hosts, so their queries delay neither requests nor heartbeats. Subscriptions take turns of equal length, and
-//! use half of its time at most. So a host with expensive questions delays mainly its own answers.
+//! One thread does this for all hosts, so their queries delay neither requests nor heartbeats. Forwarded queries take turns by host.
+//! Subscriptions take turns of equal length, and use half of the time at most. So a host with expensive questions delays mainly its own
+//! answers.
 
 use super::config::{DnsConfig, DnsOverrides};
+use super::host_turns::HostTurns;
 use super::resolver::{Protocol, Resolver, StateUnavailable};
 use super::shared_answers::{AnswerContent, SharedAnswers};
 use super::spawn_runtime_thread;
@@ -91,6 +93,7 @@ impl DnsForAgents {
                 consensus,
                 resolvers: RefCell::default(),
                 shared_answers: RefCell::default(),
+                host_turns: HostTurns::default(),
                 time_slice_permits: Semaphore::new(1),
                 paused_until: Cell::new(Instant::now()),
             };
@@ -132,6 +135,7 @@ struct Worker {
     consensus: Consensus,
     resolvers: RefCell<HashMap<HostSettings, Rc<Resolver>>>,
     shared_answers: RefCell<SharedAnswers>,
+    host_turns: HostTurns,
     /// Orders the turns of the subscriptions.
     time_slice_permits: Semaphore,
     paused_until: Cell<Instant>,
@@ -152,10 +156,13 @@ impl Worker {
     async fn run_job(self: Rc<Worker>, host: RequestingAgent, job: Job) {
         let resolver = self.resolver((host.overrides.clone().unwrap_or_default(), host.addresses_max));
         match job {
-            // The host has given up.
-            Job::Resolve { reply_sender, .. } if reply_sender.is_closed() => {}
-            Job::Resolve { query, protocol, reply_sender } => {
-                drop(reply_sender.send(self.resolve(&resolver, &host, &query, protocol).await));
+            Job::Resolve { query, protocol, mut reply_sender } => {
+                tokio::select! {
+                    biased;
+                    // The host has given up.
+                    () = reply_sender.closed() => {}
+                    reply = self.resolve(&resolver, &host, &query, protocol) => drop(reply_sender.send(reply)),
+                }
             }
             Job::Subscribe { questions, frame_sender: reply_sender, stop } => {
                 let subscription =
@@ -191,7 +198,8 @@ impl Worker {
         protocol: Protocol,
     ) -> Result<Option<Vec<u8>>, StateUnavailable> {
         let permit = resolver.permit(&self.consensus).await?;
-        let resolved = resolver.resolve(query, protocol, &host.name, &self.consensus.view(&permit)?)?;
+        let resolve = || resolver.resolve(query, protocol, &host.name, &self.consensus.view(&permit)?);
+        let resolved = self.host_turns.run(&host.name, resolve).await?;
         Ok(resolved.map(|(message, state)| match host.overrides {
             Some(_) => subscription::with_freshness(self.source(resolver, state), &message),
             None => message,

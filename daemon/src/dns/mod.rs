@@ -12,6 +12,7 @@ mod cache;
 mod config;
 mod for_agents;
 pub mod forwarder;
+mod host_turns;
 mod lookup;
 mod message;
 mod names;
