@@ -20,7 +20,7 @@ mod validate;
 mod value;
 
 pub use args::{Args, OfflineArchiveCommand, OfflineCommand, OfflineDataCommand};
-pub(crate) use keys::{KEYS, Key, SECTIONS};
+pub(crate) use keys::{DEFAULT_HTTP_ADDR, KEYS, Key, SECTIONS};
 pub use listen::is_ipv6_only;
 pub use reload::{LoadedConfig, ReloadPlan};
 pub use settings::Problem;

@@ -1,6 +1,7 @@
 //! Derives the settings of each part from the configuration.
 
 use super::catalog::LocalCatalog;
+use super::listen::dns_port_fault;
 use super::reload::ReloadHandle;
 use crate::checks::{Catalog, ChecksTask, ExternalChecks, HostChecks, HostChecksSetup};
 use crate::clock::Clock;
@@ -210,6 +211,8 @@ pub(super) fn http_host_context(
     clock: Clock,
     listening: Vec<ListenSocket>,
 ) -> Result<HostContext, DefaultTokenError> {
+    let faults = LocalFaults::default();
+    faults.set("dns-port", dns_port_fault(config, &listening));
     Ok(HostContext {
         default_token: Arc::new(config.http.default_token()?.map(Arc::new).into()),
         metrics: metrics.clone(),
@@ -220,7 +223,7 @@ pub(super) fn http_host_context(
         dns_domain: config.dns.domains.first().filter(|_| !config.dns.listen.is_empty()).cloned(),
         sockets: listening.into(),
         are_ports_closing: Arc::default(),
-        faults: LocalFaults::default(),
+        faults,
         work_dir: config.storage.data_dir.join("tmp"),
         refused_registrations: Arc::default(),
         clock,

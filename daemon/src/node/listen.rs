@@ -1,9 +1,10 @@
 //! Opens the listeners of this node, or takes over the sockets that the service manager passed.
 
 use super::NodeError;
-use crate::config::{Config, is_ipv6_only};
+use crate::config::{Config, DEFAULT_HTTP_ADDR, is_ipv6_only};
 use crate::dns::{self, DnsConfig};
 use crate::http::{self, AdminSocketError, ListenSocket, Listeners};
+use crate::raft::LocalFault;
 use crate::systemd::{PassedSockets, SocketsError, is_enabled, open_port};
 use crate::telemetry::chain;
 use rustix::fs::{Access, access};
@@ -178,6 +179,33 @@ fn adopt_or_bind(
     Ok(listeners)
 }
 
+fn is_dns_left_to_consul(config: &DnsConfig) -> bool {
+    config.is_listen_default && is_enabled(Path::new("/"), "consul.service")
+}
+
+/// Returns the fault of a node that has started without DNS because its default port was taken. That is expected beside Consul or another
+/// node, which then has the default address for HTTP, too.
+pub(super) fn dns_port_fault(config: &Config, sockets: &[ListenSocket]) -> Option<LocalFault> {
+    let address = config.dns.listen.first()?;
+    let has_dns = sockets.iter().any(|socket| socket.name == DNS_FD_NAME);
+    let is_lost = !has_dns && sockets.iter().any(is_default_for_http) && !is_dns_left_to_consul(&config.dns);
+    is_lost.then(|| LocalFault {
+        text: "serves no DNS".to_owned(),
+        cause: format!(
+            "another process used {address} at its start; free the port or set dns.listen, and restart the node"
+        ),
+        prevents_serving: false,
+    })
+}
+
+/// Returns whether the clients of this host reach the socket unless they are configured otherwise.
+fn is_default_for_http(socket: &ListenSocket) -> bool {
+    let is_default = |address: SocketAddr| {
+        address == DEFAULT_HTTP_ADDR || (address.ip().is_unspecified() && address.port() == DEFAULT_HTTP_ADDR.port())
+    };
+    socket.name == HTTP_FD_NAME && socket.address.parse().is_ok_and(is_default)
+}
+
 /// Returns a UDP and a TCP socket for each address: those that were passed, or new ones.
 fn dns_sockets(
     config: &DnsConfig,
@@ -190,7 +218,7 @@ fn dns_sockets(
         }
         return Ok(dns::Sockets::default());
     }
-    if config.is_listen_default && is_enabled(Path::new("/"), "consul.service") {
+    if is_dns_left_to_consul(config) {
         passed.close(DNS_FD_NAME);
         tracing::info!(
             "this node serves no DNS, because Consul is enabled on this host and uses the port; see dns.listen"

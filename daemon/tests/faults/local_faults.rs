@@ -9,8 +9,9 @@ use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, konsulctl, net, skip, wait_until};
 use konsul_api::problems::Problems;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
-use std::fs;
+use std::net::UdpSocket;
 use std::time::Duration;
+use std::{fs, thread};
 
 fn wait_status_begins_with(node: &Node, headline: &str) {
     wait_until(&format!("the status begins with {headline:?}"), || {
@@ -122,6 +123,28 @@ fn the_headline_names_an_agent_whose_own_network_drops_large_packets() {
     );
     let _writes = put_repeatedly(agent, Duration::from_millis(500), "/v1/kv/large".to_owned(), &LARGE);
     wait_status_begins_with(server, &format!("{} loses its connections to all servers", agent.name));
+}
+
+#[test]
+fn a_node_whose_default_dns_port_is_taken_is_named_only_if_it_has_the_default_http_address() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = Cluster::prepare(Options { nodes: 1, net: true, ..Options::default() });
+    let node = &cluster.nodes[0];
+    let take_port = || {
+        cluster.net().enter(1);
+        UdpSocket::bind("127.0.0.1:8600").unwrap()
+    };
+    let _other_process = thread::scope(|scope| scope.spawn(take_port).join().unwrap());
+    node.start();
+    node.wait_log(&["this node serves no DNS"]);
+    wait_status_begins_with(node, "Everything works");
+    node.terminate();
+    node.replace_in_config(":8500\"]", ":8500\", \"127.0.0.1:8500\"]");
+    node.start();
+    wait_status_begins_with(node, "n1 serves no DNS");
+    wait_ready(node);
 }
 
 #[test]
