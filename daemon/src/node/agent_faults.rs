@@ -22,6 +22,14 @@ pub(super) async fn publish(catalog: Arc<RemoteCatalog>, upstream: Upstream, hos
             prevents_serving: false,
         });
         faults.set("links", of_links);
+        let of_version = link_failure::find_outdated_server(&upstream).await.map(|server| LocalFault {
+            text: "is too new for its servers".to_owned(),
+            cause: format!(
+                "it needs servers of 0.5.0 or later, but {server} runs an earlier version; upgrade the servers"
+            ),
+            prevents_serving: true,
+        });
+        faults.set("server-version", of_version);
         if let Err(error) = write_if_changed(&catalog, &host, &faults).await {
             tracing::debug!(error = chain(&error), "the faults of this host were not written to the catalog");
         }

@@ -1,5 +1,6 @@
 //! Decides whether this host is cut off from its cluster.
 
+use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 
 /// A response of a server shows for this time that it is there.
@@ -40,6 +41,12 @@ impl LastContact {
             Connectivity::Starting
         }
     }
+}
+
+/// Returns the time since the start of this host. It includes the time in which the host was suspended.
+pub(super) fn time_since_boot() -> Duration {
+    let now = clock_gettime(ClockId::Boottime);
+    Duration::try_from(now).expect("this clock starts at zero")
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use crate::tls::AgentTls;
 use bytes::Bytes;
 use connection::{Http1Connection, SendFailure, SilenceCause};
 pub use connectivity::Connectivity;
-use connectivity::LastContact;
+use connectivity::{LastContact, time_since_boot};
 pub use dialer::ConnectionTasks;
 use dialer::Dialer;
 pub use freshness::Freshness;
@@ -37,7 +37,6 @@ pub use leader_search::is_no_leader_error;
 use link::ServerLink;
 pub use link::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, limit_unsent_bytes};
 pub use nearness::known_server_count;
-use rustix::time::{ClockId, clock_gettime};
 use servers::RankedServers;
 use silent_links::SilentLinks;
 use std::collections::{BTreeSet, HashMap};
@@ -101,6 +100,8 @@ struct UpstreamInner {
     tasks: TaskTracker,
     state: Mutex<ConnectionState>,
     own_request_slots: Semaphore,
+    /// A server that may be too old for a link, if the last attempt to open one has failed at all servers.
+    outdated_server: Mutex<Option<String>>,
     /// Runs the link.
     runtime: Handle,
     /// Set as soon as a server has confirmed that this host is no copy of another one.
@@ -199,6 +200,7 @@ impl Upstream {
             tasks,
             state: Mutex::new(state),
             own_request_slots,
+            outdated_server: Mutex::default(),
             runtime,
             confirmed_not_cloned: OnceCell::new(),
             leader_lost: Notify::new(),
@@ -472,6 +474,7 @@ impl Upstream {
     /// Tries each server once, beginning with the one in use.
     async fn try_servers(self) -> Result<Arc<ServerLink>, String> {
         let mut why = "no server is known".to_owned();
+        let mut outdated_server = None;
         let mut untried = self.state().servers.all().len();
         while untried > 0 {
             let (moved, limit) = (self.server_switch_token(), self.state().connect_timeout());
@@ -485,9 +488,12 @@ impl Upstream {
                     let link = Arc::new(link);
                     state.link = Some(Arc::clone(&link)).filter(|_| !self.shared.tasks.is_closed());
                     (state.connect_attempt, state.all_connects_failed) = (None, false);
+                    *lock(&self.shared.outdated_server) = None;
                     return Ok(link);
                 }
                 Some(Err(error)) => {
+                    outdated_server =
+                        outdated_server.or_else(|| link::may_be_unsupported(&error).then(|| server.clone()));
                     why = format!("{server}: {}", chain(&error));
                     state.switch_away_from(&server);
                     untried -= 1;
@@ -496,6 +502,7 @@ impl Upstream {
                 None => {}
             }
         }
+        *lock(&self.shared.outdated_server) = outdated_server;
         let mut state = self.state();
         (state.connect_attempt, state.all_connects_failed) = (None, true);
         Err(why)
@@ -587,12 +594,6 @@ pub fn clone_if_buffered(request: &Request<Body>) -> Option<Request<Body>> {
     copy.uri_mut().clone_from(request.uri());
     copy.headers_mut().clone_from(request.headers());
     Some(copy)
-}
-
-/// Returns the time since the start of this host. It includes the time in which the host was suspended.
-fn time_since_boot() -> Duration {
-    let now = clock_gettime(ClockId::Boottime);
-    Duration::try_from(now).expect("this clock starts at zero")
 }
 
 #[cfg(test)]
