@@ -1,5 +1,5 @@
 //! Works on the files of a stopped node. The result is JSON on standard output, and the exit code names the outcome. This module
-//! starts no node; `survey` and `rejoin` ask the nodes of other hosts.
+//! starts no node; `survey`, `restore` and `rejoin` ask the nodes of other hosts.
 //!
 //! konsulctl runs the daemon's program for this, because only the daemon can read a state: an archive is verified by restoring it,
 //! not by a second implementation of the format.

@@ -4,6 +4,7 @@
 
 use super::archive::{archive_failure, open};
 use super::owner::switch_to_dir_owner;
+use super::survey::require_lost_majority;
 use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, command_failure, epoch_after, open_storage};
 use crate::audit::{event, format_origin};
 use crate::backup::{
@@ -46,8 +47,9 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
                    `konsulctl cluster init`, then run `konsulctl snapshot restore --allow-cluster-change`";
         return Err(refused(why.to_owned()));
     }
-    // Opened before the user is switched, because possibly only root can read it.
+    // Before the user is switched, because possibly only root can read the archive and the certificates.
     let mut archive = open(path)?;
+    require_lost_majority(config, &archive.header)?;
     switch_to_dir_owner(data_dir, Some(&config.storage.state_dir))?;
     durable::create_dir_all(data_dir)
         .map_err(|error| command_failure(format!("make {}", data_dir.display()), &error))?;

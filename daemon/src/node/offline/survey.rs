@@ -1,7 +1,8 @@
-//! Asks the other members before a recovery, in the name of this node, whether it runs or not.
+//! Asks the other members before a recovery or a restore on an empty host, in the name of this node, whether it runs or not.
 
 use super::owner::switch_to_dir_owner;
 use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, command_failure, network_runtime, safety_copy};
+use crate::backup::Header;
 use crate::cluster::entry::sealing_keys;
 use crate::cluster::identity::IdentityFiles;
 use crate::cluster::quorum_loss_recovery::{ExcludedMember, QuorumLossRecovery};
@@ -14,9 +15,13 @@ use crate::storage::{self, Identity};
 use crate::telemetry::chain;
 use futures_util::future::join_all;
 use konsul_api::archive::ArchivedMember;
-use konsul_api::recover::{PreRecoverySurvey, SurveyedMember};
+use konsul_api::number::majority;
+use konsul_api::recover::{PreRecoverySurvey, SurveyReply, SurveyedMember};
 use std::io;
 use std::path::Path;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 /// The places of a sealing key that systemd passes to the service, but not to this process.
 const SEALING_CREDENTIAL_PATHS: [&str; 3] = [
@@ -24,6 +29,8 @@ const SEALING_CREDENTIAL_PATHS: [&str; 3] = [
     "/etc/credstore.encrypted/sealing-key",
     "/run/credentials/konsul.service/sealing-key",
 ];
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reads the members from standard input.
 pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey> {
@@ -58,6 +65,44 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
         safety_copy::missing_disk_bytes(&dir).map_err(|error| command_failure("measure the log".to_owned(), &error))?;
     let data_dir = dir.display().to_string();
     Ok(PreRecoverySurvey { data_dir, cluster_id, node_id, epoch, lacks_sealing_key, missing_bytes, members })
+}
+
+/// Refuses a restore in the place of a member while a majority of the other voters runs. They would connect to the restored node, learn its
+/// newer epoch, and stop for good. They never connect to a host with another name and address.
+pub(super) fn require_lost_majority(config: &Config, archive: &Header) -> CommandResult<()> {
+    let name = config.node.name.clone();
+    let is_replaced =
+        |member: &&ArchivedMember| member.name == name || config.peer.advertise.as_ref() == Some(&member.rpc);
+    let Some(node_id) = archive.members.iter().find(is_replaced).map(|member| member.id) else { return Ok(()) };
+    let voters: Vec<&ArchivedMember> = archive.members.iter().filter(|member| member.voter).collect();
+    let runtime = network_runtime()?;
+    let _entered = runtime.enter();
+    let local = LocalIdentity { cluster_id: Some(archive.cluster_id), node_id, name, epoch: archive.epoch };
+    let transport = build::peer_transport(config, true)
+        .and_then(|transport| require_certificate(transport, &config.storage.data_dir));
+    let pool = transport.ok().map(|transport| Pool::new(transport, local, PeerMetrics::default(), runtime.handle()));
+    let name_if_running = async |member: &ArchivedMember| {
+        let is_running = match &pool {
+            Some(pool) => {
+                !matches!(probe(pool, &member.rpc).await, SurveyReply::Silent(_) | SurveyReply::Unreachable(_))
+            }
+            // This host may get its certificates only after the restore. Until then, an open port counts as a member.
+            None => matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(&member.rpc)).await, Ok(Ok(_))),
+        };
+        is_running.then(|| member.name.clone())
+    };
+    let others = voters.iter().filter(|member| member.id != node_id).map(|member| name_if_running(member));
+    let running: Vec<String> = runtime.block_on(join_all(others)).into_iter().flatten().collect();
+    if running.len() < majority(voters.len()) {
+        return Ok(());
+    }
+    let why = format!(
+        "a majority of the voters still runs, and this restore would stop {} for good; nothing was changed. To replace this \
+         server, start it with an empty data directory. To go back to the backup, restore it without --empty-host, or stop \
+         those nodes first",
+        running.join(", ")
+    );
+    Err((EXIT_PRECONDITION, why))
 }
 
 /// Without a certificate, each handshake would fail before it reaches the member.
