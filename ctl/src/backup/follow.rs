@@ -17,8 +17,9 @@ use super::{
     log::{FetchOutcome, LogCursor},
     log_continuity::{ContinuedFiles, LogContinuity},
     log_health::{self, LogArchiverHealth},
-    report,
+    recognition, report,
     save::{self, SaveOccasion, SaveOptions, SavedArchive},
+    time_parser,
 };
 use crate::{context::Context, exit::Exit, file::ScratchFile, host::interrupt::StopSignals};
 use anyhow::Context as _;
@@ -30,7 +31,7 @@ use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
     convert::Infallible,
-    time::Duration,
+    time::{Duration, Instant},
 };
 use tokio::{
     sync::Notify,
@@ -48,6 +49,8 @@ const DRAIN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const QUEUED_SEGMENTS_MAX: usize = 1_000;
 /// Maximum number of segments that are written between two maintenance runs.
 const SEGMENTS_BETWEEN_PRUNES: u32 = 300;
+/// Interval of the maintenance runs while another host archives the log.
+const IDLE_PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 /// The longest pause between two reports of a failure.
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
@@ -183,6 +186,7 @@ impl LogArchiver<'_> {
     /// Requests segments until the keys of the bucket are rejected.
     async fn fetch_loop(&self) -> anyhow::Error {
         let mut reported = String::new();
+        let mut next_idle_prune = Instant::now();
         loop {
             let Err(error) = self.fetch_segment(self.args.segment_interval).await else { continue };
             if self.needs_new_credentials(&error) {
@@ -192,6 +196,10 @@ impl LogArchiver<'_> {
             if error.is::<ArchivedByOtherNode>() {
                 self.health.read_failure.clear();
                 self.continuity.leave();
+                if Instant::now() >= next_idle_prune {
+                    next_idle_prune = Instant::now() + IDLE_PRUNE_INTERVAL;
+                    self.warn_unless_pruned(Box::pin(self.prune_former_log()).await);
+                }
             }
             if !error.is::<ArchivedByOtherNode>() && !log_health::is_cluster_outage(&error) {
                 self.health.read_failure.set(text.clone(), self.context.output);
@@ -403,7 +411,29 @@ impl LogArchiver<'_> {
         let Some(history) = self.continuity.history() else { return };
         self.since_prune.take();
         let LogArchiverOptions { destination, log_limits, .. } = self.args;
-        if let Err(error) = log_retention::prune_and_bundle(destination, &history, *log_limits, self.context).await {
+        self.warn_unless_pruned(
+            log_retention::prune_and_bundle(destination, &history, *log_limits, &[], self.context).await,
+        );
+    }
+
+    /// Applies the limits to the log that this host has archived on its own disk while it led. No other host can do that.
+    async fn prune_former_log(&self) -> anyhow::Result<()> {
+        let LogArchiverOptions { destination, log_limits, .. } = self.args;
+        if !destination.path().is_some_and(|dir| dir.is_dir() && recognition::is_on_local_disk(dir)) {
+            return Ok(());
+        }
+        let status: ClusterStatus = self.context.client.get("/v1/cluster/status").await?;
+        if status.cluster_id.is_empty() {
+            return Ok(());
+        }
+        let backups = report::local_status(self.context).await?.saved_by_host;
+        let backups_ms: Vec<u64> = backups.iter().filter_map(|backup| time_parser::parse(&backup.time).ok()).collect();
+        log_retention::prune_and_bundle(destination, &History::of_node(&status), *log_limits, &backups_ms, self.context)
+            .await
+    }
+
+    fn warn_unless_pruned(&self, pruned: anyhow::Result<()>) {
+        if let Err(error) = pruned {
             self.context.output.warn(&format!("old log segments were not removed: {error:#}"));
         }
     }

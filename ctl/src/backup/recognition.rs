@@ -51,7 +51,7 @@ pub(crate) struct DestinationRecords {
 
 /// Returns whether a directory, which need not exist yet, is on a file system that only one host can mount. These are listed, because there
 /// is no end to the kinds of shares.
-fn is_on_local_disk(dir: &Path) -> bool {
+pub(super) fn is_on_local_disk(dir: &Path) -> bool {
     // The numbers of ext4, XFS, Btrfs, ZFS, F2FS, bcachefs and overlayfs in statfs(2).
     const KINDS: [u64; 7] = [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010, 0xca45_1a4e, 0x794c_7630];
     let found = dir.ancestors().map(statfs).find(|found| !matches!(found, Err(Errno::NOENT))).and_then(Result::ok);

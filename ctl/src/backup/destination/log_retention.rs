@@ -87,17 +87,21 @@ impl LogRetention {
     }
 
     /// Returns the segments to remove: always from the beginning of the log, so that it gets no gap. The newest one is always kept, because
-    /// the next one continues it. `archives` and `segments` are those of one history.
+    /// the next one continues it. `archives` and `segments` are those of one history. `backups_ms` has the times of the cluster's backups,
+    /// which show how much time has passed since this log ended.
     fn segments_to_remove<'s>(
         &self,
         archives: &[StoredArchive],
         segments: &'s [StoredSegment],
+        backups_ms: &[u64],
         now_ms: u64,
     ) -> Vec<&'s StoredSegment> {
         let bytes_max = self.keep_mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB));
         let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
         let mut excess_bytes = bytes.saturating_sub(bytes_max);
-        let times_ms: Vec<u64> = segments.iter().map(|segment| segment.until_ms).collect();
+        let end_ms = segments.last().map_or(0, |segment| segment.until_ms);
+        let later_ms = backups_ms.iter().copied().filter(|time_ms| *time_ms > end_ms);
+        let times_ms: Vec<u64> = segments.iter().map(|segment| segment.until_ms).chain(later_ms).collect();
         let aged = self.expired_mask(&times_ms, now_ms).into_iter().take_while(|is_expired| *is_expired).count();
         let mut found = Vec::new();
         for (number, segment) in segments.iter().enumerate().take(segments.len().saturating_sub(1)) {
@@ -175,11 +179,12 @@ fn already_bundled(segments: &[StoredSegment]) -> impl Iterator<Item = &StoredSe
     segments.iter().filter(is_doubled)
 }
 
-/// Removes and bundles old segments of one history.
+/// Removes and bundles old segments of one history. `backups_ms` has the times of the cluster's backups, if this host no longer writes the log.
 pub(crate) async fn prune_and_bundle(
     destination: &BackupLocation,
     history: &History,
     bounds: LogRetention,
+    backups_ms: &[u64],
     context: &Context,
 ) -> anyhow::Result<()> {
     let output = context.output;
@@ -187,7 +192,7 @@ pub(crate) async fn prune_and_bundle(
     let beyond = if destination.is_shared_by_nodes() {
         Vec::new()
     } else {
-        bounds.segments_to_remove(&archives, &segments, now_ms())
+        bounds.segments_to_remove(&archives, &segments, backups_ms, now_ms())
     };
     for segment in beyond.into_iter().chain(already_bundled(&segments)) {
         prune::remove(destination, &segment.name, output).await?;
@@ -262,7 +267,7 @@ fn segments_to_evict<'s>(
     segments: &'s [StoredSegment],
     bytes: u64,
 ) -> Vec<&'s StoredSegment> {
-    let mut found = LogRetention { keep_days: None, keep_mib: Some(0) }.segments_to_remove(archives, segments, 0);
+    let mut found = LogRetention { keep_days: None, keep_mib: Some(0) }.segments_to_remove(archives, segments, &[], 0);
     let mut freed = 0;
     let last = found.iter().position(|segment| {
         freed += segment.bytes;
@@ -361,7 +366,7 @@ mod tests {
         let segments = segments(5_000, None);
         let now_ms = segments[4_999].until_ms;
         let beyond = |keep_days, keep_mib| {
-            LogRetention { keep_days, keep_mib }.segments_to_remove(&archive(0, 5_000), &segments, now_ms).len()
+            LogRetention { keep_days, keep_mib }.segments_to_remove(&archive(0, 5_000), &segments, &[], now_ms).len()
         };
         assert_eq!(beyond(None, None), 0);
         assert_eq!(beyond(None, Some(0)), 4_999);
@@ -377,11 +382,16 @@ mod tests {
 
     /// Returns how many segments with these times, in days, are older than 30 days.
     fn expired_count(days: impl IntoIterator<Item = u64>, today: u64) -> usize {
+        expired_count_after_backups(days, &[], today)
+    }
+
+    fn expired_count_after_backups(days: impl IntoIterator<Item = u64>, backup_days: &[u64], today: u64) -> usize {
+        let backups_ms: Vec<u64> = backup_days.iter().map(|day| day * DAY_MS).collect();
         let times_ms: Vec<u64> = days.into_iter().map(|day| day * DAY_MS).collect();
         let mut segments = segments(times_ms.len().try_into().expect("a number"), None);
         segments.iter_mut().zip(times_ms).for_each(|(segment, time_ms)| segment.until_ms = time_ms);
         LogRetention { keep_days: Some(30), keep_mib: None }
-            .segments_to_remove(&archive(0, 5_000), &segments, today * DAY_MS)
+            .segments_to_remove(&archive(0, 5_000), &segments, &backups_ms, today * DAY_MS)
             .len()
     }
 
@@ -403,10 +413,16 @@ mod tests {
     }
 
     #[test]
+    fn the_log_of_a_former_leader_expires_while_other_servers_save_backups() {
+        assert_eq!(expired_count_after_backups(500..=510, &[505, 512, 519, 526, 533, 535], 535), 5);
+        assert_eq!(expired_count_after_backups(500..=510, &[505, 511], 535), 0, "the clock of this host is ahead");
+    }
+
+    #[test]
     fn no_limit_removes_the_log_after_the_newest_archive() {
         let segments = segments(40, None);
         let limits = LogRetention { keep_days: Some(0), keep_mib: Some(0) };
-        let removed = |archives: &[StoredArchive]| limits.segments_to_remove(archives, &segments, u64::MAX).len();
+        let removed = |archives: &[StoredArchive]| limits.segments_to_remove(archives, &segments, &[], u64::MAX).len();
         assert_eq!([removed(&[]), removed(&archive(0, 25)), removed(&archive(1, 1))], [0, 25, 0]);
     }
 

@@ -43,8 +43,12 @@ impl RetentionPlan {
         let mut decisions = Vec::new();
         for of_epoch in archives.chunk_by(|a, b| a.epoch == b.epoch) {
             let days: Vec<_> = of_epoch.iter().map(|archive| archive.day).collect();
-            for (archive, kept) in of_epoch.iter().cloned().zip(keep.keep_mask(&days)) {
-                decisions.push(PruneDecision { kept: kept || kept_indexes.contains(&archive.index), archive });
+            let kept_weeks_start = keep.start_of_kept_weeks(&days);
+            let bases = bases_of_log(of_epoch, &segments);
+            for (archive, kept) in of_epoch.iter().zip(keep.keep_mask(&days)) {
+                let is_base = bases.contains(&archive) && kept_weeks_start.is_some_and(|start| archive.day >= start);
+                let kept = kept || is_base || kept_indexes.contains(&archive.index);
+                decisions.push(PruneDecision { kept, archive: archive.clone() });
             }
         }
         let oldest_kept = |epoch: u32| {
@@ -64,6 +68,22 @@ impl RetentionPlan {
         }
         Ok(())
     }
+}
+
+/// Returns the first archive of each stretch of log without a gap. On a local disk, a stretch begins when its host becomes the leader, and the
+/// days before its first weekly archive cannot be restored without this one.
+fn bases_of_log<'a>(newest_first: &'a [StoredArchive], segments: &[StoredSegment]) -> Vec<&'a StoredArchive> {
+    let mut bases = Vec::new();
+    let mut reached = 0;
+    for archive in newest_first.iter().rev() {
+        let log = segments.iter().filter(|segment| segment.epoch == archive.epoch);
+        let end = log.fold(archive.index, |end, it| if it.first <= end + 1 { end.max(it.last) } else { end });
+        if end > archive.index.max(reached) {
+            bases.push(archive);
+            reached = end;
+        }
+    }
+    bases
 }
 
 /// Removes all archives and the whole log of a history. A dry run only reports the archives.
@@ -98,5 +118,22 @@ mod tests {
         let plan = RetentionPlan::new(listing::parse_and_sort(&destination, files.collect()), keep, &[]);
         assert_eq!(plan.removed_archives().map(|it| it.index).collect::<Vec<_>>(), [900, 10]);
         assert_eq!(plan.segments.iter().map(|it| it.last).collect::<Vec<_>>(), [20, 910]);
+    }
+
+    #[test]
+    fn the_first_archive_of_each_stretch_of_log_stays_as_long_as_the_weekly_ones() {
+        let destination = BackupLocation::Path("b".into());
+        // This host has led from Tuesday the 1st to the 2nd, on the 4th and 5th, and from the 9th on.
+        let files = [1, 2, 4, 5].into_iter().chain(9..=27).flat_map(|day: u64| {
+            let log = format!("c/e0/log/{}-{}-202612{day:02}T140000Z-1b.kls", day * 10 + 1, day * 10 + 10);
+            [(format!("c/e0/base/{}-202612{day:02}T034000Z-1b.kbs", day * 10), 1), (log, 1)]
+        });
+        let files = listing::parse_and_sort(&destination, files.collect());
+        for (keep_weekly, expected) in [(4, &[27, 20, 13, 9, 5, 4, 1][..]), (3, &[27, 20, 13, 9]), (0, &[27])] {
+            let keep = RetentionPolicy { keep_last: 1, keep_daily: 0, keep_weekly, keep_monthly: 0 };
+            let decisions = RetentionPlan::new(files.clone(), keep, &[]).decisions;
+            let kept: Vec<u64> = decisions.iter().filter(|it| it.kept).map(|it| it.archive.index / 10).collect();
+            assert_eq!(kept, expected);
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Decides which archives are kept: a pure rule.
 
-use chrono::NaiveDate;
+use chrono::{NaiveDate, Weekday};
 use std::collections::BTreeSet;
 
 /// How many are kept of each kind.
@@ -39,6 +39,12 @@ impl RetentionPolicy {
             }
         }
         kept
+    }
+
+    /// Returns the Monday of the oldest week of which an archive is kept as a weekly one.
+    pub(crate) fn start_of_kept_weeks(self, days: &[NaiveDate]) -> Option<NaiveDate> {
+        let mondays: BTreeSet<NaiveDate> = days.iter().map(|day| day.week(Weekday::Mon).first_day()).collect();
+        mondays.into_iter().rev().take(self.keep_weekly).min()
     }
 }
 

@@ -162,7 +162,7 @@ pub(crate) enum SnapshotCommand {
     /// Remove old archives from a backup destination
     #[command(
         hide = true,
-        after_help = "Only the files of one cluster are removed, and in the cluster of the answering node only those of its current epoch. An archive is kept if at least one rule keeps it, and the newest one is always kept.\n\n\
+        after_help = "Only the files of one cluster are removed, and in the cluster of the answering node only those of its current epoch. An archive is kept if at least one rule keeps it, and the newest one is always kept. In the weeks of --keep-weekly, so is each archive with which a stretch of the log begins.\n\n\
                       Examples:\n  \
                       konsulctl snapshot prune /var/lib/konsul-backup --keep-last 24 --keep-daily 7 --dry-run\n  \
                       konsulctl snapshot prune /var/lib/konsul-backup --keep-daily 7 --keep-weekly 5 --keep-monthly 12\n  \
