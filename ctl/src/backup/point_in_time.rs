@@ -21,6 +21,7 @@ use crate::{
     exit::{Exit, ExitError, precondition_error},
     file::ScratchFile,
     format::{duration::now_ms, shell},
+    output::count_with_noun,
 };
 use anyhow::Context as _;
 use konsul_api::{
@@ -126,7 +127,7 @@ impl PointInTime {
                 (newest.unwrap_or_default(), other_destinations_hint(source.destination, present.as_ref()));
             return Err(precondition_error(format!("{} contains no archive{newest}{elsewhere}", source.destination)));
         }
-        let cluster = self.choose_cluster_id(&all.0, present.as_ref(), source.is_cross_cluster)?;
+        let cluster = Box::pin(self.choose_cluster_id(&all.0, present.as_ref(), source, context)).await?;
         let is_chosen = self.cluster_id.is_some() || source.is_cross_cluster;
         let predecessor = PredecessorCluster::find(&cluster, &all.0, source.destination).filter(|_| !is_chosen);
         let mut backups = ClusterBackups::for_cluster(all, &cluster, now_ms());
@@ -158,11 +159,12 @@ impl PointInTime {
         Ok(RestoredState { predecessor, ..state })
     }
 
-    fn choose_cluster_id(
+    async fn choose_cluster_id(
         &self,
         archives: &[StoredArchive],
         present: Option<&LiveClusterInfo>,
-        is_cross_cluster: bool,
+        source: RestoreSource<'_>,
+        context: &Context,
     ) -> anyhow::Result<String> {
         let mut clusters = cluster_backups::cluster_ids(archives);
         let unmet = |text: String| Err(precondition_error(text));
@@ -174,7 +176,7 @@ impl PointInTime {
         }
         let requested =
             present.map(|present| present.cluster_id.as_str()).filter(|requested| clusters.contains(requested));
-        if is_cross_cluster && clusters.len() > 1 {
+        if source.is_cross_cluster && clusters.len() > 1 {
             clusters.retain(|cluster| Some(*cluster) != requested);
         } else if let Some(requested) = requested {
             return Ok(requested.to_owned());
@@ -183,13 +185,26 @@ impl PointInTime {
             return Ok((*only).to_owned());
         }
         let newest = |cluster: &&str| archives.iter().find(|archive| archive.cluster_id == *cluster);
-        let times = clusters.iter().filter_map(newest);
-        let times = times.map(|archive| format!("{} (until {})", archive.cluster_id, rfc3339(archive.created_ms())));
-        unmet(format!(
-            "there are archives of several clusters; choose one with --of-cluster: {}",
-            times.collect::<Vec<_>>().join(", ")
-        ))
+        let mut choices = Vec::new();
+        for archive in clusters.iter().filter_map(newest) {
+            let content = describe_content(archive, source, context).await;
+            let content = content.unwrap_or_else(|error| format!("members unknown: {error:#}"));
+            choices.push(format!("  {} (until {}), {content}", archive.cluster_id, rfc3339(archive.created_ms())));
+        }
+        unmet(format!("there are archives of several clusters; choose one with --of-cluster:\n{}", choices.join("\n")))
     }
+}
+
+/// Returns the facts by which an operator recognizes the cluster of an archive.
+async fn describe_content(
+    archive: &StoredArchive,
+    source: RestoreSource<'_>,
+    context: &Context,
+) -> anyhow::Result<String> {
+    let file = archive.location()?.fetch(context).await?.decrypted(source.decryption_key)?;
+    let facts = source.konsuld.inspect(&file)?;
+    let members: Vec<&str> = facts.members.iter().map(|member| member.name.as_str()).collect();
+    Ok(format!("{} on {}", count_with_noun(facts.keys, "key"), members.join(", ")))
 }
 
 /// The cluster of the node that was asked.

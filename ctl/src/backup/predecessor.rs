@@ -14,21 +14,22 @@ use serde_json::Value;
 /// A cluster whose archives in a destination end before those of the chosen cluster begin.
 #[derive(Debug)]
 pub(crate) struct PredecessorCluster {
-    cluster_id: String,
+    /// `None` if there are several. The latest one may be another installation's, so the restore lets the operator choose.
+    cluster_id: Option<String>,
     destination: BackupLocation,
 }
 
 impl PredecessorCluster {
-    /// Returns the latest such cluster. Clusters that save to one destination at the same time are not predecessors.
+    /// Returns `None` if there is no such cluster. Clusters that save to one destination at the same time are not predecessors.
     pub(crate) fn find(chosen: &str, archives: &[StoredArchive], destination: &BackupLocation) -> Option<Self> {
         let times = |id: &str| -> Vec<u64> {
             archives.iter().filter(|archive| archive.cluster_id == id).map(StoredArchive::created_ms).collect()
         };
         let began_ms = times(chosen).into_iter().min()?;
         let others = cluster_backups::cluster_ids(archives).into_iter().filter(|id| *id != chosen);
-        let ends = others.filter_map(|id| Some((times(id).into_iter().max()?, id)));
-        let (_, id) = ends.filter(|(ended_ms, _)| *ended_ms <= began_ms).max()?;
-        Some(Self { cluster_id: id.to_owned(), destination: destination.clone() })
+        let mut ended = others.filter(|id| times(id).into_iter().all(|time_ms| time_ms <= began_ms));
+        let first = ended.next()?;
+        Some(Self { cluster_id: ended.next().is_none().then(|| first.to_owned()), destination: destination.clone() })
     }
 
     /// Refuses the chosen archive if it has no key of a user. Otherwise only names the predecessor, in a command with these `options`.
@@ -40,9 +41,12 @@ impl PredecessorCluster {
         context: &Context,
     ) -> anyhow::Result<()> {
         let Self { cluster_id, destination } = self;
+        let (which, choice) = match cluster_id {
+            Some(id) => ("For the earlier cluster", format!(" --of-cluster {id}")),
+            None => ("To choose among the earlier clusters", String::new()),
+        };
         let advice = format!(
-            "For the earlier cluster there, use `konsulctl snapshot restore {} --allow-cluster-change --of-cluster \
-             {cluster_id}{options}`",
+            "{which} there, use `konsulctl snapshot restore {} --allow-cluster-change{choice}{options}`",
             shell::quoted(&destination.to_string())
         );
         let facts = konsuld.inspect(chosen)?;

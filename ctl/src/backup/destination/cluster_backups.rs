@@ -83,13 +83,14 @@ impl ClusterBackups {
         let Some(base) = self.base_archives(wanted).next() else { return Ok(()) };
         let times = listing::newest_ms_by_epoch(&self.archives, &self.segments);
         let until_ms = |epoch: u32| times.get(&(base.cluster_id.clone(), epoch)).copied().unwrap_or_default();
+        let is_recent = |epoch: u32| until_ms(epoch).saturating_add(ABANDONED_EPOCH_AGE_MS) > base.created_ms();
+        let of_base_epoch = self.archives.iter().filter(|archive| archive.epoch == base.epoch);
+        let began_ms = of_base_epoch.map(StoredArchive::created_ms).min().unwrap_or_default();
         let competes = |epoch: &u32| match wanted {
-            _ if are_conflicting(*epoch, base.epoch) => {
-                until_ms(*epoch).saturating_add(ABANDONED_EPOCH_AGE_MS) > base.created_ms()
-            }
-            // The lost majority has continued after the recovery, or a clock was wrong.
+            _ if are_conflicting(*epoch, base.epoch) => is_recent(*epoch),
+            // The base is that of a drill, the lost majority has continued after the recovery, or a clock was wrong.
             RestoreTarget::Time(_) | RestoreTarget::Latest => {
-                *epoch != base.epoch && until_ms(*epoch) > base.created_ms()
+                *epoch != base.epoch && until_ms(*epoch) > began_ms && is_recent(*epoch)
             }
             RestoreTarget::Index(_) => false,
         };
@@ -284,6 +285,9 @@ mod tests {
         assert!(epoch(returned(), RestoreTarget::Latest).is_err());
         let ended = cluster_backups(&[(0, 10, 0), (FIRST_EPOCH, 1_000, 50)], &[(0, 11, 15, 40)]);
         assert_eq!(epoch(ended, RestoreTarget::Latest), Ok(Some(FIRST_EPOCH)));
+        // A drill has saved another archive after the loss of the original.
+        let archives = [(0, 10, 0), (FIRST_EPOCH, 1_000, 20), (FIRST_EPOCH, 1_010, 50)];
+        assert!(epoch(cluster_backups(&archives, &[(0, 11, 15, 40)]), RestoreTarget::Latest).is_err());
     }
 
     #[test]
