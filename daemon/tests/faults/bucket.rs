@@ -158,6 +158,7 @@ fn the_log_archiver_exits_when_the_bucket_rejects_its_credentials() {
 #[test]
 fn archives_of_any_size_are_stored_in_a_bucket_and_pruned() {
     let mut bucket = Bucket::start();
+    bucket.moto.send_command("hide");
     let node = &bucket.cluster.nodes[0];
     // Random bytes cannot be compressed, so the archive needs more than one request.
     let mut noise = rand::rngs::SmallRng::seed_from_u64(7);

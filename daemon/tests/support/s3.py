@@ -2,6 +2,7 @@
 
 Prints one line of JSON when it is ready, and for each "list" on standard input the objects; ends with its input.
 The commands "delete KEY", "truncate KEY" and "flip KEY" damage an object. Between "fill" and "free", the bucket refuses writes.
+After "hide", the bucket answers 403 for a missing object, as Ceph does if the keys may list only a prefix.
 """
 
 import json
@@ -10,7 +11,7 @@ import sys
 import urllib.request
 
 import boto3
-from moto.s3.exceptions import S3ClientError
+from moto.s3.exceptions import AccessForbidden, S3ClientError
 from moto.s3.models import S3Backend
 from moto.server import ThreadedMotoServer
 
@@ -31,6 +32,13 @@ def client(service, key="setup", secret="setup"):
 
 def refuse_write(*_args, **_options):
     raise S3ClientError("QuotaExceeded", "The bucket is full.")
+
+
+def head_unless_missing(backend, *args, **options):
+    found = backend.get_object(*args, **options)
+    if found is None:
+        raise AccessForbidden("Access Denied")
+    return found
 
 
 PUT_OBJECT = {"fill": refuse_write, "free": S3Backend.put_object}
@@ -57,6 +65,9 @@ for line in sys.stdin:
         print(json.dumps({thing["Key"]: thing["Size"] for thing in objects}), flush=True)
     elif line.strip() in PUT_OBJECT:
         S3Backend.put_object = PUT_OBJECT[line.strip()]
+        print("done", flush=True)
+    elif line.strip() == "hide":
+        S3Backend.head_object = head_unless_missing
         print("done", flush=True)
     elif line.strip():
         damage, name = line.split()

@@ -158,7 +158,7 @@ impl Bucket {
         Key::parse(key.trim_end_matches('/')).with_context(|| format!("{name} is not the name of an object"))
     }
 
-    /// Writes the file as a new object. An existing object is not overwritten.
+    /// Writes the file as a new object. An existing object is not replaced by other content.
     pub(crate) async fn put(&self, name: &str, path: &Path) -> anyhow::Result<()> {
         let read = || format!("read {}", path.display());
         let file = fs::File::open(path).with_context(read)?;
@@ -223,7 +223,8 @@ impl Bucket {
         self.store(style).put_opts(key, bytes.into(), mode.into()).await.map(drop)
     }
 
-    /// Uploads a file in parts. The name of an archive contains its hash, so an object that appears after the check is the same archive.
+    /// Uploads a file in parts. The name of an archive contains its hash, so an existing object is the same archive. It is not looked for,
+    /// because Ceph answers 403 for a missing object if the keys may list only a prefix.
     async fn put_parts(
         &self,
         key: &Key,
@@ -231,9 +232,6 @@ impl Bucket {
         bar: &indicatif::ProgressBar,
         style: WriteFeatures,
     ) -> anyhow::Result<object_store::Result<()>> {
-        if let Err(error) = self.ensure_absent(key).await {
-            return Ok(Err(error));
-        }
         let mut upload = match self.store(style).put_multipart(key).await {
             Ok(upload) => upload,
             Err(error) => return Ok(Err(error)),
