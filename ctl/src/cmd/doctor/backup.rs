@@ -3,10 +3,11 @@
 use super::finding::{Finding, SUDO_REMEDY, ok, problem, unknown, warning};
 use crate::{
     backup::{
-        archive::age::Recipients,
+        archive::age::{ENCRYPTED_SUFFIX, Recipients},
         destination::{
             cluster_backups::RestorableSpan,
             history::History,
+            listing::{self, StoredArchive},
             location::{BackupLocation, DEFAULT_DIRECTORY},
             log_retention::is_nearly_full,
             read_back::EpochInventory,
@@ -15,7 +16,7 @@ use crate::{
     backup_conf::{BackupConf, CONF_PATH, ENV_BACKUP_OWN_COPY, FileAccess},
     cmd::snapshot::find_mistakes,
     context::Context,
-    format::duration::now_ms,
+    format::{duration::now_ms, shell},
     output,
 };
 use konsul_api::{
@@ -30,6 +31,8 @@ const CHECK_NAME: &str = "backups";
 const LOG_LAG_MS_MAX: u64 = 10 * 60 * 1000;
 /// Requests to a bucket are repeated for minutes.
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
+/// After the default period of point-in-time recovery, backups that retention does not cover are probably forgotten.
+const FORGOTTEN_AGE_MS: u64 = 30 * 24 * 3600 * 1000;
 /// The services get directories of their own in these paths, which end with them.
 const TEMP_DIRS: [&str; 2] = ["/tmp", "/var/tmp"];
 const RESTART_REMEDY: &str = "run: sudo systemctl restart konsul-archive";
@@ -46,9 +49,55 @@ fn destination(conf: &BackupConf) -> BackupLocation {
     BackupLocation::from_conf(conf).unwrap_or_else(|| BackupLocation::Path(DEFAULT_DIRECTORY.into()))
 }
 
+/// Reports what can be restored, and the backups that no job removes.
+pub(super) async fn check_files(conf: &BackupConf, context: &Context) -> Vec<Finding> {
+    let (period, unpruned) =
+        tokio::join!(Box::pin(check_restorable_period(conf, context)), Box::pin(check_unpruned(conf, context)));
+    period.into_iter().chain(unpruned).collect()
+}
+
+/// Reports the archives of other epochs, and those that have stayed in the default directory after a change of the destination.
+async fn check_unpruned(conf: &BackupConf, context: &Context) -> Vec<Finding> {
+    let Ok(status) = context.client.get::<ClusterStatus>("/v1/cluster/status").await else { return Vec::new() };
+    // The check of the restorable period reports a destination that cannot be listed.
+    let list = async |location: &BackupLocation| {
+        let listed = tokio::time::timeout(LIST_TIMEOUT, listing::archives(location, context.output)).await;
+        listed.ok().and_then(Result::ok).unwrap_or_default()
+    };
+    let (destination, own) = (destination(conf), History::of_node(&status));
+    let mut others = list(&destination).await;
+    others.retain(|it| it.cluster_id == own.cluster_id && !own.contains(&it.cluster_id, it.epoch));
+    let of_epoch = |archives: &[StoredArchive]| {
+        let StoredArchive { cluster_id, epoch, .. } = archives.first()?;
+        let quoted = shell::quoted(&destination.to_string());
+        let removal =
+            format!("run: konsulctl snapshot prune {quoted} --of-cluster {cluster_id} --of-epoch {epoch} --remove-all");
+        unpruned_finding(&format!("epoch {epoch} in {destination}"), archives, &removal, now_ms())
+    };
+    let mut findings: Vec<Finding> = others.chunk_by(|a, b| a.epoch == b.epoch).filter_map(of_epoch).collect();
+    let default = BackupLocation::Path(DEFAULT_DIRECTORY.into());
+    if !destination.is_same(&default) {
+        let removal = "delete the files in that directory";
+        findings.extend(unpruned_finding(DEFAULT_DIRECTORY, &list(&default).await, removal, now_ms()));
+    }
+    findings
+}
+
+fn unpruned_finding(place: &str, archives: &[StoredArchive], removal: &str, now_ms: u64) -> Option<Finding> {
+    const CHECK_NAME: &str = "other backups";
+    let newest_ms = archives.iter().map(StoredArchive::created_ms).max()?;
+    let plain = if archives.iter().all(|it| it.name.ends_with(ENCRYPTED_SUFFIX)) { "" } else { "unencrypted " };
+    let found = format!("{place} has {plain}backups until {}, which retention does not remove", rfc3339(newest_ms));
+    Some(if now_ms.saturating_sub(newest_ms) > FORGOTTEN_AGE_MS {
+        warning(CHECK_NAME, found, format!("if you no longer need them, {removal}"))
+    } else {
+        ok(CHECK_NAME, found)
+    })
+}
+
 /// Reports the period in which every point in time can be restored from the destination of this host. Returns `None` if there is no directory, or no
 /// cluster yet.
-pub(super) async fn check_restorable_period(conf: &BackupConf, context: &Context) -> Option<Finding> {
+async fn check_restorable_period(conf: &BackupConf, context: &Context) -> Option<Finding> {
     let destination = destination(conf);
     if destination.path().is_some_and(|dir| !dir.exists()) {
         return None;
@@ -210,6 +259,17 @@ mod tests {
         assert!(has_recipient("KONSUL_BACKUP_OPTIONS=--keep 3\nKONSUL_BACKUP_OPTIONS = \"--recipient age1x\"\n"));
         assert!(!has_recipient("KONSUL_BACKUP_OPTIONS=--recipient age1x\nKONSUL_BACKUP_OPTIONS=--keep 3\n"));
         assert!(!has_recipient("#KONSUL_BACKUP_OPTIONS=--recipient age1x\n"));
+    }
+
+    #[test]
+    fn backups_that_retention_does_not_cover_are_named_and_become_a_warning_after_a_month() {
+        let file = ("c/e0/base/10-20261220T140000Z-1b.kbs".to_owned(), 1);
+        let (archives, _) = listing::parse_and_sort(&BackupLocation::Path("b".into()), vec![file]);
+        let after = |age_ms| unpruned_finding("b", &archives, "delete them", archives[0].created_ms() + age_ms);
+        let [young, old] = [0, FORGOTTEN_AGE_MS + 1].map(|age_ms| after(age_ms).expect("a finding"));
+        assert_eq!([young.verdict, old.verdict], [FindingLevel::Ok, FindingLevel::Warning]);
+        assert!(young.found.starts_with("b has unencrypted backups until 2026-12-20"), "{young:?}");
+        assert_eq!(unpruned_finding("b", &[], "", 0), None);
     }
 
     #[test]

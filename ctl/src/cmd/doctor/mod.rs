@@ -64,7 +64,7 @@ pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Resul
         findings.extend(backup::check_encryption(&conf));
     }
     if matches!(node, DetectedNode::Server) {
-        findings.extend(backup::check_restorable_period(&conf, context).await);
+        findings.extend(backup::check_files(&conf, context).await);
         findings.extend(notifications::check(context).await);
     }
     let process = DaemonProcess::find(&settings);
