@@ -13,7 +13,7 @@ use crate::{
             prune::PruneDecision,
             retention::RetentionPolicy,
         },
-        recognition,
+        recognition, report,
         save::{self, SaveOccasion, SaveOptions, SavedArchive},
         verify::{self, VerifyOptions},
     },
@@ -24,8 +24,9 @@ use crate::{
     precondition,
 };
 use anyhow::{Context as _, anyhow};
+use konsul_api::archive::BackupOperation;
 use serde_json::json;
-use std::path::Path;
+use std::{io::ErrorKind, path::Path};
 
 /// `konsulctl snapshot backup`.
 #[derive(Debug, clap::Args)]
@@ -111,14 +112,26 @@ impl BackupArgs {
         }
         // The settings may have an invalid address.
         self.destination().to_string().parse::<BackupLocation>().map_err(usage_error)?;
-        if let Some(dir) = self.destination().path() {
-            precondition::require_free_space(dir, self.room, "--to")?;
+        if let Some(dir) = self.destination().path()
+            && let Err(error) = precondition::require_free_space(dir, self.room, "--to")
+        {
+            if !self.dry_run && self.is_configured_directory_missing(dir) {
+                report::send_failure(BackupOperation::Saved, Some(&error), context).await;
+            }
+            return Err(error);
         }
         self.decryption_key.options().check_readable("omit --identity")?;
         if encrypted {
             precondition::require_program("age", "age", "encrypts archives")?;
         }
         Ok(History::of_node(&precondition::require_working_cluster(context).await?))
+    }
+
+    /// Returns whether the destination of the services is no directory. A lack of permissions concerns only this user.
+    fn is_configured_directory_missing(&self, dir: &Path) -> bool {
+        let configured = BackupLocation::scheduled_destination(&BackupConf::read());
+        configured.is_some_and(|configured| configured.is_same(&self.destination()))
+            && dir.metadata().map_or_else(|error| error.kind() != ErrorKind::PermissionDenied, |found| !found.is_dir())
     }
 
     async fn show_plan(&self, history: &History, context: &Context) -> anyhow::Result<()> {
