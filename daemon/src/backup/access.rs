@@ -143,6 +143,11 @@ fn acl_restore_steps(archive: &View) -> Result<[Vec<EncodedCommand>; 3], StateEr
     Ok([rules, holders, begin])
 }
 
+/// Returns the cluster version that the restore of this access control needs.
+pub fn acl_cluster_version_min(archive: &View) -> Result<u32, StateError> {
+    Ok(acl_restore_steps(archive)?.iter().flatten().map(|step| step.cluster_version_min).max().unwrap_or(0))
+}
+
 /// Replaces the access control of this cluster with that of the archive.
 pub async fn restore_acl(consensus: &Consensus, archive: &Store) -> Result<(), RestoreError> {
     let steps = archive.view().and_then(|view| acl_restore_steps(&view));

@@ -29,7 +29,7 @@ mod server_settings;
 mod status;
 mod trailer;
 
-pub use access::{AclRestorePlan, names_datacenter, restore_acl};
+pub use access::{AclRestorePlan, acl_cluster_version_min, names_datacenter, restore_acl};
 pub use acl_objects::{AclSelection, AclSelectionError, acl_differences};
 pub use archive::{
     Archive, ArchiveError, ArchiveFault, CreateError, CreatedArchive, CreatorInfo, FORMAT_VERSION, RestoredState,
@@ -42,7 +42,9 @@ pub use header::{Header, archived_members};
 pub use held_keys::EphemeralKeys;
 pub use host_backups::record_observation;
 pub use point_in_time::{RestorePoint, RestorePointError, RestoreTarget};
-pub use registrations::{mark_lost_members_absent, missing_instances, restore_registrations};
+pub use registrations::{
+    catalog_cluster_version_min, mark_lost_members_absent, missing_instances, restore_registrations,
+};
 pub use reindex::{ReindexError, ReindexOutcome, reindex_restored_state};
 pub use replay::{ReplayError, create_archive_at_point, find_restore_point, replay};
 pub use report::{BackupRun, LastBackupRuns, ReportError, update_metrics};

@@ -29,6 +29,22 @@ pub fn missing_instances(archive: &View, here: &View) -> Result<Vec<RestoredInst
     Ok(instances)
 }
 
+/// Returns the cluster version that the missing registrations need. A cluster without a catalog does not get them.
+pub fn catalog_cluster_version_min(archive: &View, here: &View, is_of_other: bool) -> Result<u32, RestoreError> {
+    let mut version = 0;
+    if here.cluster_version().map_err(archive_read_error)? < VERSION_OF_SESSIONS {
+        return Ok(version);
+    }
+    for name in read_host_names(archive).map_err(archive_read_error)? {
+        let archived = archive.host_rows(&name).map_err(archive_read_error)?;
+        let now = here.host_rows(&name).map_err(archive_read_error)?;
+        let writes = missing_registrations(&archived, &now, is_of_other)
+            .map_err(|error| RestoreError::ReadArchive { why: chain(&error) })?;
+        version = writes.into_iter().map(|it| CatalogWrite::Register(it).cluster_version_min()).fold(version, u32::max);
+    }
+    Ok(version)
+}
+
 /// Registers what the archive has and the cluster lacks. Returns the number of restored services.
 pub async fn restore_registrations(
     consensus: &Consensus,

@@ -205,7 +205,9 @@ fn a_new_cluster_does_not_silently_restore_its_own_empty_backup_or_another_datac
     );
     let restore = format!("snapshot restore {destination} --allow-cluster-change --yes");
     assert_exit(new, &restore, EXIT_REFUSED, NAME.trim_end());
-    assert_exit(new, &format!("{restore} --allow-datacenter-change --dry-run"), 0, "was fra1, and is dc1");
+    for words in ["was fra1, and is dc1", "copies of token secrets"] {
+        assert_exit(new, &format!("{restore} --allow-datacenter-change --dry-run"), 0, words);
+    }
     new.terminate();
     new.replace_in_config("[http]\n", &format!("[http]\n{NAME}"));
     new.start();

@@ -230,7 +230,19 @@ fn newer_fields_wait_for_the_end_of_the_upgrade_and_do_not_disturb_an_agent_of_t
     assert_eq!((reader(), expiry()), (500, json!("2099-01-01T00:00:00Z")));
     let reboot = konsulctl::run(server, "reboot --dry-run");
     assert!(String::from_utf8_lossy(&reboot.stdout).contains("upgrade finalize"), "{reboot:?}");
+    let newer = Cluster::start(1);
+    let host = json!({ "Node": "db1", "Address": "192.0.2.1", "Service": service });
+    assert!(send_as(&newer.nodes[0], "", "PUT /v1/catalog/register", &host.to_string()).is_true());
+    let archive = newer.dir.join("newer.kbs").display().to_string();
+    konsulctl::run_ok(&newer.nodes[0], &format!("snapshot save {archive}"));
+    let restore = format!("snapshot restore {archive} --allow-cluster-change --dry-run");
+    let early = konsulctl::run(server, &restore);
+    assert!(
+        early.status.code() == Some(3) && String::from_utf8_lossy(&early.stderr).contains("upgrade finalize"),
+        "{early:?}"
+    );
     konsulctl::run_ok(server, "upgrade finalize");
+    konsulctl::run_ok(server, &restore);
     assert_eq!((register().status, reader(), expiry()), (200, 200, json!("2099-01-01T02:00:00+02:00")));
     wait_until("the agent reads its rows", || {
         put(agent, "agent/service/register", json!({ "Name": "db" }));

@@ -402,6 +402,30 @@ fn other_cluster_error(facts: &ArchiveInfo, ours: [u8; 16]) -> ApiError {
     ApiError::conflict(text)
 }
 
+/// Refuses an archive with data that this cluster can store only after its upgrade. The restore would fail halfway.
+fn check_cluster_version(
+    archive: &View,
+    here: &View,
+    access: AclRestorePlan,
+    is_of_other: bool,
+) -> Result<(), ApiError> {
+    let present = here.cluster_version()?;
+    if archive.cluster_version()? <= present {
+        return Ok(());
+    }
+    let mut needed = backup::catalog_cluster_version_min(archive, here, is_of_other)?;
+    if matches!(access, AclRestorePlan::Restore { .. }) {
+        needed = needed.max(backup::acl_cluster_version_min(archive)?);
+    }
+    if needed <= present {
+        return Ok(());
+    }
+    Err(ApiError::conflict(format!(
+        "the archive needs cluster version {needed}, but this cluster has version {present}; nothing was changed. Run \
+         `konsulctl upgrade finalize` first"
+    )))
+}
+
 /// The changes that a restore would make.
 struct RestorePlan {
     response: RestoreResponse,
@@ -422,6 +446,7 @@ async fn plan_restore(
     let view = context.view(Consistency::Leader).await?;
     let archived = restored.store().view()?;
     let access = AclRestorePlan::decide(&archived, &view, *cluster_id != ours)?;
+    check_cluster_version(&archived, &view, access, *cluster_id != ours)?;
     let acl_not_restored = match access {
         AclRestorePlan::Restore { .. } => Vec::new(),
         AclRestorePlan::NothingToRestore | AclRestorePlan::SkipArchivedTokens { .. } => {
@@ -437,6 +462,9 @@ async fn plan_restore(
         SettingsRestore::plan(&context.cluster.consensus, &archived, &view, *cluster_id != ours)?;
     if skips_tenants {
         coverage.left_behind.push("the tenants, because this cluster cannot encrypt their keys".to_owned());
+    }
+    if tokens > 0 {
+        coverage.left_behind.push("the readable copies of token secrets (the tokens stay valid)".to_owned());
     }
     let instances_restored = backup::missing_instances(&archived, &view)?;
     let response = RestoreResponse {
