@@ -25,7 +25,7 @@ export function overview(view) {
   };
   live(
     view,
-    () => 'cluster/problems',
+    () => 'cluster/problems?without-locks',
     draw,
     (error) => withoutCluster(view, error),
   );

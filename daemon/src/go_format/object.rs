@@ -219,6 +219,19 @@ impl<'j> FieldVisitor<'j> {
         self.field_with_reader::<T, T>(name, to, T::read, about);
     }
 
+    /// A field that earlier releases listed as unsupported. They accepted a zero value of any type, so such a value still means no field.
+    pub(crate) fn formerly_unsupported_field<T: JsonType<'j> + Default>(
+        &mut self,
+        name: &'static str,
+        to: &mut T,
+        about: &str,
+    ) {
+        let read = |value, context| {
+            T::read(value, context).or_else(|error| if is_zero_text(value) { Ok(T::default()) } else { Err(error) })
+        };
+        self.field_with_reader::<T, T>(name, to, read, about);
+    }
+
     /// A field that is described as a `D`, and read by `read`.
     pub(crate) fn field_with_reader<D: JsonType<'j>, T>(
         &mut self,
@@ -329,8 +342,11 @@ pub(crate) fn read_default_scope_name(value: Value<'_>, context: FieldContext) -
 /// Refuses every value but those that mean nothing: the zero values, the defaults, and objects of such values.
 pub(crate) fn refuse_unless_zero_value(value: Value<'_>, context: FieldContext) -> Result<(), JsonError> {
     let refused = || JsonError::invalid(value, format!("{} is not supported; leave it out", context.name));
-    let is_nothing = serde_json::from_slice(value.text()).is_ok_and(|value| is_zero_value(&value));
-    is_nothing.then_some(()).ok_or_else(refused)
+    is_zero_text(value).then_some(()).ok_or_else(refused)
+}
+
+fn is_zero_text(value: Value<'_>) -> bool {
+    serde_json::from_slice(value.text()).is_ok_and(|value| is_zero_value(&value))
 }
 
 pub(crate) fn is_zero_value(value: &serde_json::Value) -> bool {

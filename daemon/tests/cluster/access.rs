@@ -53,6 +53,8 @@ fn three_commands_enable_access_control() {
 
     assert_eq!(with(&root, "acl policy write app -", &rules).1, "written: app");
     assert!(with(&root, "acl policy write app -", "\n").2.contains("the file is empty"));
+    assert_eq!([(); 2].map(|()| with(&root, "acl policy write none -", "\n").0), [0, 0], "it removes no rule");
+    assert_eq!(with(&root, "acl policy delete none", "").0, 0);
     let (_, token, err) = with(&root, "acl token create --policy app", "");
     assert_eq!(with(&root, "acl enable", "").0, 0);
     let (code, _, why) = with("", "kv get app/color", "");

@@ -20,7 +20,7 @@ export async function values(cluster, browser) {
   const lines = ['{', '  "id": 18446744073709551615,', '  "names": [', '    "a, {b}"', '  ],', '  "none": {}', '}'];
   assert.equal(await value.innerText(), lines.join('\n'));
 
-  const changed = JSON.parse(await cluster.ask('GET', 'cluster/problems')).changes.map(({ key }) => key);
+  const changed = JSON.parse(await cluster.ask('GET', 'cluster/problems?without-locks')).changes.map(({ key }) => key);
   assert.ok(changed.includes('shown/limits') && !changed.includes('locked/once'), `${changed}`);
   for (const prefix of ['shown/', 'locked/']) await cluster.ask('DELETE', `kv/${prefix}?recurse`);
   await visit.close();

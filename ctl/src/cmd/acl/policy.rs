@@ -65,7 +65,10 @@ async fn write(args: &WritePolicyArgs, context: &Context) -> anyhow::Result<Exit
     // Not in the servers: all of their versions must read a stored policy alike.
     let rules = hcl::convert_cr_line_ends(file::read_text(file)?);
     let before = POLICY_KIND.find_summary(&[name], context).await?.unwrap_or_default();
-    if rules.trim().is_empty() && !before.is_null() {
+    if rules.trim().is_empty()
+        && !before.is_null()
+        && !str_field(&POLICY_KIND.read(name, context).await?, "Rules").trim().is_empty()
+    {
         anyhow::bail!(
             "the file is empty, so the policy {name} was not changed; to remove all its rules, write a file with only a comment"
         );

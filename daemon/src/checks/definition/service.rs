@@ -84,8 +84,12 @@ impl<'j> Object<'j> for ServiceFields<'j> {
         list.field("TaggedAddresses", &mut service.tagged_addresses, "Addresses in other networks, by network.");
         list.field("Weights", &mut self.weights, "The share of the clients that the instance gets.");
         list.field("EnableTagOverride", &mut service.enable_tag_override, "Keep changes of tags in the catalog.");
-        list.field("Locality", &mut service.locality, "Where the instance runs. It is only stored for clients.");
-        list.field(
+        list.formerly_unsupported_field(
+            "Locality",
+            &mut service.locality,
+            "Where the instance runs. It is only stored for clients.",
+        );
+        list.formerly_unsupported_field(
             "SocketPath",
             &mut service.socket_path,
             "The Unix socket of the service. It is only stored for clients.",
@@ -347,9 +351,12 @@ mod tests {
             r#""Check":{"TLSSkipVerify":false,"GRPCUseTLS":false}"#,
             r#""Connect":{"SidecarService":{"Weights":{"Passing":1,"Warning":1},"Check":{},"Checks":null}}"#,
             r#""Datacenter":"dc1","Locality":null"#,
+            r#""Locality":[],"SocketPath":0"#,
+            r#""Locality":"","SocketPath":false"#,
         ] {
             assert_eq!(parse(&format!(r#"{{"Name":"a",{part}}}"#)), plain, "{part}");
         }
+        assert!(parse(r#"{"Name":"a","Locality":"eu"}"#).is_err());
         assert!(parse(r#"{"Name":"a","Connect":{"SidecarService":{"Weights":{"Passing":2,"Warning":1}}}}"#).is_err());
         assert_eq!(parse(r#"{"Name":"a","Check":{"ServiceID":"b","TTL":"30s"}}"#).unwrap().checks[0].service_id, "a");
     }

@@ -32,10 +32,11 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster_api(
 )
 .permission(RequiredPermission::CatalogRead)
 .read_params(ReadParamSupport::Blocking)
-.params(&[LIST_ALL])
+.params(&[LIST_ALL, WITHOUT_LOCKS])
 .handler(Handler::OnMember(|context, request, _| Box::pin(list_problems(context, request))))];
 
 const LIST_ALL: Param = Param::new("all", "List every problem, and not only the first hundred.");
+const WITHOUT_LOCKS: Param = Param::new("without-locks", "Omit keys that were ever locked from `changes`.");
 
 /// Limits the work that scrapes cause, which need no token.
 const PROBLEM_COUNT_INTERVAL: Duration = Duration::from_secs(3);
@@ -56,13 +57,14 @@ async fn list_problems(context: &MemberContext, request: &ApiRequest<'_>) -> Api
         Box::pin(context.blocking_queries.wait_for_change(question, &permit, seen, wait)).await?;
     }
     let problems_max = if request.query.has("all") { usize::MAX } else { PROBLEMS_MAX };
+    let omits_locks = request.query.has(WITHOUT_LOCKS.name);
     let facts = collect_problem_inputs(context, request.datacenter, problems_max).await;
     let consensus = context.cluster.consensus.clone();
     let workers = &context.large_reader.large_responses.workers;
     let read = move || {
         let view = consensus.view(&permit)?;
         let guard = access.guard_for(caller, &view)?;
-        Ok::<_, ApiError>(find_visible_problems(&view, &guard, &facts)?)
+        Ok::<_, ApiError>(find_visible_problems(&view, &guard, &facts, omits_locks)?)
     };
     let found = workers.run_step(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??;
     let mut response = request.respond_json(&found.problems);
@@ -138,9 +140,14 @@ async fn silent_learners(consensus: &Consensus, status: &ClusterStatus) -> BTree
     ids
 }
 
-fn find_visible_problems(view: &View, guard: &AclGuard, facts: &ProblemInputs) -> Result<VisibleProblems, StateError> {
+fn find_visible_problems(
+    view: &View,
+    guard: &AclGuard,
+    facts: &ProblemInputs,
+    omits_locks: bool,
+) -> Result<VisibleProblems, StateError> {
     let mut problems = visible_problems(view, guard, facts, &LastBackupRuns::read(view)?)?;
-    problems.changes = changes::newest_visible_changes(view, guard)?;
+    problems.changes = changes::newest_visible_changes(view, guard, omits_locks)?;
     let cache_validity =
         CacheValidity { state_index: view.applied_index()?, token_ttl: guard.remaining_validity(facts.now_ms) };
     Ok(VisibleProblems {

@@ -108,13 +108,17 @@ fn top_level_prefix(key: &[u8]) -> &[u8] {
 }
 
 /// Returns the newest changes of all keys that the client may read, without old values. Konsul's own record of notifications would fill the
-/// list while something fails, and so would locks, so these are left out.
-pub(crate) fn newest_visible_changes(view: &View, guard: &AclGuard) -> Result<Vec<KeyChange>, StateError> {
+/// list while something fails, so it is left out.
+pub(crate) fn newest_visible_changes(
+    view: &View,
+    guard: &AclGuard,
+    omits_locks: bool,
+) -> Result<Vec<KeyChange>, StateError> {
     let mut groups = NewestChangeGroups::new(OVERVIEW_GROUPS_MAX);
     for change in view.kv_changes(None)?.take(SCANNED_CHANGES_MAX) {
         let change = change?;
-        let is_lock = view.kv_get(change.key)?.0.is_some_and(|entry| entry.lock_index > 0);
-        let is_listed = !is_lock && change.key != NOTIFICATIONS_KEY.as_bytes() && guard.may_see_key(change.key);
+        let is_omitted = omits_locks && view.kv_get(change.key)?.0.is_some_and(|entry| entry.lock_index > 0);
+        let is_listed = !is_omitted && change.key != NOTIFICATIONS_KEY.as_bytes() && guard.may_see_key(change.key);
         if is_listed && groups.add(change).is_break() {
             break;
         }
