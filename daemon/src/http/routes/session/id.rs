@@ -23,6 +23,12 @@ pub(super) fn parse_in_path(text: &[u8]) -> [u8; 16] {
     parse(text).unwrap_or(NO_SESSION)
 }
 
+/// Returns whether the text has further characters around an id, such as the quotes of a JSON string.
+pub(super) fn has_surrounding_text(text: &[u8]) -> bool {
+    let length = uuid::fmt::Hyphenated::LENGTH;
+    text.len() > length && text.windows(length).any(|part| Uuid::try_parse_ascii(part).is_ok())
+}
+
 /// Returns the session that acquires or releases a lock.
 pub(crate) fn parse_for_lock(text: &[u8], acquire: bool) -> Result<[u8; 16], String> {
     if text.is_empty() {
@@ -54,5 +60,12 @@ mod tests {
         assert_eq!(parse_for_lock(b"", false), Err("missing session".to_owned()));
         assert_eq!(parse_for_lock(b"x", false), Ok(NO_SESSION));
         assert!(parse_for_lock(b"x", true).is_err());
+    }
+
+    #[test]
+    fn an_id_with_quotes_or_a_line_end_is_recognized() {
+        let id = "00000000-0000-4000-8000-0000000000ab";
+        let texts = [format!("\"{id}\""), format!("{id}\r"), id.to_owned(), "null".to_owned()];
+        assert_eq!(texts.map(|text| has_surrounding_text(text.as_bytes())), [true, true, false, false]);
     }
 }

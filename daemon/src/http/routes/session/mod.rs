@@ -107,7 +107,12 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
 
 /// Destroys a session. Also returns true if it does not exist, as Consul does.
 async fn destroy(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let id = id::parse_in_path(request.path_param("Missing session")?);
+    let given = request.path_param("Missing session")?;
+    // The session that the client means would stay, although the response says that it has ended.
+    if id::has_surrounding_text(given) {
+        return Err(ApiError::bad_request("Invalid session: remove the quotes or other characters around its id"));
+    }
+    let id = id::parse_in_path(given);
     let may_end =
         |guard: &AclGuard, view: &View| authorize_write_by_id(guard, view.session(id)?.map(|row| row.value.node));
     if context.target_exists(request, |view| Ok(view.session(id)?.is_some())).await? {
