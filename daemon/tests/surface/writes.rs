@@ -313,3 +313,27 @@ fn a_write_on_a_follower_is_redirected_if_configured() {
 fn a_write_on_a_follower_is_refused_if_configured() {
     check("non_leader_writes = \"reject\"", FollowerMode::Reject);
 }
+
+/// Returns whether a route concerns only the answering host, lists the datacenters, or serves Konsul's own processes. Consul's clients send
+/// `dc` to all routes, and Consul ignores it on these.
+fn ignores_datacenter(route: &Route) -> bool {
+    let path = route.template();
+    ["/", "/metrics", "/ui/{path}", "/v1/catalog/datacenters", "/v1/coordinate/datacenters"].contains(&path)
+        || ["/v1/agent/", "/v1/internal/agent/", "/v1/internal/migration/"]
+            .iter()
+            .any(|family| path.starts_with(family))
+}
+
+#[test]
+fn each_route_about_the_cluster_refuses_another_datacenter() {
+    let cluster = Cluster::start(1);
+    let accepts = |route: &&Route| {
+        let path = route.template().replace(['{', '}'], "");
+        let reply = cluster.nodes[0].client().request(route.method.name(), &format!("{path}?dc=dc2"), b"").unwrap();
+        reply.status != 500 || !reply.text().contains("No path to datacenter")
+    };
+    let accepting = ROUTES.iter().filter(|route| !ignores_datacenter(route)).filter(accepts);
+    let accepting: Vec<String> =
+        accepting.map(|route| format!("{} {}", route.method.name(), route.template())).collect();
+    assert_eq!(accepting, [""; 0]);
+}

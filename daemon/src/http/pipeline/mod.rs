@@ -472,7 +472,7 @@ fn parse_common_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Resul
         request.options = request.query.read_options(request.headers)?;
     }
     // Consul ignores `dc` on some routes, and its newer versions know both names. Konsul's own routes have errors in JSON.
-    let has_dc = route.has_param(DC) || (route.error_format == ErrorFormat::Json && route.method != RouteMethod::Get);
+    let has_dc = route.has_param(DC) || route.error_format == ErrorFormat::Json;
     for named in [DC.name, "datacenter"].iter().filter(|_| has_dc).filter_map(|name| request.query.first(name)) {
         check_datacenter(named, request.datacenter)?;
     }
