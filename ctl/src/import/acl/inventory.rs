@@ -102,6 +102,14 @@ pub(super) fn index_by_accessor(tokens: Vec<Value>) -> BTreeMap<String, Value> {
     tokens.into_iter().map(|token| (str_field(&token, "AccessorID").to_owned(), token)).collect()
 }
 
+/// A secondary datacenter of Consul that does not replicate tokens has no auth methods and binding rules, and refuses to list them.
+fn empty_without_local_tokens(listed: anyhow::Result<Vec<Value>>) -> anyhow::Result<Vec<Value>> {
+    match listed {
+        Err(error) if format!("{error:#}").contains("Token replication is required") => Ok(Vec::new()),
+        listed => listed,
+    }
+}
+
 impl AclSettings {
     async fn read(cluster: &Client) -> anyhow::Result<Self> {
         let datacenter = Datacenters::read(cluster).await?.local;
@@ -154,7 +162,7 @@ impl AclInventory {
         policies
             .retain(|policy| settings.is_consul || policy["ID"] != READ_ONLY_POLICY_ID || policy["ModifyIndex"] != 1);
         let roles = read_objects(&ROLE_KIND, source, cache).await?;
-        let binding_rules = BINDING_RULE_KIND.list_summaries(source).await?;
+        let binding_rules = empty_without_local_tokens(BINDING_RULE_KIND.list_summaries(source).await)?;
         let holders: Vec<&Value> = tokens.iter().chain(&roles).chain(&binding_rules).collect();
         let mut templates = templates::fetch_rendered(&holders, source).await?;
         // A policy that already has the name may have other rules.
@@ -163,7 +171,7 @@ impl AclInventory {
             policies,
             roles,
             templates,
-            auth_methods: read_objects(&AUTH_METHOD_KIND, source, cache).await?,
+            auth_methods: empty_without_local_tokens(read_objects(&AUTH_METHOD_KIND, source, cache).await)?,
             binding_rules,
             legacy_rules_by_accessor: translate_legacy_rules(&tokens, source).await?,
             default_token_accessor: None,
