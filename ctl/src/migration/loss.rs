@@ -65,6 +65,9 @@ pub(crate) enum LossKind {
     Keys,
     /// Sessions and their locks
     Sessions,
+    /// Sessions with a TTL that began after the switch. Their holders notice the end in time, so this kind needs no consent
+    #[value(hide = true)]
+    NewSessions,
     /// Hosts, services, checks and prepared queries
     Catalog,
     /// Tokens, policies, roles and auth methods
@@ -80,6 +83,12 @@ pub(crate) enum LossKind {
     /// Losses that a host with another version of Konsul has found
     #[serde(other)]
     Other,
+}
+
+impl LossKind {
+    pub(super) fn needs_consent(self) -> bool {
+        self != Self::NewSessions
+    }
 }
 
 impl fmt::Display for LossKind {
@@ -190,7 +199,8 @@ impl Losses {
 
     /// Returns the option that accepts these kinds, and no others.
     pub(crate) fn accept_losses_argument(&self) -> String {
-        format!("--accept-losses={}", self.kinds().map(|kind| kind.to_string()).collect::<Vec<_>>().join(","))
+        let kinds = self.kinds().filter(|kind| kind.needs_consent());
+        format!("--accept-losses={}", kinds.map(|kind| kind.to_string()).collect::<Vec<_>>().join(","))
     }
 }
 

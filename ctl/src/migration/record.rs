@@ -87,6 +87,8 @@ pub(crate) struct AcceptedLosses {
     /// Whether the operator has accepted losses of all kinds.
     pub(super) accepts_losses: bool,
     pub(super) accepted_kinds: BTreeSet<LossKind>,
+    /// An index of Konsul at or after the last switch, by which `back` recognizes new sessions. Hosts with 0.6.0 drop it.
+    pub(super) switched_index: Option<u64>,
 }
 
 /// The state of the move. Every change is conditional, so an attempt either succeeds or fails for all hosts.
@@ -306,7 +308,7 @@ impl MigrationState {
     }
 
     pub(super) fn accepts_loss(&self, kind: LossKind) -> bool {
-        self.consent.accepts_losses || self.consent.accepted_kinds.contains(&kind)
+        !kind.needs_consent() || self.consent.accepts_losses || self.consent.accepted_kinds.contains(&kind)
     }
 
     /// Returns the state that begins another attempt with this step.

@@ -119,11 +119,14 @@ pub(crate) async fn request_attempt(
     options: &AttemptOptions,
     konsul: &Client,
 ) -> anyhow::Result<()> {
+    // Until the first attempt to go back, the last change of the record is usually the switch.
+    let switched_index = record.state.consent.switched_index.unwrap_or(record.index);
     record.state = MigrationState {
         without: options.excluded_hosts.iter().cloned().collect(),
         consent: record::AcceptedLosses {
             accepts_losses: options.accept_losses.as_ref().is_some_and(Vec::is_empty),
             accepted_kinds: options.accept_losses.iter().flatten().copied().collect(),
+            switched_index: (step == Step::StartingConsul).then_some(switched_index),
         },
         ..record.state.next_attempt(step, coordinator)
     };

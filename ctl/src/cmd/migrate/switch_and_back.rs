@@ -47,8 +47,8 @@ pub(crate) struct SwitchArgs {
                   It writes only what has changed since the switch. Checks keep their status, and services their \
                   tokens. What Consul cannot keep is listed before clients have to wait.\n\n\
                   Consul cannot receive sessions. Those that were created after the switch end, and older ones may, as \
-                  on clients with auto_encrypt. The command lists their locks as losses of the kind `sessions`. It also \
-                  stops if a token in Consul's files no longer exists.\n\n\
+                  on clients with auto_encrypt. The command lists their locks. Those of an older session, or of one without \
+                  a TTL, are losses of the kind `sessions`. It also stops if a token in Consul's files no longer exists.\n\n\
                   All hosts of Konsul have to take part; first remove those \
                   that are off or have no Consul. On a host that the switch left out, stop Consul until this command has \
                   ended, and name the host in --without. The exit codes are those of `migrate switch`.\n\n\

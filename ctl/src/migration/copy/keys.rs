@@ -4,7 +4,10 @@ use crate::{
     client::{ApiRequest, Client, ClientError, path::Path},
     format::{checksum::Checksum, duration},
     import::transfer::PlanItem,
-    migration::consul::objects::unsupported_key_item,
+    migration::{
+        consul::objects::unsupported_key_item,
+        loss::{LossKind, Losses},
+    },
     output::shorten_for_cell,
 };
 use anyhow::{Context as _, anyhow, ensure};
@@ -240,9 +243,10 @@ fn has_ttl(session: &Session) -> bool {
 /// rejoin, as with `auto_encrypt`.
 pub(super) async fn locks_of_ending_sessions(
     held: &[KvEntry],
+    switched_index: Option<u64>,
     konsul: &Client,
     consul: &Client,
-) -> anyhow::Result<Vec<String>> {
+) -> anyhow::Result<Losses> {
     let (own, known) = (read_sessions(konsul).await?, read_sessions(consul).await?);
     let loss = |entry: &KvEntry| {
         let session = own.get(entry.session.as_ref()?).filter(|session| !known.contains_key(&session.id))?;
@@ -251,9 +255,16 @@ pub(super) async fn locks_of_ending_sessions(
         } else {
             "it has no TTL, so stop the holder first, which may not notice that"
         };
-        Some(format!("the lock on {}: its session on {} ends; {effect}", shorten_for_cell(&entry.key), session.node))
+        let text =
+            format!("the lock on {}: its session on {} ends; {effect}", shorten_for_cell(&entry.key), session.node);
+        Some((loss_kind_of(session, switched_index), text))
     };
     Ok(held.iter().filter_map(loss).collect())
+}
+
+fn loss_kind_of(session: &Session, switched_index: Option<u64>) -> LossKind {
+    let is_new = switched_index.is_some_and(|index| session.create_index > index);
+    if is_new && has_ttl(session) { LossKind::NewSessions } else { LossKind::Sessions }
 }
 
 /// Names the sessions that a restart of their agent may end, because its checks begin as critical.
@@ -330,4 +341,29 @@ fn snapshot_with_index(archive: &[u8], index: u64) -> anyhow::Result<Vec<u8>> {
         changed.append_data(&mut header, name, content.as_slice())?;
     }
     Ok(changed.into_inner()?.finish()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::migration::record::MigrationState;
+
+    #[test]
+    fn only_a_session_with_a_ttl_that_began_after_the_switch_ends_without_consent() {
+        for (create_index, ttl, switched_index, is_accepted) in [
+            (11, "15s", Some(10), true),
+            (10, "15s", Some(10), false),
+            (11, "", Some(10), false),
+            (11, "15s", None, false),
+        ] {
+            let session =
+                json!({ "ID": "s", "Name": "", "Node": "n1", "LockDelay": 0, "TTL": ttl, "CreateIndex": create_index });
+            let kind = loss_kind_of(&serde_json::from_value(session).expect("a session"), switched_index);
+            assert_eq!(
+                MigrationState::default().accepts_loss(kind),
+                is_accepted,
+                "{create_index} {ttl} {switched_index:?}"
+            );
+        }
+    }
 }

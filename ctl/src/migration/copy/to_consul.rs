@@ -65,7 +65,9 @@ impl<'c> CopierToConsul<'c> {
         losses.add(LossKind::Catalog, Box::pin(self.catalog_mirror.copy(konsul, consul)).await?);
         let (locked, refused) = Box::pin(keys::copy_to_consul(konsul, consul)).await?;
         losses.add(LossKind::Keys, refused);
-        losses.add(LossKind::Sessions, keys::locks_of_ending_sessions(&locked, konsul, consul).await?);
+        losses.merge(
+            &keys::locks_of_ending_sessions(&locked, self.scope.state.consent.switched_index, konsul, consul).await?,
+        );
         self.locked_keys = locked;
         Ok(losses)
     }

@@ -124,7 +124,11 @@ impl Simulation {
             let first = if goal == Step::Switched { Step::Copying } else { Step::StartingConsul };
             world.record.state = MigrationState {
                 has_one_server: world.servers(System::Consul).count() == 1,
-                consent: AcceptedLosses { accepts_losses: false, accepted_kinds: accepted.iter().copied().collect() },
+                consent: AcceptedLosses {
+                    accepts_losses: false,
+                    accepted_kinds: accepted.iter().copied().collect(),
+                    switched_index: None,
+                },
                 ..world.record.state.next_attempt(first, &world.hosts[world.consul_leader].name)
             };
             world.record.index += 1;
