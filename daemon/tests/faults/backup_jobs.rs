@@ -4,6 +4,7 @@ mod damages;
 mod destinations;
 mod drills;
 mod losses;
+mod months;
 
 use crate::support::archives::put;
 use crate::support::wait::ensure;
@@ -269,6 +270,12 @@ fn a_failed_backup_job_and_an_ignored_config_line_are_problems_until_corrected()
         ["saved", "settings", "verified"].map(|job| format!("backup-{job}/{}", node.name));
     let host = Host::new(&cluster, node, "export KONSUL_BACKUP_OPTIONS=--recipient age1x");
     host.break_destination();
+    for (line, is_failure) in
+        [("snapshot backup --to absent", false), ("snapshot backup --dry-run", false), ("snapshot backup", true)]
+    {
+        assert_eq!(host.run(line).status.code(), Some(3), "{line}");
+        assert_eq!(host.run_ok("snapshot status").contains("is not a directory"), is_failure, "{line}");
+    }
     assert_eq!(host.run(SAVE).status.code(), Some(1));
     // The end of the unit adds nothing to a failure that the command has reported, and a backup into a single file does not end it.
     host.run_ok("snapshot report saved --service-result exit-code");

@@ -44,7 +44,7 @@ pub(crate) fn flip(path: &Path, bytes: &[u8]) {
 }
 
 /// Flips a bit in the log at every position that contains these bytes.
-fn flip_log(node: &Node, bytes: &[u8]) {
+pub(crate) fn flip_log(node: &Node, bytes: &[u8]) {
     let holds = |path: &PathBuf| fs::read(path).unwrap().windows(bytes.len()).any(|window| window == bytes);
     let segments = files(&node.data_dir.join("raft/log"), "wal");
     let segment = segments.iter().find(|path| holds(path));

@@ -1,8 +1,8 @@
-//! A restored copy of a cluster saves to the destination of the original.
+//! A restored copy of a cluster runs beside the original, or saves to its destination.
 
 use super::{Host, SAVE, VERIFY};
-use crate::support::Cluster;
 use crate::support::archives::put;
+use crate::support::{Cluster, Node, Options, konsulctl};
 use std::collections::BTreeSet;
 use std::fs;
 
@@ -19,7 +19,7 @@ fn run_jobs(host: &Host<'_>, days: usize) {
     }
 }
 
-fn files_of_epoch(host: &Host<'_>, epoch: u32, part: &str) -> BTreeSet<String> {
+pub(super) fn files_of_epoch(host: &Host<'_>, epoch: u32, part: &str) -> BTreeSet<String> {
     host.files().into_iter().filter(|file| file.contains(&format!("/e{epoch}/")) && file.contains(part)).collect()
 }
 
@@ -58,6 +58,8 @@ fn a_cluster_and_its_restored_copy_each_test_and_prune_only_their_own_backups() 
 
     let listed = production.run("snapshot list TO");
     assert!(String::from_utf8_lossy(&listed.stderr).contains(&epoch.to_string()), "{listed:?}");
+    let findings = production.run("doctor");
+    assert!(String::from_utf8_lossy(&findings.stdout).contains(&format!("epoch {epoch} in")), "{findings:?}");
     let remove = |epoch: u32| {
         let line =
             format!("snapshot prune TO --of-cluster {} --of-epoch {epoch} --remove-all --yes", status.cluster_id);
@@ -66,4 +68,55 @@ fn a_cluster_and_its_restored_copy_each_test_and_prune_only_their_own_backups() 
     assert_eq!([0, 7, epoch].map(remove), [Some(3), Some(3), Some(0)]);
     assert!(files_of_epoch(&drill, epoch, ".k").is_empty());
     assert_eq!(files_of_epoch(&production, 0, ".kbs"), archives);
+}
+
+#[test]
+fn a_restore_on_an_empty_host_stops_no_working_majority() {
+    let cluster = Cluster::with(Options { nodes: 3, spare: 1, ..Options::default() });
+    let ([n1, _, n3], [spare]) = (cluster.nodes.as_slice(), cluster.spare.as_slice()) else { panic!("four hosts") };
+    let archive = cluster.dir.join("backup.kbs").display().to_string();
+    konsulctl::run_ok(n1, &format!("snapshot save {archive}"));
+    let restore = |node: &Node| {
+        konsulctl::run(node, &format!("snapshot restore {archive} --empty-host --config {}", node.config.display()))
+    };
+
+    // The copy on another host contacts the members in its newer epoch, but they never contact it.
+    assert!(restore(spare).status.success());
+    spare.start();
+    cluster.nodes.iter().for_each(|node| node.wait_log(&["the cluster was recovered"]));
+    put(n1, "after", "the drill");
+    cluster.wait_healthy();
+    spare.kill9();
+
+    n1.kill9();
+    n1.wipe();
+    let assert_refused = || {
+        let output = restore(n1);
+        let why = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(3) && why.contains("would stop n2, n3 for good"), "{output:?}");
+        assert!(!n1.data_dir.exists());
+    };
+    assert_refused();
+    fs::remove_file(cluster.dir.join("n1.key")).unwrap();
+    assert_refused();
+
+    // One survivor cannot continue, so the restore is a real recovery.
+    n3.kill9();
+    let output = restore(n1);
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn a_new_cluster_shows_the_members_of_the_earlier_clusters_in_a_destination_and_recommends_none() {
+    let clusters = [(); 3].map(|()| Cluster::start(1));
+    let new = Host::new(&clusters[2], &clusters[2].nodes[0], "");
+    put(&clusters[0].nodes[0], "color", "blue");
+    for cluster in &clusters {
+        Host { node: &cluster.nodes[0], dir: new.dir.clone() }.run_ok("snapshot backup");
+    }
+    let refusal = |line: &str| String::from_utf8(new.run(line).stderr).unwrap();
+    let advice = refusal("snapshot rollback --dry-run");
+    assert!(advice.contains("--allow-cluster-change --dry-run`") && !advice.contains("--of-cluster"), "{advice}");
+    let choices = refusal("snapshot restore TO --allow-cluster-change --dry-run");
+    assert!(choices.contains("1 key on n1") && choices.contains("0 keys on n1"), "{choices}");
 }
