@@ -37,6 +37,17 @@ pub const DEFINITION_ERRORS_CHECK_ID: &str = "_definition_errors";
 /// The id of the critical check that a host has from the beginning of an orderly shutdown until it has booted again.
 pub const SHUTDOWN_CHECK_ID: &str = "_shutdown";
 
+/// The id of the critical check that a host has during its maintenance.
+pub const NODE_MAINTENANCE_CHECK_ID: &str = "_node_maintenance";
+
+/// Followed by the id of an instance, the id of the critical check that the instance has during its maintenance.
+pub const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
+
+/// Returns whether the check with this id says that its host or its instance is in maintenance.
+pub fn is_maintenance_check(id: &str) -> bool {
+    id == NODE_MAINTENANCE_CHECK_ID || id.starts_with(SERVICE_MAINTENANCE_PREFIX)
+}
+
 /// The beginning of the status of a unit whose `konsulctl lock` waits, and of the output of that unit's check.
 pub const STANDBY_MARK: &str = "standby: waiting for the lock";
 
@@ -202,6 +213,9 @@ pub struct Check {
     /// The type of the check, such as `http` or `ttl`.
     #[serde(rename = "Type")]
     pub kind: String,
+    /// The pause between two probes, in Go's notation; empty: the check is not polled. `konsulctl` does not print it.
+    #[serde(skip_serializing)]
+    pub interval: String,
     /// Its definition.
     pub definition: serde_json::Value,
 }

@@ -13,8 +13,29 @@ pub const LITERAL_KEY_PARAMETER: &str = "literal";
 /// The key in which `konsulctl notify` records what it has announced. Lists of what users changed omit it.
 pub const NOTIFICATIONS_KEY: &str = "konsul/notifications";
 
-/// Followed by the name of a service, the key of the host that restarts it for `konsulctl watch --one-at-a-time`.
+/// Followed by the name of a service, the key of its rollout lock, which `konsulctl watch --one-at-a-time` takes.
 pub const RESTART_TURN_PREFIX: &str = "konsul/restarts/";
+
+/// The value of a rollout lock.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RolloutRecord {
+    /// The name of the holder.
+    pub host: String,
+    /// The number of instances that worked on that host before the change.
+    pub working: u64,
+}
+
+/// The value of the key of `konsulctl lock --once-per`: the last run of the job.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct JobRun {
+    /// The host name of the machine that ran it.
+    pub host: String,
+    /// RFC 3339.
+    pub started: String,
+    /// Absent while the command runs, and if its host has died.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exit_code: Option<u8>,
+}
 
 /// One entry. The JSON fields are in the order in which Consul writes them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,8 +5,8 @@
 //! `key_page`, `migration`).
 //!
 //! The programs also share small functions: `text` decodes files that users edit, `hcl` parses them, `time` formats times, `duration` and
-//! `quote` use the notation of Go, `epoch` orders recoveries, and `error`, `number` and `sync` are used everywhere. This crate does no I/O
-//! and does not know where values come from.
+//! `quote` use the notation of Go, `epoch` orders recoveries, `availability` decides whether a host may stop, and `error`, `number` and
+//! `sync` are used everywhere. This crate does no I/O and does not know where values come from.
 
 #![warn(missing_docs)]
 
@@ -14,6 +14,7 @@ pub mod acl;
 pub mod agent;
 pub mod archive;
 pub mod audit;
+pub mod availability;
 pub mod batch;
 mod bytes64;
 pub mod ca;

@@ -72,11 +72,11 @@ pub enum ProblemReason {
     ServiceMaintenance,
     /// The receiver of notifications does not accept them.
     NotificationsRefused,
-    /// A host has the turn to reboot, and is within its time.
+    /// A host holds the reboot lock, and is within its time.
     Rebooting,
-    /// A host has the turn to reboot, and has not returned or recovered within its time.
+    /// A host holds the reboot lock, and has not returned or recovered within its time.
     RebootOverdue,
-    /// A host has waited for the turn to reboot for a week.
+    /// A host has waited for the reboot lock for a week.
     RebootWaiting,
 }
 

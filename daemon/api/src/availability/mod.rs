@@ -1,0 +1,259 @@
+//! Decides what state an instance is in, whether a host may stop now, and whether it has recovered.
+//!
+//! Reboots, restarts, rollouts, notifications and the lists all ask these pure functions, so they cannot disagree. Callers supply the facts:
+//! the daemon from its state, and `konsulctl` from the HTTP API.
+//!
+//! The reboot lock and the rollout locks are separate records. A caller therefore asks again after it has taken its own lock, and releases
+//! that lock if it has to wait. Of two callers that take different locks at the same time, at least one then sees the other.
+
+use crate::catalog::{Check, Instance, SHUTDOWN_CHECK_ID, STANDBY_MARK, is_maintenance_check};
+use crate::number::{majority, to_u64};
+use std::collections::BTreeSet;
+
+/// The part of a check that decides the state of an instance.
+#[derive(Debug, Clone, Copy)]
+pub struct CheckFacts<'c> {
+    /// The id of the check.
+    pub id: &'c str,
+    /// Whether the check belongs to the host, and not to the instance.
+    pub is_of_host: bool,
+    /// `passing`, `warning` or `critical`.
+    pub status: &'c str,
+    /// The output of the last run.
+    pub output: &'c str,
+}
+
+impl<'c> From<&'c Check> for CheckFacts<'c> {
+    fn from(check: &'c Check) -> CheckFacts<'c> {
+        let Check { check_id, service_id, status, output, .. } = check;
+        CheckFacts { id: check_id, is_of_host: service_id.is_empty(), status, output }
+    }
+}
+
+/// The state of an instance. If its checks indicate several, the last one of this list applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum InstanceState {
+    /// All checks pass.
+    Passing,
+    /// A check warns, and none is critical.
+    Warning,
+    /// A check of the instance or of its host is critical.
+    Failing,
+    /// It waits for a lock on a working host. Its other checks do not count, because the application does not run yet.
+    Standby,
+    /// Its host has announced a shutdown.
+    ShuttingDown,
+    /// The instance or its host is in maintenance.
+    Maintenance,
+}
+
+impl InstanceState {
+    /// Derives the state from the checks of an instance and those of its host.
+    pub fn of<'c>(checks: impl IntoIterator<Item = impl Into<CheckFacts<'c>>>) -> InstanceState {
+        let mut state = InstanceState::Passing;
+        let mut is_host_failing = false;
+        for check in checks {
+            let CheckFacts { id, is_of_host, status, output } = check.into();
+            let indicated = match status {
+                "passing" => InstanceState::Passing,
+                "warning" => InstanceState::Warning,
+                _ if is_maintenance_check(id) => InstanceState::Maintenance,
+                _ if id == SHUTDOWN_CHECK_ID => InstanceState::ShuttingDown,
+                _ if !is_of_host && output.starts_with(STANDBY_MARK) => InstanceState::Standby,
+                _ => InstanceState::Failing,
+            };
+            is_host_failing |= is_of_host && indicated == InstanceState::Failing;
+            state = state.max(indicated);
+        }
+        if state == InstanceState::Standby && is_host_failing { InstanceState::Failing } else { state }
+    }
+
+    /// Returns whether the instance serves clients, or would if it got its lock.
+    pub fn works(self) -> bool {
+        match self {
+            InstanceState::Passing | InstanceState::Warning | InstanceState::Standby => true,
+            InstanceState::Failing | InstanceState::ShuttingDown | InstanceState::Maintenance => false,
+        }
+    }
+
+    /// Returns whether this instance can replace a working one. Some clients use only passing instances.
+    fn can_replace(self, other: InstanceState) -> bool {
+        self.works() && (self != InstanceState::Warning || other == InstanceState::Warning)
+    }
+}
+
+/// One instance of a service.
+#[derive(Debug, Clone)]
+pub struct InstanceFacts<'i> {
+    /// The name of its host.
+    pub host: &'i str,
+    /// Its tags.
+    pub tags: Vec<&'i str>,
+    /// Its state.
+    pub state: InstanceState,
+}
+
+impl<'i> From<&'i Instance> for InstanceFacts<'i> {
+    fn from(instance: &'i Instance) -> InstanceFacts<'i> {
+        let tags = instance.service.tags.iter().map(String::as_str).collect();
+        InstanceFacts { host: &instance.node.node, tags, state: InstanceState::of(&instance.checks) }
+    }
+}
+
+impl InstanceFacts<'_> {
+    /// Returns whether the instance runs on this host.
+    pub fn is_on(&self, host: &str) -> bool {
+        self.host.eq_ignore_ascii_case(host)
+    }
+}
+
+/// The lock that a host holds while it applies a change to its instances of one service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rollout {
+    /// The key of the lock.
+    pub key: String,
+    /// The name of the holder.
+    pub host: String,
+}
+
+/// The reason why a host must not stop its instances of a service now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Obstacle {
+    /// A change of the service is under way.
+    Rollout(Rollout),
+    /// This host has an instance of the service, and holds the reboot lock.
+    Reboot(String),
+    /// The service has instances on other hosts, but none of them can replace those of this host.
+    LastInstance,
+    /// An instance does not work, and at most half of all would remain. A service such as etcd would lose its own quorum.
+    Minority,
+}
+
+impl Obstacle {
+    /// Returns a sentence about this service, or list of services.
+    pub fn describe(&self, service: &str) -> String {
+        match self {
+            Obstacle::Rollout(Rollout { key, host }) => format!(
+                "{} holds the rollout lock until {service} works there; `konsulctl kv delete {key}` releases it",
+                host.escape_debug()
+            ),
+            Obstacle::Reboot(host) => format!("{host} is rebooting"),
+            Obstacle::LastInstance => format!("no instance on another host passes for: {service}"),
+            Obstacle::Minority => format!("an instance fails, and at most half would keep running for: {service}"),
+        }
+    }
+}
+
+/// A request of a host to stop its instances.
+#[derive(Debug, Clone, Copy)]
+pub struct Stop<'s> {
+    /// The name of the host.
+    pub host: &'s str,
+    /// Whether the reboot timer asks. It takes fewer risks than an operator, who can watch the result.
+    pub is_automatic: bool,
+    /// The holder of the reboot lock. Its checks may not show the reboot yet.
+    pub rebooting_host: Option<&'s str>,
+}
+
+impl Stop<'_> {
+    /// Returns why the host has to wait, given all instances of one service and its rollout lock.
+    pub fn obstacle(&self, instances: &[InstanceFacts<'_>], rollout: Option<&Rollout>) -> Option<Obstacle> {
+        if let Some(rollout) = rollout.filter(|it| self.is_automatic || !it.host.eq_ignore_ascii_case(self.host)) {
+            return Some(Obstacle::Rollout(rollout.clone()));
+        }
+        // Stopping an instance that does not work harms no client, and may repair it.
+        let best = best_state(self.host, instances)?;
+        if let Some(host) = self.rebooting_host.filter(|host| instances.iter().any(|it| it.is_on(host))) {
+            return Some(Obstacle::Reboot(host.to_owned()));
+        }
+        let others = || instances.iter().filter(|it| !it.is_on(self.host));
+        // Waiting cannot help a service that runs only on this host.
+        others().next()?;
+        if !others().any(|it| it.state.can_replace(best)) {
+            return Some(Obstacle::LastInstance);
+        }
+        let is_degraded = instances.iter().any(|it| !it.state.works());
+        let remaining = others().filter(|it| it.state.works()).count();
+        (self.is_automatic && is_degraded && remaining < majority(instances.len())).then_some(Obstacle::Minority)
+    }
+
+    /// Returns what clients would no longer find, as DNS names it: the service, or else each `TAG.SERVICE`.
+    pub fn interruptions(&self, service: &str, instances: &[InstanceFacts<'_>]) -> Vec<String> {
+        let is_lost = |own: &InstanceFacts<'_>, tag: Option<&str>| {
+            let mut others = instances.iter().filter(|it| !it.is_on(self.host) && it.state.can_replace(own.state));
+            !others.any(|it| tag.is_none_or(|tag| it.tags.iter().any(|other| other.eq_ignore_ascii_case(tag))))
+        };
+        let mut names = BTreeSet::new();
+        for own in instances.iter().filter(|it| it.is_on(self.host) && it.state.works()) {
+            if is_lost(own, None) {
+                return vec![service.to_owned()];
+            }
+            names.extend(own.tags.iter().filter(|tag| is_lost(own, Some(tag))).map(|tag| format!("{tag}.{service}")));
+        }
+        names.into_iter().collect()
+    }
+}
+
+/// Returns the best state among the working instances on a host.
+fn best_state(host: &str, instances: &[InstanceFacts<'_>]) -> Option<InstanceState> {
+    let working = instances.iter().filter(|it| it.is_on(host) && it.state.works());
+    working.map(|it| it.state).min_by_key(|state| *state == InstanceState::Warning)
+}
+
+/// The votes that the cluster would have while one of several voters is stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Quorum {
+    /// The number of voters that would keep running.
+    pub remaining: usize,
+    /// The majority of all voters.
+    pub needed: usize,
+}
+
+impl Quorum {
+    /// Counts the `healthy` voters without `host`. `leaving`: the hosts that are shutting down, or hold the reboot lock. They still answer,
+    /// but will not for long.
+    pub fn without(host: &str, leaving: &[String], healthy: &[&str], voter_count: usize) -> Quorum {
+        let stays = |name: &str| name != host && !leaving.iter().any(|other| other.eq_ignore_ascii_case(name));
+        Quorum { remaining: healthy.iter().filter(|name| stays(name)).count(), needed: majority(voter_count) }
+    }
+
+    /// Returns whether the cluster would keep working.
+    pub fn is_kept(self) -> bool {
+        self.remaining >= self.needed
+    }
+}
+
+/// What worked of one service before a host stopped. Instances are counted, because many applications register with a new id at each start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Baseline {
+    /// The best state on the host. An instance counts if it can replace one in this state.
+    pub state: InstanceState,
+    /// The number of such instances on the host.
+    pub host_count: u64,
+    /// Their number in the cluster; `None`: instances on other hosts cannot stand in for those of this host.
+    pub cluster_count: Option<u64>,
+}
+
+impl Baseline {
+    /// Returns `None` if no instance works on the host.
+    pub fn of(host: &str, instances: &[InstanceFacts<'_>]) -> Option<Baseline> {
+        let state = best_state(host, instances)?;
+        let counted = || instances.iter().filter(|it| it.state.can_replace(state));
+        let host_count = to_u64(counted().filter(|it| it.is_on(host)).count());
+        Some(Baseline { state, host_count, cluster_count: Some(to_u64(counted().count())) })
+    }
+
+    /// Returns whether the host has recovered. The caller ensures that the states come from results after the restart.
+    pub fn is_met(&self, host: &str, instances: &[InstanceFacts<'_>]) -> bool {
+        let counted = || instances.iter().filter(|it| it.state.can_replace(self.state));
+        if to_u64(counted().filter(|it| it.is_on(host)).count()) >= self.host_count {
+            return true;
+        }
+        // A scheduler, such as Nomad, may have moved the missing instances to other hosts.
+        let has_broken_instance = instances.iter().any(|it| it.is_on(host) && !it.state.can_replace(self.state));
+        !has_broken_instance && self.cluster_count.is_some_and(|before| to_u64(counted().count()) >= before)
+    }
+}
+
+#[cfg(test)]
+mod tests;
