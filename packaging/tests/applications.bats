@@ -234,6 +234,31 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   [[ $(on 1 konsulctl kv get jobs/hardened | jq --raw-output .host) == n1 ]]
 }
 
+@test "a running job makes a reboot wait, and a skip repeats its failure on its own host" {
+  local job=(konsulctl lock jobs/failing --once-per 2100-01-01 -- sh -c 'until [ -e /run/finish ]; do sleep 0.1; done; exit 9')
+  on 4 systemd-run --unit=failing "${job[@]}"
+  wait_until "the job is an obstacle" 60 eval 'on 4 konsulctl reboot --dry-run | grep "the job jobs/failing is running on n4"'
+  on 5 "${job[@]}"
+  on 4 touch /run/finish
+  run on 4 "${job[@]}"
+  [[ $status == 9 && $output == *"skipped: n4 "*"failed with code 9" ]]
+  on 5 "${job[@]}"
+}
+
+@test "drain delays the stop of a start script's application, but not the restart of one that has ended" {
+  start_drained() {
+    on 1 systemd-run --unit="$1" --property="RemainAfterExit=$2" --property="ExecStop=-+konsulctl drain script --wait 1s" sh -c "$3"
+  }
+  on 1 konsulctl services register --name script --unit script.service
+  start_drained script yes 'sleep infinity &'
+  wait_until "the instance passes" 30 passes_on script n1
+  on 1 systemctl stop script
+  wait_until "the stop has waited" 30 journal_has 1 "script has been out of DNS for 1s" script.service
+  start_drained ended no true
+  wait_until "nothing has waited" 30 journal_has 1 "script has ended already" ended.service
+  on 1 konsulctl services deregister script
+}
+
 @test "with NotifyAccess=all, the command under a lock decides when its unit is ready" {
   start_locked() {
     on 1 systemd-run --collect --service-type=notify --property="NotifyAccess=$1" konsulctl lock "ready/$2" -- "${@:2}"

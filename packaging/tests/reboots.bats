@@ -142,6 +142,45 @@ shorten_time_limit() {
   on "$1" systemctl daemon-reload
 }
 
+dry_run_prints() { [[ $(on "$1" konsulctl reboot --dry-run "${@:3}") == $2* ]]; }
+
+@test "a blocking inhibitor makes a reboot wait, and a delaying one does not" {
+  on 4 systemd-run --unit=dump systemd-inhibit --what=sleep:shutdown --who=dump --why=saving sleep infinity
+  on 4 systemd-run --unit=delay systemd-inhibit --what=shutdown --mode=delay sleep infinity
+  wait_until "the inhibitor is an obstacle" 60 dry_run_prints 4 "no: dump (process *) blocks shutdowns: saving"
+  on 4 systemctl stop dump
+  wait_until "the host may reboot" 60 dry_run_prints 4 yes
+  on 4 systemctl stop delay
+}
+
+@test "a run whose reboot fails releases the lock only if it has taken it" {
+  on 4 systemctl mask --runtime reboot.target
+  run on 4 konsulctl reboot
+  [[ $status == 1 && $output == *"systemctl reboot has failed"* ]]
+  [[ $(on 4 konsulctl reboot --cancel n4) == *"nothing was changed" ]]
+  on 4 curl --fail --request POST --unix-socket /run/konsul/admin.sock \
+    "http://localhost/v1/internal/reboot/turn?limit=900000&boot=$(on 4 cat /proc/sys/kernel/random/boot_id)"
+  run on 4 konsulctl reboot
+  [[ $status == 1 && $output == *"systemctl reboot has failed"* ]]
+  [[ $(on 4 konsulctl reboot --cancel n4) == *"no longer holds the reboot lock"* ]]
+  on 4 systemctl unmask --runtime reboot.target
+}
+
+@test "the timer reports that nothing requests reboots, and the manual's condition holds back a lone primary" {
+  local drop_in=/etc/systemd/system/konsul-reboot.service.d/primary.conf
+  dry_run_prints 4 "cannot tell whether a reboot is required" --if-required
+  grep --before-context=1 '^ExecCondition=' "$REPO/daemon/docs/reboots.md" | put_file 4 $drop_in
+  on 4 systemctl daemon-reload
+  on 4 systemctl start konsul-reboot.service
+  on 4 test ! -e /run/konsul-reboot-unknown
+  on 4 konsulctl services register --name db --tag replica
+  on 4 systemctl start konsul-reboot.service
+  wait_until "the timer has warned" 30 journal_has 4 "cannot tell whether a reboot is required" konsul-reboot.service
+  on 4 konsulctl services deregister db
+  on 4 rm $drop_in
+  on 4 systemctl daemon-reload
+}
+
 @test "in a patch night, hosts reboot one after the other, and neither a client nor the receiver of notifications notices" {
   local n
   [[ $(on 4 systemctl is-enabled konsul-reboot.timer) == disabled ]]

@@ -1,5 +1,6 @@
 //! Requests about the cluster as a whole, which several commands and services share.
 
+pub(crate) mod availability;
 pub(crate) mod host_settings;
 pub(crate) mod leaderless;
 pub(crate) mod silent_agents;

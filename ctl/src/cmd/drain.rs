@@ -1,13 +1,15 @@
 //! `konsulctl drain`: delays the stop of a unit until clients no longer use its instance.
 
 use crate::{
-    client::{ApiRequest, path::Path},
+    client::path::Path,
+    cluster::availability::{fetch_host_name, is_critical_on_host},
     context::Context,
     exit::Exit,
     format::duration,
+    host::program,
 };
 use anyhow::{Context as _, bail};
-use hyper::StatusCode;
+use konsul_api::catalog::{Check, SHUTDOWN_CHECK_ID};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -34,13 +36,13 @@ pub(crate) struct DrainArgs {
 }
 
 pub(crate) async fn run(DrainArgs { id, wait }: &DrainArgs, context: &Context) -> anyhow::Result<Exit> {
-    // systemd sets this if the main process has ended.
-    if std::env::var_os("EXIT_CODE").is_some() {
+    if has_ended(context) {
         return context.output.print_result(&false, || format!("{id} has ended already"));
     }
     let mut is_in_use = false;
     let withdrawn = timeout(WITHDRAWAL_TIMEOUT, async {
-        while !is_critical(id, context).await? {
+        let unknown = || format!("this host has no service with the id {id}");
+        while !is_critical_on_host(&context.client, id, None).await?.with_context(unknown)? {
             is_in_use = true;
             sleep(POLL_INTERVAL).await;
         }
@@ -55,18 +57,36 @@ pub(crate) async fn run(DrainArgs { id, wait }: &DrainArgs, context: &Context) -
         }
         Err(_) => bail!("it is unknown whether {id} has left DNS, because konsuld has not answered"),
     }
-    sleep(*wait).await;
+    // Load balancers that ask this host get their time even without a leader.
+    let (recorded, ()) =
+        tokio::join!(timeout(WITHDRAWAL_TIMEOUT, Box::pin(wait_until_recorded(id, context))), sleep(*wait));
+    let recorded = recorded.context("the cluster has not recorded its stop").flatten();
+    recorded.with_context(|| format!("{id} may still be in DNS"))?;
     context.output.print_result(&true, || format!("{id} has been out of DNS for {wait:?}"))
 }
 
-/// Asks the host itself, which also answers without a leader.
-async fn is_critical(id: &str, context: &Context) -> anyhow::Result<bool> {
-    let request = ApiRequest::get(Path::of_object("/v1/agent/health/service/id/", id));
-    let response = context.client.send(&request).await?;
-    match response.status {
-        StatusCode::SERVICE_UNAVAILABLE => Ok(true),
-        StatusCode::OK | StatusCode::TOO_MANY_REQUESTS => Ok(response.bytes().await.map(|_| false)?),
-        StatusCode::NOT_FOUND => bail!("this host has no service with the id {id}"),
-        _ => Err(response.into_error().await).with_context(|| format!("read the status of {id}")),
+/// Returns whether the application has ended by itself, so that a delay would only postpone its restart.
+fn has_ended(context: &Context) -> bool {
+    // systemd sets this if the main process has ended. A start script ends at once, and leaves the application running.
+    std::env::var_os("EXIT_CODE").is_some()
+        && program::own_unit_property("RemainAfterExit").map_or_else(
+            |error| {
+                context.output.warn(&format!("{error:#}; the application may still be running"));
+                false
+            },
+            |remains| remains == "no",
+        )
+}
+
+/// Waits until the catalog, from which DNS answers, has a critical check that withdraws the instance.
+async fn wait_until_recorded(id: &str, context: &Context) -> anyhow::Result<()> {
+    let host = fetch_host_name(&context.client).await?;
+    let withdraws = |check: &Check| {
+        let applies = check.service_id.is_empty() || check.service_id.eq_ignore_ascii_case(id);
+        applies && check.status == "critical" && check.check_id != SHUTDOWN_CHECK_ID
+    };
+    while !context.client.get::<Vec<Check>>(Path::of_object("/v1/health/node/", &host)).await?.iter().any(withdraws) {
+        sleep(POLL_INTERVAL).await;
     }
+    Ok(())
 }

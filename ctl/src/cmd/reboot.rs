@@ -1,7 +1,7 @@
-//! `konsulctl reboot`: waits for the turn of this host, and reboots it. `konsul-drain.service` uses two hidden options at each boot and
+//! `konsulctl reboot`: waits for the reboot lock, and reboots this host. `konsul-drain.service` uses two hidden options at each boot and
 //! shutdown.
 
-use super::restart::{self, TURN_PATH};
+use super::restart::{self, RestartDecision, TURN_PATH};
 use crate::{
     client::{
         ApiRequest, ClientError, is_transient,
@@ -10,7 +10,7 @@ use crate::{
     },
     context::Context,
     exit::{Exit, usage_error},
-    host::{interrupt::StopSignals, program},
+    host::{interrupt::StopSignals, program, shutdown},
 };
 use anyhow::{Context as _, bail};
 use futures_util::FutureExt as _;
@@ -20,12 +20,12 @@ use konsul_api::{
     time::millis,
 };
 use serde::Serialize;
-use std::{fs, process::Command, time::Duration};
+use std::{fs, io::ErrorKind, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
-/// The files by which Debian and Ubuntu, and by which SUSE, request a reboot.
-const REQUEST_FILES: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];
+/// Exists once the journal says that it is unknown whether a reboot is required.
+const UNKNOWN_MARK_PATH: &str = "/run/konsul-reboot-unknown";
 /// Exists if the distribution still required a reboot right after one. The timer would then reboot the host again and again.
 const INEFFECTIVE_MARK_PATH: &str = "/run/konsul-reboot-ineffective";
 const INEFFECTIVE_REASON: &str =
@@ -45,8 +45,10 @@ const DRAIN_TIME_DEFAULT: Duration = Duration::from_secs(5);
     after_help = "A cluster-wide reboot lock ensures that only one host reboots at a time. A host gets the lock when \
                   the servers would keep their quorum and each of its services has a passing instance on another \
                   host. If a service runs only on this host, waiting cannot help, so the command warns and reboots. \
-                  The lock is released when the host is back and its checks pass as before.\n\n\
-    konsul-reboot.timer runs this command every night, if you enable it.\n\n\
+                  It waits for a blocking inhibitor (systemd-inhibit), a running `lock --once-per` job, and a rollout \
+                  of `watch --one-at-a-time`. The lock is released when the host is back and its checks pass as \
+                  before.\n\n\
+    konsul-reboot.timer runs this command every night with --if-required, if you enable it.\n\n\
     Exit code 0 if the host reboots, could reboot, or needs no reboot; 3 if it did not get the lock.\n\n\
     Examples:\n  sudo konsulctl reboot --dry-run\n  sudo konsulctl reboot\n  sudo konsulctl reboot --cancel web7"
 )]
@@ -54,7 +56,8 @@ pub(crate) struct RebootArgs {
     /// Only show whether this host could reboot now
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
-    /// Do nothing unless the distribution says that a reboot is required
+    /// Do nothing unless the distribution says that a reboot is required. Also wait during maintenance, and keep more than half of a
+    /// failing service's instances running
     #[arg(long)]
     if_required: bool,
     /// Give up if this host does not get the reboot lock within this time [default: no limit]
@@ -93,20 +96,31 @@ struct RebootVerdict {
 }
 
 impl RebootVerdict {
+    /// Returns `None` if the assessment has no obstacle.
+    fn refusal(assessment: &RebootAssessment) -> Option<RebootVerdict> {
+        let reason = assessment.obstacle.clone()?;
+        Some(RebootVerdict { can_reboot: false, reason, interrupted_services: assessment.interrupted_services.clone() })
+    }
+
+    fn of_quorum(quorum: RestartDecision, assessment: RebootAssessment) -> RebootVerdict {
+        let interrupted_services = assessment.interrupted_services;
+        RebootVerdict { can_reboot: quorum.can_restart, reason: quorum.reason, interrupted_services }
+    }
+
     fn describe(&self, outcome: &str) -> String {
         format!("{outcome}: {}{}", self.reason, restart::describe_interruptions(&self.interrupted_services))
     }
 }
 
-/// The attempts of this host to get the turn.
+/// The attempts of this host to get the reboot lock.
 struct Candidate<'c> {
     args: &'c RebootArgs,
     context: &'c Context,
     boot_id: String,
     /// Whether the cluster knows that this host waits.
     is_wait_reported: bool,
-    /// Set before the request for the turn, whose outcome may stay unknown.
-    may_have_turn: bool,
+    /// Whether this run may have taken the lock. It releases no other: an earlier run may have begun a shutdown that is still delayed.
+    may_have_lock: bool,
 }
 
 pub(crate) async fn run(args: &RebootArgs, context: &Context) -> anyhow::Result<Exit> {
@@ -122,19 +136,15 @@ pub(crate) async fn run(args: &RebootArgs, context: &Context) -> anyhow::Result<
         return drain(delay, context).await;
     }
     let boot_id = fs::read_to_string(BOOT_ID_PATH).with_context(|| format!("read {BOOT_ID_PATH}"))?.trim().to_owned();
-    let mut candidate = Candidate { args, context, boot_id, is_wait_reported: false, may_have_turn: false };
+    let mut candidate = Candidate { args, context, boot_id, is_wait_reported: false, may_have_lock: false };
     if args.report_boot {
         return candidate.report_new_boot().await;
     }
-    if args.if_required && !is_reboot_required() {
-        let verdict = RebootVerdict { reason: "no reboot is required".to_owned(), ..RebootVerdict::default() };
-        // The timer runs this every minute.
-        let is_silent = !(args.dry_run || context.output.is_json() || context.output.is_terminal());
-        return if is_silent {
-            Ok(Exit::Done)
-        } else {
-            context.output.print_result(&verdict, || verdict.reason.clone())
-        };
+    if args.if_required {
+        let is_required = shutdown::is_reboot_required();
+        if !matches!(is_required, Ok(true)) {
+            return report_no_reboot(is_required.err(), args, context);
+        }
     }
     if args.dry_run {
         let verdict = candidate.attempt().await?;
@@ -151,10 +161,10 @@ pub(crate) async fn run(args: &RebootArgs, context: &Context) -> anyhow::Result<
     }
     let outcome = candidate.wait_and_reboot().await;
     if !matches!(outcome, Ok(Exit::Done)) {
-        // A shutdown that has begun also ends this command and its child. The host then keeps the turn.
-        match is_shutting_down() {
+        // A shutdown that has begun also ends this command and its child. The host then keeps the lock.
+        match shutdown::has_begun() {
             Ok(true) => {}
-            Err(error) if candidate.may_have_turn => {
+            Err(error) if candidate.may_have_lock => {
                 context.output.warn(&format!("{error:#}; this host may be shutting down, so {MAY_BE_EXPECTED}"));
             }
             Ok(false) | Err(_) => candidate.give_up().await,
@@ -163,15 +173,31 @@ pub(crate) async fn run(args: &RebootArgs, context: &Context) -> anyhow::Result<
     outcome
 }
 
+/// Reports that no reboot is required, or why that is unknown. The timer runs every minute, so its journal gets only the latter, once per boot.
+fn report_no_reboot(doubt: Option<anyhow::Error>, args: &RebootArgs, context: &Context) -> anyhow::Result<Exit> {
+    let warning = doubt.map(|why| format!("cannot tell whether a reboot is required: {why:#}"));
+    if args.dry_run || context.output.is_json() || context.output.is_terminal() {
+        let reason = warning.unwrap_or_else(|| "no reboot is required".to_owned());
+        let verdict = RebootVerdict { reason, ..RebootVerdict::default() };
+        return context.output.print_result(&verdict, || verdict.reason.clone());
+    }
+    if let Some(warning) = warning
+        && !fs::File::create_new(UNKNOWN_MARK_PATH).is_err_and(|error| error.kind() == ErrorKind::AlreadyExists)
+    {
+        context.output.warn(&warning);
+    }
+    Ok(Exit::Done)
+}
+
 impl Candidate<'_> {
     async fn wait_and_reboot(&mut self) -> anyhow::Result<Exit> {
         let output = self.context.output;
-        let mut signals = StopSignals::listen()?;
+        let mut signals = StopSignals::listen()?.with_hangup()?;
         let end = self.args.wait.map(|wait| Instant::now() + wait);
         let is_over = || end.is_some_and(|end| Instant::now() >= end);
         let (mut delay, mut shown) = (RETRY_DELAY_MIN, String::new());
         loop {
-            // An attempt is never cut off, because its request could take the turn after this command has returned it.
+            // An attempt is never cut off, because its request could take the lock after this command has released it.
             let mut verdict = self.attempt().await?;
             if signals.recv().now_or_never().is_some() {
                 return Ok(Exit::Interrupted);
@@ -187,7 +213,7 @@ impl Candidate<'_> {
                 program::run("systemctl", &["reboot"])?;
                 return Ok(Exit::Done);
             }
-            self.return_turn().await;
+            self.release_lock().await;
             if !is_over() && !output.is_json() && shown != verdict.reason {
                 output.print_line(format!("waiting: {}", verdict.reason))?;
                 shown.clone_from(&verdict.reason);
@@ -207,7 +233,7 @@ impl Candidate<'_> {
 
     /// Tries once. An outage is a reason to wait, and not an error.
     async fn attempt(&mut self) -> anyhow::Result<RebootVerdict> {
-        let reason = match self.check_and_take_turn().await {
+        let reason = match self.check_and_take_lock().await {
             Ok(verdict) => return Ok(verdict),
             Err(error) if is_transient(&error) => error.to_string(),
             Err(error) if is_unknown_route(&error) => {
@@ -218,51 +244,60 @@ impl Candidate<'_> {
         Ok(RebootVerdict { reason, ..RebootVerdict::default() })
     }
 
-    async fn check_and_take_turn(&mut self) -> anyhow::Result<RebootVerdict> {
+    async fn check_and_take_lock(&mut self) -> anyhow::Result<RebootVerdict> {
         let Candidate { args, context, .. } = *self;
         if !args.dry_run && !self.is_wait_reported {
             self.report_boot(Some(true)).await?;
             self.is_wait_reported = true;
         }
-        let is_futile = args.if_required && was_reboot_ineffective();
-        let RebootAssessment { obstacle, interrupted_services } =
-            context.client.get(Path::new(TURN_PATH).with_flag("complete", args.dry_run)).await?;
-        if let Some(reason) =
-            obstacle.or_else(|| local_obstacle(context)).or_else(|| is_futile.then(|| INEFFECTIVE_REASON.to_owned()))
-        {
-            return Ok(RebootVerdict { can_reboot: false, reason, interrupted_services });
+        let before = self.assess().await?;
+        if let Some(refusal) = RebootVerdict::refusal(&before) {
+            return Ok(refusal);
         }
-        let majority = restart::decide_for_host(context).await?;
-        if args.dry_run || !majority.can_restart {
-            return Ok(RebootVerdict {
-                can_reboot: majority.can_restart,
-                reason: majority.reason,
-                interrupted_services,
-            });
+        let quorum = restart::decide_for_host(context).await?;
+        if args.dry_run || !quorum.can_restart {
+            return Ok(RebootVerdict::of_quorum(quorum, before));
         }
-        self.may_have_turn = true;
+        // The outcome of the request may stay unknown.
+        let has_taken_earlier = self.may_have_lock;
+        self.may_have_lock |= !before.held_lock;
         let path = Path::new(TURN_PATH).with_param("boot", &self.boot_id).with_param("limit", &millis(args.time_limit));
-        let path = path.with_flag("automatic", args.if_required);
-        let RebootAssessment { obstacle, interrupted_services } =
-            context.client.send_for_json(&ApiRequest::post(path)).await?;
-        if let Some(reason) = obstacle {
-            return Ok(RebootVerdict { can_reboot: false, reason, interrupted_services });
+        let request = ApiRequest::post(path.with_flag("automatic", args.if_required));
+        let taken: RebootAssessment = context.client.send_for_json(&request).await?;
+        self.may_have_lock = has_taken_earlier || (taken.obstacle.is_none() && !taken.held_lock);
+        if let Some(refusal) = RebootVerdict::refusal(&taken) {
+            return Ok(refusal);
         }
-        // The server that restarted before this one may have stopped since the first check.
-        let majority = restart::hand_over_if_leader(restart::decide_for_host(context).await?, context).await?;
-        Ok(RebootVerdict { can_reboot: majority.can_restart, reason: majority.reason, interrupted_services })
+        // Since the first check, the server that restarted before this one may have stopped, or a rollout, a job or apt may have begun.
+        let quorum = restart::decide_for_host(context).await?;
+        let after = self.assess().await?;
+        if let Some(refusal) = RebootVerdict::refusal(&after) {
+            return Ok(refusal);
+        }
+        Ok(RebootVerdict::of_quorum(restart::hand_over_if_leader(quorum, context).await?, after))
     }
 
-    /// Returns whether this boot follows a reboot in this host's turn.
+    /// Asks the cluster and this host for an obstacle other than the quorum.
+    async fn assess(&self) -> anyhow::Result<RebootAssessment> {
+        let Candidate { args, context, .. } = *self;
+        let path = Path::new(TURN_PATH).with_flag("complete", args.dry_run).with_flag("automatic", args.if_required);
+        let assessment: RebootAssessment = context.client.get(path).await?;
+        let futility = || (args.if_required && was_reboot_ineffective()).then(|| INEFFECTIVE_REASON.to_owned());
+        let obstacle = assessment.obstacle.or_else(|| local_obstacle(context)).or_else(futility);
+        Ok(RebootAssessment { obstacle, ..assessment })
+    }
+
+    /// Returns whether this boot follows a reboot under the lock.
     async fn report_boot(&self, needs_reboot: Option<bool>) -> Result<bool, ClientError> {
         let path = Path::new("/v1/internal/reboot/boot").with_param("boot", &self.boot_id);
         let request = ApiRequest::put(path.with_optional_param("required", needs_reboot));
         self.context.client.send_for_json(&request).await
     }
 
-    /// Reports this boot, and retries until the cluster knows it, because the turn of this host lasts until then.
+    /// Reports this boot, and retries until the cluster knows it, because this host holds the lock until then.
     async fn report_new_boot(&self) -> anyhow::Result<Exit> {
-        let is_still_required = is_reboot_required();
+        // If that is unknown, the timer does not reboot either.
+        let is_still_required = shutdown::is_reboot_required().unwrap_or(false);
         let mut delay = RETRY_DELAY_MIN;
         loop {
             let error = match self.report_boot(None).await {
@@ -276,7 +311,7 @@ impl Candidate<'_> {
                 Err(error) => anyhow::Error::from(error),
             };
             let status = self.context.client.get::<ClusterStatus>("/v1/cluster/status").await;
-            // A host without a cluster, or with servers of an earlier version, has no turn.
+            // A host without a cluster, or with servers of an earlier version, holds no lock.
             if is_unknown_route(&error) || status.is_ok_and(|status| status.node.waiting.is_some()) {
                 return Ok(Exit::Done);
             }
@@ -288,20 +323,20 @@ impl Candidate<'_> {
         }
     }
 
-    /// Returns the turn, because a host that is blocked must not hold it.
-    async fn return_turn(&mut self) {
-        if self.may_have_turn {
+    /// Releases the lock, because a host that is blocked must not hold it.
+    async fn release_lock(&mut self) {
+        if self.may_have_lock {
             let request = ApiRequest::delete(Path::new(TURN_PATH).with_param("boot", &self.boot_id));
-            self.may_have_turn = self.context.client.send_expecting_success(&request).await.is_err();
+            self.may_have_lock = self.context.client.send_expecting_success(&request).await.is_err();
         }
     }
 
-    /// Returns the turn. With `--if-required`, the host continues to count as waiting, because the next run will ask again.
+    /// Releases the lock. With `--if-required`, the host continues to count as waiting, because the next run will ask again.
     async fn give_up(&mut self) {
-        self.return_turn().await;
+        self.release_lock().await;
         let is_stale_wait =
             self.is_wait_reported && !self.args.if_required && self.report_boot(Some(false)).await.is_err();
-        if self.may_have_turn || is_stale_wait {
+        if self.may_have_lock || is_stale_wait {
             self.context.output.warn(MAY_BE_EXPECTED);
         }
     }
@@ -309,17 +344,6 @@ impl Candidate<'_> {
 
 fn is_unknown_route(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ClientError>().is_some_and(|error| error.status() == Some(404))
-}
-
-fn is_shutting_down() -> anyhow::Result<bool> {
-    Ok(program::run("systemctl", &["show", "--value", "--property", "SystemState"])?.trim() == "stopping")
-}
-
-fn is_reboot_required() -> bool {
-    // Only RHEL and Fedora have this program. Its exit code for a required reboot is the same as for an error.
-    let hint = || Command::new("needs-restarting").arg("--reboothint").env("LC_ALL", "C").output();
-    REQUEST_FILES.iter().any(|file| fs::exists(file).is_ok_and(|exists| exists))
-        || hint().is_ok_and(|hint| String::from_utf8_lossy(&hint.stdout).contains("Reboot is required"))
 }
 
 fn was_reboot_ineffective() -> bool {
@@ -331,22 +355,26 @@ fn local_obstacle(context: &Context) -> Option<String> {
     if context.client.servers() != [ServerAddress::Unix(ADMIN_SOCKET.into())] {
         return None;
     }
-    let obstacle = obstructing_unit().unwrap_or_else(|error| Some(format!("systemd cannot be asked: {error:#}")));
+    let obstacle = obstacle_in_systemd().unwrap_or_else(|error| Some(format!("systemd cannot be asked: {error:#}")));
     obstacle.or_else(|| restart::configuration_mistake(context))
 }
 
-fn obstructing_unit() -> anyhow::Result<Option<String>> {
+fn obstacle_in_systemd() -> anyhow::Result<Option<String>> {
+    if shutdown::has_begun()? {
+        return Ok(Some("this host is shutting down already".to_owned()));
+    }
     if program::unit_property("konsul-drain.service", "ActiveState")? != "active" {
         let text = "konsul-drain.service is not active, so this host would not leave DNS first; start it, or end the job \
                     that it waits for (`systemctl list-jobs`)";
         return Ok(Some(text.to_owned()));
     }
+    // These run unprivileged in a sandbox, where logind grants no inhibitor.
     for unit in ["konsul-backup.service", "konsul-verify.service"] {
         if program::unit_property(unit, "SubState")? == "start" {
             return Ok(Some(format!("{unit} is running")));
         }
     }
-    Ok(None)
+    shutdown::blocking_inhibitor()
 }
 
 async fn cancel(host: &str, context: &Context) -> anyhow::Result<Exit> {
@@ -361,7 +389,7 @@ async fn cancel(host: &str, context: &Context) -> anyhow::Result<Exit> {
 
 /// Does nothing if only the unit stops.
 async fn drain(delay: Duration, context: &Context) -> anyhow::Result<Exit> {
-    if !is_shutting_down().context("this host has not left DNS")? {
+    if !shutdown::is_stopping().context("this host has not left DNS")? {
         return Ok(Exit::Done);
     }
     // A request would start the daemon.

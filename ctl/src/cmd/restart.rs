@@ -11,7 +11,7 @@ use crate::{
         path::Path,
         server::{ADMIN_SOCKET, ServerAddress},
     },
-    cluster::{self, leaderless},
+    cluster::{self, availability::fetch_leaving_hosts, leaderless},
     context::Context,
     exit::Exit,
     host::program,
@@ -19,8 +19,8 @@ use crate::{
 };
 use hyper::StatusCode;
 use konsul_api::{
+    availability::Quorum,
     cluster::{ClusterStatus, LeaderTransferResponse, RestartPermit},
-    number::majority,
     operator::ServerHealth,
     reboot::RebootAssessment,
 };
@@ -183,8 +183,8 @@ async fn decide(args: &CanRestartArgs, context: &Context) -> anyhow::Result<Rest
     }
     match context.client.send_for_json::<RestartPermit>(&ApiRequest::post("/v1/cluster/restart-turn")).await {
         // The node that restarted before this one may have stopped since the first check.
-        Ok(_turn) => check_majority(context).await,
-        // An older daemon does not support restart turns, and this restart is meant to replace it.
+        Ok(_permit) => check_majority(context).await,
+        // An older daemon has no restart lock, and this restart is meant to replace it.
         Err(ClientError::ErrorStatus { status: StatusCode::NOT_FOUND, .. }) => Ok(verdict),
         Err(ClientError::ErrorStatus { text, .. }) => {
             Ok(RestartDecision { can_restart: false, reason: text, ..verdict })
@@ -227,10 +227,15 @@ async fn check_majority_once(
 ) -> anyhow::Result<MajorityCheck> {
     // The health comes from the leader, because only the leader knows which nodes answer.
     if status.members.is_empty() {
-        return Ok(evaluate_majority(status, None, needed));
+        return Ok(evaluate_majority(status, None, &[], needed));
     }
-    match autopilot::fetch_health(&context.client).await {
-        Ok(health) => Ok(evaluate_majority(status, health.servers.as_deref(), needed)),
+    let facts = async {
+        let health = autopilot::fetch_health(&context.client).await?;
+        let leaving = if status.members.len() > 1 { fetch_leaving_hosts(&context.client).await? } else { Vec::new() };
+        Ok::<_, ClientError>((health, leaving))
+    };
+    match Box::pin(facts).await {
+        Ok((health, leaving)) => Ok(evaluate_majority(status, health.servers.as_deref(), &leaving, needed)),
         Err(error) => {
             let is_leaderless = error.is_leaderless();
             let reason = match error {
@@ -248,10 +253,11 @@ async fn check_majority_once(
 }
 
 /// Decides by the node's own status and the leader's report. `None` means that the leader is new and has no report yet. A node does not
-/// count without the `needed` evidence.
+/// count without the `needed` evidence, or if it is among the `leaving` hosts.
 fn evaluate_majority(
     status: &ClusterStatus,
     servers: Option<&[ServerHealth]>,
+    leaving: &[String],
     needed: RequiredVoterProgress,
 ) -> MajorityCheck {
     let name = &status.node.name;
@@ -281,38 +287,39 @@ fn evaluate_majority(
             "the leader is new and does not know the health of the other nodes yet; try again".to_owned(),
         );
     };
-    let others = servers.iter().filter(|server| server.voter && server.name != *name);
-    let (well, unwell): (Vec<_>, Vec<_>) = others.partition(|server| server.healthy);
-    let majority = majority(voters);
-    let (heard, unheard): (Vec<_>, Vec<_>) = well
-        .iter()
-        .partition(|server| has_recent_contact(server, needed.contact_within) && server.last_index >= needed.index);
-    if heard.len() >= majority {
-        return sure(true, format!("{} of {voters} voters are healthy without {name}", heard.len()));
+    let others = |is_selected: &dyn Fn(&ServerHealth) -> bool| -> Vec<&str> {
+        let selected = servers.iter().filter(|server| server.voter && server.name != *name && is_selected(server));
+        selected.map(|server| server.name.as_str()).collect()
+    };
+    let is_heard =
+        |server: &ServerHealth| has_recent_contact(server, needed.contact_within) && server.last_index >= needed.index;
+    let heard = Quorum::without(name, leaving, &others(&|server| server.healthy && is_heard(server)), voters);
+    if heard.is_kept() {
+        return sure(true, format!("{} of {voters} voters are healthy without {name}", heard.remaining));
     }
-    if well.len() >= majority {
-        let named = server_names(&unheard);
-        return MajorityCheck::AwaitingContact(verdict(
-            false,
-            format!("the leader has not heard from {named} recently; try again"),
-        ));
+    let quorum = Quorum::without(name, leaving, &others(&|server| server.healthy), voters);
+    if quorum.is_kept() {
+        let unheard = others(&|server| server.healthy && !is_heard(server)).join(", ");
+        let reason = format!("the leader has not heard from {unheard} recently; try again");
+        return MajorityCheck::AwaitingContact(verdict(false, reason));
     }
-    let unwell = if unwell.is_empty() { String::new() } else { format!("; not healthy: {}", server_names(&unwell)) };
-    let well = well.len();
-    sure(
-        false,
-        format!("without {name}, {well} of {voters} voters would be healthy, but {majority} are needed{unwell}"),
-    )
+    let Quorum { remaining, needed } = quorum;
+    let mut reason =
+        format!("without {name}, {remaining} of {voters} voters would be healthy, but {needed} are needed");
+    let unwell = others(&|server| !server.healthy);
+    let stopping = others(&|server| server.healthy && leaving.contains(&server.name));
+    for (label, names) in [("not healthy", unwell), ("shutting down", stopping)] {
+        if !names.is_empty() {
+            reason = format!("{reason}; {label}: {}", names.join(", "));
+        }
+    }
+    sure(false, reason)
 }
 
 /// Returns whether the leader has heard from the server within the time `waited`.
 fn has_recent_contact(server: &ServerHealth, waited: Duration) -> bool {
     crate::format::duration::parse_go(&server.last_contact)
         .is_some_and(|silent| silent + HEALTH_REPORT_AGE_MAX <= waited)
-}
-
-fn server_names(servers: &[&ServerHealth]) -> String {
-    servers.iter().map(|server| server.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
 /// Hands over leadership before the restart, so that clients continue at the new leader at once. Otherwise the node would do it only while
@@ -350,14 +357,14 @@ mod tests {
     /// Returns the verdict for nodes that are (voter, healthy). The first one is asked and leads, and the leader has heard from all of
     /// them.
     fn decision_for(nodes: &[(bool, bool)]) -> RestartDecision {
-        match decide(nodes, Duration::from_secs(1)) {
+        match decide(nodes, &[], Duration::from_secs(1)) {
             MajorityCheck::Certain(verdict) => verdict,
             MajorityCheck::AwaitingContact(verdict) => panic!("{verdict:?}"),
         }
     }
 
     /// Returns the decision at this time after the first request. The leader heard from all others 40 ms before its report.
-    fn decide(nodes: &[(bool, bool)], contact_within: Duration) -> MajorityCheck {
+    fn decide(nodes: &[(bool, bool)], leaving: &[String], contact_within: Duration) -> MajorityCheck {
         let name = |at: usize| format!("n{}", at + 1);
         let member = |(at, (voter, _)): (usize, &(bool, bool))| {
             json!({ "id": at + 1, "name": name(at), "rpc": "", "http": "", "role": "follower", "voter": voter,
@@ -381,6 +388,7 @@ mod tests {
         evaluate_majority(
             &serde_json::from_value(status).expect("status"),
             Some(&servers),
+            leaving,
             RequiredVoterProgress { contact_within, index: 0 },
         )
     }
@@ -424,7 +432,7 @@ mod tests {
     #[test]
     fn can_restart_counts_only_voters_that_the_leader_has_heard_from_since_the_check_began() {
         const ALL_HEALTHY: [(bool, bool); 3] = [(true, true); 3];
-        let after = |ms| decide(&ALL_HEALTHY, Duration::from_millis(ms));
+        let after = |ms| decide(&ALL_HEALTHY, &[], Duration::from_millis(ms));
         for ms in [0, 40, 239] {
             let MajorityCheck::AwaitingContact(verdict) = after(ms) else { panic!("it is sure after {ms} ms") };
             assert!(!verdict.can_restart);
@@ -434,9 +442,20 @@ mod tests {
         assert!(matches!(after(240), MajorityCheck::Certain(verdict) if verdict.can_restart));
         // The check does not wait for an unhealthy node.
         assert!(matches!(
-            decide(&[(true, true), (true, true), (true, false)], Duration::ZERO),
+            decide(&[(true, true), (true, true), (true, false)], &[], Duration::ZERO),
             MajorityCheck::Certain(_)
         ));
+    }
+
+    #[test]
+    fn a_voter_that_is_shutting_down_does_not_count() {
+        let verdict = |leaving: &str| match decide(&[(true, true); 3], &[leaving.to_owned()], Duration::from_secs(1)) {
+            MajorityCheck::Certain(verdict) | MajorityCheck::AwaitingContact(verdict) => verdict.reason,
+        };
+        assert_eq!(verdict("n2"), "without n1, 1 of 3 voters would be healthy, but 2 are needed; shutting down: n2");
+        for harmless in ["n1", "an-agent"] {
+            assert_eq!(verdict(harmless), "2 of 3 voters are healthy without n1");
+        }
     }
 
     #[test]
@@ -462,6 +481,7 @@ mod tests {
         let MajorityCheck::Certain(verdict) = evaluate_majority(
             &status,
             None,
+            &[],
             RequiredVoterProgress { contact_within: Duration::from_secs(1), index: 0 },
         ) else {
             panic!("there is nothing to wait for")

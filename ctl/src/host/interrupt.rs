@@ -2,7 +2,7 @@
 
 use crate::exit::Exit;
 use anyhow::{Context as _, bail};
-use std::pin::Pin;
+use std::{fs, pin::Pin};
 use tokio::signal::{
     ctrl_c,
     unix::{Signal, SignalKind, signal},
@@ -12,12 +12,26 @@ use tokio::signal::{
 pub(crate) struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
+    hangup: Option<Signal>,
 }
 
 impl StopSignals {
     pub(crate) fn listen() -> anyhow::Result<Self> {
         let listen = |kind| signal(kind).context("wait for signals");
-        Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
+        Ok(Self {
+            terminate: listen(SignalKind::terminate())?,
+            interrupt: listen(SignalKind::interrupt())?,
+            hangup: None,
+        })
+    }
+
+    /// Also listens for SIGHUP, as from a lost ssh connection, unless `nohup` has asked to ignore it.
+    pub(crate) fn with_hangup(self) -> anyhow::Result<Self> {
+        let status = fs::read_to_string("/proc/self/status").context("read which signals are ignored")?;
+        let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+        let is_ignored = mask.is_some_and(|mask| mask & 1 == 1);
+        let hangup = (!is_ignored).then(|| signal(SignalKind::hangup())).transpose().context("wait for signals")?;
+        Ok(Self { hangup, ..self })
     }
 
     /// Waits until this program is asked to end.
@@ -25,6 +39,7 @@ impl StopSignals {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
+            Some(()) = async { self.hangup.as_mut()?.recv().await } => {}
         }
     }
 }

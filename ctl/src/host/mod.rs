@@ -3,3 +3,4 @@
 pub(crate) mod child;
 pub(crate) mod interrupt;
 pub(crate) mod program;
+pub(crate) mod shutdown;

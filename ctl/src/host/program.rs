@@ -1,7 +1,7 @@
 //! Runs a program of the host, such as `systemctl`, to its end. A failure is an error, and never looks like empty output.
 
 use anyhow::{Context as _, ensure};
-use std::process::Command;
+use std::{fs, process::Command};
 
 /// Returns what a program prints, or fails with its messages.
 pub(crate) fn run(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
@@ -26,9 +26,39 @@ pub(crate) fn unit_property(unit: &str, name: &str) -> anyhow::Result<String> {
     Ok(run("systemctl", &["show", "--value", "--property", name, "--", unit])?.trim().to_owned())
 }
 
+/// Returns a property of the service in which this process runs.
+pub(crate) fn own_unit_property(name: &str) -> anyhow::Result<String> {
+    let groups = fs::read_to_string("/proc/self/cgroup").context("read the name of the unit")?;
+    let (manager, unit) = manager_and_unit(&groups).context("the control group of this process names no unit")?;
+    Ok(run("systemctl", &[manager, "show", "--value", "--property", name, "--", unit])?.trim().to_owned())
+}
+
+/// Returns the option of `systemctl` for the manager of this process, and its unit. `groups`: the content of `/proc/self/cgroup`.
+fn manager_and_unit(groups: &str) -> Option<(&'static str, &str)> {
+    groups.lines().filter(|line| line.starts_with("0::") || line.contains(":name=systemd:")).find_map(|line| {
+        let mut services = line.rsplit('/').filter(|name| name.ends_with(".service"));
+        let unit = services.next()?;
+        let is_of_user = services.next().is_some_and(|manager| manager.starts_with("user@"));
+        Some((if is_of_user { "--user" } else { "--system" }, unit))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_unit_is_the_innermost_service_of_the_control_group() {
+        for (groups, expected) in [
+            ("0::/system.slice/web.service\n", Some(("--system", "web.service"))),
+            ("0::/system.slice/web@1.service/payload", Some(("--system", "web@1.service"))),
+            ("0::/user.slice/user-7.slice/user@7.service/app.slice/web.service", Some(("--user", "web.service"))),
+            ("2:cpu:/other.service\n1:name=systemd:/system.slice/web.service\n0::/", Some(("--system", "web.service"))),
+            ("0::/user.slice/user-7.slice/session-1.scope", None),
+        ] {
+            assert_eq!(manager_and_unit(groups), expected);
+        }
+    }
 
     #[test]
     fn a_failure_is_an_error_with_the_messages_of_the_program() {

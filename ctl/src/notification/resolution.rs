@@ -3,7 +3,8 @@
 use super::message::{ProblemEntry, ProblemResolution, one_line};
 use crate::client::Client;
 use konsul_api::{
-    catalog::{Check, NodeOverview, SHUTDOWN_CHECK_ID, STANDBY_MARK, ServiceOverview},
+    availability::InstanceState,
+    catalog::{Check, NodeOverview, SHUTDOWN_CHECK_ID, ServiceOverview, is_maintenance_check},
     cluster::{ClusterStatus, Member, MemberState},
 };
 use sha2::{Digest as _, Sha256};
@@ -11,8 +12,6 @@ use sha2::{Digest as _, Sha256};
 /// The most failing checks that are recorded for one problem.
 const CHECKS_PER_PROBLEM_MAX: usize = 16;
 const STATUS_CRITICAL: &str = "critical";
-const HOST_MAINTENANCE_CHECK_ID: &str = "_node_maintenance";
-const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
 
 /// The current objects of the cluster.
 #[derive(Debug, Default)]
@@ -28,10 +27,6 @@ pub(super) struct ResolutionEvidence {
 /// Returns whether the id of a problem is about this name. Long ids are shortened.
 fn is_problem_about(id: &str, name: &str) -> bool {
     id.split_once('/').is_some_and(|(kind, _)| one_line(&format!("{kind}/{name}")).eq_ignore_ascii_case(id))
-}
-
-fn is_maintenance(check: &Check) -> bool {
-    check.check_id == HOST_MAINTENANCE_CHECK_ID || check.check_id.starts_with(SERVICE_MAINTENANCE_PREFIX)
 }
 
 /// Identifies a check among those of one service or host. Its id may be too long for the record.
@@ -70,7 +65,7 @@ impl ResolutionEvidence {
         self.checks
             .iter()
             .filter(belongs)
-            .filter(|check| !is_maintenance(check) && check.check_id != SHUTDOWN_CHECK_ID)
+            .filter(|check| !is_maintenance_check(&check.check_id) && check.check_id != SHUTDOWN_CHECK_ID)
             .collect()
     }
 
@@ -104,10 +99,10 @@ impl ResolutionEvidence {
         let checks = self.checks_of_problem(&item.id);
         let has_failed = |check: &&Check| item.failing_checks.contains(&fingerprint(check));
         let left: Vec<&Check> = checks.into_iter().filter(has_failed).collect();
-        if let Some(failing) = left.iter().find(|check| check.status == STATUS_CRITICAL && !self.is_of_standby(check)) {
-            return self
-                .is_in_maintenance(&failing.node, &failing.service_id)
-                .then_some(ProblemResolution::Maintenance);
+        let critical = left.iter().filter(|check| check.status == STATUS_CRITICAL);
+        let mut states = critical.map(|check| self.state_of(&check.node, &check.service_id));
+        if let Some(state) = states.find(|state| !state.works()) {
+            return (state == InstanceState::Maintenance).then_some(ProblemResolution::Maintenance);
         }
         Some(match item.failing_checks.len() {
             // An older version has announced the problem.
@@ -124,24 +119,20 @@ impl ResolutionEvidence {
         if member.state == Some(MemberState::Alive) {
             return Some(ProblemResolution::Recovered);
         }
-        self.is_in_maintenance(&member.name, "").then_some(ProblemResolution::Maintenance)
+        (self.state_of(&member.name, "") == InstanceState::Maintenance).then_some(ProblemResolution::Maintenance)
     }
 
-    fn is_of_standby(&self, check: &Check) -> bool {
-        let is_of_instance = |other: &&Check| (&other.node, &other.service_id) == (&check.node, &check.service_id);
-        self.checks.iter().filter(is_of_instance).any(|other| other.output.starts_with(STANDBY_MARK))
-    }
-
-    fn is_in_maintenance(&self, host: &str, service_id: &str) -> bool {
-        let mut marks =
-            self.checks.iter().filter(|check| is_maintenance(check) && check.node.eq_ignore_ascii_case(host));
-        marks.any(|mark| mark.service_id.is_empty() || mark.service_id == service_id)
+    /// Returns the state of an instance, or of the host itself if `service_id` is empty.
+    fn state_of(&self, host: &str, service_id: &str) -> InstanceState {
+        let on_host = self.checks.iter().filter(|check| check.node.eq_ignore_ascii_case(host));
+        InstanceState::of(on_host.filter(|check| check.service_id.is_empty() || check.service_id == service_id))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use konsul_api::catalog::NODE_MAINTENANCE_CHECK_ID;
     use serde_json::json;
 
     /// Describes the host n2 with the service web. A check is its id, its service and its status.
@@ -177,7 +168,7 @@ mod tests {
                 (cluster_with_checks(&[["a", service, "passing"]]), Some(ProblemResolution::Recovered)),
                 (cluster_with_checks(&[other]), Some(ProblemResolution::CheckRemoved)),
                 (
-                    cluster_with_checks(&[failing, [HOST_MAINTENANCE_CHECK_ID, "", STATUS_CRITICAL]]),
+                    cluster_with_checks(&[failing, [NODE_MAINTENANCE_CHECK_ID, "", STATUS_CRITICAL]]),
                     Some(ProblemResolution::Maintenance),
                 ),
                 (cluster_with_checks(&[failing]), None),
@@ -200,7 +191,7 @@ mod tests {
         assert_eq!(ending("member/n2", "alive", &[]), Some(ProblemResolution::Recovered));
         assert_eq!(ending("member/n2", "down", &[]), None);
         assert_eq!(
-            ending("member/n2", "down", &[[HOST_MAINTENANCE_CHECK_ID, "", STATUS_CRITICAL]]),
+            ending("member/n2", "down", &[[NODE_MAINTENANCE_CHECK_ID, "", STATUS_CRITICAL]]),
             Some(ProblemResolution::Maintenance)
         );
         assert_eq!(ending("certificate/n2", "alive", &[]), None, "another node was asked");

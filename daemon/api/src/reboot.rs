@@ -10,8 +10,11 @@ pub const TIME_LIMIT_MS_MAX: u64 = 12 * 3_600_000;
 pub struct RebootAssessment {
     /// The reason why the host has to wait; `null`: there is none.
     pub obstacle: Option<String>,
-    /// The services that have no other instance in their place.
+    /// The services that have no other instance in their place, and such tags as `TAG.SERVICE`.
     pub interrupted_services: Vec<String>,
+    /// Whether the host held the reboot lock before this request. Servers of 0.6.0 omit it.
+    #[serde(default)]
+    pub held_lock: bool,
 }
 
 /// The result of giving up a reboot.
@@ -19,9 +22,9 @@ pub struct RebootAssessment {
 pub struct RebootCancellation {
     /// The name of the host.
     pub host: String,
-    /// Whether the host had the turn.
+    /// Whether the host held the reboot lock.
     pub had_turn: bool,
-    /// Whether the host counted as waiting for the turn.
+    /// Whether the host counted as waiting for the reboot lock.
     pub was_waiting: bool,
 }
 

@@ -7,7 +7,7 @@ use super::catalog::{Catalog, CatalogError, WriteOutcome};
 use super::probe::CheckResult;
 use konsul_api::catalog::STANDBY_MARK;
 use konsul_api::sync::lock;
-use konsul_state::{CatalogWrite, Check, CheckReport, Row};
+use konsul_state::{CatalogWrite, Check, CheckReport, CheckStatus, Row};
 use rand::RngExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -40,6 +40,8 @@ pub(super) struct CheckState {
     stored_result: tokio::sync::Mutex<StoredResult>,
     /// The deadline of a TTL check. A report of a client moves it.
     ttl_deadline: Mutex<Instant>,
+    /// When the last probe began or the last report arrived; `None`: it was critical, or there was none.
+    succeeded_at: Mutex<Option<Instant>>,
     /// Wakes the task of the check after a client has reported or written a result.
     client_result_signal: Notify,
     /// Whether the catalog may have a status from before a reboot. A server cannot rely on its own rows for that, because they may be behind.
@@ -68,6 +70,7 @@ impl CheckState {
             newest_result: Mutex::new(written.result.clone()),
             stored_result: tokio::sync::Mutex::new(written),
             ttl_deadline: Mutex::new(end),
+            succeeded_at: Mutex::new(None),
             client_result_signal: Notify::new(),
             has_pre_reboot_status: AtomicBool::new(false),
         }
@@ -79,6 +82,15 @@ impl CheckState {
 
     pub(super) fn newest_result(&self) -> CheckResult {
         lock(&self.newest_result).clone()
+    }
+
+    /// Records a probe or a report, even one that a threshold keeps from changing the status.
+    pub(super) fn record_attempt(&self, found: CheckStatus, begun: Instant) {
+        *lock(&self.succeeded_at) = (found != CheckStatus::Critical).then_some(begun);
+    }
+
+    pub(super) fn succeeded_at(&self) -> Option<Instant> {
+        *lock(&self.succeeded_at)
     }
 
     pub(super) fn has_pre_reboot_status(&self) -> bool {

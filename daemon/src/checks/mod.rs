@@ -16,12 +16,13 @@ mod definition_files;
 mod drain;
 mod external;
 mod host_meta;
+mod instance_state;
 mod probe;
+mod recovery;
 mod registrar;
 mod rows;
 mod runner;
 mod running_checks;
-mod standby;
 mod target;
 
 pub use catalog::{
@@ -36,10 +37,11 @@ pub(crate) use definition::{DefinitionFile, status_word};
 pub use definition_files::{DefinitionError, Definitions};
 pub use external::ExternalChecks;
 pub(crate) use external::{RunningExternalChecks, asks_for_checks, checked_hosts, external_job};
+pub(crate) use instance_state::{checks_with_host, instance_state, without_shutdown_mark};
 pub(crate) use probe::may_descend_from_check;
 pub use probe::{CheckResult, SystemdClient};
+pub(crate) use recovery::awaits_rare_report;
 pub(crate) use rows::{LOCAL_FAULTS_CHECK_ID, is_agent_managed, is_maintenance, locality_row};
-pub(crate) use standby::{is_ready_standby, marks_standby};
 
 use crate::metrics::AgentMetrics;
 use crate::shutdown::ReloadRequester;
@@ -50,6 +52,7 @@ pub(crate) use check_state::OUTPUT_AFTER_REBOOT;
 use check_state::{CheckState, HostCatalog};
 use deadlines::TtlDeadlines;
 use definition_files::lowercase_id;
+use konsul_api::catalog::{NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX};
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
 use konsul_state::{
@@ -57,9 +60,7 @@ use konsul_state::{
     Row, Service,
 };
 use probe::truncated;
-use rows::{
-    CatalogChecks, ChecksWithEncodedJobs, NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX, maintenance_check,
-};
+use rows::{CatalogChecks, ChecksWithEncodedJobs, maintenance_check};
 use runner::ProbeResources;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -304,6 +305,12 @@ impl HostChecks {
         Ok(AgentManagedRows { host, newest_result_by_id })
     }
 
+    /// Returns whether the status of this check may stem from a result that is older than `age_max`, or has failed since.
+    pub fn lacks_recent_success(&self, check: &Check<'_>, age_max: Duration) -> bool {
+        let succeeded_at = self.check_state(&lowercase_id(check.id)).and_then(|live| live.succeeded_at());
+        recovery::needs_new_result(check) && succeeded_at.is_none_or(|at| at.elapsed() > age_max)
+    }
+
     /// Subscribes to changes of this host. The caller reads the catalog after this call.
     pub fn watch_host(&self) -> Box<dyn CatalogSubscription> {
         self.shared.host_catalog.catalog.watch_host(&self.shared.host_catalog.node)
@@ -474,6 +481,7 @@ impl HostChecks {
         let live = self.check_state(&key).ok_or_else(no_ttl)?;
         self.shared.deadlines.extend(&key, ttl);
         live.renew_ttl(ttl);
+        live.record_attempt(status, Instant::now());
         let found = CheckResult { status, output: truncated(output, job.output_bytes_max) };
         let reported = live.report_result(&self.shared.host_catalog, found).await;
         // Wakes the task of the check again, so that it notices output that is to be written later.
@@ -494,7 +502,7 @@ impl HostChecks {
         self.set_maintenance(NODE_MAINTENANCE_CHECK_ID, "", reason).await
     }
 
-    /// Makes all instances of this host critical, until another process starts. Returns their number.
+    /// Marks this host as shutting down, until another process starts. Returns the number of its instances.
     pub async fn drain(&self) -> Result<u64, ChecksError> {
         self.shared.is_draining.store(true, Ordering::Relaxed);
         let rows = self.host_rows().await?;

@@ -2,20 +2,17 @@
 
 use super::definition::{CheckDefinition, ServiceDefinition};
 use super::definition_files::lowercase_id;
-use konsul_api::catalog::DEFINITION_ERRORS_CHECK_ID;
+use konsul_api::catalog::{DEFINITION_ERRORS_CHECK_ID, is_maintenance_check};
 use konsul_state::{Check, CheckStatus, DecodeError, HostRows, Locality, RegistrationOrigin, Service};
 use std::collections::BTreeMap;
 
-/// Ids of the checks that mark a service (followed by its id) or a host as in maintenance.
-pub(super) const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
-pub(super) const NODE_MAINTENANCE_CHECK_ID: &str = "_node_maintenance";
 /// The check that an agent has while it observes faults of its own. Its name completes a sentence about the host, and its output has the
 /// causes.
 pub(crate) const LOCAL_FAULTS_CHECK_ID: &str = "_local_faults";
 
 /// Returns whether this check says that its host or its service is in maintenance.
 pub(crate) fn is_maintenance(check: &Check<'_>) -> bool {
-    check.id == NODE_MAINTENANCE_CHECK_ID || check.id.starts_with(SERVICE_MAINTENANCE_PREFIX)
+    is_maintenance_check(check.id)
 }
 
 /// Returns whether the agent of the host maintains this row, because it was registered with that agent.

@@ -148,6 +148,7 @@ async fn run_interval_check(task: CheckRunner) {
         if next.elapsed() > LATE_PROBE_THRESHOLD {
             resources.metrics.late_check_runs.inc();
         }
+        let begun = Instant::now();
         // On the heap, because a probe needs much more memory than the pause between two of them.
         let Some(looked) = Box::pin(probe::run_probe(job, &resources.systemd, &resources.tls)).await else { return };
         drop(place);
@@ -168,6 +169,7 @@ async fn run_interval_check(task: CheckRunner) {
             Err(hindered) => CheckResult::critical(hindered.to_string()),
         };
         (seen, is_hindered) = (Instant::now(), false);
+        state.record_attempt(found.status, begun);
         if let Some(status) = counter.record_result(found.status) {
             // Without a leader a report blocks. It must not delay the next probe; `write_results_until` writes the result later.
             let reported = resources.report(state, CheckResult { status, ..found });

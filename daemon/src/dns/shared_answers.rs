@@ -7,10 +7,11 @@ use super::config::DnsOverrides;
 use super::resolver::{InstanceSelector, Resolver};
 use super::subscription::encode_reply;
 use crate::acl::AclGuard;
+use crate::checks::{checks_with_host, without_shutdown_mark};
 use crate::raft::ReadError;
 use bytes::Bytes;
 use hickory_proto::op::Query;
-use konsul_state::{CheckStatus, Index, StateError, View};
+use konsul_state::{Check, CheckStatus, Index, Row, StateError, View};
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
@@ -151,11 +152,12 @@ impl ServiceDigests {
     fn add_instances(mut self, service: &str, view: &View, guard: &AclGuard) -> Result<ServiceDigests, StateError> {
         for instance in view.instances(service)?.iter().filter(|instance| guard.may_see_instance(instance)) {
             let (node, service) = (&instance.node, &instance.service);
-            let mut checks = view.checks_of_instance(node.value.name, "")?;
-            checks.extend(view.checks_of_instance(node.value.name, service.value.id)?);
-            let status = checks.iter().map(|check| check.value.status).max().unwrap_or(CheckStatus::Passing);
+            let checks = checks_with_host(view, node.value.name, service.value.id)?;
+            let status = |checks: &[Row<Check<'_>>]| {
+                checks.iter().map(|check| check.value.status).max().unwrap_or(CheckStatus::Passing)
+            };
             let rows = (node.value.name, node.modify_index.get(), service.value.id, service.modify_index.get());
-            let own = hash(&(rows, std::mem::discriminant(&status)));
+            let own = hash(&(rows, status(&checks), without_shutdown_mark(&checks).as_deref().map(status)));
             self.all_instances_digest = hash(&(self.all_instances_digest, own));
             for tag in service.value.tags.iter().flatten() {
                 let ends = tag.match_indices('.').map(|(at, _)| &tag[at + 1..]);

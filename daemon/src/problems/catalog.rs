@@ -1,7 +1,8 @@
 //! Services and hosts that do not work. Reads the critical checks, and only the services that they concern.
 
 use super::cluster::member_problem_id;
-use crate::checks::{is_maintenance, marks_standby};
+use crate::checks::{instance_state, is_maintenance};
+use konsul_api::availability::InstanceState;
 use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_api::cluster::Member;
 use konsul_api::number::to_u64;
@@ -100,7 +101,7 @@ pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, S
             is_maintenance(check).then(|| Problem { since: critical_since_ms, ..maintenance_problem(check) });
         let cause = match maintenance {
             Some(_) => FailureCause::Maintenance,
-            None if marks_standby(check) => FailureCause::Standby,
+            None if instance_state([check]) == InstanceState::Standby => FailureCause::Standby,
             None => FailureCause::InstanceCheck(check.output),
         };
         let cause_problem_id = maintenance.as_ref().map(|problem| problem.id.clone());

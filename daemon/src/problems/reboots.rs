@@ -1,4 +1,4 @@
-//! The host that has the turn to reboot, and hosts that have waited for it for too long.
+//! The host that holds the reboot lock, and hosts that have waited for it for too long.
 
 use super::cluster::member_problem_id;
 use crate::restart::reboot::{self, RebootProgress, RebootWait};
@@ -93,7 +93,7 @@ mod tests {
         RebootTurn { host: boot_of(name), began_ms: 0, due_ms: DUE_MS, has_booted: false, baseline }
     }
 
-    /// Returns the problems that no other one explains, while host `a` has the turn.
+    /// Returns the problems that no other one explains, while host `a` holds the reboot lock.
     fn causes_at(now_ms: u64, silent: &[&str]) -> Vec<String> {
         let check = |host| CriticalCheck { host, service: "", id: "serfHealth", output: "" };
         let critical: Vec<_> = silent.iter().copied().map(check).collect();

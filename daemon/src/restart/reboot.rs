@@ -72,27 +72,36 @@ pub fn current_turn(view: &View) -> Result<Option<RebootTurn>, StateError> {
     })
 }
 
-/// Decides whether a host may take the turn. Unless `is_complete`, the catalog is not read while another host has the lock, because thousands
-/// of hosts may be waiting.
-pub fn assess(view: &View, host: &str, now_ms: u64, is_complete: bool) -> Result<RebootAssessment, StateError> {
+/// A question whether a host may reboot.
+#[derive(Debug, Clone, Copy)]
+pub struct AssessmentRequest<'r> {
+    pub host: &'r str,
+    pub now_ms: u64,
+    /// Whether the timer asks.
+    pub is_automatic: bool,
+    /// Without this, the catalog is not read while another host has the lock, because thousands of hosts may be waiting.
+    pub is_complete: bool,
+}
+
+/// Decides whether a host may take the reboot lock.
+pub fn assess(view: &View, request: AssessmentRequest<'_>) -> Result<RebootAssessment, StateError> {
+    let AssessmentRequest { host, now_ms, is_automatic, is_complete } = request;
     let (lock, _) = restart_lock::read_lock(view)?;
+    let held_lock = turn_of(&lock, host).is_some();
     let obstacle = if view.cluster_version()? < VERSION_OF_CLIENT_ISOLATION {
         // A server of the previous version cannot read the turn.
         Some("the upgrade of the cluster is not complete; run `konsulctl upgrade finalize` on a server".to_owned())
     } else if view.node(host)?.is_none() {
         Some(format!("{host} is not in the catalog yet"))
     } else {
-        lock.describe_holder(now_ms).filter(|_| turn_of(&lock, host).is_none())
+        lock.describe_holder(now_ms).filter(|_| !held_lock)
     };
-    if obstacle.is_some() && !is_complete {
-        return Ok(RebootAssessment { obstacle, interrupted_services: Vec::new() });
-    }
-    let RebootImpact { only_here, failing_elsewhere } = RebootImpact::of_host(view, host)?;
-    let of_services = (!failing_elsewhere.is_empty())
-        .then(|| format!("no instance on another host passes for: {}", failing_elsewhere.join(", ")));
+    let needs_catalog = obstacle.is_none() || is_complete;
+    let impact = if needs_catalog { RebootImpact::of_host(view, host, is_automatic)? } else { RebootImpact::default() };
     Ok(RebootAssessment {
-        obstacle: obstacle.or(of_services),
-        interrupted_services: [only_here, failing_elsewhere].concat(),
+        obstacle: obstacle.or(impact.obstacle),
+        interrupted_services: impact.interruptions,
+        held_lock,
     })
 }
 
@@ -106,7 +115,7 @@ pub async fn take_turn(
 ) -> Result<(RebootAssessment, bool), RestartLockError> {
     let BootRequest { host: name, now_ms, .. } = request;
     restart_lock::update(consensus, |view, lock| {
-        let assessment = assess(view, name, now_ms, false)?;
+        let assessment = assess(view, AssessmentRequest { host: name, now_ms, is_automatic, is_complete: false })?;
         let Some(host) = request.host_boot(view)?.filter(|_| assessment.obstacle.is_none()) else {
             return Ok((None, (assessment, false)));
         };

@@ -1,17 +1,18 @@
-//! What the reboot of a host does to its services, and whether they work again afterwards. Only reads the catalog.
+//! What the reboot of a host does to its services, and whether they work again afterwards. Reads the facts from the state, and leaves the
+//! decisions to [`konsul_api::availability`].
 
-use crate::checks::is_ready_standby;
-use konsul_api::number::to_u64;
-use konsul_state::{CheckStatus, RegistrationOrigin, Row, StateError, View, fields};
+use crate::checks::{awaits_rare_report, checks_with_host, instance_state, is_maintenance};
+use konsul_api::availability::{Baseline, InstanceFacts, InstanceState, Obstacle, Rollout, Stop};
+use konsul_api::kv::{JobRun, RESTART_TURN_PREFIX, RolloutRecord};
+use konsul_state::{Check, CheckStatus, RegistrationOrigin, Row, StateError, View, fields};
 use std::collections::BTreeMap;
 
-/// The services that lose their best instances with a host.
+/// What stands against the reboot of a host, apart from the reboot lock and the quorum.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct RebootImpact {
-    /// These have instances on no other host, so waiting does not help.
-    pub only_here: Vec<String>,
-    /// These have instances on other hosts, but all of those have a worse status.
-    pub failing_elsewhere: Vec<String>,
+    pub obstacle: Option<String>,
+    /// The services and tags that no other host serves.
+    pub interruptions: Vec<String>,
 }
 
 /// What worked on a host before its reboot.
@@ -24,11 +25,10 @@ pub struct HealthBaseline {
 
 fields!(HealthBaseline { services, check_ids });
 
-/// Instances are counted, because many applications register with a new id at each start.
+/// The stored form of a [`Baseline`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ServiceBaseline {
     name: String,
-    /// The best status on the host. An instance counts if its status is at least as good.
     status: CheckStatus,
     host_count: u64,
     cluster_count: u64,
@@ -36,82 +36,95 @@ struct ServiceBaseline {
 
 fields!(ServiceBaseline { name, status, host_count, cluster_count });
 
-/// The statuses of the instances of one service on a host.
-struct LocalService<'v> {
-    name: &'v str,
-    statuses: Vec<CheckStatus>,
+/// Returns the names of a host's services, by their lower case. The quorum covers the service of the servers.
+fn local_services<'v>(view: &'v View, host: &str) -> Result<BTreeMap<String, &'v str>, StateError> {
+    let services = view.services_of_node(host)?.into_iter().map(|row| row.value);
+    let own = services.filter(|service| service.origin != RegistrationOrigin::Cluster);
+    Ok(own.map(|service| (service.name.to_ascii_lowercase(), service.name)).collect())
 }
 
-impl LocalService<'_> {
-    /// Returns the best status; `None`: no instance works.
-    fn working_status(&self) -> Option<CheckStatus> {
-        self.statuses.iter().copied().min().filter(|best| *best != CheckStatus::Critical)
+/// Returns all instances of a service, each in the state that its checks indicate, except the ignored ones.
+fn read_instances<'v>(
+    view: &'v View,
+    service: &str,
+    is_ignored: fn(&Check<'_>) -> bool,
+) -> Result<Vec<InstanceFacts<'v>>, StateError> {
+    let mut found = Vec::new();
+    for instance in view.instances(service)? {
+        let host = instance.node.value.name;
+        let checks = checks_with_host(view, host, instance.service.value.id)?;
+        let state = instance_state(checks.iter().map(|row| &row.value).filter(|check| !is_ignored(check)));
+        found.push(InstanceFacts { host, tags: instance.service.value.tags.unwrap_or_default(), state });
     }
-
-    fn count_as_good_as(&self, status: CheckStatus) -> u64 {
-        to_u64(self.statuses.iter().filter(|own| **own <= status).count())
-    }
+    Ok(found)
 }
 
-/// A standby counts as passing: it takes over from a host that reboots, and that host returns as one.
-fn instance_status(view: &View, host: &str, id: &str) -> Result<CheckStatus, StateError> {
-    if is_ready_standby(view, host, id)? {
-        return Ok(CheckStatus::Passing);
-    }
-    let checks = view.checks_of_instance(host, id)?.into_iter().chain(view.checks_of_instance(host, "")?);
-    Ok(checks.map(|row| row.value.status).max().unwrap_or(CheckStatus::Passing))
-}
-
-/// Returns the services of a host by their names in lower case. The rule of the majority covers the service of the servers.
-fn local_services<'v>(view: &'v View, host: &str) -> Result<BTreeMap<String, LocalService<'v>>, StateError> {
-    let mut services = BTreeMap::new();
-    for Row { value: service, .. } in view.services_of_node(host)? {
-        if service.origin != RegistrationOrigin::Cluster {
-            let new = || LocalService { name: service.name, statuses: Vec::new() };
-            let local = services.entry(service.name.to_ascii_lowercase()).or_insert_with(new);
-            local.statuses.push(instance_status(view, host, service.id)?);
+/// Returns the rollout locks, by the name of their service in lower case.
+fn rollouts(view: &View) -> Result<BTreeMap<String, Rollout>, StateError> {
+    let mut found = BTreeMap::new();
+    for entry in view.kv_entries_after(RESTART_TURN_PREFIX.as_bytes(), None)? {
+        let entry = entry?;
+        let key = String::from_utf8_lossy(entry.key).into_owned();
+        // Any other value is no lock: no watch would ever release it.
+        if let Ok(RolloutRecord { host, .. }) = serde_json::from_slice(entry.value) {
+            found.insert(key[RESTART_TURN_PREFIX.len()..].to_ascii_lowercase(), Rollout { key, host });
         }
     }
-    Ok(services)
+    Ok(found)
 }
 
-fn count_in_cluster(view: &View, service: &str, status: CheckStatus) -> Result<u64, StateError> {
-    let mut count = 0;
-    for instance in view.instances(service)? {
-        count += u64::from(instance_status(view, instance.node.value.name, instance.service.value.id)? <= status);
+/// Returns the key of a `konsulctl lock --once-per` that runs on this host. No host would repeat that job in its period.
+fn running_job(view: &View, host: &str) -> Result<Option<String>, StateError> {
+    for session in view.sessions_of_node(host)? {
+        // The session of a job holds no other key.
+        if let Some(entry) = view.keys_of_session(session.value.id, 1)?.first()
+            && serde_json::from_slice::<JobRun>(entry.value).is_ok_and(|run| run.exit_code.is_none())
+        {
+            return Ok(Some(konsul_api::text::escape_single_line(entry.key)));
+        }
     }
-    Ok(count)
+    Ok(None)
 }
 
 impl RebootImpact {
-    pub fn of_host(view: &View, host: &str) -> Result<RebootImpact, StateError> {
-        let mut impact = RebootImpact::default();
-        'services: for service in local_services(view, host)?.into_values() {
-            let Some(status) = service.working_status() else { continue };
-            let mut others = view.instances(service.name)?;
-            others.retain(|instance| !instance.node.value.name.eq_ignore_ascii_case(host));
-            for other in &others {
-                if instance_status(view, other.node.value.name, other.service.value.id)? <= status {
-                    continue 'services;
-                }
-            }
-            let list = if others.is_empty() { &mut impact.only_here } else { &mut impact.failing_elsewhere };
-            list.push(service.name.to_owned());
+    /// `is_automatic`: whether the timer asks.
+    pub fn of_host(view: &View, host: &str, is_automatic: bool) -> Result<RebootImpact, StateError> {
+        // The holder of the reboot lock is an obstacle for all other hosts, whatever their services.
+        let stop = Stop { host, is_automatic, rebooting_host: None };
+        let rollouts = rollouts(view)?;
+        let mut interruptions = Vec::new();
+        let mut blocked: Vec<(Obstacle, &str)> = Vec::new();
+        for (lowercase, name) in local_services(view, host)? {
+            let instances = read_instances(view, name, |_| false)?;
+            interruptions.extend(stop.interruptions(name, &instances));
+            blocked.extend(stop.obstacle(&instances, rollouts.get(&lowercase)).map(|obstacle| (obstacle, name)));
         }
-        Ok(impact)
+        let obstacle = if is_automatic && view.checks_of_node(host)?.iter().any(|row| is_maintenance(&row.value)) {
+            Some(format!("{host} or one of its services is in maintenance"))
+        } else if let Some((first, _)) = blocked.first() {
+            let names: Vec<&str> = blocked.iter().filter(|(other, _)| other == first).map(|(_, name)| *name).collect();
+            Some(first.describe(&names.join(", ")))
+        } else {
+            running_job(view, host)?.map(|key| format!("the job {key} is running on {host}"))
+        };
+        Ok(RebootImpact { obstacle, interruptions })
     }
 }
 
 impl HealthBaseline {
     pub(super) fn of_host(view: &View, host: &str) -> Result<HealthBaseline, StateError> {
         let mut baseline = HealthBaseline::default();
-        for service in local_services(view, host)?.into_values() {
-            let Some(status) = service.working_status() else { continue };
+        for name in local_services(view, host)?.into_values() {
+            let Some(before) = Baseline::of(host, &read_instances(view, name, |_| false)?) else { continue };
             baseline.services.push(ServiceBaseline {
-                name: service.name.to_owned(),
-                status,
-                host_count: service.count_as_good_as(status),
-                cluster_count: count_in_cluster(view, service.name, status)?,
+                name: name.to_owned(),
+                status: if before.state == InstanceState::Warning {
+                    CheckStatus::Warning
+                } else {
+                    CheckStatus::Passing
+                },
+                host_count: before.host_count,
+                cluster_count: before.cluster_count.unwrap_or(u64::MAX),
             });
         }
         let checks = view.checks_of_instance(host, "")?.into_iter().map(|row| row.value);
@@ -120,28 +133,24 @@ impl HealthBaseline {
         Ok(baseline)
     }
 
-    /// Names the checks of the host, or else its services, that do not work as before.
+    /// Names the checks of the host, or else its services, that do not work as before. A boot makes each check critical until its next
+    /// result.
     pub fn regressions(&self, view: &View, host: &str) -> Result<Vec<String>, StateError> {
+        let fails = |row: Row<Check<'_>>| row.value.status != CheckStatus::Passing && !awaits_rare_report(&row.value);
         let mut found = Vec::new();
         for id in &self.check_ids {
-            if view.check(host, id)?.is_some_and(|row| row.value.status != CheckStatus::Passing) {
+            if view.check(host, id)?.is_some_and(fails) {
                 found.push(format!("the check {id}"));
             }
         }
         if !found.is_empty() {
             return Ok(found);
         }
-        let services = local_services(view, host)?;
-        for before in &self.services {
-            let local = services.get(&before.name.to_ascii_lowercase());
-            let working = local.map_or(0, |local| local.count_as_good_as(before.status));
-            if working >= before.host_count {
-                continue;
-            }
-            // A scheduler, such as Nomad, may have moved the instances to other hosts.
-            let is_gone = local.is_none_or(|local| to_u64(local.statuses.len()) == working);
-            if !is_gone || count_in_cluster(view, &before.name, before.status)? < before.cluster_count {
-                found.push(format!("the service {}", before.name));
+        for ServiceBaseline { name, status, host_count, cluster_count } in &self.services {
+            let state = if *status == CheckStatus::Warning { InstanceState::Warning } else { InstanceState::Passing };
+            let before = Baseline { state, host_count: *host_count, cluster_count: Some(*cluster_count) };
+            if !before.is_met(host, &read_instances(view, name, awaits_rare_report)?) {
+                found.push(format!("the service {name}"));
             }
         }
         Ok(found)
@@ -151,29 +160,28 @@ impl HealthBaseline {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::checks::{CheckDefinition, OUTPUT_AFTER_REBOOT};
     use crate::storage::ScratchState;
-    use CheckStatus::{Critical, Passing, Warning};
     use konsul_state::{
-        CatalogWrite, Check, Command, CommandTimes, FormCluster, Index, Node, Registration, Service, VERSION_MAX,
+        CatalogWrite, Command, CommandTimes, FormCluster, Index, Node, Registration, Service, VERSION_MAX,
         prepend_times,
     };
 
-    /// The host, the id and the status of each instance of the service `web`.
-    type Instances<'a> = &'a [(&'a str, &'a str, CheckStatus)];
-
-    fn state_with(instances: Instances<'_>) -> ScratchState {
+    /// Returns a state in which host `a` has an instance with a TTL check, and a check of its own with the same result.
+    fn state_with(ttl: &str, status: CheckStatus, output: &str) -> ScratchState {
+        let definition = CheckDefinition::parse(format!(r#"{{"Name": "c", "TTL": "{ttl}"}}"#).as_bytes()).unwrap();
+        let agent_run_spec = &definition.job.encode();
+        let of_host = Check { id: "own", status, output, agent_run_spec, ..Check::default() };
+        let registration = Registration {
+            node: Node { name: "a", address: "10.0.0.1", ..Node::default() },
+            service: Some(Service { id: "report", name: "report", ..Service::default() }),
+            checks: vec![Check { id: "report", service_id: "report", ..of_host.clone() }, of_host],
+            ..Registration::default()
+        };
+        let form = Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_MAX });
         let scratch = ScratchState::create(&std::env::temp_dir()).unwrap();
-        let mut commands = vec![Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_MAX })];
-        commands.extend(instances.iter().map(|&(name, id, status)| {
-            Command::Catalog(CatalogWrite::Register(Registration {
-                node: Node { name, address: "10.0.0.1", ..Node::default() },
-                service: Some(Service { id, name: "web", ..Service::default() }),
-                checks: vec![Check { id, service_id: id, status, ..Check::default() }],
-                ..Registration::default()
-            }))
-        }));
         let mut batch = scratch.store().batch().unwrap();
-        for (index, command) in (1..).zip(commands) {
+        for (index, command) in (1..).zip([form, Command::Catalog(CatalogWrite::Register(registration))]) {
             let mut bytes = Vec::new();
             command.encode(&mut bytes);
             batch.apply(Index::new(index), &prepend_times(CommandTimes::default(), &bytes)).unwrap();
@@ -183,46 +191,15 @@ mod tests {
     }
 
     #[test]
-    fn a_reboot_waits_only_for_a_service_whose_other_instances_are_worse() {
-        // Columns: the instances, whether the reboot of host `a` interrupts the service, whether it has to wait.
-        let table: [(Instances<'_>, bool, bool); 9] = [
-            (&[("a", "1", Passing), ("b", "1", Passing)], false, false),
-            (&[("a", "1", Passing), ("b", "1", Critical), ("c", "1", Passing)], false, false),
-            (&[("a", "1", Passing), ("b", "1", Critical)], false, true),
-            (&[("a", "1", Passing), ("b", "1", Warning)], false, true),
-            (&[("a", "1", Warning), ("b", "1", Warning)], false, false),
-            (&[("a", "1", Warning), ("b", "1", Critical)], false, true),
-            (&[("a", "1", Critical), ("b", "1", Critical)], false, false),
-            (&[("a", "1", Passing)], true, false),
-            (&[("a", "1", Passing), ("a", "2", Critical)], true, false),
-        ];
-        for (instances, interrupts, waits) in table {
-            let impact = RebootImpact::of_host(&state_with(instances).store().view().unwrap(), "A").unwrap();
-            let found = [impact.only_here, impact.failing_elsewhere].map(|services| services == ["web"]);
-            assert_eq!(found, [interrupts, waits], "{instances:?}");
-        }
-    }
-
-    #[test]
-    fn a_host_has_recovered_when_as_many_instances_work_as_before() {
-        let before: Instances<'_> = &[("a", "1", Passing), ("a", "2", Critical), ("b", "1", Passing)];
-        let baseline = HealthBaseline::of_host(&state_with(before).store().view().unwrap(), "a").unwrap();
-        let table: [(&str, Instances<'_>, bool); 7] = [
-            ("as before", before, true),
-            ("with a new id", &[("a", "3", Passing)], true),
-            ("moved to another host", &[("b", "1", Passing), ("c", "1", Passing)], true),
-            ("critical", &[("a", "1", Critical), ("b", "1", Passing)], false),
-            (
-                "critical, with a further instance",
-                &[("a", "1", Critical), ("b", "1", Passing), ("c", "1", Passing)],
-                false,
-            ),
-            ("warning", &[("a", "1", Warning), ("b", "1", Passing)], false),
-            ("not registered again", &[("b", "1", Passing)], false),
-        ];
-        for (about, after, has_recovered) in table {
-            let found = baseline.regressions(&state_with(after).store().view().unwrap(), "a").unwrap();
-            assert_eq!(found.is_empty(), has_recovered, "{about}: {found:?}");
+    fn a_reboot_waits_for_the_next_report_of_a_ttl_check_unless_that_may_take_hours() {
+        let before = state_with("30s", CheckStatus::Passing, "");
+        let baseline = HealthBaseline::of_host(&before.store().view().unwrap(), "a").unwrap();
+        for (ttl, output, has_recovered) in
+            [("30s", OUTPUT_AFTER_REBOOT, false), ("25h", OUTPUT_AFTER_REBOOT, true), ("25h", "failed", false)]
+        {
+            let after = state_with(ttl, CheckStatus::Critical, output);
+            let found = baseline.regressions(&after.store().view().unwrap(), "a").unwrap();
+            assert_eq!(found.is_empty(), has_recovered, "{ttl}, {output}: {found:?}");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! What applications need beside their units: keys as files, and checks of hosts where nothing can be installed.
 //! `packaging/tests/applications.bats` runs the units themselves.
 
+use super::reboot::{HOUR_MS, take_turn};
 use crate::support::agents::{NAME, addresses, agents, register, wait_addresses, wait_ready};
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, ctl, konsulctl, own_address, send_as, wait_until};
@@ -129,11 +130,42 @@ fn a_change_stops_at_the_first_host_whose_instance_does_not_work_again() {
     watches[first] = start(first);
     konsulctl::run_ok(hosts[0], "kv put web/password second");
     watches[first].wait_file("password", "second");
-    watches[1 - first].wait_log(&format!("{} has the turn until web works there", hosts[first].name));
+    watches[1 - first].wait_log(&format!("{} holds the rollout lock until web works there", hosts[first].name));
     assert_eq!((turn().status, watches[1 - first].read("password")), (200, "first".to_owned()));
 
     send_ok(hosts[first], "", "PUT /v1/agent/check/pass/web", &Value::Null);
     watches[1 - first].wait_file("password", "second");
+}
+
+#[test]
+fn a_change_waits_for_a_reboot_and_then_for_check_results_from_after_its_restart() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let address = own_address();
+    let listener = TcpListener::bind(address).unwrap();
+    let tolerant = json!({ "TCP": address, "Interval": "1s", "FailuresBeforeCritical": 1000 });
+    register(node, &json!({ "Name": "db", "Check": tolerant }));
+    register(node, &json!({ "Name": "web", "Check": { "CheckID": "web", "TTL": "15m", "Status": "passing" } }));
+    konsulctl::run_ok(node, "kv put web/password first");
+    assert_eq!(take_turn(node, HOUR_MS), None);
+    let watch = Watch::start(node, &cluster.dir, "", &["--one-at-a-time", "web", "--", "true"]);
+    watch.wait_log(&format!("the change waits: {} is rebooting", node.name));
+    assert_eq!(watch.read("password"), "absent");
+
+    send_ok(node, "", "PUT /v1/agent/check/pass/web", &Value::Null);
+    konsulctl::run_ok(node, &format!("reboot --cancel {}", node.name));
+    let wait_status = |path: &str, status| {
+        wait_until(&format!("{path} returns {status}"), || ensure(node.get(path).unwrap().status == status, "not yet"));
+    };
+    wait_status("/v1/agent/health/service/id/db?passed-within-ms=3600000", 200);
+    drop(listener);
+    wait_status("/v1/agent/health/service/id/db?passed-within-ms=3600000", 503);
+    assert_eq!(node.get("/v1/agent/health/service/id/db").unwrap().status, 200, "the threshold hides the failure");
+
+    watch.wait_log("waiting until each check of web succeeds again");
+    assert_eq!(node.get("/v1/kv/konsul/restarts/web").unwrap().status, 200);
+    send_ok(node, "", "PUT /v1/agent/check/pass/web", &Value::Null);
+    wait_status("/v1/kv/konsul/restarts/web", 404);
 }
 
 #[test]

@@ -1,7 +1,7 @@
-//! The turn to reboot, and the withdrawal of a host from DNS. The tests send the requests of `konsulctl reboot` themselves, and restart a
+//! The reboot lock, and the withdrawal of a host from DNS. The tests send the requests of `konsulctl reboot` themselves, and restart a
 //! process in place of a host. `packaging/tests/reboots.bats` reboots hosts.
 
-use crate::support::agents::{WEB, agents, register, wait_addresses, wait_ready, wait_status};
+use crate::support::agents::{NAME, WEB, addresses, agents, register, wait_addresses, wait_ready, wait_status};
 use crate::support::wait::ensure;
 use crate::support::{Node, konsulctl, send_as, wait_until};
 use serde_json::{Value, json};
@@ -26,12 +26,12 @@ fn send_ok(host: &Node, method: &str, path: &str) -> Value {
     })
 }
 
-/// Asks for the turn, and returns the obstacle.
-fn take_turn(host: &Node, limit_ms: u64) -> Option<String> {
+/// Asks for the reboot lock, and returns the obstacle.
+pub(super) fn take_turn(host: &Node, limit_ms: u64) -> Option<String> {
     send_ok(host, "POST", &format!("turn?boot=first&limit={limit_ms}"))["obstacle"].as_str().map(str::to_owned)
 }
 
-const HOUR_MS: u64 = 3_600_000;
+pub(super) const HOUR_MS: u64 = 3_600_000;
 
 fn register_web(host: &Node, status: &str) {
     let check = json!({ "CheckID": "web", "TTL": "1h", "Status": status });
@@ -53,27 +53,93 @@ fn wait_headline(server: &Node, expected: &str) -> Value {
     })
 }
 
+/// Waits until DNS, the passing instances and the prepared query `web` all have exactly these addresses.
+fn wait_found(client: &Node, expected: &[&str]) {
+    wait_addresses(client, expected);
+    for (path, pointer) in [("health/service/web?passing", ""), ("query/web/execute", "/Nodes")] {
+        wait_until(&format!("{path} has {expected:?}"), || {
+            let (_, body) = send(client, "GET", &format!("/v1/{path}"));
+            let found = body.pointer(pointer).and_then(Value::as_array).ok_or_else(|| body.to_string())?;
+            ensure(found.iter().map(|it| &it["Service"]["Address"]).eq(expected), body.to_string())
+        });
+    }
+}
+
+/// Waits until the output of a command contains this text.
+fn wait_output(host: &Node, command: &str, expected: &str) {
+    wait_until(&format!("{command} prints {expected:?}"), || {
+        let output = konsulctl::run(host, command);
+        ensure(String::from_utf8_lossy(&output.stdout).contains(expected), format!("{output:?}"))
+    });
+}
+
 #[test]
-fn a_host_that_shuts_down_leaves_dns_and_keeps_its_sessions_until_it_has_stopped() {
+fn a_host_that_shuts_down_leaves_dns_if_another_replaces_it_and_keeps_its_sessions() {
+    const OTHER: &str = "10.7.7.8";
     let cluster = agents(1, 2);
     let [server, agent, client] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
+    register(client, &json!({ "Name": "web", "Address": OTHER, "Check": { "CheckID": "web", "TTL": "1h" } }));
+    let query = json!({ "Name": "web", "Service": { "Service": "web" } });
+    assert_eq!(send_as(server, "", "POST /v1/query", &query.to_string()).status, 200);
     for host in [agent, server] {
         register_web(host, "passing");
-        wait_addresses(client, &[WEB]);
+        wait_found(client, &[WEB]);
         let session =
             send_as(host, "", "PUT /v1/session/create", "{}").json::<Value>()["ID"].as_str().unwrap().to_owned();
         assert_eq!(send_as(host, "", "PUT /v1/internal/reboot/drain", "").status, 403);
         assert_ne!(send_ok(host, "PUT", "drain")["instances"], 0);
-        wait_addresses(client, &[]);
+        let steps: [(_, _, &[&str]); 5] = [
+            (client, "pass", &[OTHER]),
+            (client, "fail", &[WEB]),
+            (host, "fail", &[]),
+            (host, "pass", &[WEB]),
+            (client, "pass", &[OTHER]),
+        ];
+        for (reporter, result, expected) in steps {
+            report_web(reporter, result);
+            wait_found(client, expected);
+        }
         assert_eq!(send(host, "PUT", "/v1/agent/reload").0, 200);
         assert_eq!(send_as(host, "", &format!("PUT /v1/session/renew/{session}"), "").status, 200);
         wait_status(server, host, "_shutdown", "critical");
         host.terminate();
         host.start();
-        wait_addresses(client, &[WEB]);
+        wait_until("the host is back in DNS", || ensure(addresses(client, NAME)?.len() == 2, "not yet"));
         report_web(host, "fail");
-        wait_addresses(client, &[]);
+        report_web(client, "fail");
+        wait_found(client, &[]);
     }
+}
+
+#[test]
+fn a_reboot_waits_for_rollouts_and_jobs_and_the_timer_also_for_maintenance_and_a_majority() {
+    let cluster = agents(1, 2);
+    let [server, host, third] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
+    let obstacle_of_timer = || send_ok(host, "GET", "turn?automatic")["obstacle"].as_str().map(str::to_owned);
+    for (node, status, role) in [(host, "passing", "primary"), (server, "passing", "replica"), (third, "critical", "")]
+    {
+        let check = json!({ "CheckID": "web", "TTL": "1h", "Status": status });
+        register(node, &json!({ "Name": "web", "Tags": [role], "Check": check }));
+    }
+    wait_output(host, "reboot --dry-run", "without it\nA reboot of this host interrupts: primary.web\n");
+    assert_eq!(obstacle_of_timer().unwrap(), "an instance fails, and at most half would keep running for: web");
+    report_web(third, "pass");
+    assert_eq!(obstacle_of_timer(), None);
+
+    konsulctl::run_ok(host, "maintenance on web");
+    assert!(obstacle_of_timer().unwrap().ends_with("is in maintenance"));
+    wait_output(host, "reboot --dry-run", "yes: ");
+    konsulctl::run_ok(host, "maintenance off web");
+
+    konsulctl::run_ok(server, r#"kv put konsul/restarts/Web {"host":"n9","working":1}"#);
+    assert!(take_turn(host, HOUR_MS).unwrap().starts_with("n9 holds the rollout lock until web works there"));
+    konsulctl::run_ok(server, "kv delete konsul/restarts/Web");
+
+    let session: Value = send_as(host, "", "PUT /v1/session/create", "{}").json();
+    let acquire = format!("PUT /v1/kv/jobs/report?acquire={}", session["ID"].as_str().unwrap());
+    assert_eq!(send_as(host, "", &acquire, r#"{"host":"h","started":"2026-01-01T00:00:00Z"}"#).status, 200);
+    assert_eq!(take_turn(host, HOUR_MS).unwrap(), format!("the job jobs/report is running on {}", host.name));
+    assert_eq!(take_turn(third, HOUR_MS), None);
 }
 
 #[test]
@@ -111,6 +177,17 @@ fn one_host_has_the_turn_until_it_works_again_through_a_power_cut_and_a_change_o
         let audit = konsulctl::run_ok(leader, "audit");
         ensure(audit.contains("reboot.begin") && audit.contains("reboot.end"), audit)
     });
+
+    // A voter stops counting when it takes the lock, and also when it shuts down without it.
+    let [leaving, asking] = [&cluster.nodes[0], &cluster.nodes[1]];
+    let refusal = format!("but 2 are needed; shutting down: {}", leaving.name);
+    konsulctl::run_ok(leader, &format!("reboot --cancel {}", next.name));
+    assert_eq!(take_turn(leaving, HOUR_MS), None);
+    wait_output(asking, "cluster can-restart", &refusal);
+    konsulctl::run_ok(leader, &format!("reboot --cancel {}", leaving.name));
+    wait_output(asking, "cluster can-restart", "yes: ");
+    send_ok(leaving, "PUT", "drain");
+    wait_output(asking, "cluster can-restart", &refusal);
 }
 
 #[test]

@@ -1,9 +1,7 @@
 //! `konsulctl services`: all services, or the instances of one.
 
 use super::registration::{self, RegistrationCommand};
-use super::{
-    WatchFlag, decode_or_default, failing_count_cell, format_address, output_summary, status_cell, worst_failing_check,
-};
+use super::{WatchFlag, decode_or_default, failing_count_cell, format_address, output_summary, status_cell};
 use crate::{
     client::path::Path,
     context::Context,
@@ -12,7 +10,10 @@ use crate::{
     output::{self, Cell},
 };
 use anyhow::bail;
-use konsul_api::catalog::{Instance, STANDBY_MARK, ServiceOverview};
+use konsul_api::{
+    availability::InstanceState,
+    catalog::{Instance, ServiceOverview},
+};
 
 /// `konsulctl services`.
 #[derive(Debug, clap::Args)]
@@ -92,11 +93,11 @@ fn instance_row(instance: &Instance) -> Vec<Cell> {
     let (node, service) = (&instance.node, &instance.service);
     let address = if service.address.is_empty() { &node.address } else { &service.address };
     let address = format_address(address, service.port);
-    let is_standby = instance.checks.iter().any(|check| check.output.starts_with(STANDBY_MARK));
-    // The checks of a standby fail because its application does not run yet.
-    let worst = worst_failing_check(&instance.checks).filter(|check| !is_standby || check.service_id.is_empty());
+    let state = InstanceState::of(&instance.checks);
+    let is_well = matches!(state, InstanceState::Passing | InstanceState::Standby);
+    let worst = instance.checks.iter().find(|check| !is_well && InstanceState::of([*check]) == state);
     let status = match worst {
-        None if is_standby => Cell::new("standby"),
+        None if state == InstanceState::Standby => Cell::new("standby"),
         worst => status_cell(worst.map_or("passing", |check| &check.status)),
     };
     let problem = worst.map_or_else(String::new, |check| match output_summary(check) {

@@ -9,12 +9,13 @@ mod session;
 mod unit_status;
 
 use crate::{
-    client::is_transient,
+    client::{is_transient, server::host_name},
     context::Context,
     exit::{Exit, ExitError, precondition_error, usage_error},
     format::duration,
     host::{child::ChildOutcome, interrupt::StopSignals},
 };
+use konsul_api::kv::JobRun;
 use period::Schedule;
 use session::{AcquiredLock, Acquisition, Session};
 use std::{ffi::OsString, time::Duration};
@@ -81,8 +82,8 @@ pub(crate) struct LockArgs {
     /// For a unit with Type=notify: be ready at once, so that the boot does not wait, and keep waiting through outages
     #[arg(long, conflicts_with_all = ["acquire_timeout", "once_per"])]
     standby: bool,
-    /// Exit with 0 if any host has started the command in the present period of this systemd timer, or of a calendar expression such as
-    /// daily. KEY records the last run
+    /// Skip the command if any host has started it in the present period of this systemd timer, or of a calendar expression such as daily.
+    /// That host repeats its exit code, and the others exit with 0. KEY records the last run
     #[arg(long, value_name = "TIMER|CALENDAR", conflicts_with = "limit")]
     once_per: Option<String>,
     /// The command, and its arguments
@@ -180,12 +181,7 @@ async fn acquire_and_run(
     };
     let taken = match acquisition {
         Some(Acquisition::Locked(taken)) => taken,
-        Some(Acquisition::AlreadyRun(run)) => {
-            context
-                .output
-                .note(&format!("skipped: {} has started the command of this period at {}", run.host, run.started));
-            return Ok(Exit::Done);
-        }
+        Some(Acquisition::AlreadyRun(run)) => return Ok(skip(&run, context)),
         None => {
             let holder = session.describe_holder(&slots[0]).await;
             return Err(precondition_error(format!("{} is locked{holder}; the command was not run", args.key)));
@@ -201,6 +197,18 @@ async fn acquire_and_run(
     // This happens before the session ends, because a released lock is free at once, without a lock delay.
     session.release(&taken, exit_code).await;
     ended
+}
+
+/// Reports a skip. The host of the run repeats its exit code, so that a retry of a failed unit does not turn it into a success.
+fn skip(JobRun { host, started, exit_code }: &JobRun, context: &Context) -> Exit {
+    let is_own = *host == host_name();
+    let result = match exit_code {
+        Some(code @ 1..) => format!(", and it has failed with code {code}"),
+        None if is_own => ", and it was killed or lost its lock".to_owned(),
+        Some(0) | None => String::new(),
+    };
+    context.output.note(&format!("skipped: {host} has started the command of this period at {started}{result}"));
+    if is_own { exit_code.map_or(Exit::PartlyDone, Exit::ChildCode) } else { Exit::Done }
 }
 
 async fn run_command(

@@ -3,11 +3,10 @@
 //! A period lasts from one time in the timer's calendar to the next, so random delays do not matter. The value of the locked key records the
 //! last run. It is written together with the lock, before the command starts.
 
-use crate::{client::server::host_name, exit::usage_error, format::duration::now_ms, host::program};
+use crate::{exit::usage_error, format::duration::now_ms, host::program};
 use anyhow::{Context as _, ensure};
 use chrono::NaiveDateTime;
-use konsul_api::time::{parse_rfc3339, rfc3339};
-use serde::{Deserialize, Serialize};
+use konsul_api::{kv::JobRun, time::parse_rfc3339};
 
 /// A run that has started later than this after now was recorded with a wrong clock.
 const CLOCK_SKEW_MS_MAX: u64 = 5 * 60_000;
@@ -16,23 +15,6 @@ const CLOCK_SKEW_MS_MAX: u64 = 5 * 60_000;
 #[derive(Debug)]
 pub(super) struct Schedule {
     expressions: Vec<String>,
-}
-
-/// The value of the key.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct JobRun {
-    pub(super) host: String,
-    /// RFC 3339.
-    pub(super) started: String,
-    /// Absent while the command runs, and if its host has died.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) exit_code: Option<u8>,
-}
-
-impl JobRun {
-    pub(super) fn starting_now() -> JobRun {
-        JobRun { host: host_name(), started: rfc3339(now_ms()), exit_code: None }
-    }
 }
 
 impl Schedule {

@@ -1,19 +1,18 @@
 //! The session that holds the lock, and the operations on the lock.
 
-use super::{
-    period::{JobRun, Schedule},
-    unit_status,
-};
+use super::{period::Schedule, unit_status};
 use crate::{
     client::{ApiRequest, Client, ClientError, is_transient, path::Path, server::host_name},
     context::Context,
     feed::{self, decode_or_default},
+    format::duration::now_ms,
 };
 use anyhow::{Context as _, bail};
 use hyper::StatusCode;
 use konsul_api::{
-    kv::KvEntry,
+    kv::{JobRun, KvEntry},
     session::SessionCreated,
+    time::rfc3339,
     txn::{KvOp, TxnOp, TxnResponse},
 };
 use serde::de::IgnoredAny;
@@ -237,11 +236,16 @@ impl<'c> Session<'c> {
                 && entry.session.as_ref() != Some(&self.id)
                 && let Some(run) = schedule.run_of_this_period(key, &entry.value)?
             {
+                // A skip repeats the result of this host's own run. That of a killed run is certain only when its session has expired.
+                if run.host == host_name() && run.exit_code.is_none() && entry.session.is_some() {
+                    return Ok(LockAttemptResult::HeldByOther);
+                }
                 return Ok(LockAttemptResult::Decided(Acquisition::AlreadyRun(run)));
             }
             // A lock without a period keeps the record, so that a run by hand does not let the timer repeat the job.
             let recorded = || serde_json::from_slice(&entry.as_ref()?.value).ok();
-            let run = self.schedule.map(|_| JobRun::starting_now()).or_else(recorded);
+            let starting = |_| JobRun { host: host_name(), started: rfc3339(now_ms()), exit_code: None };
+            let run = self.schedule.map(starting).or_else(recorded);
             // Another host may run the whole command between the read and the lock.
             let unchanged = self.schedule.map(|_| match &entry {
                 Some(entry) => KvOp { index: entry.modify_index, ..op("check-index") },

@@ -7,7 +7,7 @@ use crate::{context::Context, host::program};
 use anyhow::Context as _;
 use konsul_api::catalog::STANDBY_MARK;
 use sd_notify::NotifyState;
-use std::{cell::Cell, convert::Infallible, env, fs};
+use std::{cell::Cell, convert::Infallible, env};
 
 /// The unit whose main process this is, if any.
 pub(super) struct Unit {
@@ -17,9 +17,10 @@ pub(super) struct Unit {
 
 impl Unit {
     pub(super) fn new(is_standby: bool, context: &Context) -> Unit {
+        // The environment does not show whether the unit accepts notifications of the command.
         let command_reports_readiness = is_supervised()
             && !is_standby
-            && accepts_notifications_of_command().unwrap_or_else(|error| {
+            && program::own_unit_property("NotifyAccess").map(|access| access == "all").unwrap_or_else(|error| {
                 context.output.warn(&format!("{error:#}; the unit is ready as soon as it holds the lock"));
                 false
             });
@@ -50,24 +51,6 @@ impl Unit {
     }
 }
 
-/// Returns whether the unit has `NotifyAccess=all`, which the environment does not show.
-fn accepts_notifications_of_command() -> anyhow::Result<bool> {
-    let groups = fs::read_to_string("/proc/self/cgroup").context("read the name of the unit")?;
-    let (manager, unit) = manager_and_unit(&groups).context("the control group of this process names no unit")?;
-    let shown = program::run("systemctl", &[manager, "show", "--value", "--property", "NotifyAccess", "--", unit])?;
-    Ok(shown.trim() == "all")
-}
-
-/// Returns the option of `systemctl` for the manager of this process, and its unit. `groups`: the content of `/proc/self/cgroup`.
-fn manager_and_unit(groups: &str) -> Option<(&'static str, &str)> {
-    groups.lines().filter(|line| line.starts_with("0::") || line.contains(":name=systemd:")).find_map(|line| {
-        let mut services = line.rsplit('/').filter(|name| name.ends_with(".service"));
-        let unit = services.next()?;
-        let is_of_user = services.next().is_some_and(|manager| manager.starts_with("user@"));
-        Some((if is_of_user { "--user" } else { "--system" }, unit))
-    })
-}
-
 /// Returns whether systemd has started this process itself, with or without a socket for notifications.
 pub(super) fn is_main_process() -> bool {
     is_supervised() || env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string())
@@ -93,22 +76,4 @@ pub(super) fn report(status: &str, is_ready: bool) -> anyhow::Result<()> {
         sd_notify::notify(&states[..=usize::from(is_ready)]).context("notify systemd")?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_unit_is_the_innermost_service_of_the_control_group() {
-        for (groups, expected) in [
-            ("0::/system.slice/web.service\n", Some(("--system", "web.service"))),
-            ("0::/system.slice/web@1.service/payload", Some(("--system", "web@1.service"))),
-            ("0::/user.slice/user-7.slice/user@7.service/app.slice/web.service", Some(("--user", "web.service"))),
-            ("2:cpu:/other.service\n1:name=systemd:/system.slice/web.service\n0::/", Some(("--system", "web.service"))),
-            ("0::/user.slice/user-7.slice/session-1.scope", None),
-        ] {
-            assert_eq!(manager_and_unit(groups), expected);
-        }
-    }
 }

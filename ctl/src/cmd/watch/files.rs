@@ -4,7 +4,7 @@ use super::{
     directory::{FileAccess, KeyDirectory, Layout},
     file_names::{Files, files_of},
     handler::{Handler, Outcome},
-    turn::{HeldTurn, RestartTurn},
+    rollout_lock::{HeldLock, RolloutLock},
 };
 use crate::{
     context::Context,
@@ -68,7 +68,7 @@ fn parse_mode(text: &str) -> Result<u32, String> {
 pub(super) struct FileUpdater<'c> {
     prefix: &'c str,
     directory: KeyDirectory,
-    turn: Option<RestartTurn<'c>>,
+    lock: Option<RolloutLock<'c>>,
     /// Whether the command still has to succeed for the files that the directory has.
     is_command_due: bool,
 }
@@ -86,19 +86,19 @@ impl<'c> FileUpdater<'c> {
         }
         if args.one_at_a_time.is_some() && RESTART_TURN_PREFIX.starts_with(prefix) {
             return Err(usage_error(format!(
-                "the prefix must not contain {RESTART_TURN_PREFIX}, where hosts record their turn"
+                "the prefix must not contain {RESTART_TURN_PREFIX}, where the rollout locks are"
             )));
         }
         let Owner { uid, gid } =
             args.owner.unwrap_or_else(|| Owner { uid: geteuid().as_raw(), gid: getegid().as_raw() });
         let layout = if args.in_place { Layout::InPlace } else { Layout::Versions };
         let directory = KeyDirectory::open(path, layout, FileAccess { uid, gid, mode: args.mode })?;
-        let mut updater = FileUpdater { prefix, directory, turn: None, is_command_due: true };
+        let mut updater = FileUpdater { prefix, directory, lock: None, is_command_due: true };
         if let Some(service) = &args.one_at_a_time {
-            let turn = RestartTurn::new(service, context).await?;
+            let lock = RolloutLock::new(service, context).await?;
             // Otherwise each start of the watch would restart the application.
-            updater.is_command_due = turn.is_held().await?;
-            updater.turn = Some(turn);
+            updater.is_command_due = lock.is_held().await?;
+            updater.lock = Some(lock);
         }
         Ok(Some(updater))
     }
@@ -124,34 +124,34 @@ impl<'c> FileUpdater<'c> {
         feed: &mut ChangeFeed<'_>,
         handler: &mut Handler<'_>,
     ) -> anyhow::Result<Outcome> {
-        let Some(turn) = self.turn.take() else { return self.write_and_run(body, feed.index(), handler).await };
+        let Some(lock) = self.lock.take() else { return self.write_and_run(body, feed.index(), handler).await };
         let outcome = match self.files(&body) {
             Err(why) => Ok(Outcome::Refused(why)),
             Ok(files) if self.directory.has(&files) && !self.is_command_due => Ok(Outcome::Handled),
-            Ok(_) => self.update_in_turn(&turn, feed, handler).await,
+            Ok(_) => self.update_under_lock(&lock, feed, handler).await,
         };
-        self.turn = Some(turn);
+        self.lock = Some(lock);
         outcome
     }
 
-    async fn update_in_turn(
+    async fn update_under_lock(
         &mut self,
-        turn: &RestartTurn<'_>,
+        lock: &RolloutLock<'_>,
         feed: &mut ChangeFeed<'_>,
         handler: &mut Handler<'_>,
     ) -> anyhow::Result<Outcome> {
         let has_files = self.directory.exists();
         // The keys may have changed while this host waited, also back to what it has.
-        let taken = async { anyhow::Ok((turn.take(has_files).await?, feed.read_with_retry().await?.swap_remove(0))) };
+        let taken = async { anyhow::Ok((lock.take(has_files).await?, feed.read_with_retry().await?.swap_remove(0))) };
         let Some(taken) = handler.unless_stopped(taken).await else { return Ok(Outcome::Stopped) };
-        let (held, body): (HeldTurn, _) = taken?;
+        let (held, body): (HeldLock, _) = taken?;
         let was_due = self.is_command_due;
         let has_changed = self.files(&body).is_ok_and(|files| !self.directory.has(&files));
         let outcome = self.write_and_run(body, feed.index(), handler).await?;
         let finished = async {
             match outcome {
                 Outcome::Handled if was_due || has_changed => tokio::select! {
-                    working = turn.wait_until_working(held) => working?,
+                    working = lock.wait_until_working(held) => working?,
                     // This may be the correction of a change that has broken the instance.
                     changed = Box::pin(self.changed(feed)) => return changed.map(|()| Outcome::Superseded),
                 },
@@ -162,7 +162,7 @@ impl<'c> FileUpdater<'c> {
                 }
                 Outcome::Handled | Outcome::Failed(_) | Outcome::Refused(_) | Outcome::Superseded => {}
             }
-            turn.release(held).await.map(|()| outcome)
+            lock.release(held).await.map(|()| outcome)
         };
         let outcome = handler.unless_stopped(finished).await.unwrap_or(Ok(Outcome::Stopped))?;
         self.is_command_due |= matches!(outcome, Outcome::Superseded);

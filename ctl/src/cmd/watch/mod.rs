@@ -8,7 +8,7 @@ mod directory;
 mod file_names;
 mod files;
 mod handler;
-mod turn;
+mod rollout_lock;
 
 use super::discovery;
 use crate::{

@@ -1,7 +1,7 @@
 //! `/v1/cluster/services` and `/v1/cluster/nodes`: the health of everything in the catalog, summarized for operators.
 
 use crate::acl::AclGuard;
-use crate::checks::is_ready_standby;
+use crate::checks::{checks_with_host, instance_state};
 use crate::http::context::ApiRequest;
 use crate::http::read::Query;
 use crate::http::route::{Handler, Method, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
@@ -9,6 +9,7 @@ use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, Res
 use crate::http::routes::catalog::query::{all_topics, newest_index};
 use crate::leader::last_heard_in_output;
 use crate::watch::Topic;
+use konsul_api::availability::InstanceState;
 use konsul_api::catalog::{NodeKind, NodeOverview, ServiceOverview, VERSION_META_KEY};
 use konsul_state::{
     CheckStatus, Index, Level, NodeSummary, RegistrationOrigin, Resource, SERF_HEALTH, ServiceSummary, StateError, View,
@@ -74,7 +75,8 @@ fn service_overview(view: &View, service: ServiceSummary<'_>) -> Result<ServiceO
     let mut standby = 0;
     if critical > 0 {
         for instance in view.instances(service.name)? {
-            standby += u64::from(is_ready_standby(view, instance.node.value.name, instance.service.value.id)?);
+            let checks = checks_with_host(view, instance.node.value.name, instance.service.value.id)?;
+            standby += u64::from(instance_state(checks.iter().map(|row| &row.value)) == InstanceState::Standby);
         }
     }
     let tags = service.tags.into_iter().map(str::to_owned).collect();

@@ -8,38 +8,35 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::query::parse_bool;
 use crate::http::route::{Handler, Method, Param, RequiredPermission, Route, RouteBuilder};
 use crate::raft::Consistency;
-use crate::restart::reboot::{self, BootRequest};
+use crate::restart::reboot::{self, AssessmentRequest, BootRequest};
 use konsul_api::reboot::{DrainResponse, RebootCancellation, TIME_LIMIT_MS_MAX};
 use konsul_state::NAME_BYTES_MAX;
 
 pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, "/v1/internal/reboot/turn", "Check whether the host may reboot")
-        .params(&[IS_COMPLETE])
+        .params(&[IS_COMPLETE, IS_AUTOMATIC])
         .handler(Handler::OnMember(|context, request, _| Box::pin(assess(context, request)))),
-    route(Method::Post, "/v1/internal/reboot/turn", "Take the turn to reboot, if the host may")
+    route(Method::Post, "/v1/internal/reboot/turn", "Take the reboot lock, if the host may")
         .params(&[BOOT_ID, TIME_LIMIT_MS, IS_AUTOMATIC])
         .handler(Handler::OnMember(|context, request, _| Box::pin(take_turn(context, request)))),
-    route(Method::Delete, "/v1/internal/reboot/turn", "End the turn of a host, and its wait for it")
+    route(Method::Delete, "/v1/internal/reboot/turn", "Release a host's reboot lock, and end its wait for it")
         .params(&[HOST, ONLY_BOOT_ID])
         .handler(Handler::OnMember(|context, request, _| Box::pin(cancel(context, request)))),
     route(Method::Put, "/v1/internal/reboot/boot", "Report the present boot of the host")
         .params(&[BOOT_ID, NEEDS_REBOOT])
         .handler(Handler::OnMember(|context, request, _| Box::pin(report_boot(context, request)))),
-    route(
-        Method::Put,
-        "/v1/internal/reboot/drain",
-        "Make the instances of this host critical until konsuld starts again",
-    )
-    .handler(Handler::AgentApi(|context, request, _| Box::pin(drain(context, request)))),
+    route(Method::Put, "/v1/internal/reboot/drain", "Mark this host as shutting down until konsuld starts again")
+        .handler(Handler::AgentApi(|context, request, _| Box::pin(drain(context, request)))),
 ];
 
-const IS_COMPLETE: Param = Param::new("complete", "Name the services even while another host has the turn.");
+const IS_COMPLETE: Param = Param::new("complete", "Name the services even while another host holds the lock.");
 const BOOT_ID: Param = Param::new("boot", "The kernel's boot id.");
-const ONLY_BOOT_ID: Param = Param::new("boot", "End only a turn that was taken during this boot, and not the wait.");
+const ONLY_BOOT_ID: Param =
+    Param::new("boot", "Release only a lock that was taken during this boot, and keep the wait.");
 const TIME_LIMIT_MS: Param = Param::new("limit", "The milliseconds after which the reboot is a problem.");
-const IS_AUTOMATIC: Param = Param::new("automatic", "Refuse a host that still has the turn of its previous boot.");
+const IS_AUTOMATIC: Param = Param::new("automatic", "Apply the stricter rules of the timer.");
 const HOST: Param = Param::new("host", "Another host; only on a server.");
-const NEEDS_REBOOT: Param = Param::new("required", "Whether the host waits for the turn: `true` or `false`.");
+const NEEDS_REBOOT: Param = Param::new("required", "Whether the host waits for the lock: `true` or `false`.");
 
 const BOOT_ID_BYTES_MAX: usize = 64;
 
@@ -59,14 +56,18 @@ fn audit(context: &MemberContext, request: &ApiRequest<'_>, kind: &'static str, 
     context.cluster.audit.record(Event { kind, actor, client_address, target, outcome: Outcome::Done });
 }
 
-/// Reads the state of this node, so that `cluster can-restart` gets a response without a leader. Taking the turn checks everything again.
+/// Reads the state of this node, so that `cluster can-restart` gets a response without a leader. Taking the lock checks everything again.
 async fn assess(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let has_leader = context.leader_contact().is_leader_known;
     let view = context.view(if has_leader { Consistency::Leader } else { Consistency::Stale }).await?;
-    let (host, is_complete) = (request.node_name.to_owned(), request.query.has(IS_COMPLETE.name));
+    let host = request.node_name.to_owned();
+    let is_complete = request.query.has(IS_COMPLETE.name);
+    let is_automatic = request.query.has(IS_AUTOMATIC.name);
     let now_ms = context.host.clock.wall().as_millis();
     // A service may have thousands of instances.
-    let assessed = context.tasks.spawn_blocking(move || reboot::assess(&view, &host, now_ms, is_complete));
+    let assessed = context.tasks.spawn_blocking(move || {
+        reboot::assess(&view, AssessmentRequest { host: &host, now_ms, is_automatic, is_complete })
+    });
     let mut assessment = assessed.await??;
     if !has_leader {
         assessment.obstacle = Some("the cluster has no leader".to_owned());

@@ -6,11 +6,18 @@ use crate::http::context::ApiRequest;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiResult, status};
 use crate::http::protocol::headers::{self, name, value};
+use crate::http::route::Param;
 use crate::http::routes::catalog::checks::aggregated_status;
 use hyper::header::ACCEPT;
 use hyper::{Response, StatusCode};
 use konsul_api::agent::{AgentHealthCheck, AgentServiceHealth};
-use konsul_state::{Check, Level, Resource, Row, Service};
+use konsul_state::{Check, CheckStatus, Level, Resource, Row, Service};
+use std::time::Duration;
+
+pub(super) const RESULT_AGE_MAX: Param = Param::new(
+    "passed-within-ms",
+    "Count a check of the service as critical unless its last probe or report has succeeded within this time.",
+);
 
 /// Returns the code by which load balancers recognize this status.
 fn http_status_for(aggregated: &str) -> StatusCode {
@@ -79,7 +86,15 @@ pub(super) async fn read_by_id(context: AgentApiContext<'_>, request: &ApiReques
     if may_read_by_id(&guard, &id, found.map(|service| service.name))?
         && let Some(service) = found
     {
-        let health = health_of(&own.checks()?, service, request.datacenter);
+        let mut checks = own.checks()?;
+        if let Some(age_max) = request.query.uint(RESULT_AGE_MAX.name)?.map(Duration::from_millis) {
+            for Row { value: check, .. } in checks.iter_mut().filter(|row| !row.value.service_id.is_empty()) {
+                if context.host_checks.lacks_recent_success(check, age_max) {
+                    check.status = CheckStatus::Critical;
+                }
+            }
+        }
+        let health = health_of(&checks, service, request.datacenter);
         return Ok(respond(request, http_status_for(&health.aggregated_status), &health.aggregated_status, &health));
     }
     let nobody = AgentServiceHealth { aggregated_status: "critical".to_owned(), service: None, checks: None };

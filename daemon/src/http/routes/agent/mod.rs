@@ -51,7 +51,7 @@ pub(crate) const ROUTES: &[Route] = &[
         "Read the health of a service of this host: 200, 429, 503 or 404",
     )
     .permission(RequiredPermission::CatalogRead)
-    .params(&[ID, HEALTH_FORMAT, PRETTY])
+    .params(&[ID, HEALTH_FORMAT, health::RESULT_AGE_MAX, PRETTY])
     .handler(Handler::AgentApi(|context, request, _| Box::pin(health::read_by_id(context, request)))),
     RouteBuilder::get(
         "/v1/agent/health/service/name/{name}",

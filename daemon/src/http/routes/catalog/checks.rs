@@ -2,7 +2,7 @@
 
 use super::json::{self, UnsetTagsFormat};
 use super::lookup::LookupError;
-use crate::checks::is_maintenance;
+use crate::checks::{is_maintenance, without_shutdown_mark};
 use crate::http::protocol::json::write_comma_separated;
 use crate::prepared_query::near::Order;
 use konsul_state::{Check, CheckStatus, Instance, Row, View};
@@ -42,6 +42,33 @@ pub(crate) fn for_each_with_checks(
         checks.truncate(of_host);
         checks.extend(view.checks_of_instance(node, instance.service.value.id)?);
         if each(instance, &checks)?.is_break() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Offers the instances of a service to `select`, until it has returned `true` for `selected_max` of them. If it selects none, it is offered
+/// those whose hosts are shutting down again, without that mark.
+pub(crate) fn select_usable(
+    view: &View,
+    service: (&str, Option<&Order>),
+    instances_max: usize,
+    selected_max: usize,
+    mut select: impl FnMut(&Instance<'_>, &[Row<Check<'_>>]) -> Result<bool, LookupError>,
+) -> Result<(), LookupError> {
+    let mut count = 0;
+    let mut has_drained = false;
+    for is_second_pass in [false, true] {
+        for_each_with_checks(view, service, instances_max, |instance, checks| {
+            let unmarked = without_shutdown_mark(checks);
+            has_drained |= unmarked.is_some();
+            if let Some(checks) = if is_second_pass { unmarked.as_deref() } else { Some(checks) } {
+                count += usize::from(select(instance, checks)?);
+            }
+            Ok(if count == selected_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        })?;
+        if count > 0 || !has_drained {
             break;
         }
     }

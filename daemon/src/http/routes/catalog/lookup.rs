@@ -169,6 +169,11 @@ impl ResponseWriter {
         self.check_size()
     }
 
+    /// Returns the size of the response so far.
+    pub(crate) fn written_bytes(&self) -> usize {
+        self.out.len()
+    }
+
     /// Writes the next element of a list, or of an object with `name` as its key, unless the filter rejects it.
     pub(crate) fn write_element(
         &mut self,

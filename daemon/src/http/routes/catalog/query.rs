@@ -1,6 +1,6 @@
 //! Reads of the catalog.
 
-use super::checks::{for_each_with_checks, sorted_instances, write_with_checks};
+use super::checks::{for_each_with_checks, select_usable, sorted_instances, write_with_checks};
 use super::json::{self, UnsetTagsFormat};
 use super::lookup::{Lookup, LookupError, ResponseWriter};
 use super::selection::CatalogSelector;
@@ -252,20 +252,25 @@ impl CatalogLookup {
     fn write_health(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         match &self.kind {
             LookupKind::ServiceHealth { name, only_passing } => {
-                for_each_with_checks(
-                    view,
-                    (name, self.selection.near.as_ref()),
-                    page.rows_max(),
-                    |instance, checks| {
-                        let is_shown = guard.may_see_instance(instance) && self.selection.matches(instance);
-                        let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
-                        if is_shown && (!*only_passing || is_passing()) {
-                            let write = |out: &mut Vec<u8>| write_with_checks(out, instance, checks, &self.datacenter);
-                            page.write_element(None, self.filter.as_ref(), write)?;
-                        }
-                        Ok(ControlFlow::Continue(()))
-                    },
-                )?;
+                let service = (name.as_str(), self.selection.near.as_ref());
+                let rows_max = page.rows_max();
+                let mut write = |instance: &Instance<'_>, checks: &[Row<Check<'_>>]| {
+                    let before = page.written_bytes();
+                    let is_shown = guard.may_see_instance(instance) && self.selection.matches(instance);
+                    let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
+                    if is_shown && (!*only_passing || is_passing()) {
+                        let write = |out: &mut Vec<u8>| write_with_checks(out, instance, checks, &self.datacenter);
+                        page.write_element(None, self.filter.as_ref(), write)?;
+                    }
+                    Ok::<_, LookupError>(page.written_bytes() > before)
+                };
+                if *only_passing {
+                    select_usable(view, service, rows_max, usize::MAX, write)?;
+                } else {
+                    for_each_with_checks(view, service, rows_max, |instance, checks| {
+                        write(instance, checks).map(|_| ControlFlow::Continue(()))
+                    })?;
+                }
             }
             LookupKind::ChecksOfService { name } => {
                 let instances = sorted_instances(view, (name, self.selection.near.as_ref()), page.rows_max())?;

@@ -8,7 +8,7 @@ use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
 use crate::http::protocol::query::{parse_bool, quoted};
 use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
-use crate::http::routes::catalog::checks::{for_each_with_checks, write_with_checks};
+use crate::http::routes::catalog::checks::{select_usable, write_with_checks};
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::query::service_index;
 use crate::http::routes::catalog::selection::client_location;
@@ -17,7 +17,6 @@ use crate::prepared_query::{caller_of_stored_token, find_and_render, selects_ins
 use crate::watch::Topic;
 use konsul_api::prepared_query::PreparedQuery;
 use konsul_state::{Index, Level, Resource, StateError, View, WatchKind};
-use std::ops::ControlFlow;
 
 /// Executes a query, and returns the instances that it finds now.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -115,13 +114,13 @@ impl Lookup for ResolvedQuery {
         page.write_literal("{\"Service\":");
         page.write_unfiltered(|out| json::write_string(out, service.service.as_bytes()))?;
         page.write_literal(",\"Nodes\":[");
-        let mut left = if self.limit == 0 { usize::MAX } else { self.limit };
-        for_each_with_checks(view, (&service.service, Some(&self.near)), page.rows_max(), |instance, checks| {
-            if guard.may_see_instance(instance) && selects_instance(service, instance, checks) {
+        let limit = if self.limit == 0 { usize::MAX } else { self.limit };
+        select_usable(view, (&service.service, Some(&self.near)), page.rows_max(), limit, |instance, checks| {
+            let is_selected = guard.may_see_instance(instance) && selects_instance(service, instance, checks);
+            if is_selected {
                 page.write_element(None, None, |out| write_with_checks(out, instance, checks, &self.datacenter))?;
-                left -= 1;
             }
-            Ok(if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            Ok(is_selected)
         })?;
         page.write_literal("],\"DNS\":{\"TTL\":");
         page.write_unfiltered(|out| json::write_string(out, self.query.dns.ttl.as_bytes()))?;

@@ -1,0 +1,186 @@
+//! The lock that a host holds while it applies a change to its instances of a service.
+//!
+//! The lock is a key that names the host. It has no session: a host whose instance does not work again has to keep it, even through a restart,
+//! because the change would break the next instance, too.
+
+use crate::{
+    client::{ApiRequest, is_transient, path::Path},
+    cluster::availability::{fetch_host_name, fetch_rebooting_host, is_critical_on_host},
+    context::Context,
+    feed::{RETRY_DELAY_MIN, back_off},
+    format::duration,
+};
+use anyhow::Context as _;
+use konsul_api::{
+    availability::{Baseline, InstanceFacts, InstanceState, Obstacle, Rollout, Stop},
+    catalog::Instance,
+    kv::{KvEntry, RESTART_TURN_PREFIX, RolloutRecord},
+    number::to_u64,
+};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long load balancers get to use an instance again, before the next one stops.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+
+pub(super) struct RolloutLock<'c> {
+    service: &'c str,
+    key: String,
+    host: String,
+    context: &'c Context,
+}
+
+/// The lock while this host holds it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HeldLock {
+    index: u64,
+    pub(super) working_before: u64,
+}
+
+impl<'c> RolloutLock<'c> {
+    pub(super) async fn new(service: &'c str, context: &'c Context) -> anyhow::Result<RolloutLock<'c>> {
+        let host = fetch_host_name(&context.client).await?;
+        Ok(RolloutLock { service, key: format!("{RESTART_TURN_PREFIX}{service}"), host, context })
+    }
+
+    /// Repeats a step through outages.
+    async fn with_retry<T>(&self, step: impl AsyncFn() -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let mut pause = RETRY_DELAY_MIN;
+        loop {
+            match step().await {
+                Err(error) if is_transient(&error) => back_off(&mut pause, &error, self.context).await,
+                done => return done,
+            }
+        }
+    }
+
+    async fn read(&self) -> anyhow::Result<Option<(RolloutRecord, u64)>> {
+        let Some(entry) = self.context.client.list::<KvEntry>(Path::kv(&self.key)).await?.pop() else {
+            return Ok(None);
+        };
+        let record = serde_json::from_slice(&entry.value).with_context(|| format!("read the key {}", self.key))?;
+        Ok(Some((record, entry.modify_index)))
+    }
+
+    async fn instances(&self) -> anyhow::Result<Vec<Instance>> {
+        let request = ApiRequest::get(Path::of_object("/v1/health/service/", self.service));
+        Ok(self.context.client.send_expecting_success(&request).await?.require_unfiltered()?.json().await?)
+    }
+
+    /// Returns whether an earlier process of this host has not released the lock.
+    pub(super) async fn is_held(&self) -> anyhow::Result<bool> {
+        Ok(self.with_retry(async || self.read().await).await?.is_some_and(|(record, _)| record.host == self.host))
+    }
+
+    /// Waits for the lock. `has_files`: an application that registers itself cannot do that before it has its first files.
+    pub(super) async fn take(&self, has_files: bool) -> anyhow::Result<HeldLock> {
+        let was_held = self.is_held().await?;
+        let mut shown = String::new();
+        loop {
+            match self.with_retry(async || Box::pin(self.try_take(has_files, was_held)).await).await? {
+                Ok(held) => return Ok(held),
+                Err(obstacle) if obstacle == shown => {}
+                Err(obstacle) => {
+                    self.context.output.note(&format!("the change waits: {obstacle}"));
+                    shown = obstacle;
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the lock, or the obstacle. `was_held`: an earlier change has not recovered, and this one may correct it.
+    async fn try_take(&self, has_files: bool, was_held: bool) -> anyhow::Result<Result<HeldLock, String>> {
+        let RolloutLock { service, key, host, context } = self;
+        loop {
+            let held = match self.read().await? {
+                Some((record, index)) if record.host == *host => {
+                    Some(HeldLock { index, working_before: record.working })
+                }
+                Some((RolloutRecord { host, .. }, _)) => {
+                    return Ok(Err(Obstacle::Rollout(Rollout { key: key.clone(), host }).describe(service)));
+                }
+                None => None,
+            };
+            if let Some(held) = held.filter(|_| was_held) {
+                return Ok(Ok(held));
+            }
+            // This runs before and after the lock is taken, because another host may have taken the reboot lock meanwhile.
+            let rebooting_host = fetch_rebooting_host(&context.client).await?;
+            let instances = self.instances().await?;
+            let instances: Vec<_> = instances.iter().map(InstanceFacts::from).collect();
+            let stop = Stop { host, is_automatic: false, rebooting_host: rebooting_host.as_deref() };
+            let obstacle = if has_files && instances.is_empty() {
+                Some(format!("the cluster has no service {service}, whose health would show whether the change works"))
+            } else {
+                stop.obstacle(&instances, None).map(|obstacle| obstacle.describe(service))
+            };
+            match (held, obstacle) {
+                (Some(held), None) => return Ok(Ok(held)),
+                (Some(held), Some(obstacle)) => return self.release(held).await.map(|()| Err(obstacle)),
+                (None, Some(obstacle)) => return Ok(Err(obstacle)),
+                // The next read shows which host has won.
+                (None, None) => self.request_lock(&instances).await?,
+            }
+        }
+    }
+
+    async fn request_lock(&self, instances: &[InstanceFacts<'_>]) -> anyhow::Result<()> {
+        let RolloutLock { service, key, host, context } = self;
+        let own = || instances.iter().filter(|instance| instance.is_on(host));
+        if own().next().is_none() {
+            let text = format!("this host has no instance of {service}, so nothing shows whether the change works");
+            context.output.warn(&text);
+        }
+        let working = to_u64(own().filter(|instance| instance.state.works()).count());
+        let record = RolloutRecord { host: host.clone(), working };
+        let request = ApiRequest::put(Path::kv(key).with_param("cas", &0)).json(&record)?;
+        Ok(context.client.send_for_json::<bool>(&request).await.map(drop)?)
+    }
+
+    /// Waits until as many instances work on this host as before the restart, which has just ended, and have done so for a while.
+    pub(super) async fn wait_until_working(&self, held: HeldLock) -> anyhow::Result<()> {
+        if held.working_before == 0 {
+            return Ok(());
+        }
+        let before = Baseline { state: InstanceState::Warning, host_count: held.working_before, cluster_count: None };
+        let restarted = Instant::now();
+        let mut working_since = None;
+        let mut has_noted = false;
+        loop {
+            let mut own = self.with_retry(async || self.instances().await).await?;
+            own.retain(|instance| instance.node.node.eq_ignore_ascii_case(&self.host));
+            let mut facts: Vec<_> = own.iter().map(InstanceFacts::from).collect();
+            let is_working = before.is_met(&self.host, &facts);
+            working_since = is_working.then(|| working_since.unwrap_or_else(Instant::now));
+            // A reload may take effect only after the next probe, so each check gets to run once more.
+            let checks = own.iter().flat_map(|instance| &instance.checks).filter(|check| !check.service_id.is_empty());
+            let interval = checks.filter_map(|check| duration::parse_go(&check.interval)).max().unwrap_or_default();
+            if working_since.is_some_and(|since| since.elapsed() >= interval + SETTLE_TIME) {
+                // A threshold or a TTL keeps the status from before the restart for longer. A standby has no result to show.
+                for (instance, facts) in own.iter().zip(&mut facts).filter(|(_, it)| it.state != InstanceState::Standby)
+                {
+                    let id = &instance.service.id;
+                    let ask = async || is_critical_on_host(&self.context.client, id, Some(restarted.elapsed())).await;
+                    if self.with_retry(ask).await? == Some(true) {
+                        facts.state = InstanceState::Failing;
+                    }
+                }
+                if before.is_met(&self.host, &facts) {
+                    return Ok(());
+                }
+                if !std::mem::replace(&mut has_noted, true) {
+                    self.context.output.note(&format!("waiting until each check of {} succeeds again", self.service));
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Releases the lock, unless an operator has done so, and another host holds it now.
+    pub(super) async fn release(&self, held: HeldLock) -> anyhow::Result<()> {
+        let request = ApiRequest::delete(Path::kv(&self.key).with_param("cas", &held.index));
+        self.with_retry(async || Ok(self.context.client.send_for_json::<bool>(&request).await.map(drop)?)).await
+    }
+}

@@ -1,0 +1,31 @@
+//! Reads the facts about instances on which [`konsul_api::availability`] decides.
+
+use konsul_api::availability::{CheckFacts, InstanceState};
+use konsul_api::catalog::SHUTDOWN_CHECK_ID;
+use konsul_state::{Check, Row, StateError, View};
+
+/// Returns the state that these checks of an instance and of its host indicate.
+pub(crate) fn instance_state<'c, 'v: 'c>(checks: impl IntoIterator<Item = &'c Check<'v>>) -> InstanceState {
+    InstanceState::of(checks.into_iter().map(|check| CheckFacts {
+        id: check.id,
+        is_of_host: check.service_id.is_empty(),
+        status: check.status.api_name(),
+        output: check.output,
+    }))
+}
+
+/// Returns the checks of a host, followed by those of one instance on it.
+pub(crate) fn checks_with_host<'v>(view: &'v View, host: &str, id: &str) -> Result<Vec<Row<Check<'v>>>, StateError> {
+    let mut checks = view.checks_of_instance(host, "")?;
+    checks.extend(view.checks_of_instance(host, id)?);
+    Ok(checks)
+}
+
+/// Returns the other checks of an instance if its host is shutting down.
+///
+/// A lookup that finds no usable instance tries again with these. The drain moves clients to other instances, and where there are none, it
+/// would only lengthen the outage.
+pub(crate) fn without_shutdown_mark<'v>(checks: &[Row<Check<'v>>]) -> Option<Vec<Row<Check<'v>>>> {
+    let is_mark = |check: &Row<Check<'_>>| check.value.id == SHUTDOWN_CHECK_ID;
+    checks.iter().any(is_mark).then(|| checks.iter().filter(|check| !is_mark(check)).cloned().collect())
+}
