@@ -18,17 +18,20 @@ pub(crate) async fn fetch_host_name(client: &Client) -> anyhow::Result<String> {
 }
 
 /// Returns the holder of the reboot lock, unless its reboot is overdue. By then its checks show what works there.
-pub(crate) async fn fetch_rebooting_host(client: &Client) -> Result<Option<String>, ClientError> {
-    let Problems { planned, problems, .. } = client.get("/v1/cluster/problems").await?;
+pub(crate) async fn fetch_rebooting_host(client: &Client, allows_stale: bool) -> Result<Option<String>, ClientError> {
+    let path = Path::new("/v1/cluster/problems").with_flag("stale", allows_stale);
+    let Problems { planned, problems, .. } = client.get(path).await?;
     let reboot = planned.into_iter().chain(problems).find(|problem| problem.reason == Some(ProblemReason::Rebooting));
     Ok(reboot.map(|problem| problem.name))
 }
 
-/// Returns the hosts that are shutting down, or are about to.
+/// Returns the hosts that are shutting down, or are about to. The reads are stale, because a server that lags may need its restart most. A
+/// server that has just taken the lock is up to date.
 pub(crate) async fn fetch_leaving_hosts(client: &Client) -> Result<Vec<String>, ClientError> {
     let filter = format!("CheckID == {SHUTDOWN_CHECK_ID:?}");
-    let marks: Vec<Check> = client.get(Path::new("/v1/health/state/critical").with_param("filter", &filter)).await?;
-    Ok(marks.into_iter().map(|mark| mark.node).chain(fetch_rebooting_host(client).await?).collect())
+    let path = Path::new("/v1/health/state/critical").with_flag("stale", true).with_param("filter", &filter);
+    let marks: Vec<Check> = client.get(path).await?;
+    Ok(marks.into_iter().map(|mark| mark.node).chain(fetch_rebooting_host(client, true).await?).collect())
 }
 
 /// Asks the host itself about an instance, which works without a leader; `None`: it runs no such instance. With `result_age_max`, an older

@@ -107,7 +107,7 @@ impl<'c> RolloutLock<'c> {
                 return Ok(Ok(held));
             }
             // This runs before and after the lock is taken, because another host may have taken the reboot lock meanwhile.
-            let rebooting_host = fetch_rebooting_host(&context.client).await?;
+            let rebooting_host = fetch_rebooting_host(&context.client, false).await?;
             let instances = self.instances().await?;
             let instances: Vec<_> = instances.iter().map(InstanceFacts::from).collect();
             let stop = Stop { host, is_automatic: false, rebooting_host: rebooting_host.as_deref() };
