@@ -138,6 +138,9 @@ reboot_host() {
   wait_until "host $1 is back" 60 has_rebooted "$1" "$before"
 }
 
+reboot_waits_for() { [[ $(on "$1" konsulctl reboot --dry-run) == "no: $2"* ]]; }
+has_no_job() { [[ $(on 1 konsulctl sessions list --json) != *bin/report* ]]; }
+
 cut_off() { ip -n "$SWITCH" link set "p$1" nomaster; }
 reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 
@@ -235,9 +238,12 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 }
 
 @test "a running job makes a reboot wait, and a skip repeats its failure on its own host" {
-  local job=(konsulctl lock jobs/failing --once-per 2100-01-01 -- sh -c 'until [ -e /run/finish ]; do sleep 0.1; done; exit 9')
+  local job=(env KONSUL_HTTP_TOKEN_FILE=/etc/konsul/report.token konsulctl lock jobs/report --once-per 2100-01-01 --
+    sh -c 'until [ -e /run/finish ]; do sleep 0.1; done; exit 9')
+  wait_until "the last run has ended" 60 has_no_job
+  on 1 konsulctl kv delete jobs/report
   on 4 systemd-run --unit=failing "${job[@]}"
-  wait_until "the job is an obstacle" 60 eval 'on 4 konsulctl reboot --dry-run | grep "the job jobs/failing is running on n4"'
+  wait_until "the job is an obstacle" 60 reboot_waits_for 4 "the job jobs/report is running on n4"
   on 5 "${job[@]}"
   on 4 touch /run/finish
   run on 4 "${job[@]}"
