@@ -99,3 +99,27 @@ fn only_a_client_that_may_write_an_external_host_defines_its_checks() {
         );
     }
 }
+
+#[test]
+fn no_client_reads_the_headers_of_a_check_that_the_servers_run() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    for (name, meta, is_shown) in [("checked", json!({ "konsul-checked": "true" }), false), ("plain", json!({}), true)]
+    {
+        let url = format!("http://{}/health/live", node.http);
+        let definition = json!({ "HTTP": url, "Interval": "10s", "Header": { "X-Key": ["secret"] } });
+        let host = json!({ "Node": name, "Address": "10.7.7.7", "NodeMeta": meta, "Service": { "Service": name },
+            "Check": { "CheckID": "c", "Name": "c", "ServiceID": name, "Definition": definition } });
+        assert_eq!(send_as(node, "", "PUT /v1/catalog/register", &host.to_string()).status, 200);
+        let get = json!({ "Check": { "Verb": "get", "Check": { "Node": name, "CheckID": "c" } } });
+        let set = json!({ "KV": { "Verb": "set", "Key": "k" } });
+        let paths =
+            [format!("node/{name}"), format!("checks/{name}"), format!("service/{name}"), "state/any".to_owned()];
+        let reads = paths.map(|path| send_as(node, "", &format!("GET /v1/health/{path}"), ""));
+        let transactions =
+            [json!([get]), json!([get, set])].map(|ops| send_as(node, "", "PUT /v1/txn", &ops.to_string()));
+        for reply in reads.iter().chain(&transactions) {
+            assert!(reply.text().contains(&url) && reply.text().contains("secret") == is_shown, "{name}: {reply}");
+        }
+    }
+}

@@ -69,7 +69,7 @@ pub(super) async fn list(context: AgentApiContext<'_>, request: &ApiRequest<'_>)
 pub(super) async fn list_checks(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let element = |row: &Row<Check<'_>>| {
         let mut element = Vec::new();
-        json::write_check(&mut element, row, UnsetTagsFormat::Empty);
+        json::write_check(&mut element, row, UnsetTagsFormat::Empty, |_| false);
         (row.value.id.to_owned(), element)
     };
     let elements = move |own: &AgentManagedRows, guard: &AclGuard| {

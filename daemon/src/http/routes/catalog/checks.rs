@@ -2,7 +2,7 @@
 
 use super::json::{self, UnsetTagsFormat};
 use super::lookup::LookupError;
-use crate::checks::{is_maintenance, without_shutdown_mark};
+use crate::checks::{asks_for_checks, is_maintenance, without_shutdown_mark};
 use crate::http::protocol::json::write_comma_separated;
 use crate::prepared_query::near::Order;
 use konsul_state::{Check, CheckStatus, Instance, Row, View};
@@ -87,7 +87,8 @@ pub(crate) fn write_with_checks(
     out.extend_from_slice(b",\"Service\":");
     json::write_service(out, &instance.service, UnsetTagsFormat::Empty);
     out.extend_from_slice(b",\"Checks\":");
-    write_comma_separated(out, checks, |out, check| json::write_check(out, check, UnsetTagsFormat::Empty));
+    let is_checked = |_: &str| asks_for_checks(&instance.node.value);
+    write_comma_separated(out, checks, |out, check| json::write_check(out, check, UnsetTagsFormat::Empty, is_checked));
     out.push(b'}');
 }
 

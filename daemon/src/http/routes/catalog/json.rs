@@ -1,8 +1,8 @@
 //! Writes hosts, services and checks as Consul does: fields in the same order, and `null` in the same places.
 
-use crate::checks::Job;
+use crate::checks::{Job, asks_for_checks};
 use crate::http::protocol::json::{write_comma_separated, write_number, write_string};
-use konsul_state::{Check, Instance, Locality, Node, Row, Service, StringPairs};
+use konsul_state::{Check, Instance, Locality, Node, Row, Service, StringPairs, View};
 
 /// The JSON value for tags that were never set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,8 +75,27 @@ pub(crate) fn write_instance(out: &mut Vec<u8>, instance: &Instance<'_>, datacen
     out.push(b'}');
 }
 
-/// Writes a check.
-pub(crate) fn write_check(out: &mut Vec<u8>, row: &Row<Check<'_>>, no_tags: UnsetTagsFormat) {
+/// Returns whether the servers run the checks of this host. If that is unknown, their headers stay hidden.
+pub(crate) fn is_checked_host(view: &View, name: &str) -> bool {
+    view.node(name).ok().flatten().is_none_or(|host| asks_for_checks(&host.value))
+}
+
+/// Returns the definition of a check without its headers, if it has some.
+fn without_headers(definition: &str) -> Option<String> {
+    let text = definition.contains("\"Header\":").then_some(definition)?;
+    let mut fields: serde_json::Map<_, _> = serde_json::from_str(text).unwrap_or_default();
+    fields.remove("Header");
+    Some(serde_json::Value::Object(fields).to_string())
+}
+
+/// Writes a check. Headers may contain secrets, so they are left out if the servers run the checks of its host. Other hosts keep them for
+/// tools like consul-esm.
+pub(crate) fn write_check(
+    out: &mut Vec<u8>,
+    row: &Row<Check<'_>>,
+    no_tags: UnsetTagsFormat,
+    is_checked: impl FnOnce(&str) -> bool,
+) {
     let check = &row.value;
     write_text(out, "{\"Node\":", check.node);
     write_text(out, ",\"CheckID\":", check.id);
@@ -92,7 +111,9 @@ pub(crate) fn write_check(out: &mut Vec<u8>, row: &Row<Check<'_>>, no_tags: Unse
     write_text(out, ",\"Interval\":", interval);
     write_text(out, ",\"Timeout\":", timeout);
     out.extend_from_slice(b",\"Definition\":");
-    out.extend_from_slice(if check.definition.is_empty() { b"{}" } else { check.definition.as_bytes() });
+    let redacted = without_headers(check.definition).filter(|_| is_checked(check.node));
+    let definition = redacted.as_deref().unwrap_or(check.definition);
+    out.extend_from_slice(if definition.is_empty() { b"{}" } else { definition.as_bytes() });
     write_indexes(out, row);
     out.push(b'}');
 }
@@ -239,8 +260,8 @@ mod tests {
             r#"{"Node":"n1","CheckID":"c","Name":"C","Status":"warning","Notes":"","Output":"","ServiceID":"","ServiceName":"","#,
             r#""ServiceTags":[],"Type":"","Interval":"","Timeout":"","Definition":{},"CreateIndex":3,"ModifyIndex":9}"#
         );
-        assert_eq!(to_text(|out| write_check(out, &check, UnsetTagsFormat::Empty)), expected);
+        assert_eq!(to_text(|out| write_check(out, &check, UnsetTagsFormat::Empty, |_| false)), expected);
         let in_transactions = expected.replace("\"ServiceTags\":[]", "\"ServiceTags\":null");
-        assert_eq!(to_text(|out| write_check(out, &check, UnsetTagsFormat::Null)), in_transactions);
+        assert_eq!(to_text(|out| write_check(out, &check, UnsetTagsFormat::Null, |_| false)), in_transactions);
     }
 }

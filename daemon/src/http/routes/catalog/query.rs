@@ -284,14 +284,14 @@ impl CatalogLookup {
                     }
                     // As in Consul, the checks of a host are ordered by their ids, regardless of their instances.
                     checks.sort_by_cached_key(|check| check.value.id.to_ascii_lowercase());
-                    self.write_checks(&checks, guard, page)?;
+                    self.write_checks(&checks, view, guard, page)?;
                 }
             }
             LookupKind::ChecksOfNode { name } => {
                 if view.node_rows_exceed(name, page.rows_max())? {
                     return Err(LookupError::LimitExceeded);
                 }
-                self.write_checks(&view.checks_of_node(name)?, guard, page)?;
+                self.write_checks(&view.checks_of_node(name)?, view, guard, page)?;
             }
             LookupKind::ChecksInState { status, is_any_status } => {
                 page.check_row_count(view.check_count()?)?;
@@ -303,7 +303,7 @@ impl CatalogLookup {
                     if (*is_any_status || Some(check.value.status) == *status)
                         && self.selects_host(view, guard, check.value.node)?
                     {
-                        self.write_checks(std::slice::from_ref(check), guard, page)?;
+                        self.write_checks(std::slice::from_ref(check), view, guard, page)?;
                     }
                 }
             }
@@ -319,12 +319,13 @@ impl CatalogLookup {
     fn write_checks(
         &self,
         checks: &[Row<Check<'_>>],
+        view: &View,
         guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
         for check in checks.iter().filter(|check| guard.may_see_check(&check.value)) {
             page.write_element(None, self.filter.as_ref(), |out| {
-                json::write_check(out, check, UnsetTagsFormat::Empty)
+                json::write_check(out, check, UnsetTagsFormat::Empty, |host| json::is_checked_host(view, host))
             })?;
         }
         Ok(())

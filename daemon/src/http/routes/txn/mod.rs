@@ -19,6 +19,7 @@ use crate::http::route::{
     DC, Handler, Method, PRETTY, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder, WritesState,
 };
 use crate::http::routes::catalog::host_protection;
+use crate::http::routes::catalog::json::is_checked_host;
 use crate::http::routes::catalog::owner::ReplacedRows;
 use crate::http::routes::kv::command_cost;
 use crate::raft::{Consistency, ProposeError};
@@ -74,7 +75,7 @@ async fn run_write_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &
     }
     let planned = match operation::plan(ops) {
         Ok(planned) => planned,
-        Err(failures) => return respond(request, &Err(failures), None),
+        Err(failures) => return respond(context, request, &Err(failures), None),
     };
     let guard = match context.acl_guard(request) {
         Ok(guard) => guard,
@@ -87,12 +88,12 @@ async fn run_write_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &
         let ops = resolve_ops(context, &planned).await?;
         let failures = permissions::node_takeover_failures(context, request, &ops).await?;
         if !failures.is_empty() {
-            return respond(request, &placed(Err(failures)), None);
+            return respond(context, request, &placed(Err(failures)), None);
         }
         match propose(context, request, &planned, ops).await {
-            Ok(Some(result)) => return respond(request, &placed(result), None),
+            Ok(Some(result)) => return respond(context, request, &placed(result), None),
             Ok(None) => {}
-            Err(TxnRefusal::Denied(failures)) => return respond(request, &placed(Err(failures)), None),
+            Err(TxnRefusal::Denied(failures)) => return respond(context, request, &placed(Err(failures)), None),
             Err(TxnRefusal::Api(error)) => return Err(error),
         }
     }
@@ -205,7 +206,7 @@ async fn run_read_only_txn(context: &MemberContext, request: &ApiRequest<'_>, op
                         results.retain(|result| permissions::may_read(&guard, result));
                         results
                     });
-                    respond(request, &result, Some(known_leader))?
+                    respond(context, request, &result, Some(known_leader))?
                 }
                 None => {
                     let document = response::read_only_txn_document(&planned, &view, guard, known_leader, request)?;
@@ -216,7 +217,7 @@ async fn run_read_only_txn(context: &MemberContext, request: &ApiRequest<'_>, op
                 }
             }
         }
-        Err(failures) => respond(request, &Err(failures), Some(context.leader_contact().is_leader_known))?,
+        Err(failures) => respond(context, request, &Err(failures), Some(context.leader_contact().is_leader_known))?,
     };
     // There is no index, because a transaction cannot block.
     headers::add_last_contact(response.headers_mut(), context.leader_contact());
@@ -224,8 +225,15 @@ async fn run_read_only_txn(context: &MemberContext, request: &ApiRequest<'_>, op
 }
 
 /// Returns 200 with the results, or 409 with every failure. `known_leader` is set for a transaction that only reads.
-fn respond(request: &ApiRequest<'_>, result: &TxnOutcome, known_leader: Option<bool>) -> ApiResult {
-    let out = response::encode(result, known_leader, request.datacenter)?;
+fn respond(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    result: &TxnOutcome,
+    known_leader: Option<bool>,
+) -> ApiResult {
+    let is_checked =
+        |host: &str| context.cluster.consensus.state().view().map_or(true, |view| is_checked_host(&view, host));
+    let out = response::encode(result, known_leader, request.datacenter, is_checked)?;
     if result.is_ok() {
         let out = if request.wants_pretty() { json::pretty_print(&out) } else { out };
         return Ok(headers::ok_response(value::MIME_JSON, Body::from(out)));

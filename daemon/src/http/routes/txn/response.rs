@@ -78,6 +78,7 @@ pub(super) fn encode(
     result: &TxnOutcome,
     known_leader: Option<bool>,
     datacenter: &str,
+    is_checked: impl Fn(&str) -> bool,
 ) -> Result<Vec<u8>, DecodeError> {
     let mut out = Vec::with_capacity(256);
     match result {
@@ -91,7 +92,7 @@ pub(super) fn encode(
                     TxnResult::Key(entry) => write_entry(&mut out, &to_entry(entry)),
                     TxnResult::Node(row) => write_node(&mut out, &row.node()?, datacenter),
                     TxnResult::Service(row) => write_service(&mut out, &row.service()?),
-                    TxnResult::Check(row) => write_check(&mut out, &row.check()?),
+                    TxnResult::Check(row) => write_check(&mut out, &row.check()?, &is_checked),
                 }
             }
             out.extend_from_slice(NO_ERRORS_SUFFIX);
@@ -130,9 +131,9 @@ fn write_service(out: &mut Vec<u8>, row: &Row<Service<'_>>) {
     out.push(b'}');
 }
 
-fn write_check(out: &mut Vec<u8>, row: &Row<Check<'_>>) {
+fn write_check(out: &mut Vec<u8>, row: &Row<Check<'_>>, is_checked: impl FnOnce(&str) -> bool) {
     out.extend_from_slice(b"{\"Check\":");
-    rows::write_check(out, row, UnsetTagsFormat::Null);
+    rows::write_check(out, row, UnsetTagsFormat::Null, is_checked);
     out.push(b'}');
 }
 
@@ -157,7 +158,7 @@ fn current_row_json(
         }
         CatalogRow::Check(check) => {
             if let Some(row) = view.check(check.node, check.id)?.filter(|row| guard.may_see_check(&row.value)) {
-                write_check(&mut out, &row);
+                write_check(&mut out, &row, |host| rows::is_checked_host(view, host));
             }
         }
     }
@@ -244,13 +245,14 @@ mod tests {
 
     #[test]
     fn responses_match_the_types_of_the_api() {
-        let out = encode(&Ok(vec![result("k", Some("v")), result("k", None)]), Some(true), "dc1").unwrap();
+        let out = encode(&Ok(vec![result("k", Some("v")), result("k", None)]), Some(true), "dc1", |_| false).unwrap();
         let response: konsul_api::txn::TxnResponse = serde_json::from_slice(&out).unwrap();
         let results = response.results.unwrap();
         assert_eq!((results[0].kv.value.as_slice(), results[1].kv.value.as_slice()), (&b"v"[..], &b""[..]));
         assert!(response.read.unwrap().known_leader);
         let out =
-            encode(&Err(vec![TxnFailure { op_index: 2, what: "key \"a\" exists".to_owned() }]), None, "dc1").unwrap();
+            encode(&Err(vec![TxnFailure { op_index: 2, what: "key \"a\" exists".to_owned() }]), None, "dc1", |_| false)
+                .unwrap();
         let expected = r#"{"Results":null,"Errors":[{"OpIndex":2,"What":"key \"a\" exists"}]}"#;
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }
