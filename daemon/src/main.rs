@@ -1,7 +1,7 @@
 //! konsuld runs one node from its start to its end.
 
 use konsuld::config::{Args, LoadedConfig, RequestedOutput};
-use konsuld::node::{AdmittedAgent, ExitReason, Node, NodeError, TraceCollector, offline};
+use konsuld::node::{AdmittedAgent, ExitReason, Node, NodeError, TraceCollector, check_files, offline};
 use konsuld::open_files;
 use konsuld::shutdown::{self, ReloadSignals};
 use konsuld::storage;
@@ -90,7 +90,7 @@ fn run_without_node(args: &Args) -> ExitCode {
     if let Some(work) = &args.offline {
         return offline::run(work, args);
     }
-    let RequestedOutput { text, warnings } = match args.render_requested_output() {
+    let RequestedOutput { text, warnings } = match args.render_requested_output(check_files) {
         Ok(printed) => printed,
         Err(error) => return report_failure(&error, EXIT_BAD_CONFIG),
     };

@@ -25,10 +25,13 @@ pub(crate) enum CaCommand {
     #[command(after_help = "Examples:\n  konsulctl ca status\n  konsulctl ca status --json")]
     Status,
     /// Print the CA certificates as PEM, for clients that connect by https://
-    #[command(after_help = "While the CA is being replaced, it has two certificates. Clients need both.\n\n\
+    #[command(
+        after_help = "While the CA is being replaced, it has two certificates. Clients need both. A server with \
+                            tls.cert_file prints the CAs of its tls.ca_file.\n\n\
                             Examples:\n  konsulctl ca export >konsul-ca.pem\n  \
                             KONSUL_CACERT=konsul-ca.pem konsulctl --server https://n1:8501 kv get app/color\n  \
-                            curl --cacert konsul-ca.pem https://n1:8501/v1/status/leader")]
+                            curl --cacert konsul-ca.pem https://n1:8501/v1/status/leader"
+    )]
     Export,
     /// Start a CA rotation, which completes when every member has a certificate from the new CA
     #[command(
@@ -145,7 +148,15 @@ fn describe(status: &CaStatus) -> String {
 
 async fn export(context: &Context) -> anyhow::Result<Exit> {
     let status: CaStatus = context.client.get("/v1/cluster/ca").await?;
-    let certificates: Vec<&str> = status.authorities.iter().map(|ca| ca.certificate.trim_end()).collect();
+    let certificates: Vec<&str> = match status.file_authorities.as_slice() {
+        [] => status.authorities.iter().map(|ca| ca.certificate.trim_end()).collect(),
+        roots => roots.iter().map(|root| root.trim_end()).collect(),
+    };
+    if status.has_https_cert_file {
+        context
+            .output
+            .warn("this server presents https.cert_file; if another CA has issued it, clients need that CA instead");
+    }
     if certificates.iter().any(|certificate| certificate.is_empty()) {
         anyhow::bail!(
             "this server has an older version, which does not return the CA certificates: upgrade it, or \

@@ -28,7 +28,7 @@ use std::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// A larger difference between two clocks is reported.
 const CLOCK_SKEW_S_MAX: f64 = 2.0;
-/// A node renews its certificate before its remaining lifetime is this short.
+/// A node renews its certificate before its remaining lifetime is this short, unless the certificate is short-lived.
 const CERTIFICATE_HOURS_MIN: f64 = 8.0;
 const HOUR_S: f64 = 3600.0;
 const STATUS_FORBIDDEN: u16 = 403;
@@ -196,12 +196,13 @@ fn check_metrics(server: &ServerAddress, metrics: &str, now: f64) -> Vec<Finding
         format!("the clock of {server} agrees with this host"),
         format!("the clock of {server} differs by {skew:.3} s from this host: see runbooks/clock-skew.md"),
     ));
-    // A node whose certificate comes from a file does not have this metric.
-    if let Some(end) = metric_value(metrics, "konsul_tls_cert_not_after_timestamp_seconds", "cert=\"node\"") {
-        let hours = ((end - now) / HOUR_S).trunc();
-        let text = format!("the certificate of {server} is valid for {hours:.0} more hours");
+    for (label, what) in [("cert=\"node\"", "certificate"), ("cert=\"https\"", "HTTPS certificate")] {
+        let Some(end) = metric_value(metrics, "konsul_tls_cert_not_after_timestamp_seconds", label) else { continue };
+        let period = metric_value(metrics, "konsul_tls_cert_warning_period_seconds", label).unwrap_or(f64::MAX);
+        let hours = (end - now) / HOUR_S;
+        let text = format!("the {what} of {server} is valid for {:.0} more hours", hours.trunc());
         findings.push(ok_or_bad(
-            hours >= CERTIFICATE_HOURS_MIN,
+            hours >= CERTIFICATE_HOURS_MIN.min(period / HOUR_S),
             text.clone(),
             format!("{text}: see runbooks/certificates.md"),
         ));

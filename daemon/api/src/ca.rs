@@ -1,6 +1,15 @@
 //! `/v1/cluster/ca`: the cluster's certificate authority and its replacement.
 
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// No operator renews a certificate much earlier, however long its life is.
+const WARNING_PERIOD_MAX: Duration = Duration::from_secs(14 * 24 * 3_600);
+
+/// Returns how long before its end a certificate in a file counts as not renewed. Tools such as Vault's agent renew with a tenth left.
+pub fn file_warning_period(lifetime: Duration) -> Duration {
+    (lifetime / 12).min(WARNING_PERIOD_MAX)
+}
 
 /// The current function of a CA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +65,12 @@ pub struct CaStatus {
     pub rotating: bool,
     /// The members that delay the replacement; `null`: the answering node could not ask the leader, which has this list.
     pub waiting: Option<Vec<RotationBlocker>>,
+    /// The CAs in `tls.ca_file` of the answering node, in PEM. Its certificate is from one of them, and not from the cluster's CA.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub file_authorities: Vec<String>,
+    /// Whether the HTTPS port of the answering node presents `https.cert_file`, whose CA the node does not know.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_https_cert_file: bool,
 }
 
 /// `POST /v1/cluster/ca/rotate`: the replacement has started.

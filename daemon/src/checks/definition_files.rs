@@ -2,13 +2,9 @@
 
 use super::definition::{CheckDefinition, DefinitionFile, Probe, ServiceDefinition};
 use crate::text_file;
-use nix::unistd::{User, getgrouplist};
-use rustix::fs::{Gid, Uid};
-use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use std::collections::{BTreeMap, HashSet};
-use std::ffi::CString;
 use std::io;
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 /// Everything that the files of a directory define. A file with a mistake defines nothing, but does not affect other files.
@@ -62,23 +58,6 @@ impl Definitions {
             Err(error) => definitions.add_error(dir, 1, format!("{DIR_READ_ERROR_PREFIX}: {error}")),
         }
         definitions
-    }
-
-    /// Reads the directory as the node does. Root can read every file, so it reads as the owner of the node's data directory.
-    pub fn read_as_daemon_user(dir: &Path, data_dir: &Path) -> Definitions {
-        let is_root = rustix::process::geteuid().is_root();
-        let Some(owner) = std::fs::metadata(data_dir).ok().filter(|owner| is_root && owner.uid() != 0) else {
-            return Definitions::read(dir);
-        };
-        let read = || match switch_thread_user(owner.uid(), owner.gid()) {
-            Ok(()) => Definitions::read(dir),
-            Err(error) => {
-                let mut nothing = Definitions::default();
-                nothing.add_error(dir, 1, format!("{DIR_READ_ERROR_PREFIX} as user {}: {error}", owner.uid()));
-                nothing
-            }
-        };
-        std::thread::scope(|scope| scope.spawn(read).join()).expect("reading definitions does not panic")
     }
 
     /// Returns whether a check runs a script.
@@ -137,17 +116,6 @@ impl Definitions {
     pub(super) fn has_script(&self, args: &[String]) -> bool {
         self.script_commands.contains(args)
     }
-}
-
-/// Gives the calling thread this user with all its groups.
-fn switch_thread_user(uid: u32, gid: u32) -> io::Result<()> {
-    let groups = match User::from_uid(uid.into())? {
-        Some(user) => getgrouplist(&CString::new(user.name)?, user.gid)?,
-        None => Vec::new(),
-    };
-    set_thread_groups(&groups.iter().map(|group| Gid::from_raw(group.as_raw())).collect::<Vec<_>>())?;
-    set_thread_res_gid(None, Gid::from_raw(gid), None)?;
-    Ok(set_thread_res_uid(None, Uid::from_raw(uid), None)?)
 }
 
 /// The rows that the leader registers for each member. Files cannot define them.
@@ -214,21 +182,5 @@ mod tests {
     fn a_missing_directory_yields_no_definitions() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Definitions::read(&dir.path().join("none")), Definitions::default());
-    }
-
-    #[test]
-    fn validation_as_root_reports_a_file_that_the_daemon_user_cannot_read() {
-        use std::os::unix::fs::{PermissionsExt as _, chown};
-        let [dir, data_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let file = dir.path().join("a.json");
-        std::fs::write(&file, "{}").unwrap();
-        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o000)).unwrap();
-        if rustix::process::geteuid().is_root() {
-            chown(data_dir.path(), Some(65_534), Some(65_534)).unwrap();
-        }
-        let mistakes = Definitions::read_as_daemon_user(dir.path(), data_dir.path()).errors;
-        let shown = mistakes[0].redacted_message();
-        assert!(shown.contains("cannot read the") && shown.contains("Permission denied"), "{shown}");
     }
 }

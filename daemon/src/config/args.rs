@@ -53,7 +53,7 @@ pub struct Args {
     /// Work on files instead of running a node
     #[command(subcommand)]
     pub offline: Option<OfflineCommand>,
-    /// Check the configuration, the service files and the certificate files, and exit: 0 valid, 2 not
+    /// Check the configuration and the service, certificate and token files that it names, and exit: 0 valid, 2 not
     #[arg(long)]
     pub check_config: bool,
     /// Print the effective configuration with the source of each value, and exit

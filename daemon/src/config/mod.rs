@@ -5,7 +5,6 @@
 //! `validate` checks rules that involve several keys, and builds the [`Config`].
 
 mod args;
-mod check;
 mod env;
 mod file;
 mod hint;
@@ -267,17 +266,18 @@ fn format_problems(problems: &[Problem]) -> String {
 
 impl Args {
     /// Returns the text that these flags print instead of running a node. The environment of the process is read as well.
-    pub fn render_requested_output(&self) -> Result<RequestedOutput, ConfigError> {
+    /// `check_files` returns the warnings about the files that a configuration names, or their mistakes.
+    pub fn render_requested_output(
+        &self,
+        check_files: fn(&Config) -> Result<Vec<Problem>, Vec<Problem>>,
+    ) -> Result<RequestedOutput, ConfigError> {
         if self.print_default_config {
             return Ok(RequestedOutput { text: keys::render_default_config(), warnings: Vec::new() });
         }
         let loaded = LoadedConfig::load(self)?;
         let mut warnings = loaded.warnings().to_vec();
         if self.check_config {
-            warnings.extend(
-                check::validate_referenced_files(loaded.config())
-                    .map_err(|problems| ConfigError::Invalid { problems })?,
-            );
+            warnings.extend(check_files(loaded.config()).map_err(|problems| ConfigError::Invalid { problems })?);
         }
         let text = if self.print_config { loaded.render() } else { "configuration is valid\n".to_owned() };
         Ok(RequestedOutput { text, warnings })
@@ -363,6 +363,9 @@ fn merge_layers(sources: UnparsedLayers<'_>) -> MergedLayers {
     let mut warnings = environment.warnings;
     if let Some(origin) = environment.legacy_tls_on_origin.filter(|_| settings.get(&keys::TLS_MODE) == TlsMode::Off) {
         if settings.get(&keys::TLS_CERT_FILE).is_some() {
+            let text = "this overrides tls.mode = \"off\", so this node cannot connect to peers that run without TLS; \
+                        remove the variable, or the mode to confirm this";
+            warnings.push(Problem::at(&origin, text));
             let required = Assignment { key: &keys::TLS_MODE.key, raw: RawValue::Text("required".into()), origin };
             problems.extend(settings.apply_layer(vec![required]));
         } else {

@@ -66,13 +66,13 @@ impl Problem {
     }
 
     /// Returns a mistake in a file that defines services.
-    pub(super) fn in_service_file(mistake: DefinitionError) -> Problem {
+    pub(crate) fn in_service_file(mistake: DefinitionError) -> Problem {
         let DefinitionError { path, line, why } = mistake;
         Problem::at(&Origin::File { path, line }, why)
     }
 
     /// Returns a problem with the files that a section names.
-    pub(super) fn in_section(section: &str, text: String) -> Problem {
+    pub(crate) fn in_section(section: &str, text: String) -> Problem {
         Problem { location: format!("[{section}]"), line: 0, text }
     }
 

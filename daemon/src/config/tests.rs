@@ -185,7 +185,7 @@ fn the_variable_for_tls_overrides_the_mode_off_if_there_are_certificates() {
         "[node]\nname = \"n1\"\n[cluster]\npeers = [{ id = 1, name = \"n1\", rpc = \"h:1\" }]\n[tls]\nmode = \"off\"\n";
     let files = "cert_file = \"/c\"\nkey_file = \"/k\"\nca_file = \"/a\"\n";
     for (is_on, files, mode, warnings) in
-        [(true, files, TlsMode::Required, 0), (false, files, TlsMode::Off, 0), (true, "", TlsMode::Off, 1)]
+        [(true, files, TlsMode::Required, 1), (false, files, TlsMode::Off, 0), (true, "", TlsMode::Off, 1)]
     {
         let text = format!("#env KONSUL_RAFT_TLS_ENABLED={is_on}\n{peers}{files}");
         assert_eq!((load(&text).tls.mode, layers_of_case(&text).warnings.len()), (mode, warnings), "{text}");
@@ -302,7 +302,7 @@ fn a_wildcard_listen_address_is_advertised_with_the_host_name() {
 #[test]
 fn an_explicitly_given_config_file_must_exist() {
     let args = Args::try_parse_from(["konsuld", "--config", "/nowhere/konsul.toml"]).unwrap();
-    assert!(matches!(args.render_requested_output(), Err(ConfigError::ReadFile { .. })));
+    assert!(matches!(args.render_requested_output(|_| Ok(Vec::new())), Err(ConfigError::ReadFile { .. })));
 }
 
 #[test]

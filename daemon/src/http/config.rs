@@ -62,7 +62,7 @@ pub struct HttpConfig {
 #[derive(Debug, thiserror::Error)]
 #[error("read the default token in {}", path.display())]
 pub struct DefaultTokenError {
-    path: PathBuf,
+    pub path: PathBuf,
     pub source: io::Error,
 }
 

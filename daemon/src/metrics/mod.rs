@@ -27,7 +27,7 @@ pub use cluster::{ClusterMetrics, JoinMetric};
 pub use discovery::DiscoveryMetrics;
 pub use dns::{DnsMetrics, DnsResult};
 pub use http::{EndpointLabels, HttpMetrics, RefusalCounters, RequestLabels};
-pub use identity::{CertificateMetric, IdentityMetrics};
+pub use identity::{CertificateExpiry, CertificateMetric, IdentityMetrics};
 pub use issuer::{IssuerMetric, IssuerMetrics};
 pub use konsul_replication::metrics::{Gauge, PeerMetrics, SecondsGauge, StorageMetrics};
 pub use problems::ProblemMetrics;
@@ -101,6 +101,7 @@ impl Metrics {
         let dns = DnsMetrics::new(konsul);
         let http = HttpMetrics::new(konsul);
         let supervision = SupervisionMetrics::new(konsul);
+        let identity = IdentityMetrics::new(konsul, is_member);
         let mut hidden = Registry::default();
         let of_members = if is_member { konsul } else { &mut hidden };
         let raft = RaftMetrics::new(of_members);
@@ -113,7 +114,7 @@ impl Metrics {
             discovery,
             dns,
             http,
-            identity: IdentityMetrics::new(of_members),
+            identity,
             issuer: IssuerMetrics::new(of_members),
             peer: PeerMetrics::new(of_members, storage.snapshots.clone()),
             raft,

@@ -133,6 +133,7 @@ const NAMES: &[&str] = &[
     "konsul_store_recovery_read_bytes gauge",
     "konsul_thread_waiting_seconds gauge",
     "konsul_tls_cert_not_after_timestamp_seconds gauge",
+    "konsul_tls_cert_warning_period_seconds gauge",
     "konsul_tls_renewals counter",
     "konsul_watch_wakeups counter",
     "process_cpu_seconds counter",
@@ -162,7 +163,8 @@ fn busy() -> String {
     }
     metrics.http.catalog.set_object_count(konsul_state::RowLimit::Tokens, 3);
     metrics.raft.applied_commands.count_command("kv_set");
-    metrics.identity.set_expiries(&[(CertificateMetric::Node, 1_800_000_000_000)]);
+    let expiry = CertificateExpiry { not_after_ms: 1_800_000_000_000, warning_period: Duration::from_secs(72_000) };
+    metrics.identity.set_expiry(CertificateMetric::Node, expiry);
     for op in [SnapshotOp::Build, SnapshotOp::Send, SnapshotOp::Install] {
         metrics.storage.snapshots.record_operation(op, true, Duration::from_millis(120));
     }

@@ -201,7 +201,7 @@ impl StartingAgent {
         let catalog = Arc::new(catalog.skip_clone_check_if_new(is_new_identity).resume_in(&config.storage.data_dir));
         let (host_checks, checks) = build::host_checks(&config, catalog.clone(), &metrics, &reload);
         let [https, issuers] = [ports.https, ports.issuer_https].map(|port| usable_https_listeners(&config, port));
-        let tls = tls_ports(&config, own.files(), https, issuers, &tasks, &stop)?;
+        let tls = tls_ports(&host, own.files(), https, issuers, &tasks, &stop)?;
         let (datacenter, has_rebooted) = (host.datacenter.clone(), host_checks.has_rebooted());
         let (pending_changes, is_leaving) = (build::load_pending_changes(&config, &host_checks), Arc::default());
         let (init_or_join, join_requests) = init_or_join_requests::init_or_join_channel();

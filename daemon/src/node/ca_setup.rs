@@ -3,6 +3,7 @@
 use super::build::TransportError;
 use super::{NodeError, build};
 use crate::clock::Clock;
+use crate::cluster::ca::SealingKeys;
 use crate::cluster::entry;
 use crate::cluster::identity::{ClusterCa, IdentityFiles, JoinPrerequisites, JoinPrerequisitesDeps, PeerPort};
 use crate::cluster::token::Token;
@@ -25,16 +26,20 @@ pub(super) fn cluster_ca(
     clock: Clock,
 ) -> Result<Option<ClusterCa>, NodeError> {
     let Some(tls) = transport.tls().filter(|_| config.has_own_ca()) else { return Ok(None) };
-    let keys = match entry::sealing_keys(&config.storage.data_dir, config.cluster.sealing_key_file.as_deref()) {
-        Ok(keys) => keys,
-        Err(source) if config.cluster.uses_init_or_join() => return Err(source.into()),
+    let lifetime = config.cluster.certificate_life;
+    Ok(sealing_keys(config)?.map(|keys| ClusterCa::new(consensus.clone(), tls.clone(), keys, lifetime, clock)))
+}
+
+/// Reads the sealing keys. A node that has not entered its cluster by `init` or a token also starts without them.
+pub(super) fn sealing_keys(config: &Config) -> Result<Option<SealingKeys>, NodeError> {
+    match entry::sealing_keys(&config.storage.data_dir, config.cluster.sealing_key_file.as_deref()) {
+        Ok(keys) => Ok(Some(keys)),
+        Err(source) if config.cluster.uses_init_or_join() => Err(source.into()),
         Err(error) => {
             tracing::warn!(error = chain(&error), "other nodes cannot join this one with a token");
-            return Ok(None);
+            Ok(None)
         }
-    };
-    let lifetime = config.cluster.certificate_life;
-    Ok(Some(ClusterCa::new(consensus.clone(), tls.clone(), keys, lifetime, clock)))
+    }
 }
 
 /// Waits, on the node that formed the cluster, until the CA is in the state. The token that other nodes hold is then stored
@@ -68,7 +73,8 @@ pub(super) async fn wait_for_ca(
 }
 
 /// Returns the setup that other nodes need to join this one, if it is missing because the node formed a cluster of one on its own.
-/// If the configuration says that others may join, the setup is completed now. A node with a port for HTTPS gets its CA now.
+/// If the configuration says that others may join, the setup is completed now. A node gets its CA now if it has a port for HTTPS,
+/// or a restored CA, without whose replacement tenants sign nothing.
 pub(super) async fn deferred_join_setup(
     config: &Config,
     ca: Option<&ClusterCa>,
@@ -88,6 +94,8 @@ pub(super) async fn deferred_join_setup(
         address_file: build::detected_address_path(config),
     };
     let setup = JoinPrerequisites::new(parts, tasks.clone());
+    let has_restored_ca = ca.consensus().identity().epoch > 0 && ca.read_record().is_ok_and(|stored| stored.is_some());
+    let needs_ca = has_restored_ca || !config.http.https.listen.is_empty();
     if config.cluster.uses_init_or_join() {
         ensure_no_other_members(config, ca.consensus(), stop).await?;
         let setup = setup.clone();
@@ -99,12 +107,12 @@ pub(super) async fn deferred_join_setup(
                 );
             }
         });
-    } else if !config.http.https.listen.is_empty() && ca.tls().presented_credentials().is_none() {
+    } else if needs_ca && ca.tls().presented_credentials().is_none() {
         ensure_no_other_members(config, ca.consensus(), stop).await?;
         let setup = setup.clone();
         tasks.spawn(async move {
             if let Err(error) = setup.ensure_ca().await {
-                tracing::warn!(error = chain(&error), "this node has no certificate of its own for HTTPS");
+                tracing::warn!(error = chain(&error), "this node has no CA of its own for HTTPS and tenants");
             }
         });
     }

@@ -5,6 +5,7 @@ mod agent_host;
 mod build;
 mod ca_setup;
 mod catalog;
+mod check_config;
 mod client_gate;
 mod damaged_log;
 mod data_dir;
@@ -33,12 +34,13 @@ mod trace_collector;
 
 pub use agent_host::{AdmittedAgent, RunningAgent};
 pub use catalog::LocalCatalog;
+pub use check_config::check_files;
 pub use remote_catalog::RemoteCatalog;
 pub use trace_collector::{TraceCollector, TraceCollectorError};
 
 use crate::clock::Clock;
 use crate::cluster::ca::SealingError;
-use crate::cluster::identity::IdentityFiles;
+use crate::cluster::identity::{IdentityFiles, watch_https_files};
 use crate::cluster::init_or_join_requests::{InitOrJoinError, InitOrJoinHandle};
 use crate::cluster::token::{BadToken, Purpose, Token};
 use crate::cluster::{self, local_address};
@@ -267,13 +269,8 @@ impl Node {
         if let Some(dir) = storage.state_dir_for_fd_store() {
             supervisor.store_fd(listen::STATE_DIR_FD_NAME, dir.map_err(|source| NodeError::OpenStateDir { source })?);
         }
-        if let Some(identity) = &storage.identity
-            && identity.name != config.node.name
-        {
-            let (found, configured) = (identity.name.clone(), config.node.name.clone());
-            return Err(NodeError::NameMismatch { found, configured });
-        }
-        let config = member_config(config, &storage)?;
+        ensure_same_name(&config, storage.identity.as_ref().map(|identity| identity.name.as_str()))?;
+        let config = member_config(config, storage.identity.is_some())?;
         let mut config =
             if rejoin::load_token(&wanted.data_dir)?.is_some() { config.for_joined_node() } else { config };
         config.peer.listen = config
@@ -296,23 +293,6 @@ impl Node {
             ready_conditions: Some(conditions),
             status_sources,
         })
-    }
-
-    /// Returns the token with which this node enters a cluster. A member no longer needs one, so a missing file is no error for it.
-    fn read_join_token(&self) -> Result<Option<Arc<Token>>, NodeError> {
-        if let Some(token) = rejoin::load_token(&self.config.storage.data_dir)? {
-            return Ok(Some(token));
-        }
-        let Some(path) = &self.config.cluster.join_token_file else { return Ok(None) };
-        if self.storage.identity.is_some() {
-            // Members that formed a cluster with a bootstrap token prove their identity with it to nodes that are still joining.
-            let token = read_token_file(path).filter(|token| matches!(token.purpose(), Purpose::Bootstrap { .. }));
-            return Ok(token.map(Arc::new));
-        }
-        let failed = |source| NodeError::ReadJoinToken { path: path.clone(), source };
-        let text = text_file::read(path).map_err(|error| failed(error.into()))?;
-        warn_if_exposed("the join token", path);
-        Token::parse(&text).map(|token| Some(Arc::new(token))).map_err(|error| failed(error.into()))
     }
 
     async fn join_or_form_static_cluster(
@@ -422,7 +402,7 @@ impl RunningNode {
 /// Returns the configured ports for clients that use TLS: `https` for the whole API, and `issuers` for the routes of tenants. `node`:
 /// the certificate of a member, which clients see if the configuration names none.
 fn tls_ports(
-    config: &Config,
+    host: &HostContext,
     node: Option<&PeerTls>,
     https: Vec<TcpListener>,
     issuers: Vec<TcpListener>,
@@ -434,16 +414,43 @@ fn tls_ports(
         if listeners.is_empty() {
             continue;
         }
-        let mut config = config.http.https.tls.clone();
+        let mut config = host.config.https.tls.clone();
         if kind == PortKind::TokenIssuers {
             // On this port, clients authenticate with a secret, and the keys are public. So no client certificates are required.
             config.client_ca_file = None;
         }
         let tls = ApiServerTls::open(config, node.cloned()).map_err(|source| NodeError::ClientTls { source })?;
-        tasks.spawn(tls.clone().watch_files(stop.clone()));
         ports.push(TlsPort { listeners, tls, kind });
     }
+    let files = ports.iter().map(|port| port.tls.clone()).collect();
+    let watching = watch_https_files(files, host.metrics.clone(), host.faults.clone(), host.clock);
+    tasks.spawn(stop.clone().run_until_cancelled_owned(watching));
     Ok(ports)
+}
+
+/// Returns the token with which this node enters a cluster. A member no longer needs one, so a missing file is no error for it.
+fn read_join_token(config: &Config, is_member: bool) -> Result<Option<Arc<Token>>, NodeError> {
+    if let Some(token) = rejoin::load_token(&config.storage.data_dir)? {
+        return Ok(Some(token));
+    }
+    let Some(path) = &config.cluster.join_token_file else { return Ok(None) };
+    if is_member {
+        // Members that formed a cluster with a bootstrap token prove their identity with it to nodes that are still joining.
+        let token = read_token_file(path).filter(|token| matches!(token.purpose(), Purpose::Bootstrap { .. }));
+        return Ok(token.map(Arc::new));
+    }
+    let failed = |source| NodeError::ReadJoinToken { path: path.clone(), source };
+    let text = text_file::read(path).map_err(|error| failed(error.into()))?;
+    warn_if_exposed("the join token", path);
+    Token::parse(&text).map(|token| Some(Arc::new(token))).map_err(|error| failed(error.into()))
+}
+
+/// Checks that the data directory, if it has a member of this name, belongs to the configured node.
+fn ensure_same_name(config: &Config, member_name: Option<&str>) -> Result<(), NodeError> {
+    match member_name.filter(|name| *name != config.node.name) {
+        Some(found) => Err(NodeError::NameMismatch { found: found.to_owned(), configured: config.node.name.clone() }),
+        None => Ok(()),
+    }
 }
 
 /// Returns the token in a file. Reading from a pipe could block forever, so only regular files are read.
@@ -454,8 +461,8 @@ fn read_token_file(path: &Path) -> Option<Token> {
 
 /// Returns the configuration of a node that has entered a cluster earlier. It remains a member, whatever the configuration says
 /// now.
-fn member_config(config: Config, storage: &Storage) -> Result<Config, NodeError> {
-    let may_be = storage.identity.is_some() && config.cluster.peers.is_empty();
+fn member_config(config: Config, is_member: bool) -> Result<Config, NodeError> {
+    let may_be = is_member && config.cluster.peers.is_empty();
     if !may_be {
         return Ok(config);
     }

@@ -1,12 +1,17 @@
 //! Checks the parts of this host that no other one can observe, and records their faults. Parts such as the DNS interface record their own.
 
+use super::member_probe;
 use super::rejoin::DISCARDED_WRITES_FILE;
 use crate::clock::Clock;
 use crate::cluster::identity::{CERTIFICATE_FAULT, CertificateFiles, CertificateStatus};
 use crate::http::{HostContext, LiveLimits};
 use crate::metrics::RefusalCounters;
-use crate::raft::{LocalFault, LocalFaults};
+use crate::peer::Pool;
+use crate::raft::{Consensus, LocalFault, LocalFaults};
 use crate::tls::AgentTls;
+use futures_util::future::join_all;
+use konsul_api::number::majority;
+use konsul_api::recover::SurveyReply;
 use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -15,6 +20,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const HANDSHAKE_FAULT: &str = "handshakes";
 /// A refused connection or blocking query is a fault for this time.
 const REFUSAL_RETENTION: Duration = Duration::from_secs(60);
 
@@ -39,14 +45,48 @@ pub(super) fn watch_host(
     }))
 }
 
-/// Keeps the fault of a server's certificate current. Never returns.
-pub(super) async fn watch_certificate(faults: LocalFaults, certificates: CertificateStatus) {
-    loop {
-        let fault = |cause| LocalFault { text: "has no valid certificate".to_owned(), cause, prevents_serving: true };
-        let invalid = certificates.not_ready_reason().map(fault);
-        faults.set(CERTIFICATE_FAULT, invalid.or_else(|| certificates.renewal_reason().map(renewal_fault)));
-        sleep(CHECK_INTERVAL).await;
-    }
+/// Keeps the faults of a server's certificate current. Never returns.
+pub(super) async fn watch_certificate(faults: LocalFaults, certificates: CertificateStatus, consensus: Consensus) {
+    let watch_own = async {
+        loop {
+            let text = "has no valid certificate".to_owned();
+            let invalid =
+                certificates.not_ready_reason().map(|cause| LocalFault { text, cause, prevents_serving: true });
+            faults.set(CERTIFICATE_FAULT, invalid.or_else(|| certificates.renewal_reason().map(renewal_fault)));
+            sleep(CHECK_INTERVAL).await;
+        }
+    };
+    let watch_handshakes = async {
+        let Some(tls) = certificates.tls.as_ref().filter(|tls| tls.file_config().is_some()) else { return };
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if tls.take_trust_doubt() || faults.cause_of(HANDSHAKE_FAULT).is_some() {
+                faults.set(HANDSHAKE_FAULT, handshake_fault(&consensus, &certificates.pool).await);
+            }
+        }
+    };
+    tokio::join!(watch_own, watch_handshakes);
+}
+
+/// Makes a new handshake with each member. Open connections outlast a change of the CA, so a forgotten server looks healthy until the next
+/// election. A server that a majority refuses counts as unhealthy, like one whose certificate has expired.
+async fn handshake_fault(consensus: &Consensus, pool: &Pool) -> Option<LocalFault> {
+    let members = consensus.status().members;
+    let others = members.iter().filter(|member| member.peer.id != consensus.identity().node_id);
+    let replies = others.map(|member| async move {
+        match member_probe::probe(pool, &pool.address_of(member.peer.id, &member.peer.info)).await {
+            SurveyReply::HandshakeFailed(why) => Some((member, why)),
+            _ => None,
+        }
+    });
+    let failed: Vec<_> = join_all(replies).await.into_iter().flatten().collect();
+    let names: Vec<&str> = failed.iter().map(|(member, _)| member.peer.info.name.as_str()).collect();
+    let voters = members.iter().filter(|member| member.is_voter).count();
+    Some(LocalFault {
+        text: format!("cannot open new connections to {}", names.join(", ")),
+        cause: format!("{}; tls.ca_file needs the CAs of all servers", failed.first()?.1),
+        prevents_serving: failed.iter().filter(|(member, _)| member.is_voter).count() >= majority(voters),
+    })
 }
 
 /// Keeps the fault of an agent's certificate files current. The agent serves as long as it has its connections. Never returns.

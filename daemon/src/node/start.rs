@@ -11,7 +11,7 @@ use super::rejoin::{self, RejoinMonitor};
 use super::reload::{ReloadHandle, Reloader};
 use super::{
     ExitReason, HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, RunningNode, ca_setup, complete_formation,
-    datacenter, enter, member_tasks, recovered, self_check, supervise, tls_ports,
+    datacenter, enter, member_tasks, read_join_token, recovered, self_check, supervise, tls_ports,
 };
 use crate::acl::AclResolver;
 use crate::audit::{Audit, Requester};
@@ -148,7 +148,7 @@ impl Node {
         let entry = (build::founding_promise(&self.config, self.clock), init_or_join_handle.clone());
         let peer_handler =
             Arc::new(PeerRequestHandler::new(nobody, snapshots, entry, agents, work.http_runtime.clone()));
-        let join_token = self.read_join_token()?;
+        let join_token = read_join_token(&self.config, self.storage.identity.is_some())?;
         if let Some(join_token) = &join_token {
             peer_handler.set_join_token(Arc::clone(join_token));
         }
@@ -161,7 +161,7 @@ impl Node {
         let waiting =
             WaitingNode { host: host.clone(), init_or_join: init_or_join_handle.clone(), membership_wait_max };
         let own = self.transport.tls();
-        let tls = tls_ports(&self.config, own, ports.https, ports.issuer_https, &work.tasks, &work.stop_peers)?;
+        let tls = tls_ports(&host, own, ports.https, ports.issuer_https, &work.tasks, &work.stop_peers)?;
         let listeners = Listeners { tls, agents: Some(from_agents), ..ports.http };
         let task = work.http_runtime.spawn(http::serve(listeners, waiting, member, stop.clone()));
         let acl = AclResolver::new(&self.config.http.datacenter, self.clock);
@@ -426,8 +426,8 @@ impl StartingMember {
         let started = DnsForAgents::start(config.dns.clone(), acl.clone(), consensus.clone(), stop_peers.clone());
         let (agent_dns, answering) = started.map_err(|source| NodeError::StartDnsThread { source })?;
         tasks.spawn(answering);
-        let watching = self_check::watch_certificate(http.host.faults.clone(), certificates.clone());
-        tasks.spawn(stop_peers.clone().run_until_cancelled_owned(watching));
+        let watching = self_check::watch_certificate(http.host.faults.clone(), certificates.clone(), consensus.clone());
+        tasks.spawn(stop_peers.clone().run_until_cancelled_owned(Box::pin(watching)));
         let cluster = ClusterHandles {
             consensus: consensus.clone(),
             acl,

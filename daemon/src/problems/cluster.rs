@@ -2,7 +2,7 @@
 
 use crate::backup::{BackupRun, LastBackupRuns};
 use crate::cluster::ca::RotationStage;
-use crate::cluster::identity::CertificateStatus;
+use crate::cluster::identity::{CA_WARNING_PERIOD_MS, CertificateStatus};
 use crate::tls::CertInfo;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
 use konsul_api::number::{majority, to_u64};
@@ -21,12 +21,8 @@ pub(super) const AWAITS_STATE_TEXT: &str = "has not received the state yet";
 const BACKUP_AGE_MS_MAX: u64 = 2 * DAY_MS;
 /// As the alert KonsulBackupUnverified.
 const BACKUP_TEST_AGE_MS_MAX: u64 = 7 * DAY_MS;
-/// As the alert KonsulCertExpiring. The node should have renewed its certificate before.
-const CERT_EXPIRY_WARNING_MS: u64 = 20 * HOUR_MS;
 /// As the alert KonsulCertExpiresSoon.
 const CERT_EXPIRY_CRITICAL_MS: u64 = 8 * HOUR_MS;
-/// As the alert KonsulAuthorityExpiring.
-const CA_EXPIRY_WARNING_MS: u64 = 30 * DAY_MS;
 
 /// Returns the members that do not work, and the danger for the cluster. `maintained`: the hosts in maintenance, in lower case.
 /// `learners`: the ids of members that are not meant to vote.
@@ -180,6 +176,7 @@ pub(super) fn undelivered_notifications(record: &[u8], now_ms: u64) -> Option<Pr
 /// When the certificates end that this node knows, in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct CertificateExpiries {
+    /// `None` until the node should have renewed its certificate.
     pub(super) node_cert_ms: Option<u64>,
     pub(super) ca_ms: Option<u64>,
 }
@@ -192,16 +189,13 @@ impl CertificateExpiries {
                 stored.record.generations().iter().find(|generation| generation.stage == RotationStage::Active)?;
             CertInfo::parse(&active.certificate).ok().map(|facts| facts.validity.not_after_ms)
         });
-        let node_cert_ms = status.certificate().map(|own| own.info.validity.not_after_ms);
-        CertificateExpiries { node_cert_ms, ca_ms }
+        CertificateExpiries { node_cert_ms: status.overdue_certificate_end_ms(), ca_ms }
     }
 
     /// `node`: the name of this node.
     pub(super) fn problems(&self, node: &str, now_ms: u64) -> Vec<Problem> {
-        let left = |end_ms: Option<u64>, min_ms: u64| {
-            end_ms.map(|end_ms| end_ms.saturating_sub(now_ms)).filter(|left_ms| *left_ms < min_ms)
-        };
-        let own = left(self.node_cert_ms, CERT_EXPIRY_WARNING_MS).map(|left_ms| {
+        let left = |end_ms: Option<u64>| end_ms.map(|end_ms| end_ms.saturating_sub(now_ms));
+        let own = left(self.node_cert_ms).map(|left_ms| {
             let severity = if left_ms < CERT_EXPIRY_CRITICAL_MS { Severity::Critical } else { Severity::Warning };
             let text = match left_ms {
                 0 => format!("the certificate of {node} has expired"),
@@ -211,7 +205,7 @@ impl CertificateExpiries {
             let found = Problem::new(format!("certificate/{node}"), ProblemReason::CertificateExpiring, severity, text);
             Problem { name: node.to_owned(), hosts: vec![node.to_owned()], ..found }
         });
-        let ca = left(self.ca_ms, CA_EXPIRY_WARNING_MS).map(|left_ms| {
+        let ca = left(self.ca_ms).filter(|left_ms| *left_ms < CA_WARNING_PERIOD_MS).map(|left_ms| {
             let text = format!("the certificate authority of the cluster expires in {} days", left_ms / DAY_MS);
             Problem::new("authority".to_owned(), ProblemReason::CaExpiring, Severity::Warning, text)
         });
@@ -323,15 +317,15 @@ pub(super) mod tests {
 
     #[test]
     fn a_certificate_that_was_not_renewed_is_a_problem() {
-        let found = |hours: u64, days: u64| {
-            let (node_cert_ms, ca_ms) = (Some(NOW_MS + hours * HOUR_MS), Some(NOW_MS + days * DAY_MS));
+        let found = |hours: Option<u64>, days: u64| {
+            let (node_cert_ms, ca_ms) = (hours.map(|hours| NOW_MS + hours * HOUR_MS), Some(NOW_MS + days * DAY_MS));
             CertificateExpiries { node_cert_ms, ca_ms }.problems("n1", NOW_MS)
         };
-        assert_eq!(texts(&found(24, 30)), [""; 0]);
-        let both = found(7, 29);
+        assert_eq!(texts(&found(None, 30)), [""; 0]);
+        let both = found(Some(7), 29);
         let ca = "the certificate authority of the cluster expires in 29 days";
         assert_eq!(texts(&both), ["the certificate of n1 expires in 7 hours", ca]);
         assert_eq!((both[0].severity, both[1].severity), (Severity::Critical, Severity::Warning));
-        assert_eq!(texts(&found(0, 40)), ["the certificate of n1 has expired"]);
+        assert_eq!(texts(&found(Some(0), 40)), ["the certificate of n1 has expired"]);
     }
 }

@@ -29,7 +29,7 @@ struct Situation<'a> {
     /// How long the checks have been failing.
     lasts_ms: u64,
     backup_age_ms: u64,
-    certificate_left_ms: u64,
+    certificate_left_ms: Option<u64>,
     /// How long a message has been waiting for its receiver.
     message_age_ms: Option<u64>,
     /// The resources that the client may read, and the prefix of their names; `None`: everything.
@@ -45,7 +45,7 @@ const HEALTHY: Situation<'_> = Situation {
     failing: &[],
     lasts_ms: 10 * MINUTE_MS,
     backup_age_ms: HOUR_MS,
-    certificate_left_ms: 30 * HOUR_MS,
+    certificate_left_ms: None,
     message_age_ms: None,
     reads: None,
 };
@@ -86,7 +86,10 @@ fn response_to(situation: &Situation<'_>) -> Problems {
         faults_by_member: BTreeMap::new(),
         unheard_leader: None,
         state_full_message: None,
-        cert_expiries: CertificateExpiries { node_cert_ms: Some(NOW_MS + situation.certificate_left_ms), ca_ms: None },
+        cert_expiries: CertificateExpiries {
+            node_cert_ms: situation.certificate_left_ms.map(|ms| NOW_MS + ms),
+            ca_ms: None,
+        },
         permanent_learner_ids: BTreeSet::new(),
         datacenter: "dc1".to_owned(),
         member_datacenters: Vec::new(),
@@ -152,7 +155,7 @@ fn the_problems_of_common_situations_match_the_golden_file() {
             ..HEALTHY
         },
         Situation { about: "no backup for three days", backup_age_ms: 3 * DAY_MS, ..HEALTHY },
-        Situation { about: "a certificate was not renewed", certificate_left_ms: 7 * HOUR_MS, ..HEALTHY },
+        Situation { about: "a certificate was not renewed", certificate_left_ms: Some(7 * HOUR_MS), ..HEALTHY },
         Situation { about: "a webhook is dead", message_age_ms: Some(HOUR_MS), ..HEALTHY },
         Situation {
             about: "a visitor without access",

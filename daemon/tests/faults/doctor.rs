@@ -135,7 +135,7 @@ fn the_doctor_finds_a_certificate_that_expires_soon() {
     let pki = dir.path().join("pki");
     for line in ["tls ca", "tls node --name n1 --days 2 --san 127.0.0.1"] {
         let mut earlier = Command::new("faketime");
-        earlier.args(["-f", "-40h"]).arg(konsulctl());
+        earlier.args(["-f", "-45h"]).arg(konsulctl());
         let made = earlier.args(line.split(' ')).arg("--dir").arg(&pki).output().unwrap();
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     }

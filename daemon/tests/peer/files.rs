@@ -52,6 +52,24 @@ fn each_unusable_certificate_file_is_reported_with_its_own_error() {
 }
 
 #[test]
+fn a_dns_name_is_enough_only_for_the_host_with_that_name_and_only_with_join_tokens() {
+    let ca = TestCa::new();
+    let static_peer = ca.tls("alpha");
+    let mut params = TestCa::params(&[]);
+    params.subject_alt_names = vec![rcgen::SanType::DnsName("alpha".try_into().unwrap())];
+    let files = ca.issue("alpha", &params);
+    let host = PeerTls::open_for_host(files.clone(), "alpha").unwrap();
+    host.stage(files.clone()).unwrap();
+    for refused in [
+        PeerTls::open_for_host(files.clone(), "beta").map(drop),
+        PeerTls::open(files.clone()).map(drop),
+        static_peer.stage(files).map(drop),
+    ] {
+        assert!(matches!(refused, Err(TlsError::NoNodeName { .. })), "{refused:?}");
+    }
+}
+
+#[test]
 fn certificate_files_saved_by_windows_editors_are_readable() {
     let ca = TestCa::new();
     let good = ca.config("alpha");

@@ -12,6 +12,7 @@ use crate::{
     host::program,
 };
 use konsul_api::{
+    ca::file_warning_period,
     cluster::{ClusterStatus, Role},
     number::to_u64,
     upgrade::{UpgradeMember, UpgradeStatus},
@@ -30,8 +31,6 @@ const START_OR_UPGRADE_REMEDY: &str = "start these servers, or upgrade them if t
 /// A service that restarted as often does not work.
 const CRASH_LOOP_RESTARTS_MIN: u64 = 3;
 const DAY_S: i64 = 24 * 3600;
-/// Certificates that an operator has to renew are reported this many days ahead.
-const EXPIRY_WARNING_DAYS: i64 = 14;
 
 /// The status that a node reported, and the difference of its clock.
 struct NodeReport {
@@ -48,10 +47,10 @@ pub(super) struct ClusterFindings {
     pub(super) is_leaderless: bool,
 }
 
-/// `is_agent`: this host has no certificate for other nodes, and the status is that of the server that it uses.
+/// `is_agent`: the status is that of the server that this host uses.
 pub(super) async fn check(settings: &DaemonSettings, is_agent: bool, context: &Context) -> ClusterFindings {
     let only = |findings| ClusterFindings { findings, peer_addresses: Vec::new(), is_leaderless: false };
-    let mut findings = if is_agent { Vec::new() } else { check_certificate_files(settings) };
+    let mut findings = check_certificate_files(settings);
     let reported = match fetch_report(&context.client).await {
         Ok(reported) => reported,
         Err(error) if is_agent => {
@@ -362,7 +361,7 @@ fn check_node_certificate(status: &ClusterStatus, life: Duration) -> Option<Find
     if left.is_zero() {
         return Some(problem(CHECK_NAME, found, remedy));
     }
-    if left * 6 < life {
+    if certificate.authority.is_some() && left * 6 < life {
         return Some(warning(CHECK_NAME, format!("{found}, and should have been renewed"), remedy));
     }
     Some(ok(CHECK_NAME, found))
@@ -388,7 +387,9 @@ fn check_certificate_file(key: &'static str, path: &PathBuf) -> Finding {
             return problem(CHECK_NAME, format!("{shown}: {error}"), "replace it by a PEM file with certificates");
         }
     };
-    let Some((end, lifetime)) = ends.into_iter().min() else {
+    // A chain needs all of its certificates, but a bundle often contains former roots.
+    let decisive = if key == "tls.ca_file" { ends.into_iter().max() } else { ends.into_iter().min() };
+    let Some((end, lifetime)) = decisive else {
         return problem(
             CHECK_NAME,
             format!("{shown}: no certificate in it"),
@@ -405,7 +406,9 @@ fn check_certificate_file(key: &'static str, path: &PathBuf) -> Finding {
     match left {
         ..0 => problem(CHECK_NAME, format!("{shown} has expired"), remedy),
         // The daemon warns at the same time.
-        _ if left < (lifetime / 5).min(EXPIRY_WARNING_DAYS * DAY_S) => warning(CHECK_NAME, text, remedy),
+        _ if left.unsigned_abs() < file_warning_period(Duration::from_secs(lifetime.unsigned_abs())).as_secs() => {
+            warning(CHECK_NAME, text, remedy)
+        }
         _ => ok(CHECK_NAME, text),
     }
 }

@@ -7,7 +7,7 @@ use super::frame::{self, FrameError};
 use super::handshake::{ConnectError, connect};
 use super::protocol::{FrameKind, HANDSHAKE_TIMEOUT};
 use super::stream::connect_to_join;
-use crate::tls::{CertIdentity, JoinTrust, TlsCredentials};
+use crate::tls::{CertIdentity, JoinTrust, NODE_URI_PREFIX, TlsCredentials};
 use bytes::Bytes;
 use std::io;
 use std::net::SocketAddr;
@@ -120,10 +120,11 @@ pub async fn enrol(
     })?;
     let found = wire.cert_identity.as_ref().map_or("", |identity| &identity.name);
     if let Some(expected) = server_name.filter(|expected| *expected != found) {
-        return Err(EnrolError::WrongServer {
-            address,
-            why: format!("its certificate is for {found:?}, not {expected:?}"),
-        });
+        let why = match found {
+            "" => format!("its certificate lacks the URI {NODE_URI_PREFIX}{expected}, which an invitation needs"),
+            found => format!("its certificate is for {found:?}, not {expected:?}"),
+        };
+        return Err(EnrolError::WrongServer { address, why });
     }
     let request = request(&tls_exporter);
     if request.len() > REQUEST_BYTES_MAX {

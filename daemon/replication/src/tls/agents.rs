@@ -9,12 +9,10 @@ use super::verify::JoinTrust;
 use super::{PeerTls, TlsError, check_server_against_files, connect_with_alpn, join_client_builder, link};
 use konsul_api::sync::lock;
 use rcgen::KeyPair;
-use rustls::client::danger::HandshakeSignatureValid;
+use rustls::CommonState;
+use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::kx_group;
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, UnixTime};
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CommonState, DigitallySignedStruct, DistinguishedName, SignatureScheme};
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -123,58 +121,11 @@ pub(super) fn claimed_name_and_key_hash(connection: &CommonState, needs_link: bo
     let shown = || {
         let (leaf, others) = connection.peer_certificates()?.split_first()?;
         let facts = CertInfo::parse(leaf).ok()?;
-        let linked = link::find(leaf, others).map(|link| link.spki_sha256);
-        let key = linked.or_else(|| (!needs_link).then_some(facts.spki_sha256))?;
-        Some((facts.identity?.name, key))
+        let link = link::find(leaf, others);
+        let key = link.as_ref().map(|link| link.spki_sha256).or_else(|| (!needs_link).then_some(facts.spki_sha256))?;
+        let identity = facts.identity.or_else(|| link?.identity.filter(|linked| facts.hosts.contains(&linked.name)))?;
+        Some((identity.name, key))
     };
     let identity = shown().filter(|(name, _)| is_node_name(name));
     identity.ok_or_else(|| io::Error::other("the certificates of the host contain no valid name or key"))
-}
-
-/// Accepts every certificate of a client. TLS verifies that the client holds its key.
-#[derive(Debug)]
-pub(super) struct AnyClientKeyVerifier {
-    pub(super) algorithms: WebPkiSupportedAlgorithms,
-    pub(super) is_mandatory: bool,
-}
-
-impl ClientCertVerifier for AnyClientKeyVerifier {
-    fn client_auth_mandatory(&self) -> bool {
-        self.is_mandatory
-    }
-
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
-    }
-
-    fn verify_client_cert(
-        &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _now: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        Ok(ClientCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, cert, dss, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, dss, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
 }

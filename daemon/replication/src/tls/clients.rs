@@ -3,29 +3,22 @@
 //! By default a client sees the certificate that the node has of the cluster's own CA. It names the host and its
 //! addresses, and it is replaced while the node runs.
 
-use super::files::{read_private_key, read_roots, read_valid_certs};
+use super::files::{read_certs, read_private_key, read_roots, read_valid_certs};
 use super::verify::root_store_of;
 use super::{PeerTls, TlsError, warn_if_exposed};
 use arc_swap::ArcSwap;
-use konsul_api::error::chain;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
-use tokio_util::sync::CancellationToken;
 
 /// ALPN name of the clients' protocol.
 const ALPN: &[u8] = b"http/1.1";
-/// The time between two checks of the files. New files are used when two checks find them the same: before that, an
-/// operator may still be copying them.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Files that people bring for the port of clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,8 +49,8 @@ pub struct ApiServerTls {
 
 #[derive(Debug, Default)]
 struct ActiveConfig {
-    /// The certificate that `server_config` shows.
-    leaf: Option<CertificateDer<'static>>,
+    /// The certificates that `server_config` shows.
+    chain: Vec<CertificateDer<'static>>,
     server_config: Option<Arc<ServerConfig>>,
     /// The CAs that sign the certificates of clients, from the last usable version of the file: the certificate of this
     /// node is replaced every few days, also if a CA of clients has expired meanwhile.
@@ -65,41 +58,28 @@ struct ActiveConfig {
 }
 
 impl ApiServerTls {
-    /// Reads and checks the files, if there are some. `node_tls`: the node's own end of TLS, if it has one.
+    /// Reads and checks the files, if there are some. `node_tls`: the node's own end of TLS, if it has one. An expired certificate is
+    /// accepted, because the other ports of the node have to open.
     pub fn open(config: ClientTlsConfig, node_tls: Option<PeerTls>) -> Result<ApiServerTls, TlsError> {
         let this = ApiServerTls { config, node_tls, active: Arc::default() };
-        this.reload_files()?;
+        this.load_files(|path| read_certs("certificate", path))?;
         Ok(this)
     }
 
-    /// Follows the files until `stop`.
-    pub async fn watch_files(self, stop: CancellationToken) {
-        let (mut last, mut read) = (self.file_stamps(), self.file_stamps());
-        while !stop.is_cancelled() {
-            stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
-            let me = self.clone();
-            let now = tokio::task::spawn_blocking(move || me.file_stamps()).await.unwrap_or_default();
-            if now == last && now != read {
-                read.clone_from(&now);
-                match self.reload_files() {
-                    Ok(()) => tracing::info!("new certificate files are in use for clients"),
-                    Err(error) => {
-                        let error = chain(&error);
-                        tracing::warn!(%error, "the changed certificate files for clients cannot be used; the previous ones stay in use");
-                    }
-                }
-            }
-            last = now;
-        }
+    /// Reads the files again, and uses them if all of them are good.
+    pub fn reload_files(&self) -> Result<(), TlsError> {
+        self.load_files(|path| read_valid_certs("certificate", path))
     }
 
-    fn file_stamps(&self) -> Vec<Option<(u64, u64, i64, i64)>> {
-        let of_file = |path: &Path| {
-            let found = std::fs::metadata(path).ok()?;
-            Some((found.ino(), found.size(), found.mtime(), found.mtime_nsec()))
-        };
+    /// Returns the paths of all files.
+    pub fn paths(&self) -> impl Iterator<Item = &PathBuf> {
         let files = self.config.files.iter().flat_map(|files| [&files.cert_file, &files.key_file]);
-        files.chain(&self.config.client_ca_file).map(|path| of_file(path)).collect()
+        files.chain(&self.config.client_ca_file)
+    }
+
+    /// Returns the certificates from `cert_file` that are in use.
+    pub fn file_chain(&self) -> Vec<CertificateDer<'static>> {
+        self.config.files.as_ref().map(|_| self.active.load().chain.clone()).unwrap_or_default()
     }
 
     /// The server's side of a handshake.
@@ -115,40 +95,42 @@ impl ApiServerTls {
         let material = self.node_tls.as_ref().and_then(PeerTls::presented_credentials).ok_or_else(|| {
             io::Error::other("this node has no certificate yet: join a cluster, or set https.cert_file")
         })?;
-        if let Some(server) = loaded.server_config.as_ref().filter(|_| loaded.leaf.as_ref() == material.chain.first()) {
+        if let Some(server) = loaded.server_config.as_ref().filter(|_| loaded.chain.first() == material.chain.first()) {
             return Ok(Arc::clone(server));
         }
         // A client that was given an older CA finds the way to the newest by the cross-certificates.
-        let leaf = material.chain.first().cloned();
-        let chain = material.chain.into_iter().chain(material.cross_signed).collect();
+        let chain: Vec<_> = material.chain.into_iter().chain(material.cross_signed).collect();
         let client_cas = loaded.client_cas.clone();
-        let server = self.build_server_config(chain, material.key, client_cas.as_ref()).map_err(io::Error::other)?;
-        self.active.store(Arc::new(ActiveConfig { leaf, server_config: Some(Arc::clone(&server)), client_cas }));
+        let server =
+            self.build_server_config(chain.clone(), material.key, client_cas.as_ref()).map_err(io::Error::other)?;
+        self.active.store(Arc::new(ActiveConfig { chain, server_config: Some(Arc::clone(&server)), client_cas }));
         Ok(server)
     }
 
-    /// Reads the files, and uses them if all of them are good.
-    fn reload_files(&self) -> Result<(), TlsError> {
+    fn load_files(
+        &self,
+        read_chain: fn(&Path) -> Result<Vec<CertificateDer<'static>>, TlsError>,
+    ) -> Result<(), TlsError> {
         let client_cas = self.client_cas()?.map(Arc::new);
         let Some(files) = &self.config.files else {
             // The rest is made with the next connection.
             self.active.store(Arc::new(ActiveConfig { client_cas, ..ActiveConfig::default() }));
             return Ok(());
         };
-        let chain = read_valid_certs("certificate", &files.cert_file)?;
+        let chain = read_chain(&files.cert_file)?;
         let key = read_private_key(&files.key_file)?;
         warn_if_exposed("the private key", &files.key_file);
-        let leaf = chain.first().cloned();
-        let server = self.build_server_config(chain, key, client_cas.as_ref()).map_err(|source| match source {
-            BuildError::Tls(error) => error,
-            BuildError::UnusableCertOrKey(rustls::Error::InconsistentKeys(_)) => {
-                TlsError::KeyMismatch { key: files.key_file.clone(), cert: files.cert_file.clone() }
-            }
-            BuildError::UnusableCertOrKey(source) => {
-                TlsError::UnusableCertOrKey { cert: files.cert_file.clone(), key: files.key_file.clone(), source }
-            }
-        })?;
-        self.active.store(Arc::new(ActiveConfig { leaf, server_config: Some(server), client_cas }));
+        let server =
+            self.build_server_config(chain.clone(), key, client_cas.as_ref()).map_err(|source| match source {
+                BuildError::Tls(error) => error,
+                BuildError::UnusableCertOrKey(rustls::Error::InconsistentKeys(_)) => {
+                    TlsError::KeyMismatch { key: files.key_file.clone(), cert: files.cert_file.clone() }
+                }
+                BuildError::UnusableCertOrKey(source) => {
+                    TlsError::UnusableCertOrKey { cert: files.cert_file.clone(), key: files.key_file.clone(), source }
+                }
+            })?;
+        self.active.store(Arc::new(ActiveConfig { chain, server_config: Some(server), client_cas }));
         Ok(())
     }
 

@@ -1,8 +1,8 @@
 //! Builds the TLS configurations of a node from its certificates.
 
-use super::agents::{self, AnyClientKeyVerifier};
+use super::agents;
 use super::certificate::{CertIdentity, CertInfo};
-use super::verify::{ServerChainVerifier, Trust, root_store_of};
+use super::verify::{ClientKeyVerifier, RequiredOfClient, ServerChainVerifier, Trust, root_store_of};
 use super::{CertUsage, JOIN_ALPN, TlsConfig, TlsCredentials, TlsError, TlsVersion, crypto_provider, link};
 use rcgen::{CertificateParams, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::client::Resumption;
@@ -10,7 +10,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, ServerConfig};
 use std::sync::Arc;
 
 /// The certificates of a node.
@@ -24,6 +24,8 @@ pub(super) struct Sources {
     pub(super) config: TlsConfig,
     /// Whether the configuration lists the peers of this node.
     pub(super) has_static_peers: bool,
+    /// The name of a host that joins with a token. Its certificate may have it as a DNS name, instead of the URI.
+    pub(super) dns_name: Option<String>,
     /// The usage that the certificate in the files must allow, as long as the cluster has issued none.
     pub(super) usage: CertUsage,
 }
@@ -51,7 +53,20 @@ pub(super) struct MemberConfigs {
 impl Sources {
     pub(super) fn in_memory(issued: Option<TlsCredentials>, min_version: TlsVersion) -> Sources {
         let config = TlsConfig::in_memory(min_version);
-        Sources { files: None, issued, config, has_static_peers: false, usage: CertUsage::ServerAndClient }
+        Sources {
+            files: None,
+            issued,
+            config,
+            has_static_peers: false,
+            dns_name: None,
+            usage: CertUsage::ServerAndClient,
+        }
+    }
+
+    /// Returns the sources of a host that joins with a token.
+    pub(super) fn of_host(files: TlsCredentials, config: TlsConfig, name: Option<&str>, usage: CertUsage) -> Sources {
+        let dns_name = name.map(str::to_owned);
+        Sources { files: Some(files), issued: None, config, has_static_peers: false, dns_name, usage }
     }
 
     /// Returns the certificate that TLS proves.
@@ -94,17 +109,22 @@ impl Sources {
         let to_agents =
             PresentedChain { chain: to_joiners.chain.clone(), provider: &agents::crypto_provider(), ..to_members };
         let algorithms = provider.signature_verification_algorithms;
-        let any_key = |is_mandatory| Arc::new(AnyClientKeyVerifier { algorithms, is_mandatory });
+        let requiring =
+            |required| -> Arc<dyn ClientCertVerifier> { Arc::new(ClientKeyVerifier { algorithms, required }) };
         // The certificate of a joining host is verified after the handshake, so that it can be told what is wrong.
-        let (joiners, agents): (Arc<dyn ClientCertVerifier>, Arc<dyn ClientCertVerifier>) = match self.files {
-            Some(_) => (any_key(false), Arc::clone(&client_verifier)),
-            None => (WebPkiClientVerifier::no_client_auth(), any_key(true)),
+        let (joiners, agents) = match self.files {
+            Some(_) => (requiring(RequiredOfClient::Nothing), Arc::clone(&client_verifier)),
+            None => (WebPkiClientVerifier::no_client_auth(), requiring(RequiredOfClient::AnyKey)),
+        };
+        let (members, servers) = match self.files {
+            Some(_) => (Arc::clone(&client_verifier), Trust::Roots(roots)),
+            None => (requiring(RequiredOfClient::Membership(Arc::clone(&client_verifier))), Trust::Membership(roots)),
         };
         let member = MemberConfigs {
             identity,
-            server: to_members.server_config(config.min_version, Arc::clone(&client_verifier), &[])?,
+            server: to_members.server_config(config.min_version, members, &[])?,
             agent_server: to_agents.server_config(TlsVersion::V1_3, agents, &agents::AGENT_ALPN)?,
-            client: to_members.client_config(roots)?,
+            client: to_members.client_config(servers)?,
             client_verifier,
         };
         Ok((to_joiners.server_config(TlsVersion::V1_3, joiners, &[JOIN_ALPN])?, member))
@@ -116,7 +136,10 @@ impl Sources {
         let leaf = CertInfo::parse(leaf);
         let leaf =
             leaf.map_err(|error| TlsError::NotX509 { file_kind: "certificate", path: path(), reason: error.reason });
-        leaf?.identity.ok_or_else(|| TlsError::NoNodeName { path: path() })
+        let CertInfo { identity, hosts, .. } = leaf?;
+        let dns_name = self.dns_name.clone().filter(|name| hosts.contains(name));
+        let identity = identity.or(dns_name.map(|name| CertIdentity { name, member: None }));
+        identity.ok_or_else(|| TlsError::NoNodeName { path: path() })
     }
 
     /// A certificate from files is followed by the proof of membership: a link, and the certificate of the cluster's own CA.
@@ -158,14 +181,14 @@ impl PresentedChain<'_> {
         Ok(Arc::new(server))
     }
 
-    /// The client's end for servers that one of these CAs has certified.
-    fn client_config(&self, roots: Arc<RootCertStore>) -> Result<Arc<ClientConfig>, TlsError> {
+    /// The client's end.
+    fn client_config(&self, trust: Trust) -> Result<Arc<ClientConfig>, TlsError> {
         let (min_version, algorithms) = (self.config.min_version, self.provider.signature_verification_algorithms);
         let mut client = ClientConfig::builder_with_provider(Arc::clone(self.provider))
             .with_protocol_versions(min_version.and_newer())
             .map_err(|source| TlsError::UnsupportedVersion { min_version, source })?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(ServerChainVerifier { trust: Trust::Roots(roots), algorithms }))
+            .with_custom_certificate_verifier(Arc::new(ServerChainVerifier { trust, algorithms }))
             .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
             .map_err(|source| self.unusable_error(source))?;
         client.resumption = Resumption::disabled();

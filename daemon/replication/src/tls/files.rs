@@ -52,7 +52,10 @@ pub enum TlsError {
     Expired { file_kind: &'static str, path: PathBuf, not_after: String },
     #[error("{file_kind} {path} is not valid before {not_before}; check this host's clock")]
     NotYetValid { file_kind: &'static str, path: PathBuf, not_before: String },
-    #[error("certificate {path} contains no node name; issue it with exactly one URI SAN {NODE_URI_PREFIX}NAME")]
+    #[error(
+        "the first certificate in {path} contains no node name; put this host's certificate first, and issue it with exactly \
+         one URI SAN {NODE_URI_PREFIX}NAME or, with join tokens, with the node's name as a DNS name"
+    )]
     NoNodeName { path: PathBuf },
     #[error("certificate {path} belongs to node {found}, but this node is {expected}; use this node's own certificate")]
     WrongNodeName { path: PathBuf, found: String, expected: String },
@@ -65,12 +68,20 @@ pub enum TlsError {
     )]
     UnverifiableChain { cert: PathBuf, source: rustls::Error },
     #[error(
+        "the chain of certificate {cert} has a signature that Konsul cannot verify, such as ECDSA with SHA-512 or P-521, or \
+         RSA-PSS with a salt longer than its hash; sign it with SHA-256 or SHA-384"
+    )]
+    UnsupportedSignature { cert: PathBuf },
+    #[error(
         "certificate {cert} is not valid for both ends of a connection; issue it with the extended key usages serverAuth and clientAuth"
     )]
     WrongKeyUsage { cert: PathBuf },
-    #[error("key {key} does not belong to certificate {cert}; use the key of this certificate")]
+    #[error("key {key} does not belong to certificate {cert}; use the key of the first certificate in that file")]
     KeyMismatch { key: PathBuf, cert: PathBuf },
-    #[error("use certificate {cert} with key {key}, which has to be Ed25519, P-256, P-384 or RSA from 2,048 bits")]
+    #[error(
+        "use certificate {cert} with key {key}, which has to be Ed25519, RSA of 2,048 to 4,096 bits, or P-256 or \
+         P-384 with a named curve and its public part"
+    )]
     UnusableCertOrKey { cert: PathBuf, key: PathBuf, source: rustls::Error },
     #[error("use the CAs in {path}")]
     UnusableCa { path: PathBuf, source: rustls::Error },
@@ -123,7 +134,7 @@ pub(super) fn read_roots(file_kind: &'static str, path: &Path) -> Result<Vec<Cer
     expired.filter(|_| roots.is_empty()).map_or(Ok(roots), Err)
 }
 
-fn read_certs(file_kind: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(super) fn read_certs(file_kind: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let bytes = read(file_kind, path)?;
     let certificates = CertificateDer::pem_slice_iter(&bytes)
         .collect::<Result<Vec<_>, _>>()

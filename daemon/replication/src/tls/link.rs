@@ -54,6 +54,15 @@ pub(super) fn member_certificate<'c, 'd>(
     others.iter().find(|der| CertInfo::parse(der).is_ok_and(is_of_member))
 }
 
+/// Returns the certificate that the cluster's CA must have issued if the peer is a member. Servers with and without certificate files accept
+/// both kinds, so a running cluster can change between them.
+pub(super) fn proof_of_membership<'c, 'd>(
+    leaf: &'c CertificateDer<'d>,
+    others: &'c [CertificateDer<'d>],
+) -> &'c CertificateDer<'d> {
+    member_certificate(leaf, others).unwrap_or(leaf)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

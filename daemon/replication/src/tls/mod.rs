@@ -33,7 +33,10 @@ pub use verify::{JoinTrust, verify_chain};
 use arc_swap::ArcSwap;
 use configs::{LoadedConfigs, MemberConfigs, Sources};
 use konsul_api::sync::lock;
-use rustls::CertificateError::{BadSignature, InvalidPurpose, InvalidPurposeContext, UnknownIssuer};
+use rustls::CertificateError::{
+    BadSignature, InvalidPurpose, InvalidPurposeContext, UnknownIssuer, UnsupportedSignatureAlgorithmContext,
+    UnsupportedSignatureAlgorithmForPublicKeyContext,
+};
 use rustls::client::{Resumption, WantsClientCert};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -42,6 +45,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, CommonState, ConfigBuilder, SupportedProtocolVersion};
 use std::io;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -124,6 +128,8 @@ pub struct PeerTls {
     configs: Arc<ArcSwap<LoadedConfigs>>,
     /// The files and the certificate of the cluster are replaced by different tasks.
     update_lock: Arc<Mutex<()>>,
+    /// Set by new files, and by a failed handshake with a peer.
+    is_trust_in_doubt: Arc<AtomicBool>,
 }
 
 /// Files that were read and found good, and are not in use yet.
@@ -157,6 +163,10 @@ pub enum JoinerCertificate {
     /// It is from the operator's CA.
     Valid {
         name: String,
+    },
+    /// It is from that CA, and has these DNS names instead of a node's URI.
+    ValidForHosts {
+        names: Vec<String>,
     },
     Missing,
     Invalid {
@@ -198,14 +208,14 @@ impl PeerTls {
     /// Like [`PeerTls::open`], with the usage that later files need.
     pub fn open_with_usage(config: TlsConfig, usage: CertUsage) -> Result<PeerTls, TlsError> {
         let files = Some(files::read_credentials(&config)?);
-        PeerTls::from_sources(Sources { files, issued: None, config, has_static_peers: true, usage })
+        PeerTls::from_sources(Sources { files, issued: None, config, has_static_peers: true, dns_name: None, usage })
     }
 
     /// Reads the files of a host that joins with a token, and checks them as the cluster will.
     pub fn open_for_host(config: TlsConfig, name: &str) -> Result<PeerTls, TlsError> {
         let usage = CertUsage::ServerAndClient;
         let StagedTls(config, files) = StagedTls::read(config, Some(name), usage)?;
-        PeerTls::from_sources(Sources { files: Some(files), issued: None, config, has_static_peers: false, usage })
+        PeerTls::from_sources(Sources::of_host(files, config, Some(name), usage))
     }
 
     /// From memory; whether the dates are good is for the caller to know.
@@ -219,7 +229,8 @@ impl PeerTls {
     }
 
     fn from_sources(sources: Sources) -> Result<PeerTls, TlsError> {
-        Ok(PeerTls { configs: Arc::new(ArcSwap::from_pointee(sources.build()?)), update_lock: Arc::default() })
+        let configs = Arc::new(ArcSwap::from_pointee(sources.build()?));
+        Ok(PeerTls { configs, update_lock: Arc::default(), is_trust_in_doubt: Arc::default() })
     }
 
     fn update(&self, change: impl FnOnce(&mut Sources)) -> Result<(), TlsError> {
@@ -234,7 +245,12 @@ impl PeerTls {
     pub fn stage(&self, config: TlsConfig) -> Result<StagedTls, TlsError> {
         let sources = &self.configs.load_full().sources;
         let usage = if sources.issued.is_some() { CertUsage::ServerAndClient } else { sources.usage };
-        StagedTls::read(config, self.name().as_deref(), usage)
+        let staged = StagedTls::read(config, self.name().as_deref(), usage)?;
+        // Static peers have no other proof than the URI.
+        if sources.has_static_peers && staged.1.leaf().is_none_or(|leaf| leaf.identity.is_none()) {
+            return Err(TlsError::NoNodeName { path: staged.0.cert_file });
+        }
+        Ok(staged)
     }
 
     /// Connections made from now on use this. Whether it is anything new.
@@ -242,7 +258,14 @@ impl PeerTls {
         let is_new = self.file_credentials().map(|old| old.fingerprints()) != Some(files.fingerprints());
         let updated = self.update(|sources| (sources.config, sources.files) = (config, Some(files)));
         updated.expect("the files were checked, and the other certificate is in use");
+        self.is_trust_in_doubt.fetch_or(is_new, Ordering::Relaxed);
         is_new
+    }
+
+    /// Returns whether this node has got new files or has failed a handshake with a peer since the last call. Open connections do not show
+    /// whether the members still accept each other then.
+    pub fn take_trust_doubt(&self) -> bool {
+        self.is_trust_in_doubt.swap(false, Ordering::Relaxed)
     }
 
     /// The files it reads, if it reads files.
@@ -339,7 +362,11 @@ impl PeerTls {
                 agents::claimed_name_and_key_hash(stream.get_ref().1, loaded.sources.files.is_some())?;
             return Ok(AcceptedConnection::Agent { stream, name, spki_sha256 });
         }
-        let stream = start.into_stream(Arc::clone(&ends.server)).await?;
+        let stream = start.into_stream(Arc::clone(&ends.server)).await;
+        let stream = stream.inspect_err(|error| {
+            // rustls reports its own errors and the peer's alerts with this kind.
+            self.is_trust_in_doubt.fetch_or(error.kind() == io::ErrorKind::InvalidData, Ordering::Relaxed);
+        })?;
         let identity = loaded.peer_identity(stream.get_ref().1)?;
         Ok(AcceptedConnection::Peer { stream, identity })
     }
@@ -359,13 +386,17 @@ impl PeerTls {
         let stream = connector.connect(ServerName::IpAddress(address.into()), stream).await?;
         let certified = loaded.peer_identity(stream.get_ref().1)?;
         if certified.member.is_none() && self.trusted_by_name() == TrustedByName::Nobody {
-            let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first);
-            let proof = presented.and_then(|(leaf, others)| link::member_certificate(leaf, others));
-            let kind = if proof.is_some() { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other };
-            return Err(io::Error::new(kind, missing_proof_message(&certified.name)));
+            return Err(missing_proof_error(stream.get_ref().1, missing_proof_message(&certified.name)));
         }
         Ok((stream, certified))
     }
+}
+
+/// The kind `PermissionDenied` shows that the peer has presented a proof of membership, which this node cannot verify.
+fn missing_proof_error(connection: &CommonState, text: String) -> io::Error {
+    let presented = connection.peer_certificates().and_then(<[_]>::split_first);
+    let proof = presented.and_then(|(leaf, others)| link::member_certificate(leaf, others));
+    io::Error::new(if proof.is_some() { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other }, text)
 }
 
 /// Describes a peer that has only a certificate of the operator's CA.
@@ -380,8 +411,7 @@ impl StagedTls {
     /// Reads and checks the files. `name`: the node that the certificate has to name.
     pub fn read(config: TlsConfig, name: Option<&str>, usage: CertUsage) -> Result<StagedTls, TlsError> {
         let files = files::read_credentials(&config)?;
-        let sources =
-            Sources { files: Some(files.clone()), issued: None, config: config.clone(), has_static_peers: true, usage };
+        let sources = Sources::of_host(files.clone(), config.clone(), name, usage);
         let member = sources.build()?.member.expect("there are files");
         // Peers believe the same CAs: they would turn this node away.
         let (leaf, between) = (&files.chain[0], &files.chain[1..]);
@@ -399,6 +429,9 @@ impl StagedTls {
             rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature) => {
                 TlsError::NotSignedByCa { cert, ca, source }
             }
+            rustls::Error::InvalidCertificate(
+                UnsupportedSignatureAlgorithmContext { .. } | UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+            ) => TlsError::UnsupportedSignature { cert },
             source => TlsError::UnverifiableChain { cert, source },
         })?;
         let found = member.identity.name;
@@ -412,16 +445,24 @@ impl StagedTls {
 impl LoadedConfigs {
     /// Returns the owner of a certificate that TLS has verified. Once the cluster has its own CA, only that can name a member.
     fn peer_identity(&self, connection: &CommonState) -> io::Result<CertIdentity> {
-        let mut identity = peer_identity_of(connection).ok_or_else(|| io::Error::other(nameless_message()))?;
-        if let (Some(_), Some(issued)) = (&self.sources.files, &self.sources.issued) {
-            identity.member = connection.peer_certificates().and_then(|presented| {
-                let (leaf, others) = presented.split_first()?;
-                let of_member = link::member_certificate(leaf, others)?;
-                verify_chain(of_member, &[], &issued.roots).ok()?;
-                CertInfo::parse(of_member).ok()?.identity?.member
-            });
-        }
-        Ok(identity)
+        let identity = connection.peer_certificates().and_then(<[_]>::split_first).and_then(|(leaf, others)| {
+            let proof = link::proof_of_membership(leaf, others);
+            let identity_in = |certificate| CertInfo::parse(certificate).ok()?.identity;
+            // Without files, TLS has verified the proof instead of the leaf.
+            if self.sources.files.is_none() {
+                return identity_in(proof);
+            }
+            let issuer = self.sources.issued.as_ref().filter(|issued| verify_chain(proof, &[], &issued.roots).is_ok());
+            let proven = issuer.and_then(|_| identity_in(proof));
+            let CertInfo { identity, hosts, .. } = CertInfo::parse(leaf).ok()?;
+            match identity {
+                Some(named) if self.sources.issued.is_none() => Some(named),
+                Some(named) => Some(CertIdentity { member: proven.and_then(|proven| proven.member), ..named }),
+                // Every host of a company has a DNS name, so it counts only together with the proof.
+                None => proven.filter(|proven| hosts.contains(&proven.name)),
+            }
+        });
+        identity.ok_or_else(|| missing_proof_error(connection, nameless_message()))
     }
 
     fn joiner_certificate(&self, connection: &CommonState) -> JoinerCertificate {
@@ -433,7 +474,9 @@ impl LoadedConfigs {
         };
         match (client_verifier.verify_client_cert(leaf, others, UnixTime::now()), peer_identity_of(connection)) {
             (Ok(_), Some(CertIdentity { name, .. })) => JoinerCertificate::Valid { name },
-            (Ok(_), None) => JoinerCertificate::Invalid { why: nameless_message() },
+            (Ok(_), None) => {
+                JoinerCertificate::ValidForHosts { names: CertInfo::parse(leaf).map(|it| it.hosts).unwrap_or_default() }
+            }
             (Err(error), _) => JoinerCertificate::Invalid { why: error.to_string() },
         }
     }
@@ -529,5 +572,8 @@ fn export_channel_binding(export: impl FnOnce([u8; 32]) -> Result<[u8; 32], rust
 }
 
 fn nameless_message() -> String {
-    format!("the peer's certificate contains no node name; it needs one URI SAN {NODE_URI_PREFIX}NAME")
+    format!(
+        "the peer's certificate contains no node name; it needs one URI SAN {NODE_URI_PREFIX}NAME, or \
+         its name as a DNS name and a valid proof that it is a server of this cluster"
+    )
 }

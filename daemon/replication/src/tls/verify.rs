@@ -1,4 +1,4 @@
-//! Verifies servers: members by their CA, and a cluster that this node joins by the pin in its token.
+//! Verifies peers: members by their CA, and a cluster that this node joins by the pin in its token.
 
 use super::certificate::CertInfo;
 use super::link;
@@ -7,7 +7,8 @@ use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme};
 use std::sync::Arc;
 
 /// Proof that a server has to present to a joining node.
@@ -30,6 +31,8 @@ pub(super) struct ServerChainVerifier {
 pub(super) enum Trust {
     /// One of these CAs signed.
     Roots(Arc<RootCertStore>),
+    /// One of these CAs of the cluster signed the certificate, or the one that it is linked to.
+    Membership(Arc<RootCertStore>),
     Join(JoinTrust),
 }
 
@@ -43,11 +46,12 @@ impl ServerChainVerifier {
         let pinned;
         let (roots, end_entity) = match &self.trust {
             Trust::Roots(roots) => (roots.as_ref(), end_entity),
+            Trust::Membership(roots) => (roots.as_ref(), link::proof_of_membership(end_entity, intermediates)),
             // The proof inside the connection names the key; TLS proves that the server holds it.
             Trust::Join(JoinTrust::BootstrapSecret) => return Ok(()),
             Trust::Join(JoinTrust::Pinned(pin)) => {
                 pinned = pinned_root_store(pin, intermediates)?;
-                (&pinned, link::member_certificate(end_entity, intermediates).unwrap_or(end_entity))
+                (&pinned, link::proof_of_membership(end_entity, intermediates))
             }
         };
         let certificate = ParsedCertificate::try_from(end_entity)?;
@@ -98,6 +102,67 @@ impl ServerCertVerifier for ServerChainVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         self.verify_chain(end_entity, intermediates, now)?;
         Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, cert, dss, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, cert, dss, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+/// Verifies clients whose own certificate may be from any CA. TLS verifies that the client holds its key.
+#[derive(Debug)]
+pub(super) struct ClientKeyVerifier {
+    pub(super) algorithms: WebPkiSupportedAlgorithms,
+    pub(super) required: RequiredOfClient,
+}
+
+#[derive(Debug)]
+pub(super) enum RequiredOfClient {
+    Nothing,
+    AnyKey,
+    /// A certificate that this verifier accepts: the client's own, or the one that it is linked to.
+    Membership(Arc<dyn ClientCertVerifier>),
+}
+
+impl ClientCertVerifier for ClientKeyVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        !matches!(self.required, RequiredOfClient::Nothing)
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        match &self.required {
+            RequiredOfClient::Nothing | RequiredOfClient::AnyKey => Ok(ClientCertVerified::assertion()),
+            RequiredOfClient::Membership(members) => {
+                members.verify_client_cert(link::proof_of_membership(end_entity, intermediates), intermediates, now)
+            }
+        }
     }
 
     fn verify_tls12_signature(

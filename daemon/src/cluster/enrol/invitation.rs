@@ -49,6 +49,11 @@ pub async fn respond_to_invitation(node: &InitOrJoinHandle, from: &Joiner, reque
                 Err(error) => refused(RefusalCode::TryLater, error.to_string()),
             }
         }
+        // Every host of a company has a DNS name, and could take over the waiting nodes.
+        (JoinerCertificate::ValidForHosts { .. }, _) => refused(
+            RefusalCode::InvalidCertificate,
+            "an invitation needs the URI of a node in the certificate of this server".to_owned(),
+        ),
         _ => refused(RefusalCode::InvalidCertificate, "its tls.ca_file lacks the CA of this server".to_owned()),
     };
     Some(Bytes::from(TokenProofEnvelope { body: &response.encode(), proof: None }.encode()))

@@ -359,6 +359,8 @@ fn check_certificate(certificate: &JoinerCertificate, name: &str) -> Result<(), 
         JoinerCertificate::NotRequired => return Ok(()),
         JoinerCertificate::Valid { name: certified } if certified == name => return Ok(()),
         JoinerCertificate::Valid { name: certified } => format!("its certificate is for {certified:?}, not {name:?}"),
+        JoinerCertificate::ValidForHosts { names } if names.iter().any(|host| host == name) => return Ok(()),
+        JoinerCertificate::ValidForHosts { names } => format!("its certificate is for {names:?}, not {name:?}"),
         JoinerCertificate::Missing => "each host needs a certificate of your CA besides the token: set tls.cert_file, \
                                        tls.key_file and tls.ca_file, and restart konsuld"
             .to_owned(),

@@ -1,24 +1,16 @@
 //! Certificates in files that an operator provides. They are reloaded when the files change, and on request.
-//!
-//! The files are checked at regular intervals. Notifications of the kernel would arrive sooner, but not for every file system,
-//! not for a link whose target is replaced, and not after a watched directory was replaced. Checking three inodes every
-//! two seconds costs almost nothing and misses no change.
 
-use super::validity::{expiry_warning, validity_of_chain, why_not_valid_now};
-use crate::metrics::{CertificateMetric, Metrics, ReloadedPart};
-use crate::telemetry::chain;
+use super::file_watch::{FileStamp, FileWatch, POLL_INTERVAL};
+use super::validity::{
+    chain_expiry_warning, expiry_warning, file_expiry, first_file_expiry, validity_of_chain, why_not_valid_now,
+};
+use crate::metrics::{CertificateMetric, Metrics};
 use crate::tls::{
     CertInfo, PeerTls, StagedTls, TlsConfig, TlsCredentials, TlsError, Validity, format_date, verify_chain,
 };
 use konsul_api::sync::lock;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-
-/// Interval of the checks. Files are read once two checks find them unchanged, because someone may be replacing the three.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 const RENEWAL_ADVICE: &str = "put a new one into the files of tls.cert_file and tls.key_file";
 
@@ -34,14 +26,8 @@ struct Inner {
     state: Mutex<PollState>,
 }
 
-#[derive(Default)]
 struct PollState {
-    /// State of the files at the last check.
-    stamp_at_last_poll: Option<FileStamp>,
-    /// State of the files when they were last read, whether they were accepted or not. `None`: they may become valid unchanged.
-    stamp_at_last_read: Option<FileStamp>,
-    /// The reason why they were not accepted.
-    last_error: Option<String>,
+    watch: FileWatch,
     /// The dates of the root that the certificate in use depends on.
     root_validity: Option<Validity>,
 }
@@ -53,29 +39,15 @@ fn root_validity(files: &TlsCredentials) -> Option<Validity> {
     issuers.filter_map(|root| Some(CertInfo::parse(root).ok()?.validity)).max_by_key(|validity| validity.not_after_ms)
 }
 
-/// Identifies a state of the files: device, inode, size, modification and change time of each; `None`: the file does not exist.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct FileStamp([Option<[i128; 7]>; 3]);
-
-impl FileStamp {
-    fn of(config: &TlsConfig) -> FileStamp {
-        FileStamp([&config.cert_file, &config.key_file, &config.ca_file].map(|path| FileStamp::of_file(path)))
-    }
-
-    fn of_file(path: &Path) -> Option<[i128; 7]> {
-        let found = std::fs::metadata(path).ok()?;
-        let (dev, ino, size) = (found.dev(), found.ino(), found.size());
-        let times = [found.mtime(), found.mtime_nsec(), found.ctime(), found.ctime_nsec()].map(i128::from);
-        let [mtime, mtime_nsec, ctime, ctime_nsec] = times;
-        Some([dev.into(), ino.into(), size.into(), mtime, mtime_nsec, ctime, ctime_nsec])
-    }
+fn stamp_of(config: &TlsConfig) -> FileStamp {
+    FileStamp::of([&config.cert_file, &config.key_file, &config.ca_file])
 }
 
 impl CertificateFiles {
     /// Creates this for a node that has just read its files; `None`: it uses no files.
     pub fn if_configured(tls: &PeerTls, metrics: &Metrics) -> Option<CertificateFiles> {
         let config = tls.file_config()?;
-        let seen = PollState { stamp_at_last_read: Some(FileStamp::of(&config)), ..PollState::default() };
+        let seen = PollState { watch: FileWatch::new(stamp_of(&config), metrics), root_validity: None };
         let inner = Inner { tls: tls.clone(), metrics: metrics.clone(), state: Mutex::new(seen) };
         let cert_files = CertificateFiles { inner: Arc::new(inner) };
         cert_files.record_expiries();
@@ -95,24 +67,17 @@ impl CertificateFiles {
     }
 
     /// Reads and validates these files, without using them yet. If they are invalid, that is logged, and the old certificate stays in use.
-    pub fn read(&self, config: &TlsConfig) -> Result<(StagedTls, FileStampAtRead), TlsError> {
-        let stamp = FileStamp::of(config);
-        match self.inner.tls.stage(config.clone()) {
-            Ok(fresh) => Ok((fresh, FileStampAtRead(stamp))),
-            Err(error) => {
-                self.record_invalid_files(stamp, &error);
-                Err(error)
-            }
-        }
+    pub fn read(&self, config: &TlsConfig) -> Result<(StagedTls, FileStamp), TlsError> {
+        let stamp = stamp_of(config);
+        let fresh =
+            self.inner.tls.stage(config.clone()).inspect_err(|error| self.state().watch.record_refused(error))?;
+        Ok((fresh, stamp))
     }
 
     /// Uses the new certificate for all further connections. Returns whether it differs from the old one.
-    pub fn install(&self, fresh: StagedTls, read: FileStampAtRead) -> bool {
+    pub fn install(&self, fresh: StagedTls, read: FileStamp) -> bool {
         let new = self.inner.tls.activate(fresh);
-        let mut seen = self.state();
-        (seen.stamp_at_last_read, seen.last_error) = (Some(read.0), None);
-        drop(seen);
-        self.inner.metrics.supervision.reload.count_reload(ReloadedPart::Certificates, true);
+        self.state().watch.record_accepted(read);
         self.record_expiries();
         if let Some(validity) = self.validity().filter(|_| new) {
             tracing::info!(valid_until = format_date(validity.not_after_ms), "new certificate files are in use");
@@ -131,63 +96,33 @@ impl CertificateFiles {
 
     /// Returns why this host needs other files, before it loses its connections or is started again.
     pub fn renewal_reason(&self, now_ms: u64) -> Option<String> {
-        if let Some(why) = &self.state().last_error {
-            return Some(format!(
-                "the changed certificate files cannot be used, so the previous ones stay in use: {why}"
-            ));
-        }
-        let files = self.inner.tls.file_credentials()?;
-        let kinds =
-            std::iter::once("this node's certificate").chain(std::iter::repeat("an intermediate CA in tls.cert_file"));
-        let chain =
-            files.chain.iter().zip(kinds).filter_map(|(it, what)| Some((CertInfo::parse(it).ok()?.validity, what)));
-        let root = self.state().root_validity.map(|validity| (validity, "a CA in tls.ca_file"));
-        chain.chain(root).find_map(|(validity, what)| {
-            // These certificates may be dated back, but it is unknown by how much.
-            Some(format!("{}; replace the files", expiry_warning(what, validity, validity.length(), now_ms)?))
+        let state = self.state();
+        state.watch.refusal().or_else(|| {
+            let chain = self.inner.tls.file_credentials()?.chain;
+            let of_root = || expiry_warning("a CA in tls.ca_file", file_expiry(state.root_validity?), now_ms);
+            let warning = chain_expiry_warning(&chain, "this node's certificate", "tls.cert_file", now_ms);
+            Some(format!("{}; replace the files", warning.or_else(of_root)?))
         })
     }
 
     fn poll(&self) {
         let Some(config) = self.inner.tls.file_config() else { return };
-        let now = FileStamp::of(&config);
-        let mut seen = self.state();
-        let quiet = seen.stamp_at_last_poll.as_ref() == Some(&now);
-        let known = seen.stamp_at_last_read.as_ref() == Some(&now);
-        seen.stamp_at_last_poll = Some(now);
-        drop(seen);
-        if known || !quiet {
-            return;
-        }
-        if let Ok((fresh, read)) = self.read(&config) {
+        let stamp = stamp_of(&config);
+        let is_due = self.state().watch.is_due(&stamp);
+        if is_due && let Ok((fresh, read)) = self.read(&config) {
             self.install(fresh, read);
         }
-    }
-
-    fn record_invalid_files(&self, stamp: FileStamp, error: &TlsError) {
-        let why = chain(error);
-        let mut seen = self.state();
-        // The clock of the CA may be ahead. Then each poll reads the files again, and only the first one reports them.
-        let is_early = matches!(error, TlsError::NotYetValid { .. });
-        let is_repeated = is_early && seen.last_error.as_ref() == Some(&why);
-        (seen.stamp_at_last_read, seen.last_error) = ((!is_early).then_some(stamp), Some(why.clone()));
-        drop(seen);
-        if is_repeated {
-            return;
-        }
-        self.inner.metrics.supervision.reload.count_reload(ReloadedPart::Certificates, false);
-        tracing::error!(error = why, "changed certificate files cannot be used; the old certificate stays in use");
     }
 
     /// Records the expiry of the certificates in use, for the warning and the metrics.
     fn record_expiries(&self) {
         let Some(files) = self.inner.tls.file_credentials() else { return };
-        let end = |certificate| CertInfo::parse(certificate).ok().map(|facts| facts.validity.not_after_ms);
-        let own = files.chain.first().and_then(end).map(|ms| (CertificateMetric::Node, ms));
+        let (leaf, intermediates) = files.chain.split_at(1);
+        let own = first_file_expiry(leaf).map(|expiry| (CertificateMetric::Node, expiry));
         let root = root_validity(&files);
         self.state().root_validity = root;
-        let authorities = files.chain.iter().skip(1).filter_map(end).chain(root.map(|root| root.not_after_ms));
-        let first = authorities.min().map(|ms| (CertificateMetric::Authority, ms));
+        let authorities = first_file_expiry(intermediates).into_iter().chain(root.map(file_expiry));
+        let first = authorities.min_by_key(|it| it.not_after_ms).map(|expiry| (CertificateMetric::Authority, expiry));
         self.inner.metrics.identity.set_expiries(&own.into_iter().chain(first).collect::<Vec<_>>());
     }
 
@@ -195,7 +130,3 @@ impl CertificateFiles {
         lock(&self.inner.state)
     }
 }
-
-/// The state of the files that were read.
-#[derive(Debug)]
-pub struct FileStampAtRead(FileStamp);

@@ -3,9 +3,8 @@
 use super::certificate_files::CertificateFiles;
 use super::cluster_ca::ClusterCa;
 use super::join_setup::JoinPrerequisites;
-use super::validity::{expiry_warning, validity_of_chain, why_not_valid_now};
+use super::validity::{expiry_warning, is_overdue, issued_expiry, validity_of_chain, why_not_valid_now};
 use crate::clock::Clock;
-use crate::cluster::ca::lifetime_of;
 use crate::peer::{Encryption, Pool};
 use crate::tls::{CertInfo, PeerTls, Validity, exposed_secret};
 use std::time::Duration;
@@ -78,13 +77,19 @@ impl CertificateStatus {
         let expiring = self.issued_validity().filter(|own| now_ms < own.not_after_ms).and_then(|own| {
             Some(format!(
                 "{}; {RENEWAL_ADVICE}",
-                expiry_warning("this node's certificate", own, lifetime_of(own), now_ms)?
+                expiry_warning("this node's certificate", issued_expiry(own), now_ms)?
             ))
         });
         let key = self.tls.as_ref().and_then(PeerTls::file_config).map(|files| ("the private key", files.key_file));
         let sealing = self.ca.as_ref().map(|ca| ("the sealing key", ca.sealing_key_file()));
         let exposed = key.into_iter().chain(sealing).filter_map(|(what, path)| exposed_secret(what, &path));
         self.renewal_reason().into_iter().chain(expiring).chain(exposed.map(|exposed| exposed.to_string())).collect()
+    }
+
+    /// Returns the end of this node's certificate of the cluster's own CA, if that should have been renewed. Files are a local fault.
+    pub fn overdue_certificate_end_ms(&self) -> Option<u64> {
+        let expiry = issued_expiry(self.issued_validity()?);
+        is_overdue(expiry, self.clock.wall().as_millis()).then_some(expiry.not_after_ms)
     }
 
     /// Returns why this node needs other certificate files.

@@ -22,7 +22,9 @@
 mod certificate_files;
 mod certificate_status;
 mod cluster_ca;
+mod file_watch;
 mod files;
+mod https_files;
 mod join_setup;
 mod message;
 mod new_ca;
@@ -32,12 +34,14 @@ mod secret_sealer;
 mod static_peers;
 mod validity;
 
-pub use certificate_files::{CertificateFiles, FileStampAtRead};
+pub use certificate_files::CertificateFiles;
 pub use certificate_status::{CERTIFICATE_FAULT, CertificateStatus, OwnCertificate};
 pub use cluster_ca::{ClusterCa, ClusterCaError, StoredCa};
 pub use files::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVICE, encode_pem};
+pub use https_files::{https_expiry_warning, watch_https_files};
 pub use join_setup::{JoinPrerequisites, JoinPrerequisitesDeps, JoinPrerequisitesError, PeerPort};
 pub use message::{CaRequest, CaResponse, RotationBlocker, SignedChain, TrustState};
 pub use new_ca::{CreateCaError, create_ca};
 pub use renewer::CertificateRenewer;
 pub use secret_sealer::SecretSealer;
+pub use validity::CA_WARNING_PERIOD_MS;

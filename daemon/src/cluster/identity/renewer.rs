@@ -9,8 +9,9 @@ use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa, host_names_of};
 use super::files::{IdentityError, IdentityFiles};
 use super::message::{CaRequest, CaResponse, SignedChain};
 use super::secret_sealer::SecretSealer;
+use super::validity::{CA_WARNING_PERIOD_MS, issued_expiry};
 use crate::cluster::ca::{self, CaError, CaRecord, RotationStage};
-use crate::metrics::{CertificateMetric, IdentityMetrics};
+use crate::metrics::{CertificateExpiry, CertificateMetric, IdentityMetrics};
 use crate::storage::Identity;
 use crate::telemetry::{chain, events};
 use crate::tls::{CertIdentity, CertInfo, MemberId, TlsCredentials, TlsError, Validity};
@@ -109,8 +110,8 @@ impl CertificateRenewer {
         }
     }
 
-    fn expiries(&self) -> Vec<(CertificateMetric, u64)> {
-        let own = self.ca.tls().own_cert().map(|facts| (CertificateMetric::Node, facts.validity.not_after_ms));
+    fn expiries(&self) -> Vec<(CertificateMetric, CertificateExpiry)> {
+        let own = self.ca.tls().own_cert().map(|facts| (CertificateMetric::Node, issued_expiry(facts.validity)));
         let stored = self.ca.read_record().ok().flatten();
         let authorities = stored.iter().flat_map(|stored| stored.record.generations()).filter_map(|generation| {
             let which = match generation.stage {
@@ -118,7 +119,11 @@ impl CertificateRenewer {
                 RotationStage::Next => CertificateMetric::NextAuthority,
                 RotationStage::Retiring => CertificateMetric::RetiringAuthority,
             };
-            Some((which, CertInfo::parse(&generation.certificate).ok()?.validity.not_after_ms))
+            let not_after_ms = CertInfo::parse(&generation.certificate).ok()?.validity.not_after_ms;
+            Some((
+                which,
+                CertificateExpiry { not_after_ms, warning_period: Duration::from_millis(CA_WARNING_PERIOD_MS) },
+            ))
         });
         own.into_iter().chain(authorities).collect()
     }
@@ -206,7 +211,7 @@ impl CertificateRenewer {
 
     async fn renew_if_due(&mut self, record: &CaRecord) {
         let now_ms = self.ca.now_ms();
-        let Some(own) = self.ca.tls().own_cert() else { return self.issue_first_certificate(record) };
+        let Some(own) = self.ca.tls().own_cert() else { return self.issue_first_certificate(record).await };
         if Instant::now() < self.retry_at {
             return;
         }
@@ -256,11 +261,17 @@ impl CertificateRenewer {
         }
     }
 
-    /// Gives a static peer its proof of membership, once it has the sealing key.
-    fn issue_first_certificate(&mut self, record: &CaRecord) {
-        let is_possible =
-            self.ca.tls().lacks_join_tokens() && self.ca.sealing_key(record.active().sealing_key_id).is_ok();
-        if !is_possible {
+    /// Gives a static peer its proof of membership, once it has the sealing key. The leader replaces a CA whose key no member has.
+    async fn issue_first_certificate(&mut self, record: &CaRecord) {
+        if !self.ca.tls().lacks_join_tokens() {
+            return;
+        }
+        if self.ca.sealing_key(record.active().sealing_key_id).is_err() {
+            if self.ca.consensus().leader_contact().is_leader
+                && let Err(error) = self.ca.create_record_unless_usable().await
+            {
+                self.log_error(&error);
+            }
             return;
         }
         match self.issue_own_certificate(record) {

@@ -15,18 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl ClusterCa {
     /// Returns when the servers of a cluster of static peers can admit hosts with tokens. It is safe to repeat this.
     pub async fn enable_join_tokens(&self) -> Result<(), ClusterCaError> {
-        let states = self.trust_states().await?;
-        let stored = self.read_record()?;
-        // A record without a key is from a restored state.
-        let is_usable = stored.as_ref().is_some_and(|stored| {
-            states.iter().any(|(_, state)| state.sealing_key_ids.contains(&stored.record.active().sealing_key_id))
-        });
-        if !is_usable {
-            match self.create_record(stored.map_or(0, |stored| stored.index)).await {
-                Ok(_) | Err(ClusterCaError::ConcurrentChange) => {}
-                Err(error) => return Err(error),
-            }
-        }
+        self.create_record_unless_usable().await?;
         let deadline = Instant::now() + CERTIFICATES_TIMEOUT;
         loop {
             let states = self.trust_states().await?;
@@ -38,6 +27,23 @@ impl ClusterCa {
                 });
             }
             sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Creates a CA, unless a member has the key of the present one. A record without a key is from a restored state.
+    pub(super) async fn create_record_unless_usable(&self) -> Result<(), ClusterCaError> {
+        // Read first, so that a CA which another member creates meanwhile is not replaced.
+        let stored = self.read_record()?;
+        let states = self.trust_states().await?;
+        let is_usable = stored.as_ref().is_some_and(|stored| {
+            states.iter().any(|(_, state)| state.sealing_key_ids.contains(&stored.record.active().sealing_key_id))
+        });
+        if is_usable {
+            return Ok(());
+        }
+        match self.create_record(stored.map_or(0, |stored| stored.index)).await {
+            Ok(_) | Err(ClusterCaError::ConcurrentChange) => Ok(()),
+            Err(error) => Err(error),
         }
     }
 

@@ -1,18 +1,47 @@
 //! Describes the dates of a certificate that an operator has to know about.
 
+use crate::cluster::ca::lifetime_of;
+use crate::metrics::CertificateExpiry;
 use crate::tls::{CertInfo, Validity, format_date};
+use konsul_api::ca::file_warning_period;
 use rustls::pki_types::CertificateDer;
 use std::time::Duration;
 
-/// No operator renews a certificate much earlier, however long its life is.
-const WARNING_PERIOD_MAX: Duration = Duration::from_secs(14 * 24 * 3_600);
+/// An operator should rotate the cluster's own CA this long before its end.
+pub const CA_WARNING_PERIOD_MS: u64 = 30 * 24 * 3_600_000;
 
-/// Certificates are renewed at a third of their life. If less than a fifth is left, the renewal failed. `what`: the certificate in words.
-pub(super) fn expiry_warning(what: &str, validity: Validity, lifetime: Duration, now_ms: u64) -> Option<String> {
-    let left = Duration::from_millis(validity.not_after_ms.saturating_sub(now_ms));
-    let ends = if left.is_zero() { "expired" } else { "expires" };
-    (left < WARNING_PERIOD_MAX.min(lifetime / 5))
-        .then(|| format!("{what} {ends} on {} and was not renewed", format_date(validity.not_after_ms)))
+/// Describes a certificate of the cluster's own CA. With the default lifetime of 72 hours, it is renewed with 24 left and overdue with 20.
+pub(super) fn issued_expiry(validity: Validity) -> CertificateExpiry {
+    CertificateExpiry { not_after_ms: validity.not_after_ms, warning_period: lifetime_of(validity) * 20 / 72 }
+}
+
+/// Describes a certificate in a file. It may be dated back, but it is unknown by how much.
+pub(super) fn file_expiry(validity: Validity) -> CertificateExpiry {
+    CertificateExpiry { not_after_ms: validity.not_after_ms, warning_period: file_warning_period(validity.length()) }
+}
+
+/// Describes the certificate in a file that ends first.
+pub(super) fn first_file_expiry(chain: &[CertificateDer<'_>]) -> Option<CertificateExpiry> {
+    let each = chain.iter().filter_map(|certificate| Some(file_expiry(CertInfo::parse(certificate).ok()?.validity)));
+    each.min_by_key(|expiry| expiry.not_after_ms)
+}
+
+pub(super) fn is_overdue(expiry: CertificateExpiry, now_ms: u64) -> bool {
+    Duration::from_millis(expiry.not_after_ms.saturating_sub(now_ms)) < expiry.warning_period
+}
+
+/// Returns a warning if the certificate should have been renewed. `what`: the certificate in words.
+pub(super) fn expiry_warning(what: &str, expiry: CertificateExpiry, now_ms: u64) -> Option<String> {
+    let ends = if now_ms < expiry.not_after_ms { "expires" } else { "expired" };
+    is_overdue(expiry, now_ms)
+        .then(|| format!("{what} {ends} on {} and was not renewed", format_date(expiry.not_after_ms)))
+}
+
+/// Does the same for the certificates in the file of this configuration key. `leaf`: the first one in words.
+pub(super) fn chain_expiry_warning(chain: &[CertificateDer<'_>], leaf: &str, key: &str, now_ms: u64) -> Option<String> {
+    let (first, intermediates) = chain.split_at_checked(1)?;
+    let warning = |what: &str, certificates| expiry_warning(what, first_file_expiry(certificates)?, now_ms);
+    warning(leaf, first).or_else(|| warning(&format!("an intermediate CA in {key}"), intermediates))
 }
 
 /// Returns the time in which all of these certificates are valid.
@@ -46,12 +75,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_warning_begins_in_the_last_fifth_of_a_life_and_at_most_two_weeks_before_its_end() {
+    fn a_file_is_overdue_after_the_usual_renewals_and_at_most_two_weeks_before_its_end() {
         const HOUR_MS: u64 = 3_600_000;
-        for (life_hours, left_hours, is_due) in [(24, 5, false), (24, 4, true), (8_760, 337, false), (8_760, 335, true)]
+        for (life_hours, left_hours, is_due) in [(24, 2, false), (24, 1, true), (8_760, 337, false), (8_760, 335, true)]
         {
             let validity = Validity { not_before_ms: 0, not_after_ms: life_hours * HOUR_MS };
-            let warning = expiry_warning("it", validity, validity.length(), (life_hours - left_hours) * HOUR_MS);
+            let warning = expiry_warning("it", file_expiry(validity), (life_hours - left_hours) * HOUR_MS);
             assert_eq!(warning.is_some(), is_due, "{left_hours} of {life_hours} hours");
         }
     }

@@ -55,7 +55,14 @@ async fn status(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
             |w: crate::cluster::identity::RotationBlocker| RotationBlocker { id: w.node_id, name: w.name, why: w.why };
         waiting.into_iter().map(one).collect()
     });
-    Ok(request.respond_json(&CaStatus { authorities, rotating: !record.is_rotation_idle(), waiting }))
+    let roots = ca.tls().file_credentials().map(|files| files.roots).unwrap_or_default();
+    Ok(request.respond_json(&CaStatus {
+        authorities,
+        rotating: !record.is_rotation_idle(),
+        waiting,
+        file_authorities: roots.iter().map(|root| encode_pem("CERTIFICATE", root)).collect(),
+        has_https_cert_file: context.host.config.https.tls.files.is_some(),
+    }))
 }
 
 fn describe_ca(generation: &CaGeneration, shown: &TrustState) -> CaInfo {

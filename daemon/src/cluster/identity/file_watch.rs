@@ -1,0 +1,81 @@
+//! Decides when certificate files are read again.
+//!
+//! The files are checked at regular intervals. Notifications of the kernel would arrive sooner, but not for every file system,
+//! not for a link whose target is replaced, and not after a watched directory was replaced. Checking three inodes every
+//! two seconds costs almost nothing and misses no change.
+
+use crate::metrics::{Metrics, ReloadMetrics, ReloadedPart};
+use crate::telemetry::chain;
+use crate::tls::TlsError;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Interval of the checks. Files are read once two checks find them unchanged, because someone may be replacing the three.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Identifies a state of the files: device, inode, size, modification and change time of each; `None`: the file does not exist.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FileStamp(Vec<Option<[i128; 7]>>);
+
+impl FileStamp {
+    pub(super) fn of<'p>(paths: impl IntoIterator<Item = &'p PathBuf>) -> FileStamp {
+        let of_file = |path| {
+            let found = std::fs::metadata(path).ok()?;
+            let (dev, ino, size) = (found.dev(), found.ino(), found.size());
+            let times = [found.mtime(), found.mtime_nsec(), found.ctime(), found.ctime_nsec()].map(i128::from);
+            let [mtime, mtime_nsec, ctime, ctime_nsec] = times;
+            Some([dev.into(), ino.into(), size.into(), mtime, mtime_nsec, ctime, ctime_nsec])
+        };
+        FileStamp(paths.into_iter().map(of_file).collect())
+    }
+}
+
+/// The changes of one set of files.
+pub(super) struct FileWatch {
+    in_use: FileStamp,
+    at_last_poll: FileStamp,
+    /// The reason why the files were refused when they were last read.
+    last_error: Option<String>,
+    metrics: ReloadMetrics,
+}
+
+impl FileWatch {
+    pub(super) fn new(in_use: FileStamp, metrics: &Metrics) -> FileWatch {
+        FileWatch {
+            at_last_poll: in_use.clone(),
+            in_use,
+            last_error: None,
+            metrics: metrics.supervision.reload.clone(),
+        }
+    }
+
+    /// Returns whether the files have to be read. Refused files always do, because they can become usable without a change: the clock of the
+    /// CA may be ahead, or their directory may get other permissions.
+    pub(super) fn is_due(&mut self, now: &FileStamp) -> bool {
+        let is_quiet = std::mem::replace(&mut self.at_last_poll, now.clone()) == *now;
+        is_quiet && (self.last_error.is_some() || self.in_use != *now)
+    }
+
+    pub(super) fn record_accepted(&mut self, read: FileStamp) {
+        self.in_use = read;
+        self.last_error = None;
+        self.metrics.count_reload(ReloadedPart::Certificates, true);
+    }
+
+    /// Logs and counts the error, unless it is the same as before.
+    pub(super) fn record_refused(&mut self, error: &TlsError) {
+        let why = chain(error);
+        if self.last_error.as_ref() != Some(&why) {
+            self.metrics.count_reload(ReloadedPart::Certificates, false);
+            tracing::error!(error = why, "changed certificate files cannot be used; the old certificate stays in use");
+            self.last_error = Some(why);
+        }
+    }
+
+    /// Describes the refusal of the present files, if they were refused.
+    pub(super) fn refusal(&self) -> Option<String> {
+        let why = self.last_error.as_ref()?;
+        Some(format!("the changed certificate files cannot be used, so the previous ones stay in use: {why}"))
+    }
+}
