@@ -27,6 +27,7 @@ pub(crate) mod recover;
 pub(crate) mod restart;
 pub(crate) mod sessions;
 pub(crate) mod snapshot;
+mod start_check;
 pub(crate) mod tls;
 pub(crate) mod token;
 pub(crate) mod txn;

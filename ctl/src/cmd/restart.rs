@@ -5,16 +5,10 @@
 
 use super::autopilot;
 use crate::{
-    backup::archive::daemon::KonsuldRunner,
-    client::{
-        ApiRequest, ClientError,
-        path::Path,
-        server::{ADMIN_SOCKET, ServerAddress},
-    },
+    client::{ApiRequest, ClientError, path::Path, server::ServerAddress},
     cluster::{self, availability::fetch_leaving_hosts, leaderless},
     context::Context,
     exit::Exit,
-    host::program,
     output::yes_no,
 };
 use hyper::StatusCode;
@@ -25,10 +19,7 @@ use konsul_api::{
     reboot::RebootAssessment,
 };
 use serde::Serialize;
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 /// Interval between checks: a node needs about a second after a restart until it is healthy again.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -39,7 +30,6 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The verdict does not wait longer for the names of services.
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const TURN_PATH: &str = "/v1/internal/reboot/turn";
-const KONSULD_EXIT_BAD_CONFIG: i32 = 2;
 
 /// `konsulctl cluster can-restart`.
 #[derive(Debug, clap::Args)]
@@ -144,22 +134,15 @@ pub(super) fn describe_interruptions(services: &[String]) -> String {
     format!("\nA reboot of this host interrupts: {}", services.join(", ").escape_debug())
 }
 
-/// Reads the configuration with the arguments and variables of the running service. Returns `None` if it is valid, or if that is unknown: on
-/// another host, without the package, or for a user other than root.
+/// Returns why the node would not start again. Returns `None` if it would, or if this client cannot inspect it: on another host, or as
+/// another user than root.
 pub(super) fn configuration_mistake(context: &Context) -> Option<String> {
-    if context.client.servers() != [ServerAddress::Unix(ADMIN_SOCKET.into())] {
-        return None;
+    match super::start_check::RunningDaemon::find(context)?.mistake() {
+        Ok(mistake) => {
+            Some(format!("the configuration has a mistake, so the node would not start again: {}", mistake?))
+        }
+        Err(error) => Some(format!("it is unknown whether the node would start again: {error:#}")),
     }
-    let process = program::unit_property("konsul.service", "MainPID").ok()?;
-    let read = |file| fs::read_to_string(format!("/proc/{process}/{file}")).ok();
-    let (arguments, variables) = (read("cmdline")?, read("environ")?);
-    let variables = variables.split('\0').filter_map(|variable| variable.split_once('='));
-    let mut command = KonsuldRunner::default().command(None);
-    command.args(arguments.split_terminator('\0').skip(1)).arg("--print-config").env_clear();
-    command.envs(variables.filter(|(name, _)| name.starts_with("KONSUL_") || name.ends_with("_DIRECTORY")));
-    let printed = command.output().ok().filter(|printed| printed.status.code() == Some(KONSULD_EXIT_BAD_CONFIG))?;
-    let mistake = String::from_utf8_lossy(&printed.stderr);
-    Some(format!("the configuration has a mistake, so the node would not start again: {}", mistake.trim()))
 }
 
 /// Decides, and with `--hand-over` also prepares the restart.

@@ -41,9 +41,16 @@ impl KonsuldRunner {
         command
     }
 
-    /// Returns the command `konsuld data`. For the node of `konsul.service`, it has the variables of that unit, unless the caller's environment
-    /// sets them. Another configuration file belongs to another node.
+    /// Returns the command `konsuld data`, with the variables of [`Self::service_command`].
     pub(crate) fn data_command(&self, config: Option<&Path>) -> Command {
+        let mut command = self.service_command(config);
+        command.arg("data");
+        command
+    }
+
+    /// Returns a command that has the variables of `konsul.service`, unless the caller's environment sets them. Another configuration file
+    /// belongs to another node.
+    pub(crate) fn service_command(&self, config: Option<&Path>) -> Command {
         let mut command = self.command(config);
         if config.is_none_or(|config| config == Path::new(DEFAULT_CONFIG_PATH)) {
             match unit_environment::read() {
@@ -56,7 +63,6 @@ impl KonsuldRunner {
                 }
             }
         }
-        command.arg("data");
         command
     }
 

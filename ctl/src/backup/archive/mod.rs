@@ -7,4 +7,4 @@ pub(crate) mod daemon;
 pub(super) mod extra_copy_key;
 pub(crate) mod format;
 pub(super) mod stamp;
-mod unit_environment;
+pub(crate) mod unit_environment;

@@ -10,7 +10,7 @@ const UNIT: &str = "konsul.service";
 const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 
 /// Returns the variables of the unit, which need not run. Returns none on a host without systemd.
-pub(super) fn read() -> anyhow::Result<BTreeMap<String, String>> {
+pub(crate) fn read() -> anyhow::Result<BTreeMap<String, String>> {
     if !Path::new(SYSTEMD_RUNTIME_DIR).exists() {
         return Ok(BTreeMap::new());
     }

@@ -51,7 +51,7 @@ struct Report {
 }
 
 pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Result<Exit> {
-    let (settings, of_settings) = DaemonSettings::load(doctor.config.as_deref());
+    let (settings, of_settings) = DaemonSettings::load(doctor.config.as_deref(), context);
     let mut findings = vec![of_settings];
     let conf = BackupConf::read_file_only();
     let node = agent::detect_node(context).await;

@@ -1,7 +1,12 @@
 //! The daemon's configuration. The doctor reads it from the daemon's binary, because only that binary knows the keys.
 
-use super::finding::{Finding, ok, problem};
-use crate::{backup::archive::daemon::KonsuldRunner, client::server::ADMIN_SOCKET};
+use super::finding::{Finding, SUDO_REMEDY, ok, problem, unknown};
+use crate::{
+    backup::archive::daemon::KonsuldRunner,
+    client::server::ADMIN_SOCKET,
+    cmd::start_check::{self, RunningDaemon},
+    context::Context,
+};
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -10,6 +15,8 @@ use std::{
 use toml::{Table, Value};
 
 const CHECK_NAME: &str = "configuration";
+const MISTAKE_REMEDY: &str =
+    "correct the configuration; `konsuld --check-config` checks it, and konsul.toml(5) describes every key";
 
 /// The effective configuration, as far as the doctor checks it.
 #[derive(Debug)]
@@ -23,11 +30,24 @@ pub(super) fn installed_version() -> Option<String> {
     Some(String::from_utf8_lossy(&text.stdout).split_whitespace().nth(1)?.to_owned())
 }
 
+/// Checks whether the running node would start again, or else whether one would start with this file.
+fn check_start(config: Option<&Path>, context: &Context) -> Finding {
+    let mistake = match config.is_none().then(|| RunningDaemon::find(context)).flatten() {
+        Some(daemon) => daemon.mistake(),
+        None => start_check::mistake_of(&mut KonsuldRunner::default().service_command(config)),
+    };
+    match mistake {
+        Ok(None) => ok(CHECK_NAME, "valid"),
+        Ok(Some(mistake)) => problem(CHECK_NAME, mistake, MISTAKE_REMEDY),
+        Err(error) => unknown(CHECK_NAME, format!("{error:#}"), SUDO_REMEDY),
+    }
+}
+
 impl DaemonSettings {
     /// Reads the configuration. If it is not valid, the defaults are used.
-    pub(super) fn load(config: Option<&Path>) -> (DaemonSettings, Finding) {
+    pub(super) fn load(config: Option<&Path>, context: &Context) -> (DaemonSettings, Finding) {
         let nothing = DaemonSettings { table: Table::new() };
-        let mut command = KonsuldRunner::default().command(config);
+        let mut command = KonsuldRunner::default().service_command(config);
         let message = command.arg("--print-config").output();
         let program = Path::new(command.get_program()).display();
         let message = match message {
@@ -39,12 +59,10 @@ impl DaemonSettings {
         };
         if !message.status.success() {
             let text = String::from_utf8_lossy(&message.stderr).trim().to_owned();
-            let remedy = "correct the configuration; `konsuld --check-config` checks it, and konsul.toml(5) describes \
-                          every key";
-            return (nothing, problem(CHECK_NAME, text, remedy));
+            return (nothing, problem(CHECK_NAME, text, MISTAKE_REMEDY));
         }
         match String::from_utf8_lossy(&message.stdout).parse::<Table>() {
-            Ok(table) => (DaemonSettings { table }, ok(CHECK_NAME, "valid")),
+            Ok(table) => (DaemonSettings { table }, check_start(config, context)),
             Err(error) => {
                 let found = format!("the output of {program} --print-config cannot be read: {error}");
                 (nothing, problem(CHECK_NAME, found, "install konsuld and konsulctl of the same version"))
@@ -151,7 +169,10 @@ impl DaemonSettings {
 
     /// Returns the certificates that the operator provides: key and file.
     pub(super) fn certificate_paths(&self) -> Vec<(&'static str, PathBuf)> {
-        let files = [("tls.cert_file", "cert_file"), ("tls.ca_file", "ca_file")];
-        files.into_iter().filter_map(|(key, name)| Some((key, self.get_str("tls", name)?.into()))).collect()
+        let path_of = |key: &'static str| {
+            let (section, name) = key.split_once('.')?;
+            Some((key, self.get_str(section, name)?.into()))
+        };
+        ["tls.cert_file", "tls.ca_file", "https.cert_file"].into_iter().filter_map(path_of).collect()
     }
 }
