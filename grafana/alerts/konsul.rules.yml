@@ -359,25 +359,32 @@ groups:
   - name: konsul-identity
     rules:
       - alert: KonsulCertExpiring
-        # Certificates of the cluster's own authority are valid for 72 h and renewed with 24 h left.
-        expr: konsul_tls_cert_not_after_timestamp_seconds{cert="node"} - time() < 20 * 3600
+        # The host derives the period from the lifetime of the certificate. Versions before 0.7.0 do not export it.
+        expr: |
+          konsul_tls_cert_not_after_timestamp_seconds{cert=~"node|https"} - time()
+            < (konsul_tls_cert_warning_period_seconds or konsul_tls_cert_not_after_timestamp_seconds * 0 + 20 * 3600)
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.node }} of {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}"
-          description: "It should have been renewed already. After it expires, no other node accepts connections from this one."
+          description: "It should have been renewed already. After it expires, other nodes or HTTPS clients refuse this host."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/certificates.md'
       - alert: KonsulCertExpiresSoon
-        expr: konsul_tls_cert_not_after_timestamp_seconds{cert="node"} - time() < 8 * 3600
+        expr: |
+          konsul_tls_cert_not_after_timestamp_seconds{cert=~"node|https"} - time()
+            < (clamp_max(0.4 * konsul_tls_cert_warning_period_seconds, 8 * 3600) or konsul_tls_cert_not_after_timestamp_seconds * 0 + 8 * 3600)
         for: 5m
         labels: { severity: critical }
         annotations:
           summary: "The certificate of {{ $labels.node }} of {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}"
-          description: "After it expires, no other node accepts connections from this one."
+          description: "After it expires, other nodes or HTTPS clients refuse this host."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/certificates.md'
       - alert: KonsulAuthorityExpiring
         expr: |
-          min by (cluster, cluster_id, cert) (konsul_tls_cert_not_after_timestamp_seconds{cert="authority"}) - time() < 30 * 86400
+          min by (cluster, cluster_id, cert) (
+            konsul_tls_cert_not_after_timestamp_seconds{cert="authority"} - time()
+              < (konsul_tls_cert_warning_period_seconds or konsul_tls_cert_not_after_timestamp_seconds * 0 + 30 * 86400)
+          )
         for: 1h
         labels: { severity: warning }
         annotations:

@@ -246,12 +246,12 @@ tests:
           - exp_labels: { severity: warning, cluster: c, node: late, cert: node }
             exp_annotations:
               summary: "The certificate of late of c expires in 16h 15m 0s"
-              description: "It should have been renewed already. After it expires, no other node accepts connections from this one."
+              description: "It should have been renewed already. After it expires, other nodes or HTTPS clients refuse this host."
               runbook_url: http://localhost:8500/ui/runbooks/certificates.md
           - exp_labels: { severity: warning, cluster: c, node: last, cert: node }
             exp_annotations:
               summary: "The certificate of last of c expires in 5h 8m 20s"
-              description: "It should have been renewed already. After it expires, no other node accepts connections from this one."
+              description: "It should have been renewed already. After it expires, other nodes or HTTPS clients refuse this host."
               runbook_url: http://localhost:8500/ui/runbooks/certificates.md
       - eval_time: 25m
         alertname: KonsulCertExpiresSoon
@@ -259,7 +259,28 @@ tests:
           - exp_labels: { severity: critical, cluster: c, node: last, cert: node }
             exp_annotations:
               summary: "The certificate of last of c expires in 5h 8m 20s"
-              description: "After it expires, no other node accepts connections from this one."
+              description: "After it expires, other nodes or HTTPS clients refuse this host."
+              runbook_url: http://localhost:8500/ui/runbooks/certificates.md
+
+  - name: certificates for one day that are renewed with a tenth left, and one for HTTPS that is not
+    interval: 1m
+    input_series:
+      - { series: 'konsul_tls_cert_not_after_timestamp_seconds{cluster="c", node="fine", cert="node"}', values: "10140x25 96540x50" }
+      - { series: 'konsul_tls_cert_warning_period_seconds{cluster="c", node="fine", cert="node"}', values: "7200x75" }
+      - { series: 'konsul_tls_cert_not_after_timestamp_seconds{cluster="c", node="fine", cert="authority"}', values: "604800x75" }
+      - { series: 'konsul_tls_cert_warning_period_seconds{cluster="c", node="fine", cert="authority"}', values: "50400x75" }
+      - { series: 'konsul_tls_cert_not_after_timestamp_seconds{cluster="c", node="late", cert="https"}', values: "6900x75" }
+      - { series: 'konsul_tls_cert_warning_period_seconds{cluster="c", node="late", cert="https"}', values: "7200x75" }
+    alert_rule_test:
+      - { eval_time: 25m, alertname: KonsulCertExpiresSoon, exp_alerts: [] }
+      - { eval_time: 70m, alertname: KonsulAuthorityExpiring, exp_alerts: [] }
+      - eval_time: 25m
+        alertname: KonsulCertExpiring
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, node: late, cert: https }
+            exp_annotations:
+              summary: "The certificate of late of c expires in 1h 30m 0s"
+              description: "It should have been renewed already. After it expires, other nodes or HTTPS clients refuse this host."
               runbook_url: http://localhost:8500/ui/runbooks/certificates.md
 
   - name: an authority with years ahead, and one with days
