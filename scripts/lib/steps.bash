@@ -53,7 +53,7 @@ NEEDS[deploy]="${NEEDS[hosts]} runc umoci"
 NEEDS[tls]="${NEEDS[hosts]} dnsmasq"
 NEEDS[typed]=${NEEDS[hosts]}
 NEEDS[install]=${NEEDS[hosts]}
-NEEDS[disaster]="${NEEDS[hosts]} faketime mkfs.ext4"
+NEEDS[disaster]="${NEEDS[hosts]} faketime mkfs.ext4 openssl"
 NEEDS[migrate]="${NEEDS[hosts]} dig dnsmasq openssl"
 NEEDS[opentofu]="${NEEDS[hosts]} openssl"
 NEEDS[moves]=${NEEDS[migrate]}
@@ -330,7 +330,7 @@ step_deploy() { on_hosts packaging/tests/{ansible,image}.bats; }
 step_opentofu() { need_micromamba OpenTofu && on_hosts packaging/tests/opentofu.bats; }
 step_tls() { step_previous && on_hosts packaging/tests/tls.bats; }
 step_typed() { on_hosts packaging/tests/runbooks.bats; }
-step_disaster() { rust_parts --test long -- backup_jobs::months --ignored && on_hosts packaging/tests/disaster.bats; }
+step_disaster() { rust_parts --test long -- backup_jobs::months own_certificates --ignored && on_hosts packaging/tests/disaster.bats; }
 step_migrate() { BRIEF=1 on_hosts packaging/tests/migrate.bats; }
 step_moves() {
   local name

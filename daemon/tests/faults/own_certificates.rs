@@ -1,5 +1,9 @@
 //! Hosts bring certificates of the operator's CA, and tokens decide which of them are servers and agents.
 
+mod adoption;
+mod restarts;
+mod sources;
+
 use crate::support::agents::{self, EXIT_REMOVED, use_token_file, wait_ready};
 use crate::support::cluster::Formation;
 use crate::support::konsulctl::{self, run_failing, run_ok};
@@ -19,12 +23,21 @@ use std::process::Command;
 const CA_EXTENSIONS: &str = "-addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign";
 
 /// A root CA and an intermediate one, which `openssl` has created.
-struct CompanyCa(PathBuf);
+struct CompanyCa {
+    dir: PathBuf,
+    names: HostNames,
+}
+
+/// How the certificate of a host names it.
+enum HostNames {
+    UriAndDns,
+    Dns,
+}
 
 impl CompanyCa {
     fn create(dir: PathBuf) -> CompanyCa {
         fs::create_dir(&dir).unwrap();
-        let ca = CompanyCa(dir);
+        let ca = CompanyCa { dir, names: HostNames::UriAndDns };
         ca.request("root", &format!("-newkey rsa:2048 {CA_EXTENSIONS}"));
         ca.request("issuing", &format!("-newkey rsa:2048 -CA root.pem -CAkey root.key {CA_EXTENSIONS}"));
         ca
@@ -40,14 +53,14 @@ impl CompanyCa {
         let output = Command::new("faketime")
             .args(["-f", offset, "openssl"])
             .args(line.split(' '))
-            .current_dir(&self.0)
+            .current_dir(&self.dir)
             .output()
             .unwrap();
         assert!(output.status.success(), "openssl {line}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
     fn read(&self, file: &str) -> String {
-        fs::read_to_string(self.0.join(file)).unwrap()
+        fs::read_to_string(self.dir.join(file)).unwrap()
     }
 
     /// Writes a new key and certificate into the files of the host.
@@ -60,14 +73,22 @@ impl CompanyCa {
     }
 
     fn issue_at(&self, offset: &str, host: &Node, usages: &str) {
-        let (name, files) = (&host.name, files_of(host));
+        let name = &host.name;
+        let names = match self.names {
+            HostNames::UriAndDns => format!("URI:konsul://node/{name},DNS:{name}"),
+            HostNames::Dns => format!("DNS:{name}"),
+        };
+        self.write_files(offset, &files_of(host), &format!("extendedKeyUsage={usages} -addext subjectAltName={names}"));
+    }
+
+    fn write_files(&self, offset: &str, files: &TlsConfig, extensions: &str) {
         let options = format!(
             "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -CA issuing.pem -CAkey issuing.key -addext basicConstraints=CA:FALSE \
-             -addext extendedKeyUsage={usages} -addext subjectAltName=URI:konsul://node/{name}"
+             -addext {extensions}"
         );
-        self.request_at(offset, name, &options);
-        fs::copy(self.0.join(format!("{name}.key")), files.key_file).unwrap();
-        fs::write(files.cert_file, self.read(&format!("{name}.pem")) + &self.read("issuing.pem")).unwrap();
+        self.request_at(offset, "host", &options);
+        fs::copy(self.dir.join("host.key"), &files.key_file).unwrap();
+        fs::write(&files.cert_file, self.read("host.pem") + &self.read("issuing.pem")).unwrap();
     }
 
     /// Gives the host its first certificate, and names the files in its configuration.
@@ -91,11 +112,15 @@ fn rpc_of(host: &Node) -> String {
 
 /// Prepares hosts that wait for `init` or `join`, and the CA that has certified the servers among them.
 fn prepare(nodes: usize, spare: usize) -> (Cluster, CompanyCa) {
-    let formation = Formation::Custom("form = \"init\"".to_owned());
-    let cluster = Cluster::prepare(Options { nodes, spare, formation, ..Options::default() });
+    let cluster = prepare_hosts(nodes, spare);
     let ca = CompanyCa::create(cluster.dir.join("company"));
     cluster.nodes.iter().for_each(|node| ca.equip(node));
     (cluster, ca)
+}
+
+fn prepare_hosts(nodes: usize, spare: usize) -> Cluster {
+    let formation = Formation::Custom("form = \"init\"".to_owned());
+    Cluster::prepare(Options { nodes, spare, formation, ..Options::default() })
 }
 
 fn start(nodes: usize, spare: usize) -> (Cluster, CompanyCa) {
@@ -546,20 +571,4 @@ fn a_renewal_is_used_although_it_arrives_early_and_beside_roots_that_end() {
     server.terminate();
     server.start();
     wait_ready(server);
-}
-
-#[test]
-fn an_agent_that_gets_its_files_first_works_before_and_after_its_server_gets_them() {
-    let cluster = konsulctl::joined_cluster(Options { nodes: 1, spare: 1, ..Options::default() });
-    let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
-    agents::join(agent, &agents::token_of(server));
-    let ca = CompanyCa::create(cluster.dir.join("company"));
-    let both = ca.read("root.pem") + &run_ok(server, "ca export");
-    for host in [agent, server] {
-        host.terminate();
-        ca.equip(host);
-        fs::write(files_of(agent).ca_file, &both).unwrap();
-        host.start();
-        assert_serves(agent, &host.name);
-    }
 }

@@ -145,6 +145,13 @@ impl Node {
 
     /// Starts the process and waits until it is ready. If it ends before, starts it once more, as a service manager would.
     pub(crate) fn start_with_retry(&self) {
+        if !self.try_start() {
+            self.start();
+        }
+    }
+
+    /// Starts the process, and returns whether it becomes ready instead of ending.
+    pub(crate) fn try_start(&self) -> bool {
         self.start();
         let has_ended = wait_until(&format!("{} is ready or ends", self.name), || {
             if self.child.lock().unwrap().as_mut().unwrap().try_wait().unwrap().is_some() {
@@ -155,8 +162,8 @@ impl Node {
         });
         if has_ended {
             self.wait_exit();
-            self.start();
         }
+        !has_ended
     }
 
     /// Removes everything except the configuration.
