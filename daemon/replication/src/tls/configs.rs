@@ -138,7 +138,7 @@ impl Sources {
             leaf.map_err(|error| TlsError::NotX509 { file_kind: "certificate", path: path(), reason: error.reason });
         let CertInfo { identity, hosts, .. } = leaf?;
         let dns_name = self.dns_name.clone().filter(|name| hosts.contains(name));
-        let identity = identity.or(dns_name.map(|name| CertIdentity { name, member: None }));
+        let identity = identity.or_else(|| dns_name.map(|name| CertIdentity { name, member: None }));
         identity.ok_or_else(|| TlsError::NoNodeName { path: path() })
     }
 

@@ -18,7 +18,7 @@ impl ClusterCa {
         self.create_record_unless_usable().await?;
         let deadline = Instant::now() + CERTIFICATES_TIMEOUT;
         loop {
-            let states = self.trust_states().await?;
+            let states = trust_states(self).await?;
             let Some((name, _)) = states.into_iter().find(|(_, state)| state.not_after_ms == 0) else { return Ok(()) };
             if Instant::now() >= deadline {
                 return Err(ClusterCaError::ServerNotReady {
@@ -34,7 +34,7 @@ impl ClusterCa {
     pub(super) async fn create_record_unless_usable(&self) -> Result<(), ClusterCaError> {
         // Read first, so that a CA which another member creates meanwhile is not replaced.
         let stored = self.read_record()?;
-        let states = self.trust_states().await?;
+        let states = trust_states(self).await?;
         let is_usable = stored.as_ref().is_some_and(|stored| {
             states.iter().any(|(_, state)| state.sealing_key_ids.contains(&stored.record.active().sealing_key_id))
         });
@@ -46,13 +46,13 @@ impl ClusterCa {
             Err(error) => Err(error),
         }
     }
+}
 
-    /// Returns the state of each member, with its name. Version 0.5.0 does not answer if it has certificate files.
-    async fn trust_states(&self) -> Result<Vec<(String, TrustState)>, ClusterCaError> {
-        let reports = self.poll_members().await.into_iter().map(|report| match report.state {
-            Ok(state) => Ok((report.name, state)),
-            Err(why) => Err(ClusterCaError::ServerNotReady { name: report.name, why }),
-        });
-        reports.collect()
-    }
+/// Returns the state of each member, with its name. Version 0.5.0 does not answer if it has certificate files.
+async fn trust_states(ca: &ClusterCa) -> Result<Vec<(String, TrustState)>, ClusterCaError> {
+    let reports = ca.poll_members().await.into_iter().map(|report| match report.state {
+        Ok(state) => Ok((report.name, state)),
+        Err(why) => Err(ClusterCaError::ServerNotReady { name: report.name, why }),
+    });
+    reports.collect()
 }
