@@ -1,7 +1,8 @@
 //! Leaders that are killed under load.
 
+use super::wait::ensure;
 use super::workload::longest_gap;
-use super::{Cluster, Writers, check_writes};
+use super::{Cluster, Writers, check_writes, wait_until};
 use std::time::Instant;
 
 /// Kills the leader this many times while clients write, and checks that no acknowledged write is lost.
@@ -16,6 +17,11 @@ pub(crate) fn kill_leaders(times: usize) {
         cluster.nodes[leader].kill9();
         let next = cluster.leader();
         storm.wait_progress(20);
+        wait_until("the lag of the killed server is unknown", || {
+            let metrics = cluster.nodes[cluster.leader()].get("/metrics").map_err(|error| error.to_string())?.text();
+            let known = metrics.matches("\nkonsul_raft_replication_lag{").count();
+            ensure(known == 2, format!("the lag of {known} servers"))
+        });
         cluster.nodes[leader].start();
         cluster.wait_healthy();
         rounds.push((leader, next, killed_at, Instant::now()));

@@ -96,11 +96,15 @@ impl Gauges {
         let since = |index| ends.lag_time(moment, index).unwrap_or_default();
         self.replica.metrics.raft.log_oldest_age_seconds.set(since(purged).as_secs_f64());
         let members = self.replica.status().members.into_iter();
-        let progress = members.map(|member| PeerProgress {
-            node_id: member.peer.id,
-            lag_entries: member.lag_entries,
-            lag_time: member.lag_entries.map(|lag| since(end.saturating_sub(lag))),
-            last_contact: member.last_contact,
+        let progress = members.map(|member| {
+            // Until a member has answered this leader, it seems to lack the whole log.
+            let lag_entries = member.last_contact.and(member.lag_entries);
+            PeerProgress {
+                node_id: member.peer.id,
+                lag_entries,
+                lag_time: lag_entries.map(|lag| since(end.saturating_sub(lag))),
+                last_contact: member.last_contact,
+            }
         });
         self.replica.metrics.raft.set_peer_progress(&progress.collect::<Vec<_>>());
     }
