@@ -150,8 +150,11 @@ impl RestoredArchive {
                 };
                 let left_out = omitted_keys_note(done.keys_left_out);
                 format!(
-                    "restored {name} of index {}: {} keys in place of {}, at index {}{left_out}{services}{tenants}",
-                    done.archive.index, done.keys, done.keys_before, done.index
+                    "restored {name} of index {}: {} in place of {}, at index {}{left_out}{services}{tenants}",
+                    done.archive.index,
+                    count_with_noun(done.keys, "key"),
+                    done.keys_before,
+                    done.index
                 )
             }
             Self::Consul(archive) => format!("restored {name} of index {}", archive.index),
