@@ -288,12 +288,20 @@ async fn run_delete(delete: &DeleteArgs, context: &Context) -> anyhow::Result<Ex
         return run_delete_tree(key, delete, context).await;
     }
     reject_likely_typo(key.require_non_empty()?, context).await?;
+    // The API also confirms the deletion of a key that does not exist. With `--forget`, such a key may still have a history.
+    let was_missing = !delete.forget && fetch_entry(context, Path::kv(key)).await?.is_none();
     let path = Path::kv(key).with_optional_param("cas", delete.cas);
     if !send_deletion(MutationKind::Delete, key, &format!("Delete {key}"), path, delete, context).await?.is_applied {
         bail!("{key} was not deleted: {}", describe_modify_index(context, key).await?);
     }
     forget_deleted_values(key, delete, context).await?;
-    context.output.print_result(&true, || format!("deleted: {key}"))
+    context.output.print_result(&true, || {
+        if was_missing {
+            format!("no such key: {key}; to delete the keys under a prefix, add --recurse")
+        } else {
+            format!("deleted: {key}")
+        }
+    })
 }
 
 /// Deletes a key or a tree. With `--forget`, the old values are not wanted.
