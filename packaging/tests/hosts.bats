@@ -534,12 +534,12 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   download 4 "$(echo "$PACKAGES"/konsul_*.deb)"
   bucket_begin
   type_section "Enable access control"
-  type_section "Send backups off the hosts" age-keygen
+  type_section "Store backups off-host" age-keygen
   recipient=$(age-keygen -y "$(home 4)/konsul-backup.key")
   EXAMPLES=$(jq --raw-output '"s|YOUR_KEY_ID|\(.access_key_id)|; s|YOUR_SECRET|\(.secret_access_key)|; s|https://s3.example.net|\(.endpoint)|"' \
     "$HOSTS_DIR/s3.told")
   EXAMPLES+="; s/age1…/$recipient/"
-  type_section "Send backups off the hosts"
+  type_section "Store backups off-host"
   type_section "Add agents"
   # The commands of the last section.
   copy konsul-backup.key 4 1

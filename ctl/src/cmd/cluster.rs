@@ -283,7 +283,7 @@ async fn join(token: &str, via: Vec<String>, context: &Context) -> anyhow::Resul
             );
         }
         if entered.node_id == 0 {
-            return format!("{} uses cluster {} through its agent now", entered.name, entered.cluster_id);
+            return format!("{} joined cluster {} as an agent", entered.name, entered.cluster_id);
         }
         describe_new_member(entered)
     };
@@ -315,7 +315,7 @@ async fn add_node(node_id: String, address: String, context: &Context) -> anyhow
 
 fn describe_new_member(entered: &JoinedResponse) -> String {
     format!(
-        "{} is node {} of cluster {} and receives the data now; `konsulctl cluster status` shows its progress and its role",
+        "{} is node {} of cluster {} and is catching up; `konsulctl cluster status` shows its progress and its role",
         entered.name, entered.node_id, entered.cluster_id
     )
 }

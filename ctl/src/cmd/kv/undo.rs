@@ -86,7 +86,7 @@ async fn undo_change(undo: &UndoArgs, context: &Context) -> anyhow::Result<Exit>
     if send(vec![write], false, context).await? == 0 {
         bail!("{key} was not changed, because another client changed it at the same time");
     }
-    context.output.print_result(&true, || format!("{key} has its value of {} again", format_time(old.time)))
+    context.output.print_result(&true, || format!("{key} was reverted to its value of {}", format_time(old.time)))
 }
 
 /// Returns the change that the command line names, or the last one. The last one is refused if it was an undo itself: of two operators who
