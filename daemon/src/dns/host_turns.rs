@@ -30,3 +30,23 @@ impl HostTurns {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::task::{JoinSet, LocalSet};
+
+    #[tokio::test]
+    async fn a_query_does_not_wait_for_the_backlog_of_another_host() {
+        let turns = Rc::new(HostTurns::default());
+        let tasks = LocalSet::new();
+        let mut queries = JoinSet::new();
+        for host in std::iter::repeat_n("flooding", 200).chain(["other"]) {
+            let turns = Rc::clone(&turns);
+            queries.spawn_local_on(async move { turns.run(host, || host).await }, &tasks);
+        }
+        let answered = tasks.run_until(queries.join_all()).await;
+        let position = answered.iter().position(|host| *host == "other").unwrap();
+        assert!(position < 10, "{position} queries of the flood came first");
+    }
+}

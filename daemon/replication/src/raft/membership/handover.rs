@@ -173,3 +173,41 @@ async fn reaches(replica: &Replica, from: &Peer, to: u64) -> Option<bool> {
         Err(CallFailed::Refused(PeerRefusal::NotLeader) | CallFailed::Transport(_) | CallFailed::Decode(_)) => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::messages::Progress;
+    use super::super::super::replica::UNREPORTED_PROGRESS;
+    use super::*;
+    use crate::clock::Timestamp;
+    use std::time::Duration;
+
+    #[test]
+    fn a_voter_is_cut_off_if_it_keeps_up_and_misses_the_leader_or_another_member_misses_its_closed_port() {
+        let served = MemberProgress {
+            progress: UNREPORTED_PROGRESS,
+            has_space: true,
+            misses_leader: false,
+            can_relay: true,
+            longest_wait: Duration::ZERO,
+            received_at: Timestamp::default(),
+        };
+        let missing = MemberProgress { misses_leader: true, ..served };
+        let progress = Progress { oldest_entry_wait: STALL_THRESHOLD, ..UNREPORTED_PROGRESS };
+        let stalled = MemberProgress { progress, ..missing };
+        let full = MemberProgress { has_space: false, ..missing };
+        for (what, reports, is_port_closed, expected) in [
+            ("both miss the leader", vec![missing, missing], false, vec![2, 3]),
+            ("one misses it", vec![served, missing], false, vec![3]),
+            ("one is stalled", vec![stalled, missing], false, vec![3]),
+            ("one has a full disk", vec![full, missing], false, vec![3, 2]),
+            ("the established connections work", vec![served, served], true, vec![]),
+            ("one has lost its connection", vec![served, missing], true, vec![2, 3]),
+            ("a learner has lost its connection", vec![served, served, missing], true, vec![2, 3]),
+            ("one is silent", vec![missing], true, vec![2]),
+        ] {
+            let reports = (2..).zip(reports).collect();
+            assert_eq!(cut_off_voters(vec![2, 3], &reports, is_port_closed), expected, "{what}");
+        }
+    }
+}

@@ -45,6 +45,7 @@ fn membership_requests_have_a_stable_encoding() {
         (Request::AutopilotReport, "0112"),
         (Request::PeerAddresses, "011c"),
         (Request::RelayMemberReport { id: 3 }, "011d03"),
+        (Request::ProbeMember { id: 3 }, "011e03"),
     ];
     for (request, bytes) in table {
         let encoded = request.encode();
@@ -83,6 +84,7 @@ fn membership_responses_have_a_stable_encoding() {
         assert_encoding(standing, bytes);
     }
     assert_encoding(ProcessRunId(300), "0119ac02");
+    assert_encoding(IsReached(true), "011d01");
     assert_encoding(EncodedAutopilotReport(Bytes::from_static(b"r")), "011372");
 }
 
