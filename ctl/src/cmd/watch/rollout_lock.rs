@@ -109,7 +109,11 @@ impl<'c> RolloutLock<'c> {
             // This runs before and after the lock is taken, because another host may have taken the reboot lock meanwhile.
             let rebooting_host = fetch_rebooting_host(&context.client, false).await?;
             let instances = self.instances().await?;
-            let instances: Vec<_> = instances.iter().map(InstanceFacts::from).collect();
+            let mut instances: Vec<_> = instances.iter().map(InstanceFacts::from).collect();
+            // A warning may last for weeks, and must not keep a new password from the other hosts.
+            for instance in instances.iter_mut().filter(|it| it.state == InstanceState::Warning) {
+                instance.state = InstanceState::Passing;
+            }
             let stop = Stop { host, is_automatic: false, rebooting_host: rebooting_host.as_deref() };
             let obstacle = if has_files && instances.is_empty() {
                 Some(format!("the cluster has no service {service}, whose health would show whether the change works"))
