@@ -31,7 +31,12 @@ pub(crate) async fn fetch_leaving_hosts(client: &Client) -> Result<Vec<String>, 
     let filter = format!("CheckID == {SHUTDOWN_CHECK_ID:?}");
     let path = Path::new("/v1/health/state/critical").with_flag("stale", true).with_param("filter", &filter);
     let marks: Vec<Check> = client.get(path).await?;
-    Ok(marks.into_iter().map(|mark| mark.node).chain(fetch_rebooting_host(client, true).await?).collect())
+    let rebooting_host = match fetch_rebooting_host(client, true).await {
+        // The first release has neither that route nor the lock.
+        Err(error) if error.status() == Some(404) => None,
+        found => found?,
+    };
+    Ok(marks.into_iter().map(|mark| mark.node).chain(rebooting_host).collect())
 }
 
 /// Asks the host itself about an instance, which works without a leader; `None`: it runs no such instance. With `result_age_max`, an older
