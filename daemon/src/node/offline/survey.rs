@@ -99,7 +99,7 @@ pub(super) fn require_lost_majority(config: &Config, archive: &Header) -> Comman
     let why = format!(
         "a majority of the voters still runs, and this restore would stop {} for good; nothing was changed. To replace this \
          server, start it with an empty data directory. To go back to the backup, restore it without --empty-host, or stop \
-         those nodes first",
+         those nodes and their sockets first",
         running.join(", ")
     );
     Err((EXIT_PRECONDITION, why))
