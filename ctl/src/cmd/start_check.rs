@@ -14,7 +14,7 @@ use rustix::{
 };
 use std::{
     fs,
-    os::unix::net::UnixStream,
+    os::unix::{fs::MetadataExt as _, net::UnixStream},
     path::Path,
     process::{Command, Output},
 };
@@ -38,10 +38,10 @@ impl RunningDaemon {
         let process = of_unit.clone().or_else(|| listening_daemon(socket))?;
         let read = |file| fs::read_to_string(format!("/proc/{process}/{file}")).ok();
         let (arguments, variables) = (read("cmdline")?, read("environ")?);
-        // The unit may have been edited since the start.
+        // The unit may have been edited since the start. The name cannot change, and may come from elsewhere, such as `DefaultEnvironment=`.
         let edited = of_unit.and_then(|_| unit_environment::read().ok());
         let is_kept = |name: &str| match name.starts_with("KONSUL_") {
-            true => edited.is_none(),
+            true => edited.is_none() || name == "KONSUL_NODE_NAME",
             false => name.ends_with("_DIRECTORY") || name.starts_with("SSL_CERT_"),
         };
         let variables = variables.split('\0').filter_map(|variable| variable.split_once('='));
@@ -86,7 +86,11 @@ fn listening_daemon(socket: &Path) -> Option<String> {
     let stream = UnixStream::connect(socket).ok()?;
     stream.set_nonblocking(true).ok()?;
     let process = tokio::net::UnixStream::from_std(stream).ok()?.peer_cred().ok()?.pid()?;
-    (fs::read_to_string(format!("/proc/{process}/comm")).ok()? == "konsuld\n").then(|| process.to_string())
+    let identity = |dir: &str| fs::metadata(dir).ok().map(|it| (it.dev(), it.ino()));
+    // A daemon in a container has other programs and files.
+    let has_our_files = identity(&format!("/proc/{process}/root"))? == identity("/")?;
+    (has_our_files && fs::read_to_string(format!("/proc/{process}/comm")).ok()? == "konsuld\n")
+        .then(|| process.to_string())
 }
 
 /// Returns the reason why this command of `konsuld` would not start a node.

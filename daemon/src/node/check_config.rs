@@ -24,14 +24,15 @@ const SYSTEMD_CREDENTIALS_DIR: &str = "/run/credentials";
 
 /// Returns the warnings, or all mistakes if there are any. Root can read every file, so it reads as the owner of the data directory.
 pub fn check_files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
-    let owner = std::fs::metadata(&config.storage.data_dir).ok();
+    let data_dir = || std::fs::metadata(&config.storage.data_dir).ok();
     let check = || {
-        if let Some(owner) = owner.as_ref().filter(|owner| geteuid().is_root() && owner.uid() != 0) {
+        if let Some(owner) = data_dir().filter(|owner| geteuid().is_root() && owner.uid() != 0) {
             switch_thread_user(owner.uid(), owner.gid()).map_err(|error| {
                 vec![Problem::in_section("storage", format!("read the files as user {}: {error}", owner.uid()))]
             })?;
         }
-        read_files(config, owner.as_ref().is_some_and(|owner| owner.uid() == geteuid().as_raw()))
+        // With `DynamicUser=`, the owner can enter its directory only within the service.
+        read_files(config, data_dir().is_some_and(|owner| owner.uid() == geteuid().as_raw()))
     };
     std::thread::scope(|scope| scope.spawn(check).join()).expect("reading the files does not panic")
 }

@@ -226,8 +226,8 @@ fn form(source: Source, cluster: &Cluster) {
 fn run_journey(source: Source) {
     let site = Site::start(source);
     site.assert_a_server_passes();
-    let steps: [(&str, fn(&Site)); 5] = [
-        ("restart", Site::restart),
+    let steps = [
+        ("restart", Site::restart as fn(&Site)),
         ("renewal", Site::renew),
         ("online restore", Site::restore_online),
         ("forced recovery", Site::force_recovery),

@@ -49,9 +49,9 @@ pub(crate) fn config_errors(mut config: KonsulToml, services: &serde_json::Value
     let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
     let dir = dir.map_err(|error| anyhow::anyhow!("create a temporary directory: {error}"))?;
     let shown = dir.path().display().to_string();
-    for key in ["agent.services_dir", "storage.data_dir"] {
-        config.set(key, shown.as_str(), "this check");
-    }
+    config.set("agent.services_dir", shown.as_str(), "this check");
+    // The owner of an existing data directory would count as the user of the service.
+    config.set("storage.data_dir", format!("{shown}/data").as_str(), "this check");
     for (name, content) in [("settings", config.to_toml()), ("services.json", services.to_string())] {
         #[expect(clippy::disallowed_methods, reason = "the file is only checked, and then deleted")]
         fs::write(dir.path().join(name), content).with_context(|| format!("write {shown}/{name}"))?;
