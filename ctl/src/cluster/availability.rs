@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use hyper::StatusCode;
 use konsul_api::{
     catalog::{Check, SHUTDOWN_CHECK_ID},
-    problems::{ProblemReason, Problems},
+    problems::{PEER_PORT_FAULT, Problem, ProblemReason, Problems},
     time::millis,
 };
 use serde_json::Value;
@@ -17,26 +17,43 @@ pub(crate) async fn fetch_host_name(client: &Client) -> anyhow::Result<String> {
     Ok(own["Config"]["NodeName"].as_str().context("the server has not named its host")?.to_owned())
 }
 
-/// Returns the holder of the reboot lock, unless its reboot is overdue. By then its checks show what works there.
-pub(crate) async fn fetch_rebooting_host(client: &Client, allows_stale: bool) -> Result<Option<String>, ClientError> {
+async fn fetch_problems(client: &Client, allows_stale: bool) -> Result<Vec<Problem>, ClientError> {
     let path = Path::new("/v1/cluster/problems").with_flag("stale", allows_stale);
     let Problems { planned, problems, .. } = client.get(path).await?;
-    let reboot = planned.into_iter().chain(problems).find(|problem| problem.reason == Some(ProblemReason::Rebooting));
-    Ok(reboot.map(|problem| problem.name))
+    Ok([planned, problems].concat())
 }
 
-/// Returns the hosts that are shutting down, or are about to. The reads are stale, because a server that lags may need its restart most. A
-/// server that has just taken the lock is up to date.
-pub(crate) async fn fetch_leaving_hosts(client: &Client) -> Result<Vec<String>, ClientError> {
+/// Returns the holder of the reboot lock, unless its reboot is overdue. By then its checks show what works there.
+fn rebooting_host(problems: &[Problem]) -> Option<String> {
+    problems.iter().find(|problem| problem.reason == Some(ProblemReason::Rebooting)).map(|problem| problem.name.clone())
+}
+
+pub(crate) async fn fetch_rebooting_host(client: &Client) -> Result<Option<String>, ClientError> {
+    Ok(rebooting_host(&fetch_problems(client, false).await?))
+}
+
+/// The hosts that look healthy, but may be missing after a restart of another one.
+#[derive(Debug, Default)]
+pub(crate) struct RestartRisks {
+    /// They are shutting down, or are about to.
+    pub(crate) leaving: Vec<String>,
+    /// They accept no new connections, so only their established ones keep them in the cluster.
+    pub(crate) firewalled: Vec<String>,
+}
+
+/// The reads are stale, because a server that lags may need its restart most. A server that has just taken the reboot lock is up to date.
+pub(crate) async fn fetch_restart_risks(client: &Client) -> Result<RestartRisks, ClientError> {
     let filter = format!("CheckID == {SHUTDOWN_CHECK_ID:?}");
     let path = Path::new("/v1/health/state/critical").with_flag("stale", true).with_param("filter", &filter);
     let marks: Vec<Check> = client.get(path).await?;
-    let rebooting_host = match fetch_rebooting_host(client, true).await {
-        // The first release has neither that route nor the lock.
-        Err(error) if error.status() == Some(404) => None,
+    let problems = match fetch_problems(client, true).await {
+        // The first release does not have that route.
+        Err(error) if error.status() == Some(404) => Vec::new(),
         found => found?,
     };
-    Ok(marks.into_iter().map(|mark| mark.node).chain(rebooting_host).collect())
+    let leaving = marks.into_iter().map(|mark| mark.node).chain(rebooting_host(&problems)).collect();
+    let firewalled = problems.into_iter().filter(|it| it.id == format!("{PEER_PORT_FAULT}/{}", it.name));
+    Ok(RestartRisks { leaving, firewalled: firewalled.map(|problem| problem.name).collect() })
 }
 
 /// Asks the host itself about an instance, which works without a leader; `None`: it runs no such instance. With `result_age_max`, an older

@@ -6,7 +6,11 @@
 use super::autopilot;
 use crate::{
     client::{ApiRequest, ClientError, path::Path, server::ServerAddress},
-    cluster::{self, availability::fetch_leaving_hosts, leaderless},
+    cluster::{
+        self,
+        availability::{RestartRisks, fetch_restart_risks},
+        leaderless,
+    },
     context::Context,
     exit::Exit,
     output::yes_no,
@@ -210,15 +214,16 @@ async fn check_majority_once(
 ) -> anyhow::Result<MajorityCheck> {
     // The health comes from the leader, because only the leader knows which nodes answer.
     if status.members.is_empty() {
-        return Ok(evaluate_majority(status, None, &[], needed));
+        return Ok(evaluate_majority(status, None, &RestartRisks::default(), needed));
     }
     let facts = async {
         let health = autopilot::fetch_health(&context.client).await?;
-        let leaving = if status.members.len() > 1 { fetch_leaving_hosts(&context.client).await? } else { Vec::new() };
-        Ok::<_, ClientError>((health, leaving))
+        let is_alone = status.members.len() == 1;
+        let risks = if is_alone { RestartRisks::default() } else { fetch_restart_risks(&context.client).await? };
+        Ok::<_, ClientError>((health, risks))
     };
     match Box::pin(facts).await {
-        Ok((health, leaving)) => Ok(evaluate_majority(status, health.servers.as_deref(), &leaving, needed)),
+        Ok((health, risks)) => Ok(evaluate_majority(status, health.servers.as_deref(), &risks, needed)),
         Err(error) => {
             let is_leaderless = error.is_leaderless();
             let reason = match error {
@@ -236,11 +241,11 @@ async fn check_majority_once(
 }
 
 /// Decides by the node's own status and the leader's report. `None` means that the leader is new and has no report yet. A node does not
-/// count without the `needed` evidence, or if it is among the `leaving` hosts.
+/// count without the `needed` evidence, or if it is leaving.
 fn evaluate_majority(
     status: &ClusterStatus,
     servers: Option<&[ServerHealth]>,
-    leaving: &[String],
+    RestartRisks { leaving, firewalled }: &RestartRisks,
     needed: RequiredVoterProgress,
 ) -> MajorityCheck {
     let name = &status.node.name;
@@ -277,6 +282,10 @@ fn evaluate_majority(
     let is_heard =
         |server: &ServerHealth| has_recent_contact(server, needed.contact_within) && server.last_index >= needed.index;
     let heard = Quorum::without(name, leaving, &others(&|server| server.healthy && is_heard(server)), voters);
+    if heard.is_kept() && !firewalled.is_empty() {
+        let names = firewalled.join(", ");
+        return sure(false, format!("after a restart, the servers could not connect to {names}; open the port first"));
+    }
     if heard.is_kept() {
         return sure(true, format!("{} of {voters} voters are healthy without {name}", heard.remaining));
     }
@@ -371,7 +380,7 @@ mod tests {
         evaluate_majority(
             &serde_json::from_value(status).expect("status"),
             Some(&servers),
-            leaving,
+            &RestartRisks { leaving: leaving.to_vec(), firewalled: Vec::new() },
             RequiredVoterProgress { contact_within, index: 0 },
         )
     }
@@ -464,7 +473,7 @@ mod tests {
         let MajorityCheck::Certain(verdict) = evaluate_majority(
             &status,
             None,
-            &[],
+            &RestartRisks::default(),
             RequiredVoterProgress { contact_within: Duration::from_secs(1), index: 0 },
         ) else {
             panic!("there is nothing to wait for")

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::reason::{NextStep, ProblemKind, ProblemReason};
 
+/// The id of the problem that a server accepts no new connections is this word, a slash, and the server's name.
+pub const PEER_PORT_FAULT: &str = "peer-port";
+
 /// The response. It contains only what the client may read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problems {

@@ -13,7 +13,7 @@ use crate::support::agents::{self, NAME, addresses};
 use crate::support::cluster::Formation;
 use crate::support::repeated::Repeated;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, joined_cluster, net, skip, wait_until};
+use crate::support::{Cluster, Node, Options, joined_cluster, konsulctl, net, skip, wait_until};
 use konsul_api::problems::Problems;
 use konsul_api::session::SessionCreated;
 use proxy::Proxy;
@@ -217,6 +217,35 @@ fn a_leader_that_the_other_voters_cannot_reach_hands_over_and_is_named() {
     wait_reported(others[0], &cluster.nodes[old]);
 }
 
+fn refuse_new_connections(cluster: &Cluster, at: usize) {
+    cluster.net().add_host_rule(at + 1, "filter hook input", &format!("tcp dport {PEER_PORT} tcp flags syn drop"));
+}
+
+fn wait_firewall_reported(asked: &Node, firewalled: &Node) {
+    let fault = format!("{} accepts no new connections", firewalled.name);
+    wait_until(&fault, || {
+        attempt(asked, "GET", "/v1/cluster/problems?stale", b"").and_then(|found| ensure(found.contains(&fault), found))
+    });
+}
+
+#[test]
+fn followers_that_accept_no_new_connections_are_named_and_prevent_a_restart() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = Cluster::with(Options { nodes: 3, net: true, ..Options::default() });
+    let (leader, followers) = (&cluster.nodes[cluster.leader()], cluster.followers());
+    // This opens the connections over which the leader fetches their faults.
+    wait_until("the leader reports", || attempt(leader, "GET", "/v1/cluster/problems", b""));
+    followers.iter().for_each(|at| refuse_new_connections(&cluster, *at));
+    followers.iter().for_each(|at| wait_firewall_reported(leader, &cluster.nodes[*at]));
+    wait_until("the restart is refused", || {
+        let output = konsulctl::run(leader, "cluster can-restart");
+        let verdict = String::from_utf8_lossy(&output.stdout);
+        ensure(verdict.starts_with("no: after a restart, the servers could not connect to"), verdict)
+    });
+}
+
 #[test]
 fn a_leader_that_accepts_no_new_connections_is_named_and_hands_over_when_a_follower_needs_one() {
     if let Some(why) = net::skip_reason() {
@@ -225,11 +254,8 @@ fn a_leader_that_accepts_no_new_connections_is_named_and_hands_over_when_a_follo
     let cluster = Cluster::with(Options { nodes: 3, net: true, ..Options::default() });
     let at = cluster.leader();
     let (old, others) = (&cluster.nodes[at], cluster.nodes_except(&[at]));
-    cluster.net().add_host_rule(at + 1, "filter hook input", &format!("tcp dport {PEER_PORT} tcp flags syn drop"));
-    let fault = format!("{} accepts no new connections", old.name);
-    wait_until(&fault, || {
-        attempt(old, "GET", "/v1/cluster/problems?stale", b"").and_then(|found| ensure(found.contains(&fault), found))
-    });
+    refuse_new_connections(&cluster, at);
+    wait_firewall_reported(old, old);
     others[0].kill9();
     others[0].start();
     for host in &others {

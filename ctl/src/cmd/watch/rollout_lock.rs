@@ -107,7 +107,7 @@ impl<'c> RolloutLock<'c> {
                 return Ok(Ok(held));
             }
             // This runs before and after the lock is taken, because another host may have taken the reboot lock meanwhile.
-            let rebooting_host = fetch_rebooting_host(&context.client, false).await?;
+            let rebooting_host = fetch_rebooting_host(&context.client).await?;
             let instances = self.instances().await?;
             let mut instances: Vec<_> = instances.iter().map(InstanceFacts::from).collect();
             // A warning may last for weeks, and must not keep a new password from the other hosts.

@@ -5,14 +5,13 @@
 use super::super::handlers;
 use super::super::messages::{MemberReport, PeerRefusal, Request};
 use super::super::reachability::probe_via;
-use super::super::replica::{
-    CallFailed, LEADER_PATH_FAILURE_TIME, MemberProgress, PEER_PORT, Peer, Replica, STALL_THRESHOLD,
-};
+use super::super::replica::{CallFailed, LEADER_PATH_FAILURE_TIME, MemberProgress, Peer, Replica, STALL_THRESHOLD};
 use super::Membership;
 use super::transfer::{Successor, TransferError, run_transfer};
 use super::voter_disks::{DiskCondition, faster_successor, probe_silent_via_successor, ranked_successors};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use konsul_api::number::majority;
+use konsul_api::problems::PEER_PORT_FAULT;
 use std::collections::BTreeMap;
 
 /// A voter that has recently handed over this often does not succeed an unreachable leader. So leadership stops moving if all servers have
@@ -125,7 +124,7 @@ async fn reachable_successor(replica: &Replica) -> Option<Peer> {
     let needed = majority(replica.voter_count());
     let reports = replica.progress_meter().member_reports(replica.clock.now());
     let voter_ids: Vec<u64> = replica.other_voters().iter().map(|voter| voter.id).collect();
-    let is_port_closed = replica.participation.local_faults.cause_of(PEER_PORT).is_some();
+    let is_port_closed = replica.participation.local_faults.cause_of(PEER_PORT_FAULT).is_some();
     let cut_off = cut_off_voters(voter_ids, &reports, is_port_closed);
     if cut_off.len() < needed {
         return None;

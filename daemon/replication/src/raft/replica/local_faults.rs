@@ -12,8 +12,6 @@ use tokio_util::task::AbortOnDropHandle;
 pub(in crate::raft) const LEADER_PATH: &str = "leader-path";
 /// That fault begins when probes have failed for this long. One lost connection or one pause of this process is not enough.
 pub(in crate::raft) const LEADER_PATH_FAILURE_TIME: Duration = Duration::from_secs(5);
-/// The subject of the fault that the other voters cannot open connections to this node.
-pub(in crate::raft) const PEER_PORT: &str = "peer-port";
 const THREAD_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// A thread has stopped if it has not run a task for this many intervals. A pause of the whole process counts as one.
 const SILENT_INTERVALS_MAX: u32 = 7;

@@ -18,7 +18,7 @@ pub(super) use disk::STALL_THRESHOLD;
 pub(super) use divergence::{check_leader_log, check_not_diverged};
 pub(super) use leadership::{Leadership, OwnVoterRole, RETRY_BACKOFF_MIN};
 pub use local_faults::LocalFaults;
-pub(super) use local_faults::{LEADER_PATH, LEADER_PATH_FAILURE_TIME, PEER_PORT};
+pub(super) use local_faults::{LEADER_PATH, LEADER_PATH_FAILURE_TIME};
 pub(super) use log_ends::LogEndHistory;
 pub(super) use participation::{ElectionRole, Participation};
 pub(super) use progress::{LogPositions, MemberProgress, OUTPACED_FACTOR, ProgressMeter, UNREPORTED_PROGRESS};

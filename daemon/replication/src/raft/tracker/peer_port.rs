@@ -3,9 +3,9 @@
 
 use super::super::messages::LocalFault;
 use super::super::reachability::probe_via;
-use super::super::replica::{PEER_PORT, Replica};
+use super::super::replica::Replica;
 use futures_util::future::join_all;
-use konsul_api::number::majority;
+use konsul_api::problems::PEER_PORT_FAULT;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -26,7 +26,8 @@ pub(super) async fn watch_peer_port(replica: Arc<Replica>) {
     replica.tasks.stop.run_until_cancelled(rounds).await;
 }
 
-/// The port is open if any voter reaches it, and closed if a majority fails to. Returns `None` if too few of them answer.
+/// The port is open if any voter reaches it. Returns `None` if none can be asked. One failed attempt has to suffice, because the other voters
+/// may have the same firewall.
 async fn is_port_open(replica: &Replica, round: usize) -> Option<bool> {
     let voters = replica.other_voters();
     let probe = |voter| probe_via(replica, voter, replica.identity.node_id);
@@ -35,8 +36,7 @@ async fn is_port_open(replica: &Replica, round: usize) -> Option<bool> {
         return Some(true);
     }
     let results: Vec<bool> = join_all(voters.iter().map(probe)).await.into_iter().flatten().collect();
-    let is_open = results.contains(&true);
-    (is_open || results.len() >= majority(replica.voter_count())).then_some(is_open)
+    (!results.is_empty()).then(|| results.contains(&true))
 }
 
 /// The node stays ready, because it serves its clients for as long as the established connections last.
@@ -46,7 +46,7 @@ fn report(replica: &Replica, is_open: bool) {
         cause: format!("check firewalls, certificates and the MTU toward {}", replica.info().peer_address),
         prevents_serving: false,
     });
-    if !replica.participation.local_faults.set(PEER_PORT, fault) {
+    if !replica.participation.local_faults.set(PEER_PORT_FAULT, fault) {
         return;
     }
     if is_open {
