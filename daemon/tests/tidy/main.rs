@@ -475,7 +475,7 @@ fn the_readme_names_the_package_repository_or_says_that_there_is_none() {
     let readme = fs::read_to_string(root().join("README.md")).unwrap();
     let readme = readme.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(readme.contains(address), "README.md does not name {address}");
-    assert_eq!(readme.contains("There is no public repository of packages yet"), address.is_empty());
+    assert_eq!(readme.contains("There is no public package repository yet"), address.is_empty());
 }
 
 #[test]
