@@ -138,10 +138,17 @@ impl PointInTime {
                 "there is no archive of epoch {epoch}; see `konsulctl snapshot list`"
             )));
         }
+        let present = present.filter(|present| present.cluster_id == cluster);
+        if let Some(own) = present.as_ref().and_then(|present| present.epoch).filter(|_| self.epoch.is_none())
+            && !backups.retain_history_of(own)
+        {
+            let text =
+                format!("all archives are of later epochs than this cluster's, {own}; choose one with --of-epoch");
+            return Err(precondition_error(text));
+        }
         backups
             .retain_history_for(target)
             .map_err(|why| precondition_error(format!("{why}; choose one with --of-epoch")))?;
-        let present = present.filter(|present| present.cluster_id == cluster);
         if present.is_some() {
             recognition::warn_unless_recognized(source.destination, context).await;
         }
@@ -204,13 +211,15 @@ async fn describe_content(
     let file = archive.location()?.fetch(context).await?.decrypted(source.decryption_key)?;
     let facts = source.konsuld.inspect(&file)?;
     let members: Vec<&str> = facts.members.iter().map(|member| member.name.as_str()).collect();
-    Ok(format!("{} on {}", count_with_noun(facts.keys, "key"), members.join(", ")))
+    Ok(format!("{} on {} in its newest archive", count_with_noun(facts.keys, "key"), members.join(", ")))
 }
 
 /// The cluster of the node that was asked.
 #[derive(Debug)]
 pub(crate) struct LiveClusterInfo {
     pub(crate) cluster_id: String,
+    /// Nodes before version 0.7.0 do not report it.
+    pub(crate) epoch: Option<u32>,
     /// The name of the node.
     pub(crate) node_name: String,
     /// The names of the other members. That of the leader says so.
@@ -244,6 +253,7 @@ impl LiveClusterInfo {
             last_backup: reports.and_then(|reports| reports.on_shelf.or(reports.saved)),
             applied_index,
             cluster_id: before.cluster_id,
+            epoch: before.epoch,
             node_name: before.node.name,
         })
     }

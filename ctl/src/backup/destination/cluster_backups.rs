@@ -1,7 +1,10 @@
 //! Archives of one cluster in a destination, and the log that continues them, identified by the names of the files.
 
 use super::listing::{self, StoredArchive, StoredSegment};
-use konsul_api::{epoch::are_conflicting, time::rfc3339};
+use konsul_api::{
+    epoch::{are_conflicting, recovery_count},
+    time::rfc3339,
+};
 use std::collections::BTreeSet;
 
 /// The clocks of successive leaders may have differed by this much, so segments up to this much later are read in any case.
@@ -75,6 +78,15 @@ impl ClusterBackups {
     pub(crate) fn retain_epoch(&mut self, epoch: u32) -> bool {
         self.archives.retain(|archive| archive.epoch == epoch);
         self.segments.retain(|segment| segment.epoch == epoch);
+        !self.archives.is_empty()
+    }
+
+    /// Drops the epochs that began after that of a running cluster: they belong to a copy of it, such as a drill. Returns whether an archive
+    /// remains.
+    pub(crate) fn retain_history_of(&mut self, running_epoch: u32) -> bool {
+        let is_kept = |epoch| recovery_count(epoch) <= recovery_count(running_epoch);
+        self.archives.retain(|archive| is_kept(archive.epoch));
+        self.segments.retain(|segment| is_kept(segment.epoch));
         !self.archives.is_empty()
     }
 

@@ -84,6 +84,12 @@ impl PruneArgs {
                 format!("{} has no files of this epoch; `konsulctl snapshot list` shows the epochs", self.destination);
             return Err(precondition_error(text));
         }
+        if let Some(own) = own.filter(|own| own.cluster_id == *id)
+            && Box::pin(listing::of_history(&self.destination, own, context.output)).await?.0.is_empty()
+        {
+            let text = "the current epoch has no archive there yet; run `konsulctl snapshot backup` first";
+            return Err(precondition_error(text));
+        }
         context.output.note(&show::history_table(&archives, &segments));
         let what = if removed.epoch.is_some() { "epoch" } else { "cluster" };
         let question = &format!(

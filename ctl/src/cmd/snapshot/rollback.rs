@@ -13,7 +13,7 @@ use crate::{
             location::BackupLocation,
         },
         job_assignment::JobOutcome,
-        point_in_time::{PointInTime, RestoreSource, RestoredState, suggest_older_archive},
+        point_in_time::{LiveClusterInfo, PointInTime, RestoreSource, RestoredState, suggest_older_archive},
         predecessor::PredecessorCluster,
         recognition, report,
         restore::{RestoreOptions, replace_state},
@@ -214,6 +214,9 @@ impl RollbackArgs {
             cluster_id,
             now_ms(),
         );
+        if let Some(own) = Box::pin(LiveClusterInfo::fetch(context)).await.and_then(|present| present.epoch) {
+            kept.retain_history_of(own);
+        }
         let unclear =
             |why| precondition_error(format!("{why}; specify an archive of `konsulctl snapshot list {from}`"));
         kept.retain_history_for(RestoreTarget::Latest).map_err(unclear)?;

@@ -37,8 +37,16 @@ fn a_cluster_and_its_restored_copy_each_test_and_prune_only_their_own_backups() 
     let status = drill.node.status().unwrap();
     let epoch = status.epoch.unwrap();
 
+    let remove = |host: &Host<'_>, epoch: u32| {
+        let line =
+            format!("snapshot prune TO --of-cluster {} --of-epoch {epoch} --remove-all --yes", status.cluster_id);
+        host.run(&line).status.code()
+    };
     let of_production = files_of_epoch(&production, 0, "");
+    assert_eq!(remove(&drill, 0), Some(3), "its own epoch has no archive yet");
     run_jobs(&drill, 4);
+    production.run_ok("snapshot restore TO --yes");
+    assert_eq!(production.run_ok("kv get day").trim_end(), "1", "the drill has saved last, with the day 3");
     assert_eq!(files_of_epoch(&production, 0, ""), of_production);
     assert_eq!(files_of_epoch(&drill, epoch, ".kbs").len(), 2);
 
@@ -60,12 +68,7 @@ fn a_cluster_and_its_restored_copy_each_test_and_prune_only_their_own_backups() 
     assert!(String::from_utf8_lossy(&listed.stderr).contains(&epoch.to_string()), "{listed:?}");
     let findings = production.run("doctor");
     assert!(String::from_utf8_lossy(&findings.stdout).contains(&format!("epoch {epoch} in")), "{findings:?}");
-    let remove = |epoch: u32| {
-        let line =
-            format!("snapshot prune TO --of-cluster {} --of-epoch {epoch} --remove-all --yes", status.cluster_id);
-        production.run(&line).status.code()
-    };
-    assert_eq!([0, 7, epoch].map(remove), [Some(3), Some(3), Some(0)]);
+    assert_eq!([0, 7, epoch].map(|epoch| remove(&production, epoch)), [Some(3), Some(3), Some(0)]);
     assert!(files_of_epoch(&drill, epoch, ".k").is_empty());
     assert_eq!(files_of_epoch(&production, 0, ".kbs"), archives);
 }
