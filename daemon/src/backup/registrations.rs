@@ -156,26 +156,30 @@ fn missing_registrations<'h>(
     let checks_now = now.checks()?;
     let lacks_check = |id: &str| !checks_now.iter().any(|row| row.value.id.eq_ignore_ascii_case(id));
     let services = missing_services(archived.services()?, &now.services()?);
-    // A host or an instance that is itself restored returns in maintenance, and so gets no requests.
-    let is_ended_maintenance = |check: &Check<'_>| {
+    // An instance that still exists has lost its checks on purpose, and a host has ended its maintenance. One that is itself restored
+    // returns with both.
+    let is_obsolete = |check: &Check<'_>| {
         !is_of_other
-            && is_maintenance(check)
             && is_host_present
+            && (is_maintenance(check) || !check.service_id.is_empty())
             && !services.iter().any(|service| service.id.eq_ignore_ascii_case(check.service_id))
     };
     let checks: Vec<Check<'_>> = archived.checks()?.into_iter().map(|row| row.value).collect();
     let was_member = checks.iter().any(|check| check.id == SERF_HEALTH && !is_restorable(check.origin));
-    let checks: Vec<Check<'_>> = checks
+    let mut checks: Vec<Check<'_>> = checks
         .into_iter()
         .filter(|check| is_restorable(check.origin) && check.id != SHUTDOWN_CHECK_ID && lacks_check(check.id))
-        .filter(|check| !is_ended_maintenance(check))
+        .filter(|check| !is_obsolete(check))
         .collect();
     // The id is left out: it may belong to a host that has another name now, and that host would lose it.
     let nameless = Node { id: "", ..node };
-    let mut missing: Vec<Registration<'_>> = services
-        .into_iter()
-        .map(|service| Registration { node: nameless.clone(), service: Some(service), ..Registration::default() })
-        .collect();
+    // An instance gets its checks in the same write, because the repetition of an interrupted restore would not add them.
+    let with_checks = |service: Service<'h>| {
+        let own = checks.extract_if(.., |check| check.service_id.eq_ignore_ascii_case(service.id));
+        let checks = own.take(CHECKS_PER_WRITE).collect();
+        Registration { node: nameless.clone(), service: Some(service), checks, ..Registration::default() }
+    };
+    let mut missing: Vec<Registration<'_>> = services.into_iter().map(with_checks).collect();
     let parts = checks.chunks(CHECKS_PER_WRITE).map(|part| Registration {
         node: nameless.clone(),
         checks: part.to_vec(),
