@@ -60,11 +60,9 @@ fn a_dns_name_is_enough_only_for_the_host_with_that_name_and_only_with_join_toke
     let files = ca.issue("alpha", &params);
     let host = PeerTls::open_for_host(files.clone(), "alpha").unwrap();
     host.stage(files.clone()).unwrap();
-    for refused in [
-        PeerTls::open_for_host(files.clone(), "beta").map(drop),
-        PeerTls::open(files.clone()).map(drop),
-        static_peer.stage(files).map(drop),
-    ] {
+    let refusal = PeerTls::open_for_host(files.clone(), "beta").unwrap_err().to_string();
+    assert!(refusal.contains("is for alpha, but this node is beta"), "{refusal}");
+    for refused in [PeerTls::open(files.clone()).map(drop), static_peer.stage(files).map(drop)] {
         assert!(matches!(refused, Err(TlsError::NoNodeName { .. })), "{refused:?}");
     }
 }

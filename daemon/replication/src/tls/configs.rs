@@ -137,9 +137,12 @@ impl Sources {
         let leaf =
             leaf.map_err(|error| TlsError::NotX509 { file_kind: "certificate", path: path(), reason: error.reason });
         let CertInfo { identity, hosts, .. } = leaf?;
-        let dns_name = self.dns_name.clone().filter(|name| hosts.contains(name));
-        let identity = identity.or_else(|| dns_name.map(|name| CertIdentity { name, member: None }));
-        identity.ok_or_else(|| TlsError::NoNodeName { path: path() })
+        match (identity, self.dns_name.clone().filter(|_| !hosts.is_empty())) {
+            (Some(identity), _) => Ok(identity),
+            (None, Some(name)) if hosts.contains(&name) => Ok(CertIdentity { name, member: None }),
+            (None, Some(node)) => Err(TlsError::OtherDnsNames { path: path(), names: hosts.join(", "), node }),
+            (None, None) => Err(TlsError::NoNodeName { path: path() }),
+        }
     }
 
     /// A certificate from files is followed by the proof of membership: a link, and the certificate of the cluster's own CA.

@@ -57,6 +57,11 @@ pub enum TlsError {
          one URI SAN {NODE_URI_PREFIX}NAME or, with join tokens, with the node's name as a DNS name"
     )]
     NoNodeName { path: PathBuf },
+    #[error(
+        "certificate {path} is for {names}, but this node is {node}; issue it with exactly that DNS name or, before the host joins, set \
+         node.name to one of its names"
+    )]
+    OtherDnsNames { path: PathBuf, names: String, node: String },
     #[error("certificate {path} belongs to node {found}, but this node is {expected}; use this node's own certificate")]
     WrongNodeName { path: PathBuf, found: String, expected: String },
     #[error(
