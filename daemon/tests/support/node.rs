@@ -281,5 +281,7 @@ pub(crate) fn tail(text: &str, lines: usize) -> String {
 pub(crate) fn send_as(node: &Node, token: &str, line: &str, body: &str) -> Reply {
     let (method, path) = line.split_once(' ').unwrap();
     let token = if token.is_empty() { String::new() } else { format!("X-Consul-Token: {token}\r\n") };
-    node.client().request_with(method, path, &token, body.as_bytes()).unwrap()
+    // A node without a leader holds a request for seven seconds, which leaves a slow machine little of the usual time limit.
+    let mut client = Http::with_timeout(node.http, Duration::from_secs(30));
+    client.request_with(method, path, &token, body.as_bytes()).unwrap()
 }
