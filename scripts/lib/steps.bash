@@ -267,9 +267,11 @@ step_previous() {
     echo "$commit" >$before/built &&
     cache_store previous "$commit" <<<$'debug/konsuld\nbuilt'
 }
+# The test that fills a disk runs afterwards, because its writes would slow down the flushes of all other clusters.
 step_upgrade() {
   step_previous &&
-    PREVIOUS_KONSULD=$PWD/target/previous/debug/konsuld rust_parts --test long -- upgraded traced one_gibibyte --ignored --nocapture
+    PREVIOUS_KONSULD=$PWD/target/previous/debug/konsuld rust_parts --test long -- upgraded traced --ignored --nocapture &&
+    rust_parts --test long -- one_gibibyte --ignored --nocapture
 }
 step_agents() { rust_parts --test long -- many_agents agent_upgrade --ignored --nocapture --test-threads "$(nproc)"; }
 
