@@ -73,7 +73,7 @@ is_on_standby() {
   run on 4 konsulctl migrate prepare
   [[ $status -eq 3 && $output == *"prepare a server first"* ]]
   run on 1 konsulctl migrate prepare
-  [[ $status -eq 3 && $output == *"needs a management token"* ]]
+  [[ $status -eq 3 && $output == *"needs a Consul management token"* ]]
   documented 1 "sudo konsulctl migrate prepare --token-file consul.token" | tee /dev/stderr | grep + >"$HOSTS_DIR/token"
   run on 2 env CONSUL_HTTP_TOKEN="$MANAGEMENT" konsulctl migrate prepare
   [[ $status -eq 3 && $output == *"second cluster"* ]]
