@@ -6,6 +6,7 @@ use crate::{
     client::server::ADMIN_SOCKET,
     cmd::start_check::{self, RunningDaemon},
     context::Context,
+    migration::is_konsul_on_side_ports,
 };
 use std::{
     net::SocketAddr,
@@ -47,7 +48,10 @@ impl DaemonSettings {
     /// Reads the configuration. If it is not valid, the defaults are used.
     pub(super) fn load(config: Option<&Path>, context: &Context) -> (DaemonSettings, Finding) {
         let nothing = DaemonSettings { table: Table::new() };
-        let mut command = KonsuldRunner::default().service_command(config);
+        let konsuld = KonsuldRunner::default();
+        // During a migration, the unit's variables name the side ports, and not those that the node will use afterwards.
+        let mut command =
+            if is_konsul_on_side_ports() { konsuld.command(config) } else { konsuld.service_command(config) };
         let message = command.arg("--print-config").output();
         let program = Path::new(command.get_program()).display();
         let message = match message {
