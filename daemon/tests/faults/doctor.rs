@@ -2,7 +2,7 @@
 
 use crate::support::ctl::konsulctl;
 use crate::support::own_address;
-use crate::support::{Cluster, Options, mount, skip, wait_until};
+use crate::support::{Cluster, Options, mount, skip, wait_until, wrong_clock};
 use serde_json::Value;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::PermissionsExt as _;
@@ -134,8 +134,7 @@ fn the_doctor_finds_a_certificate_that_expires_soon() {
     let dir = tempfile::tempdir().unwrap();
     let pki = dir.path().join("pki");
     for line in ["tls ca", "tls node --name n1 --days 2 --san 127.0.0.1"] {
-        let mut earlier = Command::new("faketime");
-        earlier.args(["-f", "-45h"]).arg(konsulctl());
+        let mut earlier = wrong_clock::command("-45h", konsulctl());
         let made = earlier.args(line.split(' ')).arg("--dir").arg(&pki).output().unwrap();
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     }
@@ -248,9 +247,8 @@ fn the_doctor_finds_the_problems_of_a_running_cluster() {
     Report::of(&command.output().unwrap()).assert_finding("versions", "warning", "but 99.0.0 is installed here");
 
     // This clock is an hour ahead of the nodes.
-    let mut command = Command::new("faketime");
-    command.args(["-f", "+1h"]).arg(konsulctl()).env("KONSUL_HTTP_ADDR", &server);
-    command.args(["doctor", "--json", "--config"]).arg(&config);
+    let mut command = wrong_clock::command("+1h", konsulctl());
+    command.env("KONSUL_HTTP_ADDR", &server).args(["doctor", "--json", "--config"]).arg(&config);
     Report::of(&command.output().unwrap()).assert_finding("clocks", "problem", "differ by 3");
 
     cluster.nodes[cluster.followers()[0]].kill9();

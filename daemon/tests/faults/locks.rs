@@ -2,7 +2,7 @@
 //! same time. The fencing token stops a client that does not know yet that it lost the lock.
 
 use crate::support::wait::{ensure, wait_with_extra};
-use crate::support::{Cluster, Http, Node, Options, Timing, net, skip, wait_until};
+use crate::support::{Cluster, Http, Node, Options, Timing, net, skip, wait_until, wrong_clock};
 use konsul_api::session::{SessionCreated, SessionPage};
 use konsul_api::txn::TxnResponse;
 use serde_json::json;
@@ -217,8 +217,7 @@ fn hang(nodes: &[SocketAddr], resource: &Mutex<Resource>, stop: &AtomicBool) -> 
 
 /// Creates a script that runs konsuld with a clock that is hours ahead. Returns `None` if libfaketime is not installed.
 fn with_wrong_clock(cluster: &Cluster) -> Option<std::path::PathBuf> {
-    let dirs = fs::read_dir("/usr/lib").ok()?.flatten();
-    let library = dirs.map(|dir| dir.path().join("faketime/libfaketime.so.1")).find(|path| path.exists())?;
+    let library = wrong_clock::library()?;
     let script = format!(
         "#!/bin/sh\nLD_PRELOAD={} FAKETIME=+5h FAKETIME_DONT_FAKE_MONOTONIC=1 exec {} \"$@\"\n",
         library.display(),

@@ -10,7 +10,7 @@ use crate::support::konsulctl::{self, run_failing, run_ok};
 use crate::support::members::{call, wait_audited, wait_members};
 use crate::support::node::own_binary;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, Outcome, Writers, check_writes, send_as, wait_until};
+use crate::support::{Cluster, Node, Options, Outcome, Writers, check_writes, send_as, wait_until, wrong_clock};
 use konsul_api::problems::Problems;
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::telemetry::chain;
@@ -47,15 +47,11 @@ impl CompanyCa {
         self.request_at("-0", name, options);
     }
 
-    /// `offset`: when the certificate is created, for `faketime`.
+    /// `offset`: when the certificate is created, for libfaketime.
     fn request_at(&self, offset: &str, name: &str, options: &str) {
         let line = format!("req -x509 -nodes -days 30 -subj /CN={name} -keyout {name}.key -out {name}.pem {options}");
-        let output = Command::new("faketime")
-            .args(["-f", offset, "openssl"])
-            .args(line.split(' '))
-            .current_dir(&self.dir)
-            .output()
-            .unwrap();
+        let output =
+            wrong_clock::command(offset, "openssl").args(line.split(' ')).current_dir(&self.dir).output().unwrap();
         assert!(output.status.success(), "openssl {line}: {}", String::from_utf8_lossy(&output.stderr));
     }
 

@@ -5,7 +5,9 @@ use crate::support::cluster::Disk;
 use crate::support::ctl::konsulctl as program;
 use crate::support::members::wait_audited;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, joined_cluster, konsulctl, mount, send_as, skip, wait_until};
+use crate::support::{
+    Cluster, Node, Options, joined_cluster, konsulctl, mount, send_as, skip, wait_until, wrong_clock,
+};
 use konsul_api::archive::ArchiveInfo;
 use konsul_api::problems::Problems;
 use rustix::process::{Pid, Signal, kill_process};
@@ -222,10 +224,10 @@ fn a_host_with_a_wrong_clock_or_without_its_certificate_does_not_take_running_se
     let host = &cluster.nodes[2];
     host.terminate();
     let assert_refused_with_clock = |offset: &str, words: &str| {
-        let mut command = Command::new("faketime");
-        command.args(["-f", offset]).arg(program()).args(["recover", "run", "--dry-run"]);
+        let mut command = wrong_clock::command(offset, program());
+        command.args(["recover", "run", "--dry-run"]);
         command.arg("--config").arg(&host.config).env("KONSUL_HTTP_ADDR", konsulctl::admin_socket(host));
-        let output = command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").output().unwrap();
+        let output = command.output().unwrap();
         let why = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.code() == Some(EXIT_REFUSED) && why.contains(words), "{offset}: {output:?}");
     };

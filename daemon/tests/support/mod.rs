@@ -28,6 +28,7 @@ pub(crate) mod stopped_threads;
 mod subnet;
 pub(crate) mod wait;
 pub(crate) mod workload;
+pub(crate) mod wrong_clock;
 
 use std::io::Write;
 
