@@ -2,7 +2,10 @@
 //! package upgrades through `can-restart`.
 
 use crate::{
-    backup::archive::{daemon::KonsuldRunner, unit_environment},
+    backup::archive::{
+        daemon::{KonsuldRunner, storage_directories_of},
+        unit_environment,
+    },
     client::server::{ADMIN_SOCKET, ServerAddress},
     context::Context,
     host::program,
@@ -15,7 +18,7 @@ use rustix::{
 use std::{
     fs,
     os::unix::{fs::MetadataExt as _, net::UnixStream},
-    path::Path,
+    path::{Path, PathBuf},
     process::{Command, Output},
 };
 
@@ -23,8 +26,11 @@ const KONSULD_EXIT_BAD_CONFIG: i32 = 2;
 
 /// The running daemon of this host.
 pub(super) struct RunningDaemon {
-    /// Has its arguments and directory, and the variables of its next start.
-    command: Command,
+    /// Its directory in /proc.
+    proc_dir: PathBuf,
+    arguments: Vec<String>,
+    /// The variables of its next start.
+    variables: Vec<(String, String)>,
     /// The content of /proc/PID/status.
     status: String,
 }
@@ -45,24 +51,50 @@ impl RunningDaemon {
             false => name.ends_with("_DIRECTORY") || name.starts_with("SSL_CERT_"),
         };
         let variables = variables.split('\0').filter_map(|variable| variable.split_once('='));
-        let mut command = KonsuldRunner::default().command(None);
-        command.args(arguments.split_terminator('\0').skip(1)).env_clear();
-        command.envs(variables.filter(|(name, _)| is_kept(name))).envs(edited.iter().flatten());
-        // A relative path may be in a directory that was deleted.
-        if let Some(dir) = fs::read_link(format!("/proc/{process}/cwd")).ok().filter(|dir| dir.exists()) {
-            command.current_dir(dir);
-        }
-        Some(RunningDaemon { command, status: read("status")? })
+        let kept = variables.filter(|(name, _)| is_kept(name)).map(|(name, value)| (name.to_owned(), value.to_owned()));
+        Some(RunningDaemon {
+            proc_dir: Path::new("/proc").join(&process),
+            arguments: arguments.split_terminator('\0').skip(1).map(str::to_owned).collect(),
+            variables: kept.chain(edited.iter().flatten().map(|(name, value)| (name.clone(), value.clone()))).collect(),
+            status: read("status")?,
+        })
     }
 
     /// Returns the reason why it would not start again.
-    pub(super) fn mistake(mut self) -> anyhow::Result<Option<String>> {
+    pub(super) fn mistake(&self) -> anyhow::Result<Option<String>> {
+        let mut command = self.next_start();
         // Users belong to threads, and a child gets those of its parent.
         let check = || {
             self.switch_thread_user().context("switch to the user of konsuld")?;
-            mistake_of(&mut self.command)
+            mistake_of(&mut command)
         };
-        std::thread::scope(|scope| scope.spawn(check).join()).expect("the check does not panic")
+        let mistake = std::thread::scope(|scope| scope.spawn(check).join()).expect("the check does not panic")?;
+        Ok(mistake.or_else(|| self.other_data_dir()))
+    }
+
+    fn next_start(&self) -> Command {
+        let mut command = KonsuldRunner::default().command(None);
+        command.args(&self.arguments).env_clear().envs(self.variables.iter().cloned());
+        // A relative path may be in a directory that was deleted.
+        if let Some(dir) = fs::read_link(self.proc_dir.join("cwd")).ok().filter(|dir| dir.exists()) {
+            command.current_dir(dir);
+        }
+        command
+    }
+
+    /// Returns a mistake if the daemon has no open file in the data directory of its next start. It always holds a lock in its own one.
+    fn other_data_dir(&self) -> Option<String> {
+        let dir = storage_directories_of(self.next_start()).into_iter().next()?;
+        let seen_by_daemon = match dir.strip_prefix("/") {
+            Ok(relative) => self.proc_dir.join("root").join(relative),
+            Err(_) => self.proc_dir.join("cwd").join(&dir),
+        };
+        // The kernel resolves an absolute link in the root of this process, and not in that of the daemon.
+        let files: Vec<FileId> = [&seen_by_daemon, &dir].into_iter().flat_map(|dir| file_ids(dir)).collect();
+        let open: Vec<FileId> = file_ids(&self.proc_dir.join("fd")).collect();
+        (!open.is_empty() && !open.iter().any(|file| files.contains(file))).then(|| {
+            format!("storage.data_dir is {}, which is not the directory that the node uses now", dir.display())
+        })
     }
 
     fn switch_thread_user(&self) -> anyhow::Result<()> {
@@ -81,14 +113,26 @@ impl RunningDaemon {
     }
 }
 
+/// The device and the inode of a file.
+type FileId = (u64, u64);
+
+fn file_id(path: impl AsRef<Path>) -> Option<FileId> {
+    fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
+}
+
+/// Returns the ids of a directory and of its entries.
+fn file_ids(dir: &Path) -> impl Iterator<Item = FileId> + use<> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    file_id(dir).into_iter().chain(entries.filter_map(|entry| file_id(entry.path())))
+}
+
 /// Returns the id of the daemon that has opened this socket itself.
 fn listening_daemon(socket: &Path) -> Option<String> {
     let stream = UnixStream::connect(socket).ok()?;
     stream.set_nonblocking(true).ok()?;
     let process = tokio::net::UnixStream::from_std(stream).ok()?.peer_cred().ok()?.pid()?;
-    let identity = |dir: &str| fs::metadata(dir).ok().map(|it| (it.dev(), it.ino()));
     // A daemon in a container has other programs and files.
-    let has_our_files = identity(&format!("/proc/{process}/root"))? == identity("/")?;
+    let has_our_files = file_id(format!("/proc/{process}/root"))? == file_id("/")?;
     (has_our_files && fs::read_to_string(format!("/proc/{process}/comm")).ok()? == "konsuld\n")
         .then(|| process.to_string())
 }

@@ -157,6 +157,14 @@ fn can_restart_says_yes_exactly_when_an_agent_then_starts() {
     let agent = &cluster.spare[0];
     assert_verdicts_are_true(agent, &ca, false);
 
+    // The host would start, but as a new one.
+    let used = agent.data_dir.display().to_string();
+    let mistyped = fs::read_to_string(&agent.config).unwrap().replace(&format!("{used}\""), &format!("{used}s\""));
+    let repair = apply(&agent.config, &Damage::Content(mistyped));
+    let verdict = konsulctl::run(agent, "cluster can-restart");
+    assert!(String::from_utf8_lossy(&verdict.stdout).contains("not the directory that the node uses"), "{verdict:?}");
+    repair();
+
     fs::set_permissions(agent.config.with_extension("default"), Permissions::from_mode(0o000)).unwrap();
     let doctor = konsulctl::run(agent, "doctor");
     assert!(String::from_utf8_lossy(&doctor.stdout).contains("problem with its configuration"), "{doctor:?}");
