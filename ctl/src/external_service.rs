@@ -9,8 +9,19 @@ use crate::{
 use konsul_api::catalog::{CHECKED_META_KEY, Check, Node, NodeServices, Service};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::{collections::BTreeMap, net::IpAddr};
 
 const DEFAULT_INTERVAL: &str = "10s";
+/// The further settings of a check, by their names in service files and in the API.
+const CHECK_SETTINGS: [(&str, &str); 7] = [
+    ("timeout", "Timeout"),
+    ("success_before_passing", "SuccessBeforePassing"),
+    ("failures_before_warning", "FailuresBeforeWarning"),
+    ("failures_before_critical", "FailuresBeforeCritical"),
+    ("tcp_use_tls", "TCPUseTLS"),
+    ("tls_server_name", "TLSServerName"),
+    ("tls_skip_verify", "TLSSkipVerify"),
+];
 
 /// A definition, with the names that it has in `konsul-apply.toml`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -27,6 +38,8 @@ pub(crate) struct ExternalService {
     pub(crate) http: Option<String>,
     pub(crate) tcp: Option<String>,
     pub(crate) interval: Option<String>,
+    /// Some of [`CHECK_SETTINGS`]. `None`: `apply` does not compare them.
+    pub(crate) check: Option<BTreeMap<String, Value>>,
 }
 
 /// What the catalog has of such a service and of its host.
@@ -92,7 +105,10 @@ impl ExternalService {
             ..stored.service.clone().unwrap_or_default()
         };
         let Check { status, output, .. } = stored.check.clone().unwrap_or_default();
-        let definition = json!({ "HTTP": self.http, "TCP": self.tcp, "Interval": self.interval.as_deref().unwrap_or(DEFAULT_INTERVAL) });
+        let mut definition = json!({ "HTTP": self.http, "TCP": self.tcp, "Interval": self.interval.as_deref().unwrap_or(DEFAULT_INTERVAL) });
+        for (name, value) in self.check.iter().flatten() {
+            definition[self.api_name_of_setting(name)?] = value.clone();
+        }
         let Node { id, tagged_addresses, locality, .. } = &stored.node;
         Ok(json!({
             "Node": self.host, "ID": id, "Address": self.address, "TaggedAddresses": tagged_addresses, "Locality": locality, "NodeMeta": meta,
@@ -102,12 +118,22 @@ impl ExternalService {
         }))
     }
 
+    fn api_name_of_setting(&self, name: &str) -> anyhow::Result<&'static str> {
+        CHECK_SETTINGS.iter().find(|(known, _)| *known == name).map(|(_, api_name)| *api_name).ok_or_else(|| {
+            let known = CHECK_SETTINGS.map(|(known, _)| known).join(", ");
+            usage_error(format!("{}: a check has no setting {name:?}, only {known}", self.label()))
+        })
+    }
+
     /// Registers the service, and names what that changes for the other services of its host.
     pub(crate) async fn register(&self, context: &Context) -> anyhow::Result<()> {
         let stored = self.read_stored(&context.client).await?;
         let request = ApiRequest::put("/v1/catalog/register").json(&self.registration(&stored)?)?;
         context.client.send_for_json::<bool>(&request).await?;
         let ExternalService { host, address, .. } = self;
+        if let Some(warning) = address_warning(address).filter(|_| stored.node.address != *address) {
+            context.output.warn(&warning);
+        }
         if stored.has_other_services && stored.node.address != *address {
             context
                 .output
@@ -122,18 +148,45 @@ impl ExternalService {
     /// Returns the definition in a form in which equal ones have the same text.
     pub(crate) fn describe(&self) -> String {
         let ExternalService { address, name, port, tags, http, tcp, .. } = self;
-        let interval = self.interval.as_deref().unwrap_or(DEFAULT_INTERVAL);
-        let interval =
-            duration::parse_go(interval).map_or_else(|| interval.to_owned(), |interval| format!("{interval:?}"));
+        let interval = normalize_duration(self.interval.as_deref().unwrap_or(DEFAULT_INTERVAL));
         let checks =
             [("http", http), ("tcp", tcp)].into_iter().filter_map(|(kind, target)| Some((kind, target.as_ref()?)));
         let checks: String =
             checks.map(|(kind, target)| format!("\n{kind} = {target:?}\ninterval = {interval:?}")).collect();
-        format!("address = {address:?}\nname = {name:?}\nport = {port}\ntags = {tags:?}{checks}")
+        // The catalog does not store defaults.
+        let is_default = |value: &Value| [json!(false), json!(0), json!("")].contains(value);
+        let setting = |(name, value): (&String, &Value)| match value.as_str().filter(|_| name == "timeout") {
+            Some(timeout) => format!("\ncheck.{name} = {:?}", normalize_duration(timeout)),
+            None => format!("\ncheck.{name} = {value}"),
+        };
+        let settings: String =
+            self.check.iter().flatten().filter(|(_, value)| !is_default(value)).map(setting).collect();
+        format!("address = {address:?}\nname = {name:?}\nport = {port}\ntags = {tags:?}{checks}{settings}")
     }
 }
 
+fn normalize_duration(text: &str) -> String {
+    duration::parse_go(text).map_or_else(|| text.to_owned(), |duration| format!("{duration:?}"))
+}
+
+/// Returns why DNS may have no address for a host with this one. It is no error, because clients of the HTTP API can use any text.
+fn address_warning(address: &str) -> Option<String> {
+    let is_name = address.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    address.parse::<IpAddr>().is_err().then(|| match is_name {
+        true => {
+            format!("DNS returns {address} as an alias, which HAProxy and nginx can use only if dns.recursors is set")
+        }
+        false => {
+            format!("DNS cannot return {address}; give only the IP address or the name, without a port or brackets")
+        }
+    })
+}
+
 impl StoredRows {
+    pub(crate) fn has_other_services(&self) -> bool {
+        self.has_other_services
+    }
+
     fn is_checked(&self) -> bool {
         self.node.meta.as_ref().and_then(|meta| meta.get(CHECKED_META_KEY)).is_some_and(|value| value == "true")
     }
@@ -143,7 +196,10 @@ impl StoredRows {
         let service = self.service.as_ref()?;
         let check = self.check.as_ref().filter(|_| self.is_checked());
         let field = |name: &str| Some(check?.definition.get(name)?.as_str()?.to_owned());
+        let setting =
+            |(name, api_name): &(&str, &str)| Some(((*name).to_owned(), check?.definition.get(*api_name)?.clone()));
         Some(ExternalService {
+            check: Some(CHECK_SETTINGS.iter().filter_map(setting).collect()),
             host: self.node.node.clone(),
             address: self.node.address.clone(),
             name: service.service.clone(),

@@ -51,7 +51,9 @@ async fn plan_external_service(
     context: &Context,
 ) -> anyhow::Result<Option<ApplyStep>> {
     let rows = wanted.read_stored(&context.client).await?;
-    let stored = rows.definition().map(|stored| stored.describe());
+    let comparable =
+        |stored: ExternalService| ExternalService { check: wanted.check.as_ref().and(stored.check), ..stored };
+    let stored = rows.definition().map(|stored| comparable(stored).describe());
     if stored == Some(wanted.describe()) {
         return Ok(None);
     }

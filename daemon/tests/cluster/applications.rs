@@ -195,7 +195,14 @@ fn the_servers_check_an_external_host_that_a_command_or_a_directory_defines() {
     let address = own_address();
     let database = TcpListener::bind(address).unwrap();
     let flags = format!("--address 10.7.7.7 --name web --interval 1s --tcp {address}");
-    konsulctl::run_ok(agent, &format!("services register --host db1 {flags}"));
+    let register = |more: &str| konsulctl::run(agent, &format!("services register --host db1 {more}"));
+    for (unservable, warning) in [("10.7.7.7:80", "DNS cannot return"), ("db.test", "dns.recursors")] {
+        let output = register(&flags.replace("10.7.7.7", unservable));
+        assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains(warning), "{output:?}");
+    }
+    assert_eq!(register(&format!("{flags} --check retries=2")).status.code(), Some(2));
+    let output = register(&format!("{flags} --check timeout=2000ms --check failures_before_critical=2"));
+    assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
     let unmarked = json!({ "Node": "esm", "Address": "10.7.7.8", "Service": { "Service": "web" },
         "Check": { "Name": "c", "ServiceID": "web", "Definition": { "TCP": address, "Interval": "1s" } } });
     send_ok(server, "", "PUT /v1/catalog/register", &unmarked);
@@ -219,10 +226,16 @@ fn the_servers_check_an_external_host_that_a_command_or_a_directory_defines() {
     };
     let target = &address.to_string();
     assert_eq!(run_with_manifest("diff", "[]", target), Some(0));
+    let with_threshold = |count| format!("[]\ncheck = {{ timeout = '2s', failures_before_critical = {count} }}");
+    assert_eq!(run_with_manifest("diff", &with_threshold(2), target), Some(0));
+    assert_eq!(run_with_manifest("diff", &with_threshold(3), target), Some(1));
     assert_eq!(run_with_manifest("apply --yes", "[]", "no-port"), Some(2));
     assert_eq!(run_with_manifest("diff", "['a']", target), Some(1));
     assert_eq!(run_with_manifest("apply --yes", "['a']", target), Some(0));
     assert_eq!(server.get("/v1/health/service/web?passing&tag=a").unwrap().json::<Vec<Value>>().len(), 1);
+    assert_eq!(run_with_manifest("apply --yes", &with_threshold(2), target), Some(0));
+    let checks = server.get("/v1/health/node/db1").unwrap().json::<Vec<Value>>();
+    assert_eq!(checks[0]["Definition"]["FailuresBeforeCritical"], 2);
     drop(database);
     wait_addresses(agent, &[]);
     konsulctl::run_ok(server, "services deregister web --host db1");

@@ -64,8 +64,16 @@ pub(crate) struct RegisterArgs {
     /// Time between two checks
     #[arg(long, value_name = "DURATION", requires = "name", default_value = "10s")]
     interval: String,
+    /// With --host, a setting of the check as in a service file: timeout, a threshold or a TLS setting; may be repeated
+    #[arg(long = "check", value_name = "KEY=VALUE", requires = "host", value_parser = parse_check_setting)]
+    check_settings: Vec<(String, Value)>,
     #[command(flatten)]
     check: CheckArgs,
+}
+
+fn parse_check_setting(text: &str) -> Result<(String, Value), String> {
+    let (name, value) = text.split_once('=').ok_or("write it as in timeout=3s or tls_skip_verify=true")?;
+    Ok((name.to_owned(), serde_json::from_str(value).unwrap_or_else(|_| value.into())))
 }
 
 /// The check of a service that is registered by flags.
@@ -144,6 +152,7 @@ impl RegisterArgs {
             http: self.check.http.clone(),
             tcp: self.check.tcp.clone(),
             interval: Some(self.interval.clone()),
+            check: Some(self.check_settings.iter().cloned().collect()),
         })
     }
 }
@@ -212,7 +221,11 @@ async fn deregister_external(host: &str, id: &str, context: &Context) -> anyhow:
         "{host} has no service with the id {id}; see `konsulctl nodes {host}`"
     );
     let request = ApiRequest::put("/v1/catalog/deregister").json(&json!({ "Node": host, "ServiceID": id }))?;
-    context.send_and_print(&request, |_: &bool| format!("deregistered: {id} on {host}")).await
+    let exit = context.send_and_print(&request, |_: &bool| format!("deregistered: {id} on {host}")).await?;
+    if !stored.has_other_services() {
+        context.output.note(&format!("{host} has no service left; `konsulctl nodes remove {host}` removes it"));
+    }
+    Ok(exit)
 }
 
 pub(crate) async fn run_maintenance(maintenance: &MaintenanceCommand, context: &Context) -> anyhow::Result<Exit> {

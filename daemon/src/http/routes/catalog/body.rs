@@ -310,14 +310,15 @@ impl Object<'_> for DefinitionJson {
         for ((name, part), json) in DEFINITION_FIELDS.iter().zip(&mut self.0) {
             part(list, name, json);
         }
+        list.ignored_fields::<String>(&["Name"]);
     }
 }
 
 /// Passes a field of a check definition to the list, and writes its value as JSON.
 type FieldParser = fn(&mut FieldVisitor<'_>, &'static str, &mut String);
 
-/// The fields of a check definition, in Consul's order.
-const DEFINITION_FIELDS: [(&str, FieldParser); 25] = [
+/// The fields of a check definition, in Consul's order. Consul lacks the thresholds.
+const DEFINITION_FIELDS: [(&str, FieldParser); 28] = [
     ("Interval", visit_duration_field),
     ("OutputMaxSize", visit_plain_field::<u64>),
     ("Timeout", visit_duration_field),
@@ -343,6 +344,9 @@ const DEFINITION_FIELDS: [(&str, FieldParser); 25] = [
     ("AliasNode", visit_plain_field::<String>),
     ("AliasService", visit_plain_field::<String>),
     ("TTL", visit_duration_field),
+    ("SuccessBeforePassing", visit_plain_field::<u32>),
+    ("FailuresBeforeWarning", visit_plain_field::<u32>),
+    ("FailuresBeforeCritical", visit_plain_field::<u32>),
 ];
 
 fn visit_plain_field<T>(list: &mut FieldVisitor<'_>, name: &'static str, to: &mut String)
