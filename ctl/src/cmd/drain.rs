@@ -21,8 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Use this as ExecStop= in a unit whose service has a `unit` check. That check turns critical when the \
-    stop begins, and systemd ends the application only after this command. If the application has ended by itself, the command returns \
-    at once.\n\n\
+    stop begins, and systemd ends the application only after this command. Meanwhile, DNS returns the instance only if no other \
+    one passes. If the application has ended by itself, the command returns at once.\n\n\
     To take a service or a host out of DNS by hand, use `konsulctl maintenance on`.\n\n\
     Examples:\n  ExecStop=-+konsulctl drain web\n  ExecStop=-+konsulctl drain web --wait 30s"
 )]
@@ -62,7 +62,7 @@ pub(crate) async fn run(DrainArgs { id, wait }: &DrainArgs, context: &Context) -
         tokio::join!(timeout(WITHDRAWAL_TIMEOUT, Box::pin(wait_until_recorded(id, context))), sleep(*wait));
     let recorded = recorded.context("the cluster has not recorded its stop").flatten();
     recorded.with_context(|| format!("{id} may still be in DNS"))?;
-    context.output.print_result(&true, || format!("{id} has been out of DNS for {wait:?}"))
+    context.output.print_result(&true, || format!("clients have had {wait:?} to leave {id}"))
 }
 
 /// Returns whether the application has ended by itself, so that a delay would only postpone its restart.

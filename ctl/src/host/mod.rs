@@ -2,5 +2,6 @@
 
 pub(crate) mod child;
 pub(crate) mod interrupt;
+pub(crate) mod own_unit;
 pub(crate) mod program;
 pub(crate) mod shutdown;

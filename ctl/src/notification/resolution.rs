@@ -86,6 +86,8 @@ impl ResolutionEvidence {
             Some(("member", _)) => self.member_resolution(id),
             // Nothing was repaired, or the other side may only be out of reach.
             Some(("maintenance" | "reboot" | "reboot-wait", _)) => Some(ProblemResolution::Unknown),
+            // The next run has only begun, or the key was deleted.
+            Some(("job", _)) => Some(ProblemResolution::Unknown),
             None if id == "split" => Some(ProblemResolution::Unknown),
             // All other ids with a name are about a host.
             Some(_) if !is_among(&self.hosts) => Some(ProblemResolution::Removed),

@@ -51,6 +51,12 @@ pub fn is_maintenance_check(id: &str) -> bool {
 /// The beginning of the status of a unit whose `konsulctl lock` waits, and of the output of that unit's check.
 pub const STANDBY_MARK: &str = "standby: waiting for the lock";
 
+/// The beginning of the output of a unit's check while `konsulctl drain` delays its stop.
+pub const DRAIN_MARK: &str = "draining before its stop";
+
+/// The beginning of the status of a unit whose `konsulctl watch` cannot apply a change. The check of that unit is critical.
+pub const UNAPPLIED_CHANGE_MARK: &str = "a change is not applied: ";
+
 /// The metadata with which the servers run the checks of a host that is neither a server nor an agent. Its value is `true`.
 pub const CHECKED_META_KEY: &str = "konsul-checked";
 

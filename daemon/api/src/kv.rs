@@ -25,6 +25,9 @@ pub struct RolloutRecord {
     pub working: u64,
 }
 
+/// The prefix below which a failed [`JobRun`] is a problem of the cluster. Searching all keys for such values would take too long.
+pub const JOBS_PREFIX: &str = "jobs/";
+
 /// The value of the key of `konsulctl lock --once-per`: the last run of the job.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct JobRun {

@@ -78,6 +78,8 @@ pub enum ProblemReason {
     RebootOverdue,
     /// A host has waited for the reboot lock for a week.
     RebootWaiting,
+    /// The last run of a `konsulctl lock --once-per` has failed, or was killed.
+    JobFailed,
 }
 
 /// What fails. The order is that of the response. Released clients refuse an unknown kind, so none is added.
@@ -230,6 +232,8 @@ impl ProblemReason {
             Self::RebootOverdue => on_any_server(Host, "update-os.md", "sudo konsulctl reboot --cancel NAME")
                 .advice("start or repair the host; or, to let the others continue without it"),
             Self::RebootWaiting => on_its_host(Host, "update-os.md", "sudo konsulctl reboot --dry-run"),
+            Self::JobFailed => on_its_host(Host, "services-failing.md", "systemctl list-timers")
+                .advice("read the journal of the job; to find its unit"),
         }
     }
 

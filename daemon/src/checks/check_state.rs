@@ -5,7 +5,7 @@
 
 use super::catalog::{Catalog, CatalogError, WriteOutcome};
 use super::probe::CheckResult;
-use konsul_api::catalog::STANDBY_MARK;
+use konsul_api::catalog::{DRAIN_MARK, STANDBY_MARK};
 use konsul_api::sync::lock;
 use konsul_state::{CatalogWrite, Check, CheckReport, CheckStatus, Row};
 use rand::RngExt as _;
@@ -154,7 +154,9 @@ impl CheckState {
         // The first output is written at once as well, because it explains why a new check fails.
         let is_first = ["", OUTPUT_AFTER_REBOOT].contains(&written.result.output.as_str())
             && found.output != written.result.output;
-        let changes_role = found.output.starts_with(STANDBY_MARK) != written.result.output.starts_with(STANDBY_MARK);
+        let changes_role = [STANDBY_MARK, DRAIN_MARK]
+            .iter()
+            .any(|mark| found.output.starts_with(mark) != written.result.output.starts_with(mark));
         if found.status != written.result.status || is_first || changes_role || self.has_pre_reboot_status() {
             // On the heap, because thousands of checks only wait.
             return Box::pin(self.write(home, &mut written, found)).await;

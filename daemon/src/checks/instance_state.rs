@@ -1,7 +1,7 @@
 //! Reads the facts about instances on which [`konsul_api::availability`] decides.
 
 use konsul_api::availability::{CheckFacts, InstanceState};
-use konsul_api::catalog::SHUTDOWN_CHECK_ID;
+use konsul_api::catalog::{DRAIN_MARK, SHUTDOWN_CHECK_ID};
 use konsul_state::{Check, Row, StateError, View};
 
 /// Returns the state that these checks of an instance and of its host indicate.
@@ -21,11 +21,12 @@ pub(crate) fn checks_with_host<'v>(view: &'v View, host: &str, id: &str) -> Resu
     Ok(checks)
 }
 
-/// Returns the other checks of an instance if its host is shutting down.
+/// Returns the other checks of an instance if its host or its unit is being drained.
 ///
 /// A lookup that finds no usable instance tries again with these. The drain moves clients to other instances, and where there are none, it
 /// would only lengthen the outage.
-pub(crate) fn without_shutdown_mark<'v>(checks: &[Row<Check<'v>>]) -> Option<Vec<Row<Check<'v>>>> {
-    let is_mark = |check: &Row<Check<'_>>| check.value.id == SHUTDOWN_CHECK_ID;
+pub(crate) fn without_drain_marks<'v>(checks: &[Row<Check<'v>>]) -> Option<Vec<Row<Check<'v>>>> {
+    let is_mark =
+        |check: &Row<Check<'_>>| check.value.id == SHUTDOWN_CHECK_ID || check.value.output.starts_with(DRAIN_MARK);
     checks.iter().any(is_mark).then(|| checks.iter().filter(|check| !is_mark(check)).cloned().collect())
 }

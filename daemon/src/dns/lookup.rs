@@ -5,7 +5,7 @@ use super::names::{CatalogNameIndex, DottedNameKind};
 use super::records::{OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix};
 use super::zone::{NameCategory, NameSubject, Zone};
 use crate::acl::{AccessError, AclGuard, AclResolver};
-use crate::checks::{checks_with_host, without_shutdown_mark};
+use crate::checks::{checks_with_host, without_drain_marks};
 use crate::go_format::duration::parse_nanos;
 use crate::prepared_query::near::{ClientLocation, Near};
 use crate::prepared_query::{QueryError, caller_of_stored_token, find_and_render, selects_instance};
@@ -311,7 +311,7 @@ impl Lookup<'_> {
     }
 
     /// Returns the instances to which `weigh` gives a weight, sorted by the name of their host. `weigh` receives the checks of an
-    /// instance and of its host. Instances on hosts that are shutting down are returned only if there are no others.
+    /// instance and of its host. Instances that are being drained are returned only if there are no others.
     fn weighted_instances(
         &self,
         name: &str,
@@ -323,7 +323,7 @@ impl Lookup<'_> {
             let checks = checks_with_host(self.view, instance.node.value.name, instance.service.value.id)?;
             let (list, weight) = match weigh(&instance, &checks) {
                 Some(weight) => (&mut usable, Some(weight)),
-                None => (&mut drained, without_shutdown_mark(&checks).and_then(|checks| weigh(&instance, &checks))),
+                None => (&mut drained, without_drain_marks(&checks).and_then(|checks| weigh(&instance, &checks))),
             };
             if let Some(weight) = weight {
                 list.push(UsableInstance { weight: u16::try_from(weight).unwrap_or(u16::MAX), instance });

@@ -7,7 +7,7 @@ use super::config::DnsOverrides;
 use super::resolver::{InstanceSelector, Resolver};
 use super::subscription::encode_reply;
 use crate::acl::AclGuard;
-use crate::checks::{checks_with_host, without_shutdown_mark};
+use crate::checks::{checks_with_host, without_drain_marks};
 use crate::raft::ReadError;
 use bytes::Bytes;
 use hickory_proto::op::Query;
@@ -157,7 +157,7 @@ impl ServiceDigests {
                 checks.iter().map(|check| check.value.status).max().unwrap_or(CheckStatus::Passing)
             };
             let rows = (node.value.name, node.modify_index.get(), service.value.id, service.modify_index.get());
-            let own = hash(&(rows, status(&checks), without_shutdown_mark(&checks).as_deref().map(status)));
+            let own = hash(&(rows, status(&checks), without_drain_marks(&checks).as_deref().map(status)));
             self.all_instances_digest = hash(&(self.all_instances_digest, own));
             for tag in service.value.tags.iter().flatten() {
                 let ends = tag.match_indices('.').map(|(at, _)| &tag[at + 1..]);

@@ -1,15 +1,17 @@
 //! Decides what fails now. Knows nothing about: HTTP.
 //!
 //! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, `disks` a lack
-//! of space or speed, `settings` hosts with a wrong configuration, `reboots` hosts that reboot or wait to, and `split_brain` a second
-//! cluster after a recovery. `summary` says which one explains which, and puts them into words, so that the page, notifications and
-//! `konsulctl` say the same. All are pure functions, except that `two_voters` keeps a record. Their limits are those of the alerts in
-//! `grafana/alerts`.
+//! of space or speed, `settings` hosts with a wrong configuration, `jobs` failed jobs, `reboots` hosts that reboot or wait to, and
+//! `split_brain` a second cluster after a recovery.
+//!
+//! `summary` says which one explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All
+//! are pure functions, except that `two_voters` keeps a record. Their limits are those of the alerts in `grafana/alerts`.
 
 mod backups;
 mod catalog;
 mod cluster;
 mod disks;
+mod jobs;
 mod limits;
 mod reboots;
 mod settings;
@@ -144,6 +146,7 @@ fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastBackupRuns) -
     found.extend(limits::find_problems(view, *now_ms)?);
     found.extend(settings::ignored_file_problems(view)?);
     found.extend(settings::agent_fault_problems(view)?);
+    found.extend(jobs::find_problems(view)?);
     found.extend(two_voters::find_problem(two_voters::read_since_ms_and_index(view)?.0, status));
     found.extend(split_brain::find_problem(view)?);
     found.extend(settings::datacenter_mismatches(&facts.member_datacenters));
@@ -164,6 +167,9 @@ fn redacted(mut problem: Problem, guard: &AclGuard) -> Option<Problem> {
     if problem.reason == Some(ProblemReason::RebootOverdue) {
         // It names services.
         problem.explanation.cause.clear();
+    }
+    if problem.id.strip_prefix(jobs::ID_PREFIX).is_some_and(|key| !guard.may_see_key(key.as_bytes())) {
+        return None;
     }
     match problem.kind {
         ProblemKind::Service if guard.may_see_service(&problem.name) => {

@@ -1,9 +1,11 @@
 //! The command that runs while the lock is held.
 
-use super::unit_status;
 use crate::{
     exit::child_exit_code,
-    host::child::{Child, ChildOutcome},
+    host::{
+        child::{Child, ChildOutcome},
+        own_unit,
+    },
 };
 use anyhow::Context as _;
 use rustix::{
@@ -28,7 +30,7 @@ const STOP_SIGNALS: [Signal; 4] = [Signal::TERM, Signal::INT, Signal::QUIT, Sign
 
 /// Lets the main process of a unit survive a reload while it waits for the lock. The command reads its settings when it starts.
 pub(super) fn ignore_reloads_in_unit() -> anyhow::Result<()> {
-    if unit_status::is_main_process() {
+    if own_unit::is_main_process() {
         // A handler stays installed without its listener. Unlike an ignored signal, the command does not inherit it.
         listen(RELOAD_SIGNALS)?;
     }
@@ -55,7 +57,7 @@ pub(super) async fn run(
     if has_group {
         prepared.process_group(0);
     }
-    let is_main_process = unit_status::is_main_process();
+    let is_main_process = own_unit::is_main_process();
     if is_main_process {
         // An application serves the watchdog only if this variable names it or is absent.
         prepared.env_remove("WATCHDOG_PID");

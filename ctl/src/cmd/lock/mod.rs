@@ -13,9 +13,9 @@ use crate::{
     context::Context,
     exit::{Exit, ExitError, precondition_error, usage_error},
     format::duration,
-    host::{child::ChildOutcome, interrupt::StopSignals},
+    host::{child::ChildOutcome, interrupt::StopSignals, own_unit},
 };
-use konsul_api::kv::JobRun;
+use konsul_api::kv::{JOBS_PREFIX, JobRun};
 use period::Schedule;
 use session::{AcquiredLock, Acquisition, Session};
 use std::{ffi::OsString, time::Duration};
@@ -83,7 +83,7 @@ pub(crate) struct LockArgs {
     #[arg(long, conflicts_with_all = ["acquire_timeout", "once_per"])]
     standby: bool,
     /// Skip the command if any host has started it in the present period of this systemd timer, or of a calendar expression such as daily.
-    /// That host repeats its exit code, and the others exit with 0. KEY records the last run
+    /// That host repeats its exit code, and the others exit with 0. KEY records the last run; below jobs/, `konsulctl status` reports a failed one
     #[arg(long, value_name = "TIMER|CALENDAR", conflicts_with = "limit")]
     once_per: Option<String>,
     /// The command, and its arguments
@@ -130,7 +130,7 @@ pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
     let mut stop = StopSignals::listen()?;
     child::ignore_reloads_in_unit()?;
     let unit = Unit::new(args.standby, context);
-    unit_status::report(&unit_status::waiting_status(&args.key, ""), args.standby)?;
+    own_unit::report(&unit_status::waiting_status(&args.key, ""), args.standby)?;
     let job = Job { args, schedule, unit };
     tokio::select! {
         ended = Box::pin(run_through_outages(&job, &mut stop, context)) => ended,
@@ -194,6 +194,11 @@ async fn acquire_and_run(
         // The lock was lost.
         Ok(_) | Err(_) => None,
     };
+    if job.schedule.is_some() && exit_code != Some(0) && !taken.key.starts_with(JOBS_PREFIX) {
+        context
+            .output
+            .note(&format!("`konsulctl status` would report this failure if the key began with {JOBS_PREFIX}"));
+    }
     // This happens before the session ends, because a released lock is free at once, without a lock delay.
     session.release(&taken, exit_code).await;
     ended

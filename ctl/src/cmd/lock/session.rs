@@ -6,6 +6,7 @@ use crate::{
     context::Context,
     feed::{self, decode_or_default},
     format::duration::now_ms,
+    host::own_unit,
 };
 use anyhow::{Context as _, bail};
 use hyper::StatusCode;
@@ -168,7 +169,7 @@ impl<'c> Session<'c> {
                 self.context.output.print_wait_notice(&format!("waiting for the lock on {}", slots[0]));
                 has_waited = true;
             }
-            if unit_status::is_supervised() {
+            if own_unit::is_supervised() {
                 self.report_waiting(&slots[0], &mut shown_status).await?;
             }
             let pause =
@@ -184,7 +185,7 @@ impl<'c> Session<'c> {
     async fn report_waiting(&self, key: &str, shown: &mut String) -> anyhow::Result<()> {
         let status = unit_status::waiting_status(key, &self.describe_holder(key).await);
         if status != *shown {
-            unit_status::report(&status, false)?;
+            own_unit::report(&status, false)?;
             self.context.output.note(&status);
             *shown = status;
         }

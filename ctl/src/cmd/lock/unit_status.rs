@@ -3,11 +3,17 @@
 //! This process stands in for the command until the command starts. Afterwards, the command can send its own notifications if the unit
 //! has `NotifyAccess=all`.
 
-use crate::{context::Context, host::program};
+use crate::{
+    context::Context,
+    host::{
+        own_unit::{is_supervised, report},
+        program,
+    },
+};
 use anyhow::Context as _;
 use konsul_api::catalog::STANDBY_MARK;
 use sd_notify::NotifyState;
-use std::{cell::Cell, convert::Infallible, env};
+use std::{cell::Cell, convert::Infallible};
 
 /// The unit whose main process this is, if any.
 pub(super) struct Unit {
@@ -51,29 +57,7 @@ impl Unit {
     }
 }
 
-/// Returns whether systemd has started this process itself, with or without a socket for notifications.
-pub(super) fn is_main_process() -> bool {
-    is_supervised() || env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string())
-}
-
-/// Returns whether this is the main process of a unit that accepts notifications. A script of another service inherits the socket, and must not speak for that service.
-pub(super) fn is_supervised() -> bool {
-    let is_other = |pid: String| pid != std::process::id().to_string();
-    env::var_os("NOTIFY_SOCKET").is_some() && !env::var("SYSTEMD_EXEC_PID").is_ok_and(is_other)
-}
-
 /// Returns the status of a process that waits. `holder`: the result of `describe_holder`.
 pub(super) fn waiting_status(key: &str, holder: &str) -> String {
     format!("{STANDBY_MARK} on {key}{}{holder}", if holder.is_empty() { "" } else { ", held" })
-}
-
-/// Sets the status. Both arrive in one message, so a standby is never active without its status.
-pub(super) fn report(status: &str, is_ready: bool) -> anyhow::Result<()> {
-    if is_supervised() {
-        // The holder is a text of another client, and a line break would begin another assignment.
-        let status = konsul_api::text::escape_single_line(status.as_bytes());
-        let states = [NotifyState::Status(&status), NotifyState::Ready];
-        sd_notify::notify(&states[..=usize::from(is_ready)]).context("notify systemd")?;
-    }
-    Ok(())
 }

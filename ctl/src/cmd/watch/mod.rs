@@ -9,6 +9,7 @@ mod file_names;
 mod files;
 mod handler;
 mod rollout_lock;
+mod unit_status;
 
 use super::discovery;
 use crate::{
@@ -50,7 +51,8 @@ To run a watch as a service, put these two lines into /etc/konsul/watch-NAME.con
   WATCH=service web --passing
   COMMAND=/usr/local/bin/write-backends
 
-If that line has an operator such as &&, | or >, /bin/sh runs it.")]
+If that line has an operator such as &&, | or >, /bin/sh runs it. A `unit` check of that service is critical while the \
+watch cannot apply a change.")]
 pub(crate) struct WatchArgs {
     #[command(subcommand)]
     target: WatchTarget,
@@ -194,15 +196,20 @@ pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<
             Outcome::Handled if runs.once => return Ok(Exit::Done),
             Outcome::Failed(code) if runs.once => return Ok(Exit::ChildCode(code)),
             Outcome::Refused(why) if runs.once => return Err(why),
-            Outcome::Handled => None,
+            Outcome::Handled => {
+                unit_status::report_applied(context);
+                None
+            }
             Outcome::Superseded => Some(Duration::ZERO),
             Outcome::Failed(code) => {
-                let name = handler.command[0].to_string_lossy();
-                context.output.note(&format!("{name} ended with code {code}; it runs again in {retry:?}"));
+                let why = format!("{} ended with code {code}", handler.command[0].to_string_lossy());
+                context.output.note(&format!("{why}; it runs again in {retry:?}"));
+                unit_status::report_unapplied(&why, context);
                 Some(retry)
             }
             Outcome::Refused(why) => {
                 context.output.error(&format!("{why:#}; the directory stays as it is"));
+                unit_status::report_unapplied(&format!("{why:#}"), context);
                 Some(retry)
             }
         };

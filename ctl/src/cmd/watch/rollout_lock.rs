@@ -3,6 +3,7 @@
 //! The lock is a key that names the host. It has no session: a host whose instance does not work again has to keep it, even through a restart,
 //! because the change would break the next instance, too.
 
+use super::unit_status;
 use crate::{
     client::{ApiRequest, is_transient, path::Path},
     cluster::availability::{fetch_host_name, fetch_rebooting_host, is_critical_on_host},
@@ -23,6 +24,10 @@ use tokio::time::{Instant, sleep};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long load balancers get to use an instance again, before the next one stops.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// How long an instance may need after its restart, before the watch reports that. One that deregisters itself has no check that could fail.
+const RECOVERY_REPORT_DELAY: Duration = Duration::from_secs(30);
+/// How long one obstacle may last before the watch reports it. This is the default time limit of a reboot.
+const OBSTACLE_REPORT_DELAY: Duration = Duration::from_secs(15 * 60);
 
 pub(super) struct RolloutLock<'c> {
     service: &'c str,
@@ -77,13 +82,16 @@ impl<'c> RolloutLock<'c> {
     pub(super) async fn take(&self, has_files: bool) -> anyhow::Result<HeldLock> {
         let was_held = self.is_held().await?;
         let mut shown = String::new();
+        let mut shown_at = Instant::now();
         loop {
             match self.with_retry(async || Box::pin(self.try_take(has_files, was_held)).await).await? {
                 Ok(held) => return Ok(held),
-                Err(obstacle) if obstacle == shown => {}
+                Err(obstacle) if obstacle == shown && shown_at.elapsed() < OBSTACLE_REPORT_DELAY => {}
+                Err(obstacle) if obstacle == shown => unit_status::report_unapplied(&obstacle, self.context),
                 Err(obstacle) => {
                     self.context.output.note(&format!("the change waits: {obstacle}"));
                     shown = obstacle;
+                    shown_at = Instant::now();
                 }
             }
             sleep(POLL_INTERVAL).await;
@@ -158,6 +166,9 @@ impl<'c> RolloutLock<'c> {
             let mut facts: Vec<_> = own.iter().map(InstanceFacts::from).collect();
             let is_working = before.is_met(&self.host, &facts);
             working_since = is_working.then(|| working_since.unwrap_or_else(Instant::now));
+            if !is_working && restarted.elapsed() >= RECOVERY_REPORT_DELAY {
+                unit_status::report_unapplied(&format!("{} does not work with it", self.service), self.context);
+            }
             // A reload may take effect only after the next probe, so each check gets to run once more.
             let checks = own.iter().flat_map(|instance| &instance.checks).filter(|check| !check.service_id.is_empty());
             let interval = checks.filter_map(|check| duration::parse_go(&check.interval)).max().unwrap_or_default();

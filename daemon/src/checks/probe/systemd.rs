@@ -2,17 +2,19 @@
 
 use super::CheckResult;
 use futures_util::StreamExt;
-use konsul_api::catalog::STANDBY_MARK;
+use konsul_api::catalog::{DRAIN_MARK, STANDBY_MARK, UNAPPLIED_CHANGE_MARK};
 use konsul_state::CheckStatus;
+use serde::de::DeserializeOwned;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use zbus::message::Type;
 use zbus::zvariant::DynamicType;
-use zbus::{Connection, MatchRule, Message, MessageStream, OwnedObjectPath, OwnedVariant};
+use zbus::{Connection, MatchRule, Message, MessageStream, OwnedObjectPath, Type as WireType, as_variant};
 
 const SYSTEMD_BUS_NAME: &str = "org.freedesktop.systemd1";
 const MANAGER_INTERFACE: &str = "org.freedesktop.systemd1.Manager";
+const SERVICE_INTERFACE: &str = "org.freedesktop.systemd1.Service";
 const PROPERTIES_INTERFACE: &str = "org.freedesktop.DBus.Properties";
 /// Timeout for calls to systemd, which answers within milliseconds if it is running.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,6 +49,10 @@ pub struct WatchedUnit {
 
 /// An element that `ListUnitsByPatterns` returns: first the name, description, `LoadState`, `ActiveState` and `SubState`.
 type ListedUnit = (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
+
+/// A line such as `ExecStop=`: the program, its arguments, whether it may fail, the wall and monotonic times of its last start, those of
+/// its end, and its process id and result.
+type UnitCommand = (String, Vec<String>, bool, u64, u64, u64, u64, u32, i32, i32);
 
 impl SystemdClient {
     /// Uses the bus at this address instead of the system bus.
@@ -108,13 +114,18 @@ where
 impl Unit {
     async fn status(&self) -> zbus::Result<CheckResult> {
         // Read before and after the state, because the unit may start or end between two calls.
-        let was_standby = self.is_standby().await?;
+        let earlier_text = self.status_text().await?;
         let (active, sub) = (self.property("ActiveState").await?, self.property("SubState").await?);
-        if matches!(active.as_str(), "active" | "activating")
-            && !sub.starts_with("auto-restart")
-            && (was_standby || self.is_standby().await?)
-        {
+        let text = self.status_text().await?;
+        let is_standby = [&earlier_text, &text].iter().any(|text| text.starts_with(STANDBY_MARK));
+        if is_standby && matches!(active.as_str(), "active" | "activating") && !sub.starts_with("auto-restart") {
             return Ok(CheckResult::critical(format!("{STANDBY_MARK} ({})", self.name)));
+        }
+        if sub == "stop" && !is_standby && self.runs_drain().await? {
+            return Ok(CheckResult::critical(format!("{DRAIN_MARK} ({})", self.name)));
+        }
+        if active == "active" && text.starts_with(UNAPPLIED_CHANGE_MARK) {
+            return Ok(CheckResult::critical(format!("{}: {text}", self.name)));
         }
         if self.property("LoadState").await? == "not-found" {
             return Ok(CheckResult::critical(format!("{}: this unit does not exist", self.name)));
@@ -165,27 +176,33 @@ impl Unit {
         Ok(listed)
     }
 
-    /// Returns whether the status of the unit is that of a waiting `konsulctl lock`. Only services have a status.
-    async fn is_standby(&self) -> zbus::Result<bool> {
-        match self.property_of("org.freedesktop.systemd1.Service", "StatusText").await {
-            Ok(status) => Ok(status.starts_with(STANDBY_MARK)),
-            Err(zbus::Error::MethodError(..)) => Ok(false),
-            Err(error) => Err(error),
+    /// Returns the status that the main process has reported. Only services have one.
+    async fn status_text(&self) -> zbus::Result<String> {
+        match self.property_of(SERVICE_INTERFACE, "StatusText").await {
+            Err(zbus::Error::MethodError(..)) => Ok(String::new()),
+            text => text,
         }
+    }
+
+    /// Returns whether the first `ExecStop=` of a service is `konsulctl drain`, and has not ended. Until then, the application still serves.
+    async fn runs_drain(&self) -> zbus::Result<bool> {
+        let commands: Vec<UnitCommand> = self.property_of(SERVICE_INTERFACE, "ExecStop").await?;
+        Ok(commands.first().is_some_and(|(program, arguments, _, _, started, _, ended, ..)| {
+            program.ends_with("konsulctl") && arguments.iter().any(|word| word == "drain") && started > ended
+        }))
     }
 
     async fn property(&self, name: &str) -> zbus::Result<String> {
         self.property_of("org.freedesktop.systemd1.Unit", name).await
     }
 
-    async fn property_of(&self, interface: &str, name: &str) -> zbus::Result<String> {
+    async fn property_of<T: WireType + DeserializeOwned>(&self, interface: &str, name: &str) -> zbus::Result<T> {
         let arguments = (interface, name);
         let response = self
             .connection
             .call_method(Some(SYSTEMD_BUS_NAME), &self.path, Some(PROPERTIES_INTERFACE), "Get", &arguments)
             .await?;
-        let value: OwnedVariant = response.body().deserialize()?;
-        String::try_from(value)
+        Ok(response.body().deserialize::<as_variant::Deserialize<'_, T>>()?.0)
     }
 }
 

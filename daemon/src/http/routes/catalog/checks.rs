@@ -2,7 +2,7 @@
 
 use super::json::{self, UnsetTagsFormat};
 use super::lookup::LookupError;
-use crate::checks::{asks_for_checks, is_maintenance, without_shutdown_mark};
+use crate::checks::{asks_for_checks, is_maintenance, without_drain_marks};
 use crate::http::protocol::json::write_comma_separated;
 use crate::prepared_query::near::Order;
 use konsul_state::{Check, CheckStatus, Instance, Row, View};
@@ -49,7 +49,7 @@ pub(crate) fn for_each_with_checks(
 }
 
 /// Offers the instances of a service to `select`, until it has returned `true` for `selected_max` of them. If it selects none, it is offered
-/// those whose hosts are shutting down again, without that mark.
+/// those that are being drained again, without that mark.
 pub(crate) fn select_usable(
     view: &View,
     service: (&str, Option<&Order>),
@@ -61,7 +61,7 @@ pub(crate) fn select_usable(
     let mut has_drained = false;
     for is_second_pass in [false, true] {
         for_each_with_checks(view, service, instances_max, |instance, checks| {
-            let unmarked = without_shutdown_mark(checks);
+            let unmarked = without_drain_marks(checks);
             has_drained |= unmarked.is_some();
             if let Some(checks) = if is_second_pass { unmarked.as_deref() } else { Some(checks) } {
                 count += usize::from(select(instance, checks)?);

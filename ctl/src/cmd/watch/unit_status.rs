@@ -1,0 +1,19 @@
+//! Reports to systemd whether the watch has applied the newest state. The check of the unit reads that status.
+
+use crate::{context::Context, host::own_unit};
+use konsul_api::catalog::UNAPPLIED_CHANGE_MARK;
+
+pub(super) fn report_applied(context: &Context) {
+    report("up to date", context);
+}
+
+pub(super) fn report_unapplied(why: &str, context: &Context) {
+    report(&format!("{UNAPPLIED_CHANGE_MARK}{why}"), context);
+}
+
+/// A failure only warns, because the application needs its changes more than the report.
+fn report(status: &str, context: &Context) {
+    if let Err(error) = own_unit::report(status, false) {
+        context.output.warn(&format!("{error:#}"));
+    }
+}
