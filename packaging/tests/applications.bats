@@ -1,23 +1,26 @@
 #!/usr/bin/env bats
 # shellcheck disable=SC2030,SC2031 # each test is a subshell
 # daemon/docs/applications.md as typed, on hosts with a real systemd and access control. `scripts/test applications` runs it.
-# Hosts 1 to 3 are servers, and 4 and 5 agents with the applications. With BRIEF=1, there is one server, and fewer repetitions.
+# Hosts 1 to 3 are servers, and 4 and 5 agents with the applications. With BRIEF=1, there is one server, two of the applications, and fewer
+# repetitions.
 # The tests depend on each other and run in this order.
 
 load hosts
 load pages
 load fleet
+load recipes
 
 MANUAL=../daemon/docs/applications
 # The seconds of a period of the job.
 PERIOD=5
 
 setup_file() {
-  export SERVERS="1 2 3" RESTARTS=${RESTARTS:-20} CHANGES=${CHANGES:-5} PYTHONDONTWRITEBYTECODE=1
-  [[ -z ${BRIEF:-} ]] || SERVERS=1 RESTARTS=2 CHANGES=1
+  export SERVERS="1 2 3" APPLICATIONS="web nginx redis dnsmasq script ttl" ROUNDS=3 PYTHONDONTWRITEBYTECODE=1
+  [[ -z ${BRIEF:-} ]] || SERVERS=1 APPLICATIONS="web nginx" ROUNDS=1
   export HOSTS="$SERVERS 4 5" PROGRAM=$BATS_TEST_DIRNAME/applications.py
   hosts_up ka
-  hosts_user "$REPO/runbooks/$MANUAL.md"
+  export PAGE_OF_RECIPES=$REPO/runbooks/$MANUAL.md
+  hosts_user "$PAGE_OF_RECIPES"
   local n
   on_each "$HOSTS" install_konsul
   on 1 konsulctl cluster init
@@ -25,7 +28,7 @@ setup_file() {
   [[ $SERVERS == 1 ]] || wait_until "the servers are healthy" 60 is_well
   on 1 konsulctl acl enable >/dev/null
   on_each "4 5" join_as_agent
-  on_each "1 4 5" install_applications
+  on_each "$HOSTS" install_applications
 }
 
 teardown() { if_failed tell_applications; }
@@ -34,35 +37,15 @@ tell_applications() {
   local n
   tail --lines=15 "$HOSTS_DIR"/{load,haproxy,nginx,dns-*}
   on 1 konsulctl status
-  for n in 1 4 5; do on "$n" journalctl --no-pager --lines=25 --unit={web,worker,report,konsul-watch@web}.service || true; done
+  for n in 4 5; do
+    on "$n" journalctl --no-pager --lines=60 --unit={web,nginx,redis-server,dnsmasq,script,ttl,worker,report,'konsul-watch@*'} || true
+  done
 }
 
 install_konsul() {
   cp "$PACKAGES"/konsul_*.deb "$HOSTS_DIR/$1/root/root/konsul.deb"
   on "$1" dpkg --install /root/konsul.deb
 }
-
-# The applications with their own units, which know nothing of Konsul.
-install_applications() {
-  local name
-  for name in night applications; do put_file "$1" "/usr/local/bin/$name.py" 0755 <"$BATS_TEST_DIRNAME/$name.py"; done
-  for name in web worker; do printf '#!/bin/sh\nexec /usr/local/bin/applications.py %s\n' $name | put_file "$1" "/usr/local/bin/$name" 0755; done
-  printf '#!/bin/sh\nuntil konsulctl kv get jobs/report; do :; done\n' | put_file "$1" /usr/local/bin/report 0755
-  for name in web worker report; do
-    on "$1" useradd --system "$name"
-    printf '%s\n' '[Service]' "User=$name" "ExecStart=/usr/local/bin/$name" "StandardOutput=append:/var/log/$name" StandardError=journal \
-      '[Install]' WantedBy=multi-user.target | put_file "$1" "/etc/systemd/system/$name.service"
-  done
-  printf '%s\n' '[Timer]' "OnCalendar=*:*:0/$PERIOD" RandomizedDelaySec=2s AccuracySec=100ms '[Install]' WantedBy=timers.target |
-    put_file "$1" /etc/systemd/system/report.timer
-}
-
-# Prints the lines of the files on the page whose paths match, each after its path.
-page_files() {
-  awk -v wanted="$1" '/^```/ { path = "" } path ~ wanted && path { print path, $0 } /^# \/etc\// { path = $2 }' "$REPO/runbooks/$MANUAL.md"
-}
-
-page_file() { page_files "^$1\$" | cut --delimiter=' ' --fields=2- | grep .; }
 
 # from_page HOSTS PATH...: gives the hosts these files of the page.
 from_page() {
@@ -104,8 +87,10 @@ END
 
 passing_hosts() { on 1 konsulctl services "$1" --passing --json | jq --raw-output '[.[].Node.Node] | join(" ")'; }
 passes_on() { [[ $(passing_hosts "$1") == "$2" ]]; }
-password_of() { on "$1" curl --silent --fail http://localhost:8080/; }
-has_password() { [[ $(password_of 4) == "$1" && $(password_of 5) == "$1" ]] && ! on 1 konsulctl kv get konsul/restarts/web; }
+all_pass() { for name in $APPLICATIONS; do passes_on "$name" "n4 n5" && passes_on "$name-settings" "n4 n5" || return; done; }
+has_no_rollout() { [[ $(on 1 konsulctl kv list konsul/restarts/ --json) == "[]" ]]; }
+all_serve() { has_no_rollout && for name in $APPLICATIONS; do serves "$name" "$1" 4 5 || return; done; }
+is_reported() { on 1 konsulctl status --json | grep "\"$1\""; }
 headline_is() { on 1 konsulctl status | grep "^Status.*$1"; }
 is_standby() { on 1 konsulctl services worker | grep "^n$1 .* standby"; }
 
@@ -115,7 +100,19 @@ no_request_has_failed() {
   ! grep FAILED "$HOSTS_DIR/load" && awk '$2 == "requests" && $3 > 20 { found = 1 } END { exit !found }' "$HOSTS_DIR/load"
 }
 
-start_load() { in_background load "$PROGRAM" load "http://$(address 1):8081/" "http://$(address 1):8082/"; }
+# shellcheck disable=SC2086 # a list
+start_load() { on_network 1 load "$PROGRAM" load http://localhost:808{1,2}/ $APPLICATIONS; }
+
+change_all() {
+  local name
+  for name in $APPLICATIONS; do set_value "$name" "$1"; done
+}
+
+# Restarts an application on one host after the other, without a pause.
+deploy() {
+  local n
+  for n in 4 5 4; do on "$n" systemctl restart "$(unit_of "$1")" || return; done
+}
 
 # Prints the number of the period of each run of the job.
 periods() { cat "$HOSTS_DIR"/[145]/root/var/log/report | jq ".started[:19] + \"Z\" | fromdate / $PERIOD | floor" | sort --numeric-sort; }
@@ -144,15 +141,16 @@ has_no_job() { [[ $(on 1 konsulctl sessions list --json) != *bin/report* ]]; }
 cut_off() { ip -n "$SWITCH" link set "p$1" nomaster; }
 reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 
-@test "the five tasks need at most 40 lines, and no script" {
-  local page=$REPO/runbooks/$MANUAL.md
-  (($(page_files . | wc --lines) + $(grep --count 'policy = ' "$page") <= 40))
+@test "the tasks need at most 45 lines, and no script" {
+  (($(page_files . | wc --lines) + $(grep --count 'policy = ' "$PAGE_OF_RECIPES") <= 45))
   ! page_files . | grep --word-regexp --extended-regexp 'jq|base64|sleep|sh|bash' || false
 }
 
-@test "the page sets up a service with its password, a standby, a job and an external host" {
+@test "the page sets up services with their settings, a standby, a job and an external host" {
+  local name n
   page_begin $MANUAL
-  from_page "4 5" /etc/konsul/services.d/{web,worker}.hcl /etc/systemd/system/{web,worker}.service.d/konsul.conf /etc/konsul/watch-web.conf
+  on_each "4 5" add_recipes
+  from_page "4 5" /etc/konsul/services.d/worker.hcl /etc/systemd/system/worker.service.d/konsul.conf
   from_page "1 4 5" /etc/systemd/system/report.service.d/konsul.conf
   typed 1 "policy write web"
   copy web.token 1 4 5
@@ -168,44 +166,74 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   in_background database "$PROGRAM" database "$(address 254)"
   typed 1 "services register --host" "s/10.0.0.7/$(address 254)/g"
   page_end
-  on 4 systemctl enable --now web
-  on 5 systemctl enable --now web
-  wait_until "both instances pass" 60 passes_on web "n4 n5"
-  [[ $(on 4 stat --format='%U %a' /etc/web/settings/password) == "web 600" ]]
+  for name in ${APPLICATIONS#web }; do
+    typed_again 1 1 "policy write web" "/kv put/d; $(names_of "$name")"
+    set_value "$name" first
+    copy "$name.token" 1 4 5
+    typed_again 2 "4 5" "enable --now konsul-watch@web" "$(names_of "$name")"
+  done
+  for name in $APPLICATIONS; do
+    for n in 4 5; do
+      wait_until "$name has its files on host $n" 60 on "$n" sh -c "ls /etc/$name/settings/*"
+      on "$n" systemctl enable --now "$(unit_of "$name")"
+    done
+  done
+  wait_until "all instances pass" 60 all_pass
+  [[ $(on 4 stat --format='%U %a' /etc/nginx/settings/site.conf) == "www-data 600" ]]
   [[ $(on 1 konsulctl kv history web/password) == *alice@n1* ]]
   start_proxies
   wait_until "everything works" 60 headline_is "Everything works"
 }
 
-@test "restarts of an instance and changes of the password fail no request" {
+@test "reloads, and restarts of one host after the other, fail no request" {
+  local name n round
+  start_load
+  for ((round = 0; round < ROUNDS; round++)); do
+    for name in $APPLICATIONS; do
+      [[ $(on 4 systemctl show --value --property=CanReload "$(unit_of "$name")") == yes ]] || continue
+      for n in 4 5; do on "$n" systemctl reload "$(unit_of "$name")"; done
+    done
+    on_each "$APPLICATIONS" deploy
+  done
+  wait_until "all instances pass" 60 all_pass
+  no_request_has_failed
+}
+
+@test "a good change reaches both hosts, and fails no request" {
   local round
   start_load
-  for ((round = 0; round < RESTARTS; round++)); do on 4 systemctl restart web; done
-  wait_until "both instances pass" 60 passes_on web "n4 n5"
-  # The proxies need a moment to use the instance again, which a change waits for only after its own restarts.
-  sleep 3
-  for ((round = 0; round < CHANGES; round++)); do
-    on 1 konsulctl kv put web/password "change-$round"
-    wait_until "both instances have the password" 90 has_password "change-$round"
+  for ((round = 1; round <= ROUNDS; round++)); do
+    change_all "change-$round"
+    wait_until "all instances have the change" 90 all_serve "change-$round"
   done
   no_request_has_failed
 }
 
-# bats test_tags=before-release
-@test "a password that breaks the application takes down one instance, until it is corrected" {
-  local first
+@test "a bad change stops at one host and is reported, until it is corrected" {
+  local name holder
   start_load
-  on 1 konsulctl kv put web/password broken
-  wait_until "an instance fails" 60 headline_is "web fails on n., and 1 of 2"
-  first=$(on 1 konsulctl kv get konsul/restarts/web | jq --raw-output '.host[1:]')
-  wait_until "the restart has failed" 60 journal_has "$first" "ended with code" konsul-watch@web
-  on "$first" systemctl restart konsul-watch@web
-  sleep 15
-  [[ $(on $((9 - first)) cat /etc/web/settings/password) == "change-$((CHANGES - 1))" ]]
-  passes_on web "n$((9 - first))"
-  on 1 konsulctl kv put web/password corrected
-  wait_until "both instances have the password" 120 has_password corrected
+  change_all broken
+  for name in $APPLICATIONS; do wait_until "the change of $name is a problem" 120 is_reported "service/$name-settings"; done
+  # No host writes the key of dnsmasq that cannot be a file.
+  for name in ${APPLICATIONS/dnsmasq/}; do
+    holder=$(on 1 konsulctl kv get "konsul/restarts/$name" | jq --raw-output '.host[1:]')
+    serves "$name" "change-$ROUNDS" $((9 - holder))
+    ! on $((9 - holder)) grep --quiet --dereference-recursive -e broken -e no-such-setting -e '8083 }' "/etc/$name/settings/" || false
+    on "$holder" systemctl restart "konsul-watch@$name"
+  done
+  change_all corrected
+  wait_until "all instances have the correction" 180 all_serve corrected
+  wait_until "everything works" 60 headline_is "Everything works"
   no_request_has_failed
+}
+
+@test "a watch whose token has lost its permission is reported" {
+  on 1 konsulctl acl policy write web - <<<'key_prefix "web/" { policy = "deny" }'
+  wait_until "that is a problem" 60 is_reported service/web-settings
+  page_begin $MANUAL
+  typed_again 1 1 "policy write web" '/policy write/!d'
+  wait_until "everything works" 60 headline_is "Everything works"
+  all_serve corrected
 }
 
 @test "the job runs once in each period, and fails no unit" {
@@ -225,6 +253,23 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   [[ -z $(periods | uniq --repeated) ]]
 }
 
+@test "a night of reboots fails no request" {
+  local n before=()
+  start_load
+  for n in 4 5; do
+    printf '[Timer]\nOnCalendar=\nOnCalendar=*:*:0/5\n' | put_file "$n" /etc/systemd/system/konsul-reboot.timer.d/window.conf
+    on "$n" systemctl daemon-reload
+    before[n]=$(init_of "$n")
+    on "$n" touch /run/reboot-required
+  done
+  for n in 4 5; do on "$n" systemctl start konsul-reboot.timer; done
+  for n in 4 5; do wait_until "host $n has stopped" 180 is_gone "${before[n]}"; done
+  for n in 4 5; do wait_until "host $n is back" 60 has_rebooted "$n" "${before[n]}"; done
+  wait_until "the night has ended" 60 headline_is "Everything works$"
+  all_serve corrected
+  no_request_has_failed
+}
+
 @test "a hardened job runs once in the period of a calendar" {
   printf '%s\n' '[Service]' Type=oneshot DynamicUser=yes ProcSubset=pid RestrictAddressFamilies=AF_INET StandardOutput=append:/var/log/hardened \
     LoadCredential=token:/etc/konsul/hardened.token Environment=KONSUL_HTTP_TOKEN_FILE=%d/token \
@@ -237,7 +282,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   [[ $(on 1 konsulctl kv get jobs/hardened | jq --raw-output .host) == n1 ]]
 }
 
-@test "a running job makes a reboot wait, and a skip repeats its failure on its own host" {
+@test "a running job makes a reboot wait, and its failure is reported, and repeated by a skip on its own host" {
   local job=(env KONSUL_HTTP_TOKEN_FILE=/etc/konsul/report.token konsulctl lock jobs/report --once-per 2100-01-01 --
     sh -c 'until [ -e /run/finish ]; do sleep 0.1; done; exit 9')
   wait_until "the last run has ended" 60 has_no_job
@@ -249,20 +294,33 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   run on 4 "${job[@]}"
   [[ $status == 9 && $output == *"skipped: n4 "*"failed with code 9" ]]
   on 5 "${job[@]}"
+  headline_is "job jobs/report has failed on n4 with code 9"
+  on 1 konsulctl kv delete jobs/report
+}
+
+# bats test_tags=before-release
+@test "a job that a power cut has killed is still reported after the boot" {
+  on 4 systemd-run env KONSUL_HTTP_TOKEN_FILE=/etc/konsul/report.token konsulctl lock jobs/report --once-per 2100-01-01 -- sleep infinity
+  wait_until "the job runs" 60 on 1 konsulctl kv get jobs/report
+  host_stop 4
+  host_boot 4
+  wait_until "the job is the only problem" 120 headline_is "job jobs/report was killed on n4$"
+  on 1 konsulctl kv delete jobs/report
 }
 
 @test "drain delays the stop of a start script's application, but not the restart of one that has ended" {
   start_drained() {
-    on 1 systemd-run --unit="$1" --property="RemainAfterExit=$2" --property="ExecStop=-+konsulctl drain script --wait 1s" sh -c "$3"
+    on 1 systemd-run --unit="$1" --property="RemainAfterExit=$2" --property="ExecStop=-+konsulctl drain lone --wait 1s" sh -c "$3"
   }
-  on 1 konsulctl services register --name script --unit script.service
-  start_drained script yes 'sleep infinity &'
-  wait_until "the instance passes" 30 passes_on script n1
-  on 1 systemctl stop script
-  wait_until "the stop has waited" 30 journal_has 1 "script has been out of DNS for 1s" script.service
+  on 1 konsulctl services register --name lone --unit lone.service
+  start_drained lone yes 'sleep infinity &'
+  wait_until "the instance passes" 30 passes_on lone n1
+  on 1 systemctl stop lone
+  wait_until "the stop has waited" 30 journal_has 1 "clients have had 1s to leave lone" lone.service
+  wait_until "the instance has left DNS" 30 passes_on lone ""
   start_drained ended no true
-  wait_until "nothing has waited" 30 journal_has 1 "script has ended already" ended.service
-  on 1 konsulctl services deregister script
+  wait_until "nothing has waited" 30 journal_has 1 "lone has ended already" ended.service
+  on 1 konsulctl services deregister lone
 }
 
 @test "with NotifyAccess=all, the command under a lock decides when its unit is ready" {
@@ -309,6 +367,34 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 }
 
 # bats test_tags=before-release
+@test "gunicorn and Redis keep their other recipes as a standby pair" {
+  local name n before
+  active_host() { passing_hosts "$1" | sed --quiet 's/^n\([45]\)$/\1/p' | grep .; }
+  is_served() { has_no_rollout && serves "$1" "$2" "$(active_host "$1")"; }
+  main_processes() { for n in 4 5; do on "$n" systemctl show --value --property=MainPID web redis-server; done; }
+  for name in web redis; do
+    grep --only-matching --extended-regexp 'key(_prefix)? "(web/|worker/lock).*\}' "$PAGE_OF_RECIPES" | sed "s/worker/web/; $(names_of $name)" |
+      on 1 konsulctl acl policy write $name -
+    for n in 4 5; do add_standby_recipe $n $name; done
+    deploy $name
+    set_value $name paired
+    wait_until "the active $name has the change" 90 is_served $name paired
+  done
+  wait_until "everything works" 60 headline_is "Everything works"
+  before=$(main_processes)
+  for n in 4 5; do on $n systemctl reload web; done
+  is_served web paired
+  [[ $(main_processes) == "$before" ]]
+  for name in web redis; do
+    n=$(active_host $name)
+    reboot_host "$n"
+    wait_until "the standby of $name has taken over" 60 passes_on $name "n$((9 - n))"
+    wait_until "the reboot has ended" 60 headline_is "Everything works$"
+    is_served $name paired
+  done
+}
+
+# bats test_tags=before-release
 @test "the database stays in DNS while each server reboots, and while the leader is cut off" {
   local n
   on_network 4 dns-db "$PROGRAM" resolver db
@@ -335,8 +421,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   local n
   for n in $SERVERS 4; do host_stop "$n"; done
   host_boot 4 &
-  wait_until "the application serves" 60 password_of 4
-  [[ $(password_of 4) == corrected ]]
+  wait_until "the application serves" 60 serves nginx corrected 4
   on 4 systemctl start report
   wait_until "the job waits for the cluster" 90 journal_has 4 "trying again" report.service
 }
