@@ -13,6 +13,7 @@ pub mod backup;
 pub mod checks;
 pub mod cluster;
 pub mod config;
+mod deflate;
 pub mod dns;
 pub mod fetch;
 mod go_format;

@@ -1,5 +1,6 @@
 //! A hash of the whole state. Two states are equal if their digests are equal.
 
+use crate::StreamHash;
 use crate::codec::DecodeError;
 use crate::fields::fields;
 use crate::proposal::{LogCommand, expect_no_result, proposal};
@@ -8,7 +9,6 @@ use crate::schema::{SM, sm};
 use crate::version::VERSION_MIN;
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError, View};
-use sha2::{Digest as _, Sha256};
 use std::fmt;
 use std::str::FromStr;
 
@@ -47,7 +47,7 @@ impl fmt::Debug for Digest {
 /// Calculates a [`Digest`] from a stream of records, which must be ordered by table and key.
 #[derive(Debug, Clone, Default)]
 pub struct Digester {
-    hash: Sha256,
+    hash: StreamHash,
 }
 
 impl Digester {
@@ -66,7 +66,7 @@ impl Digester {
 
     /// Returns the digest of all added records.
     pub fn finish(self) -> Digest {
-        Digest(self.hash.finalize().into())
+        Digest(self.hash.sum())
     }
 }
 

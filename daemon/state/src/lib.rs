@@ -45,6 +45,7 @@ mod schema;
 mod session;
 mod split_group;
 mod store;
+mod stream_hash;
 mod table;
 mod times;
 mod txn;
@@ -101,6 +102,7 @@ pub use schema::{KEY_BYTES_MAX, TableName};
 pub use session::{ExpireSessions, Session, SessionBehavior, SessionWrite};
 pub use split_group::{GroupPart, divide_group, groupable_commands};
 pub use store::Store;
+pub use stream_hash::StreamHash;
 pub use times::{CommandTimes, command_of_entry, prepend_times, times_of_entry};
 pub use txn::{TXN_RESULT_BYTES_MAX, TxnOp, TxnOutcome};
 pub use version::{

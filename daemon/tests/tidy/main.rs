@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 const FLOORS: [&[&str]; 14] = [
     &[
         "clock",
+        "deflate",
         "durable",
         "go_format",
         "jwt",

@@ -16,8 +16,8 @@ use crate::telemetry::chain;
 use bytes::Bytes;
 use konsul_api::number::to_u64;
 use konsul_state::DecodeError;
+use konsul_state::StreamHash;
 use prometheus_client::metrics::counter::Counter;
-use sha2::{Digest, Sha256};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -414,7 +414,7 @@ impl Drop for PartialFile {
 struct ChunkWriter {
     partial_file: PartialFile,
     written_bytes: u64,
-    file_and_hasher: Option<(File, Sha256)>,
+    file_and_hasher: Option<(File, StreamHash)>,
 }
 
 impl ChunkWriter {
@@ -429,7 +429,7 @@ impl ChunkWriter {
         match created.map_err(ReceiveError::WriteTaskEnded)? {
             Ok(file) => {
                 let partial_file = PartialFile { path: Some(path) };
-                Ok(ChunkWriter { partial_file, written_bytes: 0, file_and_hasher: Some((file, Sha256::new())) })
+                Ok(ChunkWriter { partial_file, written_bytes: 0, file_and_hasher: Some((file, StreamHash::default())) })
             }
             Err(source) => Err(ReceiveError::CreateFile { path, source }),
         }
@@ -455,7 +455,7 @@ impl ChunkWriter {
             return Err(ReceiveError::WrongLength { found: written_bytes, expected: begin.len });
         }
         let (file, digest) = file_and_hasher.expect("the file comes back with every chunk");
-        if digest.finalize().as_slice() != begin.sha256 {
+        if digest.sum() != begin.sha256 {
             return Err(ReceiveError::WrongDigest);
         }
         let synced = spawn_blocking(move || file.sync_all()).await.map_err(ReceiveError::WriteTaskEnded)?;

@@ -4,8 +4,7 @@
 //! enclosing format stores the number of records.
 
 use konsul_api::number::to_u64;
-use konsul_state::{Reader, Record, Writer};
-use sha2::{Digest as _, Sha256};
+use konsul_state::{Reader, Record, StreamHash, Writer};
 use std::io::{self, Read, Write};
 
 /// No valid record is longer. The bound keeps a damaged length from exhausting the memory.
@@ -70,23 +69,23 @@ impl<R: Read> RecordReader<R> {
 #[derive(Debug)]
 pub struct HashingWriter<W> {
     inner: W,
-    hash: Sha256,
+    hash: StreamHash,
     bytes: u64,
 }
 
 impl<W> HashingWriter<W> {
     pub fn new(inner: W) -> HashingWriter<W> {
-        HashingWriter { inner, hash: Sha256::new(), bytes: 0 }
+        HashingWriter { inner, hash: StreamHash::default(), bytes: 0 }
     }
 
     /// Returns the SHA-256 of the bytes written so far.
     pub fn sha256(&self) -> [u8; 32] {
-        self.hash.clone().finalize().into()
+        self.hash.sum()
     }
 
     /// Returns the writer, and the SHA-256 and length of the written bytes.
     pub fn into_parts(self) -> (W, [u8; 32], u64) {
-        (self.inner, self.hash.finalize().into(), self.bytes)
+        (self.inner, self.hash.sum(), self.bytes)
     }
 }
 

@@ -16,8 +16,7 @@ use crate::raft_types::SnapshotMeta;
 use crate::telemetry::chain;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
-use konsul_state::{DecodeError, Index, Reader, Record, RecordLoader, StateError, Store, View, Writer};
-use sha2::{Digest as _, Sha256};
+use konsul_state::{DecodeError, Index, Reader, Record, RecordLoader, StateError, Store, StreamHash, View, Writer};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Write as _};
 use std::os::unix::fs::OpenOptionsExt;
@@ -344,7 +343,7 @@ pub fn verify(path: &Path, metrics: Option<&StorageMetrics>) -> Result<VerifiedS
     let mut file = File::open(path).map_err(file_error("open", path))?;
     let len = file.metadata().map_err(file_error("stat", path))?.len();
     let Some(content) = len.checked_sub(32) else { return Err(damaged(format!("only {len} bytes"))) };
-    let mut hash = Sha256::new();
+    let mut hash = StreamHash::default();
     let mut buffer = vec![0; 1 << 20];
     let mut left = content;
     let mut progress = metrics.map(|metrics| metrics.begin_recovery(content));
@@ -361,13 +360,13 @@ pub fn verify(path: &Path, metrics: Option<&StorageMetrics>) -> Result<VerifiedS
     }
     let mut expected = [0; 32];
     file.read_exact(&mut expected).map_err(file_error("read", path))?;
-    let found: [u8; 32] = hash.clone().finalize().into();
+    let found = hash.sum();
     if found != expected {
         return Err(damaged("its content does not match its SHA-256".to_owned()));
     }
     hash.update(expected);
     let (meta, record_count) = read_head_and_trailer(path, len)?;
-    let file = SnapshotFile { path: path.to_owned(), len, sha256: hash.finalize().into(), index_jump_from: None };
+    let file = SnapshotFile { path: path.to_owned(), len, sha256: hash.sum(), index_jump_from: None };
     Ok(VerifiedSnapshot { meta, file, record_count })
 }
 

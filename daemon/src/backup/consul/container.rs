@@ -4,8 +4,9 @@
 
 use crate::backup::ArchiveOrigin;
 use crate::backup::consul::state_file::{FileSummary, StateFileError, StateReader};
+use crate::deflate::ParallelGzipWriter;
 use crate::durable::create_unnamed_file;
-use flate2::{Compression, read::GzDecoder, write::GzEncoder};
+use flate2::read::GzDecoder;
 use konsul_api::number::to_u64;
 use konsul_api::text::hex;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,7 @@ const STATE_FILE: &str = "state.bin";
 const CHECKSUMS_FILE: &str = "SHA256SUMS";
 /// An upper bound for the size of the metadata and the checksums.
 const METADATA_BYTES_MAX: u64 = 1024 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// `meta.json`, with the same fields as in Consul.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,9 +100,9 @@ pub(crate) fn pack(meta: &Meta, mut state: File, written: FileSummary, out: impl
     let meta_sum: [u8; 32] = Sha256::digest(&meta).into();
     let sums = format!("{}  {META_FILE}\n{}  {STATE_FILE}\n", hex(&meta_sum), hex(&written.sha256));
     state.seek(SeekFrom::Start(0))?;
-    let mut tar = tar::Builder::new(GzEncoder::new(out, Compression::fast()));
+    let mut tar = tar::Builder::new(ParallelGzipWriter::start(out)?);
     append(&mut tar, META_FILE, to_u64(meta.len()), &meta[..])?;
-    append(&mut tar, STATE_FILE, written.bytes, BufReader::with_capacity(64 * 1024, state))?;
+    append(&mut tar, STATE_FILE, written.bytes, BufReader::with_capacity(CHUNK_BYTES, state))?;
     append(&mut tar, CHECKSUMS_FILE, to_u64(sums.len()), sums.as_bytes())?;
     tar.into_inner()?.finish()?.flush()
 }
@@ -135,7 +137,7 @@ impl VerifiedStateFile {
     /// Returns a reader that begins with the first record.
     pub(crate) fn reader(mut self) -> Result<StateReader<BufReader<File>>, ArchiveError> {
         self.state.seek(SeekFrom::Start(0)).map_err(|source| ArchiveError::Read { source })?;
-        StateReader::start(BufReader::with_capacity(64 * 1024, self.state), self.value_bytes_max)
+        StateReader::start(BufReader::with_capacity(CHUNK_BYTES, self.state), self.value_bytes_max)
             .map_err(|source| ArchiveError::InvalidStateFile { source })
     }
 }
@@ -150,7 +152,7 @@ pub(crate) fn unpack(
     archive.seek(SeekFrom::Start(0)).map_err(read)?;
     check_magic(&mut archive)?;
     archive.seek(SeekFrom::Start(0)).map_err(read)?;
-    let mut tar = tar::Archive::new(GzDecoder::new(BufReader::with_capacity(64 * 1024, archive)));
+    let mut tar = tar::Archive::new(GzDecoder::new(BufReader::with_capacity(CHUNK_BYTES, archive)));
     let (mut meta, mut state, mut sums) = (None, None, None);
     // In raw mode, because otherwise the library reads extension headers completely, and 1 MB of them can unpack to more than the available
     // memory.
@@ -160,9 +162,9 @@ pub(crate) fn unpack(
         let is_file = entry.header().entry_type().is_file();
         match name.as_str() {
             META_FILE if is_file => read_unless_duplicate(META_FILE, &mut meta, || read_small_file(META_FILE, entry))?,
-            STATE_FILE if is_file => read_unless_duplicate(STATE_FILE, &mut state, || {
-                spool_and_hash(entry, work_dir, limits.state_bytes_max)
-            })?,
+            STATE_FILE if is_file => {
+                read_unless_duplicate(STATE_FILE, &mut state, || spool_and_verify(entry, work_dir, limits))?
+            }
             CHECKSUMS_FILE if is_file => {
                 read_unless_duplicate(CHECKSUMS_FILE, &mut sums, || read_small_file(CHECKSUMS_FILE, entry))?
             }
@@ -175,16 +177,16 @@ pub(crate) fn unpack(
         return Err(ArchiveError::TooLarge { name: "padding".to_owned(), bytes: padding, max: METADATA_BYTES_MAX });
     }
     let meta = meta.ok_or(ArchiveError::MissingFile { name: META_FILE })?;
-    let (state, state_sum) = state.ok_or(ArchiveError::MissingFile { name: STATE_FILE })?;
+    let SpooledState { state, record_count, sha256 } = state.ok_or(ArchiveError::MissingFile { name: STATE_FILE })?;
     let sums = sums.ok_or(ArchiveError::MissingFile { name: CHECKSUMS_FILE })?;
     verify_checksum(&sums, META_FILE, &Sha256::digest(&meta).into())?;
-    verify_checksum(&sums, STATE_FILE, &state_sum)?;
+    verify_checksum(&sums, STATE_FILE, &sha256)?;
     let meta = serde_json::from_slice::<Meta>(&meta).map_err(|source| ArchiveError::InvalidMeta { source })?;
     let origin = ArchiveOrigin {
         cluster_id: meta.cluster_id.and_then(|id| id.parse().ok()).map(uuid::Uuid::into_bytes),
         index: meta.index,
     };
-    check_records(VerifiedStateFile { state, record_count: 0, origin, value_bytes_max: limits.value_bytes_max })
+    Ok(VerifiedStateFile { state, record_count, origin, value_bytes_max: limits.value_bytes_max })
 }
 
 /// Reads a file of the archive. Fails if the archive contains it twice.
@@ -198,16 +200,6 @@ fn read_unless_duplicate<T>(
     }
     *place = Some(take()?);
     Ok(())
-}
-
-/// Verifies every record, and returns to the first one.
-fn check_records(unchecked: VerifiedStateFile) -> Result<VerifiedStateFile, ArchiveError> {
-    let failed = |source| ArchiveError::InvalidStateFile { source };
-    let (value_bytes_max, origin) = (unchecked.value_bytes_max, unchecked.origin);
-    let again = unchecked.state.try_clone().map_err(|source| ArchiveError::Read { source })?;
-    let mut reader = unchecked.reader()?;
-    while reader.next().map_err(failed)?.is_some() {}
-    Ok(VerifiedStateFile { state: again, record_count: reader.records_read, origin, value_bytes_max })
 }
 
 /// Returns Go's error texts if the file is not gzipped.
@@ -233,23 +225,48 @@ fn read_small_file(name: &'static str, entry: impl Read) -> Result<Vec<u8>, Arch
     Ok(content)
 }
 
-/// Copies the state into a file of its own, and computes its hash.
-fn spool_and_hash(mut entry: impl Read, dir: &Path, bytes_max: u64) -> Result<(File, [u8; 32]), ArchiveError> {
-    let mut file = create_unnamed_file(dir).map_err(|source| ArchiveError::TempFile { source })?;
-    let mut hash = Sha256::new();
-    let mut chunk = vec![0; 64 * 1024];
+/// A state file whose records are intact.
+struct SpooledState {
+    state: File,
+    record_count: u64,
+    sha256: [u8; 32],
+}
+
+/// Copies the state into a file of its own. Another thread verifies it meanwhile, which takes about as long as the decompression.
+fn spool_and_verify(entry: impl Read, dir: &Path, limits: UnpackLimits) -> Result<SpooledState, ArchiveError> {
+    let temp_file = |source| ArchiveError::TempFile { source };
+    let mut state = create_unnamed_file(dir).map_err(temp_file)?;
+    let (from_spooler, to_verifier) = io::pipe().map_err(temp_file)?;
+    let verify = move || {
+        let mut input = BufReader::with_capacity(CHUNK_BYTES, from_spooler);
+        let verified = StateReader::start(&mut input, limits.value_bytes_max).and_then(StateReader::verify_to_end);
+        // The spooler continues, because its own errors explain more.
+        drop(io::copy(&mut input, &mut io::sink()));
+        verified
+    };
+    let (record_count, sha256) = std::thread::scope(|scope| {
+        let verifying = scope.spawn(verify);
+        spool(entry, &mut state, to_verifier, limits.state_bytes_max)?;
+        let verified = verifying.join().expect("the verification does not panic");
+        verified.map_err(|source| ArchiveError::InvalidStateFile { source })
+    })?;
+    Ok(SpooledState { state, record_count, sha256 })
+}
+
+fn spool(mut entry: impl Read, file: &mut File, mut copy: io::PipeWriter, bytes_max: u64) -> Result<(), ArchiveError> {
+    let mut chunk = vec![0; CHUNK_BYTES];
     let mut bytes = 0;
     loop {
         let read = entry.read(&mut chunk).map_err(|source| ArchiveError::Read { source })?;
         if read == 0 {
-            return Ok((file, hash.finalize().into()));
+            return Ok(());
         }
         bytes += to_u64(read);
         if bytes > bytes_max {
             return Err(ArchiveError::TooLarge { name: STATE_FILE.to_owned(), bytes, max: bytes_max });
         }
-        hash.update(&chunk[..read]);
-        file.write_all(&chunk[..read]).map_err(|source| ArchiveError::TempFile { source })?;
+        let written = copy.write_all(&chunk[..read]).and_then(|()| file.write_all(&chunk[..read]));
+        written.map_err(|source| ArchiveError::TempFile { source })?;
     }
 }
 
@@ -264,6 +281,7 @@ mod tests {
     use super::*;
     use crate::backup::consul::state_file::StateWriter;
     use crate::mangled::fuzz;
+    use flate2::{Compression, write::GzEncoder};
     use konsul_state::{Entry, Index};
 
     const LIMITS: UnpackLimits = UnpackLimits { state_bytes_max: 1 << 20, value_bytes_max: 100 };

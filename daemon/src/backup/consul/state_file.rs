@@ -5,8 +5,7 @@
 
 use crate::backup::OwnedKvEntry;
 use konsul_api::number::to_u64;
-use konsul_state::{Entry, KEY_BYTES_MAX};
-use sha2::{Digest as _, Sha256};
+use konsul_state::{Entry, KEY_BYTES_MAX, StreamHash};
 use std::io::{self, Read, Write};
 
 const MAGIC: [u8; 8] = *b"KONSULKV";
@@ -40,7 +39,7 @@ pub(crate) enum StateFileError {
 /// Writes a state file and computes its hash.
 pub(crate) struct StateWriter<W> {
     out: W,
-    hash: Sha256,
+    hash: StreamHash,
     bytes_written: u64,
     records_written: u64,
 }
@@ -54,7 +53,7 @@ pub(crate) struct FileSummary {
 
 impl<W: Write> StateWriter<W> {
     pub(crate) fn start(out: W) -> io::Result<StateWriter<W>> {
-        let mut writer = StateWriter { out, hash: Sha256::new(), bytes_written: 0, records_written: 0 };
+        let mut writer = StateWriter { out, hash: StreamHash::default(), bytes_written: 0, records_written: 0 };
         writer.write_and_hash(&MAGIC)?;
         writer.write_and_hash(&FORMAT_VERSION.to_le_bytes())?;
         Ok(writer)
@@ -64,9 +63,8 @@ impl<W: Write> StateWriter<W> {
         self.write_and_hash(&[TAG_RECORD])?;
         self.write_with_length(entry.key)?;
         self.write_with_length(entry.value)?;
-        for number in [entry.flags, entry.lock_index, entry.create_index.get(), entry.modify_index.get()] {
-            self.write_and_hash(&number.to_le_bytes())?;
-        }
+        let numbers = [entry.flags, entry.lock_index, entry.create_index.get(), entry.modify_index.get()];
+        self.write_and_hash(numbers.map(u64::to_le_bytes).as_flattened())?;
         self.records_written += 1;
         Ok(())
     }
@@ -74,10 +72,10 @@ impl<W: Write> StateWriter<W> {
     pub(crate) fn finish(mut self) -> io::Result<FileSummary> {
         self.write_and_hash(&[TAG_TRAILER])?;
         self.write_and_hash(&self.records_written.to_le_bytes())?;
-        let content: [u8; 32] = self.hash.clone().finalize().into();
+        let content = self.hash.sum();
         self.write_and_hash(&content)?;
         self.out.flush()?;
-        Ok(FileSummary { bytes: self.bytes_written, sha256: self.hash.finalize().into() })
+        Ok(FileSummary { bytes: self.bytes_written, sha256: self.hash.sum() })
     }
 
     fn write_with_length(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -96,9 +94,8 @@ impl<W: Write> StateWriter<W> {
 /// Reads a state file and verifies it at the same time. The end is only reached if the trailer is correct.
 pub(crate) struct StateReader<R> {
     input: R,
-    hash: Sha256,
-    /// The number of records that were read.
-    pub(crate) records_read: u64,
+    hash: StreamHash,
+    records_read: u64,
     last_key: Vec<u8>,
     value_bytes_max: u64,
     has_ended: bool,
@@ -108,7 +105,7 @@ impl<R: Read> StateReader<R> {
     pub(crate) fn start(input: R, value_bytes_max: u64) -> Result<StateReader<R>, StateFileError> {
         let mut reader = StateReader {
             input,
-            hash: Sha256::new(),
+            hash: StreamHash::default(),
             records_read: 0,
             last_key: Vec::new(),
             value_bytes_max,
@@ -142,6 +139,12 @@ impl<R: Read> StateReader<R> {
         }
     }
 
+    /// Verifies the remaining records. Returns the number of all records, and the SHA-256 of the whole file.
+    pub(crate) fn verify_to_end(mut self) -> Result<(u64, [u8; 32]), StateFileError> {
+        while self.next()?.is_some() {}
+        Ok((self.records_read, self.hash.sum()))
+    }
+
     fn read_record(&mut self) -> Result<OwnedKvEntry, StateFileError> {
         let key_bytes_max = to_u64(KEY_BYTES_MAX);
         let key_bytes = self.read_length()?;
@@ -159,10 +162,9 @@ impl<R: Read> StateReader<R> {
             return Err(StateFileError::ValueTooLong { record: self.records_read, bytes, max });
         }
         let value = self.read_field(bytes, "value")?;
-        let flags = self.read_u64()?;
-        let lock_index = self.read_u64()?;
-        let create_index = self.read_u64()?;
-        let _modify_index = self.read_u64()?;
+        let mut numbers = [[0; 8]; 4];
+        self.read_and_hash(numbers.as_flattened_mut(), "number")?;
+        let [flags, lock_index, create_index, _modify_index] = numbers.map(u64::from_le_bytes);
         self.records_read += 1;
         Ok(OwnedKvEntry { key, value, flags, lock_index, create_index })
     }
@@ -171,7 +173,7 @@ impl<R: Read> StateReader<R> {
         if self.read_u64()? != self.records_read {
             return Err(self.damage_error("number of records"));
         }
-        let expected: [u8; 32] = self.hash.clone().finalize().into();
+        let expected = self.hash.sum();
         let mut found = [0; 32];
         self.read_and_hash(&mut found, "hash")?;
         if found != expected {
@@ -226,6 +228,7 @@ mod tests {
     use super::*;
     use crate::mangled::fuzz;
     use konsul_state::Index;
+    use sha2::{Digest as _, Sha256};
 
     pub(crate) fn state_file_with_keys(keys: &[&str]) -> (Vec<u8>, FileSummary) {
         let mut bytes = Vec::new();
