@@ -198,26 +198,30 @@ async fn route_request(
     };
     response.headers_mut().insert(VARY, value::VARY_ACCEPT_ENCODING);
     if let Some(bytes) = gzip::compressible_body(&parts.headers, &response) {
-        match (node, bytes.len() > PIECE_BYTES) {
-            // On the heap, so that the future of a small response stays small.
-            (NodeState::Member(context), true) => {
-                Box::pin(compress(&context.large_reader.large_responses.workers, &mut response, bytes)).await;
-            }
-            (NodeState::Agent(agent), true) => Box::pin(compress(&agent.workers, &mut response, bytes)).await,
-            (NodeState::Member(_) | NodeState::Agent(_) | NodeState::NotYetMember(..), _) => {
-                gzip::replace_body(&mut response, gzip::compress(&bytes, Compression::fast()));
-            }
-        }
+        // On the heap, so that the future of a small response stays small.
+        Box::pin(compress(node, &mut response, bytes)).await;
     }
     (at, response)
 }
 
-/// Compresses a response on the threads for large responses. While the node stops, the response is sent uncompressed.
-async fn compress(workers: &Workers, response: &mut Response<Body>, bytes: Bytes) {
-    if let Some(packed) =
-        workers.run_step(&mut workers.begin_job(), move || gzip::compress(&bytes, Compression::fast())).await
-    {
-        gzip::replace_body(response, packed);
+/// Compresses a response, unless another client has the same one. While the node stops, a large response is sent uncompressed.
+async fn compress(node: NodeState<'_>, response: &mut Response<Body>, bytes: Bytes) {
+    let workers: Option<&Workers> = match node {
+        _ if bytes.len() <= PIECE_BYTES => None,
+        NodeState::Member(context) => Some(&context.large_reader.large_responses.workers),
+        NodeState::Agent(agent) => Some(&agent.workers),
+        NodeState::NotYetMember(..) => None,
+    };
+    let work = move || Bytes::from(gzip::compress(&bytes, Compression::fast()));
+    let run = || async move {
+        match workers {
+            Some(workers) => workers.run_step(&mut workers.begin_job(), work).await.ok_or_else(ApiError::stopping),
+            None => Ok(work()),
+        }
+    };
+    let gzip::SharedCompressedBody(shared) = response.extensions_mut().remove().unwrap_or_default();
+    if let Ok(compressed) = shared.get_or_try_init(run).await {
+        gzip::replace_body(response, compressed.clone());
     }
 }
 

@@ -126,7 +126,13 @@ fn respond(
 ) -> Result<Response<Body>, ApiError> {
     Ok(match reply {
         QueryResponse::Absent => headers::response(status::STATUS_ABSENT, Body::EMPTY),
-        QueryResponse::Json(body) => headers::ok_response(value::MIME_JSON, Body::Full(body)),
+        QueryResponse::Json(body, compressed) => {
+            let mut response = headers::ok_response(value::MIME_JSON, Body::Full(body));
+            if gzip::compressible_body(request.headers, &response).is_some() {
+                response.extensions_mut().insert(compressed);
+            }
+            response
+        }
         QueryResponse::InvalidQuery(why) => ApiError::refused_with_500(String::from(why)).to_response(false),
         QueryResponse::Raw(body) => {
             let mut response = headers::response(status::OK, Body::Full(body));

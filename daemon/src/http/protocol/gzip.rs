@@ -9,9 +9,15 @@ use flate2::{Compression, write::GzEncoder};
 use hyper::Response;
 use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, HeaderMap};
 use std::io::Write as _;
+use std::sync::Arc;
+use tokio::sync::OnceCell;
 
 /// Compressing a smaller body costs more than it saves.
 const COMPRESSIBLE_BYTES_MIN: usize = 1024;
+
+/// The compressed form of a body that several clients get. As an extension of their responses, it lets only the first one compress it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SharedCompressedBody(pub(crate) Arc<OnceCell<Bytes>>);
 
 /// Returns the body of a response that is worth compressing, if the client accepts gzip. Servers may have compressed a forwarded response.
 pub(crate) fn compressible_body(request: &HeaderMap, response: &Response<Body>) -> Option<Bytes> {
@@ -27,9 +33,9 @@ pub(crate) fn compress(bytes: &[u8], effort: Compression) -> Vec<u8> {
 }
 
 /// Replaces the body by its compressed form.
-pub(crate) fn replace_body(response: &mut Response<Body>, compressed: Vec<u8>) {
+pub(crate) fn replace_body(response: &mut Response<Body>, compressed: Bytes) {
     response.headers_mut().insert(CONTENT_ENCODING, value::ENCODING_GZIP);
-    *response.body_mut() = Body::from(compressed);
+    *response.body_mut() = Body::FullUnbudgeted(compressed);
 }
 
 /// Returns 200 with JSON that is sent while it is produced. `send` starts that, compressed or not.

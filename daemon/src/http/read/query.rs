@@ -5,6 +5,7 @@
 use crate::acl::{AccessError, AclGuard, AclResolver, Caller};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
+use crate::http::protocol::gzip::SharedCompressedBody;
 use crate::http::protocol::json;
 use crate::http::read::large::{ListDocument, SharedListView};
 use crate::watch::Topic;
@@ -133,7 +134,7 @@ impl Hash for dyn Query {
 pub(crate) enum QueryResponse {
     /// The requested object does not exist.
     Absent,
-    Json(Bytes),
+    Json(Bytes, SharedCompressedBody),
     /// A raw value.
     Raw(Bytes),
     /// Consul's error text for an invalid query. It has an index, like every response.
@@ -148,7 +149,7 @@ impl QueryResponse {
     /// Returns JSON, indented if the client asked for that, after counting it in the memory for responses.
     pub(crate) fn json(compact: Vec<u8>, pretty: bool, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
         let json = if pretty { json::pretty_print(&compact) } else { compact };
-        Ok(QueryResponse::Json(limits.reserve_response(json.into())?))
+        Ok(QueryResponse::Json(limits.reserve_response(json.into())?, SharedCompressedBody::default()))
     }
 
     /// Returns this value as JSON in the same way.

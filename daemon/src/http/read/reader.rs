@@ -3,6 +3,7 @@
 use crate::acl::AclGuard;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
+use crate::http::protocol::gzip::SharedCompressedBody;
 use crate::http::read::large::{LargeResponseSender, ListDocument, QueryThrottle, SharedListView};
 use crate::http::read::query::{LargeRead, QueryResponse, QueryWithCaller};
 use crate::http::read::query_cache::{CacheVersion, QueryCache};
@@ -69,7 +70,7 @@ impl LargeQueryReader {
         let known = query.query.index(view)?.map(|index| CacheVersion { index, permissions_index: guard.index() });
         let recent = known.and_then(|stamp| Some((stamp.index, self.cached.get(query, stamp)?)));
         Ok(recent.map_or(CacheLookup::Miss(known), |(index, response)| {
-            CacheLookup::Hit(index, QueryResponse::Json(response))
+            CacheLookup::Hit(index, QueryResponse::Json(response, SharedCompressedBody::default()))
         }))
     }
 
@@ -80,7 +81,7 @@ impl LargeQueryReader {
         known: Option<CacheVersion>,
         response: &QueryResponse,
     ) {
-        if let (Some(known), QueryResponse::Json(bytes)) = (known, response) {
+        if let (Some(known), QueryResponse::Json(bytes, _)) = (known, response) {
             self.cached.insert(query.clone(), known, bytes.clone(), self.limits.memory_bytes_max());
         }
     }

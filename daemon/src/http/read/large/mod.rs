@@ -52,6 +52,7 @@ impl LargeResponseSender {
     /// Returns the body of a response that is produced while it is sent.
     pub(crate) fn stream_body(&self, view: Arc<SharedListView>, gzip: bool) -> Result<Body, MemoryFull> {
         let share = self.limits.reserve(MEMORY_PER_TRANSFER_BYTES)?;
+        view.add_reader();
         let (workers, spill_dir, truncations) =
             (self.workers.clone(), self.spill_dir.clone(), self.truncations.clone());
         let transfer = ResponseTransfer {

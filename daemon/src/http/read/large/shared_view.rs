@@ -1,17 +1,21 @@
 //! One view of the state, from which the same response is written for one or more clients.
 
-use super::document::{DocumentPosition, ListDocument};
+use super::document::{DocumentPosition, ListDocument, PIECE_BYTES};
+use crate::deflate::compress_piece;
 use bytes::Bytes;
+use flate2::Crc;
 use konsul_api::sync::lock;
 use konsul_state::{StateError, View};
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// The number of pieces that are kept for other readers of the same view. Clients that are woken together read at about the same speed.
-const CACHED_PIECES_MAX: usize = 4;
+/// The bytes that are kept for other readers of the same view, for each reader. The oldest job of the workers goes first, so the first of
+/// many readers may be at the end before the last one begins.
+const CACHED_BYTES_PER_READER: usize = 4 * PIECE_BYTES;
+const CACHED_BYTES_MAX: usize = 16 << 20;
 /// How long a query is throttled, as a multiple of the time that its responses take. So a large list that changes all the time
 /// uses a fifth of one thread, regardless of the number of waiting clients.
 const THROTTLE_FACTOR: u32 = 4;
@@ -23,15 +27,42 @@ pub(crate) struct SharedListView {
     view: Mutex<View>,
     document: ListDocument,
     opened_at: Instant,
-    recent_pieces: Mutex<VecDeque<Piece>>,
+    recent_pieces: Mutex<PieceCache>,
+    /// The number of readers that have begun.
+    reader_count: AtomicUsize,
     throttle: Arc<QueryThrottle>,
 }
 
-/// A written piece, and the position after it.
-#[derive(Clone)]
-struct Piece {
-    bytes: Bytes,
+/// A written piece.
+pub(super) struct Piece {
+    pub(super) bytes: Bytes,
+    /// If `bytes` is compressed, the checksum of the plain text.
+    pub(super) crc: Option<Crc>,
     next_position: DocumentPosition,
+}
+
+/// The pieces that were written last, the oldest first.
+#[derive(Default)]
+struct PieceCache {
+    pieces: VecDeque<Arc<Piece>>,
+    bytes: usize,
+}
+
+impl PieceCache {
+    fn find(&self, position: &DocumentPosition, gzip: bool) -> Option<Arc<Piece>> {
+        let follows = |piece: &Piece| piece.next_position.next_piece_number == position.next_piece_number + 1;
+        self.pieces.iter().find(|piece| follows(piece) && piece.crc.is_some() == gzip).cloned()
+    }
+
+    fn insert(&mut self, piece: Arc<Piece>, bytes_max: usize) {
+        self.bytes += piece.bytes.len();
+        self.pieces.push_back(piece);
+        while self.bytes > bytes_max
+            && let Some(oldest) = self.pieces.pop_front()
+        {
+            self.bytes -= oldest.bytes.len();
+        }
+    }
 }
 
 /// The cost of the responses to one query, which determines how long the query is throttled.
@@ -76,13 +107,14 @@ impl fmt::Debug for SharedListView {
 }
 
 impl SharedListView {
-    /// Creates a shared view. The time that is spent on writing the document is added to `throttle`.
+    /// Creates a shared view. The time that is spent on writing and compressing the document is added to `throttle`.
     pub(crate) fn new(view: View, document: ListDocument, throttle: Arc<QueryThrottle>) -> SharedListView {
         SharedListView {
             view: Mutex::new(view),
             document,
             opened_at: Instant::now(),
             recent_pieces: Mutex::default(),
+            reader_count: AtomicUsize::new(0),
             throttle,
         }
     }
@@ -98,25 +130,40 @@ impl SharedListView {
         self.opened_at.elapsed()
     }
 
+    /// Counts a reader, which has reserved its part of the memory for the cached pieces.
+    pub(super) fn add_reader(&self) {
+        self.reader_count.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Returns the piece at this position and advances the position. Returns `None` after the last piece.
-    pub(super) fn next_piece(&self, position: &mut DocumentPosition) -> Result<Option<Bytes>, StateError> {
-        let known = lock(&self.recent_pieces)
-            .iter()
-            .find(|piece| piece.next_position.next_piece_number == position.next_piece_number + 1)
-            .cloned();
-        if let Some(piece) = known {
-            *position = piece.next_position;
-            return Ok(Some(piece.bytes));
+    pub(super) fn next_piece(
+        &self,
+        position: &mut DocumentPosition,
+        gzip: bool,
+    ) -> Result<Option<Arc<Piece>>, StateError> {
+        let known = lock(&self.recent_pieces).find(position, gzip);
+        let piece = if known.is_some() { known } else { self.write_piece(position.clone(), gzip)? };
+        Ok(piece.inspect(|piece| position.clone_from(&piece.next_position)))
+    }
+
+    fn write_piece(&self, mut position: DocumentPosition, gzip: bool) -> Result<Option<Arc<Piece>>, StateError> {
+        // Locked until the piece is in the cache, so that a second thread waits for it instead of writing it again.
+        let view = lock(&self.view);
+        if let Some(piece) = lock(&self.recent_pieces).find(&position, gzip) {
+            return Ok(Some(piece));
         }
         let began = Instant::now();
-        let written = self.document.next_piece(&lock(&self.view), position)?;
+        let Some(plain) = self.document.next_piece(&view, &mut position)? else { return Ok(None) };
+        let piece = Arc::new(if gzip {
+            let (mut blocks, crc) = compress_piece(&plain);
+            blocks.shrink_to_fit();
+            Piece { bytes: blocks.into(), crc: Some(crc), next_position: position }
+        } else {
+            Piece { bytes: plain.into(), crc: None, next_position: position }
+        });
         self.throttle.record_time_spent(began.elapsed());
-        let Some(bytes) = written.map(Bytes::from) else { return Ok(None) };
-        let mut recent = lock(&self.recent_pieces);
-        if recent.len() == CACHED_PIECES_MAX {
-            recent.pop_front();
-        }
-        recent.push_back(Piece { bytes: bytes.clone(), next_position: position.clone() });
-        Ok(Some(bytes))
+        let bytes_max = self.reader_count.load(Ordering::Relaxed).saturating_mul(CACHED_BYTES_PER_READER);
+        lock(&self.recent_pieces).insert(Arc::clone(&piece), bytes_max.min(CACHED_BYTES_MAX));
+        Ok(Some(piece))
     }
 }

@@ -38,7 +38,7 @@ fn entries() -> DocumentPart {
 
 fn pieces(shared: &SharedListView) -> Vec<Vec<u8>> {
     let mut position = document::DocumentPosition::default();
-    std::iter::from_fn(|| shared.next_piece(&mut position).unwrap()).map(|piece| piece.to_vec()).collect()
+    std::iter::from_fn(|| shared.next_piece(&mut position, false).unwrap()).map(|piece| piece.bytes.to_vec()).collect()
 }
 
 fn check(text: &[u8]) {
@@ -69,14 +69,19 @@ fn a_list_is_split_into_small_pieces_without_loss() {
 }
 
 #[test]
-fn readers_of_one_view_share_its_encoded_pieces() {
+fn readers_of_one_view_share_its_pieces_even_one_after_the_other() {
     let dir = tempfile::tempdir().unwrap();
     let shared = open_view(&state(dir.path()), entries(), false);
-    let mut places = [document::DocumentPosition::default(), document::DocumentPosition::default()];
-    while let Some(piece) = shared.next_piece(&mut places[0]).unwrap() {
-        let same = shared.next_piece(&mut places[1]).unwrap().unwrap();
-        assert_eq!(piece.as_ptr(), same.as_ptr(), "it was written twice");
-    }
+    let read_all = |gzip| {
+        let mut position = document::DocumentPosition::default();
+        std::iter::from_fn(|| shared.next_piece(&mut position, gzip).unwrap()).collect::<Vec<_>>()
+    };
+    let is_shared = |gzip| read_all(gzip).iter().zip(&read_all(gzip)).all(|(first, second)| Arc::ptr_eq(first, second));
+    shared.add_reader();
+    assert!(!is_shared(false), "one reader has not reserved the memory for the whole response");
+    (0..10).for_each(|_| shared.add_reader());
+    assert!(is_shared(true) && is_shared(false));
+    assert!(read_all(true).iter().all(|piece| piece.crc.is_some()));
 }
 
 /// Returns everything that is sent to a client that begins to read when `wait` returns.

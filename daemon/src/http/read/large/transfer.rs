@@ -10,12 +10,13 @@ use super::document::{DocumentPosition, PIECE_BYTES};
 use super::shared_view::SharedListView;
 use super::spill::{SpillDir, SpillFile};
 use super::workers::Workers;
+use crate::deflate::{GZIP_HEADER, gzip_trailer};
 use crate::http::limits::Reservation;
 use bytes::Bytes;
-use flate2::{Compression, write::GzEncoder};
+use flate2::Crc;
 use konsul_api::number::to_u64;
 use prometheus_client::metrics::counter::Counter;
-use std::io::{self, Write as _};
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt as _;
@@ -42,35 +43,53 @@ pub(super) struct ResponseTransfer {
 struct PieceEncoder {
     view: Arc<SharedListView>,
     position: DocumentPosition,
-    gzip: Option<GzEncoder<Vec<u8>>>,
+    framing: Framing,
+}
+
+/// What has to be sent around the pieces.
+enum Framing {
+    Plain,
+    GzipHeader,
+    /// With the checksum of the pieces that were sent.
+    GzipTrailer(Crc),
+    Ended,
 }
 
 impl PieceEncoder {
     fn next_piece(&mut self) -> io::Result<Option<Bytes>> {
-        loop {
-            let piece = self.view.next_piece(&mut self.position).map_err(|error| {
+        let mut read = |gzip| {
+            self.view.next_piece(&mut self.position, gzip).map_err(|error| {
                 tracing::error!(error = %crate::telemetry::chain(&error), "a large response was interrupted");
                 io::Error::other(error)
-            })?;
-            let Some(gzip) = &mut self.gzip else { return Ok(piece) };
-            let Some(piece) = piece else {
-                let end = self.gzip.take().expect("looked at above").finish()?;
-                return Ok(Some(Bytes::from(end)));
-            };
-            gzip.write_all(&piece)?;
-            let packed = std::mem::take(gzip.get_mut());
-            if !packed.is_empty() {
-                return Ok(Some(Bytes::from(packed)));
+            })
+        };
+        Ok(match &mut self.framing {
+            Framing::Plain => read(false)?.map(|piece| piece.bytes.clone()),
+            Framing::GzipHeader => {
+                self.framing = Framing::GzipTrailer(Crc::new());
+                Some(Bytes::from_static(&GZIP_HEADER))
             }
-        }
+            Framing::GzipTrailer(crc) => Some(match read(true)? {
+                Some(piece) => {
+                    crc.combine(piece.crc.as_ref().expect("a compressed piece has a checksum"));
+                    piece.bytes.clone()
+                }
+                None => {
+                    let trailer = gzip_trailer(crc);
+                    self.framing = Framing::Ended;
+                    trailer.into()
+                }
+            }),
+            Framing::Ended => None,
+        })
     }
 }
 
 impl ResponseTransfer {
     /// Sends the whole response, or an error that truncates it, which the client detects.
     pub(super) async fn run(self, view: Arc<SharedListView>, gzip: bool, to: mpsc::Sender<io::Result<Bytes>>) {
-        let gzip = gzip.then(|| GzEncoder::new(Vec::new(), Compression::fast()));
-        let mut encoder = PieceEncoder { view, position: DocumentPosition::default(), gzip };
+        let framing = if gzip { Framing::GzipHeader } else { Framing::Plain };
+        let mut encoder = PieceEncoder { view, position: DocumentPosition::default(), framing };
         let mut turn = self.workers.begin_job();
         let (mut waited, mut sent) = (Duration::ZERO, 0u64);
         loop {
