@@ -6,8 +6,10 @@ consul_program() { # root of the repository
   debian_program "$1" bullseye consul usr/bin/consul
 }
 
-# Prints the path of the program of etcd.
+# Prints the path of the program of etcd. etcdctl and etcdutl are beside it.
 etcd_program() { # root of the repository
+  local tool
+  for tool in etcdctl etcdutl; do debian_program "$1" trixie etcd-client usr/bin/$tool >/dev/null || return; done
   debian_program "$1" trixie etcd-server usr/bin/etcd
 }
 

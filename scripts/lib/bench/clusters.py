@@ -7,6 +7,7 @@ import json
 import os
 import pathlib
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -72,6 +73,30 @@ class Cluster(abc.ABC):
     def stop(self) -> None:
         """Ends all servers."""
 
+    @abc.abstractmethod
+    def disk(self, node: int) -> str:
+        """Returns the data directory."""
+
+    @abc.abstractmethod
+    def applied(self, node: int) -> int:
+        """Returns the last log entry in the state of a server."""
+
+    @abc.abstractmethod
+    def restart(self, node: int) -> None:
+        """Starts a server that was killed."""
+
+    @abc.abstractmethod
+    def read(self, node: int) -> None:
+        """Reads a key linearizably, or raises OSError."""
+
+    @abc.abstractmethod
+    def save(self, file: str) -> None:
+        """Saves a snapshot of the leader."""
+
+    @abc.abstractmethod
+    def restore(self, file: str) -> None:
+        """Replaces all keys by those of a snapshot."""
+
     def leader(self) -> int:
         """Returns the position of the leader. Waits until the cluster has a leader."""
         end = time.monotonic() + READY_S
@@ -100,21 +125,22 @@ class ConsulApi(Cluster):
     def dns(self) -> tuple[str, int]:
         """The address of DNS."""
 
-    @abc.abstractmethod
-    def disk(self, node: int) -> str:
-        """Returns the data directory."""
-
-    @abc.abstractmethod
-    def applied(self, node: int) -> int:
-        """Returns the last log entry in the state of a server."""
-
-    @abc.abstractmethod
-    def restart(self, node: int) -> None:
-        """Starts a server that was killed."""
-
     def bench(self, *words: str, urls: list[str] | None = None) -> list[str]:
         """Returns a command of `konsulctl bench`."""
         return [self.ctl, "--server", ",".join(urls or self.urls), "--timeout", "60s", "bench", *words, "--json"]
+
+    def read(self, node: int) -> None:
+        answer(f"{self.urls[node]}/v1/kv/bench/00000000?consistent")
+
+    def save(self, file: str) -> None:
+        with urllib.request.urlopen(f"{self.urls[self.leader()]}/v1/snapshot", timeout=LIMIT) as found, open(file, "wb") as out:
+            shutil.copyfileobj(found, out, 1 << 20)
+
+    def restore(self, file: str) -> None:
+        url, headers = f"{self.urls[self.leader()]}/v1/snapshot", {"Content-Length": str(os.path.getsize(file))}
+        with open(file, "rb") as content:
+            chunks = iter(lambda: content.read(1 << 20), b"")
+            urllib.request.urlopen(urllib.request.Request(url, chunks, headers, method="PUT"), timeout=LIMIT).close()
 
     def fill_command(self, keys: int) -> list[str]:
         return self.bench("load", "--keys", str(keys))
@@ -283,22 +309,63 @@ class Etcd(Cluster):
     name = "etcd"
 
     def __init__(self, work: str, program: str, client: str) -> None:
-        self.program, self.client = program, client
+        self.work, self.program, self.client = work, program, client
         ports = free_ports(6)
         self.urls = [f"http://127.0.0.1:{port}" for port in ports[::2]]
-        peers = [f"http://127.0.0.1:{port}" for port in ports[1::2]]
-        cluster = ",".join(f"e{node}={peer}" for node, peer in enumerate(peers))
-        self.processes = []
-        for node, (url, peer) in enumerate(zip(self.urls, peers)):
-            directory = os.path.join(work, f"etcd{node}")
-            command = [
-                program, "--name", f"e{node}", "--data-dir", directory, "--initial-cluster", cluster, "--log-level", "error",
-                "--listen-client-urls", url, "--advertise-client-urls", url,
-                "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--quota-backend-bytes", str(8 << 30),
-            ]
-            with open(f"{directory}.log", "w", encoding="utf-8") as log:
-                self.processes.append(subprocess.Popen(command, stdout=log, stderr=log))
+        self.peers = [f"http://127.0.0.1:{port}" for port in ports[1::2]]
+        self.processes = [self.start(node, "new") for node in range(3)]
         self.wait_until_started()
+
+    def member_options(self, node: int) -> list[str]:
+        """Returns the options that a start and a restore have in common."""
+        cluster = ",".join(f"e{other}={peer}" for other, peer in enumerate(self.peers))
+        return ["--name", f"e{node}", "--data-dir", self.disk(node), "--initial-cluster", cluster,
+                "--initial-advertise-peer-urls", self.peers[node]]
+
+    def start(self, node: int, state: str) -> subprocess.Popen[bytes]:
+        """Starts a server of a new or an existing cluster."""
+        command = [
+            self.program, *self.member_options(node), "--initial-cluster-state", state, "--log-level", "error",
+            "--listen-client-urls", self.urls[node], "--advertise-client-urls", self.urls[node],
+            "--listen-peer-urls", self.peers[node], "--quota-backend-bytes", str(8 << 30),
+        ]
+        with open(f"{self.disk(node)}.log", "a", encoding="utf-8") as log:
+            return subprocess.Popen(command, stdout=log, stderr=log)
+
+    def tool(self, name: str, *words: str) -> list[str]:
+        """Returns a command of etcdctl or etcdutl, which are beside the server's program."""
+        return [os.path.join(os.path.dirname(self.program), name), *words]
+
+    def disk(self, node: int) -> str:
+        return os.path.join(self.work, f"etcd{node}")
+
+    def applied(self, node: int) -> int:
+        return int(answer(f"{self.urls[node]}/v3/maintenance/status", b"{}")["raftAppliedIndex"])
+
+    def read(self, node: int) -> None:
+        answer(f"{self.urls[node]}/v3/kv/range", b'{"key": "YQ=="}')
+
+    def restart(self, node: int) -> None:
+        self.processes[node].wait()
+        if not os.path.exists(self.disk(node)):
+            members = f"{self.urls[node - 1]}/v3/cluster/member"
+            old = next(member["ID"] for member in answer(f"{members}/list", b"{}")["members"] if member["name"] == f"e{node}")
+            answer(f"{members}/remove", json.dumps({"ID": old}).encode())
+            answer(f"{members}/add", json.dumps({"peerURLs": [self.peers[node]]}).encode())
+        self.processes[node] = self.start(node, "existing")
+
+    def save(self, file: str) -> None:
+        subprocess.run(self.tool("etcdctl", "--endpoints", self.urls[self.leader()], "snapshot", "save", file), capture_output=True, check=True)
+
+    def restore(self, file: str) -> None:
+        self.stop()
+        for node in range(3):
+            shutil.rmtree(self.disk(node))
+        commands = [self.tool("etcdutl", "snapshot", "restore", file, *self.member_options(node)) for node in range(3)]
+        restores = [subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) for command in commands]
+        if {restore.wait() for restore in restores} != {0}:
+            sys.exit(f"{' '.join(commands[0])} has failed")
+        self.processes = [self.start(node, "new") for node in range(3)]
 
     @property
     def pids(self) -> list[int]:
