@@ -107,7 +107,7 @@ impl ExternalService {
         let Check { status, output, .. } = stored.check.clone().unwrap_or_default();
         let mut definition = json!({ "HTTP": self.http, "TCP": self.tcp, "Interval": self.interval.as_deref().unwrap_or(DEFAULT_INTERVAL) });
         for (name, value) in self.check.iter().flatten() {
-            definition[self.api_name_of_setting(name)?] = value.clone();
+            definition[self.api_name_of_setting(name, value)?] = value.clone();
         }
         let Node { id, tagged_addresses, locality, .. } = &stored.node;
         Ok(json!({
@@ -118,11 +118,18 @@ impl ExternalService {
         }))
     }
 
-    fn api_name_of_setting(&self, name: &str) -> anyhow::Result<&'static str> {
-        CHECK_SETTINGS.iter().find(|(known, _)| *known == name).map(|(_, api_name)| *api_name).ok_or_else(|| {
+    /// Fails if there is no such setting, or if it cannot have this value. The API would take a bare timeout as nanoseconds.
+    fn api_name_of_setting(&self, name: &str, value: &Value) -> anyhow::Result<&'static str> {
+        let wrong = |why: String| usage_error(format!("{}: {why}", self.label()));
+        let Some((_, api_name)) = CHECK_SETTINGS.iter().find(|(known, _)| *known == name) else {
             let known = CHECK_SETTINGS.map(|(known, _)| known).join(", ");
-            usage_error(format!("{}: a check has no setting {name:?}, only {known}", self.label()))
-        })
+            return Err(wrong(format!("a check has no setting {name:?}, only {known}")));
+        };
+        match name {
+            "timeout" if !value.is_string() => Err(wrong("timeout needs a unit, as in 3s".to_owned())),
+            "tcp_use_tls" | "tls_skip_verify" if !value.is_boolean() => Err(wrong(format!("{name} is true or false"))),
+            _ => Ok(api_name),
+        }
     }
 
     /// Registers the service, and names what that changes for the other services of its host.
@@ -171,13 +178,14 @@ fn normalize_duration(text: &str) -> String {
 
 /// Returns why DNS may have no address for a host with this one. It is no error, because clients of the HTTP API can use any text.
 fn address_warning(address: &str) -> Option<String> {
-    let is_name = address.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let is_name = address.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        && address.bytes().any(|byte| byte.is_ascii_alphabetic());
     address.parse::<IpAddr>().is_err().then(|| match is_name {
         true => {
             format!("DNS returns {address} as an alias, which HAProxy and nginx can use only if dns.recursors is set")
         }
         false => {
-            format!("DNS cannot return {address}; give only the IP address or the name, without a port or brackets")
+            format!("DNS cannot return {address}; give only a valid IP address or a name, without a port or brackets")
         }
     })
 }

@@ -90,7 +90,7 @@ passes_on() { [[ $(passing_hosts "$1") == "$2" ]]; }
 all_pass() { for name in $APPLICATIONS; do passes_on "$name" "n4 n5" && passes_on "$name-settings" "n4 n5" || return; done; }
 has_no_rollout() { [[ $(on 1 konsulctl kv list konsul/restarts/ --json) == "[]" ]]; }
 all_serve() { has_no_rollout && for name in $APPLICATIONS; do serves "$name" "$1" 4 5 || return; done; }
-is_reported() { on 1 konsulctl status --json | grep "\"$1\""; }
+is_reported() { on 1 curl --silent --unix-socket /run/konsul/admin.sock http://localhost/v1/cluster/problems | grep "\"$1\""; }
 headline_is() { on 1 konsulctl status | grep "^Status.*$1"; }
 is_standby() { on 1 konsulctl services worker | grep "^n$1 .* standby"; }
 
@@ -214,6 +214,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   start_load
   change_all broken
   for name in $APPLICATIONS; do wait_until "the change of $name is a problem" 120 is_reported "service/$name-settings"; done
+  on 1 konsulctl status | grep '^Also .*-settings'
   # No host writes the key of dnsmasq that cannot be a file.
   for name in ${APPLICATIONS/dnsmasq/}; do
     holder=$(on 1 konsulctl kv get "konsul/restarts/$name" | jq --raw-output '.host[1:]')
@@ -236,6 +237,17 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   all_serve corrected
 }
 
+# bats test_tags=before-release
+@test "a change that waits for an instance in maintenance is reported" {
+  on 4 konsulctl maintenance on web
+  set_value web waiting
+  wait_until "that is a problem" 60 headline_is "web-settings fails on n5"
+  on 4 konsulctl maintenance off web
+  wait_until "both instances have the change" 90 serves web waiting 4 5
+  set_value web corrected
+  wait_until "all instances have the earlier value" 90 all_serve corrected
+}
+
 @test "the job runs once in each period, and fails no unit" {
   local n before
   if [[ -z ${BRIEF:-} ]]; then
@@ -251,6 +263,10 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   echo "# $(periods | wc --lines) periods" >&3
   has_periods 3
   [[ -z $(periods | uniq --repeated) ]]
+  on 1 konsulctl kv get jobs/report |
+    jq --exit-status "[.next_due_by, .started | .[:19] + \"Z\" | fromdate / $PERIOD | floor] | .[0] - .[1] == 2"
+  wait_until "the last run has ended" 60 has_no_job
+  on 1 konsulctl kv delete jobs/report
 }
 
 @test "a night of reboots fails no request" {
@@ -285,7 +301,6 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 @test "a running job makes a reboot wait, and its failure is reported, and repeated by a skip on its own host" {
   local job=(env KONSUL_HTTP_TOKEN_FILE=/etc/konsul/report.token konsulctl lock jobs/report --once-per 2100-01-01 --
     sh -c 'until [ -e /run/finish ]; do sleep 0.1; done; exit 9')
-  wait_until "the last run has ended" 60 has_no_job
   on 1 konsulctl kv delete jobs/report
   on 4 systemd-run --unit=failing "${job[@]}"
   wait_until "the job is an obstacle" 60 reboot_waits_for 4 "the job jobs/report is running on n4"

@@ -341,6 +341,13 @@ async fn describe_agent(context: &Context) -> Option<String> {
     Some(std::iter::once(server).chain(health.warnings).collect::<Vec<_>>().join("; "))
 }
 
+/// Returns the titles of the problems that the headline only counts.
+fn problems_beside_headline(found: &Problems) -> Vec<String> {
+    const LISTED_MAX: usize = 10;
+    let causes = found.problems.iter().map(|problem| &problem.explanation).filter(|it| it.explained_by.is_none());
+    causes.skip(1).take(LISTED_MAX).map(|it| it.title.clone()).collect()
+}
+
 /// `agent`: the description of the answering host if it is an agent.
 fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Option<String>) -> String {
     let node = &status.node;
@@ -358,7 +365,9 @@ fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Opt
     let turn =
         turn.filter(|problem| matches!(problem.reason, Some(ProblemReason::Rebooting | ProblemReason::RebootOverdue)));
     let turn: Vec<_> = turn.map(|problem| ("Reboot", Cell::new(&problem.text))).collect();
+    let others = problems.as_ref().map(problems_beside_headline).unwrap_or_default();
     let mut pairs = Vec::from_iter(problems.map(|found| ("Status", headline(found))));
+    pairs.extend(others.into_iter().map(|title| ("Also", problem_cell(title))));
     pairs.extend(turn);
     pairs.extend([
         ("Cluster", Cell::new(if status.cluster_id.is_empty() { "none yet" } else { &status.cluster_id })),

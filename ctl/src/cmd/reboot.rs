@@ -402,7 +402,9 @@ async fn drain(delay: Duration, context: &Context) -> anyhow::Result<Exit> {
         bail!("this host has not left DNS, because no leader has answered within {DRAIN_TIMEOUT:?}");
     };
     if drained.context("this host has not left DNS")?.instances > 0 {
-        context.output.note(&format!("this host has left DNS; its applications stop in {delay:?}"));
+        context
+            .output
+            .note(&format!("DNS now prefers the instances of other hosts; the applications stop in {delay:?}"));
         sleep(delay).await;
     }
     Ok(Exit::Done)

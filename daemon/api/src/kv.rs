@@ -38,6 +38,9 @@ pub struct JobRun {
     /// Absent while the command runs, and if its host has died.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<u8>,
+    /// RFC 3339: the end of the next period, by which another run has to begin. Absent if no unit has started this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_due_by: Option<String>,
 }
 
 /// One entry. The JSON fields are in the order in which Consul writes them.

@@ -78,7 +78,7 @@ pub enum ProblemReason {
     RebootOverdue,
     /// A host has waited for the reboot lock for a week.
     RebootWaiting,
-    /// The last run of a `konsulctl lock --once-per` has failed, or was killed.
+    /// The last run of a `konsulctl lock --once-per` has failed or was killed, or no run has followed it in time.
     JobFailed,
 }
 

@@ -146,7 +146,7 @@ fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastBackupRuns) -
     found.extend(limits::find_problems(view, *now_ms)?);
     found.extend(settings::ignored_file_problems(view)?);
     found.extend(settings::agent_fault_problems(view)?);
-    found.extend(jobs::find_problems(view)?);
+    found.extend(jobs::find_problems(view, *now_ms)?);
     found.extend(two_voters::find_problem(two_voters::read_since_ms_and_index(view)?.0, status));
     found.extend(split_brain::find_problem(view)?);
     found.extend(settings::datacenter_mismatches(&facts.member_datacenters));

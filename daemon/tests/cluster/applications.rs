@@ -200,7 +200,9 @@ fn the_servers_check_an_external_host_that_a_command_or_a_directory_defines() {
         let output = register(&flags.replace("10.7.7.7", unservable));
         assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains(warning), "{output:?}");
     }
-    assert_eq!(register(&format!("{flags} --check retries=2")).status.code(), Some(2));
+    for wrong in ["retries=2", "timeout=3", "tls_skip_verify=yes"] {
+        assert_eq!(register(&format!("{flags} --check {wrong}")).status.code(), Some(2), "{wrong}");
+    }
     let output = register(&format!("{flags} --check timeout=2000ms --check failures_before_critical=2"));
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
     let unmarked = json!({ "Node": "esm", "Address": "10.7.7.8", "Service": { "Service": "web" },

@@ -205,7 +205,7 @@ async fn acquire_and_run(
 }
 
 /// Reports a skip. The host of the run repeats its exit code, so that a retry of a failed unit does not turn it into a success.
-fn skip(JobRun { host, started, exit_code }: &JobRun, context: &Context) -> Exit {
+fn skip(JobRun { host, started, exit_code, .. }: &JobRun, context: &Context) -> Exit {
     let is_own = *host == host_name();
     let result = match exit_code {
         Some(code @ 1..) => format!(", and it has failed with code {code}"),

@@ -3,10 +3,18 @@
 //! A period lasts from one time in the timer's calendar to the next, so random delays do not matter. The value of the locked key records the
 //! last run. It is written together with the lock, before the command starts.
 
-use crate::{exit::usage_error, format::duration::now_ms, host::program};
+use crate::{
+    client::server::host_name,
+    exit::usage_error,
+    format::duration::now_ms,
+    host::{own_unit, program},
+};
 use anyhow::{Context as _, ensure};
 use chrono::NaiveDateTime;
-use konsul_api::{kv::JobRun, time::parse_rfc3339};
+use konsul_api::{
+    kv::JobRun,
+    time::{parse_rfc3339, rfc3339},
+};
 
 /// A run that has started later than this after now was recorded with a wrong clock.
 const CLOCK_SKEW_MS_MAX: u64 = 5 * 60_000;
@@ -56,14 +64,29 @@ impl Schedule {
             run.host,
             run.started
         );
-        let base_time = format!("--base-time=@{}", started_ms / 1_000);
+        let has_ended = self.next_period_ms(started_ms)?.is_some_and(|next_ms| next_ms <= now_ms);
+        Ok((!has_ended).then_some(run))
+    }
+
+    /// Returns the record of a run that begins now. A job that is started by hand need not run again.
+    pub(super) fn starting_run(&self) -> anyhow::Result<JobRun> {
+        let now_ms = now_ms();
+        let next_ms = if own_unit::is_main_process() { self.next_period_ms(now_ms)? } else { None };
+        let due_ms = next_ms.map(|next_ms| self.next_period_ms(next_ms)).transpose()?.flatten();
+        Ok(JobRun { host: host_name(), started: rfc3339(now_ms), exit_code: None, next_due_by: due_ms.map(rfc3339) })
+    }
+
+    /// Returns the first start of a period after this time, if there is one.
+    fn next_period_ms(&self, after_ms: u64) -> anyhow::Result<Option<u64>> {
+        let base_time = format!("--base-time=@{}", after_ms / 1_000);
+        let mut times = Vec::new();
         for expression in &self.expressions {
-            let shown = program::run("systemd-analyze", &["calendar", &base_time, "--", expression])?;
-            if next_elapse_ms(&shown)?.is_some_and(|next_ms| next_ms <= now_ms) {
-                return Ok(None);
-            }
+            times.extend(next_elapse_ms(&program::run(
+                "systemd-analyze",
+                &["calendar", &base_time, "--", expression],
+            )?)?);
         }
-        Ok(Some(run))
+        Ok(times.into_iter().min())
     }
 }
 

@@ -5,7 +5,6 @@ use crate::{
     client::{ApiRequest, Client, ClientError, is_transient, path::Path, server::host_name},
     context::Context,
     feed::{self, decode_or_default},
-    format::duration::now_ms,
     host::own_unit,
 };
 use anyhow::{Context as _, bail};
@@ -13,7 +12,6 @@ use hyper::StatusCode;
 use konsul_api::{
     kv::{JobRun, KvEntry},
     session::SessionCreated,
-    time::rfc3339,
     txn::{KvOp, TxnOp, TxnResponse},
 };
 use serde::de::IgnoredAny;
@@ -245,8 +243,7 @@ impl<'c> Session<'c> {
             }
             // A lock without a period keeps the record, so that a run by hand does not let the timer repeat the job.
             let recorded = || serde_json::from_slice(&entry.as_ref()?.value).ok();
-            let starting = |_| JobRun { host: host_name(), started: rfc3339(now_ms()), exit_code: None };
-            let run = self.schedule.map(starting).or_else(recorded);
+            let run = self.schedule.map(Schedule::starting_run).transpose()?.or_else(recorded);
             // Another host may run the whole command between the read and the lock.
             let unchanged = self.schedule.map(|_| match &entry {
                 Some(entry) => KvOp { index: entry.modify_index, ..op("check-index") },

@@ -24,10 +24,27 @@ use tokio::time::{Instant, sleep};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long load balancers get to use an instance again, before the next one stops.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
-/// How long an instance may need after its restart, before the watch reports that. One that deregisters itself has no check that could fail.
-const RECOVERY_REPORT_DELAY: Duration = Duration::from_secs(30);
-/// How long one obstacle may last before the watch reports it. This is the default time limit of a reboot.
-const OBSTACLE_REPORT_DELAY: Duration = Duration::from_secs(15 * 60);
+/// How long an instance may need after a restart. Afterwards the watch reports it, because one that deregisters itself has no failing check.
+const RECOVERY_TIME: Duration = Duration::from_secs(30);
+/// How long another host may hold its lock, before the watch reports that. This is the default time limit of a reboot.
+const OTHER_HOLDER_TIME: Duration = Duration::from_secs(15 * 60);
+
+/// The reason why a change waits.
+struct Wait {
+    text: String,
+    /// How long this wait may last in a normal rollout.
+    normal_duration: Duration,
+}
+
+impl Wait {
+    fn of(obstacle: &Obstacle, service: &str) -> Wait {
+        let normal_duration = match obstacle {
+            Obstacle::Rollout(_) | Obstacle::Reboot(_) => OTHER_HOLDER_TIME,
+            Obstacle::LastInstance | Obstacle::Minority => RECOVERY_TIME,
+        };
+        Wait { text: obstacle.describe(service), normal_duration }
+    }
+}
 
 pub(super) struct RolloutLock<'c> {
     service: &'c str,
@@ -86,20 +103,22 @@ impl<'c> RolloutLock<'c> {
         loop {
             match self.with_retry(async || Box::pin(self.try_take(has_files, was_held)).await).await? {
                 Ok(held) => return Ok(held),
-                Err(obstacle) if obstacle == shown && shown_at.elapsed() < OBSTACLE_REPORT_DELAY => {}
-                Err(obstacle) if obstacle == shown => unit_status::report_unapplied(&obstacle, self.context),
-                Err(obstacle) => {
-                    self.context.output.note(&format!("the change waits: {obstacle}"));
-                    shown = obstacle;
+                Err(wait) if wait.text != shown => {
+                    unit_status::report_waiting(&format!("the change waits: {}", wait.text), self.context);
+                    shown = wait.text;
                     shown_at = Instant::now();
                 }
+                Err(wait) if shown_at.elapsed() >= wait.normal_duration => {
+                    unit_status::report_unapplied(&wait.text, self.context)
+                }
+                Err(_) => {}
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns the lock, or the obstacle. `was_held`: an earlier change has not recovered, and this one may correct it.
-    async fn try_take(&self, has_files: bool, was_held: bool) -> anyhow::Result<Result<HeldLock, String>> {
+    async fn try_take(&self, has_files: bool, was_held: bool) -> anyhow::Result<Result<HeldLock, Wait>> {
         let RolloutLock { service, key, host, context } = self;
         loop {
             let held = match self.read().await? {
@@ -107,7 +126,7 @@ impl<'c> RolloutLock<'c> {
                     Some(HeldLock { index, working_before: record.working })
                 }
                 Some((RolloutRecord { host, .. }, _)) => {
-                    return Ok(Err(Obstacle::Rollout(Rollout { key: key.clone(), host }).describe(service)));
+                    return Ok(Err(Wait::of(&Obstacle::Rollout(Rollout { key: key.clone(), host }), service)));
                 }
                 None => None,
             };
@@ -124,9 +143,11 @@ impl<'c> RolloutLock<'c> {
             }
             let stop = Stop { host, is_automatic: false, rebooting_host: rebooting_host.as_deref() };
             let obstacle = if has_files && instances.is_empty() {
-                Some(format!("the cluster has no service {service}, whose health would show whether the change works"))
+                let text =
+                    format!("the cluster has no service {service}, whose health would show whether the change works");
+                Some(Wait { text, normal_duration: RECOVERY_TIME })
             } else {
-                stop.obstacle(&instances, None).map(|obstacle| obstacle.describe(service))
+                stop.obstacle(&instances, None).map(|obstacle| Wait::of(&obstacle, service))
             };
             match (held, obstacle) {
                 (Some(held), None) => return Ok(Ok(held)),
@@ -166,7 +187,7 @@ impl<'c> RolloutLock<'c> {
             let mut facts: Vec<_> = own.iter().map(InstanceFacts::from).collect();
             let is_working = before.is_met(&self.host, &facts);
             working_since = is_working.then(|| working_since.unwrap_or_else(Instant::now));
-            if !is_working && restarted.elapsed() >= RECOVERY_REPORT_DELAY {
+            if !is_working && restarted.elapsed() >= RECOVERY_TIME {
                 unit_status::report_unapplied(&format!("{} does not work with it", self.service), self.context);
             }
             // A reload may take effect only after the next probe, so each check gets to run once more.

@@ -7,6 +7,12 @@ pub(super) fn report_applied(context: &Context) {
     report("up to date", context);
 }
 
+/// Reports a wait that is part of a normal rollout, and no problem yet.
+pub(super) fn report_waiting(text: &str, context: &Context) {
+    context.output.note(text);
+    report(text, context);
+}
+
 pub(super) fn report_unapplied(why: &str, context: &Context) {
     report(&format!("{UNAPPLIED_CHANGE_MARK}{why}"), context);
 }

@@ -69,8 +69,19 @@ impl CheckTls {
             Some(files) => Some(read_on_blocking_thread(move || ClientCertificate::read(&files)).await?),
             None => None,
         };
-        handshake(name, stream, trust, own, protocol).await
+        handshake(name, stream, trust, own, protocol).await.map_err(explain_self_signed)
     }
+}
+
+/// rustls has no variant for this error, which the usual certificate of an appliance causes.
+fn explain_self_signed(error: io::Error) -> io::Error {
+    if !error.to_string().contains("CaUsedAsEndEntity") {
+        return error;
+    }
+    io::Error::new(
+        error.kind(),
+        "the certificate is self-signed; add it to agent.check_ca_file, or set tls_skip_verify",
+    )
 }
 
 impl ClientCertificate {
