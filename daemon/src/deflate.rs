@@ -3,8 +3,10 @@
 //! The pieces form a single gzip member, because some readers, among them Konsul 0.6.0, stop after the first one.
 
 use flate2::{Compression, Crc, write::DeflateEncoder};
+use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::num::NonZeroUsize;
+use std::thread::{self, JoinHandle};
 
 /// The method is deflate, and there is neither a name, a time nor an operating system (RFC 1952).
 pub(crate) const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 255];
@@ -30,64 +32,60 @@ pub(crate) fn gzip_trailer(crc: &Crc) -> Vec<u8> {
     [&LAST_BLOCK[..], &crc.sum().to_le_bytes(), &crc.amount().to_le_bytes()].concat()
 }
 
-/// Compresses a stream on several threads.
+/// Compresses a stream on several threads, while the caller produces more of it.
 pub(crate) struct ParallelGzipWriter<W> {
     out: W,
-    pending: Vec<u8>,
-    pending_bytes_max: usize,
+    next_piece: Vec<u8>,
+    /// One thread for each piece, in the order of the stream.
+    threads: VecDeque<JoinHandle<(Vec<u8>, Crc)>>,
+    threads_max: usize,
     crc: Crc,
 }
 
 impl<W: Write> ParallelGzipWriter<W> {
     pub(crate) fn start(mut out: W) -> io::Result<ParallelGzipWriter<W>> {
         out.write_all(&GZIP_HEADER)?;
-        let threads = std::thread::available_parallelism().map_or(1, NonZeroUsize::get).min(THREADS_MAX);
-        Ok(ParallelGzipWriter {
-            out,
-            pending: Vec::new(),
-            pending_bytes_max: threads * BYTES_PER_THREAD,
-            crc: Crc::new(),
-        })
+        let threads_max = thread::available_parallelism().map_or(1, NonZeroUsize::get).min(THREADS_MAX);
+        Ok(ParallelGzipWriter { out, next_piece: Vec::new(), threads: VecDeque::new(), threads_max, crc: Crc::new() })
     }
 
     pub(crate) fn finish(mut self) -> io::Result<W> {
-        self.write_pending()?;
+        self.flush()?;
         self.out.write_all(&gzip_trailer(&self.crc))?;
         Ok(self.out)
     }
 
-    fn write_pending(&mut self) -> io::Result<()> {
-        let compress = |plain: &[u8]| {
+    /// Starts to compress the next piece, and writes earlier ones until at most `running_max` are left.
+    fn submit(&mut self, running_max: usize) -> io::Result<()> {
+        let plain = std::mem::replace(&mut self.next_piece, Vec::with_capacity(BYTES_PER_THREAD));
+        self.threads.push_back(thread::Builder::new().name("gzip".to_owned()).spawn(move || {
             // Without the lower priority, the result is the same.
             let _ = rustix::process::nice(THREAD_NICE_VALUE);
-            compress_piece(plain)
-        };
-        std::thread::scope(|scope| {
-            let spawn = |plain| std::thread::Builder::new().spawn_scoped(scope, move || compress(plain));
-            let threads = self.pending.chunks(BYTES_PER_THREAD).map(spawn).collect::<io::Result<Vec<_>>>()?;
-            threads.into_iter().try_for_each(|thread| {
-                let (blocks, crc) = thread.join().expect("the compression does not panic");
-                self.crc.combine(&crc);
-                self.out.write_all(&blocks)
-            })
-        })?;
-        self.pending.clear();
+            compress_piece(&plain)
+        })?);
+        while self.threads.len() > running_max
+            && let Some(oldest) = self.threads.pop_front()
+        {
+            let (blocks, crc) = oldest.join().expect("the compression does not panic");
+            self.crc.combine(&crc);
+            self.out.write_all(&blocks)?;
+        }
         Ok(())
     }
 }
 
 impl<W: Write> Write for ParallelGzipWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.pending.len() == self.pending_bytes_max {
-            self.write_pending()?;
+        if self.next_piece.len() == BYTES_PER_THREAD {
+            self.submit(self.threads_max)?;
         }
-        let count = bytes.len().min(self.pending_bytes_max - self.pending.len());
-        self.pending.extend_from_slice(&bytes[..count]);
+        let count = bytes.len().min(BYTES_PER_THREAD - self.next_piece.len());
+        self.next_piece.extend_from_slice(&bytes[..count]);
         Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.write_pending()?;
+        self.submit(0)?;
         self.out.flush()
     }
 }
@@ -99,7 +97,7 @@ mod tests {
 
     #[test]
     fn the_pieces_form_one_gzip_member() {
-        for length in [0, 1, BYTES_PER_THREAD, THREADS_MAX * BYTES_PER_THREAD + 1] {
+        for length in [0, 1, BYTES_PER_THREAD, (THREADS_MAX + 2) * BYTES_PER_THREAD + 1] {
             let plain: Vec<u8> = (0..251).cycle().take(length).collect();
             let mut writer = ParallelGzipWriter::start(Vec::new()).unwrap();
             writer.write_all(&plain).unwrap();

@@ -7,7 +7,7 @@
 use super::held_keys::{EphemeralKeys, read_lock_holders};
 use crate::raft::{self, Consensus, ProposeError, ReadError};
 use crate::telemetry::{chain, events};
-use konsul_api::number::to_u64;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use konsul_state::{
     EndSessionsAndRestore, Entry, Index, NotApplied, Proposal, Restore, StagedEntry, StateError, Store,
 };
@@ -21,6 +21,8 @@ const INDEX_MAX: u64 = 1 << 53;
 const STAGE_BYTES_MAX: usize = 256 * 1024;
 /// Chunks that may wait to be written to the log.
 const CHUNKS_WAITING_MAX: usize = 2;
+/// The next chunk is replicated while the last one is applied.
+const CHUNKS_IN_FLIGHT_MAX: usize = 2;
 /// If more sessions hold keys, most of them end in log entries before the last one, because applying an entry delays all others.
 const ENDED_SESSIONS_PER_ENTRY: usize = 1_000;
 
@@ -232,18 +234,18 @@ async fn stage_entries(
     (id, reached): ([u8; 16], Index),
     mut chunks: ChunkReceiver,
 ) -> Result<u64, RestoreError> {
-    let mut staged = 0;
-    while let Some(chunk) = chunks.recv().await {
+    let stage = move |chunk: Result<Vec<OwnedKvEntry>, String>| async move {
         let chunk = chunk.map_err(|why| RestoreError::ReadArchive { why })?;
         let chunk: Vec<OwnedKvEntry> = chunk.into_iter().map(|entry| entry.raise_lock_index(reached)).collect();
         let entries = chunk.iter().map(OwnedKvEntry::as_staged).collect();
-        let (total, _) = propose_step(consensus, &Restore::Stage { id, entries }).await?;
-        staged += to_u64(chunk.len());
-        if total != staged {
-            let why =
-                format!("restore failed: {total} entries are staged instead of {staged}; is another restore running?");
-            return Err(RestoreError::Refused { why });
-        }
+        propose_step(consensus, &Restore::Stage { id, entries }).await
+    };
+    let mut steps =
+        std::pin::pin!(stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(stage).buffered(CHUNKS_IN_FLIGHT_MAX));
+    let mut staged = 0;
+    while let Some((total, _)) = steps.try_next().await? {
+        // Chunks may overtake each other.
+        staged = total.max(staged);
     }
     Ok(staged)
 }

@@ -168,8 +168,10 @@ impl Table {
     ) -> Result<impl Iterator<Item = Result<KeyAndValue<'t>, StateError>> + use<'t, 'p>, StateError> {
         let range: (Bound<&[u8]>, Bound<&[u8]>) = (from, Bound::Unbounded);
         let iter = self.db.range(txn, &range).map_err(self.map_lmdb_error("scan"))?;
-        let inside =
-            move |r: &Result<KeyAndValue<'t>, StateError>| r.as_ref().map_or(true, |(key, _)| key.starts_with(prefix));
+        // With AVX-512, glibc takes over 100 ns to compare no bytes at the dangling address of an empty slice.
+        let inside = move |r: &Result<KeyAndValue<'t>, StateError>| {
+            prefix.is_empty() || r.as_ref().map_or(true, |(key, _)| key.starts_with(prefix))
+        };
         Ok(iter.map(move |record| record.map_err(self.map_lmdb_error("scan"))).take_while(inside))
     }
 

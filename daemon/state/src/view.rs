@@ -1,7 +1,7 @@
 //! Reads the store. All data that is read from one [`View`] belongs to the same point in time.
 
 use crate::codec::DecodeError;
-use crate::schema::{SM, TABLE_NAMES, TABLES, TableName, Tables, sm};
+use crate::schema::{SM, STAGED, TABLE_NAMES, TABLES, TableName, Tables, sm};
 use crate::store::Store;
 use crate::{Index, StateError};
 use heed::{RoTxn, WithoutTls};
@@ -48,6 +48,12 @@ impl View {
         };
         let membership = sm.get(&self.txn, sm::MEMBERSHIP_KEY)?.unwrap_or_default();
         Ok(Some((log_id, membership)))
+    }
+
+    /// Returns the size of the entries that an unfinished restore has staged.
+    pub fn staged_bytes(&self) -> Result<u64, StateError> {
+        Ok(self.store.tables.at(STAGED).page_count(&self.txn)?
+            * u64::from(self.store.env.unnamed_database_stat().page_size))
     }
 
     /// Returns the number of used pages in the file: those of each table, those of the table of tables, and the two meta pages. The other

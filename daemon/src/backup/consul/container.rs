@@ -3,12 +3,13 @@
 //! No file is ever completely in memory: the files are streamed to and from unnamed temporary files.
 
 use crate::backup::ArchiveOrigin;
-use crate::backup::consul::state_file::{FileSummary, StateFileError, StateReader};
+use crate::backup::consul::state_file::{StateFileError, StateReader, StateWriter};
 use crate::deflate::ParallelGzipWriter;
 use crate::durable::create_unnamed_file;
 use flate2::read::GzDecoder;
 use konsul_api::number::to_u64;
 use konsul_api::text::hex;
+use konsul_state::Entry;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::fs::File;
@@ -20,6 +21,7 @@ const STATE_FILE: &str = "state.bin";
 const CHECKSUMS_FILE: &str = "SHA256SUMS";
 /// An upper bound for the size of the metadata and the checksums.
 const METADATA_BYTES_MAX: u64 = 1024 * 1024;
+const TAR_BLOCK_BYTES: u64 = 512;
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// `meta.json`, with the same fields as in Consul.
@@ -94,25 +96,39 @@ pub(crate) enum ArchiveError {
     },
 }
 
-/// Writes the archive around a finished state file.
-pub(crate) fn pack(meta: &Meta, mut state: File, written: FileSummary, out: impl Write) -> io::Result<()> {
+/// Writes an archive. In a tar file, the size of a file precedes its content, so `meta` has to know that of the state file.
+pub(crate) fn pack<'e>(
+    meta: &Meta,
+    entries: impl Iterator<Item = io::Result<Entry<'e>>>,
+    out: impl Write,
+) -> io::Result<()> {
+    let state_bytes = meta.size;
     let meta = serde_json::to_vec(meta).expect("strings and numbers are JSON");
-    let meta_sum: [u8; 32] = Sha256::digest(&meta).into();
-    let sums = format!("{}  {META_FILE}\n{}  {STATE_FILE}\n", hex(&meta_sum), hex(&written.sha256));
-    state.seek(SeekFrom::Start(0))?;
     let mut tar = tar::Builder::new(ParallelGzipWriter::start(out)?);
-    append(&mut tar, META_FILE, to_u64(meta.len()), &meta[..])?;
-    append(&mut tar, STATE_FILE, written.bytes, BufReader::with_capacity(CHUNK_BYTES, state))?;
-    append(&mut tar, CHECKSUMS_FILE, to_u64(sums.len()), sums.as_bytes())?;
+    tar.append(&file_header(META_FILE, to_u64(meta.len()))?, &meta[..])?;
+    // The library can only read the content of a file, and this one is produced by writes.
+    let stream = tar.get_mut();
+    stream.write_all(file_header(STATE_FILE, state_bytes)?.as_bytes())?;
+    let mut state = StateWriter::start(&mut *stream)?;
+    for entry in entries {
+        state.write_record(&entry?)?;
+    }
+    let written = state.finish()?;
+    assert_eq!(written.bytes, state_bytes, "both come from the same entries");
+    io::copy(&mut io::repeat(0).take(state_bytes.next_multiple_of(TAR_BLOCK_BYTES) - state_bytes), stream)?;
+    let sums = format!("{}  {META_FILE}\n{}  {STATE_FILE}\n", hex(&Sha256::digest(&meta)), hex(&written.sha256));
+    tar.append(&file_header(CHECKSUMS_FILE, to_u64(sums.len()))?, sums.as_bytes())?;
     tar.into_inner()?.finish()?.flush()
 }
 
-fn append(tar: &mut tar::Builder<impl Write>, name: &str, bytes: u64, from: impl Read) -> io::Result<()> {
+fn file_header(name: &str, bytes: u64) -> io::Result<tar::Header> {
     let mut header = tar::Header::new_gnu();
+    header.set_path(name)?;
     header.set_size(bytes);
     header.set_mode(0o600);
     header.set_entry_type(tar::EntryType::Regular);
-    tar.append_data(&mut header, name, from)
+    header.set_cksum();
+    Ok(header)
 }
 
 /// The limits for the size of an archive's content.
@@ -279,10 +295,10 @@ fn verify_checksum(sums: &[u8], name: &'static str, sum: &[u8; 32]) -> Result<()
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::consul::state_file::StateWriter;
+    use crate::backup::consul::state_file::file_bytes;
     use crate::mangled::fuzz;
     use flate2::{Compression, write::GzEncoder};
-    use konsul_state::{Entry, Index};
+    use konsul_state::Index;
 
     const LIMITS: UnpackLimits = UnpackLimits { state_bytes_max: 1 << 20, value_bytes_max: 100 };
 
@@ -301,12 +317,10 @@ mod tests {
         }
     }
 
-    fn sample_archive(dir: &Path, keys: usize) -> Vec<u8> {
-        let file = create_unnamed_file(dir).unwrap();
-        let mut writer = StateWriter::start(&file).unwrap();
-        for n in 0..keys {
-            let key = format!("key-{n:05}");
-            let entry = Entry {
+    fn sample_archive(key_count: usize) -> Vec<u8> {
+        let keys: Vec<String> = (0..key_count).map(|n| format!("key-{n:05}")).collect();
+        let entries = keys.iter().map(|key| {
+            io::Result::Ok(Entry {
                 key: key.as_bytes(),
                 value: b"v",
                 flags: 0,
@@ -314,12 +328,10 @@ mod tests {
                 session: None,
                 create_index: Index::new(1),
                 modify_index: Index::new(1),
-            };
-            writer.write_record(&entry).unwrap();
-        }
-        let written = writer.finish().unwrap();
+            })
+        });
         let mut out = Vec::new();
-        pack(&meta(written.bytes), file, written, &mut out).unwrap();
+        pack(&meta(file_bytes(entries.clone()).unwrap()), entries, &mut out).unwrap();
         out
     }
 
@@ -332,7 +344,7 @@ mod tests {
     #[test]
     fn an_archive_round_trips_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
-        let verified = unpack_bytes(dir.path(), &sample_archive(dir.path(), 1000)).unwrap();
+        let verified = unpack_bytes(dir.path(), &sample_archive(1000)).unwrap();
         assert_eq!(verified.record_count, 1000);
         assert_eq!(verified.origin, ArchiveOrigin { cluster_id: Some([7; 16]), index: 508 });
         let mut reader = verified.reader().unwrap();
@@ -342,8 +354,7 @@ mod tests {
 
     #[test]
     fn the_container_has_consuls_format() {
-        let dir = tempfile::tempdir().unwrap();
-        let archive = sample_archive(dir.path(), 1);
+        let archive = sample_archive(1);
         let mut tar = tar::Archive::new(GzDecoder::new(&archive[..]));
         let mut names = Vec::new();
         for entry in tar.entries().unwrap() {
@@ -405,7 +416,7 @@ mod tests {
     #[test]
     fn the_padding_behind_the_files_is_bounded() {
         let dir = tempfile::tempdir().unwrap();
-        let mut bytes = decompressed(&sample_archive(dir.path(), 1)).unwrap();
+        let mut bytes = decompressed(&sample_archive(1)).unwrap();
         let mut with = |padding: usize| {
             bytes.resize(bytes.len() + padding, 0);
             let mut out = GzEncoder::new(Vec::new(), Compression::fast());
@@ -419,7 +430,7 @@ mod tests {
     #[test]
     fn a_cut_or_changed_archive_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let archive = sample_archive(dir.path(), 100);
+        let archive = sample_archive(100);
         for cut in [11, archive.len() / 2, archive.len() - 1] {
             unpack_bytes(dir.path(), &archive[..cut]).unwrap_err();
         }
@@ -435,12 +446,7 @@ mod tests {
     #[test]
     fn an_archive_of_consul_itself_is_refused_with_advice() {
         let dir = tempfile::tempdir().unwrap();
-        let mut file = create_unnamed_file(dir.path()).unwrap();
-        let state = b"\x82\xa9LastIndex";
-        file.write_all(state).unwrap();
-        let written = FileSummary { bytes: to_u64(state.len()), sha256: Sha256::digest(state).into() };
-        let mut out = Vec::new();
-        pack(&meta(written.bytes), file, written, &mut out).unwrap();
+        let out = tar_of(&[(tar::EntryType::Regular, STATE_FILE, b"\x82\xa9LastIndex")]);
         let error = unpack_bytes(dir.path(), &out).unwrap_err();
         assert!(matches!(error, ArchiveError::InvalidStateFile { source: StateFileError::BadMagic }), "{error:?}");
     }
@@ -448,7 +454,7 @@ mod tests {
     #[test]
     fn a_mangled_archive_is_refused_without_a_panic() {
         let dir = tempfile::tempdir().unwrap();
-        fuzz(&[sample_archive(dir.path(), 2)], |bytes| {
+        fuzz(&[sample_archive(2)], |bytes| {
             let mut file = create_unnamed_file(dir.path()).unwrap();
             file.write_all(bytes).unwrap();
             drop(unpack(file, dir.path(), LIMITS));

@@ -36,6 +36,15 @@ pub(crate) enum StateFileError {
     ValueTooLong { record: u64, bytes: u64, max: u64 },
 }
 
+/// Returns the length of the state file with these entries.
+pub(crate) fn file_bytes<'e, E>(entries: impl IntoIterator<Item = Result<Entry<'e>, E>>) -> Result<u64, E> {
+    const HEAD_AND_TRAILER_BYTES: u64 = (8 + 4) + (1 + 8 + 32);
+    const FIXED_BYTES_PER_RECORD: usize = 1 + 2 * 4 + 4 * 8;
+    entries.into_iter().try_fold(HEAD_AND_TRAILER_BYTES, |sum, entry| {
+        entry.map(|entry| sum + to_u64(FIXED_BYTES_PER_RECORD + entry.key.len() + entry.value.len()))
+    })
+}
+
 /// Writes a state file and computes its hash.
 pub(crate) struct StateWriter<W> {
     out: W,
@@ -74,7 +83,6 @@ impl<W: Write> StateWriter<W> {
         self.write_and_hash(&self.records_written.to_le_bytes())?;
         let content = self.hash.sum();
         self.write_and_hash(&content)?;
-        self.out.flush()?;
         Ok(FileSummary { bytes: self.bytes_written, sha256: self.hash.sum() })
     }
 

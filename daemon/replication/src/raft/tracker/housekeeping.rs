@@ -97,7 +97,9 @@ impl Housekeeper {
         let bytes_due = if is_short {
             LOW_SPACE_SNAPSHOT_AFTER_BYTES
         } else {
-            self.replica.settings.keep_bytes.max(files.state.used_bytes / 4)
+            // A snapshot in the middle of a restore would have the old and the new keys, and would delay its last step.
+            let staged = self.replica.state().view().and_then(|view| view.staged_bytes()).unwrap_or(0);
+            self.replica.settings.keep_bytes.max(files.state.used_bytes / 4) + staged
         };
         // After many keys were deleted, a new snapshot frees the space of the previous one.
         let newest_bytes = self.replica.state().newest_snapshot().map_or(0, |newest| newest.file.len);

@@ -1,13 +1,13 @@
 //! `/v1/snapshot`: saves all data as an archive in Consul's format, and restores it.
 //!
-//! Saving streams one view of the state. Restoring verifies the whole archive before the first change, stages the entries through the
+//! Saving packs one view of the state. Restoring verifies the whole archive before the first change, stages the entries through the
 //! log, and replaces the old ones at once, so no reader ever sees a partial restore.
 
 use crate::audit::event;
 use crate::backup::consul::container::{
     self, ArchiveError, Configuration, Meta, Server, UnpackLimits, VerifiedStateFile,
 };
-use crate::backup::consul::state_file::{FileSummary, StateReader, StateWriter};
+use crate::backup::consul::state_file::{self, StateReader};
 use crate::backup::{self, ChunkSender};
 use crate::durable::create_unnamed_file;
 use crate::http::audited::AuditedOperation;
@@ -24,7 +24,7 @@ use bytes::Bytes;
 use konsul_api::number::to_u64;
 use konsul_state::{Index, View};
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Write};
+use std::io::{self, BufReader, BufWriter, Seek as _, Write};
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::io::AsyncWriteExt as _;
@@ -53,32 +53,28 @@ async fn save(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let permit = context.permit(request.options).await?;
     let consensus = context.cluster.consensus.clone();
     let dir = context.host.work_dir.clone();
-    // In a tar file, the size of each file precedes its content, so the state is first written to a temporary file.
-    let spooled = context.tasks.spawn_blocking(move || {
-        let view = consensus.view(&permit)?;
-        view.verify()?;
-        let index = view.applied_index()?;
-        let (state, written) = spool_state(&view, &dir)?;
-        Ok::<_, ApiError>((state, written, index))
-    });
-    let (state, written, index) = spooled.await??;
-    let meta = snapshot_meta(&context.cluster.consensus.status(), index, written);
-    let body = streaming_body(&context.tasks, move |out| container::pack(&meta, state, written, out));
+    let spooled =
+        context.tasks.spawn_blocking(move || spool_archive(&consensus.view(&permit)?, &consensus.status(), &dir));
+    let (archive, index) = spooled.await??;
+    let body = streaming_body(&context.tasks, move |out| io::copy(&mut &archive, out).map(drop));
     let mut response = headers::ok_response(value::MIME_GZIP, body);
     headers::add_query_meta(response.headers_mut(), index, context.leader_contact());
     Ok(response)
 }
 
-fn spool_state(view: &View, dir: &Path) -> Result<(File, FileSummary), ApiError> {
-    let file = create_unnamed_file(dir).map_err(io_error_mapper("make a temporary file", dir))?;
-    let failed = || io_error_mapper("write a temporary file", dir);
-    let mut writer = StateWriter::start(BufWriter::with_capacity(CHUNK_BYTES, &file)).map_err(failed())?;
-    view.kv_each(b"", |entry| writer.write_record(&entry).map_err(failed()))?;
-    let written = writer.finish().map_err(failed())?;
-    Ok((file, written))
+/// Writes the archive to a temporary file, so that a slow client does not keep the view. Returns it with its index.
+fn spool_archive(view: &View, status: &Status, dir: &Path) -> Result<(File, Index), ApiError> {
+    view.verify()?;
+    let index = view.applied_index()?;
+    let meta = snapshot_meta(status, index, state_file::file_bytes(view.kv_entries_after(b"", None)?)?);
+    let entries = view.kv_entries_after(b"", None)?.map(|entry| entry.map_err(io::Error::other));
+    let mut file = create_unnamed_file(dir).map_err(io_error_mapper("make a temporary file", dir))?;
+    let packed = container::pack(&meta, entries, &file).and_then(|()| file.rewind());
+    packed.map_err(io_error_mapper("write a temporary file", dir))?;
+    Ok((file, index))
 }
 
-fn snapshot_meta(status: &Status, index: Index, written: FileSummary) -> Meta {
+fn snapshot_meta(status: &Status, index: Index, state_bytes: u64) -> Meta {
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let servers = status.members.iter().map(|member| Server {
         suffrage: if member.is_voter { 0 } else { 1 },
@@ -93,7 +89,7 @@ fn snapshot_meta(status: &Status, index: Index, written: FileSummary) -> Meta {
         peers: None,
         configuration: Configuration { servers: servers.collect() },
         configuration_index: 0,
-        size: written.bytes,
+        size: state_bytes,
         cluster_id: status.cluster_id.map(|id| uuid::Uuid::from_bytes(id).to_string()),
     }
 }
