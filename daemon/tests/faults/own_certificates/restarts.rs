@@ -160,7 +160,8 @@ fn can_restart_says_yes_exactly_when_an_agent_then_starts() {
     // The host would start, but as a new one.
     let used = agent.data_dir.display().to_string();
     let mistyped = fs::read_to_string(&agent.config).unwrap().replace(&format!("{used}\""), &format!("{used}s\""));
-    let repair = apply(&agent.config, &Damage::Content(mistyped));
+    let damage = Damage::Content(mistyped);
+    let repair = apply(&agent.config, &damage);
     let verdict = konsulctl::run(agent, "cluster can-restart");
     assert!(String::from_utf8_lossy(&verdict.stdout).contains("not the directory that the node uses"), "{verdict:?}");
     repair();
