@@ -286,10 +286,11 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   no_request_has_failed
 }
 
-@test "a hardened job runs once in the period of a calendar" {
+@test "a hardened job without D-Bus runs once in the period of its timer" {
   printf '%s\n' '[Service]' Type=oneshot DynamicUser=yes ProcSubset=pid RestrictAddressFamilies=AF_INET StandardOutput=append:/var/log/hardened \
     LoadCredential=token:/etc/konsul/hardened.token Environment=KONSUL_HTTP_TOKEN_FILE=%d/token \
-    'ExecStart=konsulctl lock jobs/hardened --once-per 2100-01-01 -- echo ran' | put_file 1 /etc/systemd/system/hardened.service
+    'ExecStart=konsulctl lock jobs/hardened --once-per hardened.timer -- echo ran' | put_file 1 /etc/systemd/system/hardened.service
+  printf '%s\n' '[Timer]' OnCalendar=2100-01-01 | put_file 1 /etc/systemd/system/hardened.timer
   on 1 konsulctl acl policy write hardened - <<<'key "jobs/hardened" { policy = "write" } session_prefix "" { policy = "write" }'
   on 1 konsulctl acl token create --policy hardened --description hardened | put_file 1 /etc/konsul/hardened.token 0600
   on 1 systemctl start hardened

@@ -26,7 +26,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Accepts the name of a timer, or a calendar expression. Only the timer needs D-Bus, which a hardened unit may be unable to use.
+    /// Accepts the name of a timer, or a calendar expression.
     pub(super) fn parse(text: &str) -> anyhow::Result<Schedule> {
         if text.ends_with(".timer") {
             return Schedule::of_timer(text);
@@ -40,9 +40,18 @@ impl Schedule {
     }
 
     fn of_timer(timer: &str) -> anyhow::Result<Schedule> {
-        let shown = program::unit_property(timer, "TimersCalendar")
-            .with_context(|| format!("read {timer}; a unit without D-Bus can give --once-per its calendar instead"))?;
-        let expressions = calendar_expressions(&shown);
+        let expressions = match program::unit_property(timer, "TimersCalendar") {
+            Ok(shown) => calendar_expressions(&shown),
+            // D-Bus refuses dynamic users on Debian 12, and a hardened unit may not reach it at all.
+            Err(error) => program::run("systemd-analyze", &["cat-config", &format!("systemd/system/{timer}")])
+                .ok()
+                .map(|files| calendar_settings(&files))
+                .filter(|expressions| !expressions.is_empty())
+                .ok_or(error)
+                .with_context(|| {
+                    format!("read {timer}; a unit without D-Bus can give --once-per its calendar instead")
+                })?,
+        };
         if expressions.is_empty() {
             return Err(usage_error(format!(
                 "{timer} is not a timer with OnCalendar=; `systemctl list-timers` shows their names"
@@ -95,6 +104,21 @@ fn calendar_expressions(shown: &str) -> Vec<String> {
     shown.lines().filter_map(expression).collect()
 }
 
+/// Returns the calendars in the text of a timer and its drop-ins. An empty value of any trigger clears the earlier ones.
+fn calendar_settings(files: &str) -> Vec<String> {
+    let mut expressions = Vec::new();
+    for (name, value) in files.lines().filter_map(|line| line.split_once('=')) {
+        match (name.trim(), value.trim()) {
+            (name, "") if name == "OnCalendar" || name.starts_with("On") && name.ends_with("Sec") => {
+                expressions.clear()
+            }
+            ("OnCalendar", value) => expressions.push(value.to_owned()),
+            _ => {}
+        }
+    }
+    expressions
+}
+
 /// Reads the output of `systemd-analyze calendar`. `None`: the calendar has no further time.
 fn next_elapse_ms(shown: &str) -> anyhow::Result<Option<u64>> {
     let unreadable = || format!("systemd-analyze has printed no time: {shown}");
@@ -119,6 +143,8 @@ mod tests {
     fn the_calendar_and_its_next_time_are_read_from_the_output_of_systemd() {
         let shown = "{ OnCalendar=Mon *-*-* 02:00:00 ; next_elapse=(null) }\n{ OnCalendar=*-*-01 00:00:00 UTC ; next_elapse=n/a }\n";
         assert_eq!(calendar_expressions(shown), ["Mon *-*-* 02:00:00", "*-*-01 00:00:00 UTC"]);
+        let files = "[Timer]\nOnCalendar=daily\n# /etc/a.timer.d/b.conf\nOnCalendar=\n#OnCalendar=hourly\nOnCalendar = Mon 02:00\n";
+        assert_eq!(calendar_settings(files), ["Mon 02:00"]);
         assert_eq!(calendar_expressions("\n"), [""; 0]);
         for (shown, expected) in [
             (
