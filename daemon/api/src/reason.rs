@@ -1,5 +1,6 @@
 //! The reason of a problem, and what follows from it: its kind, its runbook and the next step.
 
+use ProblemKind::{Backup, Certificate, Host, Maintenance, Member, Notification, Quorum, Service};
 use serde::de::value::{Error as ValueError, StrDeserializer};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::fmt;
@@ -160,7 +161,6 @@ fn on_its_host(kind: ProblemKind, runbook: &'static str, command: &'static str) 
 
 impl ProblemReason {
     fn remedy(self) -> Remedy {
-        use ProblemKind::{Backup, Certificate, Host, Maintenance, Member, Notification, Quorum, Service};
         match self {
             Self::NoLeader => on_any_server(Quorum, "no-leader.md", "sudo konsulctl cluster status")
                 .advice("start the nodes that are down, or repair the network; to find them"),
@@ -232,8 +232,7 @@ impl ProblemReason {
             Self::RebootOverdue => on_any_server(Host, "update-os.md", "sudo konsulctl reboot --cancel NAME")
                 .advice("start or repair the host; or, to let the others continue without it"),
             Self::RebootWaiting => on_its_host(Host, "update-os.md", "sudo konsulctl reboot --dry-run"),
-            Self::JobFailed => on_its_host(Host, "services-failing.md", "systemctl list-timers")
-                .advice("read the journal of the job; to find its unit"),
+            Self::JobFailed => on_its_host(Host, "services-failing.md", "systemctl list-timers"),
         }
     }
 
