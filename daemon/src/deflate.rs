@@ -59,8 +59,9 @@ impl<W: Write> ParallelGzipWriter<W> {
     fn submit(&mut self, running_max: usize) -> io::Result<()> {
         let plain = std::mem::replace(&mut self.next_piece, Vec::with_capacity(BYTES_PER_THREAD));
         self.threads.push_back(thread::Builder::new().name("gzip".to_owned()).spawn(move || {
-            // Without the lower priority, the result is the same.
-            let _ = rustix::process::nice(THREAD_NICE_VALUE);
+            if let Err(error) = rustix::process::nice(THREAD_NICE_VALUE) {
+                tracing::debug!(%error, "compression has the same priority as other work");
+            }
             compress_piece(&plain)
         })?);
         while self.threads.len() > running_max

@@ -149,6 +149,8 @@ install_deb() {
   on 1 grep --quiet '^CapEff:\s*0000000000000000$' "/proc/$pid/status"
   on 1 grep --quiet '^Seccomp:\s*2$' "/proc/$pid/status"
   on 1 grep --quiet '^NoNewPrivs:\s*1$' "/proc/$pid/status"
+  # The sandbox lets background threads lower their priority.
+  on 1 ps -L --pid "$pid" --format comm=,nice= | awk 'NR == 1 { main = $2 } $1 == "large" { is_lower = $2 > main } END { exit !is_lower }'
 }
 
 @test "doctor reports that a packaged node is sandboxed and owns its ports" {
