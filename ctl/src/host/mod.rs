@@ -3,5 +3,6 @@
 pub(crate) mod child;
 pub(crate) mod interrupt;
 pub(crate) mod own_unit;
+pub(crate) mod process;
 pub(crate) mod program;
 pub(crate) mod shutdown;

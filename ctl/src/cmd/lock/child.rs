@@ -5,9 +5,10 @@ use crate::{
     host::{
         child::{Child, ChildOutcome},
         own_unit,
+        process::signal_as_user_of,
     },
 };
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use rustix::{
     io::Errno,
     process::{Signal, kill_process, kill_process_group, test_kill_process_group},
@@ -64,10 +65,13 @@ pub(super) async fn run(
     }
     let mut child = Child::start(&mut prepared)?;
     let pid = child.pid();
+    // Returns whether this process had the permission.
     let send = |signal: Signal| {
         let is_reload = is_main_process && RELOAD_SIGNALS.contains(&signal);
-        let sent = if has_group && !is_reload { kill_process_group(pid, signal) } else { kill_process(pid, signal) };
+        let kill = if has_group && !is_reload { kill_process_group } else { kill_process };
+        let sent = signal_as_user_of(pid, || kill(pid, signal));
         debug_assert!(matches!(sent, Ok(()) | Err(Errno::SRCH | Errno::PERM)), "{sent:?}");
+        sent != Err(Errno::PERM)
     };
     tokio::pin!(lost);
     let mut kill_at: Option<Instant> = None;
@@ -85,7 +89,11 @@ pub(super) async fn run(
                 kill_at = Some(Instant::now() + GRACE_PERIOD);
             }
             () = sleep_until(kill_at.unwrap_or_else(Instant::now)), if kill_at.is_some() && !is_killed => {
-                send(Signal::KILL);
+                // The end of its main process makes systemd stop the rest of a unit.
+                ensure!(
+                    send(Signal::KILL) || !is_main_process,
+                    "the lock is lost, but this process may not stop the command; give the unit CAP_KILL"
+                );
                 is_killed = true;
             }
         }
