@@ -387,9 +387,15 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   run on 1 /usr/libexec/konsul/restart-safely
   [[ $output == *"the configuration has a mistake"*mistyped* && $(pid_of 1) == "${before[1]}" ]]
   on 1 sed --in-place 1d /etc/konsul/konsul.toml
+  # The next start has a group that the running process lacks.
+  on 1 sh -c 'chgrp staff /etc/konsul/konsul.toml && chmod 640 /etc/konsul/konsul.toml'
+  run on 1 konsulctl cluster can-restart
+  [[ $status -eq 1 && $output == *"Permission denied"* ]]
+  on 1 usermod --append --groups staff konsul
   on 1 systemctl start konsul-restart.service
   has_other_pid 1 "${before[1]}"
   wait_until "the cluster is healthy" 60 is_well
+  on 1 chmod 644 /etc/konsul/konsul.toml
   has_old_program 1 0
 }
 

@@ -8,14 +8,16 @@ use crate::{
     },
     client::server::{ADMIN_SOCKET, ServerAddress},
     context::Context,
-    host::program,
+    host::{process::ids_in_status, program},
 };
 use anyhow::Context as _;
+use nix::unistd::{Group, User, getgrouplist};
 use rustix::{
     fs::{Gid, Uid},
     thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid},
 };
 use std::{
+    ffi::CString,
     fs,
     os::unix::{fs::MetadataExt as _, net::UnixStream},
     path::{Path, PathBuf},
@@ -33,6 +35,8 @@ pub(super) struct RunningDaemon {
     variables: Vec<(String, String)>,
     /// The content of /proc/PID/status.
     status: String,
+    /// The `SupplementaryGroups=` of its next start; `None`: it is not the daemon of the unit.
+    unit_groups: Option<String>,
 }
 
 impl RunningDaemon {
@@ -45,7 +49,7 @@ impl RunningDaemon {
         let read = |file| fs::read_to_string(format!("/proc/{process}/{file}")).ok();
         let (arguments, variables) = (read("cmdline")?, read("environ")?);
         // The unit may have been edited since the start. The name cannot change, and may come from elsewhere, such as `DefaultEnvironment=`.
-        let edited = of_unit.and_then(|_| unit_environment::read().ok());
+        let edited = of_unit.as_ref().and_then(|_| unit_environment::read().ok());
         let is_kept = |name: &str| match name.starts_with("KONSUL_") {
             true => edited.is_none() || name == "KONSUL_NODE_NAME",
             false => name.ends_with("_DIRECTORY") || name.starts_with("SSL_CERT_"),
@@ -57,6 +61,7 @@ impl RunningDaemon {
             arguments: arguments.split_terminator('\0').skip(1).map(str::to_owned).collect(),
             variables: kept.chain(edited.iter().flatten().map(|(name, value)| (name.clone(), value.clone()))).collect(),
             status: read("status")?,
+            unit_groups: of_unit.and_then(|_| program::unit_property("konsul.service", "SupplementaryGroups").ok()),
         })
     }
 
@@ -98,18 +103,27 @@ impl RunningDaemon {
     }
 
     fn switch_thread_user(&self) -> anyhow::Result<()> {
-        let ids = |name: &str| -> anyhow::Result<Vec<u32>> {
-            let line = self.status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-            Ok(line.split_whitespace().map(str::parse).collect::<Result<_, _>>()?)
-        };
-        let first = |name| ids(name)?.first().copied().context("the kernel does not report it");
+        let first = |name| ids_in_status(&self.status, name).first().copied().context("the kernel does not report it");
         if rustix::process::geteuid().is_root() && first("Uid:")? != 0 {
-            set_thread_groups(&ids("Groups:")?.into_iter().map(Gid::from_raw).collect::<Vec<_>>())?;
             let (gid, uid) = (Gid::from_raw(first("Gid:")?), Uid::from_raw(first("Uid:")?));
+            set_thread_groups(&self.next_groups(uid, gid)?.into_iter().map(Gid::from_raw).collect::<Vec<_>>())?;
             set_thread_res_gid(gid, gid, gid)?;
             set_thread_res_uid(uid, uid, uid)?;
         }
         Ok(())
+    }
+
+    /// Returns the groups of the next start. systemd looks them up again, and the user may have joined one, such as `ssl-cert`.
+    fn next_groups(&self, uid: Uid, gid: Gid) -> anyhow::Result<Vec<u32>> {
+        let Some((of_unit, user)) = self.unit_groups.as_ref().zip(User::from_uid(uid.as_raw().into())?) else {
+            return Ok(ids_in_status(&self.status, "Groups:"));
+        };
+        let of_user = getgrouplist(&CString::new(user.name)?, gid.as_raw().into())?;
+        let id_of = |name: &str| match Group::from_name(name)? {
+            Some(group) => Ok(group.gid.as_raw()),
+            None => name.parse().ok().with_context(|| format!("the unit names the unknown group {name}")),
+        };
+        of_user.into_iter().map(|group| Ok(group.as_raw())).chain(of_unit.split_whitespace().map(id_of)).collect()
     }
 }
 
