@@ -130,7 +130,8 @@ step_discovery() { rust_parts --test long -- discovery::; }
 # These tests have the time limits that the manual promises, or the default timing of Raft.
 step_quiet() {
   export KONSUL_TEST_QUIET_MACHINE=1
-  rust_parts --test long -- --test-threads 1 request_path boot_order && run_part patroni is_python_timeout daemon/tests/clients/run patroni
+  rust_parts --test long -- --test-threads 1 --include-ignored request_path boot_order newest_log &&
+    run_part patroni is_python_timeout daemon/tests/clients/run patroni
 }
 step_cluster() { rust_parts --test short --test long -- cluster:: faults::; }
 

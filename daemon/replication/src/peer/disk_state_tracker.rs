@@ -15,6 +15,7 @@
 
 use super::disk_state::DiskState;
 use super::greeting::Greeting;
+use crate::raft_types::LogId;
 use konsul_api::sync::lock;
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -49,6 +50,8 @@ struct DiskStateTrackerInner {
 #[derive(Default)]
 struct MemberDiskStates {
     highest_seen_by_node: HashMap<u64, DiskState>,
+    /// The end of each member's log, as it said in its last greeting. It may not have flushed these entries, so they prove no rollback.
+    greeted_log_ends: HashMap<u64, Option<LogId>>,
     /// Members whose disks hold less than was seen earlier.
     rolled_back_ids: BTreeSet<u64>,
     /// The two voters of a cluster of two: see [`DiskStateTracker::set_indispensable_voters`]. `None`: the membership was not read yet.
@@ -96,10 +99,18 @@ impl DiskStateTracker {
         all
     }
 
+    /// Returns the end of the newest log among these members when this node last connected to them, if it is newer than its own.
+    pub fn newer_log_end(&self, node_ids: impl Iterator<Item = u64>) -> Option<LogId> {
+        let own = self.own_state()?.last_log_id;
+        let members = self.lock();
+        node_ids.filter_map(|id| *members.greeted_log_ends.get(&id)?).max().filter(|end| Some(*end) > own)
+    }
+
     /// Forgets nodes that are not members.
     pub(super) fn retain(&self, is_member: impl Fn(u64) -> bool) {
         let mut members = self.lock();
         members.highest_seen_by_node.retain(|id, _| is_member(*id));
+        members.greeted_log_ends.retain(|id, _| is_member(*id));
         members.rolled_back_ids.retain(|id| is_member(*id));
     }
 
@@ -139,13 +150,14 @@ impl DiskStateTracker {
         greeting.purged_index = Some(self.shared.purged_index.load(Ordering::Relaxed)).filter(|purged| *purged > 0);
     }
 
-    /// Compares a member's greeting with `before`, the state of its disk that was seen before this node connected. Returns whether
-    /// the disk was rolled back.
+    /// Records a member's greeting, and compares it with `before`, the state of its disk that was seen before this node connected.
+    /// Returns whether the disk was rolled back.
     pub(super) fn is_rolled_back(&self, node_id: u64, before: Option<DiskState>, greeting: &Greeting) -> bool {
         // Earlier binaries do not send their disk state.
         let Some(now) = greeting.sender_disk else { return false };
         let is_less = before.is_some_and(|before| now < before);
         let mut members = self.lock();
+        members.greeted_log_ends.insert(node_id, now.last_log_id);
         if is_less {
             members.rolled_back_ids.insert(node_id)
         } else {
@@ -237,7 +249,7 @@ impl DiskStateTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft_types::{CommittedLeaderId, LeaderId, LogId};
+    use crate::raft_types::{CommittedLeaderId, LeaderId};
     use std::sync::atomic::AtomicU64;
 
     fn disk_state(term: u64, index: u64) -> DiskState {
@@ -325,6 +337,20 @@ mod tests {
         assert_eq!(two.needed_snapshot_index(), 0, "an earlier program does not say where its log begins");
         two.expect_snapshot_if_behind(greeting(&one, 2).purged_index);
         assert_eq!(two.needed_snapshot_index(), 100);
+    }
+
+    #[test]
+    fn greetings_show_whether_one_of_the_given_members_has_a_newer_log() {
+        let (_, two, _) = two_nodes();
+        for (id, term, index) in [(1, 5, 100), (3, 5, 101), (4, 6, 90), (5, 4, 200)] {
+            two.is_rolled_back(
+                id,
+                None,
+                &Greeting { sender_disk: Some(disk_state(term, index)), ..Greeting::default() },
+            );
+        }
+        let newer = |ids: &[u64]| two.newer_log_end(ids.iter().copied()).map(|end| end.index);
+        assert_eq!([newer(&[1, 5, 6]), newer(&[1, 3, 5]), newer(&[3, 4])], [None, Some(101), Some(90)]);
     }
 
     #[test]

@@ -77,23 +77,26 @@ impl PeerServer {
 
     /// Answers a candidate that asks for a vote.
     pub async fn vote(&self, request: VoteRequest, cause: ElectionCause) -> Result<VoteResponse, String> {
-        self.check_may_vote_for(request.vote.leader_id.node_id).await?;
+        self.check_may_vote_for(&request).await?;
         handlers::handle_vote(&self.replica.raft, request, cause).await.map_err(|e| e.to_string())
     }
 
     /// Answers a node that asks whether it could win an election.
     pub async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
-        self.check_may_vote_for(request.vote.leader_id.node_id).await?;
+        self.check_may_vote_for(&request).await?;
         self.replica.storage.log.election_grace().check_pre_vote_allowed()?;
         self.replica.raft.pre_vote(request).await.map_err(|e| e.to_string())
     }
 
     /// Returns an error if this node must not vote for the candidate. After a start, that is known only when the other members were asked.
-    async fn check_may_vote_for(&self, candidate_id: u64) -> Result<(), String> {
+    async fn check_may_vote_for(&self, request: &VoteRequest) -> Result<(), String> {
         let may_vote = self.replica.participation.until_may_vote();
-        self.replica.tasks.stop.run_until_cancelled(may_vote).await.ok_or("this node is stopping")?;
+        let log_end_min = self.replica.tasks.stop.run_until_cancelled(may_vote).await.ok_or("this node is stopping")?;
         self.check_not_fenced()?;
-        check_not_diverged(&self.replica, candidate_id)
+        if request.last_log_id < log_end_min {
+            return Err("this node has just started, and another voter has a newer log".to_owned());
+        }
+        check_not_diverged(&self.replica, request.vote.leader_id.node_id)
     }
 
     fn check_not_fenced(&self) -> Result<(), String> {

@@ -4,7 +4,7 @@
 use crate::support::cluster::Formation;
 use crate::support::members::wait_audited;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, Timing, konsulctl, wait_until};
+use crate::support::{Cluster, Node, Options, Timing, konsulctl, net, skip, wait_until};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -175,6 +175,38 @@ fn a_restarted_leader_gives_no_vote_before_it_has_asked_every_member_about_its_d
     cluster.leader_among(&[restarted, candidate]);
     assert!(began.elapsed() >= ANNOUNCE_TIMEOUT, "it voted without waiting for {}", witness.name);
     witness.resume();
+}
+
+#[test]
+#[ignore = "relies on handshakes within 1.5 s; scripts/test quiet runs it"]
+fn a_restored_disk_elects_the_newest_log_although_no_member_remembers_that_disk() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = Cluster::with(Options { nodes: 3, net: true, timing: Timing::Lan, ..Options::default() });
+    let [restored, witness, lagging] = [0, 1, 2].map(|at| &cluster.nodes[at]);
+    // Any of the three could campaign first.
+    for round in 0..5 {
+        restored.terminate();
+        let saved = save(&cluster, restored);
+        restored.start();
+        cluster.wait_healthy();
+        lagging.terminate();
+        cluster.leader_among(&[restored, witness]);
+        write(witness, &round.to_string());
+        restored.kill9();
+        witness.kill9();
+        restore_disk(restored, &saved);
+        cluster.net().cut(&[(2, 3), (3, 2)]);
+        for node in [witness, lagging] {
+            node.start();
+            wait_until("the node answers", || node.status());
+        }
+        restored.start();
+        assert_recovers(restored, &round.to_string());
+        cluster.net().heal();
+        cluster.wait_healthy();
+    }
 }
 
 /// The keys that are written before each copy, and after the restore.

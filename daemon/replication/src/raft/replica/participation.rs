@@ -17,8 +17,8 @@ use tokio::sync::watch;
 pub(in crate::raft) enum ElectionRole {
     /// Another member may know that the disk of this node was restored, and so lacks entries that a candidate has to have.
     None,
-    /// The node has announced itself to all members that it reaches.
-    Voter,
+    /// The node has announced itself to all members that it reaches. It votes for no candidate whose log ends before `log_end_min`.
+    Voter { log_end_min: Option<LogId> },
     /// It has also made sure that the cluster has not continued without it.
     Candidate,
 }
@@ -132,9 +132,14 @@ impl Participation {
         *self.election_role.borrow() == ElectionRole::Candidate
     }
 
-    pub(in crate::raft) async fn until_may_vote(&self) {
+    /// Waits until this node may vote. Returns the entry that a candidate's log has to reach, whatever this node's own log holds.
+    pub(in crate::raft) async fn until_may_vote(&self) -> Option<LogId> {
         // The sender lives as long as this value.
         drop(self.election_role.subscribe().wait_for(|role| *role != ElectionRole::None).await);
+        match *self.election_role.borrow() {
+            ElectionRole::Voter { log_end_min } => log_end_min,
+            ElectionRole::None | ElectionRole::Candidate => None,
+        }
     }
 
     pub(in crate::raft) fn set_election_role(&self, role: ElectionRole) {

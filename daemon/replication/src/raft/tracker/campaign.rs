@@ -15,6 +15,8 @@ use tokio::time::{sleep, timeout};
 
 /// The maximum time to wait for the responses of all members before the first vote or campaign.
 const ANNOUNCE_ALL_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// For this many leases, a node that has started supports only the newest log. The limit matters if the voter with that log cannot win.
+const NEWEST_LOG_LEASE_PERIODS: u32 = 10;
 /// The pause before a voter that did not answer is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Interval at which the node checks whether it has heard a leader.
@@ -44,7 +46,8 @@ async fn until_campaign_is_safe(replica: &Replica, announcer: &Announcer) {
     // Another member may know of a recovery, of a newer state of this node's disk, or of another process with its identity.
     let all_heard = async {
         drop(timeout(ANNOUNCE_ALL_TIMEOUT, announcer.announce_to_all_once()).await);
-        replica.participation.set_election_role(ElectionRole::Voter);
+        favor_newest_log(replica).await;
+        replica.participation.set_election_role(ElectionRole::Voter { log_end_min: None });
     };
     if replica.is_only_voter() {
         return all_heard.await;
@@ -56,6 +59,18 @@ async fn until_campaign_is_safe(replica: &Replica, announcer: &Announcer) {
         }
     };
     tokio::join!(all_heard, is_current);
+}
+
+/// Gives the voter with the newest log the time to win an election, if that is not this node.
+///
+/// This node may have acknowledged those entries before its disk was restored. No member can tell if that was in the last second, or if the
+/// members have restarted since.
+async fn favor_newest_log(replica: &Replica) {
+    let log_end_min = replica.pool.disk_states().newer_log_end(replica.status().voter_sets.iter().flatten().copied());
+    if log_end_min.is_some() {
+        replica.participation.set_election_role(ElectionRole::Voter { log_end_min });
+        drop(timeout(replica.settings.lease * NEWEST_LOG_LEASE_PERIODS, until_leader_is_heard(replica)).await);
+    }
 }
 
 async fn until_leader_is_heard(replica: &Replica) {
