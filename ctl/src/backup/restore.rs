@@ -54,7 +54,7 @@ pub(crate) async fn replace_state(
         }
         ArchiveFormat::Consul => {
             let archive = consul::verify(from)?;
-            upload("/v1/snapshot".into(), &from.path(), archive.file_bytes, context).await?.bytes().await?;
+            upload("/v1/snapshot".into(), &from.path(), archive.file_bytes, how, context).await?.bytes().await?;
             RestoredArchive::Consul(archive)
         }
     })
@@ -81,18 +81,22 @@ pub(crate) async fn send<T: DeserializeOwned>(
         .with_flag("allow-datacenter-change", how.allow_datacenter_change);
     let file = archive.path();
     let length = std::fs::metadata(&file).with_context(|| format!("read {}", file.display()))?.len();
-    let response = upload(path, &file, length, context).await.map_err(explain_rejection)?;
+    let response = upload(path, &file, length, how, context).await.map_err(explain_rejection)?;
     Ok(response.json().await?)
 }
 
 /// Sends an archive to the cluster, and shows the progress.
-pub(crate) async fn upload<'a>(
+async fn upload<'a>(
     path: path::Path,
     file: &Path,
     length: u64,
+    how: RestoreOptions,
     context: &'a Context,
 ) -> Result<ApiResponse<'a>, ClientError> {
     let bar = context.output.progress_bar(Some(length));
+    if !how.dry_run {
+        bar.println("Once the archive is uploaded, Ctrl-C no longer stops the restore.");
+    }
     let request = ApiRequest::put(path).file(file.to_owned(), length, bar.clone()).extend_timeout(ARCHIVE_TIMEOUT);
     let response = context.client.send_expecting_success(&request).await;
     bar.finish_and_clear();

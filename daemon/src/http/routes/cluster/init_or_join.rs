@@ -123,9 +123,9 @@ fn already_member_error(context: &MemberContext) -> ApiError {
     let identity = context.cluster.consensus.identity();
     let cluster = uuid::Uuid::from_bytes(identity.cluster_id);
     let text = format!(
-        "this node is already node {} of cluster {cluster}. To join another one, remove it with `konsulctl cluster remove` \
-         if that cluster has other members, stop it, move its data directory away, set cluster.form = \"init\", and start \
-         it again",
+        "this node is already node {} of cluster {cluster}. To add a host, run `konsulctl cluster join` on that host. To \
+         move this node to another cluster, remove it with `konsulctl cluster remove` if its cluster has other members, \
+         stop it, move its data directory away, set cluster.form = \"init\", and start it again",
         identity.node_id
     );
     ApiError::conflict(text)
