@@ -4,6 +4,7 @@ use super::messages::{EncodedAutopilotReport, IsReached, PeerRefusal, PeerResult
 use super::replica::{CallFailed, Peer, Replica};
 use crate::peer::{CallError, NoResponseReason, NotSentReason, PeerIdentity, Pool};
 use crate::raft_types::NodeInfo;
+use crate::storage::NETWORK_TIME_MAX;
 use bytes::Bytes;
 use futures_util::future;
 use konsul_api::error::root_cause_text;
@@ -51,7 +52,8 @@ pub(super) fn padded_probe() -> Bytes {
 
 /// Asks a member to probe another one over a new connection. A firewall may still pass the established ones, but a new leader needs new ones.
 pub(super) async fn probe_via(replica: &Replica, from: &Peer, to: u64) -> Result<bool, CallFailed> {
-    let limit = NEW_CONNECTION_TIMEOUT + replica.settings.lease + network_time(replica) * 2;
+    // The member uses its own estimate of the distance. That of this node is only as new as its last connections.
+    let limit = NEW_CONNECTION_TIMEOUT + NETWORK_TIME_MAX + replica.settings.lease + network_time(replica);
     replica.call(from, &Request::ProbeMember { id: to }, limit).await.map(|IsReached(is_reached)| is_reached)
 }
 

@@ -36,6 +36,7 @@ pub use env::{EnvError, EnvOptions, FileSpaceUsage};
 pub use fence::Fence;
 pub use generation::distrust_after_memory_fault;
 pub use identity::Identity;
+pub(crate) use log::NETWORK_TIME_MAX;
 pub use log::{ElectionGrace, LogReader, LogStore};
 pub use member_name::{member_identity, member_name};
 pub use newer_version::newer_version_reason;

@@ -25,6 +25,8 @@ const GRACE_ROUND_TRIPS: u32 = 6;
 const HANDOVER_GRACE_LEASES: u32 = 6;
 /// A connection that took longer was delayed by something other than distance, such as the lookup of a name.
 const ROUND_TRIP_TIME_MAX: Duration = Duration::from_millis(300);
+/// The most that [`ElectionGrace::network_time_per_step`] returns.
+pub(crate) const NETWORK_TIME_MAX: Duration = ROUND_TRIP_TIME_MAX.saturating_mul(GRACE_ROUND_TRIPS);
 
 /// Tracks whether this node waits for the outcome of an election. Clones share the state. `I` is the clock.
 #[derive(Debug, Clone)]
