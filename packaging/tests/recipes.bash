@@ -2,7 +2,7 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2028 # the backslashes are for sed
 #
-#   web      gunicorn with Type=notify and DynamicUser=
+#   web      gunicorn with Type=notify and DynamicUser=; without threads, with which a reload resets connections
 #   nginx    Debian's unit; a change reloads it
 #   redis    Debian's unit, whose user owns the parent of the directory
 #   dnsmasq  Debian's unit; it watches the directory with inotify
@@ -43,7 +43,7 @@ install_applications() {
   printf '%s\n' no-resolv hostsdir=/etc/dnsmasq/settings | put_file "$1" /etc/dnsmasq.d/settings.conf
   # shellcheck disable=SC2016 # for systemd
   put_unit "$1" web Type=notify DynamicUser=yes KillMode=mixed 'ExecReload=kill -HUP $MAINPID' \
-    'ExecStart=/usr/bin/gunicorn --preload --threads 4 --bind :8080 --chdir /usr/local/bin applications:wsgi()'
+    'ExecStart=/usr/bin/gunicorn --preload --workers 2 --bind :8080 --chdir /usr/local/bin applications:wsgi()'
   put_unit "$1" script User=script Type=oneshot RemainAfterExit=yes 'ExecStop=pkill --uid script --full plain' \
     "ExecStart=sh -c '$script plain 8084 /etc/script/settings/password &'"
   put_unit "$1" ttl User=ttl LoadCredential=token:/etc/konsul/ttl.token "ExecStart=$script registered 8085 /etc/ttl/settings/password"
