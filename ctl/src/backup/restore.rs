@@ -93,10 +93,10 @@ async fn upload<'a>(
     how: RestoreOptions,
     context: &'a Context,
 ) -> Result<ApiResponse<'a>, ClientError> {
-    let bar = context.output.progress_bar(Some(length));
     if !how.dry_run {
-        bar.println("Once the archive is uploaded, Ctrl-C no longer stops the restore.");
+        context.output.print_wait_notice("uploading the archive; after that, Ctrl-C no longer stops the restore");
     }
+    let bar = context.output.progress_bar(Some(length));
     let request = ApiRequest::put(path).file(file.to_owned(), length, bar.clone()).extend_timeout(ARCHIVE_TIMEOUT);
     let response = context.client.send_expecting_success(&request).await;
     bar.finish_and_clear();
