@@ -115,8 +115,12 @@ impl Leadership {
 
     /// Whether this node leads and is in contact with a quorum. That permits no read.
     pub(in crate::raft) fn has_quorum(&self) -> bool {
-        let grace = Duration::from_nanos(self.quorum_acks.contact_grace_ns.load(Ordering::Acquire));
-        self.age(&self.quorum_acks.acked_at_ns).is_some_and(|age| age < self.lease + grace)
+        self.age(&self.quorum_acks.acked_at_ns).is_some_and(|age| age < self.lease + self.contact_grace())
+    }
+
+    /// Returns the time that a leader allows for the distance to its quorum, as its heartbeats measure it.
+    pub(in crate::raft) fn contact_grace(&self) -> Duration {
+        Duration::from_nanos(self.quorum_acks.contact_grace_ns.load(Ordering::Acquire))
     }
 
     /// Whether this node sends heartbeats now, provided that it leads.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
-/// The interval between two requests to a member, and the time limit for each.
+/// The interval between two requests to a member, and the time limit for each unless the members are distant.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Collects the reports of the other members until the node stops.
@@ -35,8 +35,9 @@ pub(super) async fn collect_progress_reports(replica: Arc<Replica>) {
 
 /// Records the report of one member. If there is none, its last one expires. Returns the connection for the next round.
 async fn fetch_report(replica: &Replica, mut probe: HealthProbeLink, peer: Peer) -> (u64, HealthProbeLink) {
-    let response =
-        probe.call(&replica.pool, (peer.id, &peer.info), &Request::MemberReport.encode(), PROBE_INTERVAL).await;
+    // A longer round would let the reports of the other members expire.
+    let limit = replica.leadership.contact_grace().clamp(PROBE_INTERVAL, PROBE_INTERVAL * 2);
+    let response = probe.call(&replica.pool, (peer.id, &peer.info), &Request::MemberReport.encode(), limit).await;
     if let Some(Ok(Ok(examined))) = response.map(|response| PeerResult::<MemberReport>::decode(&response))
         && let MemberReport {
             progress, disk_speed: Some(speed), has_space: Some(has_space), fence, local_faults, ..
