@@ -2,7 +2,8 @@
 //!
 //! The pieces form a single gzip member, because some readers, among them Konsul 0.6.0, stop after the first one.
 
-use flate2::{Compression, Crc, write::DeflateEncoder};
+use flate2::{Compress, Compression, Crc, FlushCompress};
+use konsul_api::number::to_u64;
 use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::num::NonZeroUsize;
@@ -12,6 +13,8 @@ use std::thread::{self, JoinHandle};
 pub(crate) const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 255];
 /// A final block without data (RFC 1951).
 const LAST_BLOCK: [u8; 2] = [3, 0];
+/// The end of the empty stored block with which a flush reaches the boundary of a byte (RFC 1951).
+const FLUSH_MARKER: [u8; 4] = [0, 0, 0xff, 0xff];
 /// The bytes that one thread of a [`ParallelGzipWriter`] compresses at a time.
 const BYTES_PER_THREAD: usize = 1 << 20;
 const THREADS_MAX: usize = 4;
@@ -20,11 +23,15 @@ const THREAD_NICE_VALUE: i32 = 10;
 
 /// Returns deflate blocks that end at the boundary of a byte and refer to no earlier data, and the checksum of the input.
 pub(crate) fn compress_piece(plain: &[u8]) -> (Vec<u8>, Crc) {
-    let mut encoder = DeflateEncoder::new(Vec::with_capacity(plain.len() / 2), Compression::fast());
-    encoder.write_all(plain).and_then(|()| encoder.flush()).expect("a Vec takes everything");
+    // One call, with room for the longest code of each byte. `DeflateEncoder::flush` silently does not flush while output is pending.
+    let mut blocks = Vec::with_capacity(2 * plain.len() + 1024);
+    let mut deflate = Compress::new(Compression::fast(), false);
+    deflate.compress_vec(plain, &mut blocks, FlushCompress::Sync).expect("any input can be compressed");
+    assert!(deflate.total_in() == to_u64(plain.len()) && blocks.ends_with(&FLUSH_MARKER), "the piece is complete");
+    blocks.shrink_to_fit();
     let mut crc = Crc::new();
     crc.update(plain);
-    (std::mem::take(encoder.get_mut()), crc)
+    (blocks, crc)
 }
 
 /// Returns the end of a stream. `crc` combines the checksums of all its pieces.
@@ -94,18 +101,37 @@ impl<W: Write> Write for ParallelGzipWriter<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rand::rngs::SmallRng;
+    use rand::{RngExt as _, SeedableRng as _};
     use std::io::Read as _;
+
+    /// Returns the length of the gzip stream, after checking that its first member has all of the input.
+    fn round_trip(plain: &[u8]) -> usize {
+        let mut writer = ParallelGzipWriter::start(Vec::new()).unwrap();
+        writer.write_all(plain).unwrap();
+        let packed = writer.finish().unwrap();
+        let mut read = Vec::new();
+        let outcome = flate2::read::GzDecoder::new(&packed[..]).read_to_end(&mut read);
+        assert!(outcome.is_ok() && read == plain, "{} bytes: {outcome:?}", plain.len());
+        packed.len()
+    }
 
     #[test]
     fn the_pieces_form_one_gzip_member() {
         for length in [0, 1, BYTES_PER_THREAD, (THREADS_MAX + 2) * BYTES_PER_THREAD + 1] {
             let plain: Vec<u8> = (0..251).cycle().take(length).collect();
-            let mut writer = ParallelGzipWriter::start(Vec::new()).unwrap();
-            writer.write_all(&plain).unwrap();
-            let packed = writer.finish().unwrap();
-            let mut read = Vec::new();
-            flate2::read::GzDecoder::new(&packed[..]).read_to_end(&mut read).unwrap();
-            assert!(read == plain && packed.len() < 50 + length / 10, "{length}");
+            assert!(round_trip(&plain) < 50 + length / 10, "{length}");
+        }
+    }
+
+    #[test]
+    fn a_piece_of_random_data_may_end_anywhere_in_a_block() {
+        let mut rng = SmallRng::seed_from_u64(1);
+        for byte_max in [63, u8::MAX] {
+            let plain: Vec<u8> = (0..70_000).map(|_| rng.random_range(0..=byte_max)).collect();
+            for length in (1..plain.len()).step_by(1_000) {
+                assert!(round_trip(&plain[..length]) < 200 + length, "{length}");
+            }
         }
     }
 }

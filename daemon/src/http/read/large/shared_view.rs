@@ -155,8 +155,7 @@ impl SharedListView {
         let began = Instant::now();
         let Some(plain) = self.document.next_piece(&view, &mut position)? else { return Ok(None) };
         let piece = Arc::new(if gzip {
-            let (mut blocks, crc) = compress_piece(&plain);
-            blocks.shrink_to_fit();
+            let (blocks, crc) = compress_piece(&plain);
             Piece { bytes: blocks.into(), crc: Some(crc), next_position: position }
         } else {
             Piece { bytes: plain.into(), crc: None, next_position: position }
