@@ -1,20 +1,25 @@
-//! SHA-256 sums.
+//! SHA-256 sums. They use ring, which is three times as fast as sha2 on processors without instructions for SHA.
 
 use anyhow::Context as _;
 use konsul_api::{number::to_u64, text::hex};
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256, digest};
 use std::{fs, io, path::Path};
 
 /// Returns the first hex digits of the sum of a text.
 pub(crate) fn short_hash(text: &str, digits: usize) -> String {
-    hex(&Sha256::digest(text)).chars().take(digits).collect()
+    hex(digest(&SHA256, text.as_bytes()).as_ref()).chars().take(digits).collect()
 }
 
 /// Computes the SHA-256 sum of all bytes that are written to it.
-#[derive(Debug, Default)]
 pub(crate) struct Checksum {
-    hash: Sha256,
+    hash: Context,
     bytes: u64,
+}
+
+impl Default for Checksum {
+    fn default() -> Self {
+        Self { hash: Context::new(&SHA256), bytes: 0 }
+    }
 }
 
 impl Checksum {
@@ -31,7 +36,7 @@ impl Checksum {
     }
 
     pub(crate) fn into_hex(self) -> String {
-        hex(&self.hash.finalize())
+        hex(self.hash.finish().as_ref())
     }
 }
 

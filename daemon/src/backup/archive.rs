@@ -164,13 +164,13 @@ pub fn create(view: &View, creator: CreatorInfo, content: File) -> Result<Create
     let (framed_header, id) = frame_header(&header.encode());
     let mut whole = HashingWriter::new(io::sink());
     whole.write_all(&framed_header)?;
-    let (_, sha256, _) = hash_content_and_archive(&mut content, whole)?;
+    io::copy(&mut BufReader::with_capacity(CHUNK_BYTES, &content), &mut whole)?;
     content.seek(SeekFrom::Start(0))?;
     Ok(CreatedArchive {
         header,
         framed_header,
         id,
-        sha256,
+        sha256: whole.sha256(),
         last_command_times: view.last_command_times()?,
         datacenter: creator.datacenter,
         content,

@@ -2,11 +2,12 @@
 //!
 //! No file is ever completely in memory: the files are streamed to and from unnamed temporary files.
 
-use crate::backup::ArchiveOrigin;
 use crate::backup::consul::state_file::{StateFileError, StateReader, StateWriter};
+use crate::backup::restore::ReceiverDropped;
+use crate::backup::{ArchiveOrigin, OwnedKvEntry};
 use crate::deflate::ParallelGzipWriter;
 use crate::durable::create_unnamed_file;
-use flate2::read::GzDecoder;
+use flate2::{CrcReader, read::GzDecoder};
 use konsul_api::number::to_u64;
 use konsul_api::text::hex;
 use konsul_state::Entry;
@@ -74,6 +75,8 @@ pub(crate) enum ArchiveError {
         #[source]
         source: io::Error,
     },
+    #[error("a temporary file has changed since it was written; check the disk")]
+    TempFileChanged,
     #[error("failed to read snapshot file: unexpected file {name:?} in snapshot")]
     UnexpectedFile { name: String },
     #[error("failed to read snapshot file: {name} appears twice")]
@@ -142,6 +145,8 @@ pub(crate) struct UnpackLimits {
 #[derive(Debug)]
 pub(crate) struct VerifiedStateFile {
     state: File,
+    /// Detects damage to the temporary file, in a fraction of the time of a second SHA-256.
+    crc: u32,
     /// The number of records in it.
     pub(crate) record_count: u64,
     /// The cluster and the index at which it was created.
@@ -150,11 +155,22 @@ pub(crate) struct VerifiedStateFile {
 }
 
 impl VerifiedStateFile {
-    /// Returns a reader that begins with the first record.
-    pub(crate) fn reader(mut self) -> Result<StateReader<BufReader<File>>, ArchiveError> {
-        self.state.seek(SeekFrom::Start(0)).map_err(|source| ArchiveError::Read { source })?;
-        StateReader::start(BufReader::with_capacity(CHUNK_BYTES, self.state), self.value_bytes_max)
-            .map_err(|source| ArchiveError::InvalidStateFile { source })
+    /// Calls `each` for every entry, until it fails. Damage to the temporary file may only show after the last one.
+    pub(crate) fn each_entry(
+        mut self,
+        mut each: impl FnMut(OwnedKvEntry) -> Result<(), ReceiverDropped>,
+    ) -> Result<(), ArchiveError> {
+        let invalid = |source| ArchiveError::InvalidStateFile { source };
+        self.state.rewind().map_err(|source| ArchiveError::Read { source })?;
+        let mut file = CrcReader::new(self.state);
+        let input = BufReader::with_capacity(CHUNK_BYTES, &mut file);
+        let mut reader = StateReader::start(input, self.value_bytes_max).map_err(invalid)?.without_hash();
+        while let Some(entry) = reader.next().map_err(invalid)? {
+            if each(entry).is_err() {
+                return Ok(());
+            }
+        }
+        if file.crc().sum() == self.crc { Ok(()) } else { Err(ArchiveError::TempFileChanged) }
     }
 }
 
@@ -193,7 +209,8 @@ pub(crate) fn unpack(
         return Err(ArchiveError::TooLarge { name: "padding".to_owned(), bytes: padding, max: METADATA_BYTES_MAX });
     }
     let meta = meta.ok_or(ArchiveError::MissingFile { name: META_FILE })?;
-    let SpooledState { state, record_count, sha256 } = state.ok_or(ArchiveError::MissingFile { name: STATE_FILE })?;
+    let SpooledState { state, crc, record_count, sha256 } =
+        state.ok_or(ArchiveError::MissingFile { name: STATE_FILE })?;
     let sums = sums.ok_or(ArchiveError::MissingFile { name: CHECKSUMS_FILE })?;
     verify_checksum(&sums, META_FILE, &Sha256::digest(&meta).into())?;
     verify_checksum(&sums, STATE_FILE, &sha256)?;
@@ -202,7 +219,7 @@ pub(crate) fn unpack(
         cluster_id: meta.cluster_id.and_then(|id| id.parse().ok()).map(uuid::Uuid::into_bytes),
         index: meta.index,
     };
-    Ok(VerifiedStateFile { state, record_count, origin, value_bytes_max: limits.value_bytes_max })
+    Ok(VerifiedStateFile { state, crc, record_count, origin, value_bytes_max: limits.value_bytes_max })
 }
 
 /// Reads a file of the archive. Fails if the archive contains it twice.
@@ -244,6 +261,7 @@ fn read_small_file(name: &'static str, entry: impl Read) -> Result<Vec<u8>, Arch
 /// A state file whose records are intact.
 struct SpooledState {
     state: File,
+    crc: u32,
     record_count: u64,
     sha256: [u8; 32],
 }
@@ -252,6 +270,7 @@ struct SpooledState {
 fn spool_and_verify(entry: impl Read, dir: &Path, limits: UnpackLimits) -> Result<SpooledState, ArchiveError> {
     let temp_file = |source| ArchiveError::TempFile { source };
     let mut state = create_unnamed_file(dir).map_err(temp_file)?;
+    let mut entry = CrcReader::new(entry);
     let (from_spooler, to_verifier) = io::pipe().map_err(temp_file)?;
     let verify = move || {
         let mut input = BufReader::with_capacity(CHUNK_BYTES, from_spooler);
@@ -262,11 +281,11 @@ fn spool_and_verify(entry: impl Read, dir: &Path, limits: UnpackLimits) -> Resul
     };
     let (record_count, sha256) = std::thread::scope(|scope| {
         let verifying = scope.spawn(verify);
-        spool(entry, &mut state, to_verifier, limits.state_bytes_max)?;
+        spool(&mut entry, &mut state, to_verifier, limits.state_bytes_max)?;
         let verified = verifying.join().expect("the verification does not panic");
         verified.map_err(|source| ArchiveError::InvalidStateFile { source })
     })?;
-    Ok(SpooledState { state, record_count, sha256 })
+    Ok(SpooledState { state, crc: entry.crc().sum(), record_count, sha256 })
 }
 
 fn spool(mut entry: impl Read, file: &mut File, mut copy: io::PipeWriter, bytes_max: u64) -> Result<(), ArchiveError> {
@@ -299,6 +318,7 @@ mod tests {
     use crate::mangled::fuzz;
     use flate2::{Compression, write::GzEncoder};
     use konsul_state::Index;
+    use std::os::unix::fs::FileExt as _;
 
     const LIMITS: UnpackLimits = UnpackLimits { state_bytes_max: 1 << 20, value_bytes_max: 100 };
 
@@ -347,9 +367,26 @@ mod tests {
         let verified = unpack_bytes(dir.path(), &sample_archive(1000)).unwrap();
         assert_eq!(verified.record_count, 1000);
         assert_eq!(verified.origin, ArchiveOrigin { cluster_id: Some([7; 16]), index: 508 });
-        let mut reader = verified.reader().unwrap();
-        assert_eq!(reader.next().unwrap().unwrap().key, b"key-00000");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+        let mut keys = Vec::new();
+        let collect = |entry: OwnedKvEntry| {
+            keys.push(entry.key);
+            Ok(())
+        };
+        verified.each_entry(collect).unwrap();
+        assert_eq!((keys.len(), &keys[0][..]), (1000, &b"key-00000"[..]));
+    }
+
+    #[test]
+    fn damage_to_the_temporary_file_after_its_verification_is_detected() {
+        let (dir, archive) = (tempfile::tempdir().unwrap(), sample_archive(1));
+        let unpack = || unpack_bytes(dir.path(), &archive).unwrap();
+        for at in 0..unpack().state.metadata().unwrap().len() {
+            let (verified, mut byte) = (unpack(), [0]);
+            verified.state.read_exact_at(&mut byte, at).unwrap();
+            verified.state.write_all_at(&[byte[0] ^ 1], at).unwrap();
+            verified.each_entry(|_| Ok(())).unwrap_err();
+        }
     }
 
     #[test]

@@ -102,7 +102,8 @@ impl<W: Write> StateWriter<W> {
 /// Reads a state file and verifies it at the same time. The end is only reached if the trailer is correct.
 pub(crate) struct StateReader<R> {
     input: R,
-    hash: StreamHash,
+    /// `None`: the caller verifies the bytes.
+    hash: Option<StreamHash>,
     records_read: u64,
     last_key: Vec<u8>,
     value_bytes_max: u64,
@@ -113,7 +114,7 @@ impl<R: Read> StateReader<R> {
     pub(crate) fn start(input: R, value_bytes_max: u64) -> Result<StateReader<R>, StateFileError> {
         let mut reader = StateReader {
             input,
-            hash: StreamHash::default(),
+            hash: Some(StreamHash::default()),
             records_read: 0,
             last_key: Vec::new(),
             value_bytes_max,
@@ -133,6 +134,11 @@ impl<R: Read> StateReader<R> {
         }
     }
 
+    /// Skips the SHA-256, for a caller that has verified it before and checks that the bytes are still the same.
+    pub(super) fn without_hash(self) -> StateReader<R> {
+        StateReader { hash: None, ..self }
+    }
+
     /// Returns the next record. Returns `None` after the last one, when the trailer has proved that everything is correct.
     pub(crate) fn next(&mut self) -> Result<Option<OwnedKvEntry>, StateFileError> {
         if self.has_ended {
@@ -150,7 +156,7 @@ impl<R: Read> StateReader<R> {
     /// Verifies the remaining records. Returns the number of all records, and the SHA-256 of the whole file.
     pub(crate) fn verify_to_end(mut self) -> Result<(u64, [u8; 32]), StateFileError> {
         while self.next()?.is_some() {}
-        Ok((self.records_read, self.hash.sum()))
+        Ok((self.records_read, self.hash.expect("a verification does not skip the hash").sum()))
     }
 
     fn read_record(&mut self) -> Result<OwnedKvEntry, StateFileError> {
@@ -181,10 +187,10 @@ impl<R: Read> StateReader<R> {
         if self.read_u64()? != self.records_read {
             return Err(self.damage_error("number of records"));
         }
-        let expected = self.hash.sum();
+        let expected = self.hash.as_ref().map(StreamHash::sum);
         let mut found = [0; 32];
         self.read_and_hash(&mut found, "hash")?;
-        if found != expected {
+        if expected.is_some_and(|expected| found != expected) {
             return Err(self.damage_error("hash"));
         }
         match self.input.read(&mut [0]).map_err(|source| StateFileError::Read { source })? {
@@ -218,7 +224,9 @@ impl<R: Read> StateReader<R> {
     fn read_and_hash(&mut self, bytes: &mut [u8], what: &'static str) -> Result<(), StateFileError> {
         match self.input.read_exact(bytes) {
             Ok(()) => {
-                self.hash.update(&*bytes);
+                if let Some(hash) = &mut self.hash {
+                    hash.update(&*bytes);
+                }
                 Ok(())
             }
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(self.damage_error(what)),

@@ -7,7 +7,7 @@ use crate::audit::event;
 use crate::backup::consul::container::{
     self, ArchiveError, Configuration, Meta, Server, UnpackLimits, VerifiedStateFile,
 };
-use crate::backup::consul::state_file::{self, StateReader};
+use crate::backup::consul::state_file;
 use crate::backup::{self, ChunkSender};
 use crate::durable::create_unnamed_file;
 use crate::http::audited::AuditedOperation;
@@ -24,7 +24,7 @@ use bytes::Bytes;
 use konsul_api::number::to_u64;
 use konsul_state::{Index, View};
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Seek as _, Write};
+use std::io::{self, BufWriter, Seek as _, Write};
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::io::AsyncWriteExt as _;
@@ -179,26 +179,13 @@ pub(crate) async fn spool_upload(mut body: Upload, dir: &Path, bytes_max: u64) -
 /// Replaces all data by the verified entries.
 async fn replace_state(consensus: Consensus, tasks: TaskTracker, verified: VerifiedStateFile) -> Result<(), ApiError> {
     let (entries, origin) = (verified.record_count, verified.origin);
-    let reader = verified.reader().map_err(|error| to_api_error(&error))?;
-    let (chunker, chunks) = ChunkSender::channel();
-    let reading = tasks.spawn_blocking(move || send_records(reader, chunker));
+    let (mut chunker, chunks) = ChunkSender::channel();
+    let reading = tasks.spawn_blocking(move || {
+        let read = verified.each_entry(|entry| chunker.put(entry));
+        chunker.finish(read.map_err(|error| chain(&error)));
+    });
     // The task ends when its entries are no longer received.
     drop(reading);
     backup::replace_all_keys(&consensus, origin, entries, chunks).await?;
     Ok(())
-}
-
-/// Sends every record to the chunker.
-fn send_records(mut reader: StateReader<BufReader<File>>, mut to: ChunkSender) {
-    loop {
-        match reader.next() {
-            Ok(Some(record)) => {
-                if to.put(record).is_err() {
-                    return;
-                }
-            }
-            Ok(None) => return to.finish(Ok(())),
-            Err(error) => return to.finish(Err(chain(&error))),
-        }
-    }
 }
