@@ -10,7 +10,7 @@ use crate::open_files;
 use crate::raft::{LocalFault, LocalFaults};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query};
+use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use konsul_api::number::to_u64;
 use std::cell::{Cell, RefCell};
@@ -43,6 +43,13 @@ pub(super) struct RecursorQuestion {
     pub(super) wants_authentic_data: bool,
 }
 
+impl RecursorQuestion {
+    fn for_root_servers() -> RecursorQuestion {
+        let query = Query::query(Name::root(), RecordType::NS);
+        RecursorQuestion { query, dnssec_ok: false, checking_disabled: false, wants_authentic_data: false }
+    }
+}
+
 /// The servers in `dns.recursors`.
 pub(super) struct RecursorServers {
     servers: Vec<Rc<Server>>,
@@ -57,7 +64,23 @@ struct Server {
     address: SocketAddr,
     health: Cell<Health>,
     is_probed: Cell<bool>,
+    /// Omits questions whose answer took longer than a probe waits.
     last_answered: RefCell<Option<RecursorQuestion>>,
+}
+
+impl Server {
+    fn new(address: SocketAddr) -> Server {
+        Server { address, health: Cell::new(Health::Up), is_probed: Cell::default(), last_answered: RefCell::default() }
+    }
+
+    async fn ask(&self, question: &RecursorQuestion) -> io::Result<EncodedReply> {
+        let began = Instant::now();
+        let answer = query_recursor(self.address, question).await?;
+        if began.elapsed() < NEXT_RECURSOR_DELAY {
+            self.last_answered.replace(Some(question.clone()));
+        }
+        Ok(answer)
+    }
 }
 
 /// The better one is greater.
@@ -77,15 +100,7 @@ impl RecursorServers {
         faults: LocalFaults,
         tasks: TaskTracker,
     ) -> Rc<RecursorServers> {
-        let server = |address: &SocketAddr| {
-            Rc::new(Server {
-                address: *address,
-                health: Cell::new(Health::Up),
-                is_probed: Cell::default(),
-                last_answered: RefCell::default(),
-            })
-        };
-        let servers = addresses.iter().map(server).collect();
+        let servers = addresses.iter().map(|address| Rc::new(Server::new(*address))).collect();
         Rc::new(RecursorServers { servers, down_count, faults, timeout_warned_at: Cell::default(), tasks })
     }
 
@@ -116,13 +131,11 @@ impl RecursorServers {
         let mut attempts = FuturesUnordered::new();
         loop {
             let newest = servers.next();
-            attempts
-                .extend(newest.map(|server| async move { (server, query_recursor(server.address, question).await) }));
+            attempts.extend(newest.map(|server| async move { (server, server.ask(question).await) }));
             let failed = match timeout(NEXT_RECURSOR_DELAY, attempts.next()).await {
                 Err(_elapsed) => newest,
                 Ok(ended) => match ended? {
                     (server, Ok(answer)) => {
-                        server.last_answered.replace(Some(question.clone()));
                         self.set_health(server, Health::Up);
                         return Some(answer);
                     }
@@ -159,11 +172,7 @@ impl RecursorServers {
     /// Returns the last question that each server has answered, or else that for the root servers.
     fn probe_questions(&self) -> Vec<RecursorQuestion> {
         let answered: Vec<_> = self.servers.iter().filter_map(|server| server.last_answered.borrow().clone()).collect();
-        if !answered.is_empty() {
-            return answered;
-        }
-        let query = Query::query(Name::root(), RecordType::NS);
-        vec![RecursorQuestion { query, dnssec_ok: false, checking_disabled: false, wants_authentic_data: false }]
+        if answered.is_empty() { vec![RecursorQuestion::for_root_servers()] } else { answered }
     }
 
     fn set_health(&self, server: &Server, health: Health) {
@@ -195,15 +204,15 @@ impl RecursorServers {
 
 /// A lack of sockets on this host says nothing against the server.
 async fn probe(server: SocketAddr, question: &RecursorQuestion) -> Health {
-    let (Ok(socket), Ok(query)) = (open_socket(server).await, encode_query(question)) else { return Health::Up };
-    match timeout(NEXT_RECURSOR_DELAY, exchange_over_udp(socket, server, &query)).await {
+    let Ok(socket) = open_socket(server).await else { return Health::Up };
+    match timeout(NEXT_RECURSOR_DELAY, ask_over_udp(socket, server, &mut build_query(question))).await {
         Ok(Ok(reply)) if reply::error_code(&reply).is_none() => Health::Up,
         Ok(Ok(_)) => Health::Failing,
         Ok(Err(_)) | Err(_) => Health::Silent,
     }
 }
 
-fn encode_query(question: &RecursorQuestion) -> io::Result<Vec<u8>> {
+fn build_query(question: &RecursorQuestion) -> Message {
     let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
     query.metadata.recursion_desired = true;
     query.metadata.checking_disabled = question.checking_disabled;
@@ -211,14 +220,14 @@ fn encode_query(question: &RecursorQuestion) -> io::Result<Vec<u8>> {
     let mut edns = Edns::new();
     edns.set_max_payload(UDP_PAYLOAD_BYTES_MAX).set_dnssec_ok(question.dnssec_ok);
     query.add_query(question.query.clone()).set_edns(edns);
-    query.to_vec().map_err(io::Error::other)
+    query
 }
 
 async fn query_recursor(server: SocketAddr, question: &RecursorQuestion) -> io::Result<EncodedReply> {
-    let query = encode_query(question)?;
-    let mut bytes = exchange_over_udp(open_socket(server).await?, server, &query).await?;
+    let mut query = build_query(question);
+    let mut bytes = ask_over_udp(open_socket(server).await?, server, &mut query).await?;
     if reply::is_truncated(&bytes) {
-        bytes = exchange_over_tcp(server, &query).await?;
+        bytes = exchange_over_tcp(server, &query.to_vec().map_err(io::Error::other)?).await?;
     }
     if let Some(code) = reply::error_code(&bytes) {
         return Err(io::Error::other(code.to_string()));
@@ -236,8 +245,18 @@ async fn open_socket(server: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-async fn exchange_over_udp(socket: UdpSocket, server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+/// Removes EDNS from the query and asks again, if the server does not understand it (RFC 6891, 6.2.2).
+async fn ask_over_udp(socket: UdpSocket, server: SocketAddr, query: &mut Message) -> io::Result<Vec<u8>> {
     socket.connect(server).await?;
+    loop {
+        let reply = exchange_over_udp(&socket, &query.to_vec().map_err(io::Error::other)?).await?;
+        if reply::error_code(&reply) != Some(ResponseCode::FormErr) || query.edns.take().is_none() {
+            return Ok(reply);
+        }
+    }
+}
+
+async fn exchange_over_udp(socket: &UdpSocket, query: &[u8]) -> io::Result<Vec<u8>> {
     socket.send(query).await?;
     let mut bytes = vec![0; usize::from(UDP_PAYLOAD_BYTES_MAX)];
     loop {
@@ -258,5 +277,40 @@ async fn exchange_over_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u
         Ok(bytes)
     } else {
         Err(io::Error::other("the reply does not match the query"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Asks a recursor that does not know EDNS, and replies after a delay. Returns whether probes would repeat the question.
+    async fn ask_old_recursor(delay: Duration) -> bool {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let server = Server::new(socket.local_addr().unwrap());
+        let serve = async {
+            for code in [ResponseCode::FormErr, ResponseCode::NXDomain] {
+                let mut bytes = [0; 512];
+                let (length, client) = socket.recv_from(&mut bytes).await.unwrap();
+                let mut reply = Message::from_vec(&bytes[..length]).unwrap();
+                assert_eq!(reply.edns.take().is_some(), code == ResponseCode::FormErr);
+                reply.metadata.message_type = MessageType::Response;
+                reply.metadata.response_code = code;
+                sleep(delay).await;
+                socket.send_to(&reply.to_vec().unwrap(), client).await.unwrap();
+            }
+        };
+        tokio::join!(serve, async { server.ask(&RecursorQuestion::for_root_servers()).await.unwrap() });
+        server.last_answered.take().is_some()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_recursor_without_edns_answers() {
+        assert!(ask_old_recursor(Duration::ZERO).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_name_does_not_become_a_probe() {
+        assert!(!ask_old_recursor(NEXT_RECURSOR_DELAY).await);
     }
 }
