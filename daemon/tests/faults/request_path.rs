@@ -217,6 +217,24 @@ fn a_leader_that_the_other_voters_cannot_reach_hands_over_and_is_named() {
     wait_reported(others[0], &cluster.nodes[old]);
 }
 
+#[test]
+#[ignore = "needs a quiet machine; scripts/test quiet runs it"]
+fn a_distant_leader_that_the_other_voters_cannot_reach_hands_over() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = agents::with_agent(Options { nodes: 3, net: true, ..Options::default() });
+    let proxies = start_proxies(&cluster);
+    let wait_served =
+        |host: &Node| wait_until(&format!("the clients of {} work", host.name), || writes_and_reads(host));
+    cluster.nodes.iter().for_each(wait_served);
+    proxies.iter().for_each(|proxy| proxy.set_round_trip(Duration::from_millis(600)));
+    cluster.nodes.iter().for_each(wait_served);
+    let old = cluster.leader();
+    close_peer_port(&cluster, old);
+    cluster.nodes_except(&[old]).into_iter().for_each(wait_served);
+}
+
 fn refuse_new_connections(cluster: &Cluster, at: usize) {
     cluster.net().add_host_rule(at + 1, "filter hook input", &format!("tcp dport {PEER_PORT} tcp flags syn drop"));
 }

@@ -1,12 +1,13 @@
-//! A TCP proxy that can forget its connections. It keeps them open and discards their data, so TCP notices nothing.
+//! A TCP proxy that can delay data, and forget its connections. It then keeps them open and discards their data, so TCP notices nothing.
 
 use crate::support::net::Net;
 use crate::support::wait::retry_on_eintr;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
+use std::time::{Duration, Instant};
 
 /// The protocol that the link of an agent names in its handshake, which is not encrypted.
 const LINK_PROTOCOL: &[u8] = b"konsul-agent/2";
@@ -21,12 +22,14 @@ struct Connection {
 pub(super) struct Proxy {
     pub(super) address: SocketAddr,
     connections: Arc<Mutex<Vec<Connection>>>,
+    round_trip: Arc<Mutex<Duration>>,
 }
 
 impl Proxy {
     pub(super) fn start(target: SocketAddr) -> Proxy {
         let listener = TcpListener::bind((Net::test_address(), 0)).unwrap();
-        let proxy = Proxy { address: listener.local_addr().unwrap(), connections: Arc::default() };
+        let (address, round_trip) = (listener.local_addr().unwrap(), Arc::default());
+        let proxy = Proxy { address, connections: Arc::default(), round_trip: Arc::clone(&round_trip) };
         let connections = Arc::downgrade(&proxy.connections);
         thread::spawn(move || {
             while let (Ok((client, from)), Some(connections)) = (listener.accept(), connections.upgrade()) {
@@ -38,11 +41,16 @@ impl Proxy {
                     is_forgotten: Arc::clone(&is_forgotten),
                 };
                 connections.lock().unwrap().push(connection);
-                relay(client.try_clone().unwrap(), server.try_clone().unwrap(), Arc::clone(&is_forgotten));
-                relay(server, client, is_forgotten);
+                for (from, to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)] {
+                    relay(from, to, Arc::clone(&is_forgotten), Arc::clone(&round_trip));
+                }
             }
         });
         proxy
+    }
+
+    pub(super) fn set_round_trip(&self, time: Duration) {
+        *self.round_trip.lock().unwrap() = time;
     }
 
     /// Forgets the present connections from this address, and returns their number. `only_links`: spares the heartbeats of an agent, which
@@ -68,12 +76,22 @@ fn is_link(client: &TcpStream) -> bool {
     hello[..length].windows(LINK_PROTOCOL.len()).any(|part| part == LINK_PROTOCOL)
 }
 
-fn relay(mut from: TcpStream, mut to: TcpStream, is_forgotten: Arc<AtomicBool>) {
+fn relay(mut from: TcpStream, mut to: TcpStream, is_forgotten: Arc<AtomicBool>, round_trip: Arc<Mutex<Duration>>) {
     to.set_nodelay(true).unwrap();
+    let (sender, in_transit) = mpsc::channel();
     thread::spawn(move || {
         let mut buffer = [0; 16 << 10];
         while let Ok(length @ 1..) = retry_on_eintr(|| from.read(&mut buffer)) {
-            if !is_forgotten.load(Ordering::Relaxed) && to.write_all(&buffer[..length]).is_err() {
+            let arrival = Instant::now() + *round_trip.lock().unwrap() / 2;
+            if sender.send((arrival, buffer[..length].to_vec())).is_err() {
+                break;
+            }
+        }
+    });
+    thread::spawn(move || {
+        for (arrival, bytes) in in_transit {
+            thread::sleep(arrival.saturating_duration_since(Instant::now()));
+            if !is_forgotten.load(Ordering::Relaxed) && to.write_all(&bytes).is_err() {
                 break;
             }
         }
