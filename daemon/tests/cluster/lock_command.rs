@@ -137,3 +137,24 @@ fn in_a_unit_a_standby_serves_the_watchdog_and_a_reload_reaches_only_the_command
     assert_eq!(lines.next().unwrap(), "TERM");
     standby.wait().unwrap();
 }
+
+#[test]
+fn a_stopping_unit_keeps_its_lock_until_the_application_of_a_start_script_has_ended() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    // At its end, the application leaves the process group, because a container may have no process that reaps it.
+    let script =
+        r#"sh -c 'trap "echo saving; read line; exec setsid true" TERM; (echo started; exec sleep 600)'; exit"#;
+    let mut command = Command::new("setsid");
+    command.args(["sh", "-c", r#"SYSTEMD_EXEC_PID=$$ exec "$0" "$@""#]).arg(ctl::konsulctl());
+    command.args(["lock", "worker", "--", "sh", "-c", script]).env("KONSUL_HTTP_ADDR", format!("http://{}", node.http));
+    let mut unit = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(unit.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.next().unwrap(), "started");
+    kill_process(Pid::from_child(&unit), Signal::TERM).unwrap();
+    assert_eq!(lines.next().unwrap(), "saving");
+    assert_eq!(lock(node, "worker --try 1s", "true").output().unwrap().status.code(), Some(3));
+    drop(unit.stdin.take());
+    assert_eq!(unit.wait().unwrap().code(), Some(143));
+    assert_eq!(sessions(node), []);
+}

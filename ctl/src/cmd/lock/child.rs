@@ -13,7 +13,14 @@ use rustix::{
     io::Errno,
     process::{Signal, kill_process, kill_process_group, test_kill_process_group},
 };
-use std::{ffi::OsString, fs::File, io, os::unix::process::CommandExt as _, process::Command, time::Duration};
+use std::{
+    ffi::OsString,
+    fs::File,
+    io,
+    os::unix::process::CommandExt as _,
+    process::{Command, ExitStatus},
+    time::Duration,
+};
 use tokio::{
     signal::unix::{Signal as Signals, SignalKind, signal},
     time::{Instant, sleep, sleep_until},
@@ -75,11 +82,14 @@ pub(super) async fn run(
     };
     tokio::pin!(lost);
     let mut kill_at: Option<Instant> = None;
-    let mut is_killed = false;
+    let (mut is_killed, mut is_unit_stopping) = (false, false);
     let status = loop {
+        // A start script ends at once, while its application still saves its state. If this process ended too, systemd would kill the rest.
+        let waits_for_group = has_group && !is_killed && (is_unit_stopping || kill_at.is_some());
         tokio::select! {
-            status = child.wait() => break status?,
+            status = wait_for_end(&mut child, waits_for_group) => break status?,
             passed = next_signal(&mut passed_on) => {
+                is_unit_stopping |= is_main_process && passed == Signal::TERM;
                 if has_group || !matches!(passed, Signal::INT | Signal::QUIT) {
                     send(passed);
                 }
@@ -98,15 +108,16 @@ pub(super) async fn run(
             }
         }
     };
-    let Some(kill_at) = kill_at else { return Ok(ChildOutcome::Exited(child_exit_code(status))) };
-    // Processes that the command started may continue without it. They get the same time to end.
-    if has_group {
-        while test_kill_process_group(pid).is_ok() && Instant::now() < kill_at {
-            sleep(POLL_INTERVAL).await;
-        }
-        send(Signal::KILL);
+    Ok(if kill_at.is_some() { ChildOutcome::StoppedByParent } else { ChildOutcome::Exited(child_exit_code(status)) })
+}
+
+/// Waits for the command, and optionally for the processes that it has started. Cancel safe.
+async fn wait_for_end(child: &mut Child, waits_for_group: bool) -> anyhow::Result<ExitStatus> {
+    let status = child.wait().await?;
+    while waits_for_group && test_kill_process_group(child.pid()) != Err(Errno::SRCH) {
+        sleep(POLL_INTERVAL).await;
     }
-    Ok(ChildOutcome::StoppedByParent)
+    Ok(status)
 }
 
 /// Returns the next signal that this process has to forward to the command.

@@ -13,7 +13,7 @@ use crate::{
 use anyhow::Context as _;
 use konsul_api::catalog::STANDBY_MARK;
 use sd_notify::NotifyState;
-use std::{cell::Cell, convert::Infallible};
+use std::{cell::Cell, convert::Infallible, env};
 
 /// The unit whose main process this is, if any.
 pub(super) struct Unit {
@@ -23,6 +23,12 @@ pub(super) struct Unit {
 
 impl Unit {
     pub(super) fn new(is_standby: bool, context: &Context) -> Unit {
+        if is_supervised() && env::var_os("PIDFILE").is_some() {
+            context.output.warn(
+                "systemd may take the command for the main process, and let it run on without the lock; add an empty \
+                 PIDFile= to the unit",
+            );
+        }
         // The environment does not show whether the unit accepts notifications of the command.
         let command_reports_readiness = is_supervised()
             && !is_standby
