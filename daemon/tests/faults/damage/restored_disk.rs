@@ -160,10 +160,11 @@ fn one_of_three_voters_rejoins_under_a_new_id_even_if_its_restored_disk_lists_on
     assert!(id(node) > before, "it votes under its old id {before}: {status:?}");
 }
 
+/// The time for which a node waits for a member that does not answer. A busy machine can only extend it.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(1_500);
+
 #[test]
 fn a_restarted_leader_gives_no_vote_before_it_has_asked_every_member_about_its_disk() {
-    /// The time for which a node waits for a member that does not answer. A busy machine can only extend it.
-    const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(1_500);
     let cluster = Cluster::with(Options { nodes: 3, timing: Timing::Lan, ..Options::default() });
     let at = cluster.leader();
     let (restarted, others) = (&cluster.nodes[at], cluster.nodes_except(&[at]));
@@ -186,7 +187,7 @@ fn a_restored_disk_elects_the_newest_log_although_no_member_remembers_that_disk(
     let cluster = Cluster::with(Options { nodes: 3, net: true, timing: Timing::Lan, ..Options::default() });
     let [restored, witness, lagging] = [0, 1, 2].map(|at| &cluster.nodes[at]);
     // Any of the three could campaign first.
-    for round in 0..5 {
+    for round in 0..8 {
         restored.terminate();
         let saved = save(&cluster, restored);
         restored.start();
@@ -197,12 +198,17 @@ fn a_restored_disk_elects_the_newest_log_although_no_member_remembers_that_disk(
         restored.kill9();
         witness.kill9();
         restore_disk(restored, &saved);
-        cluster.net().cut(&[(2, 3), (3, 2)]);
-        for node in [witness, lagging] {
+        let is_network_late = round % 2 == 1;
+        let links = [(2, 3), (3, 2), (1, 2), (2, 1), (1, 3), (3, 1)];
+        cluster.net().cut(if is_network_late { &links } else { &links[..2] });
+        for node in [witness, lagging, restored] {
             node.start();
             wait_until("the node answers", || node.status());
         }
-        restored.start();
+        if is_network_late {
+            std::thread::sleep(ANNOUNCE_TIMEOUT);
+            cluster.net().cut(&links[..2]);
+        }
         assert_recovers(restored, &round.to_string());
         cluster.net().heal();
         cluster.wait_healthy();

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use konsul_api::number::majority;
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -44,21 +45,39 @@ async fn until_campaign_is_safe(replica: &Replica, announcer: &Announcer) {
     // The members are known when the raft core answers its first request. If it has failed, the node stops.
     drop(replica.raft.with_raft_state(|_| ()).await);
     // Another member may know of a recovery, of a newer state of this node's disk, or of another process with its identity.
-    let all_heard = async {
-        drop(timeout(ANNOUNCE_ALL_TIMEOUT, announcer.announce_to_all_once()).await);
-        favor_newest_log(replica).await;
-        replica.participation.set_election_role(ElectionRole::Voter { log_end_min: None });
-    };
-    if replica.is_only_voter() {
-        return all_heard.await;
-    }
+    let announced = timeout(ANNOUNCE_ALL_TIMEOUT, announcer.announce_to_all_once());
     let is_current = async {
         tokio::select! {
             () = until_leader_is_heard(replica) => {}
-            () = check_for_newer_epoch(replica) => {}
+            () = prepare_first_election(replica) => {}
         }
     };
-    tokio::join!(all_heard, is_current);
+    let _ = tokio::join!(announced, is_current);
+}
+
+/// Consults the other members as soon as this node could decide an election.
+///
+/// An earlier attempt proves nothing: after a power cut the network may be up later than this node, or its certificate may have expired.
+async fn prepare_first_election(replica: &Replica) {
+    // A node that reaches no majority may still be part of a candidate's.
+    let allow_votes = async {
+        replica.participation.until_vote_is_requested().await;
+        consult_members(replica).await;
+        std::future::pending::<Infallible>().await
+    };
+    tokio::select! {
+        () = until_majority_responds(replica) => consult_members(replica).await,
+        never = allow_votes => match never {},
+    }
+}
+
+/// Exchanges greetings with every member, and then allows votes. A member that has taken over refuses the connection, and this node stops.
+async fn consult_members(replica: &Replica) {
+    // The shared connection may still wait for an attempt that began before.
+    let request = |peer| responds_on_new_connection(replica, peer, probe_request(), ANNOUNCE_ALL_TIMEOUT);
+    join_all(replica.other_members().into_iter().map(request)).await;
+    favor_newest_log(replica).await;
+    replica.participation.set_election_role(ElectionRole::Voter { log_end_min: None });
 }
 
 /// Gives the voter with the newest log the time to win an election, if that is not this node.
@@ -69,7 +88,12 @@ async fn favor_newest_log(replica: &Replica) {
     let log_end_min = replica.pool.disk_states().newer_log_end(replica.status().voter_sets.iter().flatten().copied());
     if log_end_min.is_some() {
         replica.participation.set_election_role(ElectionRole::Voter { log_end_min });
-        drop(timeout(replica.settings.lease * NEWEST_LOG_LEASE_PERIODS, until_leader_is_heard(replica)).await);
+        let waited = replica.settings.lease * NEWEST_LOG_LEASE_PERIODS;
+        sleep(waited).await;
+        tracing::warn!(
+            ?waited,
+            "the voter with the newest log has not become the leader; this node now supports others too"
+        );
     }
 }
 
@@ -77,16 +101,6 @@ async fn until_leader_is_heard(replica: &Replica) {
     while replica.leadership.since_leader_heard().is_none() {
         sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Asks every member as soon as this node could win an election. A member that has taken over refuses the connection, and this node stops.
-///
-/// An earlier attempt proves nothing: after a power cut the network may be up later than this node, or its certificate may have expired.
-async fn check_for_newer_epoch(replica: &Replica) {
-    until_majority_responds(replica).await;
-    // The shared connection may still wait for an attempt that began before.
-    let request = |peer| responds_on_new_connection(replica, peer, probe_request(), ANNOUNCE_ALL_TIMEOUT);
-    join_all(replica.other_members().into_iter().map(request)).await;
 }
 
 /// Waits until a majority of the voters has answered. Returns at once if this node has no vote.
