@@ -29,7 +29,7 @@ pub enum ScratchError {
     },
 }
 
-/// An empty state in a directory of its own, which is removed when this value is dropped.
+/// An empty state whose files are deleted at the latest when this value is dropped.
 #[derive(Debug)]
 pub struct ScratchState {
     store: Option<Store>,
@@ -46,6 +46,8 @@ impl ScratchState {
         let options = EnvOptions { map_bytes_max: MAP_BYTES_MAX, readers_max: 16, syncs_each_commit: false };
         let env = env::open(&scratch.path, &options).map_err(|source| ScratchError::OpenEnv { source })?;
         scratch.store = Some(Store::open(env).map_err(|source| ScratchError::OpenTables { source })?);
+        // Open files need no names, and without them a killed process leaves nothing behind. NFS refuses this until they are closed.
+        drop(std::fs::remove_dir_all(&scratch.path));
         Ok(scratch)
     }
 
@@ -58,7 +60,9 @@ impl ScratchState {
 impl Drop for ScratchState {
     fn drop(&mut self) {
         self.store = None;
-        if let Err(error) = std::fs::remove_dir_all(&self.path) {
+        if let Err(error) = std::fs::remove_dir_all(&self.path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
             tracing::warn!(path = %self.path.display(), %error, "a scratch directory was not removed");
         }
     }

@@ -92,8 +92,7 @@ fn an_archive_restores_the_original_state_and_leaves_no_temporary_files() {
     let view = restored.store().view().unwrap();
     assert_eq!((restored.digest, view.digest().unwrap()), (digest, digest));
     assert_eq!(view.kv_get(b"key/00999").unwrap().0.unwrap().flags, 999);
-    drop((view, restored));
-    assert_eq!(fs::read_dir(&work).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(&work).unwrap().count(), 0, "a kill would leave files behind");
 }
 
 #[test]
