@@ -520,6 +520,29 @@ fn a_full_state_refuses_writes_while_reads_and_deletes_work() {
 }
 
 #[test]
+fn a_restore_whose_last_step_would_not_fit_changes_no_key_and_stops_no_node() {
+    if let Some(why) = mount::skip_reason() {
+        return skip(&why);
+    }
+    let disk = Disk::PerNode(|home| {
+        fs::create_dir(home.join("state")).unwrap();
+        mount::small_tmpfs(&home.join("state"));
+    });
+    let cluster = Cluster::with(Options { nodes: 3, disk, ..Options::default() });
+    let node = &cluster.nodes[cluster.followers()[0]];
+    // The disk of the state has room for two copies of these and the reserve, but not for three copies.
+    for n in 0..68 {
+        assert!(node.client().put(&format!("big/{n}"), "", &VALUE).unwrap().is_true());
+    }
+    let archive = node.client().get("/v1/cluster/archive").unwrap().body;
+    wait_written(&cluster, "later");
+    let refusal = node.client().request("PUT", "/v1/cluster/archive", &archive).unwrap();
+    assert!(refusal.status == 500 && refusal.text().contains("too few servers have space"), "{refusal}");
+    wait_written(&cluster, "after");
+    assert_eq!(node.get("/v1/kv/later").unwrap().status, 200);
+}
+
+#[test]
 fn a_power_cut_loses_nothing_acknowledged() {
     if let Some(why) = mount::skip_reason() {
         skip(&why);

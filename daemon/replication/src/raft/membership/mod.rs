@@ -26,8 +26,8 @@ pub use leader_changes::{Change, ChangeError, LogPosition, ObservedMember, Obser
 pub use learners::RecordWriteError;
 pub use transfer::TransferError;
 pub(super) use transfer::begin_transfer;
-pub(super) use voter_disks::fetch_report_for_peer;
 pub use voter_disks::{MemberDiskMonitor, MemberFault};
+pub(super) use voter_disks::{fetch_report_for_peer, own_local_faults};
 
 use super::proposer::Proposer;
 use super::replica::Replica;

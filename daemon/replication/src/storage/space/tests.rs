@@ -1,0 +1,167 @@
+//! Tests the levels of free space, and the ballast.
+
+use super::*;
+use crate::metrics::StorageMetrics;
+
+const MIB: u64 = 1 << 20;
+
+fn storage_usage(log_free: u64, state_free: u64, state_used: u64) -> StorageUsage {
+    let log = FileSpaceUsage { used_bytes: 0, free_bytes: log_free * MIB };
+    let state = FileSpaceUsage { used_bytes: state_used * MIB, free_bytes: state_free * MIB };
+    StorageUsage { log, state, state_bytes_max: 1024 * MIB, ..StorageUsage::default() }
+}
+
+fn disk_of(free_mib: u64, inodes: u64) -> FreeSpace {
+    FreeSpace { bytes: free_mib * MIB, inodes, total_bytes: 800 * MIB }
+}
+
+#[test]
+fn a_state_on_a_disk_of_its_own_needs_a_reserve_there() {
+    use SpaceLevel::{DiskFull, DiskLow, Enough};
+    // Columns: MiB free on the disk of the state, which has 800 MiB; MiB free in the state; level before and after. The reserve of the
+    // disk is 256 MiB, so that of the state is 200 MiB.
+    let table = [
+        (200, 0, Enough, Enough),
+        (199, 0, Enough, DiskLow),
+        (199, 0, DiskLow, DiskLow),
+        // The keys were deleted.
+        (100, 150, DiskLow, Enough),
+        (5, 8, DiskLow, DiskLow),
+        (5, 7, DiskLow, DiskFull),
+    ];
+    for (free, inside, before, level) in table {
+        let disks = FreeSpaceByDisk { data: disk_of(700, u64::MAX), state: Some(disk_of(free, u64::MAX)) };
+        let expected = SpaceAssessment { level, is_only_state_disk_low: level != Enough };
+        let judged = assess_space(&disks, &storage_usage(0, inside, 0), 256 * MIB, before);
+        assert_eq!(judged, expected, "{free} MiB, {inside} inside, before {before:?}");
+    }
+}
+
+#[test]
+fn the_space_level_depends_on_free_disk_space_file_usage_and_the_previous_level() {
+    use SpaceLevel::{DiskFull, DiskLow, Enough, StateFull};
+    // Columns: MiB free on the disk; MiB free in the log, free and used in the state; level before and after. The reserve is 256 MiB.
+    let table = [
+        (300, storage_usage(0, 0, 0), Enough, Enough),
+        (250, storage_usage(0, 0, 0), Enough, DiskLow),
+        (300, storage_usage(0, 0, 0), DiskLow, DiskLow),
+        (330, storage_usage(0, 0, 0), DiskLow, Enough),
+        // The log was purged, so its own file has space.
+        (200, storage_usage(4000, 0, 0), DiskLow, Enough),
+        (100, storage_usage(4000, 0, 0), DiskLow, DiskLow),
+        (31, storage_usage(0, 4000, 0), DiskLow, DiskFull),
+        (31, storage_usage(4000, 0, 0), DiskFull, DiskLow),
+        (15, storage_usage(4000, 0, 0), DiskLow, DiskFull),
+        (0, storage_usage(4000, 40, 0), DiskLow, DiskLow),
+        (300, storage_usage(0, 0, 991), Enough, Enough),
+        (300, storage_usage(0, 0, 993), Enough, StateFull),
+        (300, storage_usage(0, 0, 970), StateFull, StateFull),
+        (300, storage_usage(0, 0, 950), StateFull, Enough),
+        (250, storage_usage(0, 0, 993), StateFull, DiskLow),
+    ];
+    for (disk, files, before, now) in table {
+        let disks = FreeSpaceByDisk { data: disk_of(disk, u64::MAX), state: None };
+        assert_eq!(
+            assess_space(&disks, &files, 256 * MIB, before).level,
+            now,
+            "{disk} MiB, {files:?}, before {before:?}"
+        );
+    }
+}
+
+#[test]
+fn a_file_system_without_free_inodes_counts_as_a_full_disk() {
+    use SpaceLevel::{DiskFull, DiskLow, Enough};
+    let table = [
+        (64, Enough, Enough),
+        (63, Enough, DiskLow),
+        (79, DiskLow, DiskLow),
+        (80, DiskLow, Enough),
+        (7, Enough, DiskFull),
+    ];
+    for (inodes, before, now) in table {
+        let disks = FreeSpaceByDisk { data: disk_of(4000, inodes), state: None };
+        assert_eq!(
+            assess_space(&disks, &storage_usage(0, 0, 0), 256 * MIB, before).level,
+            now,
+            "{inodes} inodes, before {before:?}"
+        );
+    }
+}
+
+#[test]
+fn a_disk_is_exhausted_after_two_measurements_without_space_for_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let space = space(dir.path(), 0);
+    let waiting = StorageUsage { log_waits_for_space: true, ..StorageUsage::default() };
+    space.measure(waiting).unwrap();
+    let why = space.admit_write(10, || false).unwrap_err();
+    assert!(space.is_disk_full() && space.is_short_of_space() && space.disk_full_reason() == Some(why.clone()));
+    assert_eq!(space.exhausted_reason(), None, "the next measurement may find room");
+    space.measure(waiting).unwrap();
+    assert_eq!(space.exhausted_reason(), Some(why));
+    space.measure(StorageUsage::default()).unwrap();
+    assert_eq!(space.exhausted_reason(), None);
+}
+
+fn space(dir: &Path, reserve_bytes: u64) -> SpaceMonitor {
+    let (data_dir, state_dir) = (dir.to_owned(), dir.join("state"));
+    std::fs::create_dir_all(&state_dir).unwrap();
+    let config = SpaceConfig { data_dir, state_dir, reserve_bytes, ballast_bytes: MIB };
+    SpaceMonitor::open(config, StorageMetrics::default()).unwrap()
+}
+
+#[test]
+fn a_full_state_accepts_only_commands_that_free_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let space = space(dir.path(), 0);
+    space.admit_write(10, || true).unwrap();
+    space.measure(storage_usage(0, 0, 1000)).unwrap();
+    let refused = space.admit_write(10, || true).unwrap_err();
+    assert!(refused.starts_with("the state is full") && refused.contains("1024 MiB"), "{refused}");
+    space.admit_write(10, || false).unwrap();
+    assert!(!space.is_disk_full(), "what is in the log is applied");
+    assert_eq!(space.disk_full_reason(), None);
+}
+
+#[test]
+fn the_disk_counts_as_full_while_a_write_waits_for_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let space = space(dir.path(), 0);
+    space.measure(StorageUsage { log_waits_for_space: true, ..StorageUsage::default() }).unwrap();
+    assert!(space.is_disk_full() && space.disk_full_reason().is_some_and(|why| !why.contains("/state;")));
+    space.measure(StorageUsage { state_waits_for_space: true, ..StorageUsage::default() }).unwrap();
+    assert!(space.is_disk_full() && space.disk_full_reason().is_some_and(|why| why.contains("/state;")));
+    space.measure(StorageUsage::default()).unwrap();
+    assert_eq!(space.read_only_reason(), None);
+}
+
+#[test]
+fn large_writes_trigger_an_early_measurement() {
+    let dir = tempfile::tempdir().unwrap();
+    let space = space(dir.path(), 0);
+    space.measure(storage_usage(0, 0, 900)).unwrap();
+    let let_in = (0..200).take_while(|_| space.admit_write(1 << 20, || true).is_ok()).count();
+    assert!((80..=100).contains(&let_in), "{let_in} MiB were let in, 92 fit");
+}
+
+#[test]
+fn the_ballast_is_optional_and_is_written_if_allocation_is_unsupported() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("ballast");
+    fill_ballast(File::create(&path).unwrap(), 2 * MIB + 17).unwrap();
+    assert!(has_len(&path, 2 * MIB + 17));
+    std::fs::remove_file(&path).unwrap();
+    // A directory has the name of the ballast, so creating it fails as on an unsuitable file system. The node starts nevertheless.
+    std::fs::create_dir(&path).unwrap();
+    assert_eq!(space(dir.path(), MIB).read_only_reason(), None);
+}
+
+#[test]
+fn the_state_grows_into_its_free_pages_and_its_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let (space, huge) = (space(dir.path(), 0), 1 << 60);
+    let shortage = |bytes, free_bytes| space.shortage_for_growth(bytes, FileSpaceUsage { used_bytes: 0, free_bytes });
+    assert_eq!((shortage(MIB, 0), shortage(huge, huge)), (None, None));
+    assert!(shortage(huge, 0).unwrap().ends_with("/state"));
+}
