@@ -111,10 +111,10 @@ pub(super) async fn run(
     Ok(if kill_at.is_some() { ChildOutcome::StoppedByParent } else { ChildOutcome::Exited(child_exit_code(status)) })
 }
 
-/// Waits for the command, and optionally for the processes that it has started. Cancel safe.
+/// Waits for the command, and optionally for the processes that it has started, if they can be signalled. Cancel safe.
 async fn wait_for_end(child: &mut Child, waits_for_group: bool) -> anyhow::Result<ExitStatus> {
     let status = child.wait().await?;
-    while waits_for_group && test_kill_process_group(child.pid()) != Err(Errno::SRCH) {
+    while waits_for_group && test_kill_process_group(child.pid()).is_ok() {
         sleep(POLL_INTERVAL).await;
     }
     Ok(status)
