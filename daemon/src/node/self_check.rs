@@ -21,6 +21,8 @@ use tokio_util::sync::CancellationToken;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const HANDSHAKE_FAULT: &str = "handshakes";
+/// A subject of its own, so that the warning about a missed renewal does not end when the certificate expires.
+const VALIDITY_FAULT: &str = "certificate-validity";
 /// A refused connection or blocking query is a fault for this time.
 const REFUSAL_RETENTION: Duration = Duration::from_secs(60);
 
@@ -52,7 +54,8 @@ pub(super) async fn watch_certificate(faults: LocalFaults, certificates: Certifi
             let text = "has no valid certificate".to_owned();
             let invalid =
                 certificates.not_ready_reason().map(|cause| LocalFault { text, cause, prevents_serving: true });
-            faults.set(CERTIFICATE_FAULT, invalid.or_else(|| certificates.renewal_reason().map(renewal_fault)));
+            faults.set(VALIDITY_FAULT, invalid);
+            faults.set(CERTIFICATE_FAULT, certificates.renewal_reason().map(renewal_fault));
             sleep(CHECK_INTERVAL).await;
         }
     };
@@ -60,7 +63,10 @@ pub(super) async fn watch_certificate(faults: LocalFaults, certificates: Certifi
         let Some(tls) = certificates.tls.as_ref().filter(|tls| tls.file_config().is_some()) else { return };
         loop {
             sleep(CHECK_INTERVAL).await;
-            if tls.take_trust_doubt() || faults.cause_of(HANDSHAKE_FAULT).is_some() {
+            if certificates.not_ready_reason().is_some() {
+                // That explains every failed handshake.
+                faults.set(HANDSHAKE_FAULT, None);
+            } else if tls.take_trust_doubt() || faults.cause_of(HANDSHAKE_FAULT).is_some() {
                 faults.set(HANDSHAKE_FAULT, handshake_fault(&consensus, &certificates.pool).await);
             }
         }

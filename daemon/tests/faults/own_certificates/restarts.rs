@@ -181,6 +181,21 @@ fn can_restart_says_yes_exactly_when_a_server_then_starts() {
 }
 
 #[test]
+fn servers_whose_files_expire_together_name_that_as_the_cause() {
+    let (cluster, ca) = super::start(3, 0);
+    for node in &cluster.nodes {
+        // Its life of 30 days ends in 20 s.
+        ca.issue_at("-2591980", node, "serverAuth,clientAuth");
+        node.sighup();
+    }
+    for node in &cluster.nodes {
+        for fault in ["needs new certificate files", "has no valid certificate"] {
+            wait_problem(node, &[&format!("{} {fault}", node.name), "expired on"]);
+        }
+    }
+}
+
+#[test]
 fn an_expired_certificate_for_https_is_reported_until_a_valid_one_is_in_use() {
     let (cluster, ca) = start_with_all_files();
     let hosts = [&cluster.nodes[0], &cluster.spare[0]];
