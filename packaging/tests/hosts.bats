@@ -160,6 +160,19 @@ install_deb() {
   [[ $(jq '[.findings[] | select(.check == "sandbox" or .check == "port") | .verdict] | unique | join(" ")' <<<"$output") == '"ok"' ]]
 }
 
+@test "a check of the configuration reads files with the groups of the unit" {
+  local check=(env KONSUL_HTTP_DEFAULT_TOKEN_FILE=/run/staff.token konsuld --check-config)
+  local drop_in=/run/systemd/system/konsul.service.d/staff.conf
+  echo secret | on 1 install --group=staff --mode=640 /dev/stdin /run/staff.token
+  run on 1 "${check[@]}"
+  [[ $status -eq 2 && $output == *"Permission denied"* ]]
+  printf '[Service]\nSupplementaryGroups=staff\n' | on 1 install -D --mode=644 /dev/stdin $drop_in
+  on 1 systemctl daemon-reload
+  on 1 "${check[@]}"
+  on 1 rm $drop_in /run/staff.token
+  on 1 systemctl daemon-reload
+}
+
 @test "the addresses of the sockets come from the configuration" {
   on 1 sed --in-place 's/^listen = .*/listen = ["127.0.0.1:8500", "10.77.0.1:8500"]/' /etc/konsul/konsul.toml
   printf '\n[https]\nlisten = ["10.77.0.1:8501"]\n' >>"$HOSTS_DIR/1/root/etc/konsul/konsul.toml"

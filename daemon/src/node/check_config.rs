@@ -11,13 +11,14 @@ use crate::config::{Config, Problem};
 use crate::storage;
 use crate::telemetry::chain;
 use crate::tls::{ApiServerTls, PeerTls, StagedTls, TlsError, skipped_cert_warning};
-use nix::unistd::{User, getgrouplist};
+use nix::unistd::{Group, User, getgrouplist};
 use rustix::fs::{Gid, Uid};
 use rustix::process::geteuid;
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use std::ffi::CString;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
+use std::process::Command;
 
 /// The directory in which systemd provides credentials, but only to the running service.
 const SYSTEMD_CREDENTIALS_DIR: &str = "/run/credentials";
@@ -43,9 +44,18 @@ fn switch_thread_user(uid: u32, gid: u32) -> io::Result<()> {
         Some(user) => getgrouplist(&CString::new(user.name)?, user.gid)?,
         None => Vec::new(),
     };
-    set_thread_groups(&groups.iter().map(|group| Gid::from_raw(group.as_raw())).collect::<Vec<_>>())?;
+    let groups = groups.iter().map(|group| group.as_raw()).chain(groups_of_unit());
+    set_thread_groups(&groups.map(Gid::from_raw).collect::<Vec<_>>())?;
     set_thread_res_gid(None, Gid::from_raw(gid), None)?;
     Ok(set_thread_res_uid(None, Uid::from_raw(uid), None)?)
+}
+
+/// Returns the known groups that the unit adds to those of its user. A host without systemd has none.
+fn groups_of_unit() -> Vec<u32> {
+    let query = ["show", "--value", "--property=SupplementaryGroups", "konsul.service"];
+    let names = Command::new("systemctl").args(query).output().map(|output| output.stdout).unwrap_or_default();
+    let id_of = |name: &str| name.parse().ok().or_else(|| Some(Group::from_name(name).ok()??.gid.as_raw()));
+    String::from_utf8_lossy(&names).split_whitespace().filter_map(id_of).collect()
 }
 
 fn read_files(config: &Config, is_service_user: bool) -> Result<Vec<Problem>, Vec<Problem>> {
