@@ -10,13 +10,15 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 /// The part that a node may take in elections. It grows after the start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) enum ElectionRole {
     /// Another member may know that the disk of this node was restored, and so lacks entries that a candidate has to have.
     None,
+    /// The same, and a candidate has asked for its vote.
+    Asked,
     /// The node has exchanged greetings with all members that it reaches. It votes for no candidate whose log ends before `log_end_min`.
     Voter { log_end_min: Option<LogId> },
     /// It has also made sure that the cluster has not continued without it.
@@ -37,7 +39,6 @@ pub(in crate::raft) struct Participation {
     failure_reason: watch::Sender<Option<String>>,
     started_at: Timestamp,
     election_role: watch::Sender<ElectionRole>,
-    vote_requested: Notify,
     /// Whether the node has caught up with a leader since its start.
     has_caught_up: AtomicBool,
     /// The fenced members, as far as the leader knows.
@@ -61,7 +62,6 @@ impl Participation {
             failure_reason: watch::Sender::new(None),
             started_at,
             election_role: watch::Sender::new(ElectionRole::None),
-            vote_requested: Notify::new(),
             has_caught_up: AtomicBool::new(false),
             fenced_members: Mutex::default(),
             progress_meter: ProgressMeter::default(),
@@ -136,18 +136,22 @@ impl Participation {
 
     /// Waits until this node may vote. Returns the entry that a candidate's log has to reach, whatever this node's own log holds.
     pub(in crate::raft) async fn until_may_vote(&self) -> Option<LogId> {
-        self.vote_requested.notify_one();
+        self.election_role.send_modify(|role| {
+            if *role == ElectionRole::None {
+                *role = ElectionRole::Asked;
+            }
+        });
         // The sender lives as long as this value.
-        drop(self.election_role.subscribe().wait_for(|role| *role != ElectionRole::None).await);
+        drop(self.election_role.subscribe().wait_for(|role| *role != ElectionRole::Asked).await);
         match *self.election_role.borrow() {
             ElectionRole::Voter { log_end_min } => log_end_min,
-            ElectionRole::None | ElectionRole::Candidate => None,
+            ElectionRole::None | ElectionRole::Asked | ElectionRole::Candidate => None,
         }
     }
 
     /// Waits for the first call of [`Participation::until_may_vote`].
     pub(in crate::raft) async fn until_vote_is_requested(&self) {
-        self.vote_requested.notified().await;
+        drop(self.election_role.subscribe().wait_for(|role| *role != ElectionRole::None).await);
     }
 
     pub(in crate::raft) fn set_election_role(&self, role: ElectionRole) {
