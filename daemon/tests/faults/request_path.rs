@@ -225,12 +225,16 @@ fn a_distant_leader_that_the_other_voters_cannot_reach_hands_over() {
     }
     let cluster = agents::with_agent(Options { nodes: 3, net: true, ..Options::default() });
     let proxies = start_proxies(&cluster);
-    let wait_served =
-        |host: &Node| wait_until(&format!("the clients of {} work", host.name), || writes_and_reads(host));
-    cluster.nodes.iter().for_each(wait_served);
-    proxies.iter().for_each(|proxy| proxy.set_round_trip(Duration::from_millis(600)));
+    let wait_served = |host: &Node| {
+        wait_until(&format!("{} accepts a write", host.name), || {
+            let reply = host.client().put("k", "", b"").map_err(|error| error.to_string())?;
+            ensure(reply.is_true(), reply.to_string())
+        });
+    };
     cluster.nodes.iter().for_each(wait_served);
     let old = cluster.leader();
+    proxies.iter().for_each(|proxy| proxy.set_round_trip(net::address(old + 1), Duration::from_millis(600)));
+    cluster.nodes.iter().for_each(wait_served);
     close_peer_port(&cluster, old);
     cluster.nodes_except(&[old]).into_iter().for_each(wait_served);
 }

@@ -182,7 +182,7 @@ fn can_restart_says_yes_exactly_when_a_server_then_starts() {
 
 #[test]
 fn servers_whose_files_expire_together_name_that_as_the_cause() {
-    let (cluster, ca) = super::start(3, 0);
+    let (cluster, ca) = start(3, 0);
     for node in &cluster.nodes {
         // Its life of 30 days ends in 20 s.
         ca.issue_at("-2591980", node, "serverAuth,clientAuth");

@@ -2,6 +2,7 @@
 
 use crate::support::net::Net;
 use crate::support::wait::retry_on_eintr;
+use std::collections::HashMap;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,14 +23,15 @@ struct Connection {
 pub(super) struct Proxy {
     pub(super) address: SocketAddr,
     connections: Arc<Mutex<Vec<Connection>>>,
-    round_trip: Arc<Mutex<Duration>>,
+    round_trips: Arc<Mutex<HashMap<IpAddr, Duration>>>,
 }
 
 impl Proxy {
     pub(super) fn start(target: SocketAddr) -> Proxy {
         let listener = TcpListener::bind((Net::test_address(), 0)).unwrap();
-        let (address, round_trip) = (listener.local_addr().unwrap(), Arc::default());
-        let proxy = Proxy { address, connections: Arc::default(), round_trip: Arc::clone(&round_trip) };
+        let address = listener.local_addr().unwrap();
+        let proxy = Proxy { address, connections: Arc::default(), round_trips: Arc::default() };
+        let round_trips = Arc::clone(&proxy.round_trips);
         let connections = Arc::downgrade(&proxy.connections);
         thread::spawn(move || {
             while let (Ok((client, from)), Some(connections)) = (listener.accept(), connections.upgrade()) {
@@ -41,16 +43,19 @@ impl Proxy {
                     is_forgotten: Arc::clone(&is_forgotten),
                 };
                 connections.lock().unwrap().push(connection);
-                for (from, to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)] {
-                    relay(from, to, Arc::clone(&is_forgotten), Arc::clone(&round_trip));
+                for (input, output) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)] {
+                    let round_trips = Arc::clone(&round_trips);
+                    let delay = move || round_trips.lock().unwrap().get(&from.ip()).copied().unwrap_or_default() / 2;
+                    relay(input, output, Arc::clone(&is_forgotten), delay);
                 }
             }
         });
         proxy
     }
 
-    pub(super) fn set_round_trip(&self, time: Duration) {
-        *self.round_trip.lock().unwrap() = time;
+    /// Delays the data of all connections from this address, but not the handshake of TCP.
+    pub(super) fn set_round_trip(&self, source: IpAddr, time: Duration) {
+        self.round_trips.lock().unwrap().insert(source, time);
     }
 
     /// Forgets the present connections from this address, and returns their number. `only_links`: spares the heartbeats of an agent, which
@@ -76,13 +81,18 @@ fn is_link(client: &TcpStream) -> bool {
     hello[..length].windows(LINK_PROTOCOL.len()).any(|part| part == LINK_PROTOCOL)
 }
 
-fn relay(mut from: TcpStream, mut to: TcpStream, is_forgotten: Arc<AtomicBool>, round_trip: Arc<Mutex<Duration>>) {
+fn relay(
+    mut from: TcpStream,
+    mut to: TcpStream,
+    is_forgotten: Arc<AtomicBool>,
+    delay: impl Fn() -> Duration + Send + 'static,
+) {
     to.set_nodelay(true).unwrap();
     let (sender, in_transit) = mpsc::channel();
     thread::spawn(move || {
         let mut buffer = [0; 16 << 10];
         while let Ok(length @ 1..) = retry_on_eintr(|| from.read(&mut buffer)) {
-            let arrival = Instant::now() + *round_trip.lock().unwrap() / 2;
+            let arrival = Instant::now() + delay();
             if sender.send((arrival, buffer[..length].to_vec())).is_err() {
                 break;
             }
