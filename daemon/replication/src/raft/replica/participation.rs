@@ -17,7 +17,7 @@ use tokio::sync::watch;
 pub(in crate::raft) enum ElectionRole {
     /// Another member may know that the disk of this node was restored, and so lacks entries that a candidate has to have.
     None,
-    /// The same, and a candidate has asked for its vote.
+    /// A candidate has asked for its vote, but the node may not vote yet.
     Asked,
     /// The node has exchanged greetings with all members that it reaches. It votes for no candidate whose log ends before `log_end_min`.
     Voter { log_end_min: Option<LogId> },
