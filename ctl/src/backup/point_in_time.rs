@@ -19,7 +19,7 @@ use super::{
 use crate::{
     context::Context,
     exit::{Exit, ExitError, precondition_error},
-    file::ScratchFile,
+    file::{ScratchFile, private_dir_in},
     format::{duration::now_ms, shell},
     output::count_with_noun,
 };
@@ -74,7 +74,7 @@ impl<'s> RestoreSource<'s> {
     }
 }
 
-/// The state at that point in time as an archive. Its files are deleted when this value is dropped.
+/// The state at that point in time as an archive.
 pub(crate) struct RestoredState {
     pub(crate) archive: ArchiveFile,
     pub(crate) replay: ReplayResponse,
@@ -82,7 +82,6 @@ pub(crate) struct RestoredState {
     pub(crate) segment_count: usize,
     /// `None` also if the user has chosen the cluster.
     pub(crate) predecessor: Option<PredecessorCluster>,
-    _dir: tempfile::TempDir,
 }
 
 impl PointInTime {
@@ -340,7 +339,7 @@ impl PointInTimeSearch<'_> {
     }
 
     async fn replay(&self, base_archive: &StoredArchive, archive: &ArchiveFile) -> anyhow::Result<RestoredState> {
-        let dir = tempfile::tempdir().context("create a temporary directory")?;
+        let dir = private_dir_in(&std::env::temp_dir())?;
         let log = self.backups.log_after(base_archive, self.target);
         let unread = self.fetch_segments(&log, dir.path()).await?;
         let out = dir.path().join("then.kbs");
@@ -375,9 +374,11 @@ impl PointInTimeSearch<'_> {
             RestoreTarget::Index(index) => format!("{destination} as of log entry {index}"),
             RestoreTarget::Latest => destination.to_string(),
         };
-        let archive = ArchiveFile::open(&out)?.with_name(name);
+        // The directory is deleted now, so that Ctrl-C at the prompt leaves no decrypted data.
+        let file = fs::File::open(&out).with_context(|| format!("open {}", out.display()))?;
+        let archive = ArchiveFile::from_scratch_file(name, ScratchFile::from_file(file));
         let (base_archive, segment_count) = (base_archive.file.clone(), log.segments.len());
-        Ok(RestoredState { replay: reply, archive, base_archive, segment_count, predecessor: None, _dir: dir })
+        Ok(RestoredState { replay: reply, archive, base_archive, segment_count, predecessor: None })
     }
 
     /// Lets the daemon's binary decide whether the point in time is certain, and restore it.

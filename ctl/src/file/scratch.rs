@@ -1,18 +1,26 @@
-//! Temporary files without a name: other processes cannot find them, and they disappear with this process.
+//! Temporary files that other users cannot read. Those without a name also disappear if this process is killed.
 
 use anyhow::{Context as _, bail};
 use konsul_api::number::to_u64;
 use std::{
     fs,
     io::{self, Read, Write as _},
-    os::fd::AsRawFd as _,
-    path::PathBuf,
+    os::{fd::AsRawFd as _, unix::fs::PermissionsExt as _},
+    path::{Path, PathBuf},
 };
+use tempfile::TempDir;
 
 /// The free space that temporary files leave on the disk, because a node there must be able to continue.
 const FREE_RESERVE_BYTES: u64 = 512 << 20;
 /// Number of bytes that are written between two checks of the free space.
 const BYTES_PER_SPACE_CHECK: u64 = 16 << 20;
+
+/// Creates a temporary directory that only this user can enter, for files that another program opens by name.
+pub(crate) fn private_dir_in(parent: &Path) -> anyhow::Result<TempDir> {
+    let dir =
+        tempfile::Builder::new().prefix("konsulctl.").permissions(fs::Permissions::from_mode(0o700)).tempdir_in(parent);
+    dir.map_err(|error| anyhow::anyhow!("create a temporary directory: {error}"))
+}
 
 /// A temporary file that loses its name before the first byte is written.
 #[derive(Debug)]
@@ -90,6 +98,12 @@ impl ScratchFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_users_cannot_enter_a_temporary_directory() {
+        let dir = private_dir_in(&std::env::temp_dir()).expect("create");
+        assert_eq!(fs::metadata(&dir).expect("metadata").permissions().mode() & 0o077, 0);
+    }
 
     #[test]
     fn a_temporary_file_respects_the_free_space_reserve() {

@@ -10,6 +10,7 @@ use rand::{RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -342,6 +343,25 @@ fn the_newest_state_of_a_lost_cluster_is_restored_in_another_one() {
     konsulctl::run_ok(new, &format!("snapshot save --to {destination}"));
     konsulctl::run_ok(new, &format!("snapshot restore {destination} --allow-cluster-change --yes"));
     assert_eq!(new.client().get("/v1/kv/bytes?raw").unwrap().body, VALUE);
+}
+
+#[test]
+fn a_command_that_is_killed_after_the_replay_leaves_no_copy_of_the_log() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let [backups, scratch] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let destination = backups.path().display().to_string();
+    konsulctl::run_ok(node, &format!("snapshot save --to {destination}"));
+    assert!(node.client().put("secret", "", b"x").unwrap().is_true());
+    konsulctl::run_ok(node, &format!("snapshot follow --to {destination} --once"));
+    let mut command = Command::new(program());
+    command.env("KONSUL_HTTP_ADDR", format!("http://{}", node.http)).env("TMPDIR", scratch.path());
+    let mut child =
+        command.args(["snapshot", "restore", &destination, "--yes"]).stderr(Stdio::piped()).spawn().unwrap();
+    assert!(BufReader::new(child.stderr.as_mut().unwrap()).lines().any(|line| line.unwrap().contains("segment")));
+    child.kill().unwrap();
+    child.wait().unwrap();
+    assert_eq!(scratch.path().read_dir().unwrap().count(), 0);
 }
 
 #[test]

@@ -273,11 +273,6 @@ impl ArchiveFile {
         Self { name, backing: BackingFile::Scratch(scratch) }
     }
 
-    /// Sets the name for messages, because that of a temporary file says nothing.
-    pub(crate) fn with_name(self, name: String) -> Self {
-        Self { name, ..self }
-    }
-
     pub(crate) fn name(&self) -> &str {
         &self.name
     }

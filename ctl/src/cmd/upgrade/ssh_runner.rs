@@ -1,6 +1,6 @@
 //! Runs commands as root on the hosts of nodes, over SSH.
 
-use crate::{exit::precondition_error, format::shell::quoted, precondition};
+use crate::{exit::precondition_error, file::private_dir_in, format::shell::quoted, precondition};
 use anyhow::Context as _;
 use std::{
     ffi::OsString,
@@ -44,9 +44,8 @@ impl SshRunner {
             precondition::require_program(SSH_BINARY, "openssh-client", "reaches the hosts")?;
         }
         // This is not in $TMPDIR, because the path of a socket must be short.
-        let control_socket_dir = tempfile::Builder::new().prefix("konsul-ssh.").tempdir_in("/tmp");
-        let control_socket_dir = control_socket_dir
-            .map_err(|error| precondition_error(format!("cannot make a directory in /tmp: {error}")))?;
+        let control_socket_dir =
+            private_dir_in("/tmp".as_ref()).map_err(|error| precondition_error(error.to_string()))?;
         Ok(Self { login, control_socket_dir })
     }
 

@@ -1,6 +1,7 @@
 //! Lets konsuld judge the settings and services that are derived from Consul's, before any file of the host changes.
 
 use super::konsul_toml::KonsulToml;
+use crate::file::private_dir_in;
 use crate::migration::consul::{
     configuration::ConfigSource,
     definitions,
@@ -9,9 +10,8 @@ use crate::migration::consul::{
 };
 use anyhow::Context as _;
 use std::{
-    fs::{self, Permissions},
+    fs,
     io::{self, ErrorKind},
-    os::unix::fs::PermissionsExt as _,
     process::Command,
 };
 
@@ -46,8 +46,7 @@ pub(crate) async fn invalid_config_finding(
 /// Returns the reasons why konsuld refuses this configuration, or a file with these services.
 pub(crate) fn config_errors(mut config: KonsulToml, services: &serde_json::Value) -> anyhow::Result<Option<String>> {
     // Checks may have secrets.
-    let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
-    let dir = dir.map_err(|error| anyhow::anyhow!("create a temporary directory: {error}"))?;
+    let dir = private_dir_in(&std::env::temp_dir())?;
     let shown = dir.path().display().to_string();
     config.set("agent.services_dir", shown.as_str(), "this check");
     // The owner of an existing data directory would count as the user of the service.
