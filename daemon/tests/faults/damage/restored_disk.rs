@@ -175,7 +175,14 @@ fn a_restarted_leader_gives_no_vote_before_it_has_asked_every_member_about_its_d
     restarted.start();
     cluster.leader_among(&[restarted, candidate]);
     assert!(began.elapsed() >= ANNOUNCE_TIMEOUT, "it voted without waiting for {}", witness.name);
-    witness.resume();
+
+    cluster.nodes.iter().for_each(Node::kill9);
+    restarted.start();
+    wait_until("the node answers", || restarted.status());
+    let began = Instant::now();
+    candidate.start();
+    cluster.leader_among(&[restarted, candidate]);
+    assert!(began.elapsed() >= ANNOUNCE_TIMEOUT, "it voted without waiting for the port of {} to open", witness.name);
 }
 
 #[test]

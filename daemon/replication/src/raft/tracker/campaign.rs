@@ -73,11 +73,19 @@ async fn prepare_first_election(replica: &Replica) {
 
 /// Exchanges greetings with every member, and then allows votes. A member that has taken over refuses the connection, and this node stops.
 async fn consult_members(replica: &Replica) {
-    // The shared connection may still wait for an attempt that began before.
-    let request = |peer| responds_on_new_connection(replica, peer, probe_request(), ANNOUNCE_ALL_TIMEOUT);
-    join_all(replica.other_members().into_iter().map(request)).await;
+    let greetings = replica.other_members().into_iter().map(|peer| until_peer_is_greeted(replica, peer));
+    // A member that stays silent must not prevent an election.
+    drop(timeout(ANNOUNCE_ALL_TIMEOUT, join_all(greetings)).await);
     favor_newest_log(replica).await;
     replica.participation.set_election_role(ElectionRole::Voter { log_end_min: None });
+}
+
+/// Tries again after a refusal, because servers that start together do not open their ports at the same moment.
+async fn until_peer_is_greeted(replica: &Replica, peer: Peer) {
+    // The shared connection may still wait for an attempt that began before.
+    while !responds_on_new_connection(replica, peer.clone(), probe_request(), ANNOUNCE_ALL_TIMEOUT).await {
+        sleep(RETRY_DELAY).await;
+    }
 }
 
 /// Gives the voter with the newest log the time to win an election, if that is not this node.
