@@ -254,7 +254,7 @@ async fn stage_entries(
 /// other session gets these keys within the lock delay. Only a lock that is acquired while this entry is on its way is lost without the end
 /// of its session, and the next holder has a higher fencing token.
 async fn commit_staged(consensus: &Consensus, id: [u8; 16], entries: u64) -> Result<(u64, Index), RestoreError> {
-    if let Some(remedy) = Box::pin(consensus.member_disks().shortage_for_restore()).await {
+    if let Some(remedy) = Box::pin(consensus.member_disks().shortage_for_restore(entries)).await {
         let why = format!("too few servers have space to finish the restore, so no key was changed; {remedy}");
         return Err(RestoreError::Refused { why });
     }

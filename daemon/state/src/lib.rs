@@ -95,7 +95,7 @@ pub use outcome::{JoinRole, JoinTokenRefusal, Outcome, TxnEntry, TxnFailure, Txn
 pub use prepared_query::{PreparedQuery, PreparedQueryWrite};
 pub use proposal::{NotApplied, Proposal};
 pub use records::RecordLoader;
-pub use restore::{EndSessionsAndRestore, Restore, StagedEntry};
+pub use restore::{EndSessionsAndRestore, Restore, StagedEntry, StagedSize};
 pub use rows::{NAME_BYTES_MAX, ROW_BYTES_MAX, Row, StoredRow, StringPairs};
 pub use scan::Record;
 pub use schema::{KEY_BYTES_MAX, TableName};

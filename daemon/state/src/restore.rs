@@ -13,12 +13,14 @@ use crate::schema::{KEYS_BY_SESSION, KV, LOCK_INDEXES, SM, STAGED, sm};
 use crate::table::TableId;
 use crate::version::{self, VERSION_MIN, VERSION_OF_SESSIONS};
 use crate::writes::Writes;
-use crate::{AclChecked, Index, NotApplied, Outcome, Proposal, SessionWrite, StateError, lock};
+use crate::{AclChecked, Index, NotApplied, Outcome, Proposal, SessionWrite, StateError, View, lock};
 
 const RECORD_VERSION: u8 = 1;
 /// The amount of data that is copied at a time during the commit, which limits the memory for the copy.
 const COPY_CHUNK_ENTRIES: usize = 1_000;
 const COPY_CHUNK_BYTES: usize = 4 << 20;
+/// Roughly what the commit adds to an entry: a longer head, and the stamp for the history.
+const HEAD_GROWTH_BYTES: u64 = 40;
 
 /// An entry of an archive that is being restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,6 +70,36 @@ impl Proposal for Restore<'_> {
 
     fn convert_outcome(reply: Outcome) -> Result<u64, NotApplied> {
         if let Outcome::Restored { entries } = reply { Ok(entries) } else { Err(reply.into()) }
+    }
+}
+
+/// The size of the entries that an unfinished restore has staged.
+#[derive(Debug, Clone, Copy)]
+pub struct StagedSize {
+    /// The number of entries.
+    pub entries: u64,
+    /// The pages that several entries share.
+    tree_bytes: u64,
+    /// The pages of large values.
+    overflow_bytes: u64,
+}
+
+impl StagedSize {
+    /// Estimates by how much the commit grows a file with this many bytes in free pages.
+    pub fn file_growth(self, free_bytes: u64) -> u64 {
+        // A large value needs consecutive pages, and the free ones may be scattered.
+        self.overflow_bytes + (self.tree_bytes + self.entries * HEAD_GROWTH_BYTES).saturating_sub(free_bytes)
+    }
+}
+
+impl View {
+    /// Measures the staged entries.
+    pub fn staged_size(&self) -> Result<StagedSize, StateError> {
+        let staged = self.store.tables.at(STAGED);
+        let page_bytes = u64::from(self.store.env.unnamed_database_stat().page_size);
+        let overflow_bytes = staged.overflow_page_count(&self.txn)? * page_bytes;
+        let tree_bytes = self.staged_bytes()? - overflow_bytes;
+        Ok(StagedSize { entries: staged.len(&self.txn)?, tree_bytes, overflow_bytes })
     }
 }
 
@@ -300,4 +332,16 @@ fn decode(staged: &[u8]) -> Result<(StagedHead, &[u8]), DecodeError> {
         lock_index: u64::from_le_bytes(from.array("lock index")?),
     };
     Ok((head, from.rest()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn free_pages_count_only_for_small_values() {
+        let staged = StagedSize { entries: 100, tree_bytes: 8_192, overflow_bytes: 1 << 20 };
+        assert_eq!(staged.file_growth(0), (1 << 20) + 12_192);
+        assert_eq!(staged.file_growth(1 << 30), 1 << 20);
+    }
 }

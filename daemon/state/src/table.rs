@@ -119,6 +119,12 @@ impl Table {
         Ok(u64::try_from(pages).expect("a count fits 64 bits"))
     }
 
+    /// Returns how many of these pages hold values that are too large to share a page.
+    pub(crate) fn overflow_page_count(self, txn: &RoTxn<'_>) -> Result<u64, StateError> {
+        let stat = self.db.stat(txn).map_err(self.map_lmdb_error("measure"))?;
+        Ok(u64::try_from(stat.overflow_pages).expect("a count fits 64 bits"))
+    }
+
     pub(crate) fn first<'t>(self, txn: &'t RoTxn<'_>) -> Result<Option<KeyAndValue<'t>>, StateError> {
         self.db.first(txn).map_err(self.map_lmdb_error("read first"))
     }

@@ -525,19 +525,25 @@ fn a_restore_whose_last_step_would_not_fit_changes_no_key_and_stops_no_node() {
         return skip(&why);
     }
     let disk = Disk::PerNode(|home| {
+        fs::create_dir(home.join("data")).unwrap();
+        mount::ext4(&home.join("data"));
         fs::create_dir(home.join("state")).unwrap();
         mount::small_tmpfs(&home.join("state"));
     });
     let cluster = Cluster::with(Options { nodes: 3, disk, ..Options::default() });
-    let node = &cluster.nodes[cluster.followers()[0]];
-    // The disk of the state has room for two copies of these and the reserve, but not for three copies.
+    let [node, lagging] = [0, 1].map(|at| &cluster.nodes[cluster.followers()[at]]);
+    mount::grow_tmpfs(&node.state_dir);
+    // The others' disk of the state has room for two copies of these and the reserve, but not for three copies.
     for n in 0..68 {
         assert!(node.client().put(&format!("big/{n}"), "", &VALUE).unwrap().is_true());
     }
-    let archive = node.client().get("/v1/cluster/archive").unwrap().body;
+    let archive = cluster.dir.join("big.kbs");
+    konsulctl::run_ok(node, &format!("snapshot save {}", archive.display()));
     wait_written(&cluster, "later");
-    let refusal = node.client().request("PUT", "/v1/cluster/archive", &archive).unwrap();
-    assert!(refusal.status == 500 && refusal.text().contains("too few servers have space"), "{refusal}");
+    let frozen = mount::freeze(&lagging.data_dir);
+    let refusal = konsulctl::run_failing(node, &format!("snapshot restore {} --yes", archive.display()));
+    drop(frozen);
+    assert!(refusal.contains("too few servers have space"), "{refusal}");
     wait_written(&cluster, "after");
     assert_eq!(node.get("/v1/kv/later").unwrap().status, 200);
 }

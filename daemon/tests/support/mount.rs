@@ -36,6 +36,11 @@ pub(crate) fn small_tmpfs(dir: &Path) {
     run("mount", &["-t", "tmpfs", "-o", "size=96m", "tmpfs", text(dir)]).unwrap();
 }
 
+/// Doubles the size of such a file system.
+pub(crate) fn grow_tmpfs(dir: &Path) {
+    run("mount", &["-o", "remount,size=192m", text(dir)]).unwrap();
+}
+
 /// Mounts a file system in memory that allows only few files.
 pub(crate) fn few_inodes(dir: &Path) {
     run("mount", &["-t", "tmpfs", "-o", "size=96m,nr_inodes=300", "tmpfs", text(dir)]).unwrap();

@@ -270,11 +270,11 @@ impl SpaceMonitor {
         if is_let_in { Ok(()) } else { Err(self.read_only_reason().unwrap_or_default()) }
     }
 
-    /// Returns what an operator has to do before one entry can add this many bytes to the state, which may be more than the reserve.
-    pub fn shortage_for_growth(&self, bytes: u64, state: FileSpaceUsage) -> Option<String> {
+    /// Returns what an operator has to do before one entry can add this many bytes to the file of the state, which may be more than the reserve.
+    pub fn shortage_for_growth(&self, bytes: u64) -> Option<String> {
         // The regular measurement reports a failure.
         let disk = free_space_of(&self.config.state_dir).ok()?;
-        let missing = bytes.checked_sub(disk.bytes.saturating_add(state.free_bytes))?;
+        let missing = bytes.checked_sub(disk.bytes).filter(|missing| *missing > 0)?;
         Some(format!("free more than {} MiB in {}", missing.div_ceil(1 << 20), self.config.state_dir.display()))
     }
 

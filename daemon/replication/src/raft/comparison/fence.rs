@@ -6,7 +6,6 @@
 //!
 //! A node whose disk was restored to an older state is fenced as well (see `disks`), and acknowledges nothing either.
 
-use super::super::membership::own_local_faults;
 use super::super::messages::{FenceStatus, MajorityDigest, MemberReport};
 use super::super::replica::Role;
 use super::StateComparer;
@@ -36,7 +35,7 @@ impl StateComparer {
             has_space: Some(self.replica.space.disk_full_reason().is_none()),
             disk_speed: Some(self.replica.disk_meter().speed()),
             progress: Some(self.replica.progress()),
-            local_faults: own_local_faults(&self.replica),
+            local_faults: self.replica.participation.local_faults.all(),
         }
     }
 

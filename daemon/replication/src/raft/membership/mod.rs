@@ -15,6 +15,7 @@ mod learners;
 mod removal_guard;
 mod report;
 mod request;
+mod restore_space;
 mod transfer;
 mod voter_disks;
 
@@ -24,10 +25,11 @@ pub use handover::LeaderFault;
 pub(super) use handover::is_leader_unreachable;
 pub use leader_changes::{Change, ChangeError, LogPosition, ObservedMember, ObservedMembership};
 pub use learners::RecordWriteError;
+pub(super) use restore_space::own_restore_space;
 pub use transfer::TransferError;
 pub(super) use transfer::begin_transfer;
+pub(super) use voter_disks::fetch_report_for_peer;
 pub use voter_disks::{MemberDiskMonitor, MemberFault};
-pub(super) use voter_disks::{fetch_report_for_peer, own_local_faults};
 
 use super::proposer::Proposer;
 use super::replica::Replica;

@@ -16,8 +16,6 @@ use std::time::Duration;
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Pause between two requests of a node with a full disk about the disks of the others.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The subject of the fault that a member has no space for the last step of a restore.
-const RESTORE_SPACE: &str = "restore-space";
 
 /// The condition of a member's disk, as it reports it. Members are chosen as leader in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -161,16 +159,9 @@ impl MemberDiskMonitor {
         self.state_full_message().is_some()
     }
 
-    /// Returns what an operator has to do, if too few voters have space for the last step of a restore. That step would stop the cluster.
-    pub async fn shortage_for_restore(&self) -> Option<String> {
-        let voter_count = self.replica.status().members.iter().filter(|member| member.is_voter).count();
-        let mut voters = fetch_voter_disks(&self.replica, |_| true).await;
-        voters.retain(|voter| voter.condition != DiskCondition::MemberSilent);
-        let describe = |voter: &MemberDisk| {
-            Some(format!("on {}, {}", voter.peer.info.name, voter.local_faults.get(RESTORE_SPACE)?.cause))
-        };
-        let shortages: Vec<String> = voters.iter().filter_map(describe).collect();
-        (!shortages.is_empty() && voters.len() - shortages.len() < majority(voter_count)).then(|| shortages.join("; "))
+    /// Returns what an operator has to do, if too few voters have space to finish a restore of this many entries.
+    pub async fn shortage_for_restore(&self, entries: u64) -> Option<String> {
+        super::restore_space::shortage_of_voters(&self.replica, entries).await
     }
 
     /// Whether the cluster has space for old values, which the history of keys would keep, as far as this node knows.
@@ -191,23 +182,6 @@ impl MemberDiskMonitor {
         };
         self.replica.tasks.stop.run_until_cancelled(look).await;
     }
-}
-
-/// Returns the faults that this node reports. Its space for a restore is measured now, because staging is faster than any timer.
-pub(in crate::raft) fn own_local_faults(replica: &Replica) -> LocalFaultsBySubject {
-    let mut faults = replica.participation.local_faults.all();
-    if let Some(cause) = own_shortage_for_restore(replica) {
-        let text = "has no space to finish a restore".to_owned();
-        faults.insert(RESTORE_SPACE.to_owned(), LocalFault { text, cause, prevents_serving: false });
-    }
-    faults
-}
-
-fn own_shortage_for_restore(replica: &Replica) -> Option<String> {
-    let state = replica.state();
-    let staged = state.view().and_then(|view| view.staged_bytes()).ok().filter(|bytes| *bytes > 0)?;
-    // The last step copies the staged entries, and gives each a longer head.
-    replica.space.shortage_for_growth(staged + staged / 4, state.file_use().ok()?)
 }
 
 /// Returns the voters that can lead instead of this one, best first.
@@ -242,7 +216,7 @@ async fn fetch_member_disk(replica: &Replica, member: MemberStatus, limit: Durat
             Some(replica.disk_meter().speed()),
             Some(replica.progress()),
         );
-        disk.local_faults = own_local_faults(replica);
+        disk.local_faults = replica.participation.local_faults.all();
         return disk;
     }
     match replica.call::<MemberReport>(&disk.peer, &Request::MemberReport, limit).await {

@@ -158,10 +158,9 @@ fn the_ballast_is_optional_and_is_written_if_allocation_is_unsupported() {
 }
 
 #[test]
-fn the_state_grows_into_its_free_pages_and_its_disk() {
+fn growth_beyond_the_free_disk_space_is_a_shortage() {
     let dir = tempfile::tempdir().unwrap();
-    let (space, huge) = (space(dir.path(), 0), 1 << 60);
-    let shortage = |bytes, free_bytes| space.shortage_for_growth(bytes, FileSpaceUsage { used_bytes: 0, free_bytes });
-    assert_eq!((shortage(MIB, 0), shortage(huge, huge)), (None, None));
-    assert!(shortage(huge, 0).unwrap().ends_with("/state"));
+    let space = space(dir.path(), 0);
+    assert_eq!(space.shortage_for_growth(MIB), None);
+    assert!(space.shortage_for_growth(1 << 60).is_some_and(|remedy| remedy.starts_with("free more than")));
 }

@@ -1,0 +1,62 @@
+//! Asks the voters whether they have space for the last step of a restore.
+//!
+//! That step is one log entry that copies all staged keys. If a majority could not apply it, the cluster would stop until space is freed.
+
+use super::super::messages::{Request, RestoreSpace};
+use super::super::replica::{CallFailed, Peer, Replica};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use konsul_api::number::majority;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Time limit for a voter to stage all entries and say so.
+const STAGING_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause before a voter that lags or is silent is asked again.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Returns what an operator has to do, unless a majority has space for this number of entries, or no voter is known to lack it.
+pub(super) async fn shortage_of_voters(replica: &Replica, entries: u64) -> Option<String> {
+    let voters = replica.status().members.into_iter().filter(|member| member.is_voter);
+    let mut responses: FuturesUnordered<_> = voters.map(|voter| shortage_of(replica, voter.peer, entries)).collect();
+    let mut needed = majority(responses.len());
+    let mut shortages = Vec::new();
+    let deadline = Instant::now() + STAGING_TIMEOUT;
+    while (1..=responses.len()).contains(&needed)
+        && let Ok(Some(response)) = timeout_at(deadline, responses.next()).await
+    {
+        match response {
+            Some(shortage) => shortages.push(shortage),
+            None => needed -= 1,
+        }
+    }
+    (needed > 0 && !shortages.is_empty()).then(|| shortages.join("; "))
+}
+
+/// Waits until the voter has staged all entries, because until then it would underestimate the copy.
+async fn shortage_of(replica: &Replica, voter: Peer, entries: u64) -> Option<String> {
+    loop {
+        let response = if voter.id == replica.identity.node_id {
+            Ok(own_restore_space(replica))
+        } else {
+            replica.call(&voter, &Request::RestoreSpace, STAGING_TIMEOUT).await
+        };
+        match response {
+            Ok(RestoreSpace { staged_entries, shortage }) if staged_entries == entries => {
+                return Some(format!("on {}, {}", voter.info.name, shortage?));
+            }
+            // Its version cannot tell.
+            Err(CallFailed::Refused(_)) => return None,
+            Ok(_) | Err(CallFailed::Transport(_) | CallFailed::Decode(_)) => sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+/// Measures this node. If it cannot read its state, it reports no entries, and so counts as lagging.
+pub(in crate::raft) fn own_restore_space(replica: &Replica) -> RestoreSpace {
+    let state = replica.state();
+    let (Ok(staged), Ok(file)) = (state.view().and_then(|view| view.staged_size()), state.file_use()) else {
+        return RestoreSpace { staged_entries: 0, shortage: None };
+    };
+    let shortage = replica.space.shortage_for_growth(staged.file_growth(file.free_bytes));
+    RestoreSpace { staged_entries: staged.entries, shortage }
+}
