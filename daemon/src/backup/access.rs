@@ -47,6 +47,33 @@ impl AclRestorePlan {
             (true, tokens) => AclRestorePlan::SkipArchivedTokens { tokens },
         })
     }
+
+    /// Describes what the cluster does not get, apart from policies, roles and tokens, which can be restored one by one.
+    pub fn left_behind(self, archive: &View, here: &View) -> Result<Vec<String>, StateError> {
+        let mut left = Vec::new();
+        if let AclRestorePlan::Restore { tokens, .. } = self {
+            left.extend(
+                (tokens > 0).then(|| "the readable copies of token secrets (the tokens stay valid)".to_owned()),
+            );
+            return Ok(left);
+        }
+        if archive.acl_mode()? == AclMode::On && here.acl_mode()? != AclMode::On {
+            let open =
+                "the enforcement of access control, so every client can read the keys until `konsulctl acl enable`";
+            left.push(open.to_owned());
+        }
+        let (mut methods, mut rules) = (0, 0);
+        for row in archive.acl_auth_methods()? {
+            methods += usize::from(here.acl_auth_method(row.value.name)?.is_none());
+        }
+        for row in archive.acl_binding_rules()? {
+            rules += usize::from(here.acl_binding_rule(&row.value.id)?.is_none());
+        }
+        if methods + rules > 0 {
+            left.push(format!("missing auth methods ({methods}) and binding rules ({rules}), which logins need"));
+        }
+        Ok(left)
+    }
 }
 
 fn has_access_control(view: &View) -> Result<bool, StateError> {

@@ -418,6 +418,8 @@ fn the_acls_of_a_lost_cluster_apply_after_a_restore() {
     ctl("acl token create --management");
     ctl(&format!("acl token delete {deleted}"));
     assert!(restore().contains("not valid here: 1"));
+    ctl("acl disable");
+    assert!(restore().contains("every client can read the keys"));
 }
 
 impl AclCluster {

@@ -256,6 +256,12 @@ fn a_signed_token_logs_in_until_its_key_is_compromised_or_its_client_is_disabled
     konsulctl::run_ok(node, "tenant rotate acme --compromised");
     assert_eq!(call("POST /v1/acl/login", &stolen).status, 403);
 
+    let archive = cluster.dir.join("a.kbs");
+    konsulctl::run_ok(node, &format!("snapshot save {}", archive.display()));
+    assert_eq!(call("DELETE /v1/acl/auth-method/near", &Value::Null).status, 200);
+    let summary = konsulctl::run_ok(node, &format!("snapshot restore {} --dry-run", archive.display()));
+    assert!(summary.contains("missing auth methods (1) and binding rules (1)"), "{summary}");
+
     let signed = token(node, &secret);
     let login = json!({ "AuthMethod": "acme", "BearerToken": signed });
     let entered = node.client().request("POST", "/v1/acl/login", login.to_string().as_bytes()).unwrap();

@@ -88,7 +88,7 @@ fn describe_acl_change(done: &RestoreResponse, was: &str) -> Option<String> {
     if done.tokens_left_out > 0 {
         let tokens = done.tokens_left_out;
         return Some(format!(
-            "This cluster keeps its own access control. Tokens of the archive that are not valid here: {tokens}"
+            "This cluster keeps its own policies and tokens. Tokens of the archive that are not valid here: {tokens}"
         ));
     }
     let mode = done.access_control?.as_str();
@@ -102,7 +102,7 @@ pub(super) fn revoked_tokens_warning(tokens: u64, created: &str) -> Option<Strin
     (tokens > 0).then(|| {
         format!(
             "Tokens that were deleted after {created} are valid again. Find them with `konsulctl acl token list`, and \
-             delete them again"
+             delete them again. Also repeat any later `client disable` or `tenant rotate --compromised`"
         )
     })
 }

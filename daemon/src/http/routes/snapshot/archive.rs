@@ -463,9 +463,7 @@ async fn plan_restore(
     if skips_tenants {
         coverage.left_behind.push("the tenants, because this cluster cannot encrypt their keys".to_owned());
     }
-    if tokens > 0 {
-        coverage.left_behind.push("the readable copies of token secrets (the tokens stay valid)".to_owned());
-    }
+    coverage.left_behind.extend(access.left_behind(&archived, &view)?);
     let instances_restored = backup::missing_instances(&archived, &view)?;
     let response = RestoreResponse {
         archive: archive_info.clone(),
