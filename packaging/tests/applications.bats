@@ -353,6 +353,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   find_active
   [[ $(on "$STANDBY" systemctl status worker) == *"standby: waiting for the lock on worker/lock, held by n$ACTIVE"* ]]
   [[ $(on "$ACTIVE" systemctl show --property=PIDFile --value worker) == "" ]]
+  [[ $(on "$ACTIVE" systemctl show --property=SendSIGKILL --value worker) == yes ]]
   on "$ACTIVE" systemctl stop worker
   [[ $(on "$ACTIVE" systemctl is-active worker) == inactive ]]
   wait_until "the standby has taken over" 30 passes_on worker "n$STANDBY"

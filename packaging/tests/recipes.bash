@@ -52,8 +52,8 @@ install_applications() {
   for name in worker report; do
     put_unit "$1" $name User=$name ExecStart=/usr/local/bin/$name StandardOutput=append:/var/log/$name StandardError=journal
   done
-  # Many of Debian's units have such a file.
-  printf '%s\n' '[Service]' PIDFile=/run/worker.pid | put_file "$1" /etc/systemd/system/worker.service.d/debian.conf
+  # Some of Debian's units have these settings.
+  printf '%s\n' '[Service]' PIDFile=/run/worker.pid SendSIGKILL=no | put_file "$1" /etc/systemd/system/worker.service.d/debian.conf
   printf '%s\n' '[Timer]' "OnCalendar=*:*:0/$PERIOD" RandomizedDelaySec=2s AccuracySec=100ms '[Install]' WantedBy=timers.target |
     put_file "$1" /etc/systemd/system/report.timer
 }

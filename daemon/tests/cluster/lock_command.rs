@@ -138,13 +138,8 @@ fn in_a_unit_a_standby_serves_the_watchdog_and_a_reload_reaches_only_the_command
     standby.wait().unwrap();
 }
 
-#[test]
-fn a_stopping_unit_keeps_its_lock_until_the_application_of_a_start_script_has_ended() {
-    let cluster = Cluster::start(1);
-    let node = &cluster.nodes[0];
-    // At its end, the application leaves the process group, because a container may have no process that reaps it.
-    let script =
-        r#"sh -c 'trap "echo saving; read line; exec setsid true" TERM; (echo started; exec sleep 600)'; exit"#;
+/// Runs a script under `lock` as the main process of a unit, and stops that when the script has printed "started". Returns its further lines.
+fn start_and_stop_unit(node: &Node, script: &str) -> (Child, impl Iterator<Item = String> + use<>) {
     let mut command = Command::new("setsid");
     command.args(["sh", "-c", r#"SYSTEMD_EXEC_PID=$$ exec "$0" "$@""#]).arg(ctl::konsulctl());
     command.args(["lock", "worker", "--", "sh", "-c", script]).env("KONSUL_HTTP_ADDR", format!("http://{}", node.http));
@@ -152,9 +147,32 @@ fn a_stopping_unit_keeps_its_lock_until_the_application_of_a_start_script_has_en
     let mut lines = BufReader::new(unit.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert_eq!(lines.next().unwrap(), "started");
     kill_process(Pid::from_child(&unit), Signal::TERM).unwrap();
-    assert_eq!(lines.next().unwrap(), "saving");
-    assert_eq!(lock(node, "worker --try 1s", "true").output().unwrap().status.code(), Some(3));
-    drop(unit.stdin.take());
-    assert_eq!(unit.wait().unwrap().code(), Some(143));
+    (unit, lines)
+}
+
+#[test]
+fn a_stopping_unit_keeps_its_lock_until_the_application_of_a_start_script_has_ended() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let application = r#"sh -c 'trap "echo saving; cat" TERM; (echo started; exec sleep 600)'"#;
+    // `timeout` leaves the process group.
+    for wrapper in ["", "timeout 600"] {
+        let (mut unit, mut lines) = start_and_stop_unit(node, &format!("{wrapper} {application}; exit"));
+        assert_eq!(lines.next().unwrap(), "saving");
+        assert_eq!(lock(node, "worker --try 1s", "true").output().unwrap().status.code(), Some(3));
+        drop(unit.stdin.take());
+        assert_eq!(unit.wait().unwrap().code(), Some(143));
+        assert_eq!(sessions(node), []);
+    }
+}
+
+#[test]
+fn a_stopping_unit_releases_its_lock_although_a_helper_of_its_application_ignores_sigterm() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let script = r#"exec 3<&0; trap "exit 0" TERM; (trap "" TERM; echo started; exec cat <&3) & wait"#;
+    let (mut unit, _lines) = start_and_stop_unit(node, script);
+    let status = wait_until("the unit stops", || unit.try_wait().unwrap().ok_or_else(|| "it runs".to_owned()));
+    assert!(status.success());
     assert_eq!(sessions(node), []);
 }

@@ -1,5 +1,6 @@
 //! The command that runs while the lock is held.
 
+use super::orphans::Orphans;
 use crate::{
     exit::child_exit_code,
     host::{
@@ -11,25 +12,23 @@ use crate::{
 use anyhow::{Context as _, ensure};
 use rustix::{
     io::Errno,
-    process::{Signal, kill_process, kill_process_group, test_kill_process_group},
+    process::{Signal, kill_process, kill_process_group},
 };
 use std::{
     ffi::OsString,
     fs::File,
     io,
-    os::unix::process::CommandExt as _,
+    os::unix::process::{CommandExt as _, ExitStatusExt as _},
     process::{Command, ExitStatus},
     time::Duration,
 };
 use tokio::{
     signal::unix::{Signal as Signals, SignalKind, signal},
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep_until, timeout},
 };
 
 /// Time between SIGTERM and SIGKILL. It is shorter than the minimum TTL, so no other client can get the lock before the command has ended.
 const GRACE_PERIOD: Duration = Duration::from_secs(8);
-/// Interval between checks for remaining processes of the command.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The signals with which a unit makes its main process reload its settings or reopen its logs. They would end its other processes.
 const RELOAD_SIGNALS: [Signal; 3] = [Signal::HUP, Signal::USR1, Signal::USR2];
@@ -82,19 +81,23 @@ pub(super) async fn run(
     };
     tokio::pin!(lost);
     let mut kill_at: Option<Instant> = None;
-    let (mut is_killed, mut is_unit_stopping) = (false, false);
+    let mut is_killed = false;
+    let mut orphans = None;
     let status = loop {
-        // A start script ends at once, while its application still saves its state. If this process ended too, systemd would kill the rest.
-        let waits_for_group = has_group && !is_killed && (is_unit_stopping || kill_at.is_some());
         tokio::select! {
-            status = wait_for_end(&mut child, waits_for_group) => break status?,
+            status = wait_for_end(&mut child, orphans.as_mut().filter(|_| !is_killed), kill_at.is_some()) => break status?,
             passed = next_signal(&mut passed_on) => {
-                is_unit_stopping |= is_main_process && passed == Signal::TERM;
+                if has_group && is_main_process && passed == Signal::TERM {
+                    orphans.get_or_insert_with(|| Orphans::adopt(pid));
+                }
                 if has_group || !matches!(passed, Signal::INT | Signal::QUIT) {
                     send(passed);
                 }
             }
             () = &mut lost, if kill_at.is_none() => {
+                if has_group {
+                    orphans.get_or_insert_with(|| Orphans::adopt(pid));
+                }
                 send(Signal::TERM);
                 kill_at = Some(Instant::now() + GRACE_PERIOD);
             }
@@ -111,11 +114,18 @@ pub(super) async fn run(
     Ok(if kill_at.is_some() { ChildOutcome::StoppedByParent } else { ChildOutcome::Exited(child_exit_code(status)) })
 }
 
-/// Waits for the command, and optionally for the processes that it has started, if they can be signalled. Cancel safe.
-async fn wait_for_end(child: &mut Child, waits_for_group: bool) -> anyhow::Result<ExitStatus> {
+/// Waits for the command, and during a stop also for the processes that it leaves behind. Cancel safe.
+async fn wait_for_end(
+    child: &mut Child,
+    orphans: Option<&mut Orphans>,
+    is_lock_lost: bool,
+) -> anyhow::Result<ExitStatus> {
     let status = child.wait().await?;
-    while waits_for_group && test_kill_process_group(child.pid()).is_ok() {
-        sleep(POLL_INTERVAL).await;
+    match orphans {
+        Some(orphans) if status.signal().is_some() || is_lock_lost => orphans.stop().await,
+        // The command has handled the stop itself, so a helper that ignores SIGTERM must not keep the lock from the standby.
+        Some(orphans) => drop(timeout(GRACE_PERIOD, orphans.stop()).await),
+        None => {}
     }
     Ok(status)
 }

@@ -4,6 +4,7 @@
 //! the server waits twice as long. So the command has been stopped or killed before another client can get the lock.
 
 mod child;
+mod orphans;
 mod period;
 mod session;
 mod unit_status;

@@ -25,8 +25,8 @@ impl Unit {
     pub(super) fn new(is_standby: bool, context: &Context) -> Unit {
         if is_supervised() && env::var_os("PIDFILE").is_some() {
             context.output.warn(
-                "systemd may take the command for the main process, and let it run on without the lock; add an empty \
-                 PIDFile= to the unit",
+                "if the unit has a PIDFile=, clear it, or systemd may take the command for the main process, and let it \
+                 run on without the lock",
             );
         }
         // The environment does not show whether the unit accepts notifications of the command.
