@@ -94,6 +94,12 @@ make_upgrade() {
   dpkg-deb -Zgzip -z1 --root-owner-group --build "$tree" "$HOSTS_DIR/upgrade.deb" >/dev/null
 }
 
+# Creates a package of version $1 whose daemon does not start. It accepts its configuration, or no host would restart with it.
+make_broken_upgrade() {
+  printf '%s\n' '#!/bin/sh' 'echo "$@" | grep --quiet -- --check-config' >"$BATS_TEST_TMPDIR/broken"
+  make_upgrade "$1" "$BATS_TEST_TMPDIR/broken"
+}
+
 # Runs scripts/rolling-upgrade from konsul.deb to upgrade.deb on a machine to which no node serves HTTP.
 roll() {
   XDG_STATE_HOME=$BATS_TEST_TMPDIR ip netns exec "$SWITCH" "$REPO/scripts/rolling-upgrade" --via "$(address 1)" \
@@ -162,13 +168,15 @@ install_deb() {
 
 @test "a check of the configuration reads files with the groups of the unit" {
   local check=(env KONSUL_HTTP_DEFAULT_TOKEN_FILE=/run/staff.token konsuld --check-config)
-  local drop_in=/run/systemd/system/konsul.service.d/staff.conf
+  local drop_in=/run/systemd/system/konsul.service.d/staff.conf setting
   echo secret | on 1 install --group=staff --mode=640 /dev/stdin /run/staff.token
   run on 1 "${check[@]}"
   [[ $status -eq 2 && $output == *"Permission denied"* ]]
-  printf '[Service]\nSupplementaryGroups=staff\n' | on 1 install -D --mode=644 /dev/stdin $drop_in
-  on 1 systemctl daemon-reload
-  on 1 "${check[@]}"
+  for setting in Group SupplementaryGroups; do
+    printf '[Service]\n%s=staff\n' "$setting" | on 1 install -D --mode=644 /dev/stdin $drop_in
+    on 1 systemctl daemon-reload
+    on 1 "${check[@]}"
+  done
   on 1 rm $drop_in /run/staff.token
   on 1 systemctl daemon-reload
 }
@@ -241,8 +249,7 @@ install_deb() {
   local leader first n old before=()
   hosts_let_in
   on 1 konsulctl snapshot save --verify --report --to /var/tmp
-  printf '#!/bin/sh\nexit 1\n' >"$BATS_TEST_TMPDIR/broken"
-  make_upgrade 9.0.0-1 "$BATS_TEST_TMPDIR/broken"
+  make_broken_upgrade 9.0.0-1
   run roll --user nobody
   echo "$output"
   [[ $status -eq 3 && $output == *"no command can be run on 10.77.0.1 as nobody"* ]]
@@ -364,8 +371,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   echo "$output"
   [[ $output == *"NEEDRESTART-SVC: konsul.service"* ]]
 
-  printf '#!/bin/sh\nexit 1\n' >"$BATS_TEST_TMPDIR/broken"
-  make_upgrade 9.2.0-1 "$BATS_TEST_TMPDIR/broken"
+  make_broken_upgrade 9.2.0-1
   load_begin 1
   run install_deb 3 "$HOSTS_DIR/upgrade.deb"
   echo "$output"

@@ -52,7 +52,7 @@ fn switch_thread_user(uid: u32, gid: u32) -> io::Result<()> {
 
 /// Returns the known groups that the unit adds to those of its user. A host without systemd has none.
 fn groups_of_unit() -> Vec<u32> {
-    let query = ["show", "--value", "--property=SupplementaryGroups", "konsul.service"];
+    let query = ["show", "--value", "--property=Group,SupplementaryGroups", "konsul.service"];
     let names = Command::new("systemctl").args(query).output().map(|output| output.stdout).unwrap_or_default();
     let id_of = |name: &str| name.parse().ok().or_else(|| Some(Group::from_name(name).ok()??.gid.as_raw()));
     String::from_utf8_lossy(&names).split_whitespace().filter_map(id_of).collect()
