@@ -318,7 +318,8 @@ fn a_write_on_a_follower_is_refused_if_configured() {
 /// `dc` to all routes, and Consul ignores it on these.
 fn ignores_datacenter(route: &Route) -> bool {
     let path = route.template();
-    ["/", "/metrics", "/ui/{path}", "/v1/catalog/datacenters", "/v1/coordinate/datacenters"].contains(&path)
+    !path.starts_with("/v1/")
+        || ["/v1/openapi.json", "/v1/catalog/datacenters", "/v1/coordinate/datacenters"].contains(&path)
         || ["/v1/agent/", "/v1/internal/agent/", "/v1/internal/migration/"]
             .iter()
             .any(|family| path.starts_with(family))
@@ -336,4 +337,7 @@ fn each_route_about_the_cluster_refuses_another_datacenter() {
     let accepting: Vec<String> =
         accepting.map(|route| format!("{} {}", route.method.name(), route.template())).collect();
     assert_eq!(accepting, [""; 0]);
+    for path in ["/health/live", "/v1/openapi.json"] {
+        assert_eq!(cluster.nodes[0].get(&format!("{path}?dc=dc2")).unwrap().status, 200, "{path}");
+    }
 }
