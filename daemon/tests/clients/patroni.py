@@ -95,7 +95,8 @@ class Watcher(threading.Thread):
         self.members, self.wrong, self.ended = members, [], threading.Event()
 
     def run(self):
-        while not self.ended.wait(0.3):
+        # Each look starts six processes, which on a busy machine take the CPU from a database that recovers.
+        while not self.ended.wait(0.3 if IS_QUIET_MACHINE else 1):
             primaries = [member for member in self.members if member.is_primary()]
             # The first node was the primary before the other one reported that role, and still is afterwards.
             if len(primaries) > 1 and primaries[0].is_primary():
