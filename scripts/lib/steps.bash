@@ -325,11 +325,18 @@ on_hosts() {
   fi
   bats_parts command "$@"
 }
+with_previous_package() {
+  if [[ -n ${PREVIOUS_PACKAGES:-} ]]; then
+    on_hosts "$1"
+  else
+    echo "SKIPPED ${1##*/}: PREVIOUS_PACKAGES does not name a directory with the package of the last release"
+  fi
+}
 step_hosts() { on_hosts packaging/tests/{hosts,agents,dns_srv}.bats; }
 step_reboots() { on_hosts packaging/tests/reboots.bats; }
 step_applications() { on_hosts packaging/tests/applications.bats; }
 step_install() { on_hosts packaging/tests/{packages,minimal,beside}.bats; }
-step_deploy() { on_hosts packaging/tests/{ansible,image}.bats; }
+step_deploy() { on_hosts packaging/tests/{ansible,image}.bats && with_previous_package packaging/tests/previous_package.bats; }
 step_opentofu() { need_micromamba OpenTofu && on_hosts packaging/tests/opentofu.bats; }
 step_tls() { step_previous && on_hosts packaging/tests/tls.bats; }
 step_typed() { on_hosts packaging/tests/runbooks.bats; }
@@ -341,9 +348,5 @@ step_moves() {
   for name in ${SETUPS:-$(basename --suffix=.bash packaging/tests/setups/*.bash)}; do
     SETUP=$name on_hosts packaging/tests/migrate_setups.bats || return
   done
-  if [[ -n ${PREVIOUS_PACKAGES:-} ]]; then
-    on_hosts packaging/tests/migrate_upgrade.bats
-  else
-    echo "SKIPPED migrate_upgrade.bats: PREVIOUS_PACKAGES does not name a directory with the package of the last release"
-  fi
+  with_previous_package packaging/tests/migrate_upgrade.bats
 }

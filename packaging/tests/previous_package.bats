@@ -1,0 +1,66 @@
+#!/usr/bin/env bats
+# Three servers and an agent go from the package of the last release to this one, back, and forward again, under load.
+# PREVIOUS_PACKAGES is the directory with that package. `scripts/test deploy` runs it.
+# The tests depend on each other and run in this order.
+
+load hosts
+load fleet
+
+setup_file() {
+  export HOSTS="1 2 3 4" PAUSE=0.1
+  hosts_up kv
+  local n
+  for n in $HOSTS; do install_package "$n" "${PREVIOUS_PACKAGES:?}"; done
+  on 1 konsulctl cluster init
+  for n in 2 3; do on 1 konsulctl cluster generate-token | on "$n" konsulctl cluster join -; done
+  wait_until "the servers are healthy" 60 is_well
+  join_as_agent 4
+  on 4 konsulctl services register --name web --port 80
+  TOKEN=$(on 1 konsulctl acl enable)
+  export TOKEN
+}
+
+install_package() {
+  cp "$2"/konsul_*.deb "$HOSTS_DIR/$1/root/root/konsul.deb"
+  on "$1" apt-get install --quiet --yes --allow-downgrades /root/konsul.deb
+}
+
+# Installs the package from the directory $1 on each host in turn, while all hosts have clients.
+roll_to() {
+  local n before
+  for n in $HOSTS; do load_begin "$n"; done
+  for n in $HOSTS; do
+    before=$(pid_of "$n")
+    install_package "$n" "$1"
+    has_other_pid "$n" "$before"
+    wait_until "host $n is ready" 60 on "$n" konsulctl health --ready
+    wait_until "the servers are healthy" 60 is_well
+  done
+  for n in $HOSTS; do load_end "$n"; done
+  for n in $HOSTS; do load_is_whole "$n"; done
+}
+
+# Checks that the package from the directory $1 takes over the keys, the services and a backup of the installed one.
+takes_over() {
+  local archive=/root/$BATS_TEST_NUMBER.kbs n
+  on 1 konsulctl kv put round "$BATS_TEST_NUMBER"
+  on 1 konsulctl snapshot save "$archive"
+  roll_to "$1"
+  [[ $(on 2 konsulctl kv get round) == "$BATS_TEST_NUMBER" ]]
+  [[ $(on 2 konsulctl services web) == *n4*passing* ]]
+  on 1 konsulctl cluster compare
+  on 1 konsulctl snapshot verify "$archive"
+  for n in $HOSTS; do [[ -z $(on "$n" systemctl list-units --failed --no-legend 'konsul*') ]]; done
+}
+
+@test "an upgrade from the last release fails no request" {
+  takes_over "$PACKAGES"
+}
+
+@test "a rollback to the last release fails no request" {
+  takes_over "$PREVIOUS_PACKAGES"
+}
+
+@test "an upgrade after a rollback fails no request" {
+  takes_over "$PACKAGES"
+}
