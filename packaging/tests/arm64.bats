@@ -42,8 +42,8 @@ teardown() {
   node=
 }
 
-@test "konsuld refuses a host with pages of 16 KiB" {
+@test "konsuld refuses a host with pages of 64 KiB" {
   [[ $(qemu-aarch64-static --version) == *" version "[1-8].* ]] || skip "qemu has no such option since version 9"
-  run env QEMU_PAGESIZE=16384 timeout 60 "${konsuld[@]}"
-  [[ $status -eq 2 && $output == *"this host has memory pages of 16384 bytes, but konsuld supports only 4096"* ]]
+  run env QEMU_PAGESIZE=65536 timeout 60 "${konsuld[@]}"
+  [[ $status -eq 2 && $output == *"this host has memory pages of 65536 bytes, but konsuld supports only 4096 and 16384"* ]]
 }

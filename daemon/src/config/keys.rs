@@ -162,7 +162,7 @@ keys! {
           "data directory."]),
     STORAGE_MAP_SIZE: u64 = key("storage.map_size", byte_range(64 * MIB, 16 * TIB), "\"64GiB\"",
         &["Largest size of the state. This is address space, not memory or disk. Shortly before it, the cluster refuses new",
-          "data. A multiple of 4096 bytes."]),
+          "data."]),
     STORAGE_FREE_RESERVE: u64 = key("storage.free_reserve", byte_range(16 * MIB, TIB), "\"256MiB\"",
         &["With less free space than this on the disk, the node refuses writes that add data. Deletes still work. If the",
           "state has a file system of its own, this also applies there, but at most a quarter of its size is reserved."]),

@@ -15,7 +15,6 @@ use super::{
 use crate::checks::AgentConfig;
 use crate::clock::rate::RateConfig;
 use crate::http::{HttpLimits, HttpsConfig};
-use crate::storage::PAGE_BYTES;
 use crate::telemetry::LogConfig;
 use crate::telemetry::trace::TraceConfig;
 use crate::tls::{CertAndKeyFiles, CheckTls, ClientTlsConfig, is_node_name};
@@ -255,18 +254,10 @@ impl Validator<'_> {
                         of the host; use a separate directory";
             self.report_problem(&keys::STORAGE_STATE_DIR, text);
         }
-        let map_bytes = self.get(&keys::STORAGE_MAP_SIZE);
-        // LMDB uses whole pages.
-        if !map_bytes.is_multiple_of(PAGE_BYTES) {
-            self.report_problem(
-                &keys::STORAGE_MAP_SIZE,
-                format!("`storage.map_size` is {map_bytes} bytes, which is not a multiple of {PAGE_BYTES}"),
-            );
-        }
         StorageSection {
             data_dir,
             state_dir,
-            map_bytes,
+            map_bytes: self.get(&keys::STORAGE_MAP_SIZE),
             free_reserve_bytes: self.get(&keys::STORAGE_FREE_RESERVE),
             ballast_bytes: self.get(&keys::STORAGE_BALLAST),
             log_keep_bytes: self.get(&keys::STORAGE_LOG_KEEP),

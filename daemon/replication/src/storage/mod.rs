@@ -45,7 +45,7 @@ pub use offline_recovery::{
     mark_excluded_by_recovery, quarantine_at_next_start, quarantine_if_requested, recovery_exclusion_reason,
 };
 pub use open_error::OpenError;
-pub use page_size::{PAGE_BYTES, PageSizeError, check_page_size};
+pub use page_size::{PageSizeError, check_page_size};
 pub use recovery::{StartupReport, Storage, StorageConfig};
 pub use scratch::{ScratchError, ScratchState};
 pub use session_expiry::{SessionExpiryQueue, SessionExpiryTracker};
