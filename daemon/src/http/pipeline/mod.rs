@@ -475,10 +475,8 @@ fn parse_common_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Resul
     if route.read_params != ReadParamSupport::Ignored && route.writes_state != WritesState::DependsOnBody {
         request.options = request.query.read_options(request.headers)?;
     }
-    // Consul ignores `dc` on some routes, and its newer versions know both names. Konsul's own routes have errors in JSON. Of those, the
-    // health probes, OAuth and the description of the API know no datacenters.
-    let is_about_cluster = |path: &str| path.starts_with("/v1/") && path != "/v1/openapi.json";
-    let has_dc = route.has_param(DC) || (route.error_format == ErrorFormat::Json && is_about_cluster(route.template()));
+    // Newer versions of Consul know both names.
+    let has_dc = route.checks_datacenter();
     for named in [DC.name, "datacenter"].iter().filter(|_| has_dc).filter_map(|name| request.query.first(name)) {
         check_datacenter(named, request.datacenter)?;
     }

@@ -227,6 +227,13 @@ impl Route {
         self.pattern.template
     }
 
+    /// Returns whether another datacenter is refused. Consul ignores `dc` on some routes. Konsul's own routes, which have errors in JSON,
+    /// ignore it only for health probes, OAuth and the description of the API.
+    pub(crate) fn checks_datacenter(&self) -> bool {
+        let is_about_cluster = self.template().starts_with("/v1/") && self.template() != "/v1/openapi.json";
+        self.has_param(DC) || (self.error_format == ErrorFormat::Json && is_about_cluster)
+    }
+
     /// Returns whether the route has this parameter.
     pub(crate) fn has_param(&self, param: Param) -> bool {
         self.params.iter().any(|own| own.name == param.name)
