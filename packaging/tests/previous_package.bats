@@ -4,7 +4,6 @@
 # The tests depend on each other and run in this order.
 
 load hosts
-load fleet
 
 setup_file() {
   export HOSTS="1 2 3 4" PAUSE=0.1
@@ -14,7 +13,7 @@ setup_file() {
   on 1 konsulctl cluster init
   for n in 2 3; do on 1 konsulctl cluster generate-token | on "$n" konsulctl cluster join -; done
   wait_until "the servers are healthy" 60 is_well
-  join_as_agent 4
+  on 1 konsulctl cluster generate-token --role agent | on 4 konsulctl cluster join -
   on 4 konsulctl services register --name web --port 80
   TOKEN=$(on 1 konsulctl acl enable)
   export TOKEN
