@@ -471,7 +471,8 @@ fn the_count_of_used_pages_grows_and_shrinks_with_the_stored_data() {
     let in_file = || u64::try_from(node.store.env().info().last_page_number + 1).unwrap();
     let empty = pages();
     assert!(empty <= in_file(), "{empty} of {}", in_file());
-    let value = vec![7; 64 << 10];
+    let page_bytes = usize::try_from(node.store.env().unnamed_database_stat().page_size).unwrap();
+    let value = vec![7; 16 * page_bytes];
     let mut batch = node.store.batch().unwrap();
     batch.apply(Index::new(3), &encoded(&Command::Kv(set(b"a", &value)))).unwrap();
     batch.commit().unwrap();
