@@ -44,7 +44,7 @@ async fn shortage_of(replica: &Replica, voter: Peer, entries: u64) -> Option<Str
             Ok(RestoreSpace { staged_entries, shortage }) if staged_entries == entries => {
                 return Some(format!("on {}, {}", voter.info.name, shortage?));
             }
-            // Its version cannot tell.
+            // Versions before 0.7.0 do not know the request, and are assumed to have space.
             Err(CallFailed::Refused(_)) => return None,
             Ok(_) | Err(CallFailed::Transport(_) | CallFailed::Decode(_)) => sleep(RETRY_DELAY).await,
         }

@@ -106,7 +106,7 @@ pub(in crate::raft) struct IsReached(pub(in crate::raft) bool);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::raft) struct RestoreSpace {
     pub(in crate::raft) staged_entries: u64,
-    /// What an operator has to do first.
+    /// The advice for an operator, if the node lacks space.
     pub(in crate::raft) shortage: Option<String>,
 }
 
