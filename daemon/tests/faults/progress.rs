@@ -236,11 +236,15 @@ fn a_stalled_or_restarted_server_reports_the_age_of_its_state() {
     };
     assert_no_successor();
     drop(stalled);
+    // The refused transfer has added a row to the audit, so the state may be only just older than the kill.
+    wait_until("it has caught up", || attempt(follower, "GET", "/v1/kv/a?consistent", b""));
     follower.kill9();
+    let killed = Instant::now();
     assert_no_successor();
     cluster.nodes.iter().for_each(Node::kill9);
     follower.start();
-    assert!(wait_until("it answers without a leader", || age_ms(follower)) >= 3_000);
+    let (since_kill, age) = wait_until("it answers without a leader", || Ok((killed.elapsed(), age_ms(follower)?)));
+    assert!(u128::from(age) >= since_kill.as_millis(), "an age of {age} ms, {since_kill:?} after the kill");
 }
 
 #[test]
