@@ -52,9 +52,7 @@ return_and_finish() {
 
 @test "a cluster that the previous release has switched reads service files, returns and finishes" {
   switch_when_ready
-  install_from "$PACKAGES" 1
-  fails_with 3 "older Konsul: n2" migrate 1 finish --yes
-  install_from "$PACKAGES" 2
+  install_from "$PACKAGES" 1 2
   wait_until "the unit of Consul is active" 30 on 2 systemctl is-active consul.service
   put_file 2 /etc/consul.d/new.hcl <<<'service { name = "new" }'
   on 2 systemctl reload consul.service

@@ -34,6 +34,8 @@ pub(crate) struct RunningAgentSettings<'f> {
 }
 
 /// Keys with their values and origins.
+///
+/// A prepared host stores a checksum of the text, with its comments. After any change of wording, an upgraded host needs `prepare` again.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct KonsulToml(BTreeMap<String, (Toml, String)>);
 
@@ -42,7 +44,7 @@ impl KonsulToml {
         let mut config = Self::default();
         config.set("cluster.form", "init", "`migrate prepare`, which forms or joins the cluster");
         config.set("http.allowed_hosts", vec!["*"], "Consul, which accepts every host name");
-        config.set("http.ui", behavior::has_ui(documents), "Consul's setting for its web UI");
+        config.set("http.ui", behavior::has_ui(documents), "Consul's setting for its web page");
         config.set_dns(documents);
         for (name, key, form) in settings::copied_settings() {
             let Some((value, origin)) = effective_setting(documents, name) else { continue };
@@ -185,6 +187,7 @@ fn convert_value(value: &str, form: ValueType) -> Option<Toml> {
 mod tests {
     use super::*;
     use crate::{format::hcl, migration::consul::configuration::parse_config_texts};
+    use std::collections::BTreeSet;
 
     #[test]
     fn the_last_value_of_a_setting_applies_and_names_its_file() {
@@ -242,6 +245,29 @@ mod tests {
         ] {
             assert_eq!(config.0[key].0.to_string(), expected);
         }
+    }
+
+    #[test]
+    fn the_comments_are_those_in_the_checksum_of_a_host_that_an_earlier_release_has_prepared() {
+        let mut config = KonsulToml::derive(&parse_config_texts(&[r#"recursors = ["10.0.0.2"]"#])).unwrap();
+        let agent = RunningAgentSettings { name: "n1", datacenter: "dc1", ports: &[], peer_bind_and_advertise: None };
+        config.apply_agent_settings(&agent);
+        let text = config.to_toml();
+        let comments: BTreeSet<&str> = text.lines().filter_map(|line| Some(line.split_once("# ")?.1)).collect();
+        let released = [
+            "`konsulctl migrate prepare` wrote this file from the configuration of Consul. konsul.toml(5) describes all keys.",
+            "Until the switch, Konsul listens on other ports: see `systemctl cat konsul`.",
+            "from `migrate prepare`, which forms or joins the cluster",
+            "from Consul, which accepts every host name",
+            "from Consul, which recurses for every client",
+            "from Consul's default",
+            "from Consul's default, which is no second domain",
+            "from Consul's setting for its web page",
+            "from recursors",
+            "from the running Consul",
+            "from the running Consul, with another port",
+        ];
+        assert_eq!(comments, BTreeSet::from(released));
     }
 
     #[test]
