@@ -314,29 +314,6 @@ install_deb() {
 }
 
 # bats test_tags=before-release
-@test "access control: from open to enforced with three commands, under load, and no client is refused" {
-  local TOKEN n
-  TOKEN=$(</proc/sys/kernel/random/uuid)
-  export TOKEN
-  for n in 1 2 3; do load_begin "$n"; done
-  names_begin
-  on 1 konsulctl acl enable --watch >/dev/null
-  wait_until "host 2 has seen what it would refuse" 30 lacks_key 2 load/
-  on 2 konsulctl acl refusals --as-policy | on 1 konsulctl acl policy write load -
-  # The secret is the one that the program already uses.
-  on 1 konsulctl acl token create --policy load --secret-file - <<<"$TOKEN"
-  on 1 konsulctl acl enable
-  # Clients without a token can no longer write.
-  on 2 bash -c '! curl --fail --silent --request PUT --data x http://127.0.0.1:8500/v1/kv/load/other'
-  names_end
-  for n in 1 2 3; do load_end "$n"; done
-  for n in 1 2 3; do load_is_whole "$n"; done
-  on 1 konsulctl acl disable
-}
-
-lacks_key() { on "$1" konsulctl acl refusals | grep --quiet "key:write $2"; }
-
-# bats test_tags=before-release
 @test "three hosts that are upgraded in the same second restart one after the other, and no request fails" {
   local n before=() upgrades=()
   make_upgrade 9.1.0-2
@@ -572,6 +549,30 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   copy konsul-backup.key 4 1
   as_alice 1 "sudo /usr/share/konsul/scripts/restore s3://backups/konsul --identity konsul-backup.key --dry-run"
 }
+
+# bats test_tags=before-release
+@test "access control: from open to enforced with three commands, under load, and no client is refused" {
+  local TOKEN n
+  TOKEN=$(</proc/sys/kernel/random/uuid)
+  export TOKEN
+  # The guide comes before this test, because it shows the first management token.
+  on 1 konsulctl acl disable
+  for n in 1 2 3; do load_begin "$n"; done
+  names_begin
+  on 1 konsulctl acl enable --watch >/dev/null
+  wait_until "host 2 has seen what it would refuse" 30 lacks_key 2 load/
+  on 2 konsulctl acl refusals --as-policy | on 1 konsulctl acl policy write load -
+  # The secret is the one that the program already uses.
+  on 1 konsulctl acl token create --policy load --secret-file - <<<"$TOKEN"
+  on 1 konsulctl acl enable
+  # Clients without a token can no longer write.
+  on 2 bash -c '! curl --fail --silent --request PUT --data x http://127.0.0.1:8500/v1/kv/load/other'
+  names_end
+  for n in 1 2 3; do load_end "$n"; done
+  for n in 1 2 3; do load_is_whole "$n"; done
+}
+
+lacks_key() { on "$1" konsulctl acl refusals | grep --quiet "key:write $2"; }
 
 @test "Install for production: when two servers stop, Debian's Prometheus and Alertmanager deliver an alert to a webhook" {
   # An earlier test has opened this port.
