@@ -294,12 +294,16 @@ migration() {
 
 signal() { on "$2" systemctl kill --kill-whom=main --signal="$1" konsul-migrate.service; }
 
+consul_has_three_voters() { manage GET operator/raft/configuration | jq --exit-status '[.Servers[] | select(.Voter)] | length == 3'; }
+
 # Starts a switch, and lets it advance to the step $1. One client is always paused, so that the attempt cannot pass a step unseen.
 # Sets `paused` to that host, and `coordinator` to that of Consul's leader.
 switch_until() {
   local step attempt other=4
   wait_until "both systems agree" 60 is_ready
   wait_until "Konsul is healthy" 60 is_well
+  # Consul removes a server that was off, and gives it its vote back only some time after its return.
+  wait_until "Consul can lose a server" 60 consul_has_three_voters
   attempt=$(($(migration state .attempt) + 1))
   paused=5
   signal STOP "$paused"
