@@ -292,8 +292,7 @@ impl RemoteCatalog {
         self.upstream
             .set_dns_acl_version(header(DNS_ACL_VERSION_HEADER).and_then(|permissions| permissions.parse().ok()));
         let Some(pin) = header(CA_PIN_HEADER).and_then(|pin| from_hex(pin.as_bytes())) else { return false };
-        let servers: Vec<String> =
-            header(SERVERS_HEADER).into_iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+        let servers = parse_servers(header(SERVERS_HEADER).unwrap_or_default());
         if servers.is_empty() || !self.upstream.set_servers(pin, servers.clone()) {
             return false;
         }
@@ -533,9 +532,20 @@ fn index(response: &Response<Bytes>) -> Result<Index, RowsError> {
     index.map(Index::new).ok_or(RowsError::InvalidHeader { name: INDEX })
 }
 
+/// A server before 0.7.0 sends an empty list until it knows the members.
+fn parse_servers(list: &str) -> Vec<String> {
+    list.split_terminator(',').map(str::to_owned).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_empty_list_of_servers_contains_no_address() {
+        assert_eq!(parse_servers(""), Vec::<String>::new());
+        assert_eq!(parse_servers("n1:8300,[::2]:8300"), ["n1:8300", "[::2]:8300"]);
+    }
 
     #[test]
     fn a_host_counts_as_reachable_only_at_its_own_non_loopback_addresses() {

@@ -280,7 +280,10 @@ fn with_cluster_info(context: &MemberContext, hash: &str, mut response: Response
     let ClusterInfo { ca_pin, servers, revocation_index, dns_permissions_id, datacenter } = contacts;
     headers.insert(name::HOST_ROWS_HASH, text_value(hash));
     headers.insert(name::CA_PIN, ca_pin);
-    headers.insert(name::SERVER_ADDRESSES, servers);
+    // A starting server may know no member yet. An agent before 0.7.0 would replace all its servers by the empty address.
+    if !servers.is_empty() {
+        headers.insert(name::SERVER_ADDRESSES, servers);
+    }
     headers.insert(name::REVOCATION_INDEX, revocation_index);
     headers.insert(name::DNS_PERMISSIONS_ID, dns_permissions_id);
     headers.insert(name::DATACENTER, datacenter);
