@@ -39,6 +39,8 @@ retry_join = [$(seq --format="\"$(address %g)\"" --separator=, "$SERVER_COUNT")]
 retry_interval = "1s"
 leave_on_terminate = true
 enable_local_script_checks = true
+# At this interval, an agent sends each check again, and with it overwrites the tags that clients have just set in the catalog.
+check_update_interval = "24h"
 node_meta { Rack = "r$1" }
 performance { raft_multiplier = $SERVER_COUNT }
 dns_config { service_ttl { "*" = "5s" } }
