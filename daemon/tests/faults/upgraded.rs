@@ -213,7 +213,11 @@ fn newer_fields_wait_for_the_end_of_the_upgrade_and_do_not_disturb_an_agent_of_t
     UpgradeCluster { target_version: VERSION_OF_AGENTS }.encode(&mut upgrade);
     server.append_to_log(&upgrade);
     server.start();
-    cluster.wait_healthy();
+    // Until then, a join token would name the address that is stored in the data of the first release.
+    wait_until("the server has announced its address", || {
+        let member = cluster.wait_healthy().members.remove(0);
+        ensure(member.http == format!("http://{}", server.http), member.http)
+    });
     assert_eq!(upgrade_status(server).cluster_version, VERSION_OF_AGENTS);
     agent.install(&previous_binary());
     agents::join(agent, &agents::token_of(server));
