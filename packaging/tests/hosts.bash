@@ -20,7 +20,8 @@ debian() (
   rm -rf "$2"
   mkdir -p "$2"
   # If mmdebstrap fails, it sends SIGHUP to its process group. timeout creates a separate group, so that the tests do not receive it.
-  timeout 600 mmdebstrap --quiet --variant=minbase --include="$ROOT_PACKAGES" "$1" - http://deb.debian.org/debian |
+  # Temporary hosts need not sync every file of a package. That option stays in their configuration of dpkg.
+  timeout 600 mmdebstrap --quiet --variant=minbase --dpkgopt=force-unsafe-io --include="$ROOT_PACKAGES" "$1" - http://deb.debian.org/debian |
     tar -C "$2" -x >&2
 )
 
@@ -37,8 +38,6 @@ root_of() {
     ln -sf /dev/null "$dir/etc/systemd/system/systemd-resolved.service"
     rm -f "$dir/etc/resolv.conf"
     : >"$dir/etc/resolv.conf"
-    # Temporary hosts need not sync every file of a package.
-    echo force-unsafe-io >"$dir/etc/dpkg/dpkg.cfg.d/unsafe-io"
     echo "$ROOT_PACKAGES" >"$dir/.made"
   fi
   echo "$dir"
