@@ -1,39 +1,44 @@
 //! Nodes that were away for too long, or lost their data.
 
-use crate::support::wait::{ensure, wait_with_extra};
+use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, Writers, check_writes, net, skip, wait_until};
 use rand::Rng as _;
-use std::time::Duration;
 
-/// The log is purged by this number of entries at a time.
-const PURGE_BATCH: u64 = 4096;
+/// Returns the index of the snapshot.
+fn wait_for_snapshot_after(node: &Node, index: u64) -> u64 {
+    wait_until(&format!("{} has a snapshot after index {index}", node.name), || {
+        let covered = node.status()?.node.snapshot_index;
+        ensure(covered > index, format!("snapshot at {covered}"))?;
+        Ok(covered)
+    })
+}
 
 #[test]
 fn a_follower_behind_the_purged_log_gets_a_snapshot_and_catches_up() {
     let raft = "snapshot_entries = 100\nkeep_entries = 20";
     let cluster = Cluster::with(Options { nodes: 3, raft, ..Options::default() });
     let away = &cluster.nodes[cluster.followers()[0]];
-    let storm = Writers::start(&cluster.addresses(), 16, "w");
-    storm.wait_progress(50);
+    // The distance between snapshots grows with the keys. With four new keys in each entry, it would grow as fast as the log.
+    let trickle = Writers::start(&cluster.addresses(), 2, "early");
+    trickle.wait_progress(50);
     away.terminate();
     let missed_from = cluster.nodes[cluster.leader()].status().unwrap().node.applied_index;
-    // Thousands of entries are synced one by one, which takes long on the disk of a busy machine.
-    wait_with_extra(Duration::from_secs(90), "both others have purged what the stopped node lacks", || {
-        for node in cluster.running() {
-            let covered = node.status()?.node.snapshot_index;
-            ensure(
-                covered > missed_from + PURGE_BATCH + 200,
-                format!("{}: snapshot at {covered}, missed from {missed_from}", node.name),
-            )?;
-        }
-        Ok(())
-    });
+    for node in cluster.running() {
+        // A node purges the log of one snapshot at the latest when it begins the next.
+        let covering = wait_for_snapshot_after(node, missed_from + 200);
+        wait_for_snapshot_after(node, covering);
+    }
+    let written_while_away = trickle.finish();
+    let storm = Writers::start(&cluster.addresses(), 16, "w");
+    storm.wait_progress(50);
     away.start();
     cluster.wait_healthy();
     let installed = away.metric("konsul_raft_snapshots_total", "op=\"install\",result=\"ok\"").unwrap();
     assert!(installed >= 1.0, "{} caught up without a snapshot", away.name);
     let written = storm.finish();
-    check_writes(&cluster.nodes.iter().collect::<Vec<_>>(), "w", &written);
+    let all: Vec<&Node> = cluster.nodes.iter().collect();
+    check_writes(&all, "early", &written_while_away);
+    check_writes(&all, "w", &written);
     cluster.assert_digests_equal();
 }
 
