@@ -47,6 +47,7 @@ class Member:
             "postgresql": {
                 "listen": database, "connect_address": database, "data_dir": str(self.data), "bin_dir": str(BIN),
                 "authentication": {"superuser": user, "replication": user}, "parameters": settings,
+                "basebackup": ["no-sync", {"checkpoint": "fast"}],
                 "pg_hba": ["host all all 127.0.0.1/32 trust", "host replication all 127.0.0.1/32 trust"],
             },
         }))
