@@ -44,6 +44,7 @@ teardown() {
 
 @test "konsuld refuses a host with pages of 64 KiB" {
   [[ $(qemu-aarch64-static --version) == *" version "[1-8].* ]] || skip "qemu has no such option since version 9"
-  run env QEMU_PAGESIZE=65536 timeout 60 "${konsuld[@]}"
+  # With such pages, the emulator crashes programs that write thread-local data with SVE instructions. This processor has none.
+  run env QEMU_PAGESIZE=65536 QEMU_CPU=cortex-a72 timeout 60 "${konsuld[@]}"
   [[ $status -eq 2 && $output == *"this host has memory pages of 65536 bytes, but konsuld supports only 4096 and 16384"* ]]
 }
