@@ -107,7 +107,7 @@ step_build() {
   [[ -e target/debug ]] || cache_restore debug || echo "scripts/test: compiling all dependencies"
   run_tests --no-run --lib --bin konsulctl --test '*' && cache_store debug < <(compiled_dependencies)
 }
-step_tidy() { run_tests --test tidy; }
+step_tidy() { run_tests --package konsul-tidy; }
 step_clippy() { WITH_RUSTDOC=1 RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --lib --bin konsulctl --test '*'; }
 # With examples among its targets, cargo selects the same features of the dependencies as for tests. etcd-load needs a feature of its own.
 step_plain() {

@@ -1,7 +1,10 @@
 //! Checks that every numbered event is documented for operators, and is logged somewhere.
 
+#[path = "../../replication/src/telemetry/events.rs"]
+#[allow(unreachable_pub, reason = "it is public in its own crate")]
+mod events;
+
 use super::root;
-use konsuld::telemetry::events;
 use std::collections::BTreeMap;
 use std::fs;
 

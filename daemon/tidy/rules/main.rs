@@ -5,16 +5,18 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+mod documents;
 mod exceptions;
 mod figures;
 mod journal_catalog;
 mod konsulctl;
+mod monitoring;
 mod names;
+mod runbooks;
 mod shape;
 mod wings;
 
 use shape::paths;
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -72,7 +74,7 @@ struct Source {
 }
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
 }
 
 /// Returns every file of the repository, relative to its root.
@@ -93,6 +95,12 @@ fn files() -> Vec<PathBuf> {
     found.sort();
     assert!(found.contains(&PathBuf::from("daemon/Cargo.toml")), "looked at {} files in the wrong place", found.len());
     found
+}
+
+fn files_under(dir: &str, extension: &str) -> Vec<(PathBuf, String)> {
+    let of = |path: &PathBuf| path.starts_with(dir) && path.extension().is_some_and(|found| found == extension);
+    let read = |path: PathBuf| (path.clone(), fs::read_to_string(root().join(path)).unwrap());
+    files().into_iter().filter(of).map(read).collect()
 }
 
 fn sources() -> Vec<Source> {
@@ -356,159 +364,4 @@ fn super_is_resolved_relative_to_the_enclosing_module() {
     let code = "use super::propose::X; use super::super::http; pub(super) fn f() {} use super::{Role, propose};";
     let found: Vec<String> = paths(code, &module).iter().map(|(import, _)| import.path.join("::")).collect();
     assert_eq!(found, ["raft::propose::X", "http", "raft::Role", "raft::propose"]);
-}
-
-/// Returns the names of all metrics as in Prometheus, from the catalogue that the unit tests compare with the daemon.
-fn metric_names() -> BTreeSet<String> {
-    let catalogue = fs::read_to_string(root().join("daemon/src/metrics/tests.rs")).unwrap();
-    let entries = catalogue.lines().filter_map(|line| line.trim().strip_prefix('"')?.strip_suffix("\","));
-    let names = entries.filter_map(|entry| entry.split_once(' ')).flat_map(|(name, kind)| match kind {
-        "counter" => vec![format!("{name}_total")],
-        "histogram" => ["bucket", "sum", "count"].map(|part| format!("{name}_{part}")).into(),
-        _ => vec![name.to_owned()],
-    });
-    names.collect()
-}
-
-/// Returns every word that begins like the name of a Konsul metric.
-fn metrics_in(text: &str) -> BTreeSet<String> {
-    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    words.filter(|word| word.starts_with("konsul_") || word.starts_with("process_")).map(str::to_owned).collect()
-}
-
-fn files_under(dir: &str, extension: &str) -> Vec<(PathBuf, String)> {
-    let of = |path: &PathBuf| path.starts_with(dir) && path.extension().is_some_and(|found| found == extension);
-    let read = |path: PathBuf| (path.clone(), fs::read_to_string(root().join(path)).unwrap());
-    files().into_iter().filter(of).map(read).collect()
-}
-
-#[test]
-fn dashboards_alerts_and_runbooks_name_metrics_that_exist() {
-    let mut known = metric_names();
-    assert!(known.contains("konsul_raft_is_leader") && known.contains("konsul_raft_apply_total"), "{known:?}");
-    let mut seen = 0;
-    let texts = [files_under("grafana", "json"), files_under("grafana", "yml"), files_under("runbooks", "md")].concat();
-    // Names of recording rules have the form level:metric:operation.
-    let recorded =
-        texts.iter().flat_map(|(_, text)| text.lines()).filter_map(|line| line.trim().strip_prefix("- record: "));
-    known.extend(recorded.filter_map(|name| name.split(':').nth(1)).map(str::to_owned));
-    for (path, text) in texts.iter().filter(|(path, _)| !path.ends_with("package-lock.json")) {
-        // Runbooks also search for parts of names.
-        let partial = |word: &String| path.starts_with("runbooks") && known.iter().any(|name| name.starts_with(word));
-        let unknown: Vec<_> =
-            metrics_in(text).into_iter().filter(|word| !known.contains(word) && !partial(word)).collect();
-        assert!(unknown.is_empty(), "{}: no such metrics: {unknown:?}", path.display());
-        seen += metrics_in(text).len();
-    }
-    assert!(seen > 100, "found {seen} names of metrics");
-}
-
-#[test]
-fn every_alert_has_a_runbook_and_a_test_that_fires_and_one_that_does_not() {
-    let (mut alerts, mut runbooks, mut fires, mut silent) = (vec![], vec![], BTreeSet::new(), BTreeSet::new());
-    for line in files_under("grafana/alerts", "yml").iter().flat_map(|(_, text)| text.lines()) {
-        let line = line.trim();
-        if let Some(alert) = line.strip_prefix("- alert: ") {
-            alerts.push(alert.to_owned());
-        }
-        if let Some(name) = line.strip_prefix("alertname: ") {
-            fires.insert(name.to_owned());
-        }
-        if let Some((_, rest)) = line.split_once(", alertname: ") {
-            silent.insert(rest.strip_suffix(", exp_alerts: [] }").unwrap_or_else(|| panic!("{line}")).to_owned());
-        }
-        if let Some((_, page)) = line.split_once("runbook_url: ").and_then(|(_, url)| url.rsplit_once('/')) {
-            runbooks.push(page.trim_end_matches('\'').to_owned());
-        }
-    }
-    assert!(alerts.len() > 20 && runbooks.len() >= alerts.len(), "{alerts:?} {runbooks:?}");
-    for alert in alerts {
-        assert!(
-            fires.contains(&alert) && silent.contains(&alert),
-            "{alert} is not tried both ways in grafana/alerts/tests"
-        );
-    }
-    // A unit test of `ProblemReason` checks the values of this label.
-    for page in runbooks.iter().filter(|page| *page != "{{ $labels.runbook }}") {
-        assert!(root().join("runbooks").join(page).is_file(), "no runbooks/{page}");
-    }
-}
-
-#[test]
-fn every_link_of_the_documents_leads_to_a_file_and_a_heading() {
-    let mut wrong = Vec::new();
-    let pages = files().into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "md"));
-    for page in pages {
-        let text = fs::read_to_string(root().join(&page)).unwrap();
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link) {
-            if link.starts_with("http") {
-                continue;
-            }
-            let (file, heading) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { page.clone() } else { page.parent().unwrap().join(file) };
-            let Ok(target) = fs::canonicalize(root().join(target)) else {
-                wrong.push(format!("{}: nothing at {link}", page.display()));
-                continue;
-            };
-            let has_heading = || {
-                let text = fs::read_to_string(&target).unwrap();
-                text.lines().filter(|line| line.starts_with('#')).any(|line| anchor(line) == heading)
-            };
-            if !heading.is_empty() && !has_heading() {
-                wrong.push(format!("{}: no heading for {link}", page.display()));
-            }
-        }
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-/// Converts a heading to the form in links: lower case, with hyphens between words.
-fn anchor(heading: &str) -> String {
-    let heading = heading.trim_start_matches('#').trim().to_lowercase();
-    let kept = heading.chars().filter(|c| c.is_alphanumeric() || [' ', '-', '_'].contains(c));
-    kept.map(|c| if c == ' ' { '-' } else { c }).collect()
-}
-
-#[test]
-fn the_readme_names_the_package_repository_or_says_that_there_is_none() {
-    let settings = fs::read_to_string(root().join("packaging/release/owner.conf")).unwrap();
-    let address = settings.lines().find_map(|line| line.strip_prefix("RELEASE_URL=")).unwrap();
-    let readme = fs::read_to_string(root().join("README.md")).unwrap();
-    let readme = readme.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(readme.contains(address), "README.md does not name {address}");
-    assert_eq!(readme.contains("There is no public package repository yet"), address.is_empty());
-}
-
-#[test]
-fn every_runbook_is_complete_and_listed() {
-    let pages = files_under("runbooks", "md");
-    let list = fs::read_to_string(root().join("runbooks/README.md")).unwrap();
-    assert!(pages.len() > 15, "{} runbooks", pages.len());
-    for (path, text) in &pages {
-        let name = path.file_name().unwrap().to_str().unwrap();
-        if name == "README.md" {
-            continue;
-        }
-        assert!(list.contains(&format!("({name})")), "runbooks/README.md does not list {name}");
-        // These pages are read on hosts where only the packages are installed, which contain neither of these.
-        let commands = text.split("```bash\n").skip(1).filter_map(|rest| rest.split("```").next());
-        for command in commands {
-            let is_missing = command.contains("scripts/") || command.contains("jq ");
-            assert!(!is_missing, "{}: the packages lack a program of: {command}", path.display());
-        }
-        // Tests run the commands of `bash` and `console` blocks, and compare `text` with their output. The rest are files.
-        for kind in text.lines().filter_map(|line| line.strip_prefix("```")).step_by(2) {
-            let is_known = ["bash", "console", "text", "conf", "ini", "toml"].contains(&kind);
-            assert!(is_known, "{}: no test would run the commands of a `{kind}` block", path.display());
-        }
-        let parts = ["Symptoms", "Look", "Decide", "Do", "Verify", "Roll back"];
-        let found: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("## ")).collect();
-        assert_eq!(found, parts, "{}", path.display());
-    }
-    // The dashboards link to these headings.
-    for (path, text) in files_under("grafana/dashboards", "json") {
-        for page in text.split("/runbooks/").skip(1).filter_map(|rest| rest.split_once('"')).map(|(page, _)| page) {
-            assert!(root().join("runbooks").join(page).is_file(), "{}: no runbooks/{page}", path.display());
-        }
-    }
 }

@@ -80,7 +80,7 @@ fn check(what: &str, limit: usize, found: &BTreeMap<String, usize>, exceptions: 
         .collect();
     assert!(
         wrong.is_empty(),
-        "{what}: at most {limit}, or what tests/tidy/exceptions.rs allows:\n{}",
+        "{what}: at most {limit}, or what tidy/rules/exceptions.rs allows:\n{}",
         wrong.join("\n")
     );
 }
