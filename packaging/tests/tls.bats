@@ -53,8 +53,8 @@ assert_has_keys() {
   [[ -s $1 && -z $(comm -23 "$1" "$BATS_TEST_TMPDIR/found") ]]
 }
 
-# Checks that the table of defaults has this text, for a step that needs more than it seems.
-is_documented() { grep --quiet --fixed-strings -- "$1" "$REPO/daemon/docs/defaults.md"; }
+# is_documented PAGE TEXT: checks that this page of the manual has the text, for a step that needs more than it seems.
+is_documented() { grep --quiet --fixed-strings -- "$2" "$REPO/daemon/docs/$1.md"; }
 
 # set_variables HOST FILE NAME=VALUE...: adds variables to the service, or replaces those of this file.
 set_variables() {
@@ -124,7 +124,7 @@ remove_node4() {
 
   on 1 sh -c 'cd /root && /usr/share/konsul/scripts/generate-certs.sh --cluster-name prod --nodes 3'
   on 1 sh -c 'cd /root && /usr/share/konsul/scripts/generate-certs.sh --cluster-name prod --nodes 4'
-  is_documented 'chown konsul'
+  is_documented own-certificates 'chown konsul'
   for n in $HOSTS; do
     cp "$HOSTS_DIR"/1/root/root/certs/{ca.crt,"node$n".*} "$HOSTS_DIR/$n/root/etc/konsul/certs/"
     on "$n" chown konsul "/etc/konsul/certs/node$n.key"
@@ -171,7 +171,7 @@ remove_node4() {
   wait_until "the cluster is healthy" 60 is_well
   run on 1 konsulctl cluster leave --node-id node2
   [[ $status -ne 0 && $output == *--force* ]]
-  is_documented 'cluster leave --force'
+  is_documented operate 'cluster leave --force'
   assert_no_write_lost
 }
 
@@ -196,7 +196,7 @@ remove_node4() {
     on 4 rm --force /etc/credstore/join-token
     start_empty 4
     on 4 konsulctl cluster status | grep 'discovery alone does not join'
-    is_documented 'discovery alone joins no node'
+    is_documented dns-srv 'discovery alone joins no host'
     # It finds the cluster, and so it forms no second one.
     run on 4 konsulctl cluster init
     [[ $status -ne 0 && $output == *"a member of an existing cluster"* ]]
@@ -219,7 +219,7 @@ remove_node4() {
   on 1 konsulctl kv delete --recurse written/
   run on 1 konsulctl cluster snapshot restore --file /root/latest.snap </dev/null
   [[ $status -ne 0 && $output == *--yes* ]]
-  is_documented 'restore --yes'
+  is_documented backups 'restore --yes'
   on 1 konsulctl cluster snapshot restore --file /root/latest.snap --yes
   assert_has_keys "$BATS_TEST_TMPDIR/saved"
 
