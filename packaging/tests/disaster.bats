@@ -93,6 +93,10 @@ contents() {
 # typed_until HOST WORDS: repeats the next block until it succeeds, where the page says so.
 typed_until() { typed "$@" || wait_until "$2" 60 typed_again "$BLOCK" "$@"; }
 
+take_leadership() { [[ $(leader_host) == "$1" ]] || on "$1" konsulctl cluster transfer-leadership --to "n$1"; }
+
+has_three_voters() { [[ $(on "$1" konsulctl cluster status) == *"of 3 voters"* ]]; }
+
 @test "each server is replaced by the runbook" {
   local n other
   wait_until "the application has its permissions" 30 has_permissions
@@ -100,7 +104,9 @@ typed_until() { typed "$@" || wait_until "$2" 60 typed_again "$BLOCK" "$@"; }
     other=$((n % 3 + 1))
     page_begin replace-node console
     typed_until $other "cluster peers"
-    typed $other transfer-leadership "s/--to n1/--to n$other/"
+    wait_until "the cluster is healthy" 60 is_well
+    wait_until "host $n leads" 30 take_leadership "$n"
+    typed $other transfer-leadership
     typed "$n" "systemctl stop"
     host_stop "$n"
     host_replace "$n"
@@ -112,7 +118,8 @@ typed_until() { typed "$@" || wait_until "$2" 60 typed_again "$BLOCK" "$@"; }
     typed $other generate-token
     copy token.txt $other "$n"
     typed_until "$n" "cluster join"
-    typed_until $other "of 3 voters"
+    wait_until "the cluster has three voters" 60 has_three_voters $other
+    typed_until $other "autopilot health"
     wait_until "the cluster is healthy" 60 is_well
     typed "$n" "snapshot backup"
     grep 'Saved as s3://.*\.age' "$TYPED"

@@ -185,8 +185,8 @@ dry_run_prints() { [[ $(on "$1" konsulctl reboot --dry-run "${@:3}") == $2* ]]; 
   local n
   [[ $(on 4 systemctl is-enabled konsul-reboot.timer) == disabled ]]
   page_begin update-os
-  typed 1 "konsulctl audit"
-  typed 4 "reboot --dry-run"
+  typed_again 4 1 "konsulctl audit"
+  typed_again 5 4 "reboot --dry-run"
   typed "$HOSTS" "enable --now konsul-reboot.timer"
   on_each "$OUTDATED" require_reboot
   wait_until "all hosts have rebooted" 300 has_ended_turns "$(wc --words <<<"$OUTDATED")"
@@ -229,7 +229,7 @@ dry_run_prints() { [[ $(on "$1" konsulctl reboot --dry-run "${@:3}") == $2* ]]; 
   stops_the_night 2 5 "has not returned from its reboot"
   is_off 5
   page_begin update-os
-  typed_again 5 1 "reboot --cancel" s/n3/n5/
+  typed_again 6 1 "reboot --cancel" s/n3/n5/
   wait_until "host 2 has had its turn" 120 has_ended_turns 9
   host_boot 5
   wait_until "everything works" 60 headline_is "Everything works"
@@ -254,7 +254,7 @@ dry_run_prints() { [[ $(on "$1" konsulctl reboot --dry-run "${@:3}") == $2* ]]; 
   on 6 systemctl stop client lock
   # Delays the shutdown until the power is cut.
   on 6 systemd-run --remain-after-exit --service-type=oneshot --property='ExecStop=/bin/sleep 80' /bin/true
-  typed_again 4 6 "sudo konsulctl reboot"
+  typed_again 2 6 "sudo konsulctl reboot"
   host_stop 6
   on 3 sh -c 'echo $$ >/run/reboot.pid && exec konsulctl reboot' >"$BATS_TEST_TMPDIR/waiting" 2>&1 3>&- &
   waiting=$!
@@ -265,7 +265,7 @@ dry_run_prints() { [[ $(on "$1" konsulctl reboot --dry-run "${@:3}") == $2* ]]; 
   host_boot 6
   has_rebooted 6 "$before"
   wait_until "the turn has ended" 60 has_ended_turns 11
-  typed_again 6 1 "konsulctl status"
+  typed_again 3 1 "konsulctl status"
 }
 
 # bats test_tags=before-release

@@ -107,6 +107,7 @@ has_archived() {
   page_begin secure-cluster
   typed 1 "acl enable --watch"
   wait_until "the application lacks a permission" 30 has_refusals
+  as_alice 1 "sudo konsulctl acl refusals"
   typed 1 --as-policy
   typed 1 "acl token create"
   grep --line-regexp '[0-9a-f-]\{36\}' "$TYPED" >"$HOSTS_DIR/token"
@@ -145,7 +146,6 @@ has_archived() {
   on 6 install --owner=alice /dev/stdin /home/alice/.ssh/known_hosts <"$HOSTS_DIR/ssh/known"
   new_package 9.0.0-1 6
   page_begin rolling-upgrade
-  typed 1 "cluster compare"
   typed 1 "upgrade status"
   grep "on 1 agent: n5" "$TYPED"
   typed 6 --dry-run
@@ -170,8 +170,9 @@ has_archived() {
   key=$(last_write)
   copy konsul.token 1 6
   page_begin leave-konsul
-  typed 6 "kv list"
+  typed 6 "kv list" s/consul1/127.0.0.1/
   typed 6 "acl import"
+  typed 6 "kv import"
   typed 6 "services import"
   typed 6 "kv export --output"
   grep --quiet "\"$key\"" "$(home 6)/keys.ndjson"
@@ -194,7 +195,7 @@ has_archived() {
   typed 4 "cluster status"
   last=$(last_write)
   typed 4 "recover run --dry-run"
-  typed 4 "recover run --dead"
+  typed 4 "recover run --dead" "s/8d2c9f0e-.*/$(on 4 konsulctl cluster status | awk '$1 == "Cluster" { print $2 }')/"
   outage_end "$safe" "$last"
   for n in 1 2 3; do host_boot "$n"; done
   # The services for backups may start when the node has closed its sockets already.
@@ -227,6 +228,7 @@ has_archived() {
   page_begin all-hosts-lost
   typed 1 --dry-run
   typed 1 --yes
+  as_alice 1 "sudo konsulctl acl token list" | grep "$deleted"
   typed 1 "acl token delete" "s/8d2c9f0e-.*/$deleted/"
   typed 1 generate-token
   copy token.txt 1 5
@@ -249,6 +251,7 @@ has_archived() {
   typed 5 "konsulctl doctor" 's/doctor$/& || (($? == 1))/'
   on 1 konsulctl cluster remove n5
   stays_stopped 5
+  typed 5 "systemctl start"
   typed 5 "cluster join -" 's/join -/& <token.txt/'
   wait_until "the service is back" 30 has_web 1
   host_stop 5
