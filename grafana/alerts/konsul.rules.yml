@@ -487,7 +487,7 @@ groups:
         annotations:
           summary: "The log of {{ $labels.cluster }} has not been archived for {{ $value | humanizeDuration }}"
           description: "If all hosts were lost now, everything written since then would be lost with them."
-          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/deleted-by-mistake.md'
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/backup-restore.md'
       - alert: KonsulRecoveryEpochChanged
         expr: changes(konsul_recovery_epoch[1h]) > 0
         for: 0m

@@ -365,7 +365,7 @@ BACKUPS = {
              runbook="quorum-loss"),
         graph("Log archiving lag", "What would be lost if all nodes were lost now. Only with konsul-archive.service.",
               query(f"time() - max by (cluster) (konsul_backup_log_kept_timestamp_seconds{{{C}}})", "age"), unit="s", width=24,
-              runbook="deleted-by-mistake"),
+              runbook="backup-restore"),
         graph("Backup size", "Size of the archive file.",
               query(f"max by (cluster) (konsul_backup_size_bytes{{{C}}})", "size"), unit="bytes"),
         graph("Restore test duration", "Estimate for a real restore.",

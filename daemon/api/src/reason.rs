@@ -201,9 +201,7 @@ impl ProblemReason {
                 on_any_server(Backup, "backup-restore.md", "sudo systemctl restart konsul-verify")
                     .advice("correct the cause; then on each server")
             }
-            Self::LogNotArchived => {
-                on_its_host(Backup, "deleted-by-mistake.md", "sudo journalctl --unit konsul-archive")
-            }
+            Self::LogNotArchived => on_its_host(Backup, "backup-restore.md", "sudo journalctl --unit konsul-archive"),
             Self::BackupSettingsWrong => {
                 on_its_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive konsul-notify")
                     .advice("correct the file, then run")

@@ -105,4 +105,4 @@ tests:
             exp_annotations:
               summary: "The log of c has not been archived for 35m 0s"
               description: "If all hosts were lost now, everything written since then would be lost with them."
-              runbook_url: http://localhost:8500/ui/runbooks/deleted-by-mistake.md
+              runbook_url: http://localhost:8500/ui/runbooks/backup-restore.md
