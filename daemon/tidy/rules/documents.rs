@@ -4,6 +4,20 @@ use super::{files, root};
 use std::fs;
 
 #[test]
+fn the_product_and_each_of_its_units_have_a_manual_page() {
+    let script = fs::read_to_string(root().join("scripts/package")).unwrap();
+    let aliases = script.split_once("\nALIASES=(").and_then(|(_, rest)| rest.split_once(')')).unwrap().0;
+    let has_page = |name: &str| {
+        aliases.split_whitespace().any(|alias| alias == name) || script.contains(&format!("man8/{name}.8"))
+    };
+    let files =
+        fs::read_dir(root().join("systemd")).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
+    let units = files.filter(|name| [".service", ".socket", ".timer"].iter().any(|suffix| name.ends_with(suffix)));
+    let missing: Vec<String> = units.chain(["konsul".to_owned()]).filter(|name| !has_page(name)).collect();
+    assert!(missing.is_empty(), "add to ALIASES in scripts/package: {missing:?}");
+}
+
+#[test]
 fn every_link_of_the_documents_leads_to_a_file_and_a_heading() {
     let mut wrong = Vec::new();
     let pages = files().into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "md"));
