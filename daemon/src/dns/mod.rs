@@ -3,26 +3,20 @@
 //! `lookup` determines the content of an answer, as a pure function of the question and one version of the state. `message`
 //! determines how much of it fits into a reply. `resolver` connects the two. For the sockets of this node, which `udp` and `tcp` handle,
 //! `responder` caches answers until their service changes. One thread serves all their clients, so that DNS never uses more than one
-//! processor. A second thread, in `for_agents`, answers the agents, whose own interface is `forwarder`.
+//! processor. `agents` has the DNS interface of an agent, and the second thread of a server, which answers agents.
 //!
 //! This module does not depend on the Raft protocol or on HTTP.
 
-mod answer_store;
+mod agents;
 mod cache;
 mod config;
-mod for_agents;
-pub mod forwarder;
-mod host_turns;
 mod lookup;
 mod message;
 mod names;
-mod query_coalescer;
 mod records;
 mod recursor;
 mod resolver;
 mod responder;
-mod shared_answers;
-mod subscription;
 mod tcp;
 mod udp;
 mod zone;
@@ -33,10 +27,11 @@ mod recording;
 #[cfg(test)]
 mod tests;
 
+pub use agents::forwarder;
+pub use agents::server::{DnsForAgents, RequestingAgent};
+pub use agents::subscription::decode_questions;
 pub use config::{DnsConfig, DnsOverrides, RecordRules, Recursion, TcpLimits, UdpLimits};
-pub use for_agents::{DnsForAgents, RequestingAgent};
 pub use resolver::{Protocol, StateUnavailable};
-pub use subscription::decode_questions;
 
 use crate::acl::AclResolver;
 use crate::metrics::DnsMetrics;

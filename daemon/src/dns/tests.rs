@@ -1,5 +1,7 @@
 //! Answers questions from a catalog that the test fills, without sockets.
 
+use super::agents::shared_answers::{AnswerContent, SharedAnswers};
+use super::agents::subscription::encode_reply;
 use super::cache::initial_entry_order;
 use super::config::{DnsConfig, DnsOverrides, RecordRules, TcpLimits, UdpLimits};
 use super::lookup::Lookup;
@@ -8,8 +10,6 @@ use super::names::CatalogNameIndex;
 use super::recording::{DnsTransport, differences, line, many_instances, query, registrations};
 use super::records::Reply;
 use super::resolver::{Protocol, Resolver};
-use super::shared_answers::{AnswerContent, SharedAnswers};
-use super::subscription::encode_reply;
 use super::zone::{NameCategory, Zone};
 use crate::acl::{AclResolver, Caller, Principal};
 use crate::clock::Clock;

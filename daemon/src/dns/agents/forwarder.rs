@@ -2,14 +2,14 @@
 //! the others. While no server answers, it returns the last answer.
 
 use super::answer_store::{AnswerStore, IDLE_TIMEOUT, UpstreamReply, UpstreamStatus, may_be_prepared_query};
-use super::config::{DnsConfig, DnsOverrides};
-use super::message::{self, Request, TransportLimits};
 use super::query_coalescer::QueryCoalescer;
-use super::records::Reply;
-use super::responder::{Client, QueryAdmission};
 use super::subscription::{AnswerFrame, read_answer, read_udp_limits, split_freshness, take_frame};
-use super::tcp::{self, Connections, QueryHandler};
-use super::{DRAIN_TIMEOUT, Sockets, spawn_runtime_thread, udp};
+use crate::dns::config::{DnsConfig, DnsOverrides};
+use crate::dns::message::{self, Request, TransportLimits};
+use crate::dns::records::Reply;
+use crate::dns::responder::{Client, QueryAdmission};
+use crate::dns::tcp::{self, Connections, QueryHandler};
+use crate::dns::{DRAIN_TIMEOUT, Sockets, spawn_runtime_thread, udp};
 use crate::metrics::{DnsMetrics, DnsResult};
 use crate::raft::LocalFaults;
 use crate::upstream::{self, Upstream, UpstreamError};
@@ -36,6 +36,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
+/// The name by which operators filter the log. It does not follow the path of this module.
+const LOG_TARGET: &str = "konsuld::dns::forwarder";
 /// Queries over UDP that wait for a server at the same time. Further ones get the last answer, or SERVFAIL.
 const PENDING_UDP_QUERIES_MAX: usize = 1_024;
 /// Time limit for the reply of a server. Stub resolvers give up after five seconds.
@@ -113,7 +115,7 @@ async fn serve_udp(socket: std::net::UdpSocket, forwarder: Rc<Forwarder>, stop: 
     let address = socket.local_addr();
     let tasks = TaskTracker::new();
     if let Err(error) = answer_udp_queries(socket, &forwarder, &tasks, &stop).await {
-        tracing::error!(?address, %error, "this host no longer serves DNS over UDP; restart it");
+        tracing::error!(target: LOG_TARGET, ?address, %error, "this host no longer serves DNS over UDP; restart it");
     }
     tasks.close();
     drop(timeout(DRAIN_TIMEOUT, tasks.wait()).await);
@@ -139,7 +141,7 @@ async fn answer_udp_queries(
             Ok(Some(arrived)) => arrived,
             Ok(None) => continue,
             Err(error) => {
-                tracing::warn!(%error, "cannot receive DNS queries");
+                tracing::warn!(target: LOG_TARGET, %error, "cannot receive DNS queries");
                 sleep(udp::RETRY_DELAY).await;
                 continue;
             }
@@ -242,6 +244,7 @@ impl Forwarder {
                 .ok()??;
             if forwarded.source.is_none() && self.should_warn_of_old_server.take() {
                 tracing::warn!(
+                    target: LOG_TARGET,
                     "the server is older than 0.4.0, so its dns.* settings apply instead of those of this host"
                 );
             }
@@ -301,7 +304,11 @@ impl Forwarder {
             match ended {
                 Some(Err(SubscribeError::Refused(_))) => sleep(SUBSCRIBE_REFUSED_BACKOFF).await,
                 ended => {
-                    tracing::debug!(?ended, "no server keeps the DNS answers of this host up to date; trying again");
+                    tracing::debug!(
+                        target: LOG_TARGET,
+                        ?ended,
+                        "no server keeps the DNS answers of this host up to date; trying again"
+                    );
                     self.wait_before_resubscribe().await;
                 }
             }

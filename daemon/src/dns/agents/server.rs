@@ -4,13 +4,13 @@
 //! Subscriptions take turns of equal length, and use half of the time at most. So a host with expensive questions delays mainly its own
 //! answers.
 
-use super::config::{DnsConfig, DnsOverrides};
 use super::host_turns::HostTurns;
-use super::resolver::{Protocol, Resolver, StateUnavailable};
 use super::shared_answers::{AnswerContent, SharedAnswers};
-use super::spawn_runtime_thread;
 use super::subscription::{self, ServerFreshness, put_answer, put_udp_limits};
 use crate::acl::AclResolver;
+use crate::dns::config::{DnsConfig, DnsOverrides};
+use crate::dns::resolver::{Protocol, Resolver, StateUnavailable};
+use crate::dns::spawn_runtime_thread;
 use crate::raft::{Consensus, ReadError, ReadPermit, local_faults};
 use crate::telemetry::chain;
 use crate::watch::LastChangeTracker;
@@ -28,6 +28,8 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+/// The name by which operators filter the log. It does not follow the path of this module.
+const LOG_TARGET: &str = "konsuld::dns::for_agents";
 /// Requests that wait for the thread. Further ones wait for a slot.
 const QUEUED_JOBS_MAX: usize = 1_024;
 /// The most configurations of hosts for which a resolver is kept.
@@ -172,7 +174,7 @@ impl Worker {
                     () = reply_sender.closed() => {}
                     error = Box::pin(subscription.stream_answers(questions)) => {
                         let error = chain(&error);
-                        tracing::debug!(host = host.name, error, "a host no longer receives the answers to its DNS queries");
+                        tracing::debug!(target: LOG_TARGET, host = host.name, error, "a host no longer receives the answers to its DNS queries");
                     }
                 }
             }

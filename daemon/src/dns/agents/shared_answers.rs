@@ -3,11 +3,11 @@
 //! A change of a service seldom changes an answer: most changes are the output of a check, or concern instances with other tags. So the
 //! service is read once after a change, for a digest of the instances with each tag. An answer is only computed again if its digest differs.
 
-use super::config::DnsOverrides;
-use super::resolver::{InstanceSelector, Resolver};
 use super::subscription::encode_reply;
 use crate::acl::AclGuard;
 use crate::checks::{checks_with_host, without_drain_marks};
+use crate::dns::config::DnsOverrides;
+use crate::dns::resolver::{InstanceSelector, Resolver};
 use crate::raft::ReadError;
 use bytes::Bytes;
 use hickory_proto::op::Query;
@@ -23,14 +23,14 @@ const ENTRY_OVERHEAD_BYTES: usize = 256;
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Default)]
-pub(super) struct SharedAnswers {
+pub(in crate::dns) struct SharedAnswers {
     digests_by_service: HashMap<String, ServiceDigests>,
     /// Each answer with the digest of its instances.
     answers: HashMap<DnsOverrides, HashMap<Query, (u64, AnswerContent)>>,
     used_bytes: usize,
     /// How many answers were computed.
     #[cfg(test)]
-    pub(super) computed_count: usize,
+    pub(in crate::dns) computed_count: usize,
 }
 
 /// The digests of a service.
@@ -44,16 +44,16 @@ struct ServiceDigests {
 }
 
 /// An answer for a host.
-pub(super) struct Answer {
-    pub(super) content: AnswerContent,
+pub(in crate::dns) struct Answer {
+    pub(in crate::dns) content: AnswerContent,
     /// A state that has this answer: as far as it is known, the earliest one.
-    pub(super) valid_since_index: Index,
+    pub(in crate::dns) valid_since_index: Index,
     /// The answer contains all changes up to this index.
-    pub(super) read_at_index: Index,
+    pub(in crate::dns) read_at_index: Index,
 }
 
 #[derive(Clone)]
-pub(super) enum AnswerContent {
+pub(in crate::dns) enum AnswerContent {
     Encoded {
         reply: Bytes,
         hash: u64,
@@ -65,7 +65,7 @@ pub(super) enum AnswerContent {
 
 impl SharedAnswers {
     /// Returns the answer to a question. It contains at least the changes up to `not_before`.
-    pub(super) fn answer(
+    pub(in crate::dns) fn answer(
         &mut self,
         resolver: &Resolver,
         question: &Query,

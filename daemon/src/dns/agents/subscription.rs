@@ -9,9 +9,9 @@
 //! Hosts since 0.6.0 send `dns.addresses_max` as a parameter of its own, because earlier servers would refuse longer overrides. Only they get
 //! the second format of the first frame.
 
-use super::config::{DnsConfig, DnsOverrides};
-use super::message::{self, TransportLimits};
-use super::records::{OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix};
+use crate::dns::config::{DnsConfig, DnsOverrides};
+use crate::dns::message::{self, TransportLimits};
+use crate::dns::records::{OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix};
 use bytes::BytesMut;
 use hickory_proto::op::Query;
 use konsul_state::{
@@ -49,7 +49,7 @@ pub(super) struct AnswerFrame {
 }
 
 impl DnsOverrides {
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(in crate::dns) fn encode(&self) -> Vec<u8> {
         encode_versioned(FORMAT_VERSION, self)
     }
 
@@ -148,7 +148,7 @@ pub(super) fn read_answer(frame: &[u8]) -> Result<AnswerFrame, DecodeError> {
     Ok(AnswerFrame { question_number, reply, source })
 }
 
-pub(super) fn encode_reply(reply: &Reply) -> Vec<u8> {
+pub(in crate::dns) fn encode_reply(reply: &Reply) -> Vec<u8> {
     let mut out = Writer::new();
     out.u16(reply.code.into());
     for flag in [reply.is_authoritative, reply.offers_recursion, reply.is_ordered] {

@@ -7,10 +7,10 @@ mod reply_parser;
 #[cfg(test)]
 mod tests;
 
-use super::cache::initial_entry_order;
-use super::message::{self, Request, TransportLimits};
-use super::records::Reply;
 use super::subscription::{QUESTIONS_MAX, ServerFreshness, put_query};
+use crate::dns::cache::initial_entry_order;
+use crate::dns::message::{self, Request, TransportLimits};
+use crate::dns::records::Reply;
 use crate::upstream::{Connectivity, Freshness};
 use hickory_proto::op::{Query, ResponseCode};
 use rand::SeedableRng as _;
