@@ -10,6 +10,7 @@ use crate::telemetry::{self, chain};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::fmt::Write as _;
+use std::fs::DirEntry;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -17,6 +18,8 @@ use std::process::{Command, ExitCode};
 
 /// The version of systemd for which the shipped units are written.
 const SYSTEMD_VERSION_MIN: u32 = 252;
+/// From this version on, systemd logs each optional credential of `LoadCredential=` that does not exist.
+const SYSTEMD_VERSION_OF_CREDENTIAL_NOTICES: u32 = 256;
 
 /// The directory of the unit's StateDirectory=.
 const DEFAULT_DATA_DIR: &str = "/var/lib/konsul";
@@ -49,7 +52,8 @@ pub(super) fn run(dir: &Path, args: &Args) -> ExitCode {
         has_consul: is_enabled(Path::new("/"), "consul.service"),
     };
     let config = Config::load_for_units(args).map_err(|error| chain(&error));
-    for (name, text) in drop_ins(config.as_ref().map_err(String::as_str), &host) {
+    let credentials = credential_drop_ins(&shipped_services(Path::new("/")), host.systemd_version);
+    for (name, text) in drop_ins(config.as_ref().map_err(String::as_str), &host).into_iter().chain(credentials) {
         if let Err(error) = write_drop_in(&dir.join(&name), &text) {
             // The boot continues without this drop-in.
             telemetry::print_before_logging(&format!("write {name}: {error}"));
@@ -75,6 +79,39 @@ fn systemd_version() -> Option<u32> {
 
 fn encrypted_credentials(store: &Path) -> Vec<&'static str> {
     ["join-token", "sealing-key"].into_iter().filter(|name| store.join(name).exists()).collect()
+}
+
+/// Returns the name and the text of each service of the package, unless an administrator has replaced it.
+fn shipped_services(root: &Path) -> Vec<(String, String)> {
+    let files = std::fs::read_dir(root.join("usr/lib/systemd/system")).into_iter().flatten().flatten();
+    let read = |file: DirEntry| {
+        let name = file.file_name().into_string().ok()?;
+        let is_ours = name.starts_with("konsul") && name.ends_with(".service");
+        if !is_ours || root.join("etc/systemd/system").join(&name).exists() {
+            return None;
+        }
+        Some((name, std::fs::read_to_string(file.path()).ok()?))
+    };
+    files.filter_map(read).collect()
+}
+
+/// Returns drop-ins that replace each optional `LoadCredential=` by `ImportCredential=`, which reads the same files and is silent about
+/// missing ones. The units cannot use it themselves, because systemd 252 lacks it.
+fn credential_drop_ins(services: &[(String, String)], systemd: u32) -> Vec<(String, String)> {
+    let drop_in = |(unit, text): &(String, String)| {
+        let credentials = text.lines().filter_map(|line| line.strip_prefix("LoadCredential="));
+        let (with_path, optional): (Vec<&str>, Vec<&str>) = credentials.partition(|value| value.contains(':'));
+        if optional.is_empty() || systemd < SYSTEMD_VERSION_OF_CREDENTIAL_NOTICES {
+            return None;
+        }
+        let loaded = with_path.iter().map(|value| format!("LoadCredential={value}\n"));
+        let imported = optional.iter().map(|name| format!("ImportCredential={name}\n"));
+        let lines: String = loaded.chain(imported).collect();
+        // The empty assignment resets all earlier ones, so this file has to come before the drop-ins of an administrator.
+        let path = format!("{unit}.d/00-0-konsul-credentials.conf");
+        Some((path, format!("# By konsul-generator.\n[Service]\nLoadCredential=\n{lines}")))
+    };
+    services.iter().filter_map(drop_in).collect()
 }
 
 /// Returns the path of each drop-in, relative to the directory of units, and its text.
@@ -311,6 +348,45 @@ mod tests {
             drop_in_of_unit(&written, "konsul.service").contains("LoadCredentialEncrypted=sealing-key\n"),
             "{written:?}"
         );
+    }
+
+    #[test]
+    fn optional_credentials_are_imported_where_systemd_would_log_their_absence() {
+        let services = [
+            ("konsul.service", include_str!("../../../../systemd/konsul.service")),
+            ("konsul-backup.service", include_str!("../../../../systemd/backup.common")),
+            ("konsul-drain.service", include_str!("../../../../systemd/konsul-drain.service")),
+        ]
+        .map(|(name, text)| (name.to_owned(), text.to_owned()));
+        assert!(credential_drop_ins(&services, 255).is_empty());
+        let written = credential_drop_ins(&services, 257);
+        let settings: Vec<Vec<&str>> = written.iter().map(|(_, text)| text.lines().skip(2).collect()).collect();
+        assert_eq!(
+            settings,
+            [
+                ["LoadCredential=", "ImportCredential=join-token", "ImportCredential=sealing-key"],
+                [
+                    "LoadCredential=",
+                    "LoadCredential=backup.conf:/etc/konsul/backup.conf",
+                    "ImportCredential=aws-credentials"
+                ],
+            ]
+        );
+        assert!(written[0].0.as_str() < "konsul.service.d/00-local.conf", "{written:?}");
+    }
+
+    #[test]
+    fn a_replaced_unit_keeps_its_own_credentials() {
+        let root = tempfile::tempdir().unwrap();
+        for unit in [
+            "usr/lib/systemd/system/konsul.service",
+            "usr/lib/systemd/system/konsul-backup.service",
+            "usr/lib/systemd/system/other.service",
+            "etc/systemd/system/konsul.service",
+        ] {
+            write_drop_in(&root.path().join(unit), "[Service]\n").unwrap();
+        }
+        assert_eq!(shipped_services(root.path()), [("konsul-backup.service".to_owned(), "[Service]\n".to_owned())]);
     }
 
     #[test]
