@@ -130,7 +130,7 @@ export const button = (text, onclick, kind = '') =>
   h(kind ? `button.${kind}` : 'button', { type: 'button', onclick }, text);
 
 /**
- * A button that changes something. It is disabled while the cluster takes no changes.
+ * A button that changes something, or leads to a change. It is disabled while the cluster takes no changes.
  *
  * @param {string} text
  * @param {() => unknown} onclick

@@ -42,7 +42,7 @@ export function key(view, key) {
     const changed = newest && h('p.quiet', {}, WORDS[newest.kind], ' ', when(newest.time), writer);
     const go = (/** @type {string} */ to) => () => (location.hash = address(to, key));
     if (!entry) {
-      const create = mayWrite && h('div.actions', {}, button('Create', go('edit'), 'main'));
+      const create = mayWrite && h('div.actions', {}, writes('Create', go('edit'), 'main'));
       return [crumbs(key), title(`Key “${name}” not found`), changed, create, ...history(null, past, mayWrite)];
     }
     const value = text(entry.Value);
@@ -58,10 +58,10 @@ export function key(view, key) {
       h(
         'div.actions',
         {},
-        mayWrite && value !== null && button('Edit', go('edit'), 'main'),
+        mayWrite && value !== null && writes('Edit', go('edit'), 'main'),
         value !== null && isSecureContext && button('Copy', () => copy(value)),
         value === null && button('Download', () => download(name, entry.Value)),
-        mayWrite && button('Delete…', go('delete'), 'bad'),
+        mayWrite && writes('Delete…', go('delete'), 'bad'),
       ),
       ...history(entry, past, mayWrite),
     ];

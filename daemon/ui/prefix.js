@@ -1,7 +1,7 @@
 /** One level of the tree of keys, and the search for keys below it. */
 
 import { keyPath, read } from './api.js';
-import { address, button, crumbs, h, link, plural, searchField, sorter, table, title, unseen } from './dom.js';
+import { address, button, crumbs, h, link, plural, searchField, sorter, table, title, unseen, writes } from './dom.js';
 import { live } from './live.js';
 import { may } from './sign_in.js';
 import { when } from './time.js';
@@ -76,9 +76,9 @@ export function keysOf(view, prefix) {
       h(
         'div.actions',
         {},
-        mayWrite && button('New key', go('edit'), 'main'),
+        mayWrite && writes('New key', go('edit'), 'main'),
         button('Changes and deleted keys', go('changes')),
-        mayWrite && prefix && !isEmpty && button('Delete prefix…', go('delete'), 'bad'),
+        mayWrite && prefix && !isEmpty && writes('Delete prefix…', go('delete'), 'bad'),
       ),
       !isEmpty && [search.field, search.typed() ? found() : listed()],
     );

@@ -5,6 +5,7 @@
 
 import { NOBODY, PLACE, Refusal, ask, meet, ofBrowser, session, store } from './api.js';
 import { say } from './dom.js';
+import { tokenLabel } from './value.js';
 
 const channel = new BroadcastChannel(PLACE);
 
@@ -37,7 +38,7 @@ async function ownToken() {
 }
 
 /** @param {Token} token */
-export const tokenName = ({ Description, AccessorID }) => Description || `token ${AccessorID.slice(0, 8)}`;
+export const tokenName = ({ Description, AccessorID }) => tokenLabel(Description, AccessorID);
 
 /** @returns {Promise<{ mode: AccessMode['mode'], token: Token | null }>} */
 async function identify() {

@@ -31,7 +31,7 @@ export async function tokens(view, name) {
   const get = async (/** @type {string} */ what) => (await ask(`acl/${what}`, { signal: view.signal })).data;
   /** @type {[Token[], Role[], Policy[]]} */
   const [all, roles, policies] = await Promise.all([get('tokens?hide-secrets'), get('roles'), get('policies')]);
-  all.sort((a, b) => a.Description.localeCompare(b.Description));
+  all.sort((a, b) => tokenName(a).localeCompare(tokenName(b)));
   if (!name) return list(view, path, all, roles, policies);
   if (!policies.some(({ Name }) => Name === name)) return view.show(path, title(`Policy ${name} not found`));
   view.show(path, policy(await get(`policy/name/${name}`), all, roles));
@@ -54,9 +54,10 @@ function list(view, path, all, roles, policies) {
   const sort = sorter(view, draw, { Token: tokenName });
   function draw() {
     const fits = search.matcher();
-    const found = all.filter(({ Description, AccessorID, Policies = [], Roles = [] }) =>
-      [Description, AccessorID, ...[...Policies, ...Roles].map(({ Name }) => Name)].some(fits),
-    );
+    const found = all.filter((token) => {
+      const { AccessorID, Policies = [], Roles = [] } = token;
+      return [tokenName(token), AccessorID, ...[...Policies, ...Roles].map(({ Name }) => Name)].some(fits);
+    });
     view.show(
       path,
       title(`${plural(all.length, 'token')}, ${policies.length} ${policies.length === 1 ? 'policy' : 'policies'}`),

@@ -51,6 +51,17 @@ export function size(count) {
 }
 
 /**
+ * Names a token. The API describes the first one as Consul does, but in Konsul a bootstrap token forms a cluster.
+ *
+ * @param {string | undefined} description
+ * @param {string} accessor
+ */
+export const tokenLabel = (description, accessor) =>
+  description === 'Bootstrap Token (Global Management)'
+    ? 'Initial management token'
+    : description || `token ${accessor.slice(0, 8)}`;
+
+/**
  * Names the client that made a change. Only the end of a session deletes a key without a client.
  *
  * @param {Writer | null | undefined} writer
@@ -59,7 +70,7 @@ export function size(count) {
 export function by(writer, kind = '') {
   switch (writer?.kind) {
     case 'token':
-      return writer.name || `token ${writer.id.slice(0, 8)}`;
+      return tokenLabel(writer.name, writer.id);
     case 'user':
       return writer.name || `user ${writer.id}`;
     case 'node':

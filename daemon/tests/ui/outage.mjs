@@ -4,10 +4,11 @@ import { Visit, newContext } from './support.mjs';
 
 /** The title of the runbook. */
 const NO_LEADER = /^No leader$/;
+const NO_QUORUM = /^No quorum: n2 and n3 are unreachable; writes on n1 fail/;
 
 /** The address and the heading of each daily view. */
 const VIEWS = {
-  overview: ['', /no leader/],
+  overview: ['', NO_QUORUM],
   services: ['services/', /unknown/],
   service: ['services/consul', /^consul$/],
   instance: ['instance/consul?host=n2&id=consul', /on n2$/],
@@ -46,6 +47,10 @@ export async function outage(cluster, browser) {
   await line.getByText(/^Showing data from .* as of \d\d:\d\d\.$/).waitFor();
   await visit.page.getByRole('region', { name: 'Value', exact: true }).getByText('blue').waitFor();
   assert.ok(await restore.isDisabled());
+  const disabled = (name) => visit.page.getByRole('button', { name, exact: true, disabled: true }).waitFor();
+  await Promise.all(['Edit', 'Delete…'].map(disabled));
+  await visit.page.goto(`${address}keys/app/`);
+  await Promise.all(['New key', 'Delete prefix…'].map(disabled));
   await visit.click('Services', 'link');
   await visit.heading(/^Service health has been unknown since/);
   await visit.page.getByRole('cell', { name: 'Unknown' }).first().waitFor();
@@ -53,10 +58,10 @@ export async function outage(cluster, browser) {
   await visit.page.getByRole('row', { name: /^Critical n2/ }).waitFor();
   await visit.page.getByRole('row', { name: /^Unknown n1/ }).waitFor();
   await visit.click('Overview', 'link');
-  await visit.heading(/no leader/);
+  await visit.heading(NO_QUORUM);
   await visit.server(/^n2 voter Down\s*Lag\s*unknown\s*Disk\s*unknown$/);
   await visit.server(/^n1 voter Reachable/);
-  const problem = visit.page.getByRole('row', { name: /reaches no leader/ });
+  const problem = visit.page.getByRole('row', { name: /no quorum/ });
   await problem.getByRole('link', { name: 'Runbook' }).click();
   await visit.heading(NO_LEADER);
   await visit.click('Overview', 'link');
@@ -90,7 +95,7 @@ export async function outage(cluster, browser) {
   await cluster.env('start');
   await line.getByText('Showing data from').waitFor({ state: 'detached' });
   visit.mayFail = false;
-  await visit.heading(/^(?!.*no leader)/);
+  await visit.heading(/^(?!.*(no leader|No quorum))/);
   await late.heading(/^\d+ tokens/);
   await late.page.getByRole('banner').getByText('on-call').waitFor();
   await Promise.all([visit.close(), late.close()]);

@@ -27,6 +27,8 @@ export async function tokens(cluster, browser) {
   await visit.click('All tokens and policies', 'link');
   const rows = visit.page.getByRole('table', { name: 'Tokens' }).locator('tbody tr');
   await rows.filter({ hasText: /^ledger.*role accounting$/ }).waitFor();
+  await rows.filter({ hasText: /^Initial management token.*global-management$/ }).waitFor();
+  assert.equal(await rows.filter({ hasText: 'bootstrap' }).count(), 0);
   await inspect(visit, 'tokens');
   assert.ok(!(await visit.page.content()).includes(own));
   await visit.page.getByLabel('Search tokens').fill('INVOICES');
