@@ -37,19 +37,32 @@ async function failServices(cluster) {
   });
 }
 
+/** Makes enough changes to push those of the earlier journeys out of the overview. */
 async function writeKeys(cluster) {
-  await cluster.ctl(['kv', 'put', 'features/new-checkout', 'on']);
   const database = (host) => `{\n  "url": "postgres://shop@${host}.example.net/shop",\n  "pool": 20\n}`;
-  await cluster.ctl(['kv', 'put', 'app/shop/currency', 'EUR']);
-  await cluster.ctl(['kv', 'put', 'app/shop/database', database('db1')]);
-  const changed = await fetch(`${cluster.nodes[0].http}/v1/kv/app/shop/database?undoable`, {
-    method: 'PUT',
-    body: database('db2'),
-  });
-  assert.equal(await changed.text(), 'true');
+  for (const [key, value] of [
+    ['mail/relay', 'smtp.example.net:587'],
+    ['app/shop/currency', 'EUR'],
+    ['app/shop/database', database('db1')],
+    ['nginx/limits/requests-per-second', '200'],
+    ['features/new-checkout', 'on'],
+    ['app/shop/database', database('db2')],
+  ]) {
+    await cluster.ctl(['kv', 'put', key, value]);
+  }
 }
 
 export async function looks(cluster, browser) {
+  const agent = await cluster.addAgent();
+  try {
+    await lookAtViews(cluster, browser);
+  } finally {
+    await cluster.removeAgent(agent);
+    await cluster.ask('DELETE', 'kv/mail/relay');
+  }
+}
+
+async function lookAtViews(cluster, browser) {
   await writeKeys(cluster);
   const context = await newContext(browser, { bypassCSP: true });
   const address = `${cluster.nodes[0].http}/ui/#/`;
@@ -65,6 +78,7 @@ export async function looks(cluster, browser) {
     }
   };
   await visit.text('3 of 3 servers are healthy. The cluster tolerates 1 failure.');
+  await visit.text('1 agent');
   await look('overview', '', /^Everything works$/);
   await failServices(cluster);
   // The failures arrive one by one.

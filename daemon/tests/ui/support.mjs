@@ -44,9 +44,22 @@ export class Cluster {
     return this;
   }
 
-  /** Runs konsulctl as an administrator of n1, and returns its output. `stdin` is a text, or yields parts of one. */
-  async ctl(words, stdin = '') {
-    const server = `unix://${this.nodes[0].data_dir}/admin.sock`;
+  /** Joins one more host as an agent, and returns its name. */
+  async addAgent() {
+    await this.env('add');
+    const host = JSON.parse(await this.env('json')).nodes.at(-1);
+    await this.ctl(['cluster', 'join', '-'], await this.ctl(['cluster', 'generate-token', '--role', 'agent']), host);
+    return host.name;
+  }
+
+  async removeAgent(name) {
+    await this.env('drop', name);
+    await this.ctl(['cluster', 'remove', name]);
+  }
+
+  /** Runs konsulctl as an administrator of a host, and returns its output. `stdin` is a text, or yields parts of one. */
+  async ctl(words, stdin = '', host = this.nodes[0]) {
+    const server = `unix://${host.data_dir}/admin.sock`;
     const running = run(join(this.dir, 'bin/konsulctl'), ['--server', server, ...words], { maxBuffer: 1 << 28 });
     // A command that fails may leave a part of its input. Its own message says more than this error.
     running.child.stdin.on('error', () => {});
