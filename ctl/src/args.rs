@@ -6,19 +6,20 @@ use std::fmt::Write as _;
 
 /// Groups of commands in the order of `konsulctl --help`: those for daily use first.
 const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
-    ("Common commands", &["kv", "diff", "apply", "services", "nodes", "checks", "cluster", "doctor"]),
+    ("Common commands", &["status", "kv", "diff", "apply", "services", "nodes", "checks", "cluster", "doctor"]),
     ("Run commands", &["watch", "lock", "drain", "sessions", "events"]),
     (
         "Operate",
         &["snapshot", "audit", "upgrade", "reboot", "maintenance", "autopilot", "recover", "notify", "migrate"],
     ),
     ("Access and certificates", &["acl", "tenant", "client", "ca", "tls"]),
-    ("Query one server", &["health", "metrics", "agent", "status", "openapi", "ui"]),
+    ("Query one server", &["health", "metrics", "agent", "openapi", "ui"]),
     ("For scripts and tools", &["txn", "batch", "operator", "bench", "completion", "man"]),
 ];
 
 const EXAMPLES_HELP: &str = "\
 Examples:
+  konsulctl status
   konsulctl kv put app/color blue
   konsulctl kv get app/color
   konsulctl --server http://10.0.0.1:8500,http://10.0.0.2:8500 cluster status
@@ -109,7 +110,7 @@ mod tests {
         assert_eq!(listed.iter().copied().collect::<BTreeSet<_>>(), known.collect());
         assert_eq!(listed.len(), listed.iter().collect::<BTreeSet<_>>().len());
         let help = command().render_help().to_string();
-        assert!(help.contains("Common commands:\n  kv ") && help.contains("\nOptions:\n"), "{help}");
+        assert!(help.contains("Common commands:\n  status ") && help.contains("\nOptions:\n"), "{help}");
         assert!(!help.contains('{'), "{help}");
     }
 

@@ -214,7 +214,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   start_load
   change_all broken
   for name in $APPLICATIONS; do wait_until "the change of $name is a problem" 120 is_reported "service/$name-settings"; done
-  on 1 konsulctl status | grep '^Also .*-settings'
+  on 1 konsulctl status | grep '^Problem .*-settings'
   # No host writes the key of dnsmasq that cannot be a file.
   for name in ${APPLICATIONS/dnsmasq/}; do
     holder=$(on 1 konsulctl kv get "konsul/restarts/$name" | jq --raw-output '.host[1:]')

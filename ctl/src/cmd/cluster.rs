@@ -10,13 +10,14 @@ use super::{
 };
 use crate::{
     client::{ApiRequest, path::Path, server},
-    cluster::{self, leaderless},
+    cluster::{self, leaderless, problems},
     context::Context,
     exit::{Exit, usage_error},
     format::duration::now_ms,
     output::{self, ApiNameCell, Cell, problem_cell, with_age, yes_no},
     terminal::prompt::read_token,
 };
+use hyper::{StatusCode, Uri};
 use konsul_api::{
     cluster::{
         ClusterStatus, DigestResponse, JoinClusterRequest, JoinedResponse, Leader, LeaderTransferRequest,
@@ -24,11 +25,11 @@ use konsul_api::{
     },
     join_token::{JoinTokenRequest, JoinTokenResponse, JoinTokenRevoked},
     number::majority,
-    problems::{ProblemReason, Problems},
+    problems::{ClusterSummary, Problems},
     token::Token,
     token::is_contact_address,
 };
-use std::{path::PathBuf, time::Duration};
+use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 /// Timeout of forming and joining a cluster, which take a few elections, or a copy of the data.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,7 +72,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_name = "HOST:PORT", requires = "node_id", conflicts_with_all = ["token", "token_file", "via"])]
         address: Option<String>,
     },
-    /// Show the health, leader and members of the cluster
+    /// Show the problems, leader and members of the cluster, like `konsulctl status`
     #[command(after_help = "Examples:\n  konsulctl cluster status\n  konsulctl cluster status --json")]
     Status,
     /// Run a quick smoke test of each server and the cluster
@@ -321,7 +322,16 @@ fn describe_new_member(entered: &JoinedResponse) -> String {
 }
 
 async fn show_status(context: &Context) -> anyhow::Result<Exit> {
-    let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
+    let status: ClusterStatus = match context.client.get("/v1/cluster/status").await {
+        Ok(status) => status,
+        Err(error) => {
+            if error.status() == Some(StatusCode::FORBIDDEN.as_u16()) && !context.output.is_json() {
+                show_visible_problems(context).await;
+            }
+            // Also after a partial status, because scripts take exit code 0 as the promise of a complete one.
+            return Err(error.into());
+        }
+    };
     let agent = if status.agents.is_some() { describe_agent(context).await } else { None };
     let has_headline = !status.members.is_empty() && !context.output.is_json();
     let problems = if has_headline { cluster::fetch_problems(&context.client).await } else { None };
@@ -333,19 +343,25 @@ async fn show_status(context: &Context) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
+/// Prints what the web UI shows to a client that may not read the status of the cluster.
+async fn show_visible_problems(context: &Context) {
+    let Some(visible) = cluster::fetch_problems(&context.client).await else { return };
+    let ClusterSummary { members, working, may_fail, .. } = visible.cluster;
+    let mut fields =
+        if context.client.saw_no_leader() { problems::no_leader_fields() } else { problems::status_fields(&visible) };
+    fields.push(("Servers", Cell::new(format!("{working} of {members} healthy"))));
+    fields.push(("Failure tolerance", Cell::new(may_fail)));
+    fields.extend(problems::describe_hidden(&visible).map(|hidden| ("No permission for", Cell::new(hidden))));
+    // The refusal decides the exit code, also if the reader has closed the pipe.
+    drop(context.output.print_line(output::format_fields(&fields)));
+}
+
 /// Describes the answering host if it is an agent, which has forwarded the request for the status.
 async fn describe_agent(context: &Context) -> Option<String> {
     let health = cluster::fetch_health(&context.client, "/health/ready").await.ok()?;
     let server = format!("an agent that uses the server {}", health.server?);
     // They name the changes that wait for a server.
     Some(std::iter::once(server).chain(health.warnings).collect::<Vec<_>>().join("; "))
-}
-
-/// Returns the titles of the problems that the headline only counts.
-fn problems_beside_headline(found: &Problems) -> Vec<String> {
-    const LISTED_MAX: usize = 10;
-    let causes = found.problems.iter().map(|problem| &problem.explanation).filter(|it| it.explained_by.is_none());
-    causes.skip(1).take(LISTED_MAX).map(|it| it.title.clone()).collect()
 }
 
 /// `agent`: the description of the answering host if it is an agent.
@@ -359,16 +375,7 @@ fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Opt
         }
         return output::format_fields(&pairs);
     }
-    let headline =
-        |found: Problems| if found.count > 0 { problem_cell(found.headline) } else { Cell::new(found.headline) };
-    let turn = problems.iter().flat_map(|found| found.planned.iter().chain(&found.problems));
-    let turn =
-        turn.filter(|problem| matches!(problem.reason, Some(ProblemReason::Rebooting | ProblemReason::RebootOverdue)));
-    let turn: Vec<_> = turn.map(|problem| ("Reboot", Cell::new(&problem.text))).collect();
-    let others = problems.as_ref().map(problems_beside_headline).unwrap_or_default();
-    let mut pairs = Vec::from_iter(problems.map(|found| ("Status", headline(found))));
-    pairs.extend(others.into_iter().map(|title| ("Also", problem_cell(title))));
-    pairs.extend(turn);
+    let mut pairs = problems.as_ref().map(problems::status_fields).unwrap_or_default();
     pairs.extend([
         ("Cluster", Cell::new(if status.cluster_id.is_empty() { "none yet" } else { &status.cluster_id })),
         ("Leader", leader_cell(status)),
@@ -403,9 +410,20 @@ fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Opt
 
 fn leader_cell(status: &ClusterStatus) -> Cell {
     match &status.leader {
-        Some(leader) => Cell::new(format!("{} ({})", leader.name, leader.http)),
+        Some(Leader { name, rpc, http, .. }) if is_local_only(http, rpc) => Cell::new(format!("{name} ({rpc})")),
+        Some(Leader { name, http, .. }) => Cell::new(format!("{name} ({http})")),
         None => problem_cell(format!("none: {}", leaderless::describe_reachable_count(status))),
     }
+}
+
+/// Returns whether a server advertises its HTTP API on loopback, but has its peers on other hosts. On those, the URL leads to another server.
+fn is_local_only(http_url: &str, rpc_address: &str) -> bool {
+    let is_loopback = |address: &str| {
+        let Ok(uri) = address.parse::<Uri>() else { return false };
+        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+        host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    };
+    is_loopback(http_url) && !is_loopback(rpc_address)
 }
 
 /// Describes the role of the node that answers. A leader that is cut off does not know yet whether another node leads.
@@ -454,18 +472,9 @@ fn members_table(members: &[Member]) -> String {
         let contact = m.last_contact_ms.map_or_else(unknown_placeholder, format_last_contact);
         let encryption = m.encryption.clone().unwrap_or_else(unknown_placeholder);
         let state = member_state_cell(m.state);
-        let mut cells = output::row(&[
-            &m.name,
-            &m.id,
-            &role,
-            &voter,
-            &m.rpc,
-            &m.http,
-            &format_lag(m),
-            &contact,
-            &encryption,
-            &state,
-        ]);
+        let http = if is_local_only(&m.http, &m.rpc) { "local only" } else { m.http.as_str() };
+        let mut cells =
+            output::row(&[&m.name, &m.id, &role, &voter, &m.rpc, &http, &format_lag(m), &contact, &encryption, &state]);
         cells.extend(has_problems.then(|| Cell::new(m.problem.as_deref().unwrap_or_default())));
         cells
     };
@@ -511,12 +520,14 @@ async fn show_leader(context: &Context) -> anyhow::Result<Exit> {
         context.output.print_result(&leader, || "no leader".to_owned())?;
         return Ok(leaderless::report_failure(context).await);
     };
+    let scope =
+        if is_local_only(&found.http, &found.rpc) { format!(" (only on {})", found.name) } else { String::new() };
     context.output.print_result(&leader, || {
         output::format_fields(&[
             ("Node", found.name.clone()),
             ("Id", found.id.to_string()),
             ("RPC", found.rpc.clone()),
-            ("HTTP", found.http.clone()),
+            ("HTTP", format!("{}{scope}", found.http)),
         ])
     })
 }
@@ -537,4 +548,24 @@ async fn transfer_leadership(to: Option<String>, context: &Context) -> anyhow::R
         format!("{} leads instead of {}, after {} ms", response.to.name, response.from.name, response.took_ms)
     };
     context.send_and_print(&request, text).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_on_loopback_is_local_only_unless_the_whole_cluster_runs_on_one_host() {
+        for (http, rpc, expected) in [
+            ("http://127.0.0.1:8500", "10.0.0.1:8300", true),
+            ("http://[::1]:8500", "n1.example.net:8300", true),
+            ("https://localhost:8501", "[fd00::1]:8300", true),
+            ("http://127.0.0.1:21501", "127.0.0.1:21551", false),
+            ("http://[::1]:21501", "[::1]:21551", false),
+            ("http://10.0.0.1:8500", "10.0.0.1:8300", false),
+            ("", "10.0.0.1:8300", false),
+        ] {
+            assert_eq!(is_local_only(http, rpc), expected, "{http} {rpc}");
+        }
+    }
 }

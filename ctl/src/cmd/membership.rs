@@ -193,7 +193,7 @@ fn check_majority(status: &ClusterStatus) -> anyhow::Result<()> {
         return Ok(());
     }
     let text = format!(
-        "{} reaches no majority of the voters, and a switchover needs one; nothing was changed. If they are lost, take over: \
+        "{} cannot reach a majority of the voters, and a switchover needs one; nothing was changed. If they are lost, take over: \
          sudo konsulctl recover run --dry-run",
         status.node.name
     );

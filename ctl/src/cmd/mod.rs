@@ -41,6 +41,8 @@ use clap::Subcommand;
 /// Everything konsulctl does.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Show whether the cluster works, and each problem with its cause, next step and runbook
+    Status(node::StatusArgs),
     /// Read, write and watch keys
     #[command(subcommand)]
     Kv(kv::KvCommand),
@@ -127,8 +129,6 @@ pub(crate) enum Command {
     /// Show information about the server
     #[command(subcommand)]
     Agent(node::AgentCommand),
-    /// Show the status of the cluster, or Raft addresses
-    Status(node::StatusArgs),
     /// Print the OpenAPI document of the server's API
     Openapi,
     /// Show how to open the web UI

@@ -36,6 +36,11 @@ pub(crate) enum AgentCommand {
 
 /// `konsulctl status`.
 #[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The exit code is 0 if the status is complete, even if it reports problems. Without the permission \
+                  operator:read, the command shows only the problems that you may read, and exits with 1.\n\n\
+                  Examples:\n  konsulctl status\n  konsulctl status leader"
+)]
 pub(crate) struct StatusArgs {
     #[command(subcommand)]
     pub(crate) subcommand: Option<StatusCommand>,

@@ -128,7 +128,7 @@ fn create_bootstrap_token(node_count: u32, context: &Context) -> anyhow::Result<
     let made = BootstrapTokenOutput { token: token.render(), id: token.id().to_string(), nodes: node_count };
     context.output.print_result(&made, || made.token.clone())?;
     context.output.note(&format!(
-        "Give it to {} before their first start. It becomes invalid when they have formed their cluster.",
+        "Install it on {}, then start or restart each. It becomes invalid when the cluster has formed.",
         format_node_count(Some(node_count), "new node")
     ));
     Ok(Exit::Done)

@@ -375,7 +375,7 @@ impl<'c> Notifier<'c> {
         let (reached, members) = (answering.len(), status.members.len());
         // Members that it does not reach may have a leader.
         let text = if reached < majority(members) {
-            format!("{node} reaches no leader, and only {reached} of {members} members: writes fail there")
+            format!("no quorum: {node} reaches only {reached} of {members} members; writes on {node} fail")
         } else {
             format!("the cluster has no leader: writes fail; {node} reaches {reached} of {members} members")
         };

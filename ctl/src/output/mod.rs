@@ -392,9 +392,13 @@ pub(crate) fn yes_no(yes: bool) -> &'static str {
     if yes { "yes" } else { "no" }
 }
 
-/// Formats a number of things: `1 key`, or `2 keys`.
+/// Formats a number of things: `1 key`, `2 keys`, or `2 policies`.
 pub(crate) fn count_with_noun(n: u64, what: &str) -> String {
-    if n == 1 { format!("1 {what}") } else { format!("{n} {what}s") }
+    match what.strip_suffix('y').filter(|stem| !stem.ends_with(['a', 'e', 'o', 'u'])) {
+        _ if n == 1 => format!("1 {what}"),
+        Some(stem) => format!("{n} {stem}ies"),
+        None => format!("{n} {what}s"),
+    }
 }
 
 /// Formats `name: value` lines with aligned values. Further lines of a value are indented, so that none of them looks like another field.
@@ -416,6 +420,12 @@ mod tests {
     use konsul_api::time::rfc3339;
 
     const HEADER: [&str; 4] = ["NODE", "STATE", "RPC", "HTTP"];
+
+    #[test]
+    fn a_noun_agrees_with_its_count() {
+        let counted = [(1, "key"), (0, "key"), (1, "policy"), (2, "policy")].map(|(n, what)| count_with_noun(n, what));
+        assert_eq!(counted, ["1 key", "0 keys", "1 policy", "2 policies"]);
+    }
 
     fn render_at_width(width: Option<u16>) -> String {
         let row = |name: &str, state: Cell| row(&[&name, &state, &"10.0.0.1:8300", &"http://10.0.0.1:8500"]);

@@ -19,6 +19,8 @@ pub(crate) fn respond(path: &str, query: &str) -> Option<Value> {
             {"name": "n2", "address": "10.0.0.2", "status": "critical", "services": 1, "kind": "agent", "silent": true,
                 "version": "0.2.0", "heard": "2026-11-29T20:46:44.123Z"},
         ]),
+        "/v1/cluster/upgrade" => json!({"cluster_version": 1, "newest": 1, "brings": [], "blocked": [],
+            "members": [{"id": 1, "name": "n1", "voter": true, "version": "0.1.0"}]}),
         "/v1/health/service/web" if is_passing => json!([instance("n1", 1, &liveness_check("n1", true))]),
         "/v1/health/service/web" => {
             json!([instance("n1", 1, &liveness_check("n1", true)), instance("n2", 2, &liveness_check("n2", false))])

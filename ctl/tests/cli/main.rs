@@ -14,6 +14,7 @@ mod run;
 mod server;
 mod sessions;
 mod snapshot;
+mod status;
 mod terminal;
 mod tls;
 mod transfer;

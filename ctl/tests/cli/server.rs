@@ -15,6 +15,7 @@ use konsul_api::{
     ca::NodeCertificateInfo,
     cluster::{AgentCounts, ClusterStatus, Leader, Member, MemberState, NodeStatus, Role},
     kv::KvEntry,
+    problems::Problems,
     txn::{TxnError, TxnOp, TxnResponse, TxnResult},
 };
 use ring::digest::{SHA256, digest};
@@ -57,6 +58,8 @@ pub(crate) struct State {
     pub(crate) kind: Kind,
     /// Whether requests that need a leader wait while there is none, instead of failing.
     pub(crate) waits_for_leader: bool,
+    /// The response to `GET /v1/cluster/problems`. If it hides something, the server refuses its status.
+    pub(crate) problems: Option<Problems>,
 }
 
 /// The API that the server implements.
@@ -341,6 +344,10 @@ fn handle_other(method: &Method, path: &str, body: &[u8], shared: &Shared) -> Ht
         }
         ("GET", "/v1/status/leader") => json(200, &if state.is_leaderless { "" } else { "10.0.0.1:8300" }),
         ("GET", "/v1/status/peers") => json(200, &["10.0.0.1:8300", "10.0.0.2:8300"]),
+        ("GET", "/v1/cluster/problems") => problems(&state),
+        ("GET", "/v1/cluster/status") if state.problems.as_ref().is_some_and(|found| !found.hidden.is_empty()) => {
+            json(403, &serde_json::json!({"error": "Permission denied"}))
+        }
         ("GET", "/v1/cluster/status") => json(200, &status(&state, shared.address)),
         ("GET", "/v1/cluster/leader") => json(200, &status(&state, shared.address).leader),
         ("GET", "/v1/cluster/peers") => json(200, &status(&state, shared.address).members),
@@ -375,6 +382,14 @@ fn handle_other(method: &Method, path: &str, body: &[u8], shared: &Shared) -> Ht
         }
         _ => text(404, ""),
     }
+}
+
+fn problems(state: &State) -> HttpResponse {
+    let Some(problems) = &state.problems else { return text(404, "") };
+    let mut response = json(200, problems);
+    let knows_leader = if state.is_leaderless { "false" } else { "true" };
+    response.headers_mut().insert("X-Consul-Knownleader", knows_leader.parse().expect("header"));
+    response
 }
 
 fn archive(state: &State) -> HttpResponse {

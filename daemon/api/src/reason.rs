@@ -9,7 +9,7 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemReason {
-    /// The node reaches no leader.
+    /// The node cannot reach a leader.
     NoLeader,
     /// The cluster survives fewer failures than intended, because a member does not work.
     ToleranceReduced,

@@ -226,8 +226,8 @@ keys! {
           "with \"never\" on the others. Without peers, \"auto\" forms a cluster of one at once, \"init\" waits for `konsulctl",
           "cluster init` or `konsulctl cluster join`, and \"never\" waits for `join` only."]),
     CLUSTER_JOIN_TOKEN_FILE: Option<PathBuf> = key("cluster.join_token_file", Kind::Path, "\"/etc/konsul/join.token\"",
-        &["File with a token. The node uses it to join at its first start, through the addresses in the token and those",
-          "that discovery finds. Default: the systemd credential `join-token`, if it exists."]),
+        &["File with a token. A node that starts without a cluster uses it to join, through the addresses in the token and",
+          "those that discovery finds. Default: the systemd credential `join-token`, if it exists."]),
 
     CLUSTER_JOIN_RATE: u32 = key("cluster.join_rate", count_range(0, 1_000_000), "60",
         &["Attempts to join per minute from one address. Further ones are rejected before they are read. 0 = no limit."]),

@@ -92,7 +92,7 @@ fn quorum_problem(status: &ClusterStatus, learners: &BTreeSet<u64>, missed: Opti
         // The others may have a leader that this node does not reach.
         let is_alone = reached < majority(voters.count());
         let text = if is_alone {
-            format!("{} reaches no leader: writes fail there", status.node.name)
+            format!("no quorum: writes on {} fail", status.node.name)
         } else {
             "the cluster has no leader: writes fail".to_owned()
         };
@@ -256,7 +256,7 @@ pub(super) mod tests {
         let fewer = "the cluster tolerates only 1 of the intended 2 failures";
         assert_eq!(texts(&of_five), ["the member n5 is unhealthy", fewer]);
         let alone = found(&["alive", "down", "down"], 0, false);
-        assert_eq!(texts(&alone)[2], "n1 reaches no leader: writes fail there", "the others may have one");
+        assert_eq!(texts(&alone)[2], "no quorum: writes on n1 fail", "the others may have one");
         let most = found(&["alive", "alive", "down"], 0, false);
         assert_eq!(texts(&most)[1], "the cluster has no leader: writes fail");
         // A cluster of one has no reserve by intention.

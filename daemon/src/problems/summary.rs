@@ -1,7 +1,7 @@
 //! Puts the found problems into an order and into words: which one explains which, and the response in one sentence. Pure functions.
 
 use konsul_api::number::to_u64;
-use konsul_api::problems::{Explanation, HiddenByAcl, Problem, ProblemKind, Severity};
+use konsul_api::problems::{Explanation, HiddenByAcl, Problem, ProblemKind, ProblemReason, Severity};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,21 @@ struct ProblemImpact {
     worst_severity: Option<Severity>,
     /// The services without an instance that works.
     down_services: Vec<String>,
+    unreachable_members: Vec<String>,
     other_descriptions: Vec<String>,
+}
+
+impl ProblemImpact {
+    /// Returns a phrase for each kind of explained problem.
+    fn describe(self) -> Vec<String> {
+        let down = (!self.down_services.is_empty()).then(|| services_down_text(&self.down_services));
+        let unreachable = match self.unreachable_members.as_slice() {
+            [] => None,
+            [one] => Some(format!("{one} is unreachable")),
+            several => Some(format!("{} are unreachable", join_names(several))),
+        };
+        down.into_iter().chain(unreachable).chain(self.other_descriptions).collect()
+    }
 }
 
 impl Summary {
@@ -69,6 +83,9 @@ fn link_causes(problems: &mut [Problem]) {
             ProblemKind::Service if problem.severity == Severity::Critical => {
                 known.down_services.push(problem.name.clone())
             }
+            _ if problem.reason == Some(ProblemReason::MemberDown) => {
+                known.unreachable_members.push(problem.name.clone())
+            }
             _ => known.other_descriptions.push(describe(problem)),
         }
     }
@@ -76,18 +93,26 @@ fn link_causes(problems: &mut [Problem]) {
         let effects = effects.remove(&problem.id).unwrap_or_default();
         problem.explanation.explains = effects.count;
         problem.severity = problem.severity.min(effects.worst_severity.unwrap_or(problem.severity));
-        let down = (!effects.down_services.is_empty()).then(|| services_down_text(&effects.down_services));
-        let consequences: Vec<String> = down.into_iter().chain(effects.other_descriptions).collect();
-        problem.explanation.title = describe(problem);
-        if !consequences.is_empty() {
-            problem.explanation.title = format!("{}: {}", problem.explanation.title, consequences.join(", "));
-        }
+        problem.explanation.title = title(problem, &effects.describe());
         if let Some(reason) = problem.reason {
             let step = reason.next_step(&problem.name, problem.hosts.first().map_or("", String::as_str));
             problem.explanation.next = step.to_string();
             problem.explanation.step = step;
             reason.runbook().clone_into(&mut problem.explanation.runbook);
         }
+    }
+}
+
+/// Says what fails, and what this problem explains.
+fn title(problem: &Problem, explained: &[String]) -> String {
+    if explained.is_empty() {
+        return describe(problem);
+    }
+    let explained = explained.join(", ");
+    match problem.text.split_once(": ").filter(|_| problem.reason == Some(ProblemReason::NoLeader)) {
+        // The missing members are the reason, so they stand before the effect on writes.
+        Some((state, effect)) => format!("{state}: {explained}; {effect}"),
+        None => format!("{}: {explained}", describe(problem)),
     }
 }
 
@@ -146,7 +171,12 @@ fn headline(problems: &[Problem], planned: &[Problem], gaps: &MissingInformation
     } else {
         (first.explanation.title.clone(), 1)
     };
-    let text = text.strip_prefix("the ").map_or_else(|| text.clone(), |rest| format!("The {rest}"));
+    // Any other first word may be a name, which keeps its spelling.
+    let text = match text.split_once(' ') {
+        Some(("the", rest)) => format!("The {rest}"),
+        Some(("no", rest)) => format!("No {rest}"),
+        _ => text,
+    };
     match to_u64(causes.len() - reported) {
         0 => text,
         1 => format!("{text}, and 1 more problem"),
@@ -157,11 +187,11 @@ fn headline(problems: &[Problem], planned: &[Problem], gaps: &MissingInformation
 fn no_problem_headline(planned: &[Problem], gaps: &MissingInformation) -> String {
     let sees_no_service = gaps.hidden_by_acl.iter().find(|hidden| hidden.what == ALL_SERVICES_SCOPE);
     let text = match (sees_no_service, gaps.unavailable.is_empty(), gaps.hidden_by_acl.is_empty()) {
-        (Some(_), _, _) => return "You may not see services".to_owned(),
+        (Some(_), _, _) => return "You lack permission to see services".to_owned(),
         // A reboot interrupts services.
         _ if planned.iter().any(|problem| problem.count > 0) => "Nothing fails unexpectedly",
         (None, false, _) => "No failure is known",
-        (None, true, false) => "Everything that you may see works",
+        (None, true, false) => "No problems visible with your permissions",
         (None, true, true) => "Everything works",
     };
     match planned {

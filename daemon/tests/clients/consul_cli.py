@@ -133,7 +133,7 @@ class ConsulMigration(WithServer):
         file.write_text(root)
         for _ in range(2):
             said = self.cluster.konsulctl("acl", "import", f"http://{there}", f"--token-file={file}")
-            self.assertIn("1 policies, 1 roles, 3 tokens", said)
+            self.assertIn("1 policy, 1 role, 3 tokens", said)
         self.consul("kv", "put", "app/a", "1", token=secret)
         self.assertIn("403", self.consul("kv", "put", "other", "1", token=secret, code=1))
         self.consul("acl", "policy", "list", token=root)

@@ -291,7 +291,7 @@ fn connected_hosts_announce_a_lost_leader_only_once() {
     assert_eq!(announced.len(), 2, "{announced:?}");
     assert_eq!(announced[0].strip_prefix("failed "), announced[1].strip_prefix("ended "));
     let received = webhook.received.lock().unwrap();
-    assert!(received[0].to_string().contains("reaches no leader, and only 2 of 5 members"), "{}", received[0]);
+    assert!(received[0].to_string().contains("reaches only 2 of 5 members"), "{}", received[0]);
 }
 
 #[test]

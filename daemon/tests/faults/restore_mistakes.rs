@@ -239,7 +239,7 @@ fn a_new_cluster_gets_the_settings_of_the_lost_one_and_the_summary_names_the_res
     konsulctl::run_ok(lost, "kv put a blue");
     konsulctl::run_ok(lost, &format!("snapshot follow --to {destination} --once"));
     konsulctl::run_ok(lost, "autopilot set --min-quorum 7");
-    assert_exit(lost, &format!("snapshot restore {file} --dry-run"), 0, "Left behind: the settings of autopilot");
+    assert_exit(lost, &format!("snapshot restore {file} --dry-run"), 0, "Not restored: the settings of autopilot");
     lost.kill9();
 
     let second = Cluster::start(1);

@@ -72,7 +72,7 @@ fn konsulctl_restores_no_ephemeral_key_without_its_session() {
     konsulctl::run_ok(node, &format!("sessions end {leader}"));
     let get = format!("snapshot get {place} app/ --at-index {} --restore", saved["index"]);
     let restored = konsulctl::run_ok(node, &get);
-    assert!(restored.starts_with("restored: 1 keys; 1 key is left out"), "{restored}");
+    assert!(restored.starts_with("restored: 1 key; 1 key is left out"), "{restored}");
     assert_eq!(["app/color", "app/leader"].map(|key| status(node, key)), [200, 404]);
     let refused = konsulctl::run_failing(node, &get.replace("app/ ", "app/leader "));
     assert!(refused.contains("nothing was restored; 1 key is left out"), "{refused}");

@@ -8,7 +8,9 @@ use crate::{
         acl::{self, ImportSummary},
         transfer,
     },
+    output::count_with_noun,
 };
+use konsul_api::number::to_u64;
 
 /// `konsulctl acl import`.
 #[derive(Debug, clap::Args)]
@@ -40,8 +42,13 @@ pub(super) async fn run(args: &ImportArgs, context: &Context) -> anyhow::Result<
 
 fn describe(done: &ImportSummary) -> String {
     let ImportSummary { policies, roles, tokens, auth_methods, binding_rules, report } = done;
-    format!(
-        "imported: {policies} policies, {roles} roles, {tokens} tokens, {auth_methods} auth methods, {binding_rules} binding rules{}",
-        report.describe()
-    )
+    let counts = [
+        (policies, "policy"),
+        (roles, "role"),
+        (tokens, "token"),
+        (auth_methods, "auth method"),
+        (binding_rules, "binding rule"),
+    ];
+    let counts = counts.map(|(count, noun)| count_with_noun(to_u64(*count), noun));
+    format!("imported: {}{}", counts.join(", "), report.describe())
 }

@@ -9,7 +9,9 @@ use crate::{
         discovery::{ImportSummary, Importer},
         transfer,
     },
+    output::count_with_noun,
 };
+use konsul_api::number::to_u64;
 
 /// `konsulctl services import`.
 #[derive(Debug, clap::Args)]
@@ -53,7 +55,13 @@ pub(crate) async fn run(args: &ImportArgs, context: &Context) -> anyhow::Result<
 
 fn describe(imported: &ImportSummary) -> String {
     let ImportSummary { hosts, services, queries, renamed, kept: _, removed, unchecked, report } = imported;
-    let mut text = format!("imported: {services} services on {hosts} hosts, {queries} prepared queries");
+    let counted = |count: &usize, noun| count_with_noun(to_u64(*count), noun);
+    let mut text = format!(
+        "imported: {} on {}, {}",
+        counted(services, "service"),
+        counted(hosts, "host"),
+        counted(queries, "prepared query")
+    );
     if !renamed.is_empty() {
         let renamed: Vec<String> = renamed.iter().map(|(there, here)| format!("{there} as {here}")).collect();
         text.push_str(&format!("\nunder another name, because both clusters have such a host: {}", renamed.join(", ")));

@@ -5,11 +5,14 @@ use crate::{
     client::{ApiRequest, path::Path},
     context::Context,
     exit::Exit,
-    feed::OptionalBody,
+    feed::{ChangeFeed, OptionalBody},
     output::{self, ApiNameCell, Cell},
 };
 use anyhow::anyhow;
-use konsul_api::catalog::{Check, Node, NodeOverview, NodeServices, Service};
+use konsul_api::{
+    catalog::{Check, Node, NodeKind, NodeOverview, NodeServices, Service},
+    upgrade::UpgradeStatus,
+};
 use serde::Serialize;
 use serde_json::json;
 
@@ -17,8 +20,7 @@ use serde_json::json;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Lists the hosts in the catalog: servers, which are the members of the cluster, agents, and \
                         external hosts, which clients registered. `konsulctl cluster peers` shows the members as Raft \
-                        sees them. VERSION is that of an agent; `konsulctl upgrade status` also shows those of the \
-                        servers. Exit code 1 if there is no such host.\n\n\
+                        sees them. Exit code 1 if there is no such host.\n\n\
                         Examples:\n  konsulctl nodes\n  konsulctl nodes web1\n  konsulctl nodes --silent\n  \
                         konsulctl nodes --watch\n  konsulctl nodes remove web1-consul")]
 #[command(args_conflicts_with_subcommands = true)]
@@ -61,8 +63,7 @@ pub(crate) async fn run(args: &NodesArgs, context: &Context) -> anyhow::Result<E
     }
     let named = |name: &String| Path::of_object("/v1/health/node/", name);
     let Some(name) = super::name_unless_list_keyword(args.name.as_ref(), named, context).await? else {
-        let all = vec![Path::new("/v1/cluster/nodes")];
-        return args.watch_flag.show_once_or_watch(all, context, |bodies| show_all(bodies, args.silent, context)).await;
+        return list(args, context).await;
     };
     let paths = vec![Path::of_object("/v1/catalog/node-services/", name), Path::of_object("/v1/health/node/", name)];
     args.watch_flag.show_once_or_watch(paths, context, |bodies| show_one(name, bodies, context)).await
@@ -84,35 +85,65 @@ fn unknown_host_error(name: &str) -> anyhow::Error {
     anyhow!("no such node: {name}; `konsulctl nodes` lists all")
 }
 
-fn show_all(bodies: &[OptionalBody], is_silent: bool, context: &Context) -> anyhow::Result<Exit> {
+async fn list(args: &NodesArgs, context: &Context) -> anyhow::Result<Exit> {
+    let paths = vec![Path::new("/v1/cluster/nodes")];
+    if args.watch_flag.watch {
+        let show = |bodies: &[OptionalBody]| show_all(&select(bodies, args.silent)?, None, args.silent, context);
+        return args.watch_flag.show_once_or_watch(paths, context, show).await;
+    }
+    let nodes = select(&ChangeFeed::new(paths, context).read().await?, args.silent)?;
+    // The catalog has only the versions of agents. The request for the others reaches every server, so a watch does without them.
+    let needs_versions = !context.output.is_json() && !args.silent && nodes.iter().any(|node| node.version.is_some());
+    let servers: Option<UpgradeStatus> =
+        if needs_versions { context.client.get("/v1/cluster/upgrade").await.ok() } else { None };
+    show_all(&nodes, servers.as_ref(), args.silent, context)
+}
+
+fn select(bodies: &[OptionalBody], is_silent: bool) -> anyhow::Result<Vec<NodeOverview>> {
     let mut nodes: Vec<NodeOverview> = decode_or_default(&bodies[0])?;
     if is_silent && nodes.iter().any(|node| node.kind.is_none()) {
         anyhow::bail!("the server does not report which hosts are silent; it runs an earlier version");
     }
     nodes.retain(|node| node.silent || !is_silent);
-    context.output.print_result(&nodes, || match nodes.as_slice() {
+    Ok(nodes)
+}
+
+fn show_all(
+    nodes: &[NodeOverview],
+    servers: Option<&UpgradeStatus>,
+    is_silent: bool,
+    context: &Context,
+) -> anyhow::Result<Exit> {
+    context.output.print_result(&nodes, || match nodes {
         [] if is_silent => "no server and no agent is silent".to_owned(),
         [] => "no nodes".to_owned(),
-        them => nodes_table(them),
+        them => nodes_table(them, servers),
     })
 }
 
-fn nodes_table(nodes: &[NodeOverview]) -> String {
+/// `servers`: the versions of the servers, if they are known.
+fn nodes_table(nodes: &[NodeOverview], servers: Option<&UpgradeStatus>) -> String {
     let has_versions = nodes.iter().any(|node| node.version.is_some());
     let has_times = nodes.iter().any(|node| node.heard.is_some());
     let known = |text: &Option<String>| Cell::new(text.as_deref().unwrap_or("-"));
+    let version = |node: &NodeOverview| {
+        let mut members = servers.iter().flat_map(|servers| &servers.members);
+        let member = members.find(|member| node.kind == Some(NodeKind::Server) && member.name == node.name);
+        known(member.map_or(&node.version, |member| &member.version))
+    };
     let row = |node: &NodeOverview| {
         let (kind, status) =
             (node.kind.map_or_else(|| "-".to_owned(), |kind| ApiNameCell(kind).to_string()), status_cell(&node.status));
         let mut cells = output::row(&[&node.name, &node.address, &kind, &status, &node.services]);
-        cells.extend(has_versions.then(|| known(&node.version)));
+        cells.extend(has_versions.then(|| version(node)));
         cells.extend(has_times.then(|| known(&node.heard)));
         cells
     };
     let mut header = vec!["NODE", "ADDRESS", "KIND", "STATUS", "SERVICES"];
-    header.extend(has_versions.then_some("VERSION"));
+    let version_column = if servers.is_some() { "VERSION" } else { "AGENT VERSION" };
+    header.extend(has_versions.then_some(version_column));
     header.extend(has_times.then_some("HEARD"));
-    output::table_with_optional_columns(&header, &["SERVICES", "VERSION"], nodes.iter().map(row))
+    output::table_with_optional_columns(&header, &["SERVICES", version_column], nodes.iter().map(row))
 }
 
 fn show_one(name: &str, bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> {

@@ -1,15 +1,16 @@
 //! Describes the current problems of the cluster. The node evaluates them for all clients: see `GET /v1/cluster/problems`.
 
 use super::finding::{Finding, FindingLevel, SUDO_REMEDY, ok, unknown, warning};
-use crate::output::with_age;
+use crate::{
+    cluster::problems::{LISTED_PROBLEMS_MAX, describe_hidden, root_causes, runbook_path},
+    output::with_age,
+};
 use konsul_api::{
     problems::{Problem, ProblemKind, ProblemReason, Problems},
     time::rfc3339,
 };
 
 const CHECK_NAME: &str = "failures";
-/// The most problems that are listed.
-const LISTED_PROBLEMS_MAX: usize = 10;
 
 /// Returns whether the response is from the time without a leader. An agent may have cached an older one.
 pub(super) fn reports_no_leader(response: &Problems) -> bool {
@@ -20,18 +21,15 @@ pub(super) fn reports_no_leader(response: &Problems) -> bool {
 
 /// Returns one finding for each cause. They are warnings, because the doctor's exit code is about the cluster and not about its services.
 pub(super) fn findings(response: &Problems, now_ms: u64) -> Vec<Finding> {
-    let causes: Vec<&Problem> =
-        response.problems.iter().filter(|problem| problem.explanation.explained_by.is_none()).collect();
+    let causes = root_causes(response);
     let mut findings: Vec<Finding> =
         causes.iter().take(LISTED_PROBLEMS_MAX).map(|problem| finding(problem, now_ms)).collect();
     if causes.len() > LISTED_PROBLEMS_MAX {
         let found = format!("{} more problems", causes.len() - LISTED_PROBLEMS_MAX);
         findings.push(warning(CHECK_NAME, found, "konsulctl services; konsulctl nodes"));
     }
-    let hidden: Vec<String> =
-        response.hidden.iter().map(|hidden| format!("{} ({})", hidden.what, hidden.right)).collect();
-    if !hidden.is_empty() {
-        findings.push(unknown(CHECK_NAME, format!("this user may not see {}", hidden.join(", ")), SUDO_REMEDY));
+    if let Some(hidden) = describe_hidden(response) {
+        findings.push(unknown(CHECK_NAME, format!("this user lacks permission to see {hidden}"), SUDO_REMEDY));
     }
     let unknowns = response.unknown.iter().map(|text| unknown(CHECK_NAME, text.clone(), "run this again in a moment"));
     findings.extend(unknowns);
@@ -46,8 +44,7 @@ fn finding(problem: &Problem, now_ms: u64) -> Finding {
     let since = problem.since.map(|since| format!(", since {}", with_age(&rfc3339(since), now_ms)));
     let cause = Some(&explanation.cause).filter(|cause| !cause.is_empty()).map(|cause| format!(": {cause}"));
     let found = format!("{}{}{}", explanation.title, since.unwrap_or_default(), cause.unwrap_or_default());
-    let runbook = Some(&explanation.runbook).filter(|runbook| !runbook.is_empty());
-    let runbook = runbook.map(|runbook| format!("\nsee /usr/share/konsul/runbooks/{runbook}"));
+    let runbook = runbook_path(explanation).map(|path| format!("\nsee {path}"));
     warning(CHECK_NAME, found, format!("{}{}", explanation.next, runbook.unwrap_or_default()))
 }
 

@@ -11,7 +11,7 @@ use crate::{
     file::{AtomicFile, Destination, Stream},
     import::transfer::may_filter_lists_silently,
     keys::entries::{ExportedEntry, JsonObjectReader},
-    output::Output,
+    output::{Output, count_with_noun},
 };
 use anyhow::{Context as _, bail};
 use indicatif::ProgressBar;
@@ -128,7 +128,7 @@ pub(super) async fn run(export: &ExportArgs, context: &Context) -> anyhow::Resul
     let count = objects.count();
     sink.write(export.format.trailer(count == 0))?;
     sink.finish()?;
-    context.output.note(&format!("{count} keys exported"));
+    context.output.note(&format!("{} exported", count_with_noun(count, "key")));
     Ok(Exit::Done)
 }
 

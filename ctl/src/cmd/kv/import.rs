@@ -7,6 +7,7 @@ use crate::{
     host::interrupt,
     import::kv::{EntryReader, Options, progress_file::ProgressFile, send_all},
     keys::writes::split_into_batches,
+    output::count_with_noun,
 };
 use anyhow::Context as _;
 use std::{
@@ -95,7 +96,9 @@ fn report_outcome(
                 context.output.note("the input has no keys; if it should have some, the export has failed");
             }
             let response = serde_json::json!({"imported": total - skipped, "skipped": skipped});
-            return context.output.print_result(&response, || format!("{} keys imported", total - skipped));
+            return context
+                .output
+                .print_result(&response, || format!("{} imported", count_with_noun(total - skipped, "key")));
         }
         Err(e) => e,
     };

@@ -112,6 +112,6 @@ fn describe(left: &StoppedNode) -> String {
         ("Members", left.members.iter().map(member).collect::<Vec<_>>().join(", ")),
     ];
     fields.extend(left.damage.iter().map(|damage| ("Damaged", damage.clone())));
-    fields.extend(left.left_behind.iter().map(|why| ("Left behind", why.clone())));
+    fields.extend(left.left_behind.iter().map(|why| ("Excluded", why.clone())));
     output::format_fields(&fields)
 }

@@ -132,7 +132,7 @@ pub(super) fn describe(plan: &RecoverPlan) -> String {
     let rows = plan.nodes.iter().map(|node| {
         let state = match (&node.damage, &node.left_behind) {
             (Some(_), _) => "damaged",
-            (None, Some(_)) => "left behind",
+            (None, Some(_)) => "excluded",
             (None, None) if node.node_id == plan.survivor.node_id => "continues",
             (None, None) => "rejoins empty",
         };

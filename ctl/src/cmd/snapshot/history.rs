@@ -208,7 +208,9 @@ async fn restore_keys(found: &ValuesByKey, omitted: u64, context: &Context) -> a
         writes::send(batch?, false, context).await?;
     }
     let names: Vec<String> = found.keys().map(|key| display_key(key)).collect();
-    context.output.print_result(&names, || format!("restored: {} keys{left_out}", names.len()))
+    context
+        .output
+        .print_result(&names, || format!("restored: {}{left_out}", output::count_with_noun(to_u64(names.len()), "key")))
 }
 
 /// The change of a key.

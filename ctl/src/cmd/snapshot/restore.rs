@@ -234,15 +234,19 @@ pub(super) async fn verify_and_preview(
         let left_out = omitted_keys_note(would.keys_left_out);
         let summary = summary::describe(&would);
         format!(
-            "{}\nWould replace {} keys of cluster {} at index {} by {}{left_out}; nothing was changed\n{summary}",
+            "{}\n{}{left_out}; nothing was changed\nCluster: {}, at index {}\n{summary}",
             describe_archive(&would.archive),
-            would.keys_before,
+            describe_replacement(would.keys_before, would.keys),
             would.cluster_id,
-            would.index,
-            would.keys
+            would.index
         )
     })?;
     Ok(None)
+}
+
+fn describe_replacement(current_keys: u64, archived_keys: u64) -> String {
+    let current = count_with_noun(current_keys, "key");
+    format!("Would replace the current {current} with {} from the backup", count_with_noun(archived_keys, "key"))
 }
 
 /// Shortens `2026-12-30T23:15:19.215Z` to `2026-12-30 23:15 UTC`.
@@ -282,4 +286,14 @@ async fn restore_acl(
 fn confirm(prompt: &str, refusal: &str, context: &Context) -> anyhow::Result<()> {
     anyhow::ensure!(prompt::ask_confirmation(prompt, refusal, context.output)?, "not confirmed; nothing was restored");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dry_run_says_which_number_of_keys_is_that_of_the_backup() {
+        assert_eq!(describe_replacement(1, 20), "Would replace the current 1 key with 20 keys from the backup");
+    }
 }

@@ -25,7 +25,7 @@ pub(super) fn describe(response: &RestoreResponse) -> String {
     for (label, parts) in [
         ("Missing instances that return, even if they were removed on purpose", &instances),
         ("Settings from the archive", &response.coverage.settings_restored),
-        ("Left behind", &response.coverage.left_behind),
+        ("Not restored", &response.coverage.left_behind),
     ] {
         lines.extend((!parts.is_empty()).then(|| format!("{label}: {}", parts.join("; "))));
     }

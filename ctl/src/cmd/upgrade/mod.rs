@@ -95,7 +95,7 @@ fn status_summary(status: &UpgradeStatus) -> String {
         return output::format_fields(&pairs);
     }
     pairs.push(("To finalize", format!("version {}", status.newest)));
-    pairs.extend(status.brings.iter().map(|what| ("Brings", what.clone())));
+    pairs.extend(status.brings.iter().map(|what| ("Enables", what.clone())));
     match status.blocked.as_slice() {
         [] => pairs.push(("Next", "konsulctl upgrade finalize; older binaries cannot run afterwards".to_owned())),
         blocked => pairs.extend(blocked.iter().map(|why| ("Blocked", why.clone()))),
@@ -105,15 +105,15 @@ fn status_summary(status: &UpgradeStatus) -> String {
 
 fn members_table(members: &[UpgradeMember]) -> String {
     let row = |member: &UpgradeMember| {
-        let understands = match (member.oldest, member.newest) {
+        let supported = match (member.oldest, member.newest) {
             (Some(oldest), Some(newest)) => format!("{oldest} to {newest}"),
             _ => "-".to_owned(),
         };
         let version = member.version.as_deref().unwrap_or("-");
         let why = member.why.as_deref().unwrap_or_default();
-        output::row(&[&member.name, &member.id, &yes_no(member.voter), &version, &understands, &why])
+        output::row(&[&member.name, &member.id, &yes_no(member.voter), &version, &supported, &why])
     };
-    output::table(&["NODE", "ID", "VOTER", "VERSION", "UNDERSTANDS", ""], members.iter().map(row))
+    output::table(&["NODE", "ID", "VOTER", "VERSION", "SUPPORTED CLUSTER VERSIONS", ""], members.iter().map(row))
 }
 
 fn describe_finalize(FinalizeResponse { from, to }: &FinalizeResponse) -> String {
@@ -121,5 +121,20 @@ fn describe_finalize(FinalizeResponse { from, to }: &FinalizeResponse) -> String
         format!("The cluster is at version {to} already: nothing to finalize.")
     } else {
         format!("The cluster is now at version {to}, after {from}. Older binaries can no longer run.")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn the_table_tells_the_version_of_the_binary_from_the_cluster_versions() {
+        let member = json!({ "id": 1, "name": "n1", "voter": true, "version": "0.7.0", "oldest": 1, "newest": 5 });
+        assert_eq!(
+            members_table(&[serde_json::from_value(member).expect("a member")]),
+            "NODE  ID  VOTER  VERSION  SUPPORTED CLUSTER VERSIONS\nn1    1   yes    0.7.0    1 to 5"
+        );
     }
 }

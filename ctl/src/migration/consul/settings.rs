@@ -296,7 +296,7 @@ const SETTING_RULES: &[(&str, SettingRule)] = &[
         LostIf(
             |value, _| value.equals_str("false"),
             Kind::Exec,
-            "`consul exec` reaches no host",
+            "`consul exec` cannot reach any host",
             &Unneeded("Konsul has no `consul exec`"),
         ),
     ),

@@ -83,6 +83,8 @@ fn filtered_lists(ctl: &Ctl, node: SocketAddr) {
     ctl.token.borrow_mut().clear();
     assert!(ctl.run_failing(node, "kv export").contains("may not read"));
     assert_eq!(ctl.run_ok(node, "services"), "no services\n");
+    let (code, status) = ctl.with_stdin(node, "status", "");
+    assert!(code == Some(1) && status.contains("You lack permission to see services"), "{code:?}: {status}");
     *ctl.token.borrow_mut() = root;
     ctl.run_ok(node, "acl policy delete part");
     ctl.run_ok(node, "kv delete other/size");
