@@ -51,12 +51,16 @@ pub(crate) fn status_fields(response: &Problems) -> Vec<Field> {
 }
 
 /// Returns the first lines of the status of a server without a leader, for a client that may not read this problem.
-pub(crate) fn no_leader_fields() -> Vec<Field> {
+pub(crate) fn no_leader_fields(response: &Problems) -> Vec<Field> {
     let reason = ProblemReason::NoLeader;
     let next = reason.next_step("", "").to_string();
     let explanation = Explanation { next, runbook: reason.runbook().to_owned(), ..Explanation::default() };
     let mut fields = vec![("Status", problem_cell("This node cannot reach a leader, so writes fail"))];
     fields.extend(advice_fields(&explanation));
+    for problem in root_causes(response).into_iter().take(LISTED_PROBLEMS_MAX) {
+        fields.push(("Problem", problem_cell(&problem.explanation.title)));
+        fields.extend(advice_fields(&problem.explanation));
+    }
     fields
 }
 

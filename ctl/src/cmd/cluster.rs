@@ -347,8 +347,11 @@ async fn show_status(context: &Context) -> anyhow::Result<Exit> {
 async fn show_visible_problems(context: &Context) {
     let Some(visible) = cluster::fetch_problems(&context.client).await else { return };
     let ClusterSummary { members, working, may_fail, .. } = visible.cluster;
-    let mut fields =
-        if context.client.saw_no_leader() { problems::no_leader_fields() } else { problems::status_fields(&visible) };
+    let mut fields = if context.client.saw_no_leader() {
+        problems::no_leader_fields(&visible)
+    } else {
+        problems::status_fields(&visible)
+    };
     fields.push(("Servers", Cell::new(format!("{working} of {members} healthy"))));
     fields.push(("Failure tolerance", Cell::new(may_fail)));
     fields.extend(problems::describe_hidden(&visible).map(|hidden| ("No permission for", Cell::new(hidden))));

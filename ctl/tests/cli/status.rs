@@ -88,11 +88,11 @@ fn a_client_without_permission_for_the_status_sees_its_problems_and_is_still_ref
 
 #[test]
 fn a_client_without_permission_for_the_status_learns_that_there_is_no_leader() {
-    let server = server_in("a visitor who sees services and hosts");
+    let server = server_in("a visitor who sees services");
     server.with(|state| state.is_leaderless = true);
     let output = konsulctl(&server, &["status"]);
     assert_code(&output, 1);
     let shown = stdout(&output);
     assert!(shown.starts_with("Status             This node cannot reach a leader"), "{shown}");
-    assert!(shown.contains("/runbooks/no-leader.md"), "{shown}");
+    assert!(shown.contains("/runbooks/no-leader.md\nProblem            web is down\n"), "{shown}");
 }
