@@ -36,5 +36,5 @@ pub mod upstream;
 
 // The lower floors are a crate of their own.
 pub use konsul_replication::{
-    clock, durable, memory_limit, peer, raft, raft_types, storage, systemd, telemetry, text_file, tls, watch,
+    clock, durable, memory_limit, peer, raft, raft_types, storage, systemd, tasks, telemetry, text_file, tls, watch,
 };

@@ -19,6 +19,7 @@ pub mod raft;
 pub mod raft_types;
 pub mod storage;
 pub mod systemd;
+pub mod tasks;
 pub mod telemetry;
 pub mod text_file;
 pub mod tls;

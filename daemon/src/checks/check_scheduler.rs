@@ -11,6 +11,7 @@ use super::rows::is_agent_managed;
 use super::runner::{self, CheckRunner, ProbeResources};
 use super::running_checks::{RunningCheck, RunningChecks};
 use super::{ChecksError, HostChecks, POLL_INTERVAL, REFRESH_QUEUE_CAPACITY, ScriptChecks, drain, host_meta};
+use crate::tasks::TaskTracker;
 use konsul_api::number::to_u64;
 use konsul_state::{Check, HostRows, Row};
 use std::collections::{HashMap, HashSet};
@@ -20,7 +21,6 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// Minimum pause between two reads of the catalog that changes cause.
 const CATALOG_READ_INTERVAL_MIN: Duration = Duration::from_millis(50);

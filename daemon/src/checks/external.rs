@@ -7,6 +7,7 @@ use super::definition_files::lowercase_id;
 use super::probe::CheckResult;
 use super::runner::{self, CheckRunner, ProbeResources};
 use crate::metrics::AgentMetrics;
+use crate::tasks::TaskTracker;
 use crate::tls::CheckTls;
 use konsul_api::catalog::CHECKED_META_KEY;
 use konsul_state::{Check, DecodeError, HostRows, Node, RegistrationOrigin, Row, SERF_HEALTH, StateError, View};
@@ -14,7 +15,7 @@ use serde_json::{Map, Value};
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::time::Instant;
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Starts the checks of external hosts. Cheap to clone.
 #[derive(Clone)]

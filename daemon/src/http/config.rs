@@ -15,6 +15,7 @@ use crate::http::proxy::pending::PendingChanges;
 use crate::issuer::Issuer;
 use crate::metrics::{Metrics, RefusalCounters};
 use crate::raft::{Consensus, Consistency, LocalFaults};
+use crate::tasks::TaskTracker;
 use crate::text_file;
 use crate::tls::ClientTlsConfig;
 use crate::upstream::Upstream;
@@ -26,7 +27,6 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio_util::task::TaskTracker;
 
 /// Section `http` of the configuration. Defaults and bounds are in the configuration's table of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -22,6 +22,7 @@ use crate::http::read::large::{LargeResponseSender, Workers};
 use crate::http::read::reader::LargeQueryReader;
 use crate::http::waiter::WaiterGaugeGuard;
 use crate::raft::{Consistency, LeaderContact, ReadPermit};
+use crate::tasks::TaskTracker;
 use crate::upstream::Upstream;
 use bytes::Bytes;
 use hyper::header::{HeaderMap, LOCATION};
@@ -32,7 +33,6 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::SetOnce;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// The state of the node that answers a request.
 #[derive(Clone, Copy)]

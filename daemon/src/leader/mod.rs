@@ -33,9 +33,9 @@ use crate::cluster::liveness::AgentLiveness;
 use crate::issuer::Issuer;
 use crate::metrics::Metrics;
 use crate::raft::{Consensus, Role};
+use crate::tasks::TaskTracker;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// The parts that duties use.
 #[derive(Clone)]

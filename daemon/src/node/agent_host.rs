@@ -29,6 +29,7 @@ use crate::raft::LocalFaults;
 use crate::shutdown::ReloadSignals;
 use crate::storage;
 use crate::systemd::{ReadyCondition, Supervisor, UnitStatus};
+use crate::tasks::TaskTracker;
 use crate::telemetry::{chain, events};
 use crate::tls::{AgentTls, warn_if_exposed};
 use crate::upstream::{Connectivity, Upstream};
@@ -41,7 +42,6 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// The service manager waits this long for a server that answers.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);

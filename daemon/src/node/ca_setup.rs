@@ -10,10 +10,10 @@ use crate::cluster::token::Token;
 use crate::config::Config;
 use crate::peer::Transport;
 use crate::raft::Consensus;
+use crate::tasks::TaskTracker;
 use crate::telemetry::chain;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// Pause between two reads of the state, for the CA of a new cluster or for the members.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

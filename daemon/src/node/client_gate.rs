@@ -10,12 +10,12 @@ use crate::cluster::init_or_join_requests::{InitOrJoinHandle, InitOrJoinRequest}
 use crate::http::{BecomeMemberRequest, ClusterHandles};
 use crate::raft::Consensus;
 use crate::systemd::ReadyCondition;
+use crate::tasks::TaskTracker;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// The operator who requested the join gets a response after this time at the latest, even if the node is still receiving a large
 /// state.

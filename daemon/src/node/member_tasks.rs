@@ -10,8 +10,8 @@ use crate::config::Config;
 use crate::leader::{self, LeaderDeps};
 use crate::problems::record_two_voters;
 use crate::raft::Consensus;
+use crate::tasks::TaskTracker;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// Starts all background tasks, which run until `stop`.
 pub(super) fn spawn_all(duties: LeaderDeps, config: &Config, tasks: &TaskTracker, stop: &CancellationToken) {

@@ -51,6 +51,7 @@ use crate::peer::{Pool, Transport};
 use crate::raft::{Consensus, StartError, begin_drain};
 use crate::storage::{self, Identity, OpenError, SpaceConfig, SpaceMonitor, Storage, StorageConfig};
 use crate::systemd::{PassedSockets, SocketsError, Supervisor};
+use crate::tasks::TaskTracker;
 use crate::telemetry::{chain, events};
 use crate::text_file;
 use crate::tls::{ApiServerTls, PeerTls, TlsError, warn_if_exposed};
@@ -68,7 +69,6 @@ use supervise::{ReadyConditions, StatusSources};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// Maximum number of concurrent peer connections: a few for each member, and some for joining nodes.
 const PEER_CONNECTIONS_MAX: usize = 1024;

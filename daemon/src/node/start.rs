@@ -34,6 +34,7 @@ use crate::raft::{Consensus, ConsensusInputs};
 use crate::shutdown::ReloadSignals;
 use crate::storage::Identity;
 use crate::systemd::{ReadyCondition, Supervisor};
+use crate::tasks::TaskTracker;
 use crate::telemetry;
 use konsul_api::epoch::recovery_count;
 use konsul_state::AclWrite;
@@ -42,7 +43,6 @@ use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// Tasks and runtimes that all phases use.
 struct TaskContext {

@@ -5,6 +5,7 @@ use crate::metrics::{Metrics, SecondsGauge, StorageMetrics, SupervisionMetrics};
 use crate::raft::{Consensus, Consistency};
 use crate::restart::restart_lock;
 use crate::systemd::{ReadyCondition, Supervisor, ThreadHealth, UnitStatus};
+use crate::tasks::TaskTracker;
 use crate::telemetry::{self, events};
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +14,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// Pause between two checks whether this node has caught up, if the leader answers at once.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);

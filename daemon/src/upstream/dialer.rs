@@ -2,6 +2,7 @@
 
 use super::CONNECT_TIMEOUT;
 use super::connection::{HeartbeatStream, Http1Connection};
+use crate::tasks::TaskTracker;
 use crate::tls::{AgentProtocol, AgentTls};
 use hyper::client::conn::http1;
 use hyper::rt::Executor;
@@ -13,7 +14,6 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// A connection is lost if the server acknowledges no data for this time.
 const UNACKED_DATA_MS_MAX: u32 = 4_000;

@@ -12,9 +12,11 @@ mod leader_search;
 mod link;
 pub mod link_failure;
 mod nearness;
+mod request;
 mod servers;
 mod silent_links;
 
+use crate::tasks::TaskTracker;
 use crate::telemetry::chain;
 use crate::tls::AgentTls;
 use bytes::Bytes;
@@ -25,11 +27,10 @@ pub use dialer::ConnectionTasks;
 use dialer::Dialer;
 pub use freshness::Freshness;
 use futures_util::future::{self, BoxFuture, FutureExt as _};
-use http_body_util::{BodyExt as _, Either, Full};
-use hyper::body::{Body as _, Incoming};
-use hyper::header::{CONNECTION, HOST, HeaderValue};
-use hyper::http::uri::InvalidUri;
-use hyper::{Method, Request, Response};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use hyper::header::CONNECTION;
+use hyper::{Request, Response};
 use konsul_api::sync::lock;
 use konsul_state::Index;
 pub use last_responses::LastResponses;
@@ -37,6 +38,8 @@ pub use leader_search::is_no_leader_error;
 use link::ServerLink;
 pub use link::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, limit_unsent_bytes};
 pub use nearness::known_server_count;
+pub use request::{Body, RENEW_SESSION_PATH, build_request, clone_if_buffered};
+use request::{clone_if_idempotent, leader_address_request};
 use servers::RankedServers;
 use silent_links::SilentLinks;
 use std::collections::{BTreeSet, HashMap};
@@ -46,10 +49,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, OnceCell, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
-
-/// The body of a request: bytes of this host, or the body that a client of this host sends.
-pub type Body = Either<Full<Bytes>, Incoming>;
+use tokio_util::task::AbortOnDropHandle;
 
 /// Time limit for a connection to one server, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,8 +64,6 @@ const RESUME_GRACE_PERIOD: Duration = Duration::from_secs(2);
 const SEND_ATTEMPTS_MAX: usize = 4;
 /// Requests of this host itself that are sent at the same time.
 const OWN_REQUESTS_MAX: usize = 64;
-/// The only write that may be processed twice.
-pub const RENEW_SESSION_PATH: &str = "/v1/session/renew/";
 
 /// There is no response.
 #[derive(Debug, thiserror::Error)]
@@ -467,7 +465,7 @@ impl Upstream {
 
     /// One task opens the link, however many requests wait, so a request that gives up does not abandon the handshake.
     fn spawn_connect_attempt(&self) -> ConnectAttempt {
-        let task = self.shared.tasks.spawn_on(Box::pin(self.clone().try_servers()), &self.shared.runtime);
+        let task = self.shared.tasks.spawn_on(self.clone().try_servers(), &self.shared.runtime);
         AbortOnDropHandle::new(task).map(|ended| ended.map_err(|stopped| stopped.to_string())?).boxed().shared()
     }
 
@@ -562,38 +560,6 @@ async fn read_full_response(response: Response<Incoming>) -> Result<Response<Byt
     let (head, body) = response.into_parts();
     let body = body.collect().await.map_err(|_lost| UpstreamError::LostAfterSend)?;
     Ok(Response::from_parts(head, body.to_bytes()))
-}
-
-/// Creates a request of this host itself. `path`: the encoded path, with its query. A client may have chosen a part of it, so it may be too
-/// long.
-pub fn build_request(method: Method, path: &str, body: impl Into<Bytes>) -> Result<Request<Body>, InvalidUri> {
-    let mut request = Request::new(Either::Left(Full::new(body.into())));
-    *request.method_mut() = method;
-    *request.uri_mut() = path.parse()?;
-    // HTTP requires this header. The name has no meaning, because TLS identifies the server.
-    request.headers_mut().insert(HOST, HeaderValue::from_static("konsul"));
-    Ok(request)
-}
-
-/// Asks for the address of the leader, which may be empty. It needs no token and does not wait.
-fn leader_address_request() -> Request<Body> {
-    build_request(Method::GET, "/v1/status/leader", Bytes::new()).expect("the path is valid")
-}
-
-/// Returns a copy of a request that may be processed twice.
-fn clone_if_idempotent(request: &Request<Body>) -> Option<Request<Body>> {
-    let is_read = request.method() == Method::GET && request.body().is_end_stream();
-    if is_read || request.uri().path().starts_with(RENEW_SESSION_PATH) { clone_if_buffered(request) } else { None }
-}
-
-/// Returns a copy of a request whose body is there. A long body is sent while the client sends it, and only once.
-pub fn clone_if_buffered(request: &Request<Body>) -> Option<Request<Body>> {
-    let Either::Left(body) = request.body() else { return None };
-    let mut copy = Request::new(Either::Left(body.clone()));
-    copy.method_mut().clone_from(request.method());
-    copy.uri_mut().clone_from(request.uri());
-    copy.headers_mut().clone_from(request.headers());
-    Some(copy)
 }
 
 #[cfg(test)]

@@ -2,7 +2,9 @@
 
 use super::connection::HeartbeatStream;
 use super::*;
+use hyper::Method;
 use hyper::client::conn::http1;
+use hyper::header::HeaderValue;
 use hyper_util::rt::TokioIo;
 use rcgen::KeyPair;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};

@@ -14,6 +14,7 @@ use konsuld::cluster::agent_entry;
 use konsuld::cluster::datacenter::Datacenter;
 use konsuld::cluster::token::Token;
 use konsuld::node::RemoteCatalog;
+use konsuld::tasks::TaskTracker;
 use konsuld::tls::AgentTls;
 use konsuld::upstream::Upstream;
 use rustix::param::clock_ticks_per_second;
@@ -27,7 +28,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
-use tokio_util::task::TaskTracker;
 
 /// The number of agents.
 const AGENTS: &str = "KONSUL_TEST_AGENTS";

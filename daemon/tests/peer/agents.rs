@@ -4,6 +4,7 @@ use crate::peer::cluster_ca::{material, new_ca, transport};
 use crate::peer::fake::{CLUSTER, Server};
 use crate::peer::refused::CLOSE_TIMEOUT;
 use konsuld::peer::{Limits, Transport};
+use konsuld::tasks::TaskTracker;
 use konsuld::tls::{AgentProtocol, AgentTls, PeerTls, TlsCredentials, TlsVersion};
 use konsuld::upstream::{self, Upstream, link_failure};
 use rcgen::{KeyPair, PublicKeyData as _};
@@ -21,7 +22,6 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::client::TlsStream;
-use tokio_util::task::TaskTracker;
 
 async fn connect(server: &Server, host: &AgentTls, pin: [u8; 32]) -> io::Result<TlsStream<TcpStream>> {
     let stream = TcpStream::connect(server.address).await?;

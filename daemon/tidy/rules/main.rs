@@ -32,6 +32,7 @@ const FLOORS: [&[&str]; 14] = [
         "shutdown",
         "standby",
         "systemd",
+        "tasks",
         "telemetry",
         "text_file",
         "raft_types",

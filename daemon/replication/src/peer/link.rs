@@ -5,6 +5,7 @@ use super::handshake::{ConnectError, DialTarget, Dialer, PeerIdentity};
 use super::protocol::{ConnectionPurpose, FrameKind};
 use super::stream::FramedConnection;
 use crate::raft_types::FLUSH_TIME_MAX;
+use crate::tasks::TaskTracker;
 use bytes::Bytes;
 use std::io;
 use std::ops::Range;
@@ -12,7 +13,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tokio_util::task::AbortOnDropHandle;
 
 /// A connection that has brought no response for this time is replaced. TCP does not notice one that a proxy has forgotten.
 const SILENCE_THRESHOLD: Duration = FLUSH_TIME_MAX;

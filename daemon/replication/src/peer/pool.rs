@@ -11,6 +11,7 @@ use super::stream::{Encryption, FramedConnection, Transport};
 use crate::metrics::PeerMetrics;
 use crate::raft_types::NodeInfo;
 use crate::storage::ElectionGrace;
+use crate::tasks::TaskTracker;
 use crate::telemetry::chain;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -24,7 +25,6 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::TaskTracker;
 
 /// Connects this node to all others. Implements openraft's `RaftNetworkFactory`. Cheap to clone; the connections end with the last clone.
 #[derive(Debug, Clone)]

@@ -10,6 +10,7 @@ use super::files::IdentityFiles;
 use crate::cluster::local_address::{self, NoAdvertiseAddress};
 use crate::durable::{self, DurableError};
 use crate::systemd::open_port;
+use crate::tasks::TaskTracker;
 use crate::tls::{PeerTls, TlsError};
 use std::io;
 use std::net::SocketAddr;
@@ -19,7 +20,6 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
-use tokio_util::task::TaskTracker;
 
 /// Time limit for writing the address, which is one log entry of a single-node cluster.
 const ADDRESS_WRITE_TIMEOUT: Duration = Duration::from_secs(10);

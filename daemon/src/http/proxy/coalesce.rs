@@ -9,12 +9,12 @@
 //! while nothing changes.
 
 use crate::http::proxy::forwarded_read::ReadDigest;
+use crate::tasks::TaskTracker;
 use konsul_api::sync::lock;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// The queries that wait at a server. Cheap to clone. `A`: the response for a group.
 #[derive(Clone)]

@@ -8,6 +8,7 @@ use crate::http::proxy::client_queues::{ClientQueues, IN_FLIGHT_PER_CLIENT_MAX};
 use crate::http::proxy::forwarded_read::{ForwardedRead, ReadDigest};
 use crate::http::proxy::response_cache::{RESPONSE_BYTES_MAX, Refresher, ResponseCache};
 use crate::http::validity::CacheValidity;
+use crate::tasks::TaskTracker;
 use crate::upstream::{self, Upstream, UpstreamError, clone_if_buffered};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -23,7 +24,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
-use tokio_util::task::TaskTracker;
 
 /// Long responses that clients read at the same time. Each holds up to a stream's window, and together they leave half of the connection's
 /// window to other responses.

@@ -18,6 +18,7 @@ use crate::http::read::query::{QueryResponse, QueryWithCaller, ReadResult};
 use crate::http::read::reader::{FinishedRead, LargeQueryReader};
 use crate::metrics::HttpMetrics;
 use crate::raft::{self, Consensus, Consistency, ReadError, ReadPermit};
+use crate::tasks::TaskTracker;
 use crate::watch::{LastChangeTracker, Watch};
 use konsul_api::sync::lock;
 use konsul_api::time::millis;
@@ -30,7 +31,6 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// A random time of up to this fraction of the wait is added, so that waiting clients do not all return at once.
 const JITTER_DIVISOR: u32 = 16;

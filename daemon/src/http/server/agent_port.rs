@@ -10,6 +10,7 @@ use crate::http::protocol::client::{AgentClient, Client};
 use crate::http::protocol::error::ApiError;
 use crate::peer::AgentConnection;
 use crate::raft::{Consistency, ReadError};
+use crate::tasks::TaskTracker;
 use crate::tls::AgentProtocol;
 use crate::upstream::limit_unsent_bytes;
 use futures_util::FutureExt as _;
@@ -29,7 +30,6 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
-use tokio_util::task::TaskTracker;
 
 /// The most connections of all agents, for each protocol.
 const CONNECTIONS_MAX: usize = 16_384;

@@ -5,6 +5,7 @@ use crate::http::pipeline;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::ApiError;
+use crate::tasks::TaskTracker;
 use crate::upstream::{ConnectionTasks, HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
@@ -18,7 +19,6 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tokio_rustls::server::TlsStream;
-use tokio_util::task::TaskTracker;
 
 /// The unread bytes of all request bodies of one connection.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;

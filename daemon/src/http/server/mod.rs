@@ -25,6 +25,7 @@ use crate::http::protocol::client::{Client, PortKind};
 use crate::http::protocol::upload::{self, UnreadBody};
 use crate::metrics::RefusalCounters;
 use crate::peer::AgentConnection;
+use crate::tasks::TaskTracker;
 use crate::tls::ApiServerTls;
 use admission::{ConnectionLimiter, ConnectionSlot, LimitReached};
 use bytes::Bytes;
@@ -50,7 +51,6 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// The largest head of a request.
 const HEAD_BYTES_MAX: usize = 64 * 1024;

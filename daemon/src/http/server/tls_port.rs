@@ -6,6 +6,7 @@ use super::direct_stream::TlsConnection;
 use super::shared_stream::SharedStream;
 use super::{AllowedRequests, Server, handle_accept_error, serve_connection};
 use crate::http::protocol::client::{Client, PortKind};
+use crate::tasks::TaskTracker;
 use crate::tls::ApiServerTls;
 use bytes::Bytes;
 use konsul_api::sync::lock;
@@ -15,7 +16,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::server::TlsStream;
-use tokio_util::task::TaskTracker;
 
 /// The least time between two warnings about handshakes, because every client can cause them.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);

@@ -1,9 +1,9 @@
 //! The tasks of consensus. A stop waits for them.
 
+use crate::tasks::TaskTracker;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// Runs the tasks, and signals them when the node stops.
 pub(in crate::raft) struct Tasks {

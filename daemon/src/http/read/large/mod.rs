@@ -14,13 +14,13 @@ pub(crate) use workers::Workers;
 use crate::http::limits::LiveLimits;
 use crate::http::limits::MemoryFull;
 use crate::http::protocol::body::Body;
+use crate::tasks::TaskTracker;
 use prometheus_client::metrics::counter::Counter;
 use spill::SpillDir;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio_util::task::TaskTracker;
 use transfer::ResponseTransfer;
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use crate::http::protocol::upload::{BodyLimit, Upload};
 use crate::http::route::{DC, Handler, Method, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::snapshot::work_file::io_error_mapper;
 use crate::raft::{Consensus, Status};
+use crate::tasks::TaskTracker;
 use crate::telemetry::chain;
 use bytes::Bytes;
 use konsul_api::number::to_u64;
@@ -29,7 +30,6 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::mpsc;
-use tokio_util::task::TaskTracker;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/v1/snapshot", "Save the whole state in Consul's format")
