@@ -7,6 +7,7 @@
 
 mod documents;
 mod exceptions;
+mod features;
 mod figures;
 mod journal_catalog;
 mod konsulctl;
