@@ -1,23 +1,20 @@
 #!/usr/bin/env bats
 # daemon/docs/dns-srv.md as it is typed, on hosts with the package. `scripts/test hosts` runs it.
 
-# bats file_tags=before-release
-
 load hosts
 load guides
 
 setup_file() { hosts_up kv; }
 
 # Serves the SRV records of the page, and the addresses of their targets.
-name_server_begin() {
+serve_records() {
   local n records
   mapfile -t records < <(awk '$4 == "SRV" && $3 == "IN" { print "--srv-host=" $1 "," $8 "," $7 }' "$REPO/daemon/docs/dns-srv.md")
   for n in 1 2 3; do
     records+=("--host-record=n$n.example.net,$(address "$n")")
-    echo "nameserver $(address 254)" >"$HOSTS_DIR/$n/root/etc/resolv.conf"
+    is_hardened "$n" || echo "nameserver $(address 254)" >"$HOSTS_DIR/$n/root/etc/resolv.conf"
   done
-  ip netns exec "$SWITCH" dnsmasq --keep-in-foreground --conf-file=/dev/null --no-resolv --no-hosts --pid-file= "${records[@]}" 3>&- &
-  echo $! >"$BATS_TEST_TMPDIR/dnsmasq.pid"
+  name_servers_begin "${records[@]}"
 }
 
 # The hosts lack dig, so this runs the one of this machine in the network of host 1.
@@ -29,7 +26,7 @@ has_records() {
 @test "three hosts find each other by the documented SRV records, and form a cluster" {
   local n
   guide_begin dns-srv
-  name_server_begin
+  serve_records
   wait_until "dig shows the records" 10 has_records
   for n in 1 2 3; do
     download "$n" "$(echo "$PACKAGES"/konsul_*.deb)"

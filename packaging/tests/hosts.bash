@@ -1,10 +1,15 @@
 # Simulated hosts with a real systemd as PID 1: containers on a bridge, each with its own address, based on the same root file system.
 # For bats. All names begin with $HOSTS_NAME, and hosts_down removes everything.
 # SUITE is the Debian release of the hosts [bookworm], PACKAGES the directory of the packages [target/package/test].
+# The hosts in HARDENED are of a second kind, which hardened.bash describes.
 # shellcheck shell=bash
 
 # shellcheck source=/dev/null
 . "$(dirname "${BASH_SOURCE[0]}")/../../scripts/lib/moto.bash"
+# shellcheck source=/dev/null
+. "$(dirname "${BASH_SOURCE[0]}")/../../scripts/lib/mirror.bash"
+# shellcheck source=/dev/null
+. "$(dirname "${BASH_SOURCE[0]}")/hardened.bash"
 
 # Prints the address of host N.
 address() { echo "10.77.0.$1"; }
@@ -17,11 +22,12 @@ debian() (
   set -o pipefail
   # dash supports only file descriptors with one digit. Closing the inherited ones keeps those numbers free.
   exec 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-
+  mirror=$(debian_mirror) || exit
   rm -rf "$2"
   mkdir -p "$2"
   # If mmdebstrap fails, it sends SIGHUP to its process group. timeout creates a separate group, so that the tests do not receive it.
   # Temporary hosts need not sync every file of a package. That option stays in their configuration of dpkg.
-  timeout 600 mmdebstrap --quiet --variant=minbase --dpkgopt=force-unsafe-io --include="$ROOT_PACKAGES" "$1" - http://deb.debian.org/debian |
+  timeout 600 mmdebstrap --quiet --variant=minbase --dpkgopt=force-unsafe-io --include="$ROOT_PACKAGES" "$1" - "$mirror" |
     tar -C "$2" -x >&2
 )
 
@@ -58,12 +64,12 @@ hosts_up() {
   SUITE=${SUITE:-bookworm}
   PACKAGES=${PACKAGES:-$REPO/target/package/test}
   export REPO HOSTS_DIR HOSTS_NAME SWITCH SUITE PACKAGES
-  local root n
-  root=$(root_of "$SUITE")
+  local n
   mkdir -p "$HOSTS_DIR"
   hosts_network
+  [[ -z ${HARDENED:-} ]] || name_servers_begin
   for n in "${@:2}"; do host_disk "$n"; done
-  for n in ${HOSTS:-1 2 3}; do host_make "$n" "$root"; done
+  for n in ${HOSTS:-1 2 3}; do host_make "$n"; done
 }
 
 hosts_network() {
@@ -76,9 +82,10 @@ hosts_network() {
   ip -n "$SWITCH" addr add "$(address 254)/24" dev br0
 }
 
-# Creates host $1 with the root file system $2, and boots it.
+# Creates host $1, and boots it.
 host_make() {
-  local n=$1 root=$2 dir=$HOSTS_DIR/$1 other
+  local n=$1 dir=$HOSTS_DIR/$1 root other
+  if is_hardened "$n"; then root=$(hardened_root); else root=$(root_of "$SUITE"); fi || return
   mkdir -p "$dir"/{upper,work,root}
   mount -t overlay overlay -o "lowerdir=$root,upperdir=$dir/upper,workdir=$dir/work" "$dir/root"
   echo "n$n" >"$dir/root/etc/hostname"
@@ -87,13 +94,13 @@ host_make() {
     for other in 1 2 3 4; do echo "$(address "$other") n$other"; done
   } >"$dir/root/etc/hosts"
   : >"$dir/root/etc/machine-id"
-  host_connect "$n"
+  if is_hardened "$n"; then harden_files "$dir/root"; else host_connect "$n"; fi
   host_boot "$n"
 }
 
-# Creates the network namespace of host $1, and connects it to the bridge.
+# host_connect HOST [PID]: creates the network namespace of a host, or takes that of this process, and connects it to the bridge.
 host_connect() {
-  ip netns add "$HOSTS_NAME-$1"
+  if [[ -n ${2:-} ]]; then ip netns attach "$HOSTS_NAME-$1" "$2"; else ip netns add "$HOSTS_NAME-$1"; fi
   ip -n "$HOSTS_NAME-$1" link set lo up
   ip -n "$SWITCH" link add "p$1" type veth peer name eth0 netns "$HOSTS_NAME-$1"
   ip -n "$SWITCH" link set "p$1" master br0 up
@@ -132,6 +139,7 @@ host_disk() {
 host_boot() {
   local n=$1 dir=$HOSTS_DIR/$1 tree more=()
   [[ ! -d $dir/disk ]] || more+=(--bind="$dir/disk:/var/lib/konsul")
+  if is_hardened "$n"; then more+=("${HARDENED_OPTIONS[@]}"); else more+=(--network-namespace-path="/run/netns/$HOSTS_NAME-$n"); fi
   (
     # Each container needs its own control group. Otherwise systemd-nspawn puts all of them into one group, and they end each other.
     for tree in unified systemd; do
@@ -144,8 +152,9 @@ host_boot() {
       # Without BPF, IPAddressDeny= has no effect, and systemd does not report that.
       SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1 systemd-nspawn --quiet --directory="$dir/root" \
         --machine="$HOSTS_NAME-n$n" --hostname="n$n" --boot --register=no --keep-unit --console=pipe \
-        --kill-signal=SIGRTMIN+3 --system-call-filter=bpf --network-namespace-path="/run/netns/$HOSTS_NAME-$n" "${more[@]}" &
+        --kill-signal=SIGRTMIN+3 --system-call-filter=bpf "${more[@]}" &
       echo $! >"$dir/nspawn"
+      ! is_hardened "$n" || harden_boot "$n"
       code=0
       wait $! || code=$?
     done
@@ -190,12 +199,13 @@ on() {
   local init n=$1
   shift
   init=$(init_of "$n") || return
-  nsenter --target "$init" --mount --uts --ipc --net --pid --cgroup --root --wd -- \
+  nsenter --target "$init" --all --root --wd -- \
     env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LC_ALL=C.UTF-8 SYSTEMD_PAGER=cat SYSTEMD_COLORS=0 \
     DEBIAN_FRONTEND=noninteractive "$@"
 }
 
 is_up() {
+  ! is_hardened "$1" || [[ -n $(on "$1" ip route) ]] || return 1
   case "$(on "$1" systemctl is-system-running 2>/dev/null)" in
     running | degraded) return 0 ;;
   esac
@@ -216,7 +226,7 @@ host_replace() {
   ip -n "$SWITCH" link del "p$1"
   ip netns del "$HOSTS_NAME-$1"
   rm -rf "${HOSTS_DIR:?}/$1"
-  host_make "$1" "$(root_of "$SUITE")"
+  host_make "$1"
 }
 
 # Returns whether host $1 runs again with another PID 1 than $2.
@@ -366,7 +376,7 @@ if_failed() {
   tell_client_errors
 }
 
-# Prints the errors of the clients of a failed test. Otherwise a timeout would hide them, and CI would repeat the test.
+# Prints the errors of the clients of a failed test, which a timeout would otherwise hide.
 tell_client_errors() {
   local load
   for load in "$BATS_TEST_TMPDIR"/load-?; do
@@ -416,12 +426,13 @@ hosts_down() {
     ip netns del "$HOSTS_NAME-$n"
     wait_until "the control groups of host $n are gone" 30 groups_are_gone "$n" || true
   done
+  name_servers_end
   ip netns del "$SWITCH" 2>/dev/null
   rm -rf "$HOSTS_DIR"
 }
 
 # wait_until WHAT SECONDS COMMAND...: repeats the command until it succeeds. After the timeout it fails and prints WHAT. SECONDS is the time
-# on an idle machine. The timeout is longer, because the machine may compile at the same time. CI repeats a file only if it has failed here.
+# on an idle machine. The timeout is longer, because the machine may compile at the same time.
 wait_until() {
   local what=$1 began=$SECONDS end=$((SECONDS + 4 * $2))
   shift 2

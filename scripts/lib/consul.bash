@@ -1,6 +1,9 @@
 # Consul and etcd from the packages of Debian, for tests and measurements that compare them with Konsul.
 # shellcheck shell=bash
 
+# shellcheck source=/dev/null
+. "$(dirname "${BASH_SOURCE[0]}")/mirror.bash"
+
 # Prints the path of the program of Consul, in the last version that Debian contains.
 consul_program() { # root of the repository
   debian_program "$1" bullseye consul usr/bin/consul
@@ -39,10 +42,11 @@ debian_packages() ( # directory, release, package...
 debian_download() ( # directory, release, package...
   into=$1 release=$2
   shift 2
+  mirror=$(debian_mirror) || exit
   own=$(mktemp --directory) && trap 'rm -rf "$own"' EXIT
   # root fetches the packages as root, because the user of apt may not be able to write here.
   mkdir -p "$own"/{lists,cache/archives}/partial && cd "$own" && : >status &&
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian $release main" >sources.list &&
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $release main" >sources.list &&
     printf '%s\n' "Dir::Etc::sourcelist \"$own/sources.list\";" 'Dir::Etc::sourceparts "/dev/null";' \
       "Dir::State::lists \"$own/lists\";" "Dir::State::status \"$own/status\";" "Dir::Cache \"$own/cache\";" 'APT::Sandbox::User "root";' \
       'Acquire::IndexTargets::deb::DEP-11::DefaultEnabled "false";' >apt.conf &&
