@@ -44,10 +44,6 @@ class Fault(Exception):
     """A result is not the expected one."""
 
 
-class Timeout(Fault):
-    """An expected state was not reached in time."""
-
-
 def until(what, look, patience=PATIENCE_S):
     """Waits until `look` returns something; if it never does, raises its last error."""
     end, why = time.monotonic() + patience, None
@@ -59,7 +55,7 @@ def until(what, look, patience=PATIENCE_S):
         except (OSError, urllib.error.URLError, Fault) as fault:
             why = fault
         time.sleep(0.2)
-    raise Timeout(f"{what}: not within {patience} s" + (f" ({why})" if why else ""))
+    raise Fault(f"{what}: not within {patience} s" + (f" ({why})" if why else ""))
 
 
 def get(url):
@@ -497,7 +493,7 @@ def main():
             run(pathlib.Path(scratch), args)
         except Fault as fault:
             print(f"live.py: {fault}", file=sys.stderr)
-            return os.EX_TEMPFAIL if isinstance(fault, Timeout) else 1
+            return 1
     return 0
 
 

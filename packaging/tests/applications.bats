@@ -1,8 +1,7 @@
 #!/usr/bin/env bats
 # shellcheck disable=SC2030,SC2031 # each test is a subshell
 # daemon/docs/applications.md as typed, on hosts with a real systemd and access control. `scripts/test applications` runs it.
-# Hosts 1 to 3 are servers, and 4 and 5 agents with the applications. With BRIEF=1, there is one server, two of the applications, and fewer
-# repetitions.
+# Hosts 1 to 3 are servers, and 4 and 5 agents with the applications.
 # The tests depend on each other and run in this order.
 
 load hosts
@@ -16,7 +15,6 @@ PERIOD=5
 
 setup_file() {
   export SERVERS="1 2 3" APPLICATIONS="web nginx redis dnsmasq script ttl" ROUNDS=3 PYTHONDONTWRITEBYTECODE=1
-  [[ -z ${BRIEF:-} ]] || SERVERS=1 APPLICATIONS="web nginx" ROUNDS=1
   export HOSTS="$SERVERS 4 5" PROGRAM=$BATS_TEST_DIRNAME/applications.py
   hosts_up ka
   export PAGE_OF_RECIPES=$REPO/runbooks/$MANUAL.md
@@ -25,7 +23,7 @@ setup_file() {
   on_each "$HOSTS" install_konsul
   on 1 konsulctl cluster init
   for n in ${SERVERS#1}; do on 1 konsulctl cluster generate-token | on "$n" konsulctl cluster join -; done
-  [[ $SERVERS == 1 ]] || wait_until "the servers are healthy" 60 is_well
+  wait_until "the servers are healthy" 60 is_well
   on 1 konsulctl acl enable >/dev/null
   on_each "4 5" join_as_agent
   on_each "$HOSTS" install_applications
@@ -237,7 +235,6 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   all_serve corrected
 }
 
-# bats test_tags=before-release
 @test "a change that waits for an instance in maintenance is reported" {
   on 4 konsulctl maintenance on web
   set_value web waiting
@@ -250,12 +247,10 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 
 @test "the job runs once in each period, and fails no unit" {
   local n before
-  if [[ -z ${BRIEF:-} ]]; then
-    before=$(periods | wc --lines)
-    on "$(leader_host)" systemctl kill --signal=KILL konsul
-    wait_until "the job has run 50 times" 300 has_periods $((before > 45 ? before + 5 : 50))
-    [[ $(periods) == "$(seq "$(periods | head --lines=1)" "$(periods | tail --lines=1)")" ]]
-  fi
+  before=$(periods | wc --lines)
+  on "$(leader_host)" systemctl kill --signal=KILL konsul
+  wait_until "the job has run 50 times" 300 has_periods $((before > 45 ? before + 5 : 50))
+  [[ $(periods) == "$(seq "$(periods | head --lines=1)" "$(periods | tail --lines=1)")" ]]
   for n in 1 4 5; do
     on "$n" systemctl disable --now report.timer
     ! journal_has "$n" "Failed with result" report.service || false
@@ -314,7 +309,6 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   on 1 konsulctl kv delete jobs/report
 }
 
-# bats test_tags=before-release
 @test "a job that a power cut has killed is still reported after the boot" {
   on 4 systemd-run env KONSUL_HTTP_TOKEN_FILE=/etc/konsul/report.token konsulctl lock jobs/report --once-per 2100-01-01 -- sleep infinity
   wait_until "the job runs" 60 on 1 konsulctl kv get jobs/report
@@ -366,7 +360,6 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   workers_are_right
 }
 
-# bats test_tags=before-release
 @test "through a reboot, a power cut and a partition, one worker runs at most, and DNS never returns the standby" {
   find_active
   reboot_host "$ACTIVE"
@@ -384,7 +377,6 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   stop_background dns-worker
 }
 
-# bats test_tags=before-release
 @test "gunicorn and Redis keep their other recipes as a standby pair" {
   local name n before
   active_host() { passing_hosts "$1" | sed --quiet 's/^n\([45]\)$/\1/p' | grep .; }
@@ -412,7 +404,6 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   done
 }
 
-# bats test_tags=before-release
 @test "the database stays in DNS while each server reboots, and while the leader is cut off" {
   local n
   on_network 4 dns-db "$PROGRAM" resolver db
@@ -434,7 +425,6 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   wait_until "it fails" 30 headline_is "db is down"
 }
 
-# bats test_tags=before-release
 @test "the application starts from its last files while the cluster is down, and the job waits" {
   local n
   for n in $SERVERS 4; do host_stop "$n"; done

@@ -1,6 +1,6 @@
 #!/usr/bin/env bats
 # The programs for arm64 on a machine with amd64, in an emulator. It shows that they start and store data, but nothing about their speed, nor
-# about real disks and processors. `scripts/test release` runs it after `scripts/package --arch arm64`.
+# about real disks and processors. `scripts/test arm64 release` builds and runs it.
 
 setup_file() {
   PROGRAMS=$BATS_FILE_TMPDIR/package/usr/bin

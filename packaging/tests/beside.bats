@@ -1,7 +1,7 @@
 #!/usr/bin/env bats
 # The package on a host with Consul: it leaves Consul untouched, and replaces a single server without access control.
 # `scripts/test install` runs it.
-# The tests depend on each other and run in this order.
+# The tests depend on each other and run in this order. `scripts/test beside` runs those with the tag gate, which depend on no others.
 
 load hosts
 
@@ -34,6 +34,7 @@ reboot() {
   wait_until "host 1 has rebooted" 90 has_rebooted 1 "$before"
 }
 
+# bats test_tags=gate
 @test "the package starts nothing on a host of Consul, and Consul keeps running, also after a reboot" {
   cp "$PACKAGES"/konsul_*.deb "$HOSTS_DIR/1/root/root/konsul.deb"
   run on 1 apt-get install --quiet --yes /root/konsul.deb
@@ -54,7 +55,7 @@ reboot() {
   consul_serves
 }
 
-# bats test_tags=before-release
+# bats test_tags=gate
 @test "a prepared host runs Consul and Konsul, also after a reboot" {
   on 1 consul services register -name=web -port=80
   on 1 konsulctl migrate prepare
@@ -67,7 +68,7 @@ reboot() {
   [[ $status -eq 1 && $output == *"serves no clients"* ]]
 }
 
-# bats test_tags=before-release
+# bats test_tags=gate
 @test "a single server of Consul is replaced, comes back, and is replaced again" {
   on 1 consul kv put color blue
   on 1 konsulctl migrate switch
@@ -83,7 +84,6 @@ reboot() {
   [[ $(on 1 consul catalog services) == *web* && $(on 1 systemctl show --property=MainPID --value consul.service) == 0 ]]
 }
 
-# bats test_tags=before-release
 @test "an upgrade from 0.1.0 disables Konsul if Consul is enabled, but not on a member" {
   on 1 systemctl disable --now konsul-migrate.service
   on 1 systemctl enable consul.service
@@ -106,7 +106,6 @@ reboot() {
   [[ $(on 1 systemctl is-enabled konsul.service) == disabled ]]
 }
 
-# bats test_tags=before-release
 @test "a Consul with only HTTPS is found and replaced, and what its unit adds is carried over or named" {
   on 2 sh -c 'mkdir /etc/consul.d && cd /etc/consul.d && consul tls ca create && consul tls cert create -server && chmod a+r ./*'
   cat >"$HOSTS_DIR/2/root/etc/consul.d/consul.hcl" <<END

@@ -1,11 +1,12 @@
 #!/usr/bin/env bats
 # The packages on hosts with a real systemd: installation, operation, restarts, upgrades and stalls. packages.bats removes them.
 # The first test and the last ones type daemon/docs/production.md. `scripts/test hosts` runs it.
-# The tests depend on each other and run in this order.
+# The tests depend on each other and run in this order. `scripts/test tour` runs those with the tag gate, which depend on no others.
 
 load hosts
 load pages
 load guides
+load standby
 
 setup_file() {
   hosts_up kh 2
@@ -118,6 +119,7 @@ install_deb() {
   on "$1" apt-get install --quiet --yes --allow-downgrades /root/konsul.deb
 }
 
+# bats test_tags=gate
 @test "Install for production: three hosts get the package, form a healthy cluster, and obey systemctl" {
   local n
   for n in 1 2 3; do download "$n" "$(echo "$PACKAGES"/konsul_*.deb)"; done
@@ -132,6 +134,7 @@ install_deb() {
   [[ $(on 3 konsulctl kv get color) == blue ]]
 }
 
+# bats test_tags=gate
 @test "systemd holds the sockets, and the daemon uses them" {
   local unit
   for unit in konsul-http konsul-rpc konsul-dns konsul-admin; do
@@ -142,6 +145,7 @@ install_deb() {
   on 1 ls -l /run/konsul/admin.sock | grep --quiet '^srw-rw---- .* root konsul '
 }
 
+# bats test_tags=gate
 @test "the units are valid, and the running daemon is sandboxed" {
   run on 1 systemd-analyze verify --man=no konsul.service konsul-http.socket konsul-https.socket konsul-rpc.socket konsul-dns.socket konsul-admin.socket
   echo "$output"
@@ -195,7 +199,7 @@ install_deb() {
     grep --quiet blue
 }
 
-# bats test_tags=before-release
+# bats test_tags=gate
 @test "restarting each node in turn under load fails no request" {
   local n
   for n in 1 2 3; do
@@ -208,6 +212,7 @@ install_deb() {
   done
 }
 
+# bats test_tags=gate
 @test "a service is found by its name through systemd-resolved, and no query is lost while the node restarts" {
   resolve_names 1
   ip netns exec "$HOSTS_NAME-1" curl --silent --fail --request PUT http://127.0.0.1:8500/v1/catalog/register \
@@ -220,6 +225,7 @@ install_deb() {
   names_end
 }
 
+# bats test_tags=gate
 @test "a file defines a service, and its name is gone as soon as its unit stops" {
   local began
   printf '[Service]\nExecStart=/bin/sleep 1000\n' >"$HOSTS_DIR/1/root/etc/systemd/system/shop.service"
@@ -244,7 +250,6 @@ install_deb() {
   wait_until "the service is gone with its file" 30 is_unknown shop.service.consul
 }
 
-# bats test_tags=before-release
 @test "rolling-upgrade: a first node that is unhealthy with the new package gets the old one back, and no other is touched" {
   local leader first n old before=()
   hosts_let_in
@@ -281,7 +286,6 @@ install_deb() {
   is_well
 }
 
-# bats test_tags=before-release
 @test "rolling-upgrade: one node after the other, the leader last, under load, and no request fails" {
   local leader n new
   make_upgrade 9.0.0-2
@@ -318,7 +322,6 @@ install_deb() {
   names_end
 }
 
-# bats test_tags=before-release
 @test "three hosts that are upgraded in the same second restart one after the other, and no request fails" {
   local n before=() upgrades=()
   make_upgrade 9.1.0-2
@@ -342,7 +345,6 @@ install_deb() {
 # Returns whether the program of the daemon on host $1 was replaced ($2 is 1) or not (0).
 has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_replaced{.*} $2"; }
 
-# bats test_tags=before-release
 @test "a broken version stays on one host: on the others, upgrades and needrestart wait, say why, and are repeated" {
   local before=() n needrestart
   for n in 1 2; do before[n]=$(pid_of "$n"); done
@@ -400,6 +402,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   has_old_program 1 0
 }
 
+# bats test_tags=gate
 @test "a host returns to its cluster after a power cut and after a reboot" {
   local before
   host_stop 2
@@ -432,7 +435,6 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   on 2 journalctl "_PID=$(pid_of 2)" --output=cat | lacks 'the state is rebuilt'
 }
 
-# bats test_tags=before-release
 @test "a stalled thread causes a restart of the process" {
   local thread before
   for thread in log-writer apply; do
@@ -444,7 +446,6 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   done
 }
 
-# bats test_tags=before-release
 @test "a slow disk alone causes no restart" {
   [[ -d $HOSTS_DIR/2/disk ]] || skip "no loop device here"
   local before
@@ -459,7 +460,6 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   [[ $(pid_of 2) == "$before" ]]
 }
 
-# bats test_tags=before-release
 @test "a journal that blocks for a minute delays no request, and dropped lines are reported" {
   local journald daemon
   journald=$(on 1 systemctl show --property=MainPID --value systemd-journald.service)
@@ -536,9 +536,10 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   on 3 systemctl daemon-reload
 }
 
+# bats test_tags=gate
 @test "Install for production: access control, an agent, and encrypted backups in a bucket" {
   local recipient
-  host_make 4 "$(root_of "$SUITE")"
+  host_make 4
   HOSTS=4 hosts_user /dev/null
   download 4 "$(echo "$PACKAGES"/konsul_*.deb)"
   bucket_begin
@@ -555,7 +556,39 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   as_alice 1 "sudo /usr/share/konsul/scripts/restore s3://backups/konsul --identity konsul-backup.key --dry-run"
 }
 
-# bats test_tags=before-release
+# bats test_tags=gate
+@test "a backup from the bucket restores a deleted key" {
+  local index
+  on 1 konsulctl kv put invoice 42
+  as_alice 1 "sudo konsulctl snapshot backup"
+  index=$(on 1 konsulctl snapshot status --json | jq .saved.index)
+  on 1 konsulctl kv delete invoice
+  as_alice 1 "sudo /usr/share/konsul/scripts/restore s3://backups/konsul --at-index $index --identity konsul-backup.key --yes"
+  [[ $(on 2 konsulctl kv get invoice) == 42 ]]
+  wait_until "the cluster is healthy" 60 is_well
+}
+
+# bats test_tags=gate
+@test "a unit runs on one of two hosts, and moves to the other one when its host reboots" {
+  local before
+  standby_begin 4
+  wait_until "host 4 runs the worker" 30 runs_worker 4
+  standby_begin 1
+  wait_until "host 1 is the standby" 30 is_standby 1
+  ! runs_worker 1 || false
+  before=$(init_of 4)
+  # PID 1 may be gone before it answers.
+  on 4 konsulctl reboot || true
+  # Polling inside of the host would delay the end of its shutdown.
+  wait_until "host 4 has stopped" 60 is_gone "$before"
+  wait_until "host 1 runs the worker" 30 runs_worker 1
+  wait_until "host 4 has rebooted" 60 has_rebooted 4 "$before"
+  wait_until "host 4 is the standby" 30 is_standby 4
+  ! runs_worker 4 || false
+  standby_end 4
+  standby_end 1
+}
+
 @test "access control: from open to enforced with three commands, under load, and no client is refused" {
   local TOKEN n
   TOKEN=$(</proc/sys/kernel/random/uuid)
@@ -579,6 +612,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
 
 lacks_key() { on "$1" konsulctl acl refusals | grep --quiet "key:write $2"; }
 
+# bats test_tags=gate
 @test "Install for production: when two servers stop, Debian's Prometheus and Alertmanager deliver an alert to a webhook" {
   # An earlier test has opened this port.
   on 1 sed --in-place '/^\[https\]$/,+1d' /etc/konsul/konsul.toml

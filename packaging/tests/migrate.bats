@@ -1,7 +1,6 @@
 #!/usr/bin/env bats
 # The move from a real Consul and back, on five hosts with the set-up of its deployment guide, while its clients run and are never
 # reconfigured. `scripts/test migrate` runs it. KEYS is the number of further keys [1000]. The tests print the pauses, but do not judge them.
-# With BRIEF=1, as in that step, they try no kill and no power cut, and do not wait for two minutes. The step `moves` runs everything.
 # The tests depend on each other and run in this order.
 
 load hosts
@@ -175,7 +174,6 @@ is_on_standby() {
   wait_until "the watch runs as Consul's user" 20 watched_is red
 }
 
-# bats test_tags=before-release
 @test "the way back needs every host and its side ports" {
   run on 1 konsulctl migrate back --without n5
   [[ $status -eq 3 && $output == *"n5 has to take part"* ]]
@@ -206,11 +204,9 @@ is_on_standby() {
   delete_token "$MOVER"
   run on 1 konsulctl migrate back
   [[ $status -eq 3 && $output == *--token-file* ]]
-  if [[ -z ${BRIEF:-} ]]; then
-    run on 1 konsulctl migrate back --token-file - <<<"$APP"
-    echo "$output"
-    [[ $status -eq 3 && $output == *"Consul refuses the token"* ]]
-  fi
+  run on 1 konsulctl migrate back --token-file - <<<"$APP"
+  echo "$output"
+  [[ $status -eq 3 && $output == *"Consul refuses the token"* ]]
   run on 1 konsulctl migrate back --token-file - <<<"$MOVER"
   echo "$output"
   [[ $status -eq 3 && $output == *"the lock on unguarded: "*"no TTL"*--accept-losses=sessions* ]]
@@ -280,7 +276,7 @@ is_on_standby() {
   manage PUT "acl/destroy/$LEGACY"
   wait_until "Konsul deletes the token" 100 is_deleted
   # Consul's agents overwrite the catalog every minute, and its leader removes unknown members.
-  [[ -n ${BRIEF:-} ]] || sleep $((end > SECONDS ? end - SECONDS : 0))
+  sleep $((end > SECONDS ? end - SECONDS : 0))
   has_services web db worker cache ipp smtp
   manage DELETE 'kv/hour/?recurse'
   manage DELETE 'kv/bulk/?recurse'
@@ -332,7 +328,6 @@ is_over() { migration state '.step == "prepared" and .failure' "${1:-1}"; }
 # When all servers of Consul restart, its leader responds with old data until it has replayed its log.
 AFTER_RESTART='fencing|index|quiet|session'
 
-# bats test_tags=before-release
 @test "if the switch is killed at a step, Consul serves all hosts again" {
   for step in ending_servers ending_clients ending_leader; do
     switch_until "$step"
@@ -345,7 +340,6 @@ AFTER_RESTART='fencing|index|quiet|session'
   clients_are_whole "$AFTER_RESTART"
 }
 
-# bats test_tags=before-release
 @test "if a host loses power at a step, Consul serves the others again, and that host when it returns" {
   for fault in "copying leader" "ending_servers follower" "ending_clients client" "ending_leader leader"; do
     switch_until "${fault% *}"
@@ -367,7 +361,6 @@ AFTER_RESTART='fencing|index|quiet|session'
   clients_are_whole "$AFTER_RESTART"
 }
 
-# bats test_tags=before-release
 @test "the switch goes on if it is killed before Consul is touched, and hosts finish by themselves after its decision" {
   switch_until copying
   on 1 systemctl kill --signal=KILL switch.service

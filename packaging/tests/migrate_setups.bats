@@ -1,6 +1,6 @@
 #!/usr/bin/env bats
 # One set-up of Consul moves, returns, moves again, and ends without Consul. Its clients notice what the plan has named, and nothing else.
-# SETUP is the name of a file in setups/ [debian]. The step `moves` of scripts/test runs this file once for each of SETUPS.
+# SETUP is the name of a file in setups/ [debian]. `scripts/test setup:NAME` runs it.
 # The tests depend on each other and run in this order.
 
 load hosts

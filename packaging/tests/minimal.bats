@@ -2,8 +2,6 @@
 # Hosts with nothing but systemd, sudo and the dependencies that the package declares. `scripts/test install` runs it.
 # The tests depend on each other and run in this order.
 
-# bats file_tags=before-release
-
 load hosts
 
 # shellcheck disable=SC2034 # for hosts_up

@@ -208,7 +208,6 @@ cat >"$STATE_DIRECTORY/mail"'
   on "$leader" mv /root/konsul.toml /etc/konsul/konsul.toml
 }
 
-# bats test_tags=before-release
 @test "backups into a bucket, encrypted: the leader saves them, and tests the newest one" {
   local moto s3 told keys recipient n leader saved archive failures=()
   moto=$(moto_environment "$REPO")

@@ -91,10 +91,10 @@ application_is_whole() {
   ! grep --invert-match --line-regexp --fixed-strings --file="$BATS_TEST_TMPDIR/keys" <<<"$keys"
 }
 
-# Some consequences of a command show only after a timeout or a periodic task. BRIEF=1 leaves this wait to the checks before a release.
+# Some consequences of a command show only after a timeout or a periodic task.
 minute_after_last_line() {
   local left=$(($(<"$HOSTS_DIR/last-line") + 60 - $(date +%s)))
-  [[ -n ${BRIEF:-} ]] || ((left <= 0)) || sleep "$left"
+  ((left <= 0)) || sleep "$left"
 }
 
 form_cluster() {

@@ -2,7 +2,6 @@
 # shellcheck disable=SC2030,SC2031 # each test is a subshell
 # Patch nights on hosts with a real systemd and access control, and the commands of runbooks/update-os.md.
 # Hosts 1 to 3 are servers, and the others agents. Each has a client and competes for a lock. Two have a web server behind HAProxy.
-# With BRIEF=1, there is one agent, and only the two hosts with a web server reboot.
 # `scripts/test reboots` runs it.
 # The tests depend on each other and run in this order.
 
@@ -12,7 +11,6 @@ load fleet
 
 setup_file() {
   export HOSTS="1 2 3 4 5 6" WEB="4 5" OUTDATED="1 2 3 4 5 6"
-  [[ -z ${BRIEF:-} ]] || HOSTS="1 2 3 4" WEB="1 4" OUTDATED="1 4"
   hosts_up kn
   hosts_user "$REPO/runbooks/update-os.md"
   local n
@@ -200,7 +198,6 @@ dry_run_prints() { [[ $(on "$1" konsulctl reboot --dry-run "${@:3}") == $2* ]]; 
   [[ $(messages) == 0 ]]
 }
 
-# bats test_tags=before-release
 @test "a restart of Konsul or of its unit for shutdowns leaves the host in DNS" {
   local before
   before=$(on 2 konsulctl services web --json)
@@ -208,7 +205,6 @@ dry_run_prints() { [[ $(on "$1" konsulctl reboot --dry-run "${@:3}") == $2* ]]; 
   [[ $(on 2 konsulctl services web --json) == "$before" ]]
 }
 
-# bats test_tags=before-release
 @test "an application that does not start again stops the night, until it is repaired" {
   shorten_time_limit 4
   on 4 touch /etc/web-is-broken
@@ -221,7 +217,6 @@ dry_run_prints() { [[ $(on "$1" konsulctl reboot --dry-run "${@:3}") == $2* ]]; 
   nothing_has_failed
 }
 
-# bats test_tags=before-release
 @test "a host that stays off stops the night, until an operator ends its turn" {
   printf '[Unit]\nSuccessAction=poweroff-force\n' | put_file 5 /run/systemd/system/systemd-reboot.service.d/stay-off.conf
   shorten_time_limit 5
@@ -236,7 +231,6 @@ dry_run_prints() { [[ $(on "$1" konsulctl reboot --dry-run "${@:3}") == $2* ]]; 
   nothing_has_failed
 }
 
-# bats test_tags=before-release
 @test "a host that still requires a reboot after one does not reboot again" {
   echo 'f /run/reboot-required' | put_file 6 /etc/tmpfiles.d/always.conf
   require_reboot 6
@@ -245,7 +239,6 @@ dry_run_prints() { [[ $(on "$1" konsulctl reboot --dry-run "${@:3}") == $2* ]]; 
   on 6 rm /etc/tmpfiles.d/always.conf /run/reboot-required
 }
 
-# bats test_tags=before-release
 @test "a reboot by hand waits for its turn, which survives a power cut of its holder" {
   local before waiting
   page_begin update-os
@@ -268,11 +261,10 @@ dry_run_prints() { [[ $(on "$1" konsulctl reboot --dry-run "${@:3}") == $2* ]]; 
   typed_again 3 1 "konsulctl status"
 }
 
-# bats test_tags=before-release
 @test "three of four agents that are powered off at once leave DNS before their applications end" {
   local n before
   HOSTS+=" 7"
-  host_make 7 "$(root_of "$SUITE")"
+  host_make 7
   install_konsul 7
   join_as_agent 7
   on_each "6 7" start_web

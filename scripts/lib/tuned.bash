@@ -15,12 +15,12 @@ merger() {
   echo "$own"
 }
 
-# build_tuned GIVEN DIR COMMAND...: runs a build of cargo twice. The first programs count how often each part of the code runs while
+# build_tuned GIVEN LAST_STAGE DIR COMMAND...: runs a build of cargo twice. The first programs count how often each part of the code runs while
 # scripts/bench measures them, and the compiler tunes the second ones for that. They are in DIR/release, and the counts in DIR/tuned.counts.
-# GIVEN is empty, or such a file of an earlier build, which replaces the first programs.
+# GIVEN is empty, or such a file of an earlier build, which replaces the first programs. LAST_STAGE is that of --until, or empty.
 build_tuned() {
-  local given=$1 dir=$2 counting=$2/counting counts groups
-  shift 2
+  local given=$1 last_stage=$2 dir=$3 counting=$3/counting counts groups
+  shift 3
   mkdir -p "$counting"
   # The compiler runs again for another path, and for a newer file at the same path.
   if [[ -n $given ]]; then
@@ -29,6 +29,7 @@ build_tuned() {
   else
     # With the time of each new commit, the C dependencies would be compiled again.
     env --unset=SOURCE_DATE_EPOCH RUSTFLAGS="$RUSTFLAGS -Cprofile-generate=$counting/raw" "$@" --target-dir "$counting"
+    [[ $last_stage != counting ]] || return 0
     counts=$counting/$(checksum "$counting"/release/konsul{d,ctl} scripts/lib/tuned.bash scripts/bench scripts/lib/bench/*.py).counts
     if [[ ! -f $counts ]]; then
       # Programs that ran during the build have counted, too.
@@ -38,6 +39,7 @@ build_tuned() {
       mv "$counts.new" "$counts"
     fi
   fi
+  [[ $last_stage != counts ]] || return 0
   RUSTFLAGS="$RUSTFLAGS -Cprofile-use=$counts" "$@" --target-dir "$dir"
   cp "$counts" "$dir/tuned.counts"
 }

@@ -2,8 +2,6 @@
 # shellcheck disable=SC2154 # the helper sets root and bin
 # All hosts are lost. scripts/restore restores an archive of scripts/backup on new hosts.
 
-# bats file_tags=before-release
-
 load helper
 load ../lib/moto
 

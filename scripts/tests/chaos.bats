@@ -30,12 +30,9 @@ needs_disks() {
 }
 
 @test "the cluster survives kill -9 of the leader" { survives kill leader; }
-# bats test_tags=before-release
 @test "the cluster survives a paused follower" { survives pause follower; }
-# bats test_tags=before-release
 @test "the cluster survives memory pressure" { survives --mib 32 memory-pressure; }
 
-# bats test_tags=before-release
 @test "the cluster survives a clock that is two hours wrong" {
   compgen -G '/usr/lib/*/faketime/libfaketime.so.1' || skip "needs faketime"
   survives --skew +2h clock-skew follower
@@ -48,7 +45,6 @@ needs_disks() {
   [[ $(nft list tables) != *konsul_chaos* ]]
 }
 
-# bats test_tags=before-release
 @test "a disk fills up, scripts/smoke reports it, and the disk is emptied again" {
   needs_disks
   survives --duration 5 disk-full follower &
@@ -62,19 +58,16 @@ needs_disks() {
   [ "$status" -ne 0 ]
 }
 
-# bats test_tags=before-release
 @test "the cluster survives a slow disk" {
   needs_disks
   survives slow-disk leader
 }
 
-# bats test_tags=before-release
 @test "the cluster survives a frozen disk of the leader" {
   needs_disks
   survives frozen-disk leader
 }
 
-# bats test_tags=before-release
 @test "the cluster survives a damaged page in the state of the leader" { survives damaged-state leader; }
 
 @test "an interrupted run repairs what it broke" {

@@ -169,7 +169,6 @@ upgrade() { script rolling-upgrade --backup-age 0 --soak 2 --gate 20 "$@"; }
   until ctl autopilot health; do sleep 0.2; done
 }
 
-# bats test_tags=before-release
 @test "an unhealthy first node gets its old binary back, and no other is touched" {
   mkdir "$BATS_TEST_TMPDIR/broken"
   printf '#!/bin/sh\nexit 1\n' | tee "$BATS_TEST_TMPDIR/broken/konsuld" >"$BATS_TEST_TMPDIR/broken/konsulctl"
@@ -182,7 +181,6 @@ upgrade() { script rolling-upgrade --backup-age 0 --soak 2 --gate 20 "$@"; }
   env_ status
 }
 
-# bats test_tags=before-release
 @test "an interrupted upgrade under load continues, and no acknowledged write is lost" {
   new=${STAGING_NEW_BIN:-$STAGING_DIR/bin}
   "$KONSULCTL" bench put --spread --clients 8 --rate 200 --duration 35s --prefix up/ --acked "$BATS_TEST_TMPDIR/acked" >"$BATS_TEST_TMPDIR/load" 2>&1 &

@@ -27,7 +27,6 @@ teardown() {
   [[ -z ${demo:-} ]] || stop_demo
 }
 
-# CI repeats a file only if it has failed in a function with this name.
 wait_until() {
   local end=$((SECONDS + 120))
   until "$@" >/dev/null 2>&1; do

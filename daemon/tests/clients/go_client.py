@@ -13,7 +13,7 @@ import tempfile
 import tomllib
 
 from frame import ClientTest, Go
-from frame.cluster import ROOT, Timeout, own_network
+from frame.cluster import ROOT, own_network
 
 SOURCE = pathlib.Path(__file__).resolve().with_suffix("")
 SUITE = Go(SOURCE, "github.com/hashicorp/consul/api", "github.com/hashicorp/consul/api/watch")
@@ -103,8 +103,6 @@ class GoClient(ClientTest):
         fixed = [result.test.name for result in results if result.has_passed and result.test.name in FAILING]
         self.assertEqual(fixed, [], "these tests pass; remove them from failures.toml")
         names = " ".join(result.test.name for result in broken)
-        if broken and all(result.is_late for result in broken):
-            raise Timeout(f"these tests have exceeded their time limits: {names}")
         self.assertFalse(names, "these tests fail, and failures.toml does not list them")
 
     def test_all_tests_pass_except_those_with_a_known_cause(self):

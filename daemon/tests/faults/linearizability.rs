@@ -273,8 +273,8 @@ impl Recording {
     }
 }
 
-/// Stops the clients if a test fails, so that they do not disturb the next test. Their history is still checked, because CI would repeat a
-/// test that has only timed out.
+/// Stops the clients if a test fails, so that they do not disturb the next test. Their history is still checked, because a timeout
+/// must not hide a wrong result.
 impl Drop for Recording {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);

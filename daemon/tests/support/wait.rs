@@ -29,7 +29,7 @@ pub(crate) fn wait_within<T>(limit: Duration, what: &str, mut poll: impl FnMut()
     }
 }
 
-/// Fails the test with a timeout. CI recognizes this message (scripts/lib/parts.bash), and repeats no test that failed in another way.
+/// Fails the test with a timeout.
 pub(crate) fn give_up(waited: Duration, what: &str, seen: &str) -> ! {
     panic!("waited {:.1} s for this: {what}; last seen: {seen}", waited.as_secs_f64())
 }

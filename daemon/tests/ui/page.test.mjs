@@ -52,7 +52,7 @@ for (const [name, journey] of Object.entries(journeys)) {
     try {
       await journey(cluster, browser);
     } catch (cause) {
-      // CI repeats a timeout, so a fault before it has to be the reported error.
+      // A fault before a timeout is usually its cause, so it is reported first.
       const faults = [...Visit.unclosed].flatMap((visit) => visit.faults);
       throw faults.length > 0 ? new Error(`${faults.join('\n')}\nand then: ${cause.stack}`) : cause;
     }

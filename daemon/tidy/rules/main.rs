@@ -15,6 +15,7 @@ mod monitoring;
 mod names;
 mod runbooks;
 mod shape;
+mod steps;
 mod wings;
 
 use shape::paths;

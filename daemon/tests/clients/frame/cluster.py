@@ -18,10 +18,6 @@ PATIENCE_S = 60
 AGENT = "KONSUL_TEST_AGENT"
 
 
-class Timeout(AssertionError):
-    """An expected state was not reached in time."""
-
-
 def until(what, look, patience=PATIENCE_S):
     """Waits until `look` returns something true, and returns it."""
     began, why = time.monotonic(), ""
@@ -34,7 +30,7 @@ def until(what, look, patience=PATIENCE_S):
             why = f" ({error})"
         # Some looks start programs, so the pause grows with the wait.
         time.sleep(min(0.05 + (time.monotonic() - began) / 10, 0.5))
-    raise Timeout(f"{what}: not within {patience} s{why}")
+    raise AssertionError(f"{what}: not within {patience} s{why}")
 
 
 # The sockets whose names claim the ports of this process.

@@ -106,7 +106,7 @@ fn days_of(files: impl IntoIterator<Item = String>) -> BTreeSet<usize> {
 }
 
 #[test]
-#[ignore = "simulates a month; scripts/test disaster runs it"]
+#[ignore = "simulates a month; scripts/test recoveries runs it"]
 fn a_drill_that_saves_to_the_same_destination_for_a_month_costs_no_archive_and_hides_no_damage() {
     let [original, copy] = [(); 2].map(|()| Cluster::prepare(Options { nodes: 1, ..Options::default() }));
     let calendar = Calendar::start(&[&original, &copy]);
@@ -187,7 +187,7 @@ fn rejoin_after(cluster: &Cluster, node: &Node, damage: impl FnOnce()) {
 }
 
 #[test]
-#[ignore = "simulates 40 days; scripts/test disaster runs it"]
+#[ignore = "simulates 40 days; scripts/test recoveries runs it"]
 fn local_disks_cause_no_failure_and_keep_each_day_restorable_while_servers_and_leaders_change() {
     if let Some(why) = mount::skip_reason() {
         return skip(&why);

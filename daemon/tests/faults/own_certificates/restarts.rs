@@ -174,7 +174,7 @@ fn can_restart_says_yes_exactly_when_an_agent_then_starts() {
 }
 
 #[test]
-#[ignore = "a check before a release; scripts/test disaster runs it"]
+#[ignore = "a variation that takes long; scripts/test recoveries runs it"]
 fn can_restart_says_yes_exactly_when_a_server_then_starts() {
     let (cluster, ca) = start_with_all_files();
     assert_verdicts_are_true(&cluster.nodes[0], &ca, true);

@@ -242,7 +242,7 @@ fn run_journey(source: Source) {
 }
 
 #[test]
-#[ignore = "a check before a release; scripts/test disaster runs it"]
+#[ignore = "a variation that takes long; scripts/test recoveries runs it"]
 fn with_the_ca_of_the_cluster_no_operation_stops_clients_or_admits_an_outsider() {
     run_journey(Source::ClusterCa);
 }
@@ -253,13 +253,13 @@ fn with_files_and_tokens_no_operation_stops_clients_or_admits_an_outsider() {
 }
 
 #[test]
-#[ignore = "a check before a release; scripts/test disaster runs it"]
+#[ignore = "a variation that takes long; scripts/test recoveries runs it"]
 fn with_files_and_static_peers_no_operation_stops_clients_or_admits_an_outsider() {
     run_journey(Source::FilesWithPeers);
 }
 
 #[test]
-#[ignore = "a check before a release; scripts/test disaster runs it"]
+#[ignore = "a variation that takes long; scripts/test recoveries runs it"]
 fn a_tenant_signs_again_after_a_restore_on_an_empty_host() {
     for nodes in [1, 2] {
         let cluster = Cluster::start(nodes);

@@ -1,0 +1,21 @@
+# A unit with the manual's recipe for a standby. For bats, after hosts.bash.
+# shellcheck shell=bash
+
+# Gives host $1 a unit that knows nothing of Konsul, and the manual's drop-in for a standby.
+standby_begin() {
+  local root=$HOSTS_DIR/$1/root
+  echo 'key "worker/lock" { policy = "write" } session_prefix "" { policy = "write" }' | on 1 konsulctl acl policy write worker -
+  on 1 konsulctl acl token create --policy worker >"$root/etc/konsul/worker.token"
+  cp "$root/usr/bin/sleep" "$root/usr/local/bin/napping"
+  install <(printf '%s\n' '#!/bin/sh' 'exec napping infinity') "$root/usr/local/bin/worker"
+  printf '%s\n' '[Service]' ExecStart=/usr/local/bin/worker '[Install]' WantedBy=multi-user.target >"$root/etc/systemd/system/worker.service"
+  sed --quiet '\,^# /etc/systemd/system/worker.service.d/konsul.conf$,,/^```/p' "$REPO/daemon/docs/applications.md" | grep --invert-match '^```' |
+    install -D --mode=0644 /dev/stdin "$root/etc/systemd/system/worker.service.d/konsul.conf"
+  on "$1" systemctl enable --now worker
+}
+
+standby_end() { on "$1" systemctl disable --now worker; }
+
+runs_worker() { on "$1" pgrep --exact napping; }
+
+is_standby() { [[ $(on "$1" systemctl status worker) == *"standby: waiting for the lock"* ]]; }
