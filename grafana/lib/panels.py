@@ -43,8 +43,19 @@ def thresholds(steps: Steps) -> Json:
 
 
 def _panel(
-    kind: str, title: str, description: str, queries: Sequence[Json], *, width: int, height: int, options: Json, defaults: Json,
-    custom: Json | None = None, overrides: Sequence[Json] = (), runbook: str | None = None, **rest: Any,
+    kind: str,
+    title: str,
+    description: str,
+    queries: Sequence[Json],
+    *,
+    width: int,
+    height: int,
+    options: Json,
+    defaults: Json,
+    custom: Json | None = None,
+    overrides: Sequence[Json] = (),
+    runbook: str | None = None,
+    **rest: Any,
 ) -> Json:
     fields = {"mappings": [], "thresholds": thresholds([(None, "green")]), "color": {"mode": "palette-classic"}}
     fields |= {key: value for key, value in defaults.items() if value is not None}
@@ -70,14 +81,34 @@ def _reduced() -> Json:
 
 def _link(kind: str, title: str, **rest: Any) -> Json:
     """A link in all its fields; which of them count depends on its kind."""
-    link = {"type": kind, "title": title, "icon": "external link", "tooltip": "", "url": "", "tags": [],
-            "asDropdown": False, "targetBlank": False, "includeVars": False, "keepTime": False}
+    link = {
+        "type": kind,
+        "title": title,
+        "icon": "external link",
+        "tooltip": "",
+        "url": "",
+        "tags": [],
+        "asDropdown": False,
+        "targetBlank": False,
+        "includeVars": False,
+        "keepTime": False,
+    }
     return link | rest
 
 
 def stat(
-    title: str, description: str, expr: str, legend: str = "", *, unit: str = "short", steps: Steps | None = None,
-    mappings: Sequence[Json] = (), width: int = 4, height: int = 4, runbook: str | None = None, text: str = "auto",
+    title: str,
+    description: str,
+    expr: str,
+    legend: str = "",
+    *,
+    unit: str = "short",
+    steps: Steps | None = None,
+    mappings: Sequence[Json] = (),
+    width: int = 4,
+    height: int = 4,
+    runbook: str | None = None,
+    text: str = "auto",
 ) -> Json:
     """The present value of each series. With `steps` or `mappings` it is a state, and has a colour."""
     options = {
@@ -89,15 +120,37 @@ def stat(
         "graphMode": "none",
         "justifyMode": "auto",
     }
-    defaults = {"unit": unit, "thresholds": thresholds(steps or [(None, GREY)]), "color": {"mode": "thresholds"},
-                "mappings": [*mappings, UNKNOWN]}
-    return _panel("stat", title, description, [query(expr, legend, instant=True)], width=width, height=height, options=options,
-                  defaults=defaults, runbook=runbook)
+    defaults = {
+        "unit": unit,
+        "thresholds": thresholds(steps or [(None, GREY)]),
+        "color": {"mode": "thresholds"},
+        "mappings": [*mappings, UNKNOWN],
+    }
+    return _panel(
+        "stat",
+        title,
+        description,
+        [query(expr, legend, instant=True)],
+        width=width,
+        height=height,
+        options=options,
+        defaults=defaults,
+        runbook=runbook,
+    )
 
 
 def graph(
-    title: str, description: str, queries: Json | Sequence[Json], *, unit: str = "short", steps: Steps | None = None, width: int = 12,
-    low: float | None = 0, high: float | None = None, stack: bool = False, runbook: str | None = None,
+    title: str,
+    description: str,
+    queries: Json | Sequence[Json],
+    *,
+    unit: str = "short",
+    steps: Steps | None = None,
+    width: int = 12,
+    low: float | None = 0,
+    high: float | None = None,
+    stack: bool = False,
+    runbook: str | None = None,
     colours: Sequence[tuple[str, str]] = (),
 ) -> Json:
     """Lines over time; `steps` are drawn as lines where they matter. `colours`: [(name of a series, colour)]."""
@@ -125,22 +178,36 @@ def graph(
         {"matcher": {"id": "byName", "options": name}, "properties": [{"id": "color", "value": {"mode": "fixed", "fixedColor": colour}}]}
         for name, colour in colours
     ]
-    return _panel("timeseries", title, description, queries, width=width, height=8, options=options, defaults=defaults,
-                  custom=custom, overrides=[NO_LEGEND_FOR_ZEROS, *fixed], runbook=runbook)
+    return _panel(
+        "timeseries",
+        title,
+        description,
+        queries,
+        width=width,
+        height=8,
+        options=options,
+        defaults=defaults,
+        custom=custom,
+        overrides=[NO_LEGEND_FOR_ZEROS, *fixed],
+        runbook=runbook,
+    )
 
 
 def table(
-    title: str, description: str, columns: Sequence[tuple[str, str, str]], *, by: str = "node", height: int = 7, runbook: str | None = None,
+    title: str,
+    description: str,
+    columns: Sequence[tuple[str, str, str]],
+    *,
+    by: str = "node",
+    height: int = 7,
+    runbook: str | None = None,
 ) -> Json:
     """One row for each `by`; `columns`: [(name, unit, query)], each a column of its own."""
     queries = [query(expr, "", instant=True, table=True) for _, _, expr in columns]
     letters = [chr(ord("A") + at) for at in range(len(columns))]
     renamed = {f"Value #{letter}": name for letter, (name, _, _) in zip(letters, columns)}
     hidden = {name: True for name in ("Time", "cluster", "cluster_id", "job", "instance", "__name__")}
-    overrides = [
-        {"matcher": {"id": "byName", "options": name}, "properties": [{"id": "unit", "value": unit}]}
-        for name, unit, _ in columns
-    ]
+    overrides = [{"matcher": {"id": "byName", "options": name}, "properties": [{"id": "unit", "value": unit}]} for name, unit, _ in columns]
     transformations = [
         {"id": "merge", "options": {}},
         {"id": "organize", "options": {"excludeByName": hidden, "indexByName": {by: 0}, "renameByName": renamed}},
@@ -152,8 +219,20 @@ def table(
         "footer": {"show": False, "reducer": ["sum"], "countRows": False, "fields": []},
     }
     custom = {"align": "auto", "cellOptions": {"type": "auto"}, "inspect": False, "minWidth": 80}
-    return _panel("table", title, description, queries, width=WIDTH, height=height, options=options, defaults={},
-                  custom=custom, overrides=overrides, transformations=transformations, runbook=runbook)
+    return _panel(
+        "table",
+        title,
+        description,
+        queries,
+        width=WIDTH,
+        height=height,
+        options=options,
+        defaults={},
+        custom=custom,
+        overrides=overrides,
+        transformations=transformations,
+        runbook=runbook,
+    )
 
 
 def row(title: str, *, collapsed: bool = False) -> Json:
@@ -250,12 +329,15 @@ def dashboard(page: Json) -> Json:
         "fiscalYearStartMonth": 0,
         "annotations": {"list": [marks]},
         "links": [_link("dashboards", "Konsul", tags=["konsul"], includeVars=True, keepTime=True)],
-        "templating": {"list": [
-            source,
-            _variable("cluster", "Cluster", "label_values(konsul_build_info, cluster)", multi=False),
-            _variable("cluster_id", "Cluster id", 'label_values(konsul_build_info{cluster="$cluster"}, cluster_id)', multi=False),
-            _variable("node", "Node", 'label_values(konsul_build_info{cluster="$cluster", cluster_id=~"$cluster_id|"}, node)',
-                      multi=True),
-        ]},
+        "templating": {
+            "list": [
+                source,
+                _variable("cluster", "Cluster", "label_values(konsul_build_info, cluster)", multi=False),
+                _variable("cluster_id", "Cluster id", 'label_values(konsul_build_info{cluster="$cluster"}, cluster_id)', multi=False),
+                _variable(
+                    "node", "Node", 'label_values(konsul_build_info{cluster="$cluster", cluster_id=~"$cluster_id|"}, node)', multi=True
+                ),
+            ]
+        },
         "panels": list(_placed(page["panels"])),
     }

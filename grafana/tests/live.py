@@ -131,14 +131,22 @@ class Prometheus:
         self.url = f"http://127.0.0.1:{port}"
         config = scratch / "prometheus.yml"
         # JSON is YAML.
-        config.write_text(json.dumps({
-            "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-            "rule_files": [str(RULES)],
-            "scrape_configs": [{"job_name": "konsul", "static_configs": [{"targets": targets}]}],
-        }))
+        config.write_text(
+            json.dumps(
+                {
+                    "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+                    "rule_files": [str(RULES)],
+                    "scrape_configs": [{"job_name": "konsul", "static_configs": [{"targets": targets}]}],
+                }
+            )
+        )
         self.log = (scratch / "prometheus.log").open("w")
-        line = ["prometheus", f"--config.file={config}", f"--storage.tsdb.path={scratch / 'tsdb'}",
-                f"--web.listen-address=127.0.0.1:{port}"]
+        line = [
+            "prometheus",
+            f"--config.file={config}",
+            f"--storage.tsdb.path={scratch / 'tsdb'}",
+            f"--web.listen-address=127.0.0.1:{port}",
+        ]
         self.process = subprocess.Popen(line, stdout=self.log, stderr=self.log)
         until("Prometheus is ready", lambda: get(f"{self.url}/-/ready"))
 
@@ -189,9 +197,11 @@ def named(legend, labels):
 
 def present(prometheus, panel, labels):
     """The series of a panel at this time."""
-    target, = panel["targets"]
-    return [{"name": named(target["legendFormat"], series["metric"]), "times": [0], "values": [float(series["value"][1])]}
-            for series in prometheus.query(filled(target["expr"], labels))]
+    (target,) = panel["targets"]
+    return [
+        {"name": named(target["legendFormat"], series["metric"]), "times": [0], "values": [float(series["value"][1])]}
+        for series in prometheus.query(filled(target["expr"], labels))
+    ]
 
 
 class Overview:
@@ -200,8 +210,12 @@ class Overview:
     def __init__(self, prometheus, cluster, labels):
         self.prometheus, self.cluster, self.labels = prometheus, cluster, labels
         page = json.loads((ROOT / "grafana/dashboards/konsul-raft-overview.json").read_text())
-        self.panels = [panel for panel in page["panels"] if panel.get("options", {}).get("colorMode") == "background"
-                       and panel["gridPos"]["y"] + panel["gridPos"]["h"] <= FIRST_SCREEN_ROWS]
+        self.panels = [
+            panel
+            for panel in page["panels"]
+            if panel.get("options", {}).get("colorMode") == "background"
+            and panel["gridPos"]["y"] + panel["gridPos"]["h"] <= FIRST_SCREEN_ROWS
+        ]
         line = ["node", ROOT / "grafana/tests/colours.cjs", "--serve"]
         self.process = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
@@ -277,8 +291,9 @@ def try_server_faults(cluster, overview):
     name = cluster.follower()
     with stopped_thread(cluster.pid(name), "apply"):
         cluster.must("kv", "put", "grafana/news", "waits", server=cluster.nodes[until("a node leads", cluster.leader)]["http"])
-        overview.wait_fault("a server without progress", "KonsulNoProgress", f"Lag: {name}", "Failure tolerance: 0",
-                            "Problems: no_progress")
+        overview.wait_fault(
+            "a server without progress", "KonsulNoProgress", f"Lag: {name}", "Failure tolerance: 0", "Problems: no_progress"
+        )
         until("KonsulProblem is pending", lambda: overview.prometheus.query('ALERTS{runbook="replication-lag.md"}'))
     overview.wait_recovered()
     with full_disk(cluster.dir / name):

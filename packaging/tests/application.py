@@ -5,6 +5,7 @@ usage: application.py TOKEN_FILE
 
 Prints "wrote KEY" for each acknowledged write, and "FAILED key|name: REASON". It reads the token again for each request.
 """
+
 import functools
 import itertools
 import pathlib

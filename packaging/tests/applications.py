@@ -13,6 +13,7 @@ serves      fails unless the application has this value at each address
 resolver    prints each change of the addresses of a service
 judge       reads the events of the workers and of their resolver; fails if two ran at once, or if DNS returned a standby
 """
+
 import http.server
 import json
 import os

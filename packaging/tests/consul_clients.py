@@ -10,6 +10,7 @@ do, without `consistent`, and every wrong response is a fault. The clients appen
   pauses      "write|dns HOST SECONDS END" for each time that a client had to wait
   progress    "NAME" for each round of a client; "write HOST" and "dns HOST" for each success
 """
+
 import base64
 import ctypes
 import http.client
@@ -87,6 +88,7 @@ def repeat(host: int, pause_s: float, step: Callable[[], None], measured: str = 
             except Failed:
                 pass
             time.sleep(pause_s)
+
     threading.Thread(target=run).start()
 
 
@@ -112,6 +114,7 @@ def writer(host: int) -> None:
 
 def reader(host: int) -> None:
     """Reads the newest keys, and a service that is always healthy."""
+
     def read() -> None:
         for key in list(last_written.values()):
             if not ask("GET", f"kv/{key}")[0]:

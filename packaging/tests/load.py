@@ -7,6 +7,7 @@ Writes and reads in turn. "refused" and "reset" are connections, "failed" are an
 read: it is stale, so the first one may come before the write is here. "gap_ms" is the longest time without an answer.
 Prints "begun" to stderr after more than twenty answers.
 """
+
 import json
 import os
 import signal

@@ -8,6 +8,7 @@ client    sends requests to the proxy, DNS queries, and writes to its own host
 holder    the command under a lock; it is slow to stop, and then needs Konsul once more
 receiver  prints the notifications that it receives on port 9000
 """
+
 import http.server
 import os
 import signal
@@ -41,7 +42,7 @@ def addresses(service=b"web"):
     found, at = [], len(query)
     for _ in range(struct.unpack(">H", reply[6:8])[0]):
         at = reply.index(b"\0\1\0\1", at) + 14
-        found.append(socket.inet_ntoa(reply[at - 4:at]))
+        found.append(socket.inet_ntoa(reply[at - 4 : at]))
     return found
 
 

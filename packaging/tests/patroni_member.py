@@ -3,6 +3,7 @@
 
 usage: patroni_member.py [DIRECTORY TOKEN]
 """
+
 import json
 import pathlib
 import signal

@@ -6,6 +6,7 @@ usage: pause_client.py DNS_PORT NAME...
 The variables of the `consul` command select the API. Without CONSUL_HTTP_ADDR, nothing is written. The client prints "begun" to stderr when
 each request has succeeded once, and ends when each has succeeded again after the signal.
 """
+
 import functools
 import http.client
 import json

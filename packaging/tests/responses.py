@@ -3,6 +3,7 @@
 
 usage: responses.py TOKEN...
 """
+
 import http.client
 import json
 import socket

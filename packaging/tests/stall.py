@@ -5,6 +5,7 @@ usage: stall.py PID NAME
 
 Says "stalled" when they stand still. A debugger could do the same; nothing in the process can tell.
 """
+
 import ctypes
 import os
 import sys

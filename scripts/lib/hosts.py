@@ -2,6 +2,7 @@
 
 The namespaces end with the program that created them, and the network of the machine is not changed.
 """
+
 import contextlib
 import ctypes
 import http.client

@@ -1,4 +1,5 @@
 """DNS clients on thousands of hosts, in one thread."""
+
 import contextlib
 import itertools
 import select

@@ -1,4 +1,5 @@
 """Three servers of Konsul or Consul with their agents, for measurements."""
+
 import contextlib
 import http.client
 import json
@@ -178,8 +179,13 @@ class Consul(System[H]):
         """Writes the configuration of a host."""
         config = os.path.join(host.dir, "consul.json")
         settings = {
-            "node_name": host.name, "data_dir": os.path.join(host.dir, "data"), "bind_addr": host.address, "client_addr": host.address,
-            "retry_join": [server.address for server in self.servers], "disable_update_check": True, **more,
+            "node_name": host.name,
+            "data_dir": os.path.join(host.dir, "data"),
+            "bind_addr": host.address,
+            "client_addr": host.address,
+            "retry_join": [server.address for server in self.servers],
+            "disable_update_check": True,
+            **more,
         }
         with open(config, "w", encoding="utf-8") as file:
             json.dump(settings, file)
@@ -206,4 +212,6 @@ def report_logs(systems: list[System[H]], error: str) -> None:
     for system in systems:
         for host in (*system.servers, *(agent for agent in system.agents if agent.name in re.findall(r"[\w-]+", error))):
             with contextlib.suppress(OSError), open(host.log, encoding="utf-8", errors="replace") as log:
-                print(f"=== the end of the log of {host.name}", *(line.rstrip() for line in log.readlines()[-8:]), sep="\n", file=sys.stderr)
+                print(
+                    f"=== the end of the log of {host.name}", *(line.rstrip() for line in log.readlines()[-8:]), sep="\n", file=sys.stderr
+                )

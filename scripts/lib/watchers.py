@@ -1,4 +1,5 @@
 """Measures a fleet whose hosts hold many blocking queries each, as with consul-template or Prometheus."""
+
 import multiprocessing
 import os
 import re
@@ -142,7 +143,7 @@ class Fleet:
         began, watchers = time.monotonic(), (Watcher(agent, key) for key in range(self.keys) for agent in self.system.agents)
         due = [(began + n / STARTS_PER_S, watcher) for n, watcher in enumerate(watchers)]
         for first in range(0, len(due), PER_PROCESS):
-            self.clients.append(Watchers(due[first:first + PER_PROCESS]))
+            self.clients.append(Watchers(due[first : first + PER_PROCESS]))
             self.clients[-1].start()
 
     def take_failures(self) -> str:
@@ -153,7 +154,9 @@ class Fleet:
     def wait_for(self, keys: int) -> None:
         """Waits until all clients of this many keys have the current value."""
         count = keys * len(self.system.agents)
-        self.system.until(f"{count} clients have a value", lambda: sum(process.values[self.value] for process in self.clients) >= count, 0.01)
+        self.system.until(
+            f"{count} clients have a value", lambda: sum(process.values[self.value] for process in self.clients) >= count, 0.01
+        )
 
     def change(self) -> str:
         """Changes some keys, and returns the time until all their clients know."""

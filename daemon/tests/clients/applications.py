@@ -74,8 +74,14 @@ class Journey:
         self.add_instance(1)
         until("the instance passes", lambda: self.node.get("/v1/health/service/web?passing"))
         with self.log.open("w") as log:
-            self.application = subprocess.Popen(self.command(), cwd=self.scratch, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                                                env={**self.environment, "CONSUL_HTTP_ADDR": self.node.address, "CONSUL_HTTP_TOKEN": token})
+            self.application = subprocess.Popen(
+                self.command(),
+                cwd=self.scratch,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env={**self.environment, "CONSUL_HTTP_ADDR": self.node.address, "CONSUL_HTTP_TOKEN": token},
+            )
         self.addCleanup(self.application.wait)
         self.addCleanup(self.application.kill)
         self.expect("blue", [1])
@@ -97,8 +103,16 @@ class Journey:
 class Spring(Journey):
     def command(self):
         host, port = self.node.address.split(":")
-        return ["java", "-XX:TieredStopAtLevel=1", "-cp", self.packages[0].class_path(), "shop.Shop", f"--server.port={own_port()}",
-                f"--spring.cloud.consul.host={host}", f"--spring.cloud.consul.port={port}"]
+        return [
+            "java",
+            "-XX:TieredStopAtLevel=1",
+            "-cp",
+            self.packages[0].class_path(),
+            "shop.Shop",
+            f"--server.port={own_port()}",
+            f"--spring.cloud.consul.host={host}",
+            f"--spring.cloud.consul.port={port}",
+        ]
 
     def holdings(self):
         """The registration. Its check is set to critical, so that only a new heartbeat lets it pass."""

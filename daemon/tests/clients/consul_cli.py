@@ -32,8 +32,7 @@ class ConsulTokens(WithConsul):
         self.assertIn("Permission denied", self.consul("kv", "put", "app/a", "1", code=1))
 
         # `consul lock` first requests the name of the agent.
-        rules = ('key_prefix "app/" { policy = "write" } session_prefix "" { policy = "write" } '
-                 'agent_prefix "" { policy = "read" }')
+        rules = 'key_prefix "app/" { policy = "write" } session_prefix "" { policy = "write" } agent_prefix "" { policy = "read" }'
         self.consul("acl", "policy", "create", "-name=app", f"-rules={rules}", token=root)
         self.assertIn("key_prefix", self.consul("acl", "policy", "read", "-name=app", token=root))
         self.assertRegex(self.consul("acl", "policy", "list", token=root), r"(?s)global-management.*app")
@@ -67,11 +66,11 @@ class ConsulLogin(WithConsul):
         self.output("openssl", "genrsa", "-out", key, "2048")
         text = [json.dumps(part).encode() for part in ({"alg": "RS256"}, {"exp": int(time.time()) + 300, **claims})]
         message = b".".join(base64.urlsafe_b64encode(part).rstrip(b"=") for part in text)
-        signature = subprocess.run(["openssl", "dgst", "-sha256", "-sign", key], input=message, check=True,
-                                   stdout=subprocess.PIPE).stdout
+        signature = subprocess.run(["openssl", "dgst", "-sha256", "-sign", key], input=message, check=True, stdout=subprocess.PIPE).stdout
         token = message + b"." + base64.urlsafe_b64encode(signature).rstrip(b"=")
-        public = subprocess.run(["openssl", "rsa", "-in", key, "-pubout"], check=True, stdout=subprocess.PIPE,
-                                stderr=subprocess.DEVNULL, text=True).stdout
+        public = subprocess.run(
+            ["openssl", "rsa", "-in", key, "-pubout"], check=True, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+        ).stdout
         return token.decode(), public
 
     def test_the_cli_logs_in_with_a_signed_token(self):
@@ -82,8 +81,16 @@ class ConsulLogin(WithConsul):
         self.consul("acl", "auth-method", "create", "-type=jwt", "-name=ci", f"-config=@{config}", "-max-token-ttl=5m", token=root)
         self.assertIn("ci", self.consul("acl", "auth-method", "list", token=root))
         self.assertIn("JWTValidationPubKeys", self.consul("acl", "auth-method", "read", "-name=ci", token=root))
-        self.consul("acl", "binding-rule", "create", "-method=ci", "-bind-type=service", "-bind-name=${value.name}",
-                    '-selector=value.name matches "w.*"', token=root)
+        self.consul(
+            "acl",
+            "binding-rule",
+            "create",
+            "-method=ci",
+            "-bind-type=service",
+            "-bind-name=${value.name}",
+            '-selector=value.name matches "w.*"',
+            token=root,
+        )
         self.assertIn("value.name", self.consul("acl", "binding-rule", "list", "-method=ci", token=root))
         bearer, sink = self.scratch / "bearer", self.scratch / "sink"
         bearer.write_text(token)
@@ -105,15 +112,24 @@ class WithServer(WithConsul):
         config = self.scratch / "consul.json"
         config.write_text(json.dumps({"ports": ports, "acl": {"enabled": True, "default_policy": "deny"}} | settings))
         with (self.scratch / "consul.log").open("w") as log:
-            process = subprocess.Popen([CONSUL.program("consul"), "agent", "-dev", f"-config-file={config}"],
-                                       stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            process = subprocess.Popen(
+                [CONSUL.program("consul"), "agent", "-dev", f"-config-file={config}"], stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
 
         def old(*words, token="", **options):
             environment = dict(os.environ, CONSUL_HTTP_ADDR=there, CONSUL_HTTP_TOKEN=token)
-            return subprocess.run([CONSUL.program("consul"), *words], env=environment, stdout=subprocess.PIPE, text=True,
-                                  stderr=subprocess.DEVNULL, timeout=30, check=False, **options).stdout
+            return subprocess.run(
+                [CONSUL.program("consul"), *words],
+                env=environment,
+                stdout=subprocess.PIPE,
+                text=True,
+                stderr=subprocess.DEVNULL,
+                timeout=30,
+                check=False,
+                **options,
+            ).stdout
 
         root = json.loads(until("Consul has a leader", lambda: old("acl", "bootstrap", "-format=json")))["SecretID"]
         return root, old, there
@@ -159,15 +175,19 @@ class ConsulTrustsTenant(WithServer, IssuerTest):
 
 
 class ConsulCommandLine(WithConsul):
-
     def watch(self, *words):
         """`consul watch` that appends what its handler reads to a file, a line each; returns that file."""
         seen = self.scratch / f"{self.id()}.seen"
         seen.touch()
         handler = f"cat >>'{seen}'"
         environment = dict(os.environ, CONSUL_HTTP_ADDR=self.node.address)
-        process = subprocess.Popen([CONSUL.program("consul"), "watch", *words, handler], env=environment,
-                                   stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        process = subprocess.Popen(
+            [CONSUL.program("consul"), "watch", *words, handler],
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
         return seen
@@ -196,9 +216,13 @@ class ConsulCommandLine(WithConsul):
 
     def test_the_catalog_can_be_read(self):
         self.assertEqual(self.consul("catalog", "datacenters"), "dc1\n")
-        web = {"Node": "web1", "Address": "10.0.0.9", "NodeMeta": {"rack": "a"},
-               "Service": {"Service": "web", "Port": 80, "Tags": ["v1"]},
-               "Check": {"Name": "http", "Status": "passing", "ServiceID": "web"}}
+        web = {
+            "Node": "web1",
+            "Address": "10.0.0.9",
+            "NodeMeta": {"rack": "a"},
+            "Service": {"Service": "web", "Port": 80, "Tags": ["v1"]},
+            "Check": {"Name": "http", "Status": "passing", "ServiceID": "web"},
+        }
         self.assertTrue(self.node.put("/v1/catalog/register", web))
         self.assertIn("web1", self.consul("catalog", "nodes"))
         self.assertIn("10.0.0.9", self.consul("catalog", "nodes", "-service=web", "-detailed"))
@@ -207,11 +231,19 @@ class ConsulCommandLine(WithConsul):
         self.assertEqual(self.consul("catalog", "services", "-node=web1"), "web\n")
 
     def test_watches_report_services_nodes_and_checks(self):
-        seen = {kind: self.watch(f"-type={kind}", *options) for kind, options in {
-            "service": ["-service=watched"], "services": [], "nodes": [], "checks": ["-state=critical"]}.items()}
-        self.node.put("/v1/catalog/register", {
-            "Node": "watched1", "Address": "10.0.0.8", "Service": {"Service": "watched"},
-            "Check": {"Name": "probe", "Status": "critical", "ServiceID": "watched"}})
+        seen = {
+            kind: self.watch(f"-type={kind}", *options)
+            for kind, options in {"service": ["-service=watched"], "services": [], "nodes": [], "checks": ["-state=critical"]}.items()
+        }
+        self.node.put(
+            "/v1/catalog/register",
+            {
+                "Node": "watched1",
+                "Address": "10.0.0.8",
+                "Service": {"Service": "watched"},
+                "Check": {"Name": "probe", "Status": "critical", "ServiceID": "watched"},
+            },
+        )
         for kind, text in {"service": "10.0.0.8", "services": '"watched"', "nodes": '"watched1"', "checks": '"probe"'}.items():
             until(f"the watch of {kind} has seen the service", lambda: text in seen[kind].read_text())
 

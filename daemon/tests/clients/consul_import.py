@@ -14,8 +14,13 @@ NO_SECRETS = 'key_prefix "secret/" { policy = "deny" }'
 DISCOVERY = 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
 QUESTIONS = [
     {"Resource": resource, "Segment": name, "Access": access}
-    for resource, names in {"key": ["app/a", "app/hidden/a", "secret/a", "other"], "service": ["web", "web2", "db"],
-                            "node": ["db1", "db2"], "operator": [""], "acl": [""]}.items()
+    for resource, names in {
+        "key": ["app/a", "app/hidden/a", "secret/a", "other"],
+        "service": ["web", "web2", "db"],
+        "node": ["db1", "db2"],
+        "operator": [""],
+        "acl": [""],
+    }.items()
     for name in names
     for access in ("read", "write")
 ]
@@ -59,10 +64,13 @@ class Api:
 
     def register(self, node, service, *checks):
         """Registers a service. Its checks pass; `serfHealth` and `disk` belong to the host."""
-        checks = [{"CheckID": check, "Name": check, "Status": "passing"}
-                  | ({} if check in ("serfHealth", "disk") else {"ServiceID": service}) for check in checks]
-        self.ask("PUT", "catalog/register",
-                 {"Node": node, "Address": "127.0.0.1", "Service": {"Service": service, "Port": 80}, "Checks": checks})
+        checks = [
+            {"CheckID": check, "Name": check, "Status": "passing"} | ({} if check in ("serfHealth", "disk") else {"ServiceID": service})
+            for check in checks
+        ]
+        self.ask(
+            "PUT", "catalog/register", {"Node": node, "Address": "127.0.0.1", "Service": {"Service": service, "Port": 80}, "Checks": checks}
+        )
 
     def checks(self, node):
         return {check["CheckID"]: check for check in self.ask("GET", f"health/node/{node}")}
@@ -95,7 +103,6 @@ class WithBoth(consul_cli.WithServer):
 
 
 class Tokens(WithBoth):
-
     def legacy(self, secret, rules):
         self.old.ask("PUT", "acl/create", {"ID": secret, "Type": "client", "Rules": rules})
         return secret
@@ -110,16 +117,16 @@ class Tokens(WithBoth):
         exact = [
             old.secret(Policies=[everything, old.policy("here", NO_SECRETS, "fra1")]),
             old.secret(Policies=[everything, old.policy("elsewhere", 'key_prefix "" { policy = "write" }', "dc1")]),
-            old.secret(ServiceIdentities=[{"ServiceName": "web", "Datacenters": ["fra1"]},
-                                          {"ServiceName": "db", "Datacenters": ["dc1"]}]),
+            old.secret(ServiceIdentities=[{"ServiceName": "web", "Datacenters": ["fra1"]}, {"ServiceName": "db", "Datacenters": ["dc1"]}]),
             old.secret(NodeIdentities=[{"NodeName": "db1", "Datacenter": "fra1"}, {"NodeName": "db2", "Datacenter": "dc1"}]),
             self.legacy("in HCL", 'key "app/" { policy = "write" } key "app/hidden" { policy = "deny" } operator = "read"'),
             self.legacy("in JSON", json.dumps({"service": {"web": {"policy": "write"}}, "operator": "write"})),
         ]
         accessors = [self.accessor(secret) for secret in exact]
         before = new.ask("GET", "acl/policies")
-        self.assertIn("nothing was changed", self.konsulctl(
-            new, "acl", "import", old.url, "--token-file", self.weak('acl = "read"').file, code=3))
+        self.assertIn(
+            "nothing was changed", self.konsulctl(new, "acl", "import", old.url, "--token-file", self.weak('acl = "read"').file, code=3)
+        )
         self.assertEqual(new.ask("GET", "acl/policies"), before)
         self.assertIn("datacenter fra1", " ".join(self.copy("acl", old, new)["notes"]))
 
@@ -136,9 +143,18 @@ class Tokens(WithBoth):
         lost = [self.accessor(secret) for secret in inexact]
         old.ask("PUT", "agent/token/default", {"Token": exact[0]})
         result = self.copy("acl", old, new, code=1)
-        self.assertEqual(result["subjects"], sorted([
-            "default token", "policy misspelled", "role careful",
-            *(f"token {accessor}" for accessor in lost), *(f"policy legacy-{accessor}" for accessor in lost[:3])]))
+        self.assertEqual(
+            result["subjects"],
+            sorted(
+                [
+                    "default token",
+                    "policy misspelled",
+                    "role careful",
+                    *(f"token {accessor}" for accessor in lost),
+                    *(f"policy legacy-{accessor}" for accessor in lost[:3]),
+                ]
+            ),
+        )
         self.assertIn(accessors[0], result["left"][-1])
 
         for secret in exact:
@@ -194,8 +210,9 @@ class Services(WithBoth):
         for _ in range(2):
             result = self.copy("services", old, new)
             self.assertEqual((result["hosts"], result["queries"], result["unchecked"]), (2, 2, ["n4"]))
-            self.assertEqual(result["subjects"],
-                             ["failover of the prepared query near", "prepared query both", "the name of the datacenter fra1"])
+            self.assertEqual(
+                result["subjects"], ["failover of the prepared query near", "prepared query both", "the name of the datacenter fra1"]
+            )
         self.assertIn('http.datacenter = "fra1"', result["left"][0])
         self.assertEqual([len(new.ask("GET", f"query/{name}/execute")["Nodes"]) for name in ("near", "own", "both")], [1, 1, 0])
         self.assertIn("entries that the token may not read", self.copy("services", self.weak(DISCOVERY), new)["subjects"])
@@ -212,7 +229,6 @@ class Services(WithBoth):
 
 
 class Plan(WithBoth):
-
     def plan(self, source, *options, code):
         return self.konsulctl(self.new, "migrate", "plan", source.url, "--token-file", source.file, *options, code=code)
 

@@ -24,8 +24,11 @@ PATTERN = os.environ.get("KONSUL_TEST_PATTERN", "")
 MESH = re.compile("Connect|ConfigEntr|DiscoveryChain|ExportedServices|Expose|Gateway|Ingress|Peering|Proxy|Sidecar|ValidateRoute|VirtualIP")
 TESTS_OUTSIDE_MESH = 204
 # The messages of tests of locks, semaphores, sessions and watches whose own time limit has expired. Most of these limits are 1 s or less.
-TIME_LIMIT = re.compile("time out of bounds|timeout$|timedout: |didn't (terminate|exit)|handler never ran|should have locked|"
-                        "should not (be leader|be locked|be held|have the semaphore)", re.MULTILINE)
+TIME_LIMIT = re.compile(
+    "time out of bounds|timeout$|timedout: |didn't (terminate|exit)|handler never ran|should have locked|"
+    "should not (be leader|be locked|be held|have the semaphore)",
+    re.MULTILINE,
+)
 # On a busy machine, such a limit measures the scheduler. So that test is repeated this often, when the others have ended.
 REPETITIONS_MAX = 3
 # Each test sleeps for 2 s after it has started a server.
@@ -55,8 +58,12 @@ class GoClient(ClientTest):
         self.directory = pathlib.Path(memory) / "api"
         self.directory.mkdir()
         self.create_certificates(self.directory.parent / "test")
-        self.tests = [Test(program, name) for program in (SUITE.dir / "api.test", SUITE.dir / "watch.test")
-                      for name in self.output(program, "-test.list=^Test").split() if not MESH.search(name)]
+        self.tests = [
+            Test(program, name)
+            for program in (SUITE.dir / "api.test", SUITE.dir / "watch.test")
+            for name in self.output(program, "-test.list=^Test").split()
+            if not MESH.search(name)
+        ]
 
     def create_certificates(self, directory):
         """The tests read certificates that are in Consul's repository, but not in the module."""
@@ -65,21 +72,51 @@ class GoClient(ClientTest):
             (directory / name).symlink_to(".")
 
         def create(name, *options):
-            self.output("openssl", "req", "-x509", "-newkey", "ed25519", "-noenc", "-subj", f"/CN={name}",
-                        "-keyout", f"{name}.key", "-out", f"{name}.crt", *options, cwd=directory)
+            self.output(
+                "openssl",
+                "req",
+                "-x509",
+                "-newkey",
+                "ed25519",
+                "-noenc",
+                "-subj",
+                f"/CN={name}",
+                "-keyout",
+                f"{name}.key",
+                "-out",
+                f"{name}.crt",
+                *options,
+                cwd=directory,
+            )
 
         create("rootca")
         for name in ("server", "client", "Alice"):
-            create(name, "-CA", "rootca.crt", "-CAkey", "rootca.key",
-                   "-addext", "subjectAltName=DNS:consul.test", "-addext", "basicConstraints=CA:FALSE")
+            create(
+                name,
+                "-CA",
+                "rootca.crt",
+                "-CAkey",
+                "rootca.key",
+                "-addext",
+                "subjectAltName=DNS:consul.test",
+                "-addext",
+                "basicConstraints=CA:FALSE",
+            )
         (directory / "CertAuth.crt").symlink_to("rootca.crt")
         (directory / "ca_path/rootca.crt").hardlink_to(directory / "rootca.crt")
 
     def run_apart(self, test):
         """Runs a test in a process of its own, because a panic would end the others, and some tests leave their servers running."""
         with tempfile.TemporaryFile("w+", errors="replace") as log:
-            subprocess.run([*own_network(), test.program, "-test.v", "-test.timeout=2m", f"-test.run=^{test.name}$"], cwd=self.directory,
-                           env=self.environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=False)
+            subprocess.run(
+                [*own_network(), test.program, "-test.v", "-test.timeout=2m", f"-test.run=^{test.name}$"],
+                cwd=self.directory,
+                env=self.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                check=False,
+            )
             log.seek(0)
             return Result(test, log.read())
 

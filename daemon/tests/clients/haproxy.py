@@ -39,11 +39,15 @@ class HaProxy(ClientTest):
     access = ()
 
     def register(self, number, status="passing"):
-        self.node.put("/v1/catalog/register", {
-            "Node": f"web-{number}", "Address": f"10.1.0.{number}",
-            "Service": {"ID": "web", "Service": "web", "Port": 8000 + number},
-            "Check": {"CheckID": "up", "Name": "up", "Status": status, "ServiceID": "web"},
-        })
+        self.node.put(
+            "/v1/catalog/register",
+            {
+                "Node": f"web-{number}",
+                "Address": f"10.1.0.{number}",
+                "Service": {"ID": "web", "Service": "web", "Port": 8000 + number},
+                "Check": {"CheckID": "up", "Name": "up", "Status": status, "ServiceID": "web"},
+            },
+        )
 
     def servers(self, admin):
         """Address and port of each server that HAProxy knows."""
@@ -60,8 +64,14 @@ class HaProxy(ClientTest):
         for number in (1, 2):
             self.register(number)
         with (self.scratch / "haproxy.log").open("w") as log:
-            process = subprocess.Popen([HAPROXY.program("haproxy"), "-db", "-f", config], env=HAPROXY.environment(),
-                                       stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=os.fspath(self.scratch))
+            process = subprocess.Popen(
+                [HAPROXY.program("haproxy"), "-db", "-f", config],
+                env=HAPROXY.environment(),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                cwd=os.fspath(self.scratch),
+            )
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
         until("HAProxy has both servers", lambda: self.servers(admin) == {"10.1.0.1:8001", "10.1.0.2:8002"})

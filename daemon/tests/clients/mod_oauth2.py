@@ -9,8 +9,20 @@ from frame import Debian, IssuerTest, until
 from frame.cluster import own_port
 
 # Includes the libraries that a host without Apache may lack.
-APACHE = Debian("bookworm", "apache2-bin", "libapache2-mod-oauth2", "liboauth2-0", "liboauth2-apache0", "libapr1", "libaprutil1",
-                "libcjose0", "libjansson4", "libmemcached11", "libhiredis0.14", "libhashkit2")
+APACHE = Debian(
+    "bookworm",
+    "apache2-bin",
+    "libapache2-mod-oauth2",
+    "liboauth2-0",
+    "liboauth2-apache0",
+    "libapr1",
+    "libaprutil1",
+    "libcjose0",
+    "libjansson4",
+    "libmemcached11",
+    "libhiredis0.14",
+    "libhashkit2",
+)
 CONFIG = """
 ServerName localhost
 Listen {address}
@@ -43,8 +55,11 @@ class ModOauth2(IssuerTest):
         values = {"address": address, "dir": self.scratch, "issuer": self.issuer, "modules": modules}
         (self.scratch / "apache.conf").write_text(CONFIG.replace("{user}", user).format(**values))
         self.scratch.chmod(0o755)
-        process = subprocess.Popen([APACHE.program("apache2"), "-DFOREGROUND", "-f", self.scratch / "apache.conf"],
-                                   env=APACHE.environment(), stdin=subprocess.DEVNULL)
+        process = subprocess.Popen(
+            [APACHE.program("apache2"), "-DFOREGROUND", "-f", self.scratch / "apache.conf"],
+            env=APACHE.environment(),
+            stdin=subprocess.DEVNULL,
+        )
         self.addCleanup(process.wait)
         self.addCleanup(process.terminate)
 

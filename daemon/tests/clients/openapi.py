@@ -66,8 +66,18 @@ class OpenApi(ClientTest):
         super().setUpClass()
         document = cls.scratch / "openapi.json"
         document.write_text(json.dumps(cls.node.get("/v1/openapi.json")))
-        cls.said = cls.output(cls(), GENERATOR.program("openapi-python-client"), "generate", "--path", document,
-                              "--output-path", cls.scratch / "generated", "--meta", "none", timeout=300)
+        cls.said = cls.output(
+            cls(),
+            GENERATOR.program("openapi-python-client"),
+            "generate",
+            "--path",
+            document,
+            "--output-path",
+            cls.scratch / "generated",
+            "--meta",
+            "none",
+            timeout=300,
+        )
 
     def client(self, program):
         """Returns the output of a program that uses the generated client."""

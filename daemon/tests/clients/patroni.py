@@ -34,28 +34,48 @@ class Member:
         self.process = None
         database = f"127.0.0.1:{self.port}"
         user = {"username": "postgres", "password": "postgres"}
-        settings = {"fsync": "off", "shared_buffers": "16MB", "dynamic_shared_memory_type": "mmap", "jit": "off",
-                    "unix_socket_directories": str(directory), "max_connections": 20}
-        self.config.write_text(json.dumps({
-            "scope": "test", "name": self.name,
-            "restapi": {"listen": self.api, "connect_address": self.api},
-            "consul": {"host": node.address, "token": token},
-            "bootstrap": {
-                "dcs": {"ttl": TTL, "loop_wait": 1, "retry_timeout": 3, "postgresql": {"use_pg_rewind": True}},
-                "initdb": [{"encoding": "UTF8"}, {"locale": "C"}, "no-sync", "data-checksums"],
-            },
-            "postgresql": {
-                "listen": database, "connect_address": database, "data_dir": str(self.data), "bin_dir": str(BIN),
-                "authentication": {"superuser": user, "replication": user}, "parameters": settings,
-                "basebackup": ["no-sync", {"checkpoint": "fast"}],
-                "pg_hba": ["host all all 127.0.0.1/32 trust", "host replication all 127.0.0.1/32 trust"],
-            },
-        }))
+        settings = {
+            "fsync": "off",
+            "shared_buffers": "16MB",
+            "dynamic_shared_memory_type": "mmap",
+            "jit": "off",
+            "unix_socket_directories": str(directory),
+            "max_connections": 20,
+        }
+        self.config.write_text(
+            json.dumps(
+                {
+                    "scope": "test",
+                    "name": self.name,
+                    "restapi": {"listen": self.api, "connect_address": self.api},
+                    "consul": {"host": node.address, "token": token},
+                    "bootstrap": {
+                        "dcs": {"ttl": TTL, "loop_wait": 1, "retry_timeout": 3, "postgresql": {"use_pg_rewind": True}},
+                        "initdb": [{"encoding": "UTF8"}, {"locale": "C"}, "no-sync", "data-checksums"],
+                    },
+                    "postgresql": {
+                        "listen": database,
+                        "connect_address": database,
+                        "data_dir": str(self.data),
+                        "bin_dir": str(BIN),
+                        "authentication": {"superuser": user, "replication": user},
+                        "parameters": settings,
+                        "basebackup": ["no-sync", {"checkpoint": "fast"}],
+                        "pg_hba": ["host all all 127.0.0.1/32 trust", "host replication all 127.0.0.1/32 trust"],
+                    },
+                }
+            )
+        )
 
     def start(self):
         with self.log.open("a") as log:
-            self.process = subprocess.Popen([*AS_USER, PATRONI.program("patroni"), self.config], env=POSTGRES.environment(),
-                                            stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                [*AS_USER, PATRONI.program("patroni"), self.config],
+                env=POSTGRES.environment(),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
 
     def kill(self):
         """Patroni and its database, as if the host had lost its power."""
@@ -68,10 +88,25 @@ class Member:
 
     def sql(self, statement):
         """The answer of this database; none: it does not run."""
-        line = [BIN / "psql", "--no-psqlrc", "--tuples-only", "--no-align", "--command", statement,
-                f"host=127.0.0.1 port={self.port} user=postgres dbname=postgres connect_timeout=2"]
-        done = subprocess.run(line, env=POSTGRES.environment(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                              stderr=subprocess.DEVNULL, text=True, timeout=20, check=False)
+        line = [
+            BIN / "psql",
+            "--no-psqlrc",
+            "--tuples-only",
+            "--no-align",
+            "--command",
+            statement,
+            f"host=127.0.0.1 port={self.port} user=postgres dbname=postgres connect_timeout=2",
+        ]
+        done = subprocess.run(
+            line,
+            env=POSTGRES.environment(),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            text=True,
+            timeout=20,
+            check=False,
+        )
         return done.stdout.strip() if done.returncode == 0 else None
 
     def is_primary(self):
@@ -120,8 +155,11 @@ class Patroni(ClientTest):
 
     def wait_for_failover(self, old):
         others = [member for member in self.members if member is not old]
-        return until(f"another member than {old.name} is the primary",
-                     lambda: next((member for member in others if member.is_primary()), None), patience=6 * TTL)
+        return until(
+            f"another member than {old.name} is the primary",
+            lambda: next((member for member in others if member.is_primary()), None),
+            patience=6 * TTL,
+        )
 
     def followed_primary(self, elected=None):
         """The primary, as soon as all others follow it. On a busy machine, Patroni may have replaced the elected one by then."""

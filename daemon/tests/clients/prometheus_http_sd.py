@@ -8,8 +8,10 @@ PROMETHEUS = Debian("trixie", "prometheus")
 
 class PrometheusWithHttpDiscovery(ScraperTest):
     packages = (PROMETHEUS,)
-    discovery = ('http_sd_configs: [{{url: "http://{address}/v1/prometheus/targets?service=scraped",'
-                 ' authorization: {{credentials: "{token}"}}, refresh_interval: 1s}}]')
+    discovery = (
+        'http_sd_configs: [{{url: "http://{address}/v1/prometheus/targets?service=scraped",'
+        ' authorization: {{credentials: "{token}"}}, refresh_interval: 1s}}]'
+    )
 
     def command(self, config, address):
         return prometheus(PROMETHEUS, config, address)

@@ -65,8 +65,19 @@ class PyConsul(ClientTest):
         shutil.copytree(SOURCE.source() / "tests", suite / "tests")
         shutil.copy(HERE / "py_consul/conftest.py", suite)
         left_out = [f"--deselect=tests/{test}" for test in NOT_HERE]
-        line = [PYTHON.program(), "-m", "pytest", "--quiet", "--config-file=/dev/null", f"--rootdir={suite}", "--numprocesses=4",
-                "--override-ini=asyncio_mode=auto", "--tb=short", *left_out, "tests"]
+        line = [
+            PYTHON.program(),
+            "-m",
+            "pytest",
+            "--quiet",
+            "--config-file=/dev/null",
+            f"--rootdir={suite}",
+            "--numprocesses=4",
+            "--override-ini=asyncio_mode=auto",
+            "--tb=short",
+            *left_out,
+            "tests",
+        ]
         environment = dict(os.environ, PYTHONPATH=f"{suite}:{HERE}", PYTHONDONTWRITEBYTECODE="1")
         output = self.output(*line, cwd=suite, env=environment, timeout=500)
         self.assertGreater(int(re.search(r"(\d+) passed", output).group(1)), 120, output)

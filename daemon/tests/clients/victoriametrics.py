@@ -11,9 +11,13 @@ class VictoriaMetrics(ScraperTest):
     discovery = 'consul_sd_configs: [{{server: "{address}", token: "{token}", services: [scraped]}}]'
 
     def command(self, config, address):
-        return [VICTORIAMETRICS.program("victoria-metrics"), f"-promscrape.config={config}",
-                f"-storageDataPath={config.parent / 'data'}", f"-httpListenAddr={address}",
-                "-promscrape.consulSDCheckInterval=1s"]
+        return [
+            VICTORIAMETRICS.program("victoria-metrics"),
+            f"-promscrape.config={config}",
+            f"-storageDataPath={config.parent / 'data'}",
+            f"-httpListenAddr={address}",
+            "-promscrape.consulSDCheckInterval=1s",
+        ]
 
     def test_a_service_is_scraped_as_long_as_it_is_registered(self):
         self.scrape()

@@ -22,9 +22,7 @@ endpoint = f"http://{host}:{port}"
 
 
 def client(service):
-    return boto3.client(
-        service, endpoint_url=endpoint, region_name=REGION, aws_access_key_id="setup", aws_secret_access_key="setup"
-    )
+    return boto3.client(service, endpoint_url=endpoint, region_name=REGION, aws_access_key_id="setup", aws_secret_access_key="setup")
 
 
 ec2, iam = client("ec2"), client("iam")

@@ -25,9 +25,7 @@ endpoint = f"http://{host}:{port}"
 
 
 def client(service, key="setup", secret="setup"):
-    return boto3.client(
-        service, endpoint_url=endpoint, region_name="us-east-1", aws_access_key_id=key, aws_secret_access_key=secret
-    )
+    return boto3.client(service, endpoint_url=endpoint, region_name="us-east-1", aws_access_key_id=key, aws_secret_access_key=secret)
 
 
 def refuse_write(*_args, **_options):

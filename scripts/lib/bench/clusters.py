@@ -256,9 +256,16 @@ class Consul(ConsulApi):
         for node, port in enumerate(ports):
             own = {"http": port, "server": port + 1, "serf_lan": port + 2, "serf_wan": -1, "dns": port + 3, "grpc": -1}
             config = {
-                **consul_server_settings(program, own), "bootstrap_expect": 3, "node_name": f"c{node}", "data_dir": self.disk(node),
-                "bind_addr": "127.0.0.1", "client_addr": "127.0.0.1", "log_level": "err", "disable_update_check": True,
-                "retry_join": [f"127.0.0.1:{other + 2}" for other in ports], "limits": {"http_max_conns_per_client": 15000},
+                **consul_server_settings(program, own),
+                "bootstrap_expect": 3,
+                "node_name": f"c{node}",
+                "data_dir": self.disk(node),
+                "bind_addr": "127.0.0.1",
+                "client_addr": "127.0.0.1",
+                "log_level": "err",
+                "disable_update_check": True,
+                "retry_join": [f"127.0.0.1:{other + 2}" for other in ports],
+                "limits": {"http_max_conns_per_client": 15000},
             }
             with open(os.path.join(self.work, f"{node}.json"), "w", encoding="utf-8") as file:
                 json.dump(config, file)
@@ -319,15 +326,34 @@ class Etcd(Cluster):
     def member_options(self, node: int) -> list[str]:
         """Returns the options that a start and a restore have in common."""
         cluster = ",".join(f"e{other}={peer}" for other, peer in enumerate(self.peers))
-        return ["--name", f"e{node}", "--data-dir", self.disk(node), "--initial-cluster", cluster,
-                "--initial-advertise-peer-urls", self.peers[node]]
+        return [
+            "--name",
+            f"e{node}",
+            "--data-dir",
+            self.disk(node),
+            "--initial-cluster",
+            cluster,
+            "--initial-advertise-peer-urls",
+            self.peers[node],
+        ]
 
     def start(self, node: int, state: str) -> subprocess.Popen[bytes]:
         """Starts a server of a new or an existing cluster."""
         command = [
-            self.program, *self.member_options(node), "--initial-cluster-state", state, "--log-level", "error",
-            "--listen-client-urls", self.urls[node], "--advertise-client-urls", self.urls[node],
-            "--listen-peer-urls", self.peers[node], "--quota-backend-bytes", str(8 << 30),
+            self.program,
+            *self.member_options(node),
+            "--initial-cluster-state",
+            state,
+            "--log-level",
+            "error",
+            "--listen-client-urls",
+            self.urls[node],
+            "--advertise-client-urls",
+            self.urls[node],
+            "--listen-peer-urls",
+            self.peers[node],
+            "--quota-backend-bytes",
+            str(8 << 30),
         ]
         with open(f"{self.disk(node)}.log", "a", encoding="utf-8") as log:
             return subprocess.Popen(command, stdout=log, stderr=log)
@@ -355,7 +381,9 @@ class Etcd(Cluster):
         self.processes[node] = self.start(node, "existing")
 
     def save(self, file: str) -> None:
-        subprocess.run(self.tool("etcdctl", "--endpoints", self.urls[self.leader()], "snapshot", "save", file), capture_output=True, check=True)
+        subprocess.run(
+            self.tool("etcdctl", "--endpoints", self.urls[self.leader()], "snapshot", "save", file), capture_output=True, check=True
+        )
 
     def restore(self, file: str) -> None:
         self.stop()
@@ -386,8 +414,20 @@ class Etcd(Cluster):
     def load_command(self, load: Load, keys: int, seconds: int) -> list[str]:
         urls = [self.urls[self.leader()]] if load.is_at_leader else self.urls
         stale = ["--stale"] if load.is_stale else []
-        return self.command(urls, "--clients", str(load.clients), "--keys", str(keys), "--write-percent", str(load.write_percent),
-                            "--seconds", str(seconds), "--warmup", str(WARMUP_S), *stale)
+        return self.command(
+            urls,
+            "--clients",
+            str(load.clients),
+            "--keys",
+            str(keys),
+            "--write-percent",
+            str(load.write_percent),
+            "--seconds",
+            str(seconds),
+            "--warmup",
+            str(WARMUP_S),
+            *stale,
+        )
 
     def stop(self) -> None:
         """Kills all servers."""

@@ -63,7 +63,8 @@ def queries(run: measure.Run) -> None:
             completed = int(report["Queries completed"].split()[0])
             return {
                 "rate": float(report["Queries per second"]),
-                "servers_us": servers * 1e6 / completed, "clients_us": clients * 1e6 / completed,
+                "servers_us": servers * 1e6 / completed,
+                "clients_us": clients * 1e6 / completed,
             }
 
         found = measure.medians(run.with_catalog, run.sizes.rounds, answers)

@@ -45,8 +45,21 @@ class Etcd(System[LinkedHost]):
         for server in self.servers:
             url, peer = f"http://{server.address}:{HTTP}", f"http://{server.address}:{RPC}"
             server.command = [
-                self.program, "--name", server.name, "--data-dir", disk(server), "--initial-cluster", cluster,
-                "--listen-client-urls", url, "--advertise-client-urls", url, "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
+                self.program,
+                "--name",
+                server.name,
+                "--data-dir",
+                disk(server),
+                "--initial-cluster",
+                cluster,
+                "--listen-client-urls",
+                url,
+                "--advertise-client-urls",
+                url,
+                "--listen-peer-urls",
+                peer,
+                "--initial-advertise-peer-urls",
+                peer,
             ]
 
     def find_leader(self) -> LinkedHost | None:
@@ -228,6 +241,7 @@ def wait_until_healthy(system: System[LinkedHost]) -> None:
 
 def cell(pauses: list[float]) -> str:
     """Formats the median and the range."""
+
     def text(pause: float) -> str:
         return f"over {FAULT_S}" if math.isinf(pause) else f"{pause:.2f}"
 

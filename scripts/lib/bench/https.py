@@ -37,8 +37,10 @@ def konsul_command(work: str, program: str, ports: list[int]) -> list[str]:
     """Writes the configuration of Konsul, and returns the command that starts it."""
     path = os.path.join(work, "konsul.toml")
     settings = {
-        "https.listen": [f"127.0.0.1:{ports[0]}"], "http.listen": [f"127.0.0.1:{ports[1]}"],
-        "https.cert_file": os.path.join(work, "node.pem"), "https.key_file": os.path.join(work, "node.key"),
+        "https.listen": [f"127.0.0.1:{ports[0]}"],
+        "http.listen": [f"127.0.0.1:{ports[1]}"],
+        "https.cert_file": os.path.join(work, "node.pem"),
+        "https.key_file": os.path.join(work, "node.key"),
         "storage.data_dir": os.path.join(work, "konsul"),
     }
     with open(path, "w", encoding="utf-8") as file:
@@ -51,9 +53,16 @@ def consul_command(work: str, program: str, ports: list[int]) -> list[str]:
     path = os.path.join(work, "consul.json")
     own = {"https": ports[0], "http": -1, "server": ports[1], "serf_lan": ports[2], "serf_wan": -1, "dns": -1, "grpc": -1}
     config = {
-        **clusters.consul_server_settings(program, own), "bootstrap_expect": 1, "data_dir": os.path.join(work, "consul"),
-        "ca_file": os.path.join(work, "ca.pem"), "cert_file": os.path.join(work, "node.pem"), "key_file": os.path.join(work, "node.key"),
-        "bind_addr": "127.0.0.1", "log_level": "err", "disable_update_check": True, "limits": {"http_max_conns_per_client": 15000},
+        **clusters.consul_server_settings(program, own),
+        "bootstrap_expect": 1,
+        "data_dir": os.path.join(work, "consul"),
+        "ca_file": os.path.join(work, "ca.pem"),
+        "cert_file": os.path.join(work, "node.pem"),
+        "key_file": os.path.join(work, "node.key"),
+        "bind_addr": "127.0.0.1",
+        "log_level": "err",
+        "disable_update_check": True,
+        "limits": {"http_max_conns_per_client": 15000},
     }
     with open(path, "w", encoding="utf-8") as file:
         json.dump(config, file)
@@ -81,7 +90,7 @@ def reads(run: measure.Run) -> None:
     try:
         with open(os.path.join(work, "log"), "w", encoding="utf-8") as log:
             for number, cluster in enumerate(run.with_catalog):
-                own = ports[4 * number:]
+                own = ports[4 * number :]
                 command = commands[cluster.name](work, cluster.program, own)
                 servers.append(Server(cluster.name, f"https://127.0.0.1:{own[0]}", subprocess.Popen(command, stdout=log, stderr=log)))
         end = time.monotonic() + clusters.READY_S
@@ -92,8 +101,16 @@ def reads(run: measure.Run) -> None:
             time.sleep(0.2)
         environment, seconds = dict(os.environ, KONSUL_CACERT=authority), run.sizes.seconds
         bench = run.with_catalog[0].bench
-        found = measure.medians(servers, run.sizes.rounds, lambda server: measure.closed_loop(
-            server, bench("get", "--mode", "stale", "--clients", "64", *clusters.window(seconds), urls=[server.url]), seconds, environment))
+        found = measure.medians(
+            servers,
+            run.sizes.rounds,
+            lambda server: measure.closed_loop(
+                server,
+                bench("get", "--mode", "stale", "--clients", "64", *clusters.window(seconds), urls=[server.url]),
+                seconds,
+                environment,
+            ),
+        )
         run.table.add("stale read over TLS from one server, 64 clients", found, "rate", measure.rate)
     finally:
         # Not with SIGKILL: counting programs write their counts at the end.

@@ -23,7 +23,8 @@ def loads(run: measure.Run) -> None:
         measure.output(cluster.fill_command(keys))
     for label, load, figures in LOADS:
         found = measure.medians(
-            run.clusters, run.sizes.rounds,
+            run.clusters,
+            run.sizes.rounds,
             lambda cluster: measure.closed_loop(cluster, cluster.load_command(load, keys, seconds), seconds),
         )
         if "rate" in figures:

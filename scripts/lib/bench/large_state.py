@@ -60,7 +60,8 @@ def loads(run: measure.Run) -> None:
             limit.write_text(str(memory))
         for label, load in LOADS:
             found = measure.medians(
-                clusters, run.sizes.rounds,
+                clusters,
+                run.sizes.rounds,
                 lambda cluster: measure.closed_loop(cluster, cluster.load_command(load, keys, seconds), seconds),
             )
             run.table.add(f"{keys:,} keys, {memory >> 20} MiB of memory: {label}", found, "rate", measure.rate)

@@ -125,8 +125,11 @@ def closed_loop(cluster: Servers, command: list[str], seconds: int, environment:
     # The processor time includes that of the warm-up.
     operations = max(report["ops_per_s"], 1) * (WARMUP_S + seconds)
     return {
-        "rate": report["ops_per_s"], "p50": report["p50_us"] / 1e3, "p99": report["p99_us"] / 1e3,
-        "servers_us": servers * 1e6 / operations, "clients_us": clients * 1e6 / operations,
+        "rate": report["ops_per_s"],
+        "p50": report["p50_us"] / 1e3,
+        "p99": report["p99_us"] / 1e3,
+        "servers_us": servers * 1e6 / operations,
+        "clients_us": clients * 1e6 / operations,
     }
 
 
@@ -172,7 +175,12 @@ class Table:
         print(f"\n| {' | '.join(heads)} |\n|{'---|' * len(heads)}", flush=True)
 
     def add(
-        self, label: str, found: dict[str, Figures], figure: str, form: Callable[[float], str], is_less_better: bool = False,
+        self,
+        label: str,
+        found: dict[str, Figures],
+        figure: str,
+        form: Callable[[float], str],
+        is_less_better: bool = False,
         has_cpu: bool = True,
     ) -> None:
         """Prints a row. `found` contains the figures of each cluster, by its name."""

@@ -41,6 +41,7 @@ def time_until(what: str, condition: Callable[[], bool]) -> float:
 
 def time_until_read(cluster: Cluster, node: int) -> float:
     """Returns the time in seconds until a server answers a linearizable read."""
+
     def answers() -> bool:
         try:
             cluster.read(node)

@@ -29,7 +29,8 @@ def loads(run: measure.Run) -> None:
     seconds = run.sizes.seconds
     for label, words in LOADS:
         found = measure.medians(
-            run.with_catalog, run.sizes.rounds,
+            run.with_catalog,
+            run.sizes.rounds,
             lambda cluster: measure.closed_loop(cluster, cluster.bench(*words, *window(seconds)), seconds),
         )
         run.table.add(label, found, "rate", measure.rate)
@@ -45,8 +46,10 @@ def watchers(run: measure.Run) -> None:
         report, servers, clients = measure.load(cluster, command)
         answers = WATCH_ROUNDS * count
         return {
-            "median": report["p50_us"] / 1e3, "worst": report["max_us"] / 1e3,
-            "servers_us": servers * 1e6 / answers, "clients_us": clients * 1e6 / answers,
+            "median": report["p50_us"] / 1e3,
+            "worst": report["max_us"] / 1e3,
+            "servers_us": servers * 1e6 / answers,
+            "clients_us": clients * 1e6 / answers,
         }
 
     found = measure.medians(run.with_catalog, run.sizes.rounds, changes)
@@ -125,7 +128,7 @@ def instances(run: measure.Run) -> None:
             {"Service": {"Verb": "set", "Node": f"grow-{number % 100}", "Service": {"ID": f"i{number}", **service}}}
             for number in range(there, size)
         ]
-        send(cluster, [("/v1/txn", operations[first:first + 100]) for first in range(0, len(operations), 100)])
+        send(cluster, [("/v1/txn", operations[first : first + 100]) for first in range(0, len(operations), 100)])
         there, taken = size, []
         for number in range(5):
             # A change between the requests makes sure that no cached answer is sent.

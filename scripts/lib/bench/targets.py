@@ -61,9 +61,12 @@ def against_one(run: measure.Run, cluster: Konsul) -> None:
     with single_node(run, cluster.program) as single:
         measure.output(cluster.bench("load", "--keys", str(run.sizes.keys), urls=[single]))
         for label, words in [OPERATIONS[0], OPERATIONS[3]]:
+
             def ratio(_: Konsul) -> measure.Figures:
-                one, three = (measure.load(cluster, command(run, cluster, [*words, "--clients", "64"], urls))[0]["ops_per_s"]
-                              for urls in ([single], cluster.urls))
+                one, three = (
+                    measure.load(cluster, command(run, cluster, [*words, "--clients", "64"], urls))[0]["ops_per_s"]
+                    for urls in ([single], cluster.urls)
+                )
                 return {"ratio": one / three}
 
             found = measure.medians([cluster], run.sizes.rounds, ratio)

@@ -13,12 +13,28 @@ MANUAL = ROOT / "daemon/docs"
 # Each row of this page needs a condition. The other pages also have differences that no generated call meets.
 OWN_PAGE = "compatibility.md"
 # Clients look for these texts.
-MATCHED_ERRORS = ("invalid session", "Invalid Session TTL", "Permission denied", "ACL not found", "Missing check", "is in critical state",
-                  "Missing node registration", "index is stale", "Session id")
+MATCHED_ERRORS = (
+    "invalid session",
+    "Invalid Session TTL",
+    "Permission denied",
+    "ACL not found",
+    "Missing check",
+    "is in critical state",
+    "Missing node registration",
+    "index is stale",
+    "Session id",
+)
 # Texts of the errors that only Konsul returns, and of those that only Consul returns.
 STRICTER = ("Invalid port", "Invalid check status: 'odd'", "Bad limit", "Invalid warning -1", "TTL must be > 0", 'Selector "Odd"')
-LAXER = ("must be a valid ipv", "Invalid Service Meta", "cannot toggle local mode", "only be resolved up by name",
-         "Invalid prepared query: Couldn't load metadata", "has an invalid name", "datacenters on a local token")
+LAXER = (
+    "must be a valid ipv",
+    "Invalid Service Meta",
+    "cannot toggle local mode",
+    "only be resolved up by name",
+    "Invalid prepared query: Couldn't load metadata",
+    "has an invalid name",
+    "datacenters on a local token",
+)
 READ_ONLY = "builtin/global-read-only"
 WRONG_FAMILY = '"lan_ipv4": {"Address": "fd|"lan_ipv6": {"Address": "10'
 
@@ -169,8 +185,11 @@ def unknown_check(d: Difference) -> object:
 
 @known("an unknown service or check")
 def unknown_id(d: Difference) -> object:
-    return (statuses(d) in ((500, 200), (500, 404)) and asks(d, r"agent/\w+/(deregister|maintenance)/")
-            and re.search("Unknown (check|service)", d.in_consul))
+    return (
+        statuses(d) in ((500, 200), (500, 404))
+        and asks(d, r"agent/\w+/(deregister|maintenance)/")
+        and re.search("Unknown (check|service)", d.in_consul)
+    )
 
 
 @known("the id is a name on this host", "checks.md")
@@ -283,7 +302,9 @@ def lock_index_reset(d: Difference) -> object:
 @known("keeps the old name and tags", changes_state=True)
 def tags_of_checks(d: Difference) -> object:
     if statuses(d) == (200, 409):
-        return re.search("check .* index is stale", d.in_konsul) and after(d, '"Service": {"Verb": "(set|cas)".*"Check": {"Verb": "[a-z-]*cas"')
+        return re.search("check .* index is stale", d.in_konsul) and after(
+            d, '"Service": {"Verb": "(set|cas)".*"Check": {"Verb": "[a-z-]*cas"'
+        )
     # Konsul also writes the check if the tags change between null and an empty list.
     is_rewritten = d.where.endswith(".ModifyIndex") and d.in_konsul == this_step(d) != d.in_consul
     is_of_check = "CheckID" in d.row and d.row["ServiceID"] and after(d, 'agent/service/register|"Service": ')
@@ -335,8 +356,12 @@ def node_by_id(d: Difference) -> object:
 
 @known("`cas` of a check", changes_state=True)
 def cas_of_check(d: Difference) -> object:
-    return (asks(d, "txn") and after(d, '"Check": {"Verb": "cas"') and re.search("Missing (node|service) registration", texts(d)[1])
-            and d.where in ("status", "body.Errors#elements"))
+    return (
+        asks(d, "txn")
+        and after(d, '"Check": {"Verb": "cas"')
+        and re.search("Missing (node|service) registration", texts(d)[1])
+        and d.where in ("status", "body.Errors#elements")
+    )
 
 
 @known("upper and lower case", "catalog.md")

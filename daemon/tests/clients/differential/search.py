@@ -52,7 +52,7 @@ class Search:
         outcome = Outcome()
         for step in sequence:
             outcome.steps += 1
-            if not self.take(step, tuple(sequence[:outcome.steps]), outcome):
+            if not self.take(step, tuple(sequence[: outcome.steps]), outcome):
                 break
         return outcome
 
@@ -97,7 +97,7 @@ class Search:
         size = len(difference.steps)
         while size := size // 2:
             for end in range(len(difference.steps) - 1, 0, -size):
-                shorter = difference.steps[:max(end - size, 0)] + difference.steps[end:]
+                shorter = difference.steps[: max(end - size, 0)] + difference.steps[end:]
                 difference = next((again for again in self.run(shorter).unknown if again.kind == difference.kind), difference)
         return difference
 

@@ -21,8 +21,8 @@ OPAQUE_MEMBERS = ("CreateTime", "ExpirationTime", "Hash", "ContentHash")
 FIXED_RULES = {
     "anonymous": 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" } query_prefix "" { policy = "read" }',
     "web": 'service_prefix "web" { policy = "write" } node "h1" { policy = "write" } node "n2" { policy = "read" } '
-           'key_prefix "app/" { policy = "write" } key_prefix "app/b" { policy = "read" } session "n1" { policy = "write" } '
-           'query "q" { policy = "write" }',
+    'key_prefix "app/" { policy = "write" } key_prefix "app/b" { policy = "read" } session "n1" { policy = "write" } '
+    'query "q" { policy = "write" }',
 }
 ANONYMOUS_ID = "00000000-0000-0000-0000-000000000002"
 
@@ -106,8 +106,12 @@ class Side:
             self.names[created["SecretID"]] = f"secret of {self.names[self.ids[name]]}"
 
     def modify_index(self, kind: str, name: str, part: str = "") -> int:
-        operation: Json = {"KV": {"Key": name}, "Node": {"Node": {"Node": name}}, "Service": {"Node": name, "Service": {"ID": part}},
-                     "Check": {"Check": {"Node": name, "CheckID": part}}}[kind]
+        operation: Json = {
+            "KV": {"Key": name},
+            "Node": {"Node": {"Node": name}},
+            "Service": {"Node": name, "Service": {"ID": part}},
+            "Check": {"Check": {"Node": name, "CheckID": part}},
+        }[kind]
         results = self.administer("PUT", "txn", [{kind: {"Verb": "get"} | operation}])["Results"]
         return int(results[0][kind]["ModifyIndex"]) if results else 0
 

@@ -81,7 +81,7 @@ def name_at(message: bytes, at: int) -> tuple[str, int]:
     if size >= 0xC0:
         return name_at(message, (size & 0x3F) << 8 | message[at + 1])[0], at + 2
     rest, end = name_at(message, at + 1 + size)
-    return f"{message[at + 1:at + 1 + size].decode()}.{rest}", end
+    return f"{message[at + 1 : at + 1 + size].decode()}.{rest}", end
 
 
 def record_at(message: bytes, at: int) -> tuple[str, int]:
@@ -89,7 +89,7 @@ def record_at(message: bytes, at: int) -> tuple[str, int]:
     owner, at = name_at(message, at)
     number, _, ttl, size = struct.unpack_from("!HHIH", message, at)
     at, kind = at + 10, TYPE_NAMES[number]
-    data = message[at:at + size]
+    data = message[at : at + size]
     match kind:
         case "A" | "AAAA":
             text = socket.inet_ntop(socket.AF_INET if kind == "A" else socket.AF_INET6, data)

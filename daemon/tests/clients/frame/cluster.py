@@ -58,9 +58,19 @@ def own_network():
     """Returns the command line that gives a command its own network and processes; all of them end with it."""
     if os.geteuid() != 0:
         return []
-    return ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc",
-            # The shell keeps running, because it becomes the parent of orphaned processes and has to reap them.
-            "sh", "-c", 'ip link set lo up && { "$@" & wait $!; }', "sh"]
+    return [
+        "unshare",
+        "--net",
+        "--pid",
+        "--fork",
+        "--kill-child",
+        "--mount-proc",
+        # The shell keeps running, because it becomes the parent of orphaned processes and has to reap them.
+        "sh",
+        "-c",
+        'ip link set lo up && { "$@" & wait $!; }',
+        "sh",
+    ]
 
 
 class Node:
@@ -94,8 +104,9 @@ class Node:
         # konsuld rejects unknown variables with the prefix of its configuration.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("KONSUL_")}
         with self.log.open("a") as log:
-            self.process = subprocess.Popen([self.program, "--config", self.config],
-                                            stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
+            self.process = subprocess.Popen(
+                [self.program, "--config", self.config], stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
+            )
 
     def is_ready(self):
         if self.process.poll() is not None:
@@ -177,15 +188,39 @@ class Cluster:
     def administer(self, path, body):
         """Sends a request as an administrator of the host."""
         # By its name alone: the address of a socket holds 107 bytes.
-        subprocess.run(["curl", "--silent", "--fail-with-body", "--unix-socket", "admin.sock", "--request", "PUT", "--data", json.dumps(body),
-                        f"http://localhost{path}"], cwd=self.servers[0].data, stdout=subprocess.DEVNULL, timeout=10, check=True)
+        subprocess.run(
+            [
+                "curl",
+                "--silent",
+                "--fail-with-body",
+                "--unix-socket",
+                "admin.sock",
+                "--request",
+                "PUT",
+                "--data",
+                json.dumps(body),
+                f"http://localhost{path}",
+            ],
+            cwd=self.servers[0].data,
+            stdout=subprocess.DEVNULL,
+            timeout=10,
+            check=True,
+        )
 
     def konsulctl(self, *words):
         """Returns the output of a command that runs with all permissions."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith(("KONSUL_", "CONSUL_"))}
         environment |= {"KONSUL_HTTP_ADDR": self.servers[0].url, "CONSUL_HTTP_TOKEN": self.servers[0].token}
-        done = subprocess.run([ROOT / "target/debug/konsulctl", *words], env=environment, stdin=subprocess.DEVNULL,
-                              stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, timeout=60, check=False)
+        done = subprocess.run(
+            [ROOT / "target/debug/konsulctl", *words],
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            timeout=60,
+            check=False,
+        )
         assert done.returncode == 0, f"{words}: {done.stderr}"
         return done.stdout.strip()
 

@@ -60,8 +60,17 @@ class Package:
     def run(self, *command, **options):
         """A step of an installation."""
         try:
-            done = subprocess.run(command, cwd=self.dir, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                                  stderr=subprocess.STDOUT, text=True, timeout=self.step_s_max, check=False, **options)
+            done = subprocess.run(
+                command,
+                cwd=self.dir,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                timeout=self.step_s_max,
+                check=False,
+                **options,
+            )
         except FileNotFoundError as error:
             raise Missing(f"{self} cannot be fetched: no program {command[0]}") from error
         except subprocess.TimeoutExpired as error:
@@ -109,8 +118,15 @@ class PypiSource(Package):
         self.run("virtualenv", "--quiet", self.dir / "env")
         # Not `:all:`, with which pip would also build the tools that build the package, for minutes.
         sources = ",".join(name.split("==")[0] for name in self.names)
-        self.run(self.dir / "env/bin/pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps",
-                 f"--no-binary={sources}", *self.names)
+        self.run(
+            self.dir / "env/bin/pip",
+            "download",
+            "--quiet",
+            "--disable-pip-version-check",
+            "--no-deps",
+            f"--no-binary={sources}",
+            *self.names,
+        )
         for archive in self.dir.glob("*.tar.gz"):
             shutil.unpack_archive(archive, self.dir, filter="data")
 
@@ -158,10 +174,27 @@ class Maven(Project):
     """Java sources, with the dependencies of their pom.xml. The options are its properties, as NAME=VALUE."""
 
     def install(self):
-        self.run("mvn", "--batch-mode", "--quiet", "--file", self.source / "pom.xml", *(f"-D{option}" for option in self.options),
-                 f"-DoutputDirectory={self.dir}", "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies")
-        self.run("javac", "-parameters", "-Xlint:all,-path,-classfile", "-Werror", "-cp", self.class_path(), "-d", self.dir,
-                 *self.source.glob("*.java"))
+        self.run(
+            "mvn",
+            "--batch-mode",
+            "--quiet",
+            "--file",
+            self.source / "pom.xml",
+            *(f"-D{option}" for option in self.options),
+            f"-DoutputDirectory={self.dir}",
+            "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies",
+        )
+        self.run(
+            "javac",
+            "-parameters",
+            "-Xlint:all,-path,-classfile",
+            "-Werror",
+            "-cp",
+            self.class_path(),
+            "-d",
+            self.dir,
+            *self.source.glob("*.java"),
+        )
 
     def class_path(self):
         """The classes, the libraries, and the resources among the sources."""

@@ -8,7 +8,8 @@ from .cluster import own_port, until
 from .test import ClientTest
 
 SERVICE = {
-    "Node": "outside", "Address": "127.0.0.1",
+    "Node": "outside",
+    "Address": "127.0.0.1",
     "Service": {"ID": "scraped1", "Service": "scraped", "Tags": ["v1", "main"], "Meta": {"team": "a"}},
 }
 CONFIG = """\
@@ -44,17 +45,26 @@ class ScraperTest(ClientTest):
         config.write_text(CONFIG.format(discovery=self.discovery.format(address=self.node.address, token=self.token)))
         address = f"127.0.0.1:{own_port()}"
         with (self.scratch / "scraper.log").open("w") as log:
-            process = subprocess.Popen(self.command(config, address), stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                                       env=self.packages[0].environment(), cwd=self.scratch)
+            process = subprocess.Popen(
+                self.command(config, address),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=self.packages[0].environment(),
+                cwd=self.scratch,
+            )
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
-        up = until("the service is scraped",
-                   lambda: [target for target in self.targets(address) if target["health"] == "up"])
+        up = until("the service is scraped", lambda: [target for target in self.targets(address) if target["health"] == "up"])
         self.assertEqual([target["labels"]["team"] for target in up], ["a"])
         labels = up[0]["discoveredLabels"]
         expected = {
-            "__address__": f"127.0.0.1:{port}", "__meta_consul_node": "outside", "__meta_consul_dc": "dc1",
-            "__meta_consul_service": "scraped", "__meta_consul_service_id": "scraped1", "__meta_consul_tags": ",v1,main,",
+            "__address__": f"127.0.0.1:{port}",
+            "__meta_consul_node": "outside",
+            "__meta_consul_dc": "dc1",
+            "__meta_consul_service": "scraped",
+            "__meta_consul_service_id": "scraped1",
+            "__meta_consul_tags": ",v1,main,",
         }
         self.assertEqual({name: labels.get(name) for name in expected}, expected)
         self.node.put("/v1/catalog/deregister", {"Node": "outside"})
@@ -63,5 +73,9 @@ class ScraperTest(ClientTest):
 
 def prometheus(package, config, address):
     """How Prometheus is started."""
-    return [package.program("prometheus"), f"--config.file={config}", f"--storage.tsdb.path={config.parent / 'tsdb'}",
-            f"--web.listen-address={address}"]
+    return [
+        package.program("prometheus"),
+        f"--config.file={config}",
+        f"--storage.tsdb.path={config.parent / 'tsdb'}",
+        f"--web.listen-address={address}",
+    ]

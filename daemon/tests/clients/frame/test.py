@@ -39,8 +39,15 @@ class ClientTest(unittest.TestCase):
     def output(self, *command, code=0, timeout=60, **options):
         """Returns the output of a command, both streams; it has to end with this exit code."""
         options = {"stdin": subprocess.DEVNULL, **options} if "input" not in options else options
-        done = subprocess.run([str(word) for word in command], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                              timeout=timeout, check=False, **{"env": dict(os.environ), **options})
+        done = subprocess.run(
+            [str(word) for word in command],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=timeout,
+            check=False,
+            **{"env": dict(os.environ), **options},
+        )
         line = " ".join(str(word) for word in command)
         self.assertEqual(done.returncode, code, f"{line}:\n{done.stdout}")
         return done.stdout

@@ -36,9 +36,13 @@ def checks_are_awaited(request, monkeypatch):
         if seconds not in AFTER_SLEEP:
             return time.sleep(seconds)
         client = consul.Consul(port=request.getfixturevalue("consul_instance").port)
-        return until(f"the checks have their status after a sleep of {seconds} s", lambda: all(
-            AFTER_SLEEP[seconds]({check["Status"] for check in checks})
-            for checks in (client.agent.checks().values(), client.health.state("any")[1])))
+        return until(
+            f"the checks have their status after a sleep of {seconds} s",
+            lambda: all(
+                AFTER_SLEEP[seconds]({check["Status"] for check in checks})
+                for checks in (client.agent.checks().values(), client.health.state("any")[1])
+            ),
+        )
 
     ttl = consul.check.Check.ttl
     monkeypatch.setattr(consul.check.Check, "ttl", lambda duration: ttl(LONGER_TTLS.get(duration, duration)))
