@@ -59,7 +59,7 @@ export function backups(view) {
         h('h2', {}, 'Back up now'),
         h('p', {}, 'On a server, this takes a backup and tests that it can be restored:'),
         command('sudo konsulctl snapshot backup'),
-        h('p.below', {}, h('a', { href: 'runbooks/backup-restore.md' }, 'Runbook: back up and restore')),
+        h('p.below', {}, h('a', { href: 'runbooks/backup-restore.md' }, 'Runbook: backups fail or are overdue')),
       );
     },
   );
