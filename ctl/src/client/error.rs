@@ -108,6 +108,11 @@ impl ClientError {
         self.status_and_text().is_some_and(|(_, text)| text.eq_ignore_ascii_case(NO_LEADER_MESSAGES[0]))
     }
 
+    /// Returns whether an agent reports that no server answers it. The cluster may well have a leader.
+    pub(crate) fn is_cut_off_agent(&self) -> bool {
+        self.status_and_text().is_some_and(|(_, text)| text.contains("this host reaches none of its servers"))
+    }
+
     fn status_and_text(&self) -> Option<(StatusCode, &str)> {
         let Self::ErrorStatus { status, text, .. } = self else { return None };
         Some((*status, text))

@@ -1,6 +1,9 @@
 //! Describes the problems that a server reports. The server puts them into words, so that all commands and the web UI say the same.
 
-use crate::output::{Cell, problem_cell};
+use crate::{
+    client::ClientError,
+    output::{Cell, problem_cell},
+};
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Problems};
 
 /// The most problems that a command lists.
@@ -27,7 +30,10 @@ pub(crate) fn describe_hidden(response: &Problems) -> Option<String> {
 }
 
 /// Returns the first lines of the status: the headline, and each problem with its cause, next step and runbook.
-pub(crate) fn status_fields(response: &Problems) -> Vec<Field> {
+pub(crate) fn status_fields(response: &Problems, is_leaderless: bool) -> Vec<Field> {
+    if is_leaderless && !response.problems.iter().any(|problem| problem.reason == Some(ProblemReason::NoLeader)) {
+        return no_leader_fields(response);
+    }
     let headline = &response.headline;
     let mut fields = vec![("Status", if response.count > 0 { problem_cell(headline) } else { Cell::new(headline) })];
     let causes = root_causes(response);
@@ -50,18 +56,33 @@ pub(crate) fn status_fields(response: &Problems) -> Vec<Field> {
     fields
 }
 
-/// Returns the first lines of the status of a server without a leader, for a client that may not read this problem.
-pub(crate) fn no_leader_fields(response: &Problems) -> Vec<Field> {
+/// Returns the first lines of the status of a server without a leader, for a client whose response lacks this problem.
+fn no_leader_fields(response: &Problems) -> Vec<Field> {
     let reason = ProblemReason::NoLeader;
     let next = reason.next_step("", "").to_string();
-    let explanation = Explanation { next, runbook: reason.runbook().to_owned(), ..Explanation::default() };
-    let mut fields = vec![("Status", problem_cell("This node cannot reach a leader, so writes fail"))];
-    fields.extend(advice_fields(&explanation));
+    let mut fields = own_problem_fields("This node cannot reach a leader, so writes fail", next, reason);
     for problem in root_causes(response).into_iter().take(LISTED_PROBLEMS_MAX) {
         fields.push(("Problem", problem_cell(&problem.explanation.title)));
         fields.extend(advice_fields(&problem.explanation));
     }
     fields
+}
+
+/// Returns the status of a node that cannot report any problem, if this error shows its own.
+pub(crate) fn failure_fields(error: &ClientError) -> Option<Vec<Field>> {
+    if matches!(error, ClientError::Unreachable(_)) {
+        let next = ProblemReason::MemberDown.next_step("", "its host").to_string();
+        return Some(own_problem_fields("Konsul does not answer at this address", next, ProblemReason::MemberDown));
+    }
+    let next = "sudo konsulctl doctor".to_owned();
+    let title = "This agent cannot reach any server";
+    error.is_cut_off_agent().then(|| own_problem_fields(title, next, ProblemReason::HostSilent))
+}
+
+/// Returns the lines for a problem that konsulctl has noticed itself, with the runbook of this reason.
+fn own_problem_fields(title: &str, next: String, reason: ProblemReason) -> Vec<Field> {
+    let explanation = Explanation { next, runbook: reason.runbook().to_owned(), ..Explanation::default() };
+    std::iter::once(("Status", problem_cell(title))).chain(advice_fields(&explanation)).collect()
 }
 
 fn advice_fields(explanation: &Explanation) -> Vec<Field> {

@@ -9,7 +9,7 @@ use super::{
     token,
 };
 use crate::{
-    client::{ApiRequest, path::Path, server},
+    client::{ApiRequest, ClientError, path::Path, server},
     cluster::{self, leaderless, problems},
     context::Context,
     exit::{Exit, usage_error},
@@ -17,7 +17,7 @@ use crate::{
     output::{self, ApiNameCell, Cell, problem_cell, with_age, yes_no},
     terminal::prompt::read_token,
 };
-use hyper::{StatusCode, Uri};
+use hyper::Uri;
 use konsul_api::{
     cluster::{
         ClusterStatus, DigestResponse, JoinClusterRequest, JoinedResponse, Leader, LeaderTransferRequest,
@@ -325,8 +325,11 @@ async fn show_status(context: &Context) -> anyhow::Result<Exit> {
     let status: ClusterStatus = match context.client.get("/v1/cluster/status").await {
         Ok(status) => status,
         Err(error) => {
-            if error.status() == Some(StatusCode::FORBIDDEN.as_u16()) && !context.output.is_json() {
-                show_visible_problems(context).await;
+            if !context.output.is_json()
+                && let Some(fields) = partial_status(&error, context).await
+            {
+                // The error decides the exit code, also if the reader has closed the pipe.
+                drop(context.output.print_line(output::format_fields(&fields)));
             }
             // Also after a partial status, because scripts take exit code 0 as the promise of a complete one.
             return Err(error.into());
@@ -343,20 +346,20 @@ async fn show_status(context: &Context) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
-/// Prints what the web UI shows to a client that may not read the status of the cluster.
-async fn show_visible_problems(context: &Context) {
-    let Some(visible) = cluster::fetch_problems(&context.client).await else { return };
+/// Returns what is known although the request for the status has failed. A client that may not read it gets what the web UI shows.
+async fn partial_status(error: &ClientError, context: &Context) -> Option<Vec<problems::Field>> {
+    if let Some(fields) = problems::failure_fields(error) {
+        return Some(fields);
+    }
+    // A node that has not answered would not answer another request either.
+    error.status()?;
+    let visible = cluster::fetch_problems(&context.client).await?;
     let ClusterSummary { members, working, may_fail, .. } = visible.cluster;
-    let mut fields = if context.client.saw_no_leader() {
-        problems::no_leader_fields(&visible)
-    } else {
-        problems::status_fields(&visible)
-    };
+    let mut fields = problems::status_fields(&visible, context.client.saw_no_leader());
     fields.push(("Servers", Cell::new(format!("{working} of {members} healthy"))));
     fields.push(("Failure tolerance", Cell::new(may_fail)));
     fields.extend(problems::describe_hidden(&visible).map(|hidden| ("No permission for", Cell::new(hidden))));
-    // The refusal decides the exit code, also if the reader has closed the pipe.
-    drop(context.output.print_line(output::format_fields(&fields)));
+    Some(fields)
 }
 
 /// Describes the answering host if it is an agent, which has forwarded the request for the status.
@@ -378,7 +381,7 @@ fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Opt
         }
         return output::format_fields(&pairs);
     }
-    let mut pairs = problems.as_ref().map(problems::status_fields).unwrap_or_default();
+    let mut pairs = problems.map(|found| problems::status_fields(&found, !status.has_quorum)).unwrap_or_default();
     pairs.extend([
         ("Cluster", Cell::new(if status.cluster_id.is_empty() { "none yet" } else { &status.cluster_id })),
         ("Leader", leader_cell(status)),

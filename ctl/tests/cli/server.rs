@@ -37,6 +37,8 @@ pub(crate) struct State {
     pub(crate) requests: Vec<String>,
     /// Whether requests that need a leader fail because there is none.
     pub(crate) is_leaderless: bool,
+    /// The status code and the text with which a request for the status of the cluster fails.
+    pub(crate) status_error: Option<(u16, &'static str)>,
     /// The reasons why the server is not ready.
     pub(crate) unready_reasons: Vec<String>,
     /// Number of batches and writes that the server accepts before it rejects them.
@@ -208,6 +210,10 @@ async fn handle(request: Request<Incoming>, shared: Arc<Shared>) -> Result<HttpR
     }
     if method == Method::OPTIONS {
         return Ok(text(200, ""));
+    }
+    if let Some((code, why)) = shared.state.lock().expect("lock").status_error.filter(|_| path == "/v1/cluster/status")
+    {
+        return Ok(text(code, why));
     }
     let is_stale = param(&query, "stale").is_some();
     let needs_leader = (path.starts_with("/v1/kv/") && !is_stale) || path == "/v1/txn" || path == "/v1/batch";

@@ -96,3 +96,28 @@ fn a_client_without_permission_for_the_status_learns_that_there_is_no_leader() {
     assert!(shown.starts_with("Status             This node cannot reach a leader"), "{shown}");
     assert!(shown.contains("/runbooks/no-leader.md\nProblem            web is down\n"), "{shown}");
 }
+
+#[test]
+fn a_missing_leader_is_shown_first_even_if_the_problems_lack_it() {
+    let server = server_in("all instances fail");
+    server.with(|state| state.is_leaderless = true);
+    let shown = stdout(&konsulctl(&server, &["status"]));
+    assert!(shown.starts_with("Status             This node cannot reach a leader"), "{shown}");
+    assert!(shown.contains("/runbooks/no-leader.md\nProblem            web is down"), "{shown}");
+}
+
+#[test]
+fn a_node_that_cannot_give_its_status_still_leads_to_a_runbook() {
+    let server = server_in("all instances fail");
+    for (error, runbook) in [
+        ((500, "No cluster leader: this host reaches none of its servers (10.0.0.1:8300)"), "agent-silent.md"),
+        ((503, "this node is not ready"), "services-failing.md"),
+    ] {
+        server.with(|state| state.status_error = Some(error));
+        let output = konsulctl(&server, &["status"]);
+        assert!(!output.status.success() && stdout(&output).contains(runbook), "{output:?}");
+    }
+    let stopped = konsulctl(&server, &["--server", "http://127.0.0.1:1", "status"]);
+    assert_code(&stopped, 1);
+    assert!(stdout(&stopped).contains("on its host: systemctl status konsul\n"), "{stopped:?}");
+}

@@ -195,7 +195,9 @@ fn restorable_period_finding(
                 format!("any point in time from {from} to {until} can be restored here, later ones on {}", leader.name);
             ok(CHECK_NAME, found)
         }
-        (None, Some(leader)) => ok(CHECK_NAME, format!("{} leads, and keeps the log beside its backups", leader.name)),
+        (None, Some(leader)) => {
+            ok(CHECK_NAME, format!("{} leads, so only the doctor there can check the archived log", leader.name))
+        }
         (None, None) => {
             warning(CHECK_NAME, "the log after the newest backup is missing, so later changes may be lost", remedy)
         }
