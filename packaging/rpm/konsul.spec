@@ -137,6 +137,8 @@ exit 0
 %dir /etc/konsul/services.d
 %config(noreplace) /etc/konsul/services.d/web.hcl.example
 %dir /etc/needrestart
+%dir /etc/needrestart/conf.d
+%config(noreplace) /etc/needrestart/conf.d/konsul.conf
 %dir /etc/needrestart/restart.d
 /etc/needrestart/restart.d/konsul.service
 /usr/bin/konsuld

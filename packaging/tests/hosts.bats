@@ -569,13 +569,16 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
 }
 
 # bats test_tags=gate
-@test "a unit runs on one of two hosts, and moves to the other one when its host reboots" {
+@test "a unit runs on one of two hosts, stays through an upgrade of Konsul, and moves when its host reboots" {
   local before
   standby_begin 4
   wait_until "host 4 runs the worker" 30 runs_worker 4
   standby_begin 1
   wait_until "host 1 is the standby" 30 is_standby 1
   ! runs_worker 1 || false
+  # That is all that an upgrade does to the process of konsulctl.
+  on 4 sh -c 'cp --preserve=all /usr/bin/konsulctl /usr/bin/konsulctl.new && mv /usr/bin/konsulctl.new /usr/bin/konsulctl'
+  on 4 needrestart -b | lacks worker.service
   before=$(init_of 4)
   # PID 1 may be gone before it answers.
   on 4 konsulctl reboot || true
