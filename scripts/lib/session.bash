@@ -7,10 +7,12 @@ is_overdue() { [[ -n ${STEP_SECONDS_MAX:-} ]] && ((SECONDS >= STEP_SECONDS_MAX))
 # Lists the processes of a session, without zombies.
 processes_of() { ps -eo sid=,stat=,pid=,args= | awk -v sid="$1" '$1 == sid && $2 !~ /^Z/'; }
 
-# Kills the processes of a session, except for the caller.
+# Kills the processes of a session, except for the caller, and their children. PID 1 of a host is such a child, in a session of its own.
 stop_session() {
   local pids
-  pids=$(processes_of "$1" | awk -v own=$$ '$3 != own { print $3 }')
+  pids=$(ps -eo sid=,pid=,ppid= | awk -v sid="$1" -v own=$$ '
+    { session[$2] = $1; parent[$2] = $3 }
+    END { for (pid in parent) if (pid != own && (session[pid] == sid || session[parent[pid]] == sid)) print pid }')
   # shellcheck disable=SC2086 # one word per process
   [[ -z $pids ]] || kill -KILL $pids 2>/dev/null
 }

@@ -15,7 +15,7 @@ setup() {
   cat >>scripts/lib/steps.bash <<'END'
 planted() {
   echo "$1" >>"$PLANTED/ran"
-  [[ ! -e $PLANTED/$1.hang ]] || { sleep 1000 & echo $! >"$PLANTED/sleeper" && wait; }
+  [[ ! -e $PLANTED/$1.hang ]] || { setsid sleep 1000 & echo $! >"$PLANTED/sleeper" && wait; }
   [[ ! -e $PLANTED/$1.skip ]] || skip planted
   [[ ! -e $PLANTED/$1.partly ]] || echo "SKIPPED one_test: planted"
   [[ ! -e $PLANTED/$1.litter ]] || touch "$TMPDIR/litter"
