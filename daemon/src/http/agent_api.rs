@@ -37,6 +37,12 @@ pub(crate) trait ServerApi: Send + Sync {
     /// Returns the permissions of the client, as far as this host knows them.
     fn cached_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, AclGuard>;
 
+    /// Returns permissions of the client that decide whether it may read this service. Needs no leader, and no server either if the last
+    /// known ones allow it. A member knows them from its own state.
+    fn permissions_to_read<'a>(&'a self, request: &'a ApiRequest<'a>, _service: &'a str) -> ApiFuture<'a, AclGuard> {
+        self.cached_permissions(request)
+    }
+
     /// Returns the permissions of the client, including every change of permissions that was acknowledged before this request.
     fn fresh_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, AclGuard>;
 

@@ -10,6 +10,7 @@ use crate::http::local_view::permissions::PermissionChecker;
 use crate::http::permissions::{self, admin_only_error, required_permission};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::headers::name;
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::route::Route;
 use crate::http::routes::cluster::membership::{NODE_BODY_LIMIT, removed_agent_response};
@@ -21,7 +22,7 @@ use konsul_api::acl::{AdminAccess, AgentEnforcedPermissions, ModeResponse};
 use konsul_api::agent::{AgentMember, AgentSelf};
 use konsul_api::cluster::{ErrorResponse, MembershipRequest};
 use konsul_api::headers::{MISSING_PERMISSION, TOKEN};
-use konsul_state::{HostRows, Level, NAME_BYTES_MAX, Resource};
+use konsul_state::{HostRows, Index, Level, NAME_BYTES_MAX, Resource};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -34,6 +35,9 @@ use tokio::time::timeout;
 const PERMISSIONS_AGE_MAX: Duration = Duration::from_secs(30);
 /// A change that has to wait is judged within this time.
 const AUTHORIZE_TIMEOUT: Duration = Duration::from_secs(1);
+const PERMISSIONS_PATH: &str = "/v1/internal/agent/rights";
+/// A server without a leader answers this, too, unless it is older than 1.0.
+const STALE_PERMISSIONS_PATH: &str = "/v1/internal/agent/rights?stale";
 /// A reload only applies files that an administrator has written, so it is open wherever the servers let every client administer.
 const RELOAD_PATH: &str = "/v1/agent/reload";
 
@@ -74,8 +78,31 @@ impl AgentNode {
         if matches!(request.client, Client::AdminSocket(_)) {
             return Ok(AclGuard::ALLOW_ALL);
         }
-        let permissions = self.permissions_of(request, age_max).await?;
-        Ok(AclGuard::for_agent_client(&permissions, &self.permissions.unreported_refusals, self.host.clock))
+        let permissions = self.permissions_of(request, age_max, PERMISSIONS_PATH).await?;
+        Ok(self.guard_with(&permissions))
+    }
+
+    fn guard_with(&self, permissions: &AgentEnforcedPermissions) -> AclGuard {
+        AclGuard::for_agent_client(permissions, &self.permissions.unreported_refusals, self.host.clock)
+    }
+
+    /// Uses known permissions of any age, because this host learns of each loss. Only a refusal asks again, to learn of a gain.
+    async fn guard_to_read(&self, request: &ApiRequest<'_>, service: &str) -> Result<AclGuard, ApiError> {
+        if matches!(request.client, Client::AdminSocket(_)) {
+            return Ok(AclGuard::ALLOW_ALL);
+        }
+        let known = self.permissions_of(request, Duration::MAX, STALE_PERMISSIONS_PATH).await?;
+        let guard = self.guard_with(&known);
+        let age_max = if known.watched {
+            // Nothing is refused in this mode, but old permissions would report one as missing that was granted since.
+            PERMISSIONS_AGE_MAX
+        } else if guard.hides(Resource::Service, service) {
+            Duration::ZERO
+        } else {
+            return Ok(guard);
+        };
+        let permissions = self.permissions_of(request, age_max, STALE_PERMISSIONS_PATH).await?;
+        Ok(self.guard_with(&permissions))
     }
 
     /// Checks whether the client may make these changes later. Returns `false` if this host learns neither the permissions of the client
@@ -112,6 +139,7 @@ impl AgentNode {
         &self,
         request: &ApiRequest<'_>,
         age_max: Duration,
+        path: &str,
     ) -> Result<Arc<AgentEnforcedPermissions>, ApiError> {
         let who = permissions::identify_client(request.client, &request.query, request.headers);
         // Read before the request is sent, because clients may lose permissions in the meantime.
@@ -123,9 +151,9 @@ impl AgentNode {
             return Ok(Arc::clone(permissions));
         }
         let began = Instant::now();
-        let response = self.call_server(request, Method::GET, "/v1/internal/agent/rights", Bytes::new()).await;
+        let response = self.call_server(request, Method::GET, path, Bytes::new()).await;
         match response {
-            Ok(response) if response.status() == StatusCode::OK => {
+            Ok(response) if response.status() == StatusCode::OK && !predates(&response, revoked) => {
                 let permissions = Arc::new(parse_json_response::<AgentEnforcedPermissions>(&response)?);
                 self.permissions.insert(who, Arc::clone(&permissions), revoked);
                 Ok(permissions)
@@ -197,12 +225,16 @@ impl ServerApi for AgentNode {
         Box::pin(self.acl_guard(request, PERMISSIONS_AGE_MAX))
     }
 
+    fn permissions_to_read<'a>(&'a self, request: &'a ApiRequest<'a>, service: &'a str) -> ApiFuture<'a, AclGuard> {
+        Box::pin(self.guard_to_read(request, service))
+    }
+
     fn fresh_permissions<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, AclGuard> {
         Box::pin(self.acl_guard(request, Duration::ZERO))
     }
 
     fn has_access_control<'a>(&'a self, request: &'a ApiRequest<'a>) -> ApiFuture<'a, bool> {
-        Box::pin(async move { Ok(!self.permissions_of(request, PERMISSIONS_AGE_MAX).await?.open) })
+        Box::pin(async move { Ok(!self.permissions_of(request, PERMISSIONS_AGE_MAX, PERMISSIONS_PATH).await?.open) })
     }
 
     fn authorize_changes<'a>(
@@ -263,6 +295,12 @@ impl ServerApi for AgentNode {
 
     /// Servers have the metrics of the cluster.
     fn update_metrics(&self) {}
+}
+
+/// Returns whether a server has answered from a state that lacks this loss of permissions.
+fn predates(response: &Response<Bytes>, revoked: Index) -> bool {
+    let known = response.headers().get(name::REVOCATION_INDEX).and_then(|index| index.to_str().ok()?.parse().ok());
+    known.is_some_and(|known| Index::new(known) < revoked)
 }
 
 /// Returns the response of a server, or its error.

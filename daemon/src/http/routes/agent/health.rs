@@ -1,4 +1,5 @@
-//! `/v1/agent/health/service/*`: the aggregated status of a service of this host, for load balancers that query the host.
+//! `/v1/agent/health/service/*`: the aggregated status of a service of this host, for load balancers that query the host. It needs no
+//! leader, because an outage of the servers must not withdraw the instances that still work.
 
 use super::service::{may_read_by_id, to_api};
 use crate::http::agent_api::AgentApiContext;
@@ -82,8 +83,9 @@ pub(super) async fn read_by_id(context: AgentApiContext<'_>, request: &ApiReques
     let own = context.host_checks.agent_service_rows(&id).await?;
     let services = own.services()?;
     let found = services.iter().map(|row| &row.value).find(|service| service.id.eq_ignore_ascii_case(&id));
-    let guard = context.servers.fresh_permissions(request).await?;
-    if may_read_by_id(&guard, &id, found.map(|service| service.name))?
+    let name = found.map(|service| service.name);
+    let guard = context.servers.permissions_to_read(request, name.unwrap_or(&id)).await?;
+    if may_read_by_id(&guard, &id, name)?
         && let Some(service) = found
     {
         let mut checks = own.checks()?;
@@ -105,7 +107,8 @@ pub(super) async fn read_by_id(context: AgentApiContext<'_>, request: &ApiReques
 pub(super) async fn read_by_name(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let wanted = request.name_in_path("Missing service Name")?;
     let own = context.host_checks.agent_managed_rows().await?;
-    context.servers.fresh_permissions(request).await?.require(Resource::Service, wanted.as_bytes(), Level::Read)?;
+    let guard = context.servers.permissions_to_read(request, &wanted).await?;
+    guard.require(Resource::Service, wanted.as_bytes(), Level::Read)?;
     let (services, checks) = (own.services()?, own.checks()?);
     let named = services.iter().map(|row| &row.value).filter(|service| service.name.eq_ignore_ascii_case(&wanted));
     let healths: Vec<AgentServiceHealth> =

@@ -8,10 +8,11 @@ use crate::http::agent_api::{ServerApi as _, ServiceOrCheck};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::protocol::headers::{self, value};
+use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, Method, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::cluster::membership;
+use crate::raft::Consistency;
 use konsul_api::acl::PermissionDenial;
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -27,6 +28,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .body(RequestBody::Bytes { description: "A command of the log that changes the catalog." })
         .handler(Handler::OnMember(|context, request, body| Box::pin(rows::write(context, request, body)))),
     route(Method::Get, "/v1/internal/agent/rights", "Read the permissions of a client of the host")
+        .params(&[STALE])
         .handler(Handler::OnMember(|context, request, _| Box::pin(read_permissions(context, request)))),
     route(Method::Post, "/v1/internal/agent/refusals", "Record which permissions the clients of the host lacked")
         .body(RequestBody::Bytes { description: "A list as in `GET /v1/acl/refusals`, as JSON." })
@@ -69,6 +71,7 @@ const PROCESS_NONCE: Param = Param::new("process", "A random number that the pro
 const PROCESS_AGE_MS: Param = Param::new("age", "The time since that start, in milliseconds.");
 const ENDED_PROCESSES: Param =
     Param::new("ended", "The numbers of the processes before it that have stopped in order, separated by commas.");
+const STALE: Param = Param::new("stale", "Accept the permissions that this server knows, which needs no leader.");
 const SERVICE: Param = Param::new("service", "The id of the service.");
 const CHECK: Param = Param::new("check", "The id of the check.");
 const TRANSPORT: Param = Param::new("transport", "The protocol of the client: udp or tcp.");
@@ -90,7 +93,16 @@ const fn route(method: Method, template: &'static str, summary: &'static str) ->
 }
 
 async fn read_permissions(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let mut response = request.respond_json(&context.fresh_acl_guard(request).await?.agent_permissions());
+    let mut response = if request.query.has(STALE.name) {
+        let view = context.view(Consistency::Stale).await?;
+        let guard = context.cluster.acl.guard_for(request.caller, &view)?;
+        let mut response = request.respond_json(&guard.agent_permissions());
+        // The host may know of a later loss of permissions.
+        response.headers_mut().insert(name::REVOCATION_INDEX, view.revocation_index()?.get().into());
+        response
+    } else {
+        request.respond_json(&context.fresh_acl_guard(request).await?.agent_permissions())
+    };
     // Without access control, this server answers without a leader, too. A host that looks for a server has to know that.
     headers::add_last_contact(response.headers_mut(), context.leader_contact());
     Ok(response)
