@@ -23,6 +23,9 @@ pub trait Catalog: Send + Sync {
         true
     }
 
+    /// Returns whether this host is in contact with a leader.
+    fn has_leader(&self) -> bool;
+
     /// Returns whether a client should wait for its write. Otherwise this host may not write for some seconds, even if there is a leader.
     fn takes_writes_soon(&self) -> BoxFuture<'_, bool> {
         Box::pin(async { true })

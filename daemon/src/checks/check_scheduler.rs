@@ -248,7 +248,9 @@ impl CheckScheduler {
             Ok(Job { probe: Probe::Ttl(ttl), .. }) => self.host_checks.ttl_deadline(&id, *ttl, is_new),
             Ok(_) | Err(_) => Instant::now(),
         };
-        let (live, stop) = (Arc::new(CheckState::new(row, ends)), CancellationToken::new());
+        // A check that is not run is no evidence that its service is dead.
+        let deregister_after = allowed.as_ref().map_or(Duration::ZERO, |job| job.deregister_after);
+        let (live, stop) = (Arc::new(CheckState::new(row, ends, deregister_after)), CancellationToken::new());
         let (resources, to) = (self.resources.clone(), Arc::clone(&live));
         if self.pre_reboot_check_ids.as_mut().is_some_and(|outdated| outdated.remove(&id)) {
             let reset = Arc::clone(&live).reset_to_critical(resources.host_catalog.clone());

@@ -4,6 +4,7 @@
 //! with each probe, and each write is an entry in the log of the cluster.
 
 use super::catalog::{Catalog, CatalogError, WriteOutcome};
+use super::critical_time::{CriticalTimer, LeaderPeriod};
 use super::probe::CheckResult;
 use konsul_api::catalog::{DRAIN_MARK, STANDBY_MARK};
 use konsul_api::sync::lock;
@@ -35,7 +36,12 @@ pub(super) struct HostCatalog {
 /// A check that this host runs.
 pub(super) struct CheckState {
     id: String,
+    /// Empty for a check of the host.
+    service_id: String,
+    /// The service is deregistered when the check has been critical for this long. Zero: never.
+    deregister_after: Duration,
     newest_result: Mutex<CheckResult>,
+    critical_timer: Mutex<CriticalTimer>,
     /// Locked during a write to the catalog, so that results are written in their order.
     stored_result: tokio::sync::Mutex<StoredResult>,
     /// The deadline of a TTL check. A report of a client moves it.
@@ -44,6 +50,8 @@ pub(super) struct CheckState {
     succeeded_at: Mutex<Option<Instant>>,
     /// Wakes the task of the check after a client has reported or written a result.
     client_result_signal: Notify,
+    /// Wakes the task of the check after a client has registered it again.
+    registration_signal: Notify,
     /// Whether the catalog may have a status from before a reboot. A server cannot rely on its own rows for that, because they may be behind.
     has_pre_reboot_status: AtomicBool,
 }
@@ -63,17 +71,23 @@ fn result_from_row(row: &Row<Check<'_>>) -> CheckResult {
 
 impl CheckState {
     /// Starts with the result in the catalog. `end`: the deadline of a TTL check.
-    pub(super) fn new(row: &Row<Check<'_>>, end: Instant) -> CheckState {
+    pub(super) fn new(row: &Row<Check<'_>>, end: Instant, deregister_after: Duration) -> CheckState {
         let written = StoredResult { result: result_from_row(row), index: row.modify_index.get(), next_write_at: None };
-        CheckState {
+        let state = CheckState {
             id: row.value.id.to_owned(),
-            newest_result: Mutex::new(written.result.clone()),
+            service_id: row.value.service_id.to_owned(),
+            deregister_after,
+            newest_result: Mutex::default(),
+            critical_timer: Mutex::default(),
             stored_result: tokio::sync::Mutex::new(written),
             ttl_deadline: Mutex::new(end),
             succeeded_at: Mutex::new(None),
             client_result_signal: Notify::new(),
+            registration_signal: Notify::new(),
             has_pre_reboot_status: AtomicBool::new(false),
-        }
+        };
+        state.set_newest_result(&result_from_row(row));
+        state
     }
 
     pub(super) fn id(&self) -> &str {
@@ -82,6 +96,34 @@ impl CheckState {
 
     pub(super) fn newest_result(&self) -> CheckResult {
         lock(&self.newest_result).clone()
+    }
+
+    fn set_newest_result(&self, result: &CheckResult) {
+        let mut newest = lock(&self.newest_result);
+        newest.clone_from(result);
+        let has_failed = result.status == CheckStatus::Critical && result.output != OUTPUT_AFTER_REBOOT;
+        lock(&self.critical_timer).record(has_failed, Instant::now());
+    }
+
+    pub(super) fn restart_critical_timer(&self) {
+        lock(&self.critical_timer).restart(Instant::now());
+    }
+
+    /// Returns the id of the service if this check has been critical for too long.
+    pub(super) fn overdue_service(&self, period: LeaderPeriod) -> Option<&str> {
+        let is_overdue = lock(&self.critical_timer).has_reached(self.deregister_after, period);
+        (is_overdue && !self.service_id.is_empty()).then_some(self.service_id.as_str())
+    }
+
+    /// Starts the critical time again, and requests a probe.
+    pub(super) fn record_registration(&self) {
+        self.restart_critical_timer();
+        self.registration_signal.notify_one();
+    }
+
+    /// Returns when a client has registered the check since the previous call returned. Only the task of the check may call this.
+    pub(super) async fn wait_for_registration(&self) {
+        self.registration_signal.notified().await;
     }
 
     /// Records a probe or a report, even one that a threshold keeps from changing the status.
@@ -99,7 +141,7 @@ impl CheckState {
 
     /// Makes the check critical until its first result. The returned future writes this independently of the first probe, which may hang.
     pub(super) fn reset_to_critical(self: Arc<Self>, home: HostCatalog) -> impl Future<Output = ()> {
-        *lock(&self.newest_result) = CheckResult::critical(OUTPUT_AFTER_REBOOT.to_owned());
+        self.set_newest_result(&CheckResult::critical(OUTPUT_AFTER_REBOOT));
         self.has_pre_reboot_status.store(true, Ordering::Relaxed);
         async move {
             loop {
@@ -125,7 +167,7 @@ impl CheckState {
         written.index = row.modify_index.get();
         let result = result_from_row(row);
         if result != written.result {
-            lock(&self.newest_result).clone_from(&result);
+            self.set_newest_result(&result);
             *written = StoredResult { result, index: row.modify_index.get(), next_write_at: None };
             self.client_result_signal.notify_one();
         }
@@ -150,7 +192,7 @@ impl CheckState {
     /// Records a new result. Returns when the catalog has its status.
     pub(super) async fn report_result(&self, home: &HostCatalog, found: CheckResult) -> Result<(), CatalogError> {
         let mut written = self.stored_result.lock().await;
-        lock(&self.newest_result).clone_from(&found);
+        self.set_newest_result(&found);
         // The first output is written at once as well, because it explains why a new check fails.
         let is_first = ["", OUTPUT_AFTER_REBOOT].contains(&written.result.output.as_str())
             && found.output != written.result.output;

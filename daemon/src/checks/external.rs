@@ -14,6 +14,7 @@ use konsul_state::{Check, DecodeError, HostRows, Node, RegistrationOrigin, Row, 
 use serde_json::{Map, Value};
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -93,7 +94,7 @@ impl ExternalChecks {
     fn start(&self, row: &Row<Check<'_>>, tasks: &TaskTracker) -> RunningCheck {
         let mut resources = self.0.clone();
         resources.host_catalog.node = row.value.node.into();
-        let state = Arc::new(CheckState::new(row, Instant::now()));
+        let state = Arc::new(CheckState::new(row, Instant::now(), Duration::ZERO));
         let task = match external_job(row.value.definition) {
             Ok(job) => runner::run_check(CheckRunner { resources, state: Arc::clone(&state), job }),
             // A check that cannot be run must not pass.

@@ -4,15 +4,18 @@
 //! The catalog is the only place where they are stored. After a restart the host reads its own rows there and continues. It
 //! accesses the catalog through a small interface ([`Catalog`]), so that a host that is not a member does the same over the network.
 
+mod agent_rows;
 mod alias;
 mod boot;
 mod catalog;
 mod check_scheduler;
 mod check_state;
 mod counter;
+mod critical_time;
 mod deadlines;
 mod definition;
 mod definition_files;
+mod deregistration;
 mod drain;
 mod external;
 mod host_meta;
@@ -25,6 +28,7 @@ mod runner;
 mod running_checks;
 mod target;
 
+pub use agent_rows::AgentManagedRows;
 pub use catalog::{
     Catalog, CatalogError, CatalogSubscription, RowSelection, WriteOutcome, rows_hash, subscribe, subscribe_to_health,
     subscribe_to_hosts,
@@ -57,7 +61,7 @@ use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
 use konsul_state::{
     CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, Registration, RegistrationOrigin,
-    Row, Service,
+    Service,
 };
 use probe::truncated;
 use rows::{CatalogChecks, ChecksWithEncodedJobs, maintenance_check};
@@ -67,7 +71,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{RwLock, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -126,6 +130,7 @@ pub enum ChecksError {
 #[derive(Clone)]
 pub struct HostChecks {
     shared: Arc<HostChecksState>,
+    has_rebooted: bool,
 }
 
 /// The host of an agent, and what the agent needs there.
@@ -150,13 +155,14 @@ struct HostChecksState {
     reload: ReloadRequester,
     /// Checks that this host runs, by id.
     state_by_check_id: Mutex<HashMap<String, Arc<CheckState>>>,
+    /// Registrations share it, and the deregistration of a critical service holds it alone. Otherwise that could undo a registration.
+    registration_lock: RwLock<()>,
     refresh_requests: mpsc::Sender<RefreshRequest>,
     /// `None`: the files have not been read yet.
     definitions: watch::Sender<Option<Arc<Definitions>>>,
     /// The newest of them that the catalog has, as far as it accepts them.
     registered_definitions: watch::Sender<Option<Arc<Definitions>>>,
     deadlines: TtlDeadlines,
-    has_rebooted: bool,
     /// Whether the host shuts down.
     is_draining: AtomicBool,
     metrics: AgentMetrics,
@@ -182,7 +188,8 @@ impl ChecksTask {
         let reader = host_checks.clone();
         let read = tokio::task::spawn_blocking(move || drop(reader.reload_definitions()));
         let kept = stop.run_until_cancelled(host_checks.shared.deadlines.write_loop());
-        tokio::join!(scheduler.run(requests, stop.clone()), kept, async { drop(read.await) });
+        let deregistering = stop.run_until_cancelled(Box::pin(deregistration::run(&host_checks)));
+        tokio::join!(scheduler.run(requests, stop.clone()), kept, deregistering, async { drop(read.await) });
         host_checks.shared.deadlines.write().await;
     }
 }
@@ -203,15 +210,15 @@ impl HostChecks {
             host_registration_timeout,
             reload,
             state_by_check_id,
+            registration_lock: RwLock::new(()),
             refresh_requests,
             definitions,
             registered_definitions: watch::Sender::new(None),
             deadlines: deadlines_path,
-            has_rebooted,
             is_draining: AtomicBool::new(false),
             metrics,
         };
-        let host_checks = HostChecks { shared: Arc::new(shared) };
+        let host_checks = HostChecks { shared: Arc::new(shared), has_rebooted };
         let scheduler =
             CheckScheduler::new(host_checks.clone(), resources, host_checks.shared.definitions.subscribe(), boot);
         (host_checks.clone(), ChecksTask { host_checks, scheduler, requests })
@@ -219,7 +226,7 @@ impl HostChecks {
 
     /// Returns whether this process has started with statuses from an earlier boot of the host.
     pub fn has_rebooted(&self) -> bool {
-        self.shared.has_rebooted
+        self.has_rebooted
     }
 
     /// Reads the definitions in files again, and returns the mistakes in them. The catalog is updated shortly afterwards.
@@ -230,6 +237,12 @@ impl HostChecks {
             tracing::error!(%mistake, "a file with definitions is not valid and was ignored");
         }
         self.shared.metrics.invalid_definition_files.set(to_u64(mistakes.len()));
+        // A reload registers the checks of the files again, even if they are unchanged.
+        let checks =
+            definitions.services.values().flat_map(|service| &service.checks).chain(definitions.checks.values());
+        for state in checks.filter_map(|check| self.check_state(&lowercase_id(&check.id))) {
+            state.restart_critical_timer();
+        }
         self.shared.definitions.send_replace(Some(Arc::new(definitions)));
         mistakes
     }
@@ -285,24 +298,13 @@ impl HostChecks {
 
     /// Returns everything that is registered with this agent.
     pub async fn agent_managed_rows(&self) -> Result<AgentManagedRows, ChecksError> {
-        self.with_latest_results(self.host_rows().await?)
+        Ok(AgentManagedRows::new(self.host_rows().await?, self.clone()))
     }
 
     /// Returns one service of this agent with its checks and those of the host.
     pub async fn agent_service_rows(&self, id: &str) -> Result<AgentManagedRows, ChecksError> {
-        self.with_latest_results(self.selected_rows(&RowSelection::service_and_host_checks(id)).await?)
-    }
-
-    fn with_latest_results(&self, host: HostRows) -> Result<AgentManagedRows, ChecksError> {
-        let live = self.check_states();
-        let newest_result_by_id = |row: &Row<Check<'_>>| {
-            let id = lowercase_id(row.value.id);
-            let found = live.get(&id)?.newest_result();
-            Some((id, found))
-        };
-        let newest_result_by_id = host.checks()?.iter().filter_map(newest_result_by_id).collect();
-        drop(live);
-        Ok(AgentManagedRows { host, newest_result_by_id })
+        let rows = self.selected_rows(&RowSelection::service_and_host_checks(id)).await?;
+        Ok(AgentManagedRows::new(rows, self.clone()))
     }
 
     /// Returns whether the status of this check may stem from a result that is older than `age_max`, or has failed since.
@@ -342,6 +344,7 @@ impl HostChecks {
         definition.checks.iter().try_for_each(|check| self.require_runnable(check))?;
         let mut part = RowSelection::service(&definition.id);
         part.check_ids.extend(definition.checks.iter().map(|check| check.id.clone()));
+        let _shared = self.shared.registration_lock.read().await;
         let host = self.wait_until_host_registered(&part).await?;
         let services = host.services()?;
         if services.iter().any(|row| is_reserved_by_leader(row.value.origin, row.value.id, &definition.id)) {
@@ -358,8 +361,9 @@ impl HostChecks {
                 .extend(known.0.get(&lowercase_id(&format!("{SERVICE_MAINTENANCE_PREFIX}{}", definition.id))).cloned());
         }
         let service = rows::service_row(definition, RegistrationOrigin::Agent);
+        let running: Vec<Arc<CheckState>> = known.0.keys().filter_map(|id| self.check_state(id)).collect();
         self.register(Some(service), checks, replace_checks, part).await?;
-        self.reset_pre_reboot_statuses(&definition.checks).await
+        self.start_again(&running, &definition.checks).await
     }
 
     /// Registers a check of the host, or of a service on it.
@@ -368,28 +372,31 @@ impl HostChecks {
         let id = &definition.service_id;
         let mut part = RowSelection::check(&definition.id);
         part.service_ids.extend((!id.is_empty()).then(|| id.clone()));
+        let _shared = self.shared.registration_lock.read().await;
         let host = self.wait_until_host_registered(&part).await?;
         if !id.is_empty() && !has_service(&host, id)? {
             return Err(ChecksError::NoService { id: id.clone() });
         }
         let mut known = CatalogChecks::of(&host)?;
         refuse_reserved(&known, &definition.id)?;
+        let running = self.check_state(&lowercase_id(&definition.id));
         if definition.status.is_some() {
             let id = lowercase_id(&definition.id);
             known.0.remove(&id);
             // The status counts as a report, so it lasts for the TTL.
-            if let (Probe::Ttl(ttl), Some(live)) = (&definition.job.probe, self.check_state(&id)) {
+            if let (Probe::Ttl(ttl), Some(live)) = (&definition.job.probe, &running) {
                 self.shared.deadlines.extend(&id, *ttl);
                 live.renew_ttl(*ttl);
             }
         }
         let jobs = ChecksWithEncodedJobs::of([definition]);
         self.register(None, jobs.rows(&known, RegistrationOrigin::Agent), false, part).await?;
-        self.reset_pre_reboot_statuses(std::slice::from_ref(definition)).await
+        self.start_again(running.as_slice(), std::slice::from_ref(definition)).await
     }
 
-    /// Gives checks without a result since a reboot their initial status, because the application that registers them has started again.
-    async fn reset_pre_reboot_statuses(&self, checks: &[CheckDefinition]) -> Result<(), ChecksError> {
+    /// Treats a registration as a new start of its application. The checks that were `running` probe at once and count their critical time
+    /// again, and those without a result since a reboot get their initial status. This follows the write, which has the former statuses.
+    async fn start_again(&self, running: &[Arc<CheckState>], checks: &[CheckDefinition]) -> Result<(), ChecksError> {
         for check in checks {
             let live = self
                 .check_state(&lowercase_id(&check.id))
@@ -400,6 +407,9 @@ impl HostChecks {
             } else {
                 live.report_result(&self.shared.host_catalog, CheckResult { status, output: String::new() }).await?;
             }
+        }
+        for state in running {
+            state.record_registration();
         }
         Ok(())
     }
@@ -521,33 +531,6 @@ impl HostChecks {
             None if is_on => self.deregister_check(id).await.map(drop),
             Some(_) | None => Ok(()),
         }
-    }
-}
-
-/// The rows that were registered with this agent.
-#[derive(Debug)]
-pub struct AgentManagedRows {
-    host: HostRows,
-    /// The newest result of each running check, by id. The catalog receives new output later.
-    newest_result_by_id: HashMap<String, CheckResult>,
-}
-
-impl AgentManagedRows {
-    /// Returns the services, sorted by id.
-    pub fn services(&self) -> Result<Vec<Row<Service<'_>>>, ChecksError> {
-        Ok(self.host.services()?.into_iter().filter(|row| is_agent_managed(row.value.origin)).collect())
-    }
-
-    /// Returns the checks with their newest results, sorted by id.
-    pub fn checks(&self) -> Result<Vec<Row<Check<'_>>>, ChecksError> {
-        let mut rows = self.host.checks()?;
-        rows.retain(|row| is_agent_managed(row.value.origin));
-        for row in &mut rows {
-            if let Some(found) = self.newest_result_by_id.get(&lowercase_id(row.value.id)) {
-                (row.value.status, row.value.output) = (found.status, &found.output);
-            }
-        }
-        Ok(rows)
     }
 }
 

@@ -9,6 +9,7 @@ use super::probe::{self, CheckResult, SystemdClient};
 use crate::metrics::AgentMetrics;
 use crate::tls::CheckTls;
 use futures_util::future::BoxFuture;
+use konsul_state::CheckStatus;
 use rand::RngExt as _;
 use rustix::process::{Resource, getrlimit};
 use std::convert::Infallible;
@@ -143,7 +144,16 @@ async fn run_interval_check(task: CheckRunner) {
     // The second interval is shortened at random, so that checks that started together spread out.
     let mut pause = rand::rng().random_range(interval / 2..=interval);
     loop {
-        state.write_results_until(&resources.host_catalog, next).await;
+        tokio::select! {
+            () = state.write_results_until(&resources.host_catalog, next) => {}
+            () = state.wait_for_registration() => {
+                next = Instant::now();
+                // The failures belong to the former process, so the first result of the new one counts, as for a new check.
+                if state.newest_result().status == CheckStatus::Critical {
+                    counter = ThresholdCounter::new(job.thresholds);
+                }
+            }
+        }
         let Ok(place) = resources.permits(&job.probe).acquire().await else { return };
         if next.elapsed() > LATE_PROBE_THRESHOLD {
             resources.metrics.late_check_runs.inc();

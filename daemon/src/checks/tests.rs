@@ -70,6 +70,10 @@ impl Catalog for TestCatalog {
         Box::pin(async move { self.read(|view| view.host_rows(name)) })
     }
 
+    fn has_leader(&self) -> bool {
+        true
+    }
+
     fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<WriteOutcome, CatalogError>> {
         Box::pin(async move {
             let mut command = Vec::new();
@@ -415,6 +419,22 @@ async fn after_a_start_all_checks_run_at_once() {
     report_host(&state, CheckStatus::Passing).await;
     let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
     until("they are critical", || all(CheckStatus::Critical)).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn an_equal_registration_probes_at_once_and_its_first_result_counts() {
+    let state = TestCatalog::with_host();
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let check = format!(r#"{{"TCP":"{}","Interval":"1h","SuccessBeforePassing":3}}"#, socket.local_addr().unwrap());
+    let web = service(&format!(r#"{{"Name":"web","Check":{check}}}"#));
+    running.agent.register_service(&web, false).await.unwrap();
+    until("the first probe fails", || !state.status("service:web").unwrap().1.is_empty()).await;
+    let _server = socket.listen(8).unwrap();
+    running.agent.register_service(&web, false).await.unwrap();
+    until("it passes", || state.status("service:web").unwrap().0 == CheckStatus::Passing).await;
     running.stop().await;
 }
 

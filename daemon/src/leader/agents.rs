@@ -30,7 +30,7 @@ const LEADER_PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
 const CONCURRENT_WRITES: usize = 256;
 
 /// A host that is silent for this long counts as one of many.
-pub(super) const OUTAGE_SILENCE_THRESHOLD: Duration = Duration::from_secs(5);
+const OUTAGE_SILENCE_THRESHOLD: Duration = Duration::from_secs(5);
 /// Fewer silent hosts are not many, whatever their share.
 const OUTAGE_HOSTS_MIN: usize = 3;
 /// How long no further host turns critical after many fell silent.

@@ -14,7 +14,6 @@ mod handover;
 mod history;
 mod member_addresses;
 mod members;
-mod reaper;
 mod reboot;
 mod services;
 mod sessions;
@@ -86,7 +85,6 @@ impl LeaderTerm {
         let term = LeaderTerm { deps, term, stop: CancellationToken::new(), tasks: TaskTracker::new() };
         tracing::info!(term = term.term, "this node is the leader and starts its duties");
         term.tasks.spawn(autopilot::run(term.deps.clone(), term.term, term.stop.clone(), seen));
-        term.tasks.spawn(reaper::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(reboot::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(members::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(agents::run(term.deps.clone(), term.stop.clone()));

@@ -60,6 +60,10 @@ impl Catalog for LocalCatalog {
         Box::pin(self.read(move |view| part.read(view, name)))
     }
 
+    fn has_leader(&self) -> bool {
+        self.consensus.leader_contact().is_leader_known
+    }
+
     fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<WriteOutcome, CatalogError>> {
         Box::pin(async move {
             if self.writes_only_as_leader {

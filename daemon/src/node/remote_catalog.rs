@@ -406,6 +406,10 @@ impl Catalog for RemoteCatalog {
         false
     }
 
+    fn has_leader(&self) -> bool {
+        !self.upstream.is_leader_unreachable()
+    }
+
     fn takes_writes_soon(&self) -> BoxFuture<'_, bool> {
         Box::pin(async {
             // After a crash, the servers need some seconds to rule out a copy.

@@ -1,0 +1,61 @@
+//! Deregisters the services of this host whose checks stay critical (`DeregisterCriticalServiceAfter`).
+//!
+//! The host does this, not the leader, because the catalog shows neither a repeated registration nor every result.
+
+use super::catalog::RowSelection;
+use super::critical_time::LeaderPeriod;
+use super::{ChecksError, HostChecks};
+use crate::telemetry::chain;
+use futures_util::future::join_all;
+use konsul_state::{CatalogWrite, Deregistration};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Pause between two searches for such services.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of concurrent deregistrations, which share entries in the log of the cluster.
+const CONCURRENT_WRITES: usize = 32;
+
+/// Runs until this future is dropped.
+pub(super) async fn run(host_checks: &HostChecks) {
+    let mut period = LeaderPeriod::beginning(Instant::now());
+    loop {
+        sleep(SCAN_INTERVAL).await;
+        if !host_checks.shared.host_catalog.catalog.has_leader() {
+            continue;
+        }
+        period.record_leader(Instant::now());
+        for check_ids in overdue_check_ids(host_checks, period).chunks(CONCURRENT_WRITES) {
+            let _exclusive = host_checks.shared.registration_lock.write().await;
+            let outcomes = join_all(check_ids.iter().map(|id| deregister_if_overdue(host_checks, id, period))).await;
+            if let Some(error) = outcomes.into_iter().find_map(Result::err) {
+                let error = chain(&error);
+                tracing::warn!(error, "a service that stays critical was not deregistered; the node tries again");
+                break;
+            }
+            period.record_leader(Instant::now());
+        }
+    }
+}
+
+fn overdue_check_ids(host_checks: &HostChecks, period: LeaderPeriod) -> Vec<String> {
+    let states = host_checks.check_states();
+    states.iter().filter(|(_, state)| state.overdue_service(period).is_some()).map(|(id, _)| id.clone()).collect()
+}
+
+/// Decides again, because the check may have passed or been registered since the search.
+async fn deregister_if_overdue(
+    host_checks: &HostChecks,
+    check_id: &str,
+    period: LeaderPeriod,
+) -> Result<(), ChecksError> {
+    let Some(state) = host_checks.check_state(check_id) else { return Ok(()) };
+    let Some(service_id) = state.overdue_service(period) else { return Ok(()) };
+    let node = &host_checks.shared.host_catalog.node;
+    let write = CatalogWrite::Deregister(Deregistration { node, service_id, check_id: "" });
+    if host_checks.write_and_refresh(&write, RowSelection::service(service_id)).await?.row_existed {
+        let check = state.id();
+        tracing::info!(service = service_id, check, "a service was deregistered, because it was critical for too long");
+    }
+    Ok(())
+}
