@@ -169,7 +169,7 @@ fn a_change_waits_for_a_reboot_and_then_for_check_results_from_after_its_restart
 }
 
 #[test]
-fn a_lock_below_the_prefix_is_no_file_and_causes_no_restart() {
+fn a_lock_below_the_prefix_is_a_file_but_causes_no_restart() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     register(node, &json!({ "Name": "web", "Check": { "CheckID": "web", "TTL": "1h", "Status": "passing" } }));
@@ -184,8 +184,16 @@ fn a_lock_below_the_prefix_is_no_file_and_causes_no_restart() {
     watch.wait_log("restarted");
     let has_turn = || node.get("/v1/kv/konsul/restarts/web").unwrap().status != 404;
     wait_until("the turn ends", || ensure(!has_turn(), watch.log_text()));
-    assert_eq!(watch.log_text().lines().filter(|line| *line == "restarted").count(), 1);
-    assert_eq!(watch.read("lock"), "absent");
+    // Go's `api.Lock` sets these flags.
+    let lock = "/v1/kv/web/lock?flags=3304740253564472344";
+    for (method, value, content) in [("PUT", "n1", "n1"), ("PUT", "n2", "n2"), ("DELETE", "", "absent")] {
+        assert_eq!(send_as(node, "", &format!("{method} {lock}"), value).status, 200);
+        watch.wait_file("lock", content);
+    }
+    let restarts = || watch.log_text().lines().filter(|line| *line == "restarted").count();
+    assert_eq!((restarts(), has_turn()), (1, false));
+    konsulctl::run_ok(node, "kv put web/password second");
+    wait_until("a setting runs the command", || ensure(restarts() == 2, watch.log_text()));
 }
 
 #[test]

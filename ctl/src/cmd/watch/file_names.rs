@@ -4,7 +4,7 @@ use crate::apply::directory::is_lock_key;
 use anyhow::{anyhow, bail, ensure};
 use konsul_api::{kv::KvEntry, text::escape_single_line};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ffi::OsStr,
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
@@ -16,8 +16,30 @@ const NAME_BYTES_MAX: usize = 255;
 /// The content of files, by relative path. No path leaves the directory, and none is below another one.
 pub(super) type Files = BTreeMap<PathBuf, Vec<u8>>;
 
-/// Returns one file for each key that is not a lock, or an error that names the first key that cannot be one.
-pub(super) fn files_of(prefix: &str, entries: Vec<KvEntry>) -> anyhow::Result<Files> {
+/// The files for the keys of a prefix.
+pub(super) struct PrefixFiles {
+    pub(super) all: Files,
+    /// Those of locks. A lock changes whenever its holder is restarted, so a command for it would cause the next restart.
+    pub(super) lock_paths: BTreeSet<PathBuf>,
+}
+
+/// Returns one file for each key, or an error that names the first key that cannot be one. Such a lock is left out instead.
+pub(super) fn files_of(prefix: &str, entries: Vec<KvEntry>) -> anyhow::Result<PrefixFiles> {
+    let (locks, others): (Vec<_>, Vec<_>) =
+        entries.into_iter().partition(|entry| is_lock_key(entry.name(), entry.flags));
+    let mut all = checked_files(prefix, others)?;
+    let mut lock_paths = BTreeSet::new();
+    for (path, value) in locks.into_iter().filter_map(|lock| checked_files(prefix, vec![lock]).ok()).flatten() {
+        let is_directory = all.range(path.clone()..).next().is_some_and(|(next, _)| next.starts_with(&path));
+        if !is_directory && !path.ancestors().any(|ancestor| all.contains_key(ancestor)) {
+            lock_paths.insert(path.clone());
+            all.insert(path, value);
+        }
+    }
+    Ok(PrefixFiles { all, lock_paths })
+}
+
+fn checked_files(prefix: &str, entries: Vec<KvEntry>) -> anyhow::Result<Files> {
     let wrong = |path: &Path, why: &dyn std::fmt::Display| {
         anyhow!(
             "the key {prefix}{} cannot be a file, because {why}; rename or delete it",
@@ -25,8 +47,7 @@ pub(super) fn files_of(prefix: &str, entries: Vec<KvEntry>) -> anyhow::Result<Fi
         )
     };
     let mut files = Files::new();
-    // A lock changes whenever its holder is restarted, so as a file it would cause the next restart.
-    for entry in entries.into_iter().filter(|entry| !is_lock_key(entry.name(), entry.flags)) {
+    for entry in entries {
         let Some(name) = entry.name().strip_prefix(prefix.as_bytes()) else {
             bail!("{} is not below {prefix}", entry.key)
         };
@@ -64,13 +85,20 @@ mod tests {
             ..serde_json::from_value(json!({ "Key": format!("app/{key}") })).unwrap()
         };
         let files = files_of("app/", keys.iter().map(entry).collect());
-        files.map(|files| files.into_keys().collect()).map_err(|error| error.to_string())
+        files.map(|files| files.all.into_keys().collect()).map_err(|error| error.to_string())
     }
 
     #[test]
     fn keys_become_files_and_empty_folders_are_skipped() {
         let keys = [("", ""), ("db/", ""), ("db/password", "x"), (".hidden", ""), ("a..b", "x")];
         assert_eq!(names_of(&keys), Ok([".hidden", "a..b", "db/password"].map(PathBuf::from).to_vec()));
+    }
+
+    #[test]
+    fn a_lock_is_a_file_unless_it_cannot_be_one() {
+        let keys =
+            [("a", "x"), ("a/.lock", ""), ("b/.lock", "n1"), ("c/.lock", ""), ("c/.lock/d", ""), ("../.lock", "")];
+        assert_eq!(names_of(&keys), Ok(["a", "b/.lock", "c/.lock/d"].map(PathBuf::from).to_vec()));
     }
 
     #[test]

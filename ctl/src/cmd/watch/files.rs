@@ -2,7 +2,7 @@
 
 use super::{
     directory::{FileAccess, KeyDirectory, Layout},
-    file_names::{Files, files_of},
+    file_names::{PrefixFiles, files_of},
     handler::{Handler, Outcome},
     rollout_lock::{HeldLock, RolloutLock},
 };
@@ -13,7 +13,7 @@ use crate::{
 };
 use konsul_api::kv::RESTART_TURN_PREFIX;
 use nix::unistd::{Group, User, getegid, geteuid};
-use std::path::PathBuf;
+use std::{collections::BTreeSet, path::PathBuf};
 
 /// The options of a prefix that becomes files.
 #[derive(Debug, clap::Args)]
@@ -69,6 +69,8 @@ pub(super) struct FileUpdater<'c> {
     prefix: &'c str,
     directory: KeyDirectory,
     lock: Option<RolloutLock<'c>>,
+    /// The files of locks that the directory has.
+    lock_paths: BTreeSet<PathBuf>,
     /// Whether the command still has to succeed for the files that the directory has.
     is_command_due: bool,
 }
@@ -93,7 +95,8 @@ impl<'c> FileUpdater<'c> {
             args.owner.unwrap_or_else(|| Owner { uid: geteuid().as_raw(), gid: getegid().as_raw() });
         let layout = if args.in_place { Layout::InPlace } else { Layout::Versions };
         let directory = KeyDirectory::open(path, layout, FileAccess { uid, gid, mode: args.mode })?;
-        let mut updater = FileUpdater { prefix, directory, lock: None, is_command_due: true };
+        let mut updater =
+            FileUpdater { prefix, directory, lock: None, lock_paths: BTreeSet::new(), is_command_due: true };
         if let Some(service) = &args.one_at_a_time {
             let lock = RolloutLock::new(service, context).await?;
             // Otherwise each start of the watch would restart the application.
@@ -103,16 +106,31 @@ impl<'c> FileUpdater<'c> {
         Ok(Some(updater))
     }
 
-    fn files(&self, body: &OptionalBody) -> anyhow::Result<Files> {
+    fn files(&self, body: &OptionalBody) -> anyhow::Result<PrefixFiles> {
         files_of(self.prefix, decode_or_default(body)?)
     }
 
-    /// Waits for a change after which the keys differ from the files. A change of a lock is none.
+    /// Returns whether the directory has these files, apart from those of present and former locks.
+    fn has_settings(&mut self, files: &PrefixFiles) -> bool {
+        self.directory.has_except(&files.all, |path| {
+            files.lock_paths.contains(path) || (self.lock_paths.contains(path) && !files.all.contains_key(path))
+        })
+    }
+
+    fn write(&mut self, files: PrefixFiles) -> anyhow::Result<()> {
+        if !self.directory.has(&files.all) {
+            self.directory.write(files.all)?;
+        }
+        self.lock_paths = files.lock_paths;
+        Ok(())
+    }
+
+    /// Waits for a change that needs the command. Meanwhile it writes the files of locks, which the application may need to work again.
     pub(super) async fn changed(&mut self, feed: &mut ChangeFeed<'_>) -> anyhow::Result<()> {
         loop {
             feed.changed().await?;
             let body = feed.read_with_retry().await?.swap_remove(0);
-            if !self.files(&body).is_ok_and(|files| self.directory.has(&files)) {
+            if !self.files(&body).is_ok_and(|files| self.has_settings(&files) && self.write(files).is_ok()) {
                 return Ok(());
             }
         }
@@ -127,7 +145,9 @@ impl<'c> FileUpdater<'c> {
         let Some(lock) = self.lock.take() else { return self.write_and_run(body, feed.index(), handler).await };
         let outcome = match self.files(&body) {
             Err(why) => Ok(Outcome::Refused(why)),
-            Ok(files) if self.directory.has(&files) && !self.is_command_due => Ok(Outcome::Handled),
+            Ok(files) if !self.is_command_due && self.has_settings(&files) => {
+                Ok(self.write(files).map_or_else(Outcome::Refused, |()| Outcome::Handled))
+            }
             Ok(_) => self.update_under_lock(&lock, feed, handler).await,
         };
         self.lock = Some(lock);
@@ -146,7 +166,7 @@ impl<'c> FileUpdater<'c> {
         let Some(taken) = handler.unless_stopped(taken).await else { return Ok(Outcome::Stopped) };
         let (held, body): (HeldLock, _) = taken?;
         let was_due = self.is_command_due;
-        let has_changed = self.files(&body).is_ok_and(|files| !self.directory.has(&files));
+        let has_changed = self.files(&body).is_ok_and(|files| !self.has_settings(&files));
         let outcome = self.write_and_run(body, feed.index(), handler).await?;
         let finished = async {
             match outcome {
@@ -176,8 +196,8 @@ impl<'c> FileUpdater<'c> {
         handler: &mut Handler<'_>,
     ) -> anyhow::Result<Outcome> {
         let written = self.files(&body).and_then(|files| {
-            let differs = !self.directory.has(&files);
-            if differs { self.directory.write(files).map(|()| true) } else { Ok(false) }
+            let has_changed = !self.has_settings(&files);
+            self.write(files).map(|()| has_changed)
         });
         match written {
             Ok(has_changed) => self.is_command_due |= has_changed,

@@ -209,7 +209,8 @@ pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<
             }
             Outcome::Refused(why) => {
                 context.output.error(&format!("{why:#}; the directory stays as it is"));
-                unit_status::report_unapplied(&format!("{why:#}"), context);
+                // The reason may name keys, and clients without the permission to read them see the check of the unit.
+                unit_status::report_unapplied("the files cannot be written; the journal has the reason", context);
                 Some(retry)
             }
         };

@@ -103,6 +103,20 @@ impl KeyDirectory {
         self.written.as_ref() == Some(files)
     }
 
+    /// Like `has`, but the files whose paths `is_ignored` accepts may differ, be missing or be left over.
+    pub(super) fn has_except(&mut self, files: &Files, is_ignored: impl Fn(&Path) -> bool) -> bool {
+        if !self.exists() || self.is_unfinished {
+            return false;
+        }
+        let counts = |path: &&PathBuf| !is_ignored(path);
+        if let Some(written) = &self.written {
+            return written.iter().filter(|(path, _)| counts(path)).eq(files.iter().filter(|(path, _)| counts(path)));
+        }
+        let Ok(Some(tree)) = self.tree() else { return false };
+        tree.paths.iter().filter(counts).eq(files.keys().filter(counts))
+            && Change::new(Some(&tree), files, self.access).outdated.into_iter().all(&is_ignored)
+    }
+
     fn is_on_disk(&self, files: &Files) -> bool {
         let Ok(Some(tree)) = self.tree() else { return false };
         tree.lists(files) && Change::new(Some(&tree), files, self.access).is_empty()
