@@ -2,6 +2,7 @@
 //!
 //! The record in the key of a job decides, and not a check of its unit: systemd forgets a failure at the reboot that has killed the job.
 
+use crate::acl::AclGuard;
 use konsul_api::kv::{JOBS_PREFIX, JobRun};
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use konsul_api::text::escape_single_line;
@@ -9,30 +10,47 @@ use konsul_api::time::parse_rfc3339;
 use konsul_state::{Entry, StateError, View};
 
 /// Followed by the key of a job, the id of its problem.
-pub(super) const ID_PREFIX: &str = "job/";
+const ID_PREFIX: &str = "job/";
+/// The same for a job whose key the client may not read. The create index of the key follows.
+pub(super) const HIDDEN_ID_PREFIX: &str = "job/#";
+/// A record has about 200 bytes. A larger value is something else, and is not parsed.
+const RECORD_BYTES_MAX: usize = 1_024;
+/// The longest name in DNS.
+const HOST_NAME_BYTES_MAX: usize = 253;
 /// Bounds the search, because an application may use the prefix for a queue.
 const SEARCHED_KEYS_MAX: usize = 10_000;
 /// Keeps a job with a short period from being overdue after a long run, or during a reboot.
 const OVERDUE_GRACE_MS: u64 = 15 * 60_000;
 
-pub(super) fn find_problems(view: &View, now_ms: u64) -> Result<Vec<Problem>, StateError> {
+pub(super) fn find_problems(view: &View, guard: &AclGuard, now_ms: u64) -> Result<Vec<Problem>, StateError> {
     let entries = view.kv_entries_after(JOBS_PREFIX.as_bytes(), None)?.take(SEARCHED_KEYS_MAX);
-    entries.filter_map(|entry| entry.map(|entry| problem_of(&entry, now_ms)).transpose()).collect()
+    entries.filter_map(|entry| entry.map(|entry| problem_of(&entry, guard, now_ms)).transpose()).collect()
 }
 
-fn problem_of(entry: &Entry<'_>, now_ms: u64) -> Option<Problem> {
+fn is_host_name(text: &str) -> bool {
+    (1..=HOST_NAME_BYTES_MAX).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+fn problem_of(entry: &Entry<'_>, guard: &AclGuard, now_ms: u64) -> Option<Problem> {
     // The key was never locked, or the job is running.
-    if entry.lock_index == 0 || entry.session.is_some() {
+    if entry.lock_index == 0 || entry.session.is_some() || entry.value.len() > RECORD_BYTES_MAX {
         return None;
     }
     let JobRun { host, started, exit_code, next_due_by } = serde_json::from_slice(entry.value).ok()?;
-    let key = escape_single_line(entry.key);
-    let host = escape_single_line(host.as_bytes());
+    // Any client that may write the key chooses this text.
+    let host = if is_host_name(&host) { host } else { "unknown".to_owned() };
     let overdue_ms = next_due_by.as_deref().and_then(parse_rfc3339).map(|due_ms| due_ms + OVERDUE_GRACE_MS);
-    let (text, since) = match exit_code {
-        Some(0) => (format!("the job {key} has missed a period"), Some(overdue_ms.filter(|at_ms| *at_ms <= now_ms)?)),
-        Some(code) => (format!("the job {key} has failed on {host} with code {code}"), parse_rfc3339(&started)),
-        None => (format!("the job {key} was killed on {host}"), parse_rfc3339(&started)),
+    let (event, since) = match exit_code {
+        Some(0) => ("has missed a period".to_owned(), Some(overdue_ms.filter(|at_ms| *at_ms <= now_ms)?)),
+        Some(code) => (format!("has failed on {host} with code {code}"), parse_rfc3339(&started)),
+        None => (format!("was killed on {host}"), parse_rfc3339(&started)),
+    };
+    let (id, text) = if guard.may_see_key(entry.key) {
+        let key = escape_single_line(entry.key);
+        (format!("{ID_PREFIX}{key}"), format!("the job {key} {event}"))
+    } else {
+        (format!("{HIDDEN_ID_PREFIX}{}", entry.create_index.get()), format!("a job {event}"))
     };
     let cause = "its next run ends this problem, and so does deleting its key".to_owned();
     Some(Problem {
@@ -40,30 +58,47 @@ fn problem_of(entry: &Entry<'_>, now_ms: u64) -> Option<Problem> {
         name: host,
         since,
         explanation: Explanation { cause, ..Explanation::default() },
-        ..Problem::new(format!("{ID_PREFIX}{key}"), ProblemReason::JobFailed, Severity::Warning, text)
+        ..Problem::new(id, ProblemReason::JobFailed, Severity::Warning, text)
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use konsul_api::acl::AgentEnforcedPermissions;
     use konsul_state::Index;
+
+    fn problem_text(value: &str, lock_index: u64, session: Option<[u8; 16]>, guard: &AclGuard) -> Option<String> {
+        let index = Index::new(1);
+        let entry = Entry {
+            key: b"jobs/a",
+            value: value.as_bytes(),
+            flags: 0,
+            lock_index,
+            session,
+            create_index: index,
+            modify_index: index,
+        };
+        problem_of(&entry, guard, parse_rfc3339("2026-01-03T03:00:00Z").unwrap()).map(|problem| problem.text)
+    }
+
+    #[test]
+    fn a_problem_contains_neither_a_hidden_key_nor_an_invalid_host_name() {
+        let record = |host: &str| format!(r#"{{"host":"{host}","started":"2026-01-01T02:00:00Z"}}"#);
+        let no_keys = AclGuard::from_agent_permissions(&AgentEnforcedPermissions::default());
+        assert_eq!(problem_text(&record("n4"), 1, None, &no_keys).unwrap(), "a job was killed on n4");
+        for host in ["", r"a\nb", &"x".repeat(HOST_NAME_BYTES_MAX + 1)] {
+            let text = problem_text(&record(host), 1, None, &AclGuard::ALLOW_ALL);
+            assert_eq!(text.unwrap(), "the job jobs/a was killed on unknown");
+        }
+        assert_eq!(problem_text(&record(&"x".repeat(500_000)), 1, None, &AclGuard::ALLOW_ALL), None);
+    }
 
     #[test]
     fn a_run_that_has_ended_without_success_is_a_problem_and_so_is_a_missed_period() {
         let text = |rest: &str, lock_index, session| {
             let value = format!(r#"{{"host":"n4","started":"2026-01-01T02:00:00Z"{rest}}}"#);
-            let index = Index::new(1);
-            let entry = Entry {
-                key: b"jobs/a",
-                value: value.as_bytes(),
-                flags: 0,
-                lock_index,
-                session,
-                create_index: index,
-                modify_index: index,
-            };
-            problem_of(&entry, parse_rfc3339("2026-01-03T03:00:00Z").unwrap()).map(|problem| problem.text)
+            problem_text(&value, lock_index, session, &AclGuard::ALLOW_ALL)
         };
         assert_eq!(text(r#","exit_code":9"#, 1, None).unwrap(), "the job jobs/a has failed on n4 with code 9");
         assert_eq!(text("", 1, None).unwrap(), "the job jobs/a was killed on n4");

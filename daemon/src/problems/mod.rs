@@ -69,7 +69,7 @@ pub(crate) fn visible_problems(
     reported: &LastBackupRuns,
 ) -> Result<Problems, StateError> {
     let ProblemInputs { status, datacenter, now_ms, .. } = facts;
-    let mut found = all_problems(view, facts, reported)?;
+    let mut found = all_problems(view, guard, facts, reported)?;
     let is_operator = guard.require(Resource::Operator, b"", Level::Read).is_ok();
     if !is_operator {
         found = found.into_iter().filter_map(|problem| redacted(problem, guard)).collect();
@@ -110,7 +110,7 @@ pub(crate) fn visible_problems(
 
 /// Returns the problems that an operator sees, the worst first.
 pub(crate) fn problems_for_metrics(view: &View, facts: &ProblemInputs) -> Result<Vec<Problem>, StateError> {
-    let found = all_problems(view, facts, &LastBackupRuns::read(view)?)?;
+    let found = all_problems(view, &AclGuard::ALLOW_ALL, facts, &LastBackupRuns::read(view)?)?;
     Ok(Summary::from_problems(found, &MissingInformation::default(), facts.now_ms).problems)
 }
 
@@ -123,7 +123,13 @@ pub(crate) fn visible_in_metrics(problem: &Problem, guard: &AclGuard) -> Option<
     Some(visible)
 }
 
-fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastBackupRuns) -> Result<Vec<Problem>, StateError> {
+/// `guard` only hides the names of keys, for which the permission of operators is not enough.
+fn all_problems(
+    view: &View,
+    guard: &AclGuard,
+    facts: &ProblemInputs,
+    reported: &LastBackupRuns,
+) -> Result<Vec<Problem>, StateError> {
     let ProblemInputs { status, cert_expiries, now_ms, .. } = facts;
     let mut catalog = catalog::find(view, &status.members)?;
     let turn = reboot::current_turn(view)?;
@@ -146,7 +152,7 @@ fn all_problems(view: &View, facts: &ProblemInputs, reported: &LastBackupRuns) -
     found.extend(limits::find_problems(view, *now_ms)?);
     found.extend(settings::ignored_file_problems(view)?);
     found.extend(settings::agent_fault_problems(view)?);
-    found.extend(jobs::find_problems(view, *now_ms)?);
+    found.extend(jobs::find_problems(view, guard, *now_ms)?);
     found.extend(two_voters::find_problem(two_voters::read_since_ms_and_index(view)?.0, status));
     found.extend(split_brain::find_problem(view)?);
     found.extend(settings::datacenter_mismatches(&facts.member_datacenters));
@@ -168,7 +174,7 @@ fn redacted(mut problem: Problem, guard: &AclGuard) -> Option<Problem> {
         // It names services.
         problem.explanation.cause.clear();
     }
-    if problem.id.strip_prefix(jobs::ID_PREFIX).is_some_and(|key| !guard.may_see_key(key.as_bytes())) {
+    if problem.id.starts_with(jobs::HIDDEN_ID_PREFIX) {
         return None;
     }
     match problem.kind {
