@@ -6,7 +6,7 @@ use crate::{
     exit::usage_error,
     format::duration,
 };
-use konsul_api::catalog::{CHECKED_META_KEY, Check, Node, NodeServices, Service};
+use konsul_api::catalog::{CHECKED_META_KEY, Check, Node, NodeServices, Service, mask_password};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, net::IpAddr};
@@ -152,10 +152,11 @@ impl ExternalService {
         Ok(())
     }
 
-    /// Returns the definition in a form in which equal ones have the same text.
+    /// Returns the definition in a form in which equal ones have the same text. It lacks the password of the URL.
     pub(crate) fn describe(&self) -> String {
         let ExternalService { address, name, port, tags, http, tcp, .. } = self;
         let interval = normalize_duration(self.interval.as_deref().unwrap_or(DEFAULT_INTERVAL));
+        let http = &http.as_deref().map(mask_password);
         let checks =
             [("http", http), ("tcp", tcp)].into_iter().filter_map(|(kind, target)| Some((kind, target.as_ref()?)));
         let checks: String =

@@ -9,18 +9,23 @@ mod scope;
 pub(crate) mod validate;
 
 use crate::{
-    client::{ApiRequest, ClientError},
+    client::{ApiRequest, ClientError, path::Path},
     context::Context,
     exit::usage_error,
-    external_service::ExternalService,
+    external_service::{ExternalService, StoredRows},
 };
 use directory::{ConfigDirectory, UnappliableFile};
-use konsul_api::acl::{Mode, ModeResponse};
+use hyper::StatusCode;
+use konsul_api::{
+    acl::{Mode, ModeResponse},
+    catalog::has_masked_password,
+};
 use plan::ApplyStep;
 use validate::ServerSideValidator;
 
 /// Maximum number of stray files that are named.
 const LISTED_IGNORED_FILES_MAX: usize = 10;
+const VALIDATION_PATH: &str = "/v1/internal/validate/registration";
 
 pub(crate) struct Differences {
     pub(crate) steps: Vec<ApplyStep>,
@@ -53,13 +58,34 @@ async fn plan_external_service(
     let rows = wanted.read_stored(&context.client).await?;
     let comparable =
         |stored: ExternalService| ExternalService { check: wanted.check.as_ref().and(stored.check), ..stored };
-    let stored = rows.definition().map(|stored| comparable(stored).describe());
-    if stored == Some(wanted.describe()) {
-        return Ok(None);
+    let mut stored = rows.definition().map(|stored| comparable(stored).describe());
+    if let Some(equal) = stored.as_mut().filter(|stored| **stored == wanted.describe()) {
+        if has_stored_password(wanted, &rows, context).await? {
+            return Ok(None);
+        }
+        equal.push_str("\n# the URL has another password");
     }
-    let request = ApiRequest::post("/v1/internal/validate/registration").json(&wanted.registration(&rows)?)?;
+    let request = ApiRequest::post(VALIDATION_PATH).json(&wanted.registration(&rows)?)?;
     validator.validate::<bool>(&request, format!("{}: {}", scope::MANIFEST_FILE, wanted.label())).await?;
     Ok(Some(ApplyStep::Register { label: wanted.label(), stored, wanted: Box::new(wanted.clone()) }))
+}
+
+/// Returns whether the stored URL has the wanted password, or both have none. Responses mask it, so the server has to compare them.
+async fn has_stored_password(wanted: &ExternalService, rows: &StoredRows, context: &Context) -> anyhow::Result<bool> {
+    let stored = rows.definition().and_then(|stored| stored.http);
+    if !stored.as_deref().is_some_and(has_masked_password) {
+        return Ok(stored == wanted.http);
+    }
+    let path = Path::new(VALIDATION_PATH).with_flag("compare-urls", true);
+    let request = ApiRequest::post(path).json(&wanted.registration(rows)?)?;
+    let response = context.client.send_allowing_status(&request, StatusCode::FORBIDDEN).await?;
+    if response.status == StatusCode::FORBIDDEN {
+        context
+            .output
+            .note(&format!("{}: the password is not compared, because that needs node:write", wanted.label()));
+        return Ok(true);
+    }
+    Ok(response.json().await?)
 }
 
 /// Whether the same request may succeed soon. Servers refuse invalid rules with status 500, as Consul does.

@@ -249,6 +249,28 @@ pub struct NodeServices {
     pub services: Vec<Service>,
 }
 
+/// Replaces the password in the URL of a check wherever that is shown.
+const PASSWORD_MASK: &str = "***";
+
+/// Returns the parts of a URL before its password, the password, and the rest from the `@` on.
+fn split_at_password(url: &str) -> Option<[&str; 3]> {
+    let start = url.find("://")? + "://".len();
+    let authority = url.get(start..)?.split(['/', '?', '#']).next()?;
+    let (user, password) = authority.rsplit_once('@')?.0.split_once(':')?;
+    let (before, rest) = url.split_at(start + user.len() + 1);
+    Some([before, password, rest.strip_prefix(password)?]).filter(|_| !password.is_empty())
+}
+
+/// Returns the URL with a mask in place of its password, if it has one.
+pub fn mask_password(url: &str) -> String {
+    split_at_password(url).map_or_else(|| url.to_owned(), |[before, _, after]| [before, PASSWORD_MASK, after].concat())
+}
+
+/// Returns whether the URL comes from [`mask_password`], and so lacks its password.
+pub fn has_masked_password(url: &str) -> bool {
+    split_at_password(url).is_some_and(|[_, password, _]| password == PASSWORD_MASK)
+}
+
 fn null_is_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
     Option::<T>::deserialize(from).map(Option::unwrap_or_default)
 }
@@ -256,6 +278,21 @@ fn null_is_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(fro
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_password_of_a_url_is_masked() {
+        for (url, expected) in [
+            ("http://u:secret@h:80/a", "http://u:***@h:80/a"),
+            ("HTTPS://:s:e@c%2Fü@[::1]?a@b", "HTTPS://:***@[::1]?a@b"),
+            ("http://u@h:80/", "http://u@h:80/"),
+            ("http://u:@h/", "http://u:@h/"),
+            ("http://h:80/a?mail=a:b@c", "http://h:80/a?mail=a:b@c"),
+            ("", ""),
+        ] {
+            assert_eq!(mask_password(url), expected);
+            assert_eq!([has_masked_password(url), has_masked_password(expected)], [false, url != expected], "{url}");
+        }
+    }
 
     #[test]
     fn missing_fields_and_null_are_empty_as_in_consul() {

@@ -9,7 +9,7 @@ use super::runner::{self, CheckRunner, ProbeResources};
 use crate::metrics::AgentMetrics;
 use crate::tasks::TaskTracker;
 use crate::tls::CheckTls;
-use konsul_api::catalog::CHECKED_META_KEY;
+use konsul_api::catalog::{CHECKED_META_KEY, has_masked_password};
 use konsul_state::{Check, DecodeError, HostRows, Node, RegistrationOrigin, Row, SERF_HEALTH, StateError, View};
 use serde_json::{Map, Value};
 use std::collections::HashMap;
@@ -63,6 +63,9 @@ pub(crate) fn external_job(definition: &str) -> Result<Job, String> {
     // A definition with two types is invalid, so this only guards against a change of that rule.
     if !matches!(job.probe, Probe::Http(_) | Probe::Tcp { .. }) {
         return Err(format!("the servers run no check of the type {}", job.probe.kind()));
+    }
+    if matches!(&job.probe, Probe::Http(probe) if has_masked_password(&probe.url)) {
+        return Err("the password in the URL is the mask that responses show; send the real one".to_owned());
     }
     if !job.deregister_after.is_zero() {
         return Err("DeregisterCriticalServiceAfter is not available for a host that the servers check".to_owned());

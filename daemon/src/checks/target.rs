@@ -81,6 +81,13 @@ const CHARS_TO_ESCAPE: &AsciiSet =
 impl Url {
     /// Parses a URL. The error explains what is wrong with it.
     pub(super) fn parse(text: &str) -> Result<Url, String> {
+        // Any part of an invalid URL may belong to its password, so none is quoted.
+        let unquoted =
+            "the URL is not valid; write http://USER:PASSWORD@HOST:PORT/PATH, with / ? # in a password as %2F %3F %23";
+        Url::parse_with_quoting_error(text).map_err(|why| if text.contains('@') { unquoted.to_owned() } else { why })
+    }
+
+    fn parse_with_quoting_error(text: &str) -> Result<Url, String> {
         let wrong = || format!("{text:?} is not an http or https URL");
         let (scheme, rest) = text.split_once("://").ok_or_else(wrong)?;
         let is_tls = match scheme.to_ascii_lowercase().as_str() {
@@ -226,6 +233,17 @@ mod tests {
             let url = Url::parse(text).ok().map(|url| format!("{} {} {}", url.address, url.host_header(), url.path));
             assert_eq!(url.as_deref(), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn the_error_for_an_invalid_url_contains_no_password() {
+        let base = Url::parse("http://h/").unwrap();
+        for text in
+            ["ftp://u:secret@h", "u:secret@h", "http://u:secret@", "http://u:secret/1@h", "http://u:secret@h/\n"]
+        {
+            assert!(!Url::parse(text).unwrap_err().contains("secret"), "{text}");
+        }
+        assert!(!base.join("//u:secret@h:port/").unwrap_err().contains("secret"));
     }
 
     #[test]

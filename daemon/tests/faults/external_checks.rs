@@ -4,6 +4,7 @@ use crate::support::net::Net;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, konsulctl, net, send_as, skip, wait_until};
 use serde_json::{Value, json};
+use std::fs;
 use std::net::TcpListener;
 
 const CHECKS: usize = 1_000;
@@ -122,4 +123,51 @@ fn no_client_reads_the_headers_of_a_check_that_the_servers_run() {
             assert!(reply.text().contains(&url) && reply.text().contains("secret") == is_shown, "{name}: {reply}");
         }
     }
+}
+
+#[test]
+fn the_password_in_a_url_is_never_shown_and_survives_round_trips() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let url = |password: &str| format!("http://probe:{password}@{}/missing", node.http);
+    let dir = cluster.dir.join("config");
+    fs::create_dir(&dir).unwrap();
+    let run_with_password = |command: &str, password: &str| {
+        let service = format!("host = 'db1'\naddress = '10.7.7.7'\nname = 'db'\nhttp = '{}'", url(password));
+        fs::write(dir.join("konsul-apply.toml"), format!("prefixes = []\n[[external_services]]\n{service}")).unwrap();
+        let output = konsulctl::run(node, &format!("{command} {}", dir.display()));
+        assert!(!format!("{output:?}").contains("s3cret"), "{output:?}");
+        output.status.code().unwrap()
+    };
+    assert_eq!(run_with_password("apply --yes", "s3cret1"), 0);
+    assert_eq!([run_with_password("diff", "s3cret1"), run_with_password("diff", "s3cret2")], [0, 1]);
+    assert_eq!([run_with_password("apply --yes", "s3cret2"), run_with_password("diff", "s3cret2")], [0, 0]);
+    let own = json!({ "Name": "web", "Check": { "HTTP": url("s3cret3"), "Interval": "10s" } });
+    assert_eq!(send_as(node, "", "PUT /v1/agent/service/register", &own.to_string()).status, 200);
+    let mut check = wait_until("both checks show the masked URL", || {
+        let checks: Vec<Value> = node.get("/v1/health/state/critical").unwrap().json();
+        let masked = checks.iter().filter(|check| check["Output"].as_str().unwrap().contains(&url("***")));
+        ensure(masked.count() == 2, format!("{checks:?}"))?;
+        Ok(checks.into_iter().find(|check| check["Node"] == "db1").unwrap())
+    });
+    let paths = ["/v1/health/state/any", "/v1/agent/checks", "/v1/cluster/problems", "/v1/cluster/audit"];
+    for text in paths.map(|path| node.get(path).unwrap().text()).into_iter().chain([node.log_text()]) {
+        assert!(!text.contains("s3cret"), "{text}");
+    }
+
+    let register = |check: &Value| {
+        let host =
+            json!({ "Node": "db1", "Address": "10.7.7.7", "NodeMeta": { "konsul-checked": "true" }, "Check": check });
+        send_as(node, "", "PUT /v1/catalog/register", &host.to_string()).status
+    };
+    assert_eq!((register(&check), run_with_password("diff", "s3cret2")), (200, 0));
+    let txn = json!([{ "Check": { "Verb": "set", "Check": check } }]);
+    assert_eq!(send_as(node, "", "PUT /v1/txn", &txn.to_string()).status, 200);
+    assert_eq!(run_with_password("diff", "s3cret2"), 0);
+    check["Definition"]["HTTP"] = format!("{}/other", url("***")).into();
+    assert_eq!(register(&check), 400, "another URL does not get the stored password");
+
+    konsulctl::run_ok(node, "acl enable");
+    let guess = json!({ "Node": "db1", "Address": "10.7.7.7" }).to_string();
+    assert_eq!(send_as(node, "", "POST /v1/internal/validate/registration?compare-urls", &guess).status, 403);
 }

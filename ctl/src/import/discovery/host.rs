@@ -4,7 +4,7 @@ use crate::{
     client::{ApiRequest, Client, path::Path},
     format::json::str_field,
 };
-use konsul_api::catalog::IMPORTED_FROM_META_KEY;
+use konsul_api::catalog::{IMPORTED_FROM_META_KEY, has_masked_password, mask_password};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,6 +88,23 @@ impl CatalogHost {
         }
     }
 
+    /// Replaces the URLs whose passwords Konsul has masked by those that the destination has. Returns the ids of the checks for which it has
+    /// none. They lose their definition, because it would send the mask as the password.
+    pub(super) fn restore_passwords(&mut self, destination: Option<&Self>) -> Vec<String> {
+        let url_of = |check: &Value| str_field(&check["Definition"], "HTTP").to_owned();
+        let mut lost = Vec::new();
+        for check in self.checks.iter_mut().filter(|check| has_masked_password(&url_of(check))) {
+            let known = destination.iter().flat_map(|host| &host.checks).find(|it| it["CheckID"] == check["CheckID"]);
+            if let Some(url) = known.map(url_of).filter(|url| mask_password(url) == url_of(check)) {
+                check["Definition"]["HTTP"] = url.into();
+            } else {
+                check["Definition"] = json!({});
+                lost.push(str_field(check, "CheckID").to_owned());
+            }
+        }
+        lost
+    }
+
     /// Returns one registration for the host with its own checks, then one for each service with its checks. Without a mark,
     /// the copy does not name its origin.
     pub(super) fn registrations(&self, mark: Option<&str>) -> Vec<Value> {
@@ -163,6 +180,21 @@ mod tests {
             services: services.iter().map(|id| json!({ "ID": id, "Service": "web" })).collect(),
             checks: checks.iter().map(|(id, of)| json!({ "CheckID": id, "ServiceID": of })).collect(),
         }
+    }
+
+    #[test]
+    fn a_masked_password_is_taken_from_the_destination_and_never_copied() {
+        let with_urls = |urls: [&str; 2]| {
+            let mut host = host(&[], &[("same", ""), ("moved", "")]);
+            for (check, url) in host.checks.iter_mut().zip(urls) {
+                check["Definition"] = json!({ "HTTP": url });
+            }
+            host
+        };
+        let mut source = with_urls(["http://u:***@a/", "http://u:***@b/"]);
+        assert_eq!(source.restore_passwords(Some(&with_urls(["http://u:p@a/"; 2]))), ["moved"]);
+        assert_eq!(source.checks[0]["Definition"]["HTTP"], "http://u:p@a/");
+        assert_eq!(source.checks[1]["Definition"], json!({}));
     }
 
     #[test]

@@ -152,6 +152,10 @@ impl CatalogMirror {
                 host.node.as_object_mut().and_then(|node| node.remove("Locality"));
             }
             let before = existing.remove(&name);
+            for id in host.restore_passwords(before.as_ref()) {
+                let what = format!("the definition of the check {id} on {}", host.name());
+                report.record_not_copied(&what, "Konsul does not return the password in its URL");
+            }
             if before.is_some() && self.written_hosts.get(&name) == Some(&host) {
                 continue;
             }

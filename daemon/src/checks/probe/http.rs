@@ -19,6 +19,7 @@ use hyper::header::{
     TRANSFER_ENCODING, USER_AGENT,
 };
 use hyper::{Method, Request, Response, StatusCode};
+use konsul_api::catalog::mask_password;
 use konsul_state::CheckStatus;
 use std::io;
 use std::time::Duration;
@@ -89,7 +90,8 @@ pub(super) async fn run(
             } else {
                 CheckStatus::Critical
             };
-            let output = format!("HTTP {} {}: {status} Output: {}", probe.method, probe.url, output.text());
+            let output =
+                format!("HTTP {} {}: {status} Output: {}", probe.method, mask_password(&probe.url), output.text());
             Ok(CheckResult { status: found, output })
         }
     }

@@ -75,7 +75,7 @@ pub(crate) struct CheckBody {
     output: String,
     service_id: String,
     kind: String,
-    definition: String,
+    pub(super) definition: String,
     pub(crate) modify_index: u64,
 }
 

@@ -1,5 +1,6 @@
 //! Writes hosts, services and checks as Consul does: fields in the same order, and `null` in the same places.
 
+use super::secrets;
 use crate::checks::{Job, asks_for_checks};
 use crate::http::protocol::json::{write_comma_separated, write_number, write_string};
 use konsul_state::{Check, Instance, Locality, Node, Row, Service, StringPairs, View};
@@ -75,21 +76,13 @@ pub(crate) fn write_instance(out: &mut Vec<u8>, instance: &Instance<'_>, datacen
     out.push(b'}');
 }
 
-/// Returns whether the servers run the checks of this host. If that is unknown, their headers stay hidden.
+/// Returns whether the servers run the checks of this host. If that is unknown, their secrets stay hidden.
 pub(crate) fn is_checked_host(view: &View, name: &str) -> bool {
     view.node(name).ok().flatten().is_none_or(|host| asks_for_checks(&host.value))
 }
 
-/// Returns the definition of a check without its headers, if it has some.
-fn without_headers(definition: &str) -> Option<String> {
-    let text = definition.contains("\"Header\":").then_some(definition)?;
-    let mut fields: serde_json::Map<_, _> = serde_json::from_str(text).unwrap_or_default();
-    fields.remove("Header");
-    Some(serde_json::Value::Object(fields).to_string())
-}
-
-/// Writes a check. Headers may contain secrets, so they are left out if the servers run the checks of its host. Other hosts keep them for
-/// tools like consul-esm.
+/// Writes a check. The secrets in its definition are hidden if the servers run the checks of its host. Other hosts keep them for tools
+/// like consul-esm.
 pub(crate) fn write_check(
     out: &mut Vec<u8>,
     row: &Row<Check<'_>>,
@@ -111,7 +104,7 @@ pub(crate) fn write_check(
     write_text(out, ",\"Interval\":", interval);
     write_text(out, ",\"Timeout\":", timeout);
     out.extend_from_slice(b",\"Definition\":");
-    let redacted = without_headers(check.definition).filter(|_| is_checked(check.node));
+    let redacted = secrets::redacted(check.definition).filter(|_| is_checked(check.node));
     let definition = redacted.as_deref().unwrap_or(check.definition);
     out.extend_from_slice(if definition.is_empty() { b"{}" } else { definition.as_bytes() });
     write_indexes(out, row);

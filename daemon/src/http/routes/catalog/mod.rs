@@ -10,6 +10,7 @@ pub(crate) mod owner;
 pub(crate) mod permissions;
 pub(crate) mod query;
 mod register;
+pub(crate) mod secrets;
 pub(crate) mod selection;
 
 use crate::http::context::ApiRequest;
@@ -51,6 +52,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::OnMember(|context, request, body| Box::pin(register::deregister(context, request, body)))),
     RouteBuilder::new(Method::Post, "/v1/internal/validate/registration", "Check a registration without storing it")
         .permission(RequiredPermission::OwnToken)
+        .params(&[register::COMPARE_URLS])
         .body(RequestBody::json::<register::RegisterBody>())
         .with_json_errors()
         .handler(Handler::OnMember(|context, request, body| Box::pin(register::validate(context, request, body)))),

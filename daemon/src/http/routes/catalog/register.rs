@@ -2,7 +2,7 @@
 
 use super::body::{CheckBody, NodeBody, ServiceBody};
 use super::owner::ReplacedRows;
-use super::{host_protection, permissions};
+use super::{host_protection, permissions, secrets};
 use crate::acl::AclGuard;
 use crate::checks::{asks_for_checks, external_job};
 use crate::go_format::object::{self, FieldVisitor, Object};
@@ -11,12 +11,20 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::query::{check_datacenter, quoted};
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::refusal_log;
+use crate::http::route::Param;
+use crate::raft::Consistency;
 use konsul_state::{
-    CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, Deregistration, Registration, TxnFailure, TxnOp, View,
+    CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, Deregistration, Level, Registration, Resource, TxnFailure,
+    TxnOp, View,
 };
 
 /// How often a registration is tried if the host changes the same rows at the same time.
 const CONFLICT_TRIES_MAX: u32 = 20;
+
+pub(super) const COMPARE_URLS: Param = Param::new(
+    "compare-urls",
+    "Return whether the stored checks have these URLs, including their passwords. Needs `node:write` for the host.",
+);
 
 pub(super) async fn register(context: &MemberContext, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = upload::read(body, context.txn_limit()).await?;
@@ -34,7 +42,10 @@ async fn apply_registration(context: &MemberContext, api_request: &ApiRequest<'_
         permissions::refuse_if_node_hidden(context, api_request, &request.node.name).await?;
     }
     host_protection::keep_cluster_host_address(context, &mut request.node)?;
-    request.checks.iter_mut().chain(&mut request.check).for_each(CheckBody::infer_kind);
+    for check in request.checks.iter_mut().chain(&mut request.check) {
+        check.infer_kind();
+        secrets::restore_password(context, &request.node.name, check).await?;
+    }
     let registration = request.registration();
     require_runnable_checks(&registration)?;
     for check in &registration.checks {
@@ -60,7 +71,18 @@ pub(super) async fn validate(context: &MemberContext, api_request: &ApiRequest<'
         return Err(ApiError::bad_request(why));
     }
     require_runnable_checks(&registration)?;
-    Ok(api_request.respond_encoded_json(b"true".to_vec()))
+    let mut is_same = true;
+    if api_request.query.has(COMPARE_URLS.name) {
+        let view = context.view(Consistency::Leader).await?;
+        let node = registration.node.name;
+        // Otherwise any client could test guesses of a password.
+        let guard = context.cluster.acl.guard_for(api_request.caller, &view)?;
+        guard.require(Resource::Node, node.as_bytes(), Level::Write)?;
+        for check in &registration.checks {
+            is_same &= secrets::has_stored_url(&view, node, check)?;
+        }
+    }
+    Ok(api_request.respond_json(&is_same))
 }
 
 /// Refuses a registration that asks the servers for a check that they do not run. One that arrives in another way becomes critical.

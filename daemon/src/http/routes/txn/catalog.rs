@@ -83,6 +83,14 @@ impl ParsedCatalogOp {
         }
     }
 
+    /// Returns the check that the operation writes, if it is one.
+    pub(super) fn written_check(&mut self) -> Option<&mut CheckBody> {
+        match (self.verb.as_str(), &mut self.row) {
+            ("set" | "cas", RowBody::Check(check)) => Some(check),
+            _ => None,
+        }
+    }
+
     /// Returns the host that the operation reads, if the request has its id and no name.
     pub(super) fn node_read_by_id(&mut self) -> Option<&mut NodeBody> {
         match (self.verb.as_str(), &mut self.row) {

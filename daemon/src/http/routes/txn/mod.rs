@@ -21,6 +21,7 @@ use crate::http::route::{
 use crate::http::routes::catalog::host_protection;
 use crate::http::routes::catalog::json::is_checked_host;
 use crate::http::routes::catalog::owner::ReplacedRows;
+use crate::http::routes::catalog::secrets::restore_password;
 use crate::http::routes::kv::command_cost;
 use crate::raft::{Consistency, ProposeError};
 use hyper::header::CONTENT_TYPE;
@@ -55,6 +56,10 @@ async fn handle_txn(context: &MemberContext, request: &ApiRequest<'_>, body: Upl
         let Op::Catalog(row) = op else { continue };
         if let Some(node) = row.written_node() {
             host_protection::keep_cluster_host_address(context, node)?;
+        }
+        if let Some(check) = row.written_check() {
+            let node = check.node.clone();
+            restore_password(context, &node, check).await?;
         }
         // The state machine finds hosts only by name.
         if let Some(node) = row.node_read_by_id() {
