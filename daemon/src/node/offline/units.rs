@@ -28,14 +28,12 @@ const AGENT_IDENTITY_FILE: &str = "agent.json";
 
 /// Opens the sandbox as far as usual scripts need it: they run other programs, look for processes of other users, read flags in `/tmp` and
 /// files in `/home`, or compile code as Java does. An empty list resets the restriction of the unit.
-const SCRIPT_SANDBOX_OPTIONS: &str = "NoExecPaths=\nExecPaths=\nProtectProc=default\nPrivateUsers=no\nPrivateTmp=no\n\
+const SCRIPT_SANDBOX_OPTIONS: &str = "NoExecPaths=\nExecPaths=\nProtectProc=default\nPrivateTmp=no\n\
                            ReadWritePaths=/tmp /var/tmp\nProtectHome=read-only\nMemoryDenyWriteExecute=no\n";
 
 /// The properties of the host that influence the units.
 #[derive(Debug)]
 struct HostProperties {
-    /// The version of systemd.
-    systemd_version: u32,
     /// The names of the encrypted credentials that exist.
     encrypted_credentials: Vec<&'static str>,
     /// Whether Consul starts on this host as well.
@@ -47,12 +45,12 @@ pub(super) fn run(dir: &Path, args: &Args) -> ExitCode {
     // Every user may read units.
     umask(Mode::WGRP | Mode::WOTH);
     let host = HostProperties {
-        systemd_version: systemd_version().unwrap_or(SYSTEMD_VERSION_MIN),
         encrypted_credentials: encrypted_credentials(Path::new("/etc/credstore.encrypted")),
         has_consul: is_enabled(Path::new("/"), "consul.service"),
     };
     let config = Config::load_for_units(args).map_err(|error| chain(&error));
-    let credentials = credential_drop_ins(&shipped_services(Path::new("/")), host.systemd_version);
+    let systemd = systemd_version().unwrap_or(SYSTEMD_VERSION_MIN);
+    let credentials = credential_drop_ins(&shipped_services(Path::new("/")), systemd);
     for (name, text) in drop_ins(config.as_ref().map_err(String::as_str), &host).into_iter().chain(credentials) {
         if let Err(error) = write_drop_in(&dir.join(&name), &text) {
             // The boot continues without this drop-in.
@@ -118,7 +116,7 @@ fn credential_drop_ins(services: &[(String, String)], systemd: u32) -> Vec<(Stri
 fn drop_ins(config: Result<&Config, &str>, host: &HostProperties) -> Vec<(String, String)> {
     let of =
         |unit: &str, text: String| (format!("{unit}.d/50-konsul.conf"), format!("{}{text}", header_comment(config)));
-    let mut service = newer_systemd_options(host.systemd_version);
+    let mut service = String::new();
     for name in &host.encrypted_credentials {
         // The unit loads the unencrypted credential with the same name. This line replaces it.
         writeln!(service, "LoadCredentialEncrypted={name}").expect("a String takes everything");
@@ -168,17 +166,6 @@ fn header_comment(config: Result<&Config, &str>) -> String {
     }
 }
 
-/// Returns settings that only newer versions of systemd support.
-fn newer_systemd_options(systemd: u32) -> String {
-    let mut text = String::new();
-    // Not RestartSteps=: systemd does not reset its count after a good run, so every later restart would have the longest delay.
-    if systemd >= 257 {
-        // The daemon identifies clients of the admin socket by their user id, which must therefore stay the same.
-        text.push_str("PrivateUsers=identity\n");
-    }
-    text
-}
-
 /// Returns the addresses of a socket unit. `kinds`: the settings to write for each address. Without addresses, the socket is
 /// disabled.
 fn listen_directives(addresses: &[SocketAddr], kinds: &[&str]) -> String {
@@ -220,7 +207,7 @@ mod tests {
     }
 
     fn default_host() -> HostProperties {
-        HostProperties { systemd_version: 252, encrypted_credentials: Vec::new(), has_consul: false }
+        HostProperties { encrypted_credentials: Vec::new(), has_consul: false }
     }
 
     fn drop_in_of_unit<'w>(written: &'w [(String, String)], unit: &str) -> &'w str {
@@ -317,7 +304,7 @@ mod tests {
 
     #[test]
     fn enabling_script_checks_opens_the_sandbox_to_host_processes_and_files() {
-        let host = HostProperties { systemd_version: 257, ..default_host() };
+        let host = default_host();
         let last = |flags: &[&str], key: &str| {
             let written = drop_ins_for_flags(flags, &host);
             drop_in_of_unit(&written, "konsul.service")
@@ -326,17 +313,9 @@ mod tests {
                 .find_map(|line| line.strip_prefix(key))
                 .map(str::to_owned)
         };
-        for (key, opened) in [("ProtectProc=", "default"), ("PrivateUsers=", "no"), ("PrivateTmp=", "no")] {
+        for (key, opened) in [("ProtectProc=", "default"), ("PrivateTmp=", "no")] {
             assert_eq!(last(&["--set", "agent.script_checks=files"], key).as_deref(), Some(opened), "{key}");
             assert_ne!(last(&[], key).as_deref(), Some(opened), "{key}");
-        }
-    }
-
-    #[test]
-    fn each_version_of_systemd_gets_only_the_options_that_it_supports() {
-        let table = [(252, 0), (254, 0), (256, 0), (257, 1), (260, 1)];
-        for (systemd, lines) in table {
-            assert_eq!(newer_systemd_options(systemd).lines().count(), lines, "{systemd}");
         }
     }
 
