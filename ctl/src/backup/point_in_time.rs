@@ -19,7 +19,7 @@ use super::{
 use crate::{
     context::Context,
     exit::{Exit, ExitError, precondition_error},
-    file::{ScratchFile, private_dir_in},
+    file::{ScratchFile, private_dir_in, scratch_dir},
     format::{duration::now_ms, shell},
     output::count_with_noun,
 };
@@ -339,7 +339,7 @@ impl PointInTimeSearch<'_> {
     }
 
     async fn replay(&self, base_archive: &StoredArchive, archive: &ArchiveFile) -> anyhow::Result<RestoredState> {
-        let dir = private_dir_in(&std::env::temp_dir())?;
+        let dir = private_dir_in(scratch_dir())?;
         let log = self.backups.log_after(base_archive, self.target);
         let unread = self.fetch_segments(&log, dir.path()).await?;
         let out = dir.path().join("then.kbs");

@@ -2,11 +2,13 @@
 
 use anyhow::{Context as _, bail};
 use konsul_api::number::to_u64;
+use rustix::fs::{Access, StatVfs, access, fstatvfs, statvfs};
 use std::{
-    fs,
+    env, fs,
     io::{self, Read, Write as _},
     os::{fd::AsRawFd as _, unix::fs::PermissionsExt as _},
     path::{Path, PathBuf},
+    sync::LazyLock,
 };
 use tempfile::TempDir;
 
@@ -14,6 +16,25 @@ use tempfile::TempDir;
 const FREE_RESERVE_BYTES: u64 = 512 << 20;
 /// Number of bytes that are written between two checks of the free space.
 const BYTES_PER_SPACE_CHECK: u64 = 16 << 20;
+
+/// Returns the directory for large temporary files: `TMPDIR`, or else the usual one with more space. `/tmp` is often a small tmpfs, and
+/// `/var/tmp` may be read-only or on a small partition.
+pub(crate) fn scratch_dir() -> &'static Path {
+    static DIR: LazyLock<PathBuf> = LazyLock::new(|| {
+        let chosen = env::var_os("TMPDIR").filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        chosen.unwrap_or_else(|| {
+            let space =
+                |dir: &&str| access(*dir, Access::WRITE_OK).and_then(|()| statvfs(*dir)).ok().as_ref().map(free_bytes);
+            // Of equal ones, this is the last.
+            ["/tmp", "/var/tmp"].into_iter().max_by_key(space).unwrap_or_default().into()
+        })
+    });
+    &DIR
+}
+
+fn free_bytes(disk: &StatVfs) -> u64 {
+    disk.f_bavail.saturating_mul(disk.f_frsize)
+}
 
 /// Creates a temporary directory that only this user can enter, for files that another program opens by name.
 pub(crate) fn private_dir_in(parent: &Path) -> anyhow::Result<TempDir> {
@@ -32,11 +53,11 @@ pub(crate) struct ScratchFile {
 }
 
 impl ScratchFile {
-    /// Creates a file in the directory for temporary files.
+    /// Creates a file in [`scratch_dir`].
     pub(crate) fn create() -> anyhow::Result<Self> {
-        let dir = std::env::temp_dir();
+        let dir = scratch_dir();
         let file =
-            tempfile::tempfile_in(&dir).with_context(|| format!("create a temporary file in {}", dir.display()))?;
+            tempfile::tempfile_in(dir).with_context(|| format!("create a temporary file in {}", dir.display()))?;
         Ok(Self::from_file(file))
     }
 
@@ -78,12 +99,14 @@ impl ScratchFile {
 
     fn check_space(&mut self) -> anyhow::Result<()> {
         self.bytes_since_space_check = 0;
-        let disk = rustix::fs::fstatvfs(&self.file).context("read the free space for temporary files")?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        let free = free_bytes(&fstatvfs(&self.file).context("read the free space for temporary files")?);
         if free < self.free_reserve_bytes {
             bail!(
-                "{} has only {free} free bytes; set TMPDIR to a directory with more space",
-                std::env::temp_dir().display()
+                "{} has only {} MiB free, but needs {} MiB in addition to the temporary files; free some space, or choose \
+                 another directory: sudo TMPDIR=DIR konsulctl …",
+                scratch_dir().display(),
+                free >> 20,
+                self.free_reserve_bytes >> 20
             );
         }
         Ok(())
@@ -112,7 +135,7 @@ mod tests {
         assert_eq!(fs::read(scratch.path()).expect("read"), b"some bytes");
         scratch.free_reserve_bytes = u64::MAX;
         let error = scratch.copy_from(io::repeat(7)).expect_err("it has no end").to_string();
-        assert!(error.contains("TMPDIR"), "{error}");
+        assert!(error.contains(&format!("needs {} MiB", u64::MAX >> 20)) && error.contains("TMPDIR"), "{error}");
         assert!(scratch.file.metadata().expect("metadata").len() <= BYTES_PER_SPACE_CHECK + 10);
     }
 }
