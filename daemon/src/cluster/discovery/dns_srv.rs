@@ -4,11 +4,10 @@
 //! configuration sets the port for them.
 
 use super::method_state::DiscoveryResult;
-use super::resolver::{lookup_addresses, shortest_ttl};
+use super::resolver::{Resolver, shortest_ttl};
 use futures_util::future::join_all;
-use hickory_resolver::TokioResolver;
 use hickory_resolver::net::NetError;
-use hickory_resolver::proto::rr::{RData, RecordType};
+use hickory_resolver::proto::rr::RData;
 use rand::RngExt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -45,11 +44,11 @@ struct Srv {
 const RECORDS_MAX: usize = 64;
 
 /// Queries the SRV records and the addresses of their targets.
-pub(super) async fn discover(config: &DnsConfig, resolver: &TokioResolver) -> Result<DiscoveryResult, DnsError> {
+pub(super) async fn discover(config: &DnsConfig, resolver: &Resolver) -> Result<DiscoveryResult, DnsError> {
     // The trailing dot makes the name absolute, so that the search domains of this host are not added.
     let domain = format!("{}.", config.domain.trim_end_matches('.'));
     let name = format!("{}.{domain}", config.service);
-    let records = match resolver.lookup(name.as_str(), RecordType::SRV).await {
+    let records = match resolver.lookup_srv(&name).await {
         Ok(found) => found,
         Err(error) if error.is_no_records_found() => {
             let answer = if error.is_nx_domain() { "NXDOMAIN" } else { "empty answer" };
@@ -68,7 +67,7 @@ pub(super) async fn discover(config: &DnsConfig, resolver: &TokioResolver) -> Re
     });
     let (usable, mut wrong) = partition_usable(&name, services.take(RECORDS_MAX));
     let ordered = order_by_priority_weight(usable, &mut rand::rng());
-    let resolved = join_all(ordered.iter().map(|srv| lookup_addresses(resolver, &srv.target))).await;
+    let resolved = join_all(ordered.iter().map(|srv| resolver.lookup_addresses(&srv.target))).await;
     let mut answer = DiscoveryResult::new(holds);
     let mut failed = None;
     for (srv, found) in ordered.iter().zip(resolved) {
@@ -95,7 +94,7 @@ pub(super) async fn discover(config: &DnsConfig, resolver: &TokioResolver) -> Re
 /// Returns the addresses of the domain itself, if a port is configured for them. `no_srv` describes the query that found nothing.
 async fn domain_addresses(
     config: &DnsConfig,
-    resolver: &TokioResolver,
+    resolver: &Resolver,
     domain: &str,
     no_srv: String,
 ) -> Result<DiscoveryResult, DnsError> {
@@ -103,7 +102,7 @@ async fn domain_addresses(
     let Some(port) = config.port else {
         return Ok(nothing(no_srv));
     };
-    let found = lookup_addresses(resolver, domain).await;
+    let found = resolver.lookup_addresses(domain).await;
     Ok(match found.map_err(|source| DnsError { name: domain.to_owned(), source: Box::new(source) })? {
         Some((addresses, ttl)) => {
             DiscoveryResult { contact_points: contact_points(&addresses, port), ..DiscoveryResult::new(ttl) }

@@ -274,11 +274,11 @@ impl Provider {
     async fn query(&self) -> Result<DiscoveryResult, Failure> {
         match self {
             Provider::Dns { config, server: dns_server } => {
-                let resolver = resolver::resolver(*dns_server).map_err(|e| failure(&e))?;
+                let resolver = resolver::Resolver::new(*dns_server).map_err(|e| failure(&e))?;
                 dns_srv::discover(config, &resolver).await.map_err(|e| failure(&e))
             }
             Provider::Static { seeds, dns_server } => {
-                let resolver = resolver::resolver(*dns_server).map_err(|e| failure(&e))?;
+                let resolver = resolver::Resolver::new(*dns_server).map_err(|e| failure(&e))?;
                 static_list::discover(seeds, &resolver).await.map_err(|e| failure(&e))
             }
             Provider::Aws(aws) => aws.discover().await.map_err(|e| failure(&e)),

@@ -2,9 +2,8 @@
 //! have new addresses.
 
 use super::method_state::DiscoveryResult;
-use super::resolver::lookup_addresses;
+use super::resolver::Resolver;
 use futures_util::future::join_all;
-use hickory_resolver::TokioResolver;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ pub(super) struct SeedsError {
 }
 
 /// Returns the addresses of the seeds, in the order of the list.
-pub(super) async fn discover(seeds: &[String], resolver: &TokioResolver) -> Result<DiscoveryResult, SeedsError> {
+pub(super) async fn discover(seeds: &[String], resolver: &Resolver) -> Result<DiscoveryResult, SeedsError> {
     let mut response = DiscoveryResult::new(IP_LITERAL_TTL);
     let mut failed = None;
     for (seed, found) in seeds.iter().zip(join_all(seeds.iter().map(|seed| resolve(seed, resolver))).await) {
@@ -46,7 +45,7 @@ pub(super) async fn discover(seeds: &[String], resolver: &TokioResolver) -> Resu
 
 async fn resolve(
     seed: &str,
-    resolver: &TokioResolver,
+    resolver: &Resolver,
 ) -> Result<Option<(Vec<String>, Duration)>, hickory_resolver::net::NetError> {
     if seed.parse::<SocketAddr>().is_ok() {
         return Ok(Some((vec![seed.to_owned()], IP_LITERAL_TTL)));
@@ -54,19 +53,18 @@ async fn resolve(
     let (host, port) = seed.rsplit_once(':').expect("the configuration takes host:port only");
     let port: u16 = port.parse().expect("the configuration takes ports only");
     let point = |address: IpAddr| SocketAddr::new(address, port).to_string();
-    let found = lookup_addresses(resolver, host).await?;
+    let found = resolver.lookup_addresses(host).await?;
     Ok(found.map(|(addresses, ttl)| (addresses.into_iter().map(point).collect(), ttl)))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::resolver::resolver;
     use super::*;
 
     #[tokio::test]
     async fn bare_addresses_need_no_dns() {
         // No DNS server runs at this address.
-        let nobody = resolver(Some("127.0.0.1:9".parse().unwrap())).unwrap();
+        let nobody = Resolver::new(Some("127.0.0.1:9".parse().unwrap())).unwrap();
         let seeds = ["10.0.0.2:8300".to_owned(), "[fd00::1]:8300".to_owned()];
         let response = discover(&seeds, &nobody).await.unwrap();
         assert_eq!(response.contact_points, seeds);
