@@ -1,18 +1,35 @@
 //! Reads text files that people edit: configuration, tokens, keys and certificates. All of them are read here, so that each is
 //! accepted in every encoding that editors use.
 
+use konsul_api::number::to_u64;
 use konsul_api::text;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::path::Path;
+
+/// Far more than any of these files has. A mistaken path may name a device without an end.
+const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Reads a text file. Bytes that are not UTF-8 cause an error that names the line.
 pub fn read(path: &Path) -> io::Result<String> {
-    text::decode(&std::fs::read(path)?).map_err(not_text_error)
+    text::decode(&read_bytes(path)?).map_err(not_text_error)
 }
 
 /// Reads a file with certificates or a key.
 pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
-    text::decode_pem_file(&std::fs::read(path)?).map_err(not_text_error)
+    text::decode_pem_file(&read_bytes(path)?).map_err(not_text_error)
+}
+
+fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if to_u64(bytes.len()) > FILE_BYTES_MAX {
+        return Err(io::Error::new(
+            io::ErrorKind::FileTooLarge,
+            format!("it has more than {} MiB", FILE_BYTES_MAX >> 20),
+        ));
+    }
+    Ok(bytes)
 }
 
 fn not_text_error(error: text::TextDecodeError) -> io::Error {
@@ -34,5 +51,10 @@ mod tests {
         assert!(error.to_string().contains("line 2"), "{error}");
         assert!(read_pem(&path).unwrap().starts_with(b"[node]"), "a comment may have any encoding");
         assert_eq!(read(&dir.path().join("none")).unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn a_file_without_an_end_is_refused() {
+        assert_eq!(read_pem(Path::new("/dev/zero")).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
     }
 }
