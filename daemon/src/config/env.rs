@@ -6,9 +6,10 @@ use super::raw::RawValue;
 use super::settings::{Assignment, Origin, Problem};
 
 /// Variables of konsulctl and of the units for backups and notifications, which may be set in the same environment.
-const NON_DAEMON_VARIABLES: [&str; 16] = [
+const NON_DAEMON_VARIABLES: [&str; 17] = [
     "KONSUL_HTTP_ADDR",
     "KONSUL_HTTP_TOKEN",
+    "KONSUL_HTTP_TOKEN_FILE",
     "KONSUL_CACERT",
     "KONSUL_CLIENT_CERT",
     "KONSUL_CLIENT_KEY",
