@@ -300,8 +300,9 @@ is_refused() { ! on "$1" bash -c ': </dev/tcp/127.0.0.1/8500' 2>/dev/null; }
 resolve_names() {
   on "$1" systemctl unmask systemd-resolved.service
   on "$1" ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf
-  on "$1" mkdir -p /etc/systemd/resolved.conf.d
+  on "$1" mkdir -p /etc/systemd/resolved.conf.d /etc/dnssec-trust-anchors.d
   on "$1" ln -s /usr/share/konsul/resolved.conf /etc/systemd/resolved.conf.d/konsul.conf
+  on "$1" ln -s /usr/share/konsul/resolved.negative /etc/dnssec-trust-anchors.d/konsul.negative
   on "$1" systemctl restart systemd-resolved.service
 }
 
