@@ -1,6 +1,6 @@
 //! Certificates in files that an operator provides. They are reloaded when the files change, and on request.
 
-use super::file_watch::{FileStamp, FileWatch, POLL_INTERVAL};
+use super::file_watch::{CREDENTIAL_RENEWAL_ADVICE, FileStamp, FileWatch, POLL_INTERVAL, is_systemd_credential};
 use super::validity::{
     chain_expiry_warning, expiry_warning, file_expiry, first_file_expiry, validity_of_chain, why_not_valid_now,
 };
@@ -91,7 +91,7 @@ impl CertificateFiles {
 
     /// Returns the reason why other hosts refuse the certificate in use, if its dates are one.
     pub fn not_valid_reason(&self, now_ms: u64) -> Option<String> {
-        why_not_valid_now(self.validity()?, now_ms, RENEWAL_ADVICE)
+        why_not_valid_now(self.validity()?, now_ms, self.advice_or(RENEWAL_ADVICE))
     }
 
     /// Returns why this host needs other files, before it loses its connections or is started again.
@@ -101,8 +101,20 @@ impl CertificateFiles {
             let chain = self.inner.tls.file_credentials()?.chain;
             let of_root = || expiry_warning("a CA in tls.ca_file", file_expiry(state.root_validity?), now_ms);
             let warning = chain_expiry_warning(&chain, "this node's certificate", "tls.cert_file", now_ms);
-            Some(format!("{}; replace the files", warning.or_else(of_root)?))
+            Some(format!("{}; {}", warning.or_else(of_root)?, self.advice_or("replace the files")))
         })
+    }
+
+    /// Returns the usual advice for a renewal, unless that would have no effect.
+    fn advice_or(&self, usual: &'static str) -> &'static str {
+        let is_copied = |files: &TlsConfig| {
+            [&files.cert_file, &files.key_file, &files.ca_file].iter().any(|it| is_systemd_credential(it))
+        };
+        if self.inner.tls.file_config().is_some_and(|files| is_copied(&files)) {
+            CREDENTIAL_RENEWAL_ADVICE
+        } else {
+            usual
+        }
     }
 
     fn poll(&self) {

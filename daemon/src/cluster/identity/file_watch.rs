@@ -8,11 +8,20 @@ use crate::metrics::{Metrics, ReloadMetrics, ReloadedPart};
 use crate::telemetry::chain;
 use crate::tls::TlsError;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Interval of the checks. Files are read once two checks find them unchanged, because someone may be replacing the three.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The way to renew a certificate whose file never changes.
+pub(super) const CREDENTIAL_RENEWAL_ADVICE: &str =
+    "systemd copies credentials only at a start, so renew their source files, and then restart the node";
+
+/// Returns whether systemd has copied this file for a service.
+pub fn is_systemd_credential(path: &Path) -> bool {
+    path.starts_with("/run/credentials")
+}
 
 /// Identifies a state of the files: device, inode, size, modification and change time of each; `None`: the file does not exist.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! The certificate files of the ports for HTTPS. They are reloaded and reported like those for other nodes.
 
-use super::file_watch::{FileStamp, FileWatch, POLL_INTERVAL};
+use super::file_watch::{CREDENTIAL_RENEWAL_ADVICE, FileStamp, FileWatch, POLL_INTERVAL, is_systemd_credential};
 use super::validity::{chain_expiry_warning, first_file_expiry};
 use crate::clock::Clock;
 use crate::metrics::{CertificateMetric, Metrics};
@@ -11,7 +11,10 @@ const HTTPS_FAULT: &str = "https-certificate";
 
 /// Returns a warning if a certificate that this port presents from a file has expired, or will soon.
 pub fn https_expiry_warning(tls: &ApiServerTls, now_ms: u64) -> Option<String> {
-    chain_expiry_warning(&tls.file_chain(), "the certificate in https.cert_file", "https.cert_file", now_ms)
+    let warning =
+        chain_expiry_warning(&tls.file_chain(), "the certificate in https.cert_file", "https.cert_file", now_ms)?;
+    let is_copied = tls.paths().any(|path| is_systemd_credential(path));
+    Some(if is_copied { format!("{warning}; {CREDENTIAL_RENEWAL_ADVICE}") } else { warning })
 }
 
 /// Keeps the files of these ports, their gauge and their fault current. The first port uses all files that the others use.

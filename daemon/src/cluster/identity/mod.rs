@@ -37,6 +37,7 @@ mod validity;
 pub use certificate_files::CertificateFiles;
 pub use certificate_status::{CERTIFICATE_FAULT, CertificateStatus, OwnCertificate};
 pub use cluster_ca::{ClusterCa, ClusterCaError, StoredCa};
+pub use file_watch::is_systemd_credential;
 pub use files::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVICE, encode_pem};
 pub use https_files::{https_expiry_warning, watch_https_files};
 pub use join_setup::{JoinPrerequisites, JoinPrerequisitesDeps, JoinPrerequisitesError, PeerPort};
