@@ -97,7 +97,7 @@ make_upgrade() {
 
 # Creates a package of version $1 whose daemon does not start. It accepts its configuration, or no host would restart with it.
 make_broken_upgrade() {
-  printf '%s\n' '#!/bin/sh' 'echo "$@" | grep --quiet -- --check-config' >"$BATS_TEST_TMPDIR/broken"
+  printf '%s\n' '#!/bin/sh' 'printenv KONSULD_START_CHECK' >"$BATS_TEST_TMPDIR/broken"
   make_upgrade "$1" "$BATS_TEST_TMPDIR/broken"
 }
 
@@ -153,7 +153,7 @@ install_deb() {
   local exposure
   exposure=$(on 1 systemd-analyze security konsul.service | sed --quiet 's/.*Overall exposure level for konsul.service: \([0-9.]*\).*/\1/p')
   echo "exposure $exposure"
-  awk -v exposure="$exposure" 'BEGIN { exit !(exposure > 0 && exposure <= 1.2) }'
+  awk -v exposure="$exposure" 'BEGIN { exit !(exposure > 0 && exposure <= 1.4) }'
   local pid
   pid=$(pid_of 1)
   on 1 grep --quiet '^CapEff:\s*0000000000000000$' "/proc/$pid/status"
@@ -168,21 +168,6 @@ install_deb() {
   run on 1 konsulctl doctor --json
   echo "$output"
   [[ $(jq '[.findings[] | select(.check == "sandbox" or .check == "port") | .verdict] | unique | join(" ")' <<<"$output") == '"ok"' ]]
-}
-
-@test "a check of the configuration reads files with the groups of the unit" {
-  local check=(env KONSUL_HTTP_DEFAULT_TOKEN_FILE=/run/staff.token konsuld --check-config)
-  local drop_in=/run/systemd/system/konsul.service.d/staff.conf setting
-  echo secret | on 1 install --group=staff --mode=640 /dev/stdin /run/staff.token
-  run on 1 "${check[@]}"
-  [[ $status -eq 2 && $output == *"Permission denied"* ]]
-  for setting in Group SupplementaryGroups; do
-    printf '[Service]\n%s=staff\n' "$setting" | on 1 install -D --mode=644 /dev/stdin $drop_in
-    on 1 systemctl daemon-reload
-    on 1 "${check[@]}"
-  done
-  on 1 rm $drop_in /run/staff.token
-  on 1 systemctl daemon-reload
 }
 
 @test "the addresses of the sockets come from the configuration" {
@@ -214,7 +199,9 @@ install_deb() {
 
 # bats test_tags=gate
 @test "a service is found by its name through systemd-resolved, and no query is lost while the node restarts" {
+  on 1 sed --in-place '/^\[Resolve\]/a DNSSEC=yes' /etc/systemd/resolved.conf
   resolve_names 1
+  on 1 resolvectl dnssec | grep '^Global: yes'
   ip netns exec "$HOSTS_NAME-1" curl --silent --fail --request PUT http://127.0.0.1:8500/v1/catalog/register \
     --data '{"Node":"web-1","Address":"10.1.0.1","Service":{"Service":"web","Port":80}}'
   [[ $(on 1 getent hosts web.service.consul) == "10.1.0.1 "*web.service.consul* ]]

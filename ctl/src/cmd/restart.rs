@@ -141,7 +141,7 @@ pub(super) fn describe_interruptions(services: &[String]) -> String {
 /// Returns why the node would not start again. Returns `None` if it would, or if this client cannot inspect it: on another host, or as
 /// another user than root.
 pub(super) fn configuration_mistake(context: &Context) -> Option<String> {
-    match super::start_check::RunningDaemon::find(context)?.mistake() {
+    match super::start_check::check_restart(context)? {
         Ok(mistake) => {
             Some(format!("the configuration has a mistake, so the node would not start again: {}", mistake?))
         }

@@ -1,163 +1,181 @@
-//! Asks the installed `konsuld` whether the node of this host would start again. `can-restart`, `reboot` and `doctor` use this answer, and
-//! package upgrades through `can-restart`.
+//! Finds out whether the node of this host would start. `can-restart`, `reboot` and `doctor` use this answer, and package upgrades through
+//! `can-restart`. Only systemd knows the user, variables, credentials and sandbox of the next start, so it starts a copy of the unit.
 
 use crate::{
-    backup::archive::{
-        daemon::{KonsuldRunner, storage_directories_of},
-        unit_environment,
-    },
+    backup::archive::daemon::KonsuldRunner,
     client::server::{ADMIN_SOCKET, ServerAddress},
     context::Context,
     host::{process::ids_in_status, program},
 };
-use anyhow::Context as _;
-use nix::unistd::{Group, User, getgrouplist};
+use anyhow::{Context as _, bail, ensure};
 use rustix::{
     fs::{Gid, Uid},
+    process::geteuid,
     thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid},
 };
 use std::{
-    ffi::CString,
     fs,
+    io::Write as _,
     os::unix::{fs::MetadataExt as _, net::UnixStream},
     path::{Path, PathBuf},
     process::{Command, Output},
 };
 
+const UNIT: &str = "konsul.service";
+/// Makes `konsuld` check its start instead of running a node. Unlike a flag, it passes through any command line and wrapper of the unit.
+const CHECK_VARIABLE: &str = "KONSULD_START_CHECK";
 const KONSULD_EXIT_BAD_CONFIG: i32 = 2;
+/// The settings that the copy omits, because they would run other commands, touch the files of the running node, or hide a failure.
+const OMITTED_SETTINGS: &str = "ExecCondition ExecStartPre ExecStartPost ExecReload ExecStop ExecStopPost Sockets PIDFile BusName \
+    RuntimeDirectory StateDirectory CacheDirectory LogsDirectory ConfigurationDirectory WatchdogSec RemainAfterExit Restart \
+    RestartForceExitStatus SuccessExitStatus FailureAction StartLimitAction";
 
-/// The running daemon of this host.
-pub(super) struct RunningDaemon {
-    /// Its directory in /proc.
-    proc_dir: PathBuf,
-    arguments: Vec<String>,
-    /// The variables of its next start.
-    variables: Vec<(String, String)>,
-    /// The content of /proc/PID/status.
-    status: String,
-    /// The `SupplementaryGroups=` of its next start; `None`: it is not the daemon of the unit.
-    unit_groups: Option<String>,
+/// Checks the running node, and returns why it would not start again. Returns no result if this client cannot inspect the node: on
+/// another host, or without the permission.
+pub(super) fn check_restart(context: &Context) -> Option<anyhow::Result<Option<String>>> {
+    let [ServerAddress::Unix(socket)] = context.client.servers() else { return None };
+    if socket == Path::new(ADMIN_SOCKET) && unit_property("MainPID").is_some_and(|process| process != "0") {
+        return Some(check_in_unit("restart"));
+    }
+    check_like_process(&listening_daemon(socket)?)
 }
 
-impl RunningDaemon {
-    /// Returns `None` if the client does not use an admin socket, or if this user may not inspect the process behind it.
-    pub(super) fn find(context: &Context) -> Option<RunningDaemon> {
-        let [ServerAddress::Unix(socket)] = context.client.servers() else { return None };
-        let of_unit = (*socket == Path::new(ADMIN_SOCKET)).then(|| program::unit_property("konsul.service", "MainPID"));
-        let of_unit = of_unit.and_then(Result::ok).filter(|process| process != "0");
-        let process = of_unit.clone().or_else(|| listening_daemon(socket))?;
-        let read = |file| fs::read_to_string(format!("/proc/{process}/{file}")).ok();
-        let (arguments, variables) = (read("cmdline")?, read("environ")?);
-        // The unit may have been edited since the start. The name cannot change, and may come from elsewhere, such as `DefaultEnvironment=`.
-        let edited = of_unit.as_ref().and_then(|_| unit_environment::read().ok());
-        let is_kept = |name: &str| match name.starts_with("KONSUL_") {
-            true => edited.is_none() || name == "KONSUL_NODE_NAME",
-            false => name.ends_with("_DIRECTORY") || name.starts_with("SSL_CERT_"),
-        };
-        let variables = variables.split('\0').filter_map(|variable| variable.split_once('='));
-        let kept = variables.filter(|(name, _)| is_kept(name)).map(|(name, value)| (name.to_owned(), value.to_owned()));
-        Some(RunningDaemon {
-            proc_dir: Path::new("/proc").join(&process),
-            arguments: arguments.split_terminator('\0').skip(1).map(str::to_owned).collect(),
-            variables: kept.chain(edited.iter().flatten().map(|(name, value)| (name.clone(), value.clone()))).collect(),
-            status: read("status")?,
-            unit_groups: of_unit.and_then(|_| program::unit_property("konsul.service", "SupplementaryGroups").ok()),
-        })
+/// Returns why a node would not start with this configuration file, or else with that of the service.
+pub(super) fn check_start(config: Option<&Path>) -> anyhow::Result<Option<String>> {
+    if config.is_none() && unit_property("LoadState").is_some_and(|state| state == "loaded") {
+        return check_in_unit("start");
     }
+    // A node also starts with mistakes in its service files.
+    mistake_of(KonsuldRunner::default().service_command(config).env("KONSUL_AGENT_SERVICES_DIR", "/nonexistent"))
+}
 
-    /// Returns the reason why it would not start again.
-    pub(super) fn mistake(&self) -> anyhow::Result<Option<String>> {
-        let mut command = self.next_start();
-        // Users belong to threads, and a child gets those of its parent.
-        let check = || {
-            self.switch_thread_user().context("switch to the user of konsuld")?;
-            mistake_of(&mut command)
-        };
-        let mistake = std::thread::scope(|scope| scope.spawn(check).join()).expect("the check does not panic")?;
-        Ok(mistake.or_else(|| self.other_data_dir()))
-    }
+/// Returns `None` without systemd, and for a user who cannot add units.
+fn unit_property(name: &str) -> Option<String> {
+    geteuid().is_root().then(|| program::unit_property(UNIT, name).ok()).flatten()
+}
 
-    fn next_start(&self) -> Command {
-        let mut command = KonsuldRunner::default().command(None);
-        command.args(&self.arguments).env_clear().envs(self.variables.iter().cloned());
-        // A relative path may be in a directory that was deleted.
-        if let Some(dir) = fs::read_link(self.proc_dir.join("cwd")).ok().filter(|dir| dir.exists()) {
-            command.current_dir(dir);
+fn check_in_unit(kind: &str) -> anyhow::Result<Option<String>> {
+    let files = program::run("systemctl", &["cat", UNIT])?;
+    ensure!(!is_edited_since_reload(&files), "{UNIT} has changed on disk; run `systemctl daemon-reload`");
+    let output = tempfile::NamedTempFile::new_in("/run").context("create a file in /run")?;
+    // systemd loads a new unit without a reload, and forgets it when it has ended.
+    let copy = tempfile::Builder::new().prefix("konsul-check-").suffix(".service").tempfile_in("/run/systemd/system");
+    let mut copy = copy.context("create a copy of the unit")?;
+    copy.write_all(copy_of_unit(&files, kind, output.path()).as_bytes()).context("write a copy of the unit")?;
+    let name = copy.path().file_name().unwrap_or_default().to_string_lossy();
+    let started = program::run("systemctl", &["start", &name]);
+    let printed = String::from_utf8_lossy(&fs::read(&output)?).trim().to_owned();
+    match (started, printed.is_empty()) {
+        (Ok(_), false) => Ok(None),
+        (Ok(_), true) => bail!("systemd has not run konsuld; see the conditions in `systemctl cat konsul`"),
+        (Err(_), false) => Ok(Some(printed)),
+        // systemd has failed before it ran konsuld, for example because a credential is missing.
+        (Err(error), true) => {
+            let journal = |arguments: &[&str]| program::run("journalctl", arguments).unwrap_or_default();
+            journal(&["--sync"]);
+            let reason = journal(&["--quiet", "--output=cat", "--unit", &name]).replace(&*name, UNIT);
+            if reason.is_empty() { Err(error) } else { Ok(Some(reason.trim().to_owned())) }
         }
-        command
     }
+}
 
-    /// Returns a mistake if the daemon has no open file in the data directory of its next start. It always holds a lock in its own one.
-    fn other_data_dir(&self) -> Option<String> {
-        let dir = storage_directories_of(self.next_start()).into_iter().next()?;
-        let seen_by_daemon = match dir.strip_prefix("/") {
-            Ok(relative) => self.proc_dir.join("root").join(relative),
-            Err(_) => self.proc_dir.join("cwd").join(&dir),
-        };
-        // The kernel resolves an absolute link in the root of this process, and not in that of the daemon.
-        let files: Vec<FileId> = [&seen_by_daemon, &dir].into_iter().flat_map(|dir| file_ids(dir)).collect();
-        let open: Vec<FileId> = file_ids(&self.proc_dir.join("fd")).collect();
-        (!open.is_empty() && !open.iter().any(|file| files.contains(file))).then(|| {
-            format!("storage.data_dir is {}, which is not the directory that the node uses now", dir.display())
-        })
-    }
+/// Returns whether a restart would use other settings than `systemctl cat` has printed. Newer versions also set `NeedDaemonReload`
+/// when another unit was enabled. Then the newest file is still the one that the generator has written at the last reload.
+fn is_edited_since_reload(files: &str) -> bool {
+    let paths = files.lines().filter_map(|line| line.strip_prefix("# ")).filter(|path| path.starts_with('/'));
+    let newest = paths.max_by_key(|path| fs::metadata(path).and_then(|file| file.modified()).ok());
+    newest.is_some_and(|path| !path.starts_with("/run/systemd/generator"))
+        && unit_property("NeedDaemonReload").is_some_and(|needs| needs == "yes")
+}
 
-    fn switch_thread_user(&self) -> anyhow::Result<()> {
-        let first = |name| ids_in_status(&self.status, name).first().copied().context("the kernel does not report it");
-        if rustix::process::geteuid().is_root() && first("Uid:")? != 0 {
-            let (gid, uid) = (Gid::from_raw(first("Gid:")?), Uid::from_raw(first("Uid:")?));
-            set_thread_groups(&self.next_groups(uid, gid)?.into_iter().map(Gid::from_raw).collect::<Vec<_>>())?;
-            set_thread_res_gid(gid, gid, gid)?;
-            set_thread_res_uid(uid, uid, uid)?;
+/// Returns a unit that starts `konsuld` as these files do, for the check only. It has no dependencies, so it affects no other unit.
+fn copy_of_unit(files: &str, kind: &str, output: &Path) -> String {
+    let lines = files.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
+    let text = lines.collect::<Vec<_>>().join("\n").replace("\\\n", " ");
+    let with_own_name = |text: &str| text.replace("%n", UNIT).replace("%N", "konsul").replace("%p", "konsul");
+    let text = text.split("%%").map(with_own_name).collect::<Vec<_>>().join("%%");
+    let mut section = "";
+    let kept = text.lines().filter(|line| match line.split_once('=') {
+        None => {
+            section = if line.starts_with('[') { line } else { section };
+            true
         }
-        Ok(())
-    }
-
-    /// Returns the groups of the next start. systemd looks them up again, and the user may have joined one, such as `ssl-cert`.
-    fn next_groups(&self, uid: Uid, gid: Gid) -> anyhow::Result<Vec<u32>> {
-        let Some((of_unit, user)) = self.unit_groups.as_ref().zip(User::from_uid(uid.as_raw().into())?) else {
-            return Ok(ids_in_status(&self.status, "Groups:"));
-        };
-        let of_user = getgrouplist(&CString::new(user.name)?, gid.as_raw().into())?;
-        let id_of = |name: &str| match Group::from_name(name)? {
-            Some(group) => Ok(group.gid.as_raw()),
-            None => name.parse().ok().with_context(|| format!("the unit names the unknown group {name}")),
-        };
-        of_user.into_iter().map(|group| Ok(group.as_raw())).chain(of_unit.split_whitespace().map(id_of)).collect()
-    }
+        Some((key, _)) if section == "[Service]" => !OMITTED_SETTINGS.split(' ').any(|omitted| omitted == key.trim()),
+        Some((key, _)) => key.starts_with("Condition") || key.starts_with("Assert"),
+    });
+    // konsul.toml cannot use `%d`, so it names the credentials by the path that they have in the real unit. The data
+    // directory is writable as with `StateDirectory=`, but keeps its owner.
+    format!(
+        "{}\n[Unit]\nDescription=Konsul's check of its next start\nDefaultDependencies=no\nCollectMode=inactive-or-failed\n\
+         [Service]\nType=oneshot\nEnvironment={CHECK_VARIABLE}={kind}\nBindReadOnlyPaths=-%d:/run/credentials/{UNIT}\n\
+         ReadWritePaths=-/var/lib/konsul\nStandardOutput=append:{}\nStandardError=inherit\nLogLevelMax=notice\n",
+        kept.collect::<Vec<_>>().join("\n"),
+        output.display()
+    )
 }
 
-/// The device and the inode of a file.
-type FileId = (u64, u64);
-
-fn file_id(path: impl AsRef<Path>) -> Option<FileId> {
-    fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
-}
-
-/// Returns the ids of a directory and of its entries.
-fn file_ids(dir: &Path) -> impl Iterator<Item = FileId> + use<> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    file_id(dir).into_iter().chain(entries.filter_map(|entry| file_id(entry.path())))
-}
-
-/// Returns the id of the daemon that has opened this socket itself.
-fn listening_daemon(socket: &Path) -> Option<String> {
+/// Returns the directory in /proc of the daemon that has opened this socket itself.
+fn listening_daemon(socket: &Path) -> Option<PathBuf> {
     let stream = UnixStream::connect(socket).ok()?;
     stream.set_nonblocking(true).ok()?;
     let process = tokio::net::UnixStream::from_std(stream).ok()?.peer_cred().ok()?.pid()?;
+    let dir = PathBuf::from(format!("/proc/{process}"));
+    let id_of = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     // A daemon in a container has other programs and files.
-    let has_our_files = file_id(format!("/proc/{process}/root"))? == file_id("/")?;
-    (has_our_files && fs::read_to_string(format!("/proc/{process}/comm")).ok()? == "konsuld\n")
-        .then(|| process.to_string())
+    let has_our_files = id_of(&dir.join("root"))? == id_of(Path::new("/"))?;
+    (has_our_files && fs::read_to_string(dir.join("comm")).ok()? == "konsuld\n").then_some(dir)
+}
+
+/// Without the unit, the next start is assumed to have the arguments, variables and user of the running process.
+fn check_like_process(process: &Path) -> Option<anyhow::Result<Option<String>>> {
+    let read = |file| fs::read(process.join(file)).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let mut command = KonsuldRunner::default().command(None);
+    command.args(read("cmdline")?.split_terminator('\0').skip(1)).env_clear();
+    command.envs(read("environ")?.split('\0').filter_map(|it| it.split_once('='))).env(CHECK_VARIABLE, "restart");
+    // A relative path may be in a directory that was deleted.
+    if let Some(dir) = fs::read_link(process.join("cwd")).ok().filter(|dir| dir.exists()) {
+        command.current_dir(dir);
+    }
+    let status = read("status")?;
+    // Users belong to threads, and a child gets those of its parent.
+    let check = || {
+        switch_thread_user(&status).context("switch to the user of konsuld")?;
+        mistake_of(&mut command)
+    };
+    Some(std::thread::scope(|scope| scope.spawn(check).join()).expect("the check does not panic"))
+}
+
+fn switch_thread_user(status: &str) -> anyhow::Result<()> {
+    let first = |name| ids_in_status(status, name).first().copied().context("the kernel does not report it");
+    if geteuid().is_root() && first("Uid:")? != 0 {
+        let (gid, uid) = (Gid::from_raw(first("Gid:")?), Uid::from_raw(first("Uid:")?));
+        set_thread_groups(&ids_in_status(status, "Groups:").into_iter().map(Gid::from_raw).collect::<Vec<_>>())?;
+        set_thread_res_gid(gid, gid, gid)?;
+        set_thread_res_uid(uid, uid, uid)?;
+    }
+    Ok(())
 }
 
 /// Returns the reason why this command of `konsuld` would not start a node.
-pub(super) fn mistake_of(command: &mut Command) -> anyhow::Result<Option<String>> {
-    // A node also starts with mistakes in its service files.
-    command.arg("--check-config").env("KONSUL_AGENT_SERVICES_DIR", "/nonexistent");
-    let Output { status, stderr, .. } = command.output().context("run konsuld --check-config")?;
+fn mistake_of(command: &mut Command) -> anyhow::Result<Option<String>> {
+    let Output { status, stderr, .. } = command.arg("--check-config").output().context("run konsuld --check-config")?;
     let text = String::from_utf8_lossy(&stderr).trim().to_owned();
     let is_wrong = status.code() == Some(KONSULD_EXIT_BAD_CONFIG);
-    anyhow::ensure!(status.success() || is_wrong, "konsuld --check-config has failed ({status}): {text}");
+    ensure!(status.success() || is_wrong, "konsuld --check-config has failed ({status}): {text}");
     Ok(is_wrong.then_some(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_copy_of_a_unit_has_its_conditions_and_settings_but_no_dependency_and_no_other_command() {
+        let files = "# /a\n[Unit]\nWants=b\nConditionHost=c\n[Service]\nExecStop = /d \\\n# e\n  User=f\nExecStart=/g \\\n  h\n\n\
+                     EnvironmentFile=/%N/%%n\nStateDirectory=i\n[Install]\nWantedBy=j\n";
+        let copy = copy_of_unit(files, "start", Path::new("/out"));
+        let kept =
+            "[Unit]\nConditionHost=c\n[Service]\nExecStart=/g  h\n\nEnvironmentFile=/konsul/%%n\n[Install]\n[Unit]\n";
+        assert!(copy.starts_with(kept), "{copy}");
+    }
 }

@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn other_users_cannot_enter_a_temporary_directory() {
-        let dir = private_dir_in(&std::env::temp_dir()).expect("create");
+        let dir = private_dir_in(&env::temp_dir()).expect("create");
         assert_eq!(fs::metadata(&dir).expect("metadata").permissions().mode() & 0o077, 0);
     }
 

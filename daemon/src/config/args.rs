@@ -64,6 +64,23 @@ pub struct Args {
     pub print_default_config: bool,
 }
 
+/// What konsulctl asks when it runs this binary as the service would, with its user and its command line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StartCheck {
+    /// Whether a node would start.
+    Start,
+    /// Whether the running node would start again.
+    Restart,
+}
+
+impl StartCheck {
+    /// Returns the check that was requested, which implies `--check-config`.
+    pub fn from_environment() -> Option<StartCheck> {
+        let kind = std::env::var_os("KONSULD_START_CHECK")?;
+        Some(if kind == "restart" { StartCheck::Restart } else { StartCheck::Start })
+    }
+}
+
 /// Work on files instead of running a node.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub enum OfflineCommand {
@@ -191,7 +208,11 @@ impl Args {
 
     /// Returns whether to run a node, instead of only printing something or working on files.
     pub fn runs_node(&self) -> bool {
-        self.offline.is_none() && !(self.check_config || self.print_config || self.print_default_config)
+        self.offline.is_none() && !(self.checks_files() || self.print_config || self.print_default_config)
+    }
+
+    pub(super) fn checks_files(&self) -> bool {
+        self.check_config || StartCheck::from_environment().is_some()
     }
 
     /// Returns the settings that flags give, and the problems with them.

@@ -18,7 +18,7 @@ mod systemd_units;
 mod validate;
 mod value;
 
-pub use args::{Args, OfflineArchiveCommand, OfflineCommand, OfflineDataCommand};
+pub use args::{Args, OfflineArchiveCommand, OfflineCommand, OfflineDataCommand, StartCheck};
 pub(crate) use keys::{DEFAULT_HTTP_ADDR, KEYS, Key, SECTIONS};
 pub use listen::is_ipv6_only;
 pub use reload::{LoadedConfig, ReloadPlan};
@@ -276,7 +276,7 @@ impl Args {
         }
         let loaded = LoadedConfig::load(self)?;
         let mut warnings = loaded.warnings().to_vec();
-        if self.check_config {
+        if self.checks_files() {
             warnings.extend(check_files(loaded.config()).map_err(|problems| ConfigError::Invalid { problems })?);
         }
         let text = if self.print_config { loaded.render() } else { "configuration is valid\n".to_owned() };

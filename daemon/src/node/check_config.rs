@@ -1,4 +1,4 @@
-//! Reads the files that the configuration names, for `--check-config`. It calls the functions of a start, as the user of the service.
+//! Reads the files that the configuration names, for `--check-config`. It calls the functions of a start.
 
 use super::build::{self, TransportError};
 use super::{NodeError, TokenFileError, TraceCollector, ca_setup, ensure_same_name, member_config, read_join_token};
@@ -6,66 +6,35 @@ use crate::checks::{Definitions, ScriptChecks};
 use crate::clock::Clock;
 use crate::cluster::agent_entry::AgentIdentity;
 use crate::cluster::ca::SealingError;
-use crate::cluster::identity::https_expiry_warning;
-use crate::config::{Config, Problem};
+use crate::cluster::identity::{https_expiry_warning, is_systemd_credential};
+use crate::config::{Config, Problem, StartCheck};
 use crate::storage;
 use crate::telemetry::chain;
 use crate::tls::{ApiServerTls, PeerTls, StagedTls, TlsError, skipped_cert_warning};
-use nix::unistd::{Group, User, getgrouplist};
-use rustix::fs::{Gid, Uid};
+use rustix::fs::{FlockOperation, flock};
 use rustix::process::geteuid;
-use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
-use std::ffi::CString;
-use std::io;
+use std::fs::File;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
-use std::process::Command;
+use std::path::Path;
 
-/// The directory in which systemd provides credentials, but only to the running service.
-const SYSTEMD_CREDENTIALS_DIR: &str = "/run/credentials";
-
-/// Returns the warnings, or all mistakes if there are any. Root can read every file, so it reads as the owner of the data directory.
+/// Returns the warnings, or all mistakes if there are any.
 pub fn check_files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
-    let data_dir = || std::fs::metadata(&config.storage.data_dir).ok();
-    let check = || {
-        if let Some(owner) = data_dir().filter(|owner| geteuid().is_root() && owner.uid() != 0) {
-            switch_thread_user(owner.uid(), owner.gid()).map_err(|error| {
-                vec![Problem::in_section("storage", format!("read the files as user {}: {error}", owner.uid()))]
-            })?;
-        }
-        // With `DynamicUser=`, the owner can enter its directory only within the service.
-        read_files(config, data_dir().is_some_and(|owner| owner.uid() == geteuid().as_raw()))
-    };
-    std::thread::scope(|scope| scope.spawn(check).join()).expect("reading the files does not panic")
-}
-
-/// Gives the calling thread this user with all its groups.
-fn switch_thread_user(uid: u32, gid: u32) -> io::Result<()> {
-    let groups = match User::from_uid(uid.into())? {
-        Some(user) => getgrouplist(&CString::new(user.name)?, user.gid)?,
-        None => Vec::new(),
-    };
-    let groups = groups.iter().map(|group| group.as_raw()).chain(groups_of_unit());
-    set_thread_groups(&groups.map(Gid::from_raw).collect::<Vec<_>>())?;
-    set_thread_res_gid(None, Gid::from_raw(gid), None)?;
-    Ok(set_thread_res_uid(None, Uid::from_raw(uid), None)?)
-}
-
-/// Returns the known groups that the unit adds to those of its user. A host without systemd has none.
-fn groups_of_unit() -> Vec<u32> {
-    let query = ["show", "--value", "--property=Group,SupplementaryGroups", "konsul.service"];
-    let names = Command::new("systemctl").args(query).output().map(|output| output.stdout).unwrap_or_default();
-    let id_of = |name: &str| name.parse().ok().or_else(|| Some(Group::from_name(name).ok()??.gid.as_raw()));
-    String::from_utf8_lossy(&names).split_whitespace().filter_map(id_of).collect()
-}
-
-fn read_files(config: &Config, is_service_user: bool) -> Result<Vec<Problem>, Vec<Problem>> {
+    let start = StartCheck::from_environment();
     let definitions = Definitions::read(&config.agent.services_dir);
     let mut warnings = skipped_certificates(config);
     if definitions.has_scripts() && config.agent.scripts == ScriptChecks::Off {
         let text = "service files have script checks, which are critical until you set agent.script_checks = \"files\"";
         warnings.push(Problem::in_section("agent", text.to_owned()));
     }
-    let mut mistakes: Vec<Problem> = definitions.errors.into_iter().map(Problem::in_service_file).collect();
+    // A node also starts with mistakes in its service files.
+    let errors = definitions.errors.into_iter().filter(|_| start.is_none());
+    let mut mistakes: Vec<Problem> = errors.map(Problem::in_service_file).collect();
+    if start == Some(StartCheck::Restart) && !is_data_dir_in_use(config, start) {
+        let dir = config.storage.data_dir.display();
+        let text = format!("storage.data_dir is {dir}, which is not the directory that the node uses now");
+        mistakes.push(Problem::in_section("storage", text));
+    }
     let parts = [
         ("tls", read_identity(config).map(|()| None)),
         ("https", read_https_files(config)),
@@ -74,7 +43,7 @@ fn read_files(config: &Config, is_service_user: bool) -> Result<Vec<Problem>, Ve
     for (section, read) in parts {
         match read {
             Ok(warning) => warnings.extend(warning.map(|text| Problem::in_section(section, text))),
-            Err(error) if may_be_readable_by_service(&error, is_service_user) => {
+            Err(error) if may_differ_for_service(&error, config, start) => {
                 warnings.push(Problem::in_section(section, format!("the files were not checked: {}", chain(&error))));
             }
             Err(error) => mistakes.push(Problem::in_section(section, chain(&error))),
@@ -131,9 +100,22 @@ fn read_default_token(config: &Config) -> Result<Option<String>, NodeError> {
     Ok(token.filter(|token| token.as_bytes().iter().any(|byte| b"\"' ".contains(byte))).map(|_| text.to_owned()))
 }
 
-/// Returns whether the error is about a file that the service may be able to read, although this process is not.
-fn may_be_readable_by_service(error: &NodeError, is_service_user: bool) -> bool {
+/// Returns whether a process holds the lock of the data directory. With another directory, the host would start as a new one.
+fn is_data_dir_in_use(config: &Config, start: Option<StartCheck>) -> bool {
+    let path = config.storage.data_dir.join("LOCK");
+    match File::open(&path) {
+        Ok(file) => flock(file, FlockOperation::NonBlockingLockShared).is_err(),
+        Err(error) => error.kind() == ErrorKind::PermissionDenied && may_service_have_access(&path, config, start),
+    }
+}
+
+/// Returns whether the error is about files that the service may be able to use, although this process is not.
+fn may_differ_for_service(error: &NodeError, config: &Config, start: Option<StartCheck>) -> bool {
+    // Outside of a service, a credential is missing, or is the copy from the last start.
+    let is_credential =
+        |path: &Path| is_systemd_credential(path) && std::env::var_os("CREDENTIALS_DIRECTORY").is_none();
     let (path, source) = match error {
+        NodeError::PeerTls(_) if config.tls.files.iter().any(|files| is_credential(&files.cert_file)) => return true,
         NodeError::PeerTls(TransportError::Tls(TlsError::Read { path, source, .. }))
         | NodeError::ClientTls { source: TlsError::Read { path, source, .. } }
         | NodeError::ReadSealingKeys(SealingError::Read { path, source })
@@ -141,5 +123,13 @@ fn may_be_readable_by_service(error: &NodeError, is_service_user: bool) -> bool 
         NodeError::DefaultToken(error) => (&error.path, &error.source),
         _ => return false,
     };
-    path.starts_with(SYSTEMD_CREDENTIALS_DIR) || (!is_service_user && source.kind() == io::ErrorKind::PermissionDenied)
+    is_credential(path)
+        || (source.kind() == ErrorKind::PermissionDenied && may_service_have_access(path, config, start))
+}
+
+/// A start check has the user of the service. But only a real start gives that user a state directory of systemd that belongs to another.
+fn may_service_have_access(path: &Path, config: &Config, start: Option<StartCheck>) -> bool {
+    let data_dir = &config.storage.data_dir;
+    let is_owner = std::fs::metadata(data_dir).is_ok_and(|dir| dir.uid() == geteuid().as_raw());
+    !is_owner && (start.is_none() || (path.starts_with(data_dir) && data_dir.starts_with("/var/lib")))
 }

@@ -5,6 +5,7 @@
 use super::{age::ArchiveFile, unit_environment};
 use crate::{
     exit::{Exit, ExitError, precondition_error},
+    file::scratch_dir,
     output::Output,
 };
 use anyhow::Context as _;
@@ -18,14 +19,6 @@ use std::{
 
 const KONSULD_BINARY: &str = "konsuld";
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/konsul/konsul.toml";
-
-/// Returns the directories of the data and of the state that this command of `konsuld` would use. Returns none if it cannot say.
-pub(crate) fn storage_directories_of(mut command: Command) -> Vec<PathBuf> {
-    let printed = command.arg("--print-config").output().ok().filter(|output| output.status.success());
-    let config = printed.and_then(|output| String::from_utf8_lossy(&output.stdout).parse::<toml::Table>().ok());
-    let directory = |key: &str| Some(PathBuf::from(config.as_ref()?.get("storage")?.get(key)?.as_str()?));
-    ["data_dir", "state_dir"].into_iter().filter_map(directory).collect()
-}
 
 /// Where the daemon's binary is.
 #[derive(Debug, Clone, Default)]
@@ -76,13 +69,16 @@ impl KonsuldRunner {
 
     /// Returns the directories of the data and of the state in the configuration of this host. Returns none if that cannot be read.
     pub(crate) fn storage_directories(&self) -> Vec<PathBuf> {
-        storage_directories_of(self.command(None))
+        let printed = self.command(None).arg("--print-config").output().ok().filter(|output| output.status.success());
+        let config = printed.and_then(|output| String::from_utf8_lossy(&output.stdout).parse::<toml::Table>().ok());
+        let directory = |key: &str| Some(PathBuf::from(config.as_ref()?.get("storage")?.get(key)?.as_str()?));
+        ["data_dir", "state_dir"].into_iter().filter_map(directory).collect()
     }
 
     /// Returns the command `konsuld archive WHAT FILE`.
     pub(crate) fn archive_command(&self, what: &str, archive: &ArchiveFile) -> anyhow::Result<Command> {
         let mut command = self.command(None);
-        archive.add_path_argument(command.args(["archive", what]))?;
+        archive.add_path_argument(command.env("TMPDIR", scratch_dir()).args(["archive", what]))?;
         Ok(command)
     }
 

@@ -2,10 +2,7 @@
 
 use super::finding::{Finding, SUDO_REMEDY, ok, problem, unknown};
 use crate::{
-    backup::archive::daemon::KonsuldRunner,
-    client::server::ADMIN_SOCKET,
-    cmd::start_check::{self, RunningDaemon},
-    context::Context,
+    backup::archive::daemon::KonsuldRunner, client::server::ADMIN_SOCKET, cmd::start_check, context::Context,
     migration::is_konsul_on_side_ports,
 };
 use std::{
@@ -16,8 +13,7 @@ use std::{
 use toml::{Table, Value};
 
 const CHECK_NAME: &str = "configuration";
-const MISTAKE_REMEDY: &str =
-    "correct the configuration; `konsuld --check-config` checks it, and konsul.toml(5) describes every key";
+const MISTAKE_REMEDY: &str = "correct the configuration; konsul.toml(5) describes every key";
 
 /// The effective configuration, as far as the doctor checks it.
 #[derive(Debug)]
@@ -33,11 +29,8 @@ pub(super) fn installed_version() -> Option<String> {
 
 /// Checks whether the running node would start again, or else whether one would start with this file.
 fn check_start(config: Option<&Path>, context: &Context) -> Finding {
-    let mistake = match config.is_none().then(|| RunningDaemon::find(context)).flatten() {
-        Some(daemon) => daemon.mistake(),
-        None => start_check::mistake_of(&mut KonsuldRunner::default().service_command(config)),
-    };
-    match mistake {
+    let of_running_node = config.is_none().then(|| start_check::check_restart(context)).flatten();
+    match of_running_node.unwrap_or_else(|| start_check::check_start(config)) {
         Ok(None) => ok(CHECK_NAME, "valid"),
         Ok(Some(mistake)) => problem(CHECK_NAME, mistake, MISTAKE_REMEDY),
         Err(error) => unknown(CHECK_NAME, format!("{error:#}"), SUDO_REMEDY),

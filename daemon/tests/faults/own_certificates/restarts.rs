@@ -169,8 +169,6 @@ fn can_restart_says_yes_exactly_when_an_agent_then_starts() {
     fs::set_permissions(agent.config.with_extension("default"), Permissions::from_mode(0o000)).unwrap();
     let doctor = konsulctl::run(agent, "doctor");
     assert!(String::from_utf8_lossy(&doctor.stdout).contains("problem with its configuration"), "{doctor:?}");
-    let checked = Command::new(own_binary()).arg("--check-config").arg("--config").arg(&agent.config).output().unwrap();
-    assert_eq!(checked.status.code(), Some(2), "{checked:?}");
 }
 
 #[test]
