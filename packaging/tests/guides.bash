@@ -83,6 +83,9 @@ install_prometheus() {
     tar --create --no-recursion --files-from=- 2>/dev/null | tar --extract --keep-directory-symlink --directory="$HOSTS_DIR/$1/root"
   on "$1" useradd --system --user-group prometheus
   on "$1" install --directory --owner=prometheus /var/lib/prometheus
+  # Debian's unit needs user namespaces, as the guide says.
+  ! is_hardened "$1" ||
+    on "$1" install -D --mode=644 /dev/stdin /etc/systemd/system/prometheus.service.d/override.conf <<<$'[Service]\nPrivateUsers=no'
   on "$1" systemctl daemon-reload
 }
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env bats
-# A host of the second kind has the properties that hardened.bash names. `scripts/test hosts:hardened` runs it.
+# A host of the second kind has the properties that hardened.bash names, and Konsul copes with its name servers.
+# `scripts/test hosts:hardened` runs it.
 # The tests depend on each other and run in this order.
 
 load hosts
@@ -37,6 +38,25 @@ invocation_of() { on 1 systemctl show --value --property=InvocationID "$1"; }
   name_servers_begin --host-record="db.example.net,$(address 7)"
   wait_until "the name is found" 10 on 1 getent hosts db.example.net
   ip netns exec "$HOSTS_NAME-1" dig "@$(address 253)" db.example.net | grep --quiet NXDOMAIN
+}
+
+@test "discovery gets the SRV records from the first name server" {
+  name_servers_begin --host-record="db.example.net,$(address 7)" --srv-host=_konsul._tcp.example.net,db.example.net,8300
+  cp "$PACKAGES"/konsul_*.deb "$HOSTS_DIR/1/root/root/konsul.deb"
+  on 1 dpkg --install /root/konsul.deb
+  printf '[discovery]\ndns_domain = "example.net"\n' >>"$HOSTS_DIR/1/root/etc/konsul/konsul.toml"
+  on 1 konsulctl cluster generate-token --bootstrap --nodes 3 | on 1 install -D --mode=600 /dev/stdin /etc/credstore/join-token
+  on 1 systemctl restart konsul
+  wait_logged 1 'contact points found'
+}
+
+@test "the resolver recipe keeps the zones that systemd-resolved exempts from DNSSEC by default" {
+  local zones zone
+  on 1 systemctl unmask systemd-resolved.service
+  on 1 systemctl start systemd-resolved.service
+  wait_logged 1 'Negative trust anchors' systemd-resolved.service
+  zones=$(on 1 journalctl --unit=systemd-resolved --output=cat | sed --quiet 's/^Negative trust anchors: //p')
+  for zone in $zones; do grep --line-regexp --fixed-strings "$zone" "$REPO/packaging/resolved.negative"; done
 }
 
 @test "it is the same after a reboot" {

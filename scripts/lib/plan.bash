@@ -15,7 +15,7 @@ declare -A STEPS_OF=(
   [grafana]="dashboards alerts monitoring"
   [production]="counting counts tuned linted reproducible"
   [hosts]="hosts:hosts hosts:agents hosts:dns_srv"
-  [install]="hosts:packages hosts:minimal hosts:beside"
+  [install]="hosts:packages hosts:minimal hosts:beside hosts:start_check"
   [reboots]="hosts:reboots"
   [applications]="hosts:applications"
   [tls]="hosts:tls"
@@ -49,7 +49,8 @@ ALL=(
   "clients apps"
   "agents goclient upgrade quiet"
   "counting counts tuned linted"
-  "hosts hosts:hardened install reboots applications tls + typed disaster deploy opentofu tls applications"
+  "hosts install reboots applications tls + typed disaster deploy opentofu tls applications"
+  "hosts:hardened tour + lost"
   migrate
   "moves + moves"
   "arm64 release reproducible"

@@ -278,10 +278,13 @@ on_hosts() {
 }
 # The tests would fetch these themselves. This step does it while the compiler keeps the cores busy.
 step_downloads() {
-  moto_environment "$PWD" && consul_program "$PWD" && need_hosts && REPO=$PWD bash -c '. packaging/tests/hosts.bash && root_of "${SUITE:-bookworm}"'
+  moto_environment "$PWD" && consul_program "$PWD" && need_hosts && REPO=$PWD bash -c '. packaging/tests/hosts.bash && hardened_root'
 }
-step_tour() { on_hosts deb --filter-tags gate packaging/tests/hosts.bats; }
-step_beside() { on_hosts deb --filter-tags gate packaging/tests/beside.bats; }
+# All hosts of the gate are of the second kind, so that it needs only one Debian root.
+on_hardened_hosts() { HARDENED=${HARDENED-1 2 3 4} on_hosts deb "$@"; }
+step_tour() { on_hardened_hosts --filter-tags gate packaging/tests/hosts.bats; }
+step_beside() { on_hardened_hosts --filter-tags gate packaging/tests/beside.bats; }
+step_lost() { on_hardened_hosts packaging/tests/disaster.bats; }
 step_hosts() {
   case $1 in
     tls) step_previous || return ;;
