@@ -24,6 +24,7 @@ host=${host#*@}
 case $line in
   *dpkg-query*) cat "$HOSTS/$host.version" ;;
   *"--json nodes"*) echo '[{"name": "web1", "address": "", "status": "passing", "services": 0, "kind": "agent", "version": "1"}]' ;;
+  *"upgrade status"*) echo '{"cluster_version": 5, "newest": 5, "brings": [], "blocked": [], "members": []}' ;;
   *"cluster peers"*) cat "$HOSTS/peers.json" ;;
   *"cluster status"*) cat "$HOSTS/status.json" ;;
   *"snapshot status"*) printf '{"saved":null,"verified":{"time":"%s","index":1,"bytes":1,"took_ms":1}}' "$(date --utc +%Y-%m-%dT%H:%M:%SZ)" ;;
@@ -60,7 +61,7 @@ upgrade() {
   [ ! -e installed ]
   upgrade
   [ "$status" -eq 0 ]
-  [[ $output == *"all servers run the new version"* ]]
+  [[ $output == *"all servers run the new version. There is nothing to finalize"* ]]
   [ "$(cat installed)" = $'n2.invalid 2\nn3.invalid 2\nn1.invalid 2' ]
   cmp n1.invalid.deb konsul_2.deb
 }

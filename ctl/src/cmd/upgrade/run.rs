@@ -16,7 +16,7 @@ use crate::{
     host::interrupt::StopSignals,
     terminal::prompt,
 };
-use konsul_api::cluster::ClusterStatus;
+use konsul_api::{cluster::ClusterStatus, upgrade::UpgradeStatus};
 use serde::Serialize;
 use std::{
     path::PathBuf,
@@ -101,6 +101,15 @@ pub(super) async fn run(run: UpgradeRunArgs, context: &Context) -> anyhow::Resul
     }
 }
 
+/// Says whether the upgrade has to be finalized. A rollback does not, and neither does a release with the same cluster version.
+fn next_step(status: Option<&UpgradeStatus>) -> &'static str {
+    match status {
+        Some(status) if status.newest <= status.cluster_version => "There is nothing to finalize",
+        Some(_) => "To complete the upgrade, run konsulctl upgrade finalize. Older binaries cannot run afterwards",
+        None => "konsulctl upgrade status shows whether the upgrade has to be finalized",
+    }
+}
+
 impl<'a> RollingUpgrade<'a> {
     /// Checks all preconditions, ordered so that each check can rely on the previous ones.
     async fn prepare(run: UpgradeRunArgs, context: &'a Context) -> anyhow::Result<Self> {
@@ -137,9 +146,9 @@ impl<'a> RollingUpgrade<'a> {
         }
         self.progress.remove()?;
         self.show_agents().await?;
-        let text = "all servers run the new version. To complete the upgrade, run konsulctl upgrade finalize. Older \
-                    binaries cannot run afterwards";
-        self.context.output.print_step_result("upgraded", &self.ordered_nodes, || text.to_owned())?;
+        let status = self.query_runner.query_cluster(&["--json", "upgrade", "status"]).await?.json();
+        let text = || format!("all servers run the new version. {}", next_step(status.as_ref()));
+        self.context.output.print_step_result("upgraded", &self.ordered_nodes, text)?;
         Ok(Exit::Done)
     }
 
