@@ -6,7 +6,7 @@ use crate::support::ctl::konsulctl as program;
 use crate::support::members::wait_audited;
 use crate::support::wait::ensure;
 use crate::support::{
-    Cluster, Node, Options, joined_cluster, konsulctl, mount, send_as, skip, wait_until, wrong_clock,
+    Cluster, Node, Options, agents, joined_cluster, konsulctl, mount, send_as, skip, wait_until, wrong_clock,
 };
 use konsul_api::archive::ArchiveInfo;
 use konsul_api::problems::Problems;
@@ -384,4 +384,16 @@ fn discarded_writes(node: &Node) -> Vec<String> {
     let file = files.find(|path| path.extension().is_some_and(|extension| extension == "jsonl")).unwrap();
     let described = |write: Value| format!("{} {} {}", write["op"], write["key"], write["value"]);
     fs::read_to_string(file).unwrap().lines().map(|line| described(serde_json::from_str(line).unwrap())).collect()
+}
+
+#[test]
+fn a_recovery_on_an_agent_is_refused_with_the_advice_to_use_a_server() {
+    let cluster = joined_cluster(Options { nodes: 1, spare: 1, ..Options::default() });
+    let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
+    agents::join(agent, &agents::token_of(server));
+    agents::wait_status(server, agent, "serfHealth", "passing");
+    assert_refused(agent, "run --dry-run", "on a server");
+    server.kill9();
+    wait_until("the agent is not ready", || ensure(agent.ready()?.0 != 200, "it is ready"));
+    assert_refused(agent, "run --dry-run", "on a server");
 }

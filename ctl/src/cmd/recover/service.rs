@@ -37,9 +37,12 @@ pub(super) struct StoppedService<'s> {
     output: Output,
 }
 
-/// Fails if a working member answers, which must neither stop nor be recovered. `advice`: the end of the message.
+/// Fails if a working agent or member answers, which must neither stop nor be recovered. `advice`: the end of the message.
 pub(super) async fn check_recovery_needed(context: &Context, advice: &str) -> anyhow::Result<()> {
     match fetch_health(&context.client, "/health/ready").await {
+        Ok(health) if health.ok && health.server.is_some() => Err(precondition_error(
+            "the node that answers is an agent, which has no data of the cluster; run this command on a server",
+        )),
         Ok(health) if health.ok => Err(precondition_error(format!(
             "the node that answers is a working member of its cluster: nothing has to be recovered{advice}"
         ))),

@@ -46,7 +46,8 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
     let lacks_sealing_key = is_entered && !has_sealing_key(&config)?;
     drop(switch_to_dir_owner(&dir, None));
     let Some(Identity { cluster_id, node_id, name, epoch, .. }) = storage::member_identity(&dir) else {
-        let why = format!("{} does not belong to a member of a cluster; nothing was changed", dir.display());
+        let dir = dir.display();
+        let why = format!("{dir} does not belong to a member of a cluster; nothing was changed. Run this on a server");
         return Err((EXIT_PRECONDITION, why));
     };
     // In the new epoch, the request would stop the former members.
