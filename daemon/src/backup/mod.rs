@@ -18,6 +18,7 @@ mod failures;
 mod header;
 mod held_keys;
 mod host_backups;
+mod log_lag;
 mod point_in_time;
 mod registrations;
 mod reindex;
@@ -41,6 +42,7 @@ pub use failures::{BackupJobFailure, FORMER_SERVER_LABEL, JobResult, read_failur
 pub use header::{Header, archived_members};
 pub use held_keys::EphemeralKeys;
 pub use host_backups::record_observation;
+pub use log_lag::watch_archived_log;
 pub use point_in_time::{RestorePoint, RestorePointError, RestoreTarget};
 pub use registrations::{
     catalog_cluster_version_min, mark_lost_members_absent, missing_instances, restore_registrations,

@@ -24,6 +24,7 @@ pub struct BackupMetrics {
     last_backup_index: Gauge,
     log_archived_at: Family<OneLabel, SecondsGauge>,
     archived_log_index: Arc<AtomicU64>,
+    archived_log_reports: Arc<AtomicU64>,
     last_backup_bytes: Gauge,
     test_restore_seconds: SecondsGauge,
     failures: Family<OneLabel, Counter>,
@@ -44,6 +45,7 @@ impl BackupMetrics {
             last_backup_index: register_default(registry, "backup_archived_index", "Log index of the last reported backup"),
             log_archived_at: register_default(registry, "backup_log_kept_timestamp_seconds", "All writes until this time are stored with the backups; present while `snapshot follow` reads from this node"),
             archived_log_index: Arc::default(),
+            archived_log_reports: Arc::default(),
             last_backup_bytes: register_default(registry, "backup_size_bytes", "Size of the last reported backup"),
             test_restore_seconds: register_default(registry, "backup_rehearsal_seconds", "Duration of the last test restore"),
             failures: register_family(registry, "backup_failures", "Backups (base) and test restores (rehearsal) that failed on this host; a rise means that backups may be missing or unusable", "kind", ["base", "rehearsal"]),
@@ -64,9 +66,15 @@ impl BackupMetrics {
         Some(self.archived_log_index.load(Ordering::Relaxed)).filter(|index| *index > 0)
     }
 
+    /// Returns how often this host has reported that entry, whether it was a new one or not.
+    pub fn archived_log_reports(&self) -> u64 {
+        self.archived_log_reports.load(Ordering::Relaxed)
+    }
+
     /// Notes that the log is archived up to this entry, and so is everything before this time.
     pub fn record_archived_log(&self, index: u64, time_ms: u64) {
         self.archived_log_index.store(index, Ordering::Relaxed);
+        self.archived_log_reports.fetch_add(1, Ordering::Relaxed);
         self.log_archived_at.get_or_create(&LOG_LABEL).set(std::time::Duration::from_millis(time_ms).as_secs_f64());
     }
 

@@ -24,6 +24,8 @@ pub(super) fn spawn_all(duties: LeaderDeps, config: &Config, tasks: &TaskTracker
     tasks.spawn(leader::run(duties, stop.clone()));
     spawn_address_updater(&consensus, config, tasks, stop);
     tasks.spawn(backup::update_metrics(consensus.clone(), metrics.backup.clone(), stop.clone()));
+    let watch_log = backup::watch_archived_log(consensus.clone(), metrics.backup.clone(), clock);
+    tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(watch_log)));
     if let Some(listen) = config.peer.listen.filter(|_| !config.discovery.is_off()) {
         let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
         tasks.spawn(leader_search::run(consensus, discovery, listen, stop.clone()));

@@ -1,0 +1,98 @@
+//! Notices that the leader's host no longer archives the log. `konsul-archive` reports its own failures, but not that it was stopped.
+//!
+//! The leader records this like a failure of that service, so every node reports it, and the service ends it when it starts.
+
+use super::failures::{BackupJobFailure, JobResult, read_failures, record_result};
+use super::report::ReportError;
+use super::status::read_backup_status;
+use crate::clock::Clock;
+use crate::metrics::BackupMetrics;
+use crate::raft::Consensus;
+use crate::telemetry::chain;
+use konsul_api::archive::{BackupOperation, BackupStatus};
+use std::time::{Duration, Instant};
+
+/// As the alert KonsulLogNotKept. The service reports its progress every few seconds, also while nothing is written.
+const SILENCE_THRESHOLD: Duration = Duration::from_secs(5 * 60);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const CAUSE: &str = "konsul-archive is stopped or hangs; run `sudo systemctl restart konsul-archive` on each server";
+
+/// Keeps that failure current whenever this node leads. Never returns.
+pub async fn watch_archived_log(consensus: Consensus, metrics: BackupMetrics, clock: Clock) {
+    let mut reports = metrics.archived_log_reports();
+    let mut silent_since = Instant::now();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let has_reported = std::mem::replace(&mut reports, metrics.archived_log_reports()) != reports;
+        let is_leader = consensus.status().contact.is_leader;
+        if has_reported || !is_leader {
+            silent_since = Instant::now();
+        }
+        let updated = if has_reported {
+            resolve_silences(&consensus).await
+        } else if silent_since.elapsed() > SILENCE_THRESHOLD {
+            record_silence(&consensus, clock.wall().as_millis()).await
+        } else {
+            Ok(())
+        };
+        if let Err(error) = updated {
+            tracing::warn!(error = chain(&error), "cannot record whether the log is archived");
+        }
+    }
+}
+
+async fn record_silence(consensus: &Consensus, now_ms: u64) -> Result<(), ReportError> {
+    let identity = consensus.identity();
+    let status = read_backup_status(&consensus.state().view()?, consensus)?;
+    if !is_expected_to_archive(&status, &identity.name) {
+        return Ok(());
+    }
+    let cause = CAUSE.to_owned();
+    let failure = BackupJobFailure { node_id: identity.node_id, first_reported_ms: now_ms, cause, is_leader_job: true };
+    record_result(consensus, BackupOperation::Log, &JobResult::Failed(failure)).await
+}
+
+/// Ends the silences of all members, because the log is archived again.
+async fn resolve_silences(consensus: &Consensus) -> Result<(), ReportError> {
+    let failures = read_failures(&consensus.state().view()?)?;
+    for (kind, failure) in failures.into_iter().filter(|(_, failure)| failure.cause == CAUSE) {
+        record_result(consensus, kind, &JobResult::ResolvedOnNode { node_id: failure.node_id }).await?;
+    }
+    Ok(())
+}
+
+/// Returns whether the service on the host of this leader archives the cluster's log, and no known failure explains its silence. If the
+/// host has other settings, another one may do that.
+fn is_expected_to_archive(status: &BackupStatus, leader: &str) -> bool {
+    let has_failed = status.failures.iter().any(|it| it.kind == BackupOperation::Log && it.node == leader);
+    let log = status.settings_of(leader).filter(|own| !own.own_copy).and_then(|own| own.log.as_ref());
+    !has_failed && log.is_some() && log == status.destination.as_ref()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn silence_is_a_failure_only_where_the_service_has_reported_the_clusters_destination() {
+        let bucket = json!({ "location": "s3://b", "encryption": "" });
+        let other = json!({ "location": "/other", "encryption": "" });
+        let failure = |node| json!([{ "kind": "log", "node": node, "since": "", "cause": "denied" }]);
+        for (log, own_copy, failures, is_expected) in [
+            (&bucket, false, json!([]), true),
+            (&bucket, false, failure("n2"), true),
+            (&bucket, false, failure("n1"), false),
+            (&bucket, true, json!([]), false),
+            (&other, false, json!([]), false),
+            // The service never ran there, or `snapshot report log --resolved` has said that it is off.
+            (&json!(null), false, json!([]), false),
+        ] {
+            let server =
+                json!({ "id": 1, "node": "n1", "voter": true, "must_report": true, "log": log, "own_copy": own_copy });
+            let status = json!({ "destination": bucket, "servers": [server], "failures": failures });
+            let parsed = serde_json::from_value(status.clone()).unwrap();
+            assert_eq!(is_expected_to_archive(&parsed, "n1"), is_expected, "{status}");
+        }
+    }
+}
