@@ -81,7 +81,7 @@ pub(crate) async fn send<T: DeserializeOwned>(
         .with_flag("allow-datacenter-change", how.allow_datacenter_change);
     let file = archive.path();
     let length = std::fs::metadata(&file).with_context(|| format!("read {}", file.display()))?.len();
-    let response = upload(path, &file, length, how, context).await.map_err(explain_rejection)?;
+    let response = upload(path, &file, length, how, context).await.map_err(|error| explain_failure(error, how))?;
     Ok(response.json().await?)
 }
 
@@ -103,7 +103,12 @@ async fn upload<'a>(
     response
 }
 
-fn explain_rejection(error: ClientError) -> anyhow::Error {
+fn explain_failure(error: ClientError, how: RestoreOptions) -> anyhow::Error {
+    if !how.dry_run && matches!(error, ClientError::Timeout { .. } | ClientError::ConnectionLost { .. }) {
+        let advice = "the restore may have stopped halfway. Unless the server's journal says that it has ended, repeat \
+                      the command to complete it";
+        return anyhow::Error::from(error).context(advice);
+    }
     match error.status() {
         Some(400) => ExitError::with_code(Exit::DamagedArchive, error.to_string()),
         Some(409) => precondition_error(error.to_string()),

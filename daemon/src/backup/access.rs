@@ -21,6 +21,8 @@ const ANONYMOUS_SECRET: &[u8] = b"anonymous";
 pub enum AclRestorePlan {
     /// Changes nothing: the archive has no access control, or an older state of what this cluster has.
     NothingToRestore,
+    /// Changes nothing, because all of these tokens of another cluster are valid here, as after an earlier restore.
+    AlreadyRestored { tokens: u64 },
     /// Omits this many tokens of the archive, because this cluster has access control of its own.
     SkipArchivedTokens { tokens: u64 },
     /// Restores the whole access control of the archive.
@@ -29,22 +31,26 @@ pub enum AclRestorePlan {
 
 impl AclRestorePlan {
     /// Decides for an archive of this cluster or of another one.
-    pub fn decide(archive: &View, here: &View, is_of_other: bool) -> Result<AclRestorePlan, StateError> {
+    pub fn decide(archive: &View, here: &View, is_of_other: bool, now_ms: u64) -> Result<AclRestorePlan, StateError> {
         let mode = archive.acl_mode()?;
         if !is_of_other || !has_access_control(archive)? {
             return Ok(AclRestorePlan::NothingToRestore);
         }
+        // The leader deletes expired tokens, so they are missing soon after a restore.
+        let is_counted =
+            |token: &AclToken<'_>| token.accessor != ANONYMOUS_ACCESSOR && !(1..=now_ms).contains(&token.expires_ms);
+        let mut tokens = 0;
         let mut missing = 0;
-        for token in
-            archive.acl_tokens()?.into_iter().map(|row| row.value).filter(|token| token.accessor != ANONYMOUS_ACCESSOR)
-        {
+        for token in archive.acl_tokens()?.into_iter().map(|row| row.value).filter(is_counted) {
+            tokens += 1;
             let known = here.acl_token(&token.accessor)?;
             missing += u64::from(known.is_none_or(|known| known.value.secret_hash != token.secret_hash));
         }
         Ok(match (has_access_control(here)?, missing) {
-            (false, tokens) => AclRestorePlan::Restore { mode, tokens },
-            (true, 0) => AclRestorePlan::NothingToRestore,
-            (true, tokens) => AclRestorePlan::SkipArchivedTokens { tokens },
+            // This includes the tokens that an interrupted restore has written.
+            (false, _) => AclRestorePlan::Restore { mode, tokens },
+            (true, 0) => AclRestorePlan::AlreadyRestored { tokens },
+            (true, _) => AclRestorePlan::SkipArchivedTokens { tokens: missing },
         })
     }
 

@@ -119,6 +119,11 @@ impl SettingsRestore {
         Ok((plan, coverage))
     }
 
+    /// Returns whether the cluster takes no settings.
+    pub fn is_empty(&self) -> bool {
+        self.autopilot.is_none() && self.exclusions.is_empty()
+    }
+
     /// Writes the settings. This precedes the keys, so that no excluded value enters the history.
     pub async fn apply(&self, consensus: &Consensus) -> Result<(), RestoreError> {
         let refused = |what: &str, why: String| RestoreError::Refused { why: format!("restore {what}: {why}") };

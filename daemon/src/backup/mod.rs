@@ -25,6 +25,8 @@ mod reindex;
 mod replay;
 mod report;
 mod restore;
+mod restore_changes;
+pub mod restore_check;
 mod segment;
 mod server_settings;
 mod status;
@@ -45,15 +47,16 @@ pub use host_backups::record_observation;
 pub use log_lag::watch_archived_log;
 pub use point_in_time::{RestorePoint, RestorePointError, RestoreTarget};
 pub use registrations::{
-    catalog_cluster_version_min, mark_lost_members_absent, missing_instances, restore_registrations,
+    AddedRegistrations, catalog_cluster_version_min, mark_lost_members_absent, missing_instances, restore_registrations,
 };
 pub use reindex::{ReindexError, ReindexOutcome, reindex_restored_state};
 pub use replay::{ReplayError, create_archive_at_point, find_restore_point, replay};
 pub use report::{BackupRun, LastBackupRuns, ReportError, update_metrics};
 pub use restore::{
-    ArchiveOrigin, ChunkReceiver, ChunkSender, OwnedKvEntry, ReceiverDropped, RestoreError, RestoreOutcome,
-    first_index_after_jump, replace_all_keys, send_entries,
+    ArchiveOrigin, ChunkReceiver, ChunkSender, OwnedKvEntry, ReceiverDropped, RestoreError, RestoreFailure,
+    RestoreOutcome, StagedKeys, first_index_after_jump, replace_all_keys, send_entries,
 };
+pub use restore_changes::{RestoreChanges, RestorePart};
 pub use segment::{Lineage, create_segment};
 pub use server_settings::{cluster_destination, former_member_destination, members_with_settings, record_settings};
 pub use status::{read_backup_status, record_success};

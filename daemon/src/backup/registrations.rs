@@ -45,30 +45,46 @@ pub fn catalog_cluster_version_min(archive: &View, here: &View, is_of_other: boo
     Ok(version)
 }
 
-/// Registers what the archive has and the cluster lacks. Returns the number of restored services.
+/// What a restore has registered.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct AddedRegistrations {
+    pub services: u64,
+    /// The writes of services, hosts, checks and prepared queries.
+    pub writes: u64,
+}
+
+impl AddedRegistrations {
+    fn plus(self, more: AddedRegistrations) -> AddedRegistrations {
+        AddedRegistrations { services: self.services + more.services, writes: self.writes + more.writes }
+    }
+}
+
+/// Registers what the archive has and the cluster lacks.
 pub async fn restore_registrations(
     consensus: &Consensus,
     archive: &Store,
     is_of_other: bool,
-) -> Result<u64, RestoreError> {
+) -> Result<AddedRegistrations, RestoreError> {
+    let nothing = AddedRegistrations::default();
     if consensus.cluster_version().map_err(archive_read_error)? < VERSION_OF_SESSIONS {
-        return Ok(0);
+        return Ok(nothing);
     }
     let names = archive.view().and_then(|view| read_host_names(&view)).map_err(archive_read_error)?;
     let hosts =
         stream::iter(names).map(|name| async move { restore_host(consensus, archive, &name, is_of_other).await });
-    let services =
-        hosts.buffer_unordered(CONCURRENT_HOSTS).try_fold(0, |sum, more| async move { Ok(sum + more) }).await?;
+    let hosts = hosts.buffer_unordered(CONCURRENT_HOSTS);
+    let mut added = hosts.try_fold(nothing, |sum, more| async move { Ok(sum.plus(more)) }).await?;
     for query in archive.view().and_then(|view| read_prepared_queries(&view)).map_err(archive_read_error)? {
         let known = consensus.state().view().and_then(|view| Ok(view.prepared_query(query.id)?.is_some()));
         if !known.map_err(archive_read_error)? {
             propose_ignoring_refusal(consensus, &PreparedQueryWrite::Create(query.as_row())).await?;
+            added.writes += 1;
         }
     }
-    if services > 0 {
-        tracing::info!(services, "missing services of the archive were registered again");
+    if added.services > 0 {
+        tracing::info!(services = added.services, "missing services of the archive were registered again");
     }
-    Ok(services)
+    Ok(added)
 }
 
 fn archive_read_error(error: StateError) -> RestoreError {
@@ -121,17 +137,18 @@ async fn restore_host(
     archive: &Store,
     name: &str,
     is_of_other: bool,
-) -> Result<u64, RestoreError> {
+) -> Result<AddedRegistrations, RestoreError> {
     let archived = archive.view().and_then(|view| view.host_rows(name)).map_err(archive_read_error)?;
     let now = consensus.state().view().and_then(|view| view.host_rows(name)).map_err(archive_read_error)?;
     let missing = missing_registrations(&archived, &now, is_of_other)
         .map_err(|error| RestoreError::ReadArchive { why: chain(&error) })?;
-    let mut services = 0;
+    let mut added = AddedRegistrations::default();
     for registration in missing {
-        services += u64::from(registration.service.is_some());
+        added.services += u64::from(registration.service.is_some());
+        added.writes += 1;
         propose_ignoring_refusal(consensus, &CatalogWrite::Register(registration)).await?;
     }
-    Ok(services)
+    Ok(added)
 }
 
 /// Returns whether a registration is restored. Those that the leader makes for members are not: it makes them again itself.

@@ -1,17 +1,20 @@
 //! Replaces the content of a running cluster. The entries are staged through the log, and one log entry puts them in place on all nodes at
-//! once.
+//! once. Staging changes nothing that clients see, so it precedes every other change of a restore.
 //!
 //! A restore brings back only what users store here. The cluster's own records (members, CA, tokens, audit) belong to the running
 //! cluster and stay. Sessions are not restored, and those that hold keys now end with the content that is replaced.
 
 use super::held_keys::{EphemeralKeys, read_lock_holders};
-use crate::raft::{self, Consensus, ProposeError, ReadError};
+use super::restore_changes::{RestoreChanges, RestorePart};
+use crate::raft::{self, Consensus, NotCommitted, ProposeError, ReadError};
 use crate::telemetry::{chain, events};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use konsul_state::{
     EndSessionsAndRestore, Entry, Index, NotApplied, Proposal, Restore, StagedEntry, StateError, Store,
 };
+use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
 
 /// The distance by which the log jumps ahead: more entries than any cluster writes between two archives that operators still restore.
 const INDEX_JUMP_DISTANCE: u64 = 1_000_000;
@@ -25,6 +28,8 @@ const CHUNKS_WAITING_MAX: usize = 2;
 const CHUNKS_IN_FLIGHT_MAX: usize = 2;
 /// If more sessions hold keys, most of them end in log entries before the last one, because applying an entry delays all others.
 const ENDED_SESSIONS_PER_ENTRY: usize = 1_000;
+/// A step is repeated for this long while the cluster rejects it as overload. The client could only repeat the whole restore.
+const BUSY_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Returns the first index of a log that continues after an archive with this index. No client can have seen it.
 pub fn first_index_after_jump(archived: u64) -> Index {
@@ -84,19 +89,25 @@ impl ArchiveOrigin {
     /// Returns the index that the log must reach before this archive is restored into the cluster `ours`. For an archive of the same
     /// cluster, its own log is beyond every index that its clients have seen. For another cluster, it is unknown how far its log continued
     /// after the archive was made. An archive that does not name its cluster is treated as one of this cluster.
-    fn required_log_index(&self, ours: [u8; 16]) -> Index {
-        match self.cluster_id {
+    pub(super) fn required_log_index(&self, ours: [u8; 16]) -> Result<Index, RestoreError> {
+        if self.index > INDEX_MAX {
+            let why = format!("the archive has the index {}, which no log reaches, so it is damaged", self.index);
+            return Err(RestoreError::Refused { why });
+        }
+        Ok(match self.cluster_id {
             Some(other) if other != ours => first_index_after_jump(self.index),
             Some(_) | None => Index::new(self.index),
-        }
+        })
     }
 }
 
-/// The reason why a restore failed. Nothing was replaced, unless the outcome is unknown.
+/// The reason why a step of a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    #[error("the log cannot continue after the indexes of the archive: {why}; nothing was changed")]
+    #[error("the log cannot continue after the indexes of the archive: {why}")]
     AdvanceLogIndex { why: String },
+    #[error("too few servers have space for the restore; {advice}")]
+    TooLittleSpace { advice: String },
     #[error("write a step of the restore")]
     Propose { source: ProposeError },
     #[error("{why}")]
@@ -105,6 +116,20 @@ pub enum RestoreError {
     ReadArchive { why: String },
     #[error("find the sessions that hold keys")]
     ReadLockHolders(#[from] ReadError),
+}
+
+/// A restore that has failed, with what it has changed until then.
+#[derive(Debug)]
+pub struct RestoreFailure {
+    pub cause: RestoreError,
+    pub changes: RestoreChanges,
+}
+
+impl RestoreFailure {
+    /// Returns a failure that has changed nothing.
+    pub fn before_any_change(cause: RestoreError) -> RestoreFailure {
+        RestoreFailure { cause, changes: RestoreChanges::default() }
+    }
 }
 
 /// The result of a restore.
@@ -190,90 +215,148 @@ pub fn send_entries(store: &Store, mut to: ChunkSender) {
     }
 }
 
-/// Replaces all keys of the cluster with these entries. `entries` is their number. No client meets an index again that it has seen in this
-/// cluster or in the archive's.
+/// Replaces all keys of the cluster with these entries, and changes nothing else. `entries` is their number.
 pub async fn replace_all_keys(
     consensus: &Consensus,
     origin: ArchiveOrigin,
     entries: u64,
     chunks: ChunkReceiver,
-) -> Result<RestoreOutcome, RestoreError> {
-    if origin.index > INDEX_MAX {
-        let why = format!("the archive has the index {}, which no log reaches, so it is damaged", origin.index);
-        return Err(RestoreError::Refused { why });
-    }
-    let least = origin.required_log_index(consensus.identity().cluster_id);
-    // The log jumps twice as far as needed, so that the next archive from the same cluster needs no jump if it is not much newer.
-    let leapt = raft::ensure_log_beyond(consensus, least, first_index_after_jump(least.get())).await;
-    leapt.map_err(|error| RestoreError::AdvanceLogIndex { why: chain(&error) })?;
-    let id = *uuid::Uuid::new_v4().as_bytes();
-    let (_, reached) = propose_step(consensus, &Restore::Begin { id }).await?;
-    let done = match stage_entries(consensus, (id, reached), chunks).await {
-        Ok(staged) if staged == entries => commit_staged(consensus, id, entries).await,
-        Ok(staged) => {
-            let why = format!("{staged} entries are staged instead of {entries}: nothing was restored; start again");
-            Err(RestoreError::Refused { why })
-        }
-        Err(error) => Err(error),
-    };
-    if let Err(error) = &done {
-        tracing::warn!(%error, "the restore failed; deleting its staged entries");
-        if let Err(error) = propose_step(consensus, &Restore::Abort { id }).await {
-            tracing::warn!(%error, "the staged entries of a failed restore stay until the next restore begins");
-        }
-    }
-    let (entries, index) = done?;
-    let message_id = events::RESTORED;
-    tracing::info!(message_id, entries, index = index.get(), "the state was replaced by that of an archive");
-    Ok(RestoreOutcome { key_count: entries, index })
+) -> Result<RestoreOutcome, RestoreFailure> {
+    StagedKeys::stage(consensus, origin, entries, chunks).await?.commit(RestoreChanges::default()).await
 }
 
-/// Stages all entries, and returns their number.
-async fn stage_entries(
-    consensus: &Consensus,
-    (id, reached): ([u8; 16], Index),
-    mut chunks: ChunkReceiver,
-) -> Result<u64, RestoreError> {
-    let stage = move |chunk: Result<Vec<OwnedKvEntry>, String>| async move {
-        let chunk = chunk.map_err(|why| RestoreError::ReadArchive { why })?;
-        let chunk: Vec<OwnedKvEntry> = chunk.into_iter().map(|entry| entry.raise_lock_index(reached)).collect();
-        let entries = chunk.iter().map(OwnedKvEntry::as_staged).collect();
-        propose_step(consensus, &Restore::Stage { id, entries }).await
-    };
-    let mut steps =
-        std::pin::pin!(stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(stage).buffered(CHUNKS_IN_FLIGHT_MAX));
-    let mut staged = 0;
-    while let Some((total, _)) = steps.try_next().await? {
-        // Chunks may overtake each other.
-        staged = total.max(staged);
-    }
-    Ok(staged)
+/// The keys of a restore, staged beside the current ones. A majority has the space to put them in place.
+#[must_use = "the keys stay staged until they are committed or abandoned"]
+pub struct StagedKeys<'c> {
+    consensus: &'c Consensus,
+    id: [u8; 16],
+    entries: u64,
 }
 
-/// Puts the staged entries in place. No session holds a key afterwards, so those that hold one now end. Their clients notice that, and no
-/// other session gets these keys within the lock delay. Only a lock that is acquired while this entry is on its way is lost without the end
-/// of its session, and the next holder has a higher fencing token.
-async fn commit_staged(consensus: &Consensus, id: [u8; 16], entries: u64) -> Result<(u64, Index), RestoreError> {
-    if let Some(remedy) = Box::pin(consensus.member_disks().shortage_for_restore(entries)).await {
-        let why = format!("too few servers have space to finish the restore, so no key was changed; {remedy}");
-        return Err(RestoreError::Refused { why });
-    }
-    let mut ending = read_lock_holders(consensus).await?;
-    if ending.len() > ENDED_SESSIONS_PER_ENTRY {
-        let nothing = Restore::Stage { id, entries: Vec::new() };
-        for some in ending.chunks(ENDED_SESSIONS_PER_ENTRY) {
-            propose_step(consensus, &EndSessionsAndRestore { session_ids: some, step: &nothing }).await?;
+impl<'c> StagedKeys<'c> {
+    /// Stages these entries. `entries` is their number. No client meets an index again that it has seen in this cluster or in the
+    /// archive's.
+    pub async fn stage(
+        consensus: &'c Consensus,
+        origin: ArchiveOrigin,
+        entries: u64,
+        chunks: ChunkReceiver,
+    ) -> Result<StagedKeys<'c>, RestoreFailure> {
+        let keys = StagedKeys { consensus, id: *uuid::Uuid::new_v4().as_bytes(), entries };
+        let reached = keys.begin(origin).await.map_err(RestoreFailure::before_any_change)?;
+        match keys.stage_and_check(reached, chunks).await {
+            Ok(()) => Ok(keys),
+            Err(cause) => Err(keys.abandon(cause, RestoreChanges::default()).await),
         }
-        // Without a lock delay, other sessions may have the keys already.
-        ending = read_lock_holders(consensus).await?;
     }
-    let commit = Restore::Commit { id, entries };
-    if ending.is_empty() {
-        return propose_step(consensus, &commit).await;
+
+    /// Puts the staged entries in place. `changes`: what the restore has changed since they were staged.
+    pub async fn commit(self, mut changes: RestoreChanges) -> Result<RestoreOutcome, RestoreFailure> {
+        match self.end_lock_holders_and_commit(&mut changes).await {
+            Ok((entries, index)) => {
+                let message_id = events::RESTORED;
+                tracing::info!(
+                    message_id,
+                    entries,
+                    index = index.get(),
+                    "the state was replaced by that of an archive"
+                );
+                Ok(RestoreOutcome { key_count: entries, index })
+            }
+            Err(cause) => Err(self.abandon(cause, changes).await),
+        }
     }
-    let done = propose_step(consensus, &EndSessionsAndRestore { session_ids: &ending, step: &commit }).await?;
-    tracing::info!(sessions = ending.len(), "the sessions that held keys ended, because the keys were replaced");
-    Ok(done)
+
+    /// Deletes the staged entries after a failure.
+    pub async fn abandon(self, cause: RestoreError, mut changes: RestoreChanges) -> RestoreFailure {
+        match propose_step(self.consensus, &Restore::Abort { id: self.id }).await {
+            // The entries were still staged, so a commit without a response has had no effect, and will have none.
+            Ok(_) => changes.end(RestorePart::Keys, false),
+            Err(error) => {
+                tracing::warn!(error = chain(&error), "staged entries may stay until the next restore begins")
+            }
+        }
+        tracing::warn!(error = chain(&cause), %changes, "the restore failed");
+        RestoreFailure { cause, changes }
+    }
+
+    /// Continues the log beyond the archive's, and begins to stage. Returns the index that the log has reached.
+    async fn begin(&self, origin: ArchiveOrigin) -> Result<Index, RestoreError> {
+        let least = origin.required_log_index(self.consensus.identity().cluster_id)?;
+        // The log jumps twice as far as needed, so that the next archive from the same cluster needs no jump if it is not much newer.
+        let leapt = raft::ensure_log_beyond(self.consensus, least, first_index_after_jump(least.get())).await;
+        leapt.map_err(|error| RestoreError::AdvanceLogIndex { why: chain(&error) })?;
+        let (_, reached) = propose_step(self.consensus, &Restore::Begin { id: self.id }).await?;
+        tracing::info!(entries = self.entries, "the restore stages the keys");
+        Ok(reached)
+    }
+
+    /// Stages all entries, and checks that their commit is possible.
+    async fn stage_and_check(&self, reached: Index, mut chunks: ChunkReceiver) -> Result<(), RestoreError> {
+        let StagedKeys { consensus, id, entries } = *self;
+        let stage = move |chunk: Result<Vec<OwnedKvEntry>, String>| async move {
+            let chunk = chunk.map_err(|why| RestoreError::ReadArchive { why })?;
+            let chunk: Vec<OwnedKvEntry> = chunk.into_iter().map(|entry| entry.raise_lock_index(reached)).collect();
+            let entries = chunk.iter().map(OwnedKvEntry::as_staged).collect();
+            propose_step(consensus, &Restore::Stage { id, entries }).await
+        };
+        let mut steps =
+            std::pin::pin!(stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(stage).buffered(CHUNKS_IN_FLIGHT_MAX));
+        let mut staged = 0;
+        while let Some((total, _)) = steps.try_next().await? {
+            // Chunks may overtake each other.
+            staged = total.max(staged);
+        }
+        if staged != entries {
+            return Err(RestoreError::Refused { why: format!("{staged} entries are staged instead of {entries}") });
+        }
+        if let Some(advice) = Box::pin(consensus.member_disks().shortage_for_restore(entries)).await {
+            return Err(RestoreError::TooLittleSpace { advice });
+        }
+        // This empty step is refused whenever the commit would be: the leader has lost its reserve, or another restore has begun.
+        propose_step(consensus, &Restore::Stage { id, entries: Vec::new() }).await.map(drop)
+    }
+
+    /// No session holds a key after the commit, so those that hold one now end. Their clients notice that, and no other session gets these
+    /// keys within the lock delay. Only a lock that is acquired while this entry is on its way is lost without the end of its session, and
+    /// the next holder has a higher fencing token.
+    async fn end_lock_holders_and_commit(&self, changes: &mut RestoreChanges) -> Result<(u64, Index), RestoreError> {
+        let StagedKeys { consensus, id, entries } = *self;
+        let mut ending = read_lock_holders(consensus).await?;
+        if !ending.is_empty() {
+            changes.begin(RestorePart::LockHolders);
+        }
+        if ending.len() > ENDED_SESSIONS_PER_ENTRY {
+            let nothing = Restore::Stage { id, entries: Vec::new() };
+            for some in ending.chunks(ENDED_SESSIONS_PER_ENTRY) {
+                propose_step(consensus, &EndSessionsAndRestore { session_ids: some, step: &nothing }).await?;
+            }
+            // Without a lock delay, other sessions may have the keys already.
+            ending = read_lock_holders(consensus).await?;
+        }
+        changes.begin(RestorePart::Keys);
+        let commit = Restore::Commit { id, entries };
+        let done = if ending.is_empty() {
+            propose_step(consensus, &commit).await
+        } else {
+            propose_step(consensus, &EndSessionsAndRestore { session_ids: &ending, step: &commit }).await
+        };
+        match &done {
+            Ok(_) if ending.is_empty() => {}
+            Ok(_) => tracing::info!(
+                sessions = ending.len(),
+                "the sessions that held keys ended, because the keys were replaced"
+            ),
+            Err(error) if is_outcome_unknown(error) => {}
+            Err(_) => changes.end(RestorePart::Keys, false),
+        }
+        done
+    }
+}
+
+fn is_outcome_unknown(error: &RestoreError) -> bool {
+    let RestoreError::Propose { source } = error else { return false };
+    matches!(source, ProposeError::NotCommitted(NotCommitted::OutcomeUnknown { .. }) | ProposeError::NotApplied(_))
 }
 
 /// Executes one step of the restore. Returns the number of entries after it, and its log index.
@@ -281,10 +364,18 @@ async fn propose_step<P: Proposal<Outcome = u64>>(
     consensus: &Consensus,
     step: &P,
 ) -> Result<(u64, Index), RestoreError> {
-    match consensus.propose(step).await {
-        Ok(committed) => Ok((committed.outcome, committed.index)),
-        Err(ProposeError::NotApplied(NotApplied::Refused(why))) => Err(RestoreError::Refused { why }),
-        Err(source) => Err(RestoreError::Propose { source }),
+    let started = Instant::now();
+    loop {
+        match consensus.propose(step).await {
+            Ok(committed) => return Ok((committed.outcome, committed.index)),
+            Err(ProposeError::NotApplied(NotApplied::Refused(why))) => return Err(RestoreError::Refused { why }),
+            Err(ProposeError::NotCommitted(NotCommitted::Busy { retry_after_s, .. }))
+                if started.elapsed() < BUSY_WAIT_MAX =>
+            {
+                sleep(Duration::from_secs(retry_after_s.into())).await;
+            }
+            Err(source) => return Err(RestoreError::Propose { source }),
+        }
     }
 }
 
@@ -295,8 +386,8 @@ mod tests {
     #[test]
     fn the_minimum_log_index_depends_on_the_origin_of_the_archive() {
         let origin = |cluster_id| ArchiveOrigin { cluster_id, index: 70 };
-        assert_eq!(origin(Some([1; 16])).required_log_index([1; 16]), Index::new(70));
-        assert_eq!(origin(None).required_log_index([1; 16]), Index::new(70));
-        assert_eq!(origin(Some([2; 16])).required_log_index([1; 16]), first_index_after_jump(70));
+        assert_eq!(origin(Some([1; 16])).required_log_index([1; 16]).unwrap(), Index::new(70));
+        assert_eq!(origin(None).required_log_index([1; 16]).unwrap(), Index::new(70));
+        assert_eq!(origin(Some([2; 16])).required_log_index([1; 16]).unwrap(), first_index_after_jump(70));
     }
 }

@@ -15,6 +15,7 @@ use crate::http::proxy::pending::PendingChanges;
 use crate::issuer::Issuer;
 use crate::metrics::{Metrics, RefusalCounters};
 use crate::raft::{Consensus, Consistency, LocalFaults};
+use crate::storage::SpaceMonitor;
 use crate::tasks::TaskTracker;
 use crate::text_file;
 use crate::tls::ClientTlsConfig;
@@ -159,6 +160,8 @@ pub struct WaitingNode {
 pub struct ClusterHandles {
     /// The replicated state.
     pub consensus: Consensus,
+    /// The free space of this node.
+    pub space: Arc<SpaceMonitor>,
     /// Access control.
     pub acl: AclResolver,
     /// The audit, which records events.

@@ -1,6 +1,7 @@
 //! Handles requests of peers. Once the node is a member, it passes them to consensus.
 
 use crate::acl::Refusals;
+use crate::backup::restore_check;
 use crate::clock::Clock;
 use crate::cluster::catalog_address::{self, CatalogAddressResolver};
 use crate::cluster::clock_skew;
@@ -22,7 +23,7 @@ use crate::raft_types::{
     AppendEntriesRequest, AppendResponse, ElectionCause, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
 };
-use crate::storage::SnapshotFile;
+use crate::storage::{SnapshotFile, SpaceMonitor};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
 use std::net::{IpAddr, SocketAddr};
@@ -34,6 +35,7 @@ use tokio::sync::mpsc;
 /// Services for other members, apart from consensus.
 pub(super) struct PeerServices {
     pub(super) consensus: Consensus,
+    pub(super) space: Arc<SpaceMonitor>,
     /// `None`: static peers that do not require TLS.
     pub(super) ca: Option<ClusterCa>,
     pub(super) issuer: Issuer,
@@ -55,6 +57,9 @@ impl MemberRequestHandler for PeerServices {
             Some(&datacenter::MESSAGE_TAG) => datacenter::respond_with_name(&self.datacenter),
             Some(&catalog_address::MESSAGE_TAG) => self.address_resolver.desired_address().await.encode(),
             Some(&clock_skew::MESSAGE_TAG) => clock_skew::respond_with_time(self.clock),
+            Some(&restore_check::MESSAGE_TAG) => {
+                restore_check::respond_with_shortage(&self.consensus, &self.space, &request)
+            }
             Some(&refusals::MESSAGE_TAG) => {
                 let own = &self.acl_refusals;
                 let own = RecordedRefusals {

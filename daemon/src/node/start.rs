@@ -32,7 +32,7 @@ use crate::metrics::Metrics;
 use crate::peer::{self, Limits, Pool, Transport};
 use crate::raft::{Consensus, ConsensusInputs};
 use crate::shutdown::ReloadSignals;
-use crate::storage::Identity;
+use crate::storage::{Identity, SpaceMonitor};
 use crate::systemd::{ReadyCondition, Supervisor};
 use crate::tasks::TaskTracker;
 use crate::telemetry;
@@ -86,6 +86,7 @@ struct StartingMember {
     transport: Transport,
     supervisor: Supervisor,
     consensus: Consensus,
+    space: Arc<SpaceMonitor>,
     audit: Audit,
     ca: Option<ClusterCa>,
     issuer: Issuer,
@@ -277,7 +278,8 @@ impl Node {
         identity: Identity,
         stop: &CancellationToken,
     ) -> Result<StartingMember, NodeError> {
-        let Node { config, clock, metrics, storage, disk_space, transport, supervisor, status_sources, .. } = self;
+        let Node { config, clock, metrics, storage, disk_space: space, transport, supervisor, status_sources, .. } =
+            self;
         let known = build::local_identity(&config, Some(&identity));
         open.peer_pool.set_member_identity(known.clone());
         metrics.cluster.recovery_epoch.set(u64::from(recovery_count(identity.epoch)));
@@ -288,7 +290,7 @@ impl Node {
             identity,
             info: build::node_info(&config),
             pool: open.peer_pool.clone(),
-            space: disk_space,
+            space: Arc::clone(&space),
             metrics: metrics.for_replication(),
             clock,
             local_faults: open.host.faults.clone(),
@@ -314,7 +316,19 @@ impl Node {
         let ca = ca_setup::cluster_ca(&config, &transport, &consensus, clock)?;
         let issuer = Issuer::new(consensus.clone(), ca.as_ref(), audit.clone(), clock, metrics.issuer.clone());
         let liveness = AgentLiveness::new(clock);
-        Ok(StartingMember { config, clock, metrics, transport, supervisor, consensus, audit, ca, issuer, liveness })
+        Ok(StartingMember {
+            config,
+            clock,
+            metrics,
+            transport,
+            supervisor,
+            consensus,
+            space,
+            audit,
+            ca,
+            issuer,
+            liveness,
+        })
     }
 }
 
@@ -368,6 +382,7 @@ impl StartingMember {
         work.tasks.spawn(audit.clone().run(consensus.clone(), open.http.stop.clone()));
         let services = PeerServices {
             consensus: consensus.clone(),
+            space: Arc::clone(&self.space),
             ca: ca.clone(),
             issuer: issuer.clone(),
             agent_liveness: liveness.clone(),
@@ -394,8 +409,7 @@ impl StartingMember {
         (join_request, caught_up): (Option<InitOrJoinRequest>, ReadyCondition),
         stop: &CancellationToken,
     ) -> Result<RunningNode, NodeError> {
-        let StartingMember { config, clock, metrics, transport, supervisor, consensus, audit, ca, issuer, liveness } =
-            self;
+        let StartingMember { config, clock, metrics, transport, supervisor, consensus, audit, ca, issuer, .. } = self;
         let ListeningNode {
             acl,
             peer_pool,
@@ -430,11 +444,12 @@ impl StartingMember {
         tasks.spawn(stop_peers.clone().run_until_cancelled_owned(Box::pin(watching)));
         let cluster = ClusterHandles {
             consensus: consensus.clone(),
+            space: self.space,
             acl,
             audit,
             issuer,
             certificates,
-            liveness,
+            liveness: self.liveness,
             agent_dns,
             session_ttl_min: config.cluster.session_ttl_min,
             pending_changes: build::load_pending_changes(&config, &host_checks),

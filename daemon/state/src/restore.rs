@@ -73,16 +73,18 @@ impl Proposal for Restore<'_> {
     }
 }
 
-/// The size of the entries that an unfinished restore has staged.
+/// The size of the entries that a restore stages.
 #[derive(Debug, Clone, Copy)]
 pub struct StagedSize {
     /// The number of entries.
     pub entries: u64,
     /// The pages that several entries share.
-    tree_bytes: u64,
+    pub tree_bytes: u64,
     /// The pages of large values.
-    overflow_bytes: u64,
+    pub overflow_bytes: u64,
 }
+
+fields!(StagedSize { entries, tree_bytes, overflow_bytes });
 
 impl StagedSize {
     /// Estimates by how much the commit grows a file with this many bytes in free pages.
@@ -95,11 +97,21 @@ impl StagedSize {
 impl View {
     /// Measures the staged entries.
     pub fn staged_size(&self) -> Result<StagedSize, StateError> {
-        let staged = self.store.tables.at(STAGED);
+        self.size_of_table(STAGED)
+    }
+
+    /// Estimates the size of the keys of this state when a restore has staged them.
+    pub fn size_of_keys_if_staged(&self) -> Result<StagedSize, StateError> {
+        let size = self.size_of_table(KV)?;
+        Ok(StagedSize { tree_bytes: size.tree_bytes.saturating_sub(size.entries * HEAD_GROWTH_BYTES), ..size })
+    }
+
+    fn size_of_table(&self, id: TableId) -> Result<StagedSize, StateError> {
+        let table = self.store.tables.at(id);
         let page_bytes = u64::from(self.store.env.unnamed_database_stat().page_size);
-        let overflow_bytes = staged.overflow_page_count(&self.txn)? * page_bytes;
-        let tree_bytes = self.staged_bytes()? - overflow_bytes;
-        Ok(StagedSize { entries: staged.len(&self.txn)?, tree_bytes, overflow_bytes })
+        let overflow_bytes = table.overflow_page_count(&self.txn)? * page_bytes;
+        let tree_bytes = table.page_count(&self.txn)? * page_bytes - overflow_bytes;
+        Ok(StagedSize { entries: table.len(&self.txn)?, tree_bytes, overflow_bytes })
     }
 }
 

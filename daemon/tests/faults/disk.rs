@@ -4,13 +4,14 @@ use crate::support::cluster::Disk;
 use crate::support::wait::ensure;
 use crate::support::workload::read_all;
 use crate::support::{
-    Cluster, Node, Options, Writers, agents, check_writes, konsulctl, mount, send_as, skip, wait_until,
+    Cluster, Http, Node, Options, Writers, agents, check_writes, konsulctl, mount, send_as, skip, wait_until,
 };
 use konsul_api::cluster::ClusterStatus;
 use serde_json::Value;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::path::Path;
+use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 
@@ -539,11 +540,18 @@ fn a_restore_whose_last_step_would_not_fit_changes_no_key_and_stops_no_node() {
     }
     let archive = cluster.dir.join("big.kbs");
     konsulctl::run_ok(node, &format!("snapshot save {}", archive.display()));
+    let assert_refused = |options: &str| {
+        let refusal = konsulctl::run_failing(node, &format!("snapshot restore {} {options}", archive.display()));
+        assert!(refusal.contains("too few servers have space") && refusal.contains("nothing was changed"), "{refusal}");
+    };
+    assert_refused("--dry-run");
+    // The space for an archive in Consul's format is checked only when its keys are staged.
+    let saved = Http::with_timeout(node.http, Duration::from_secs(120)).get("/v1/snapshot").unwrap();
+    fs::write(&archive, saved.body).unwrap();
     wait_written(&cluster, "later");
     let frozen = mount::freeze(&lagging.data_dir);
-    let refusal = konsulctl::run_failing(node, &format!("snapshot restore {} --yes", archive.display()));
+    assert_refused("--yes");
     drop(frozen);
-    assert!(refusal.contains("too few servers have space"), "{refusal}");
     wait_written(&cluster, "after");
     assert_eq!(node.get("/v1/kv/later").unwrap().status, 200);
 }

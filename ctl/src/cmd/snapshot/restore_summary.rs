@@ -12,7 +12,7 @@ const LISTED_ACL_OBJECTS_MAX: usize = 20;
 const LISTED_INSTANCES_MAX: usize = 20;
 
 pub(super) fn describe(response: &RestoreResponse) -> String {
-    let acl = if response.access_control.is_some() { "" } else { "policies, roles, tokens, " };
+    let acl = if response.access_control.is_some() || response.tokens > 0 { "" } else { "policies, roles, tokens, " };
     let mut lines = vec![
         describe_newest_write(&response.archive),
         "Replaced: all keys. Later writes are lost, and sessions that hold a lock end".to_owned(),
@@ -91,9 +91,15 @@ fn describe_acl_change(done: &RestoreResponse, was: &str) -> Option<String> {
             "This cluster keeps its own policies and tokens. Tokens of the archive that are not valid here: {tokens}"
         ));
     }
-    let mode = done.access_control?.as_str();
-    let revived =
-        revoked_tokens_warning(done.tokens, &done.archive.created).map(|text| format!("\n{text}")).unwrap_or_default();
+    let revived = revoked_tokens_warning(done.tokens, &done.archive.created).map(|text| format!("\n{text}"));
+    let Some(mode) = done.access_control else {
+        return Some(format!(
+            "Access control was restored earlier: all tokens of the archive are valid here{}",
+            revived?
+        ));
+    };
+    let mode = mode.as_str();
+    let revived = revived.unwrap_or_default();
     Some(format!("Access control {was} restored from the archive: {mode}, with its policies and tokens{revived}"))
 }
 

@@ -61,6 +61,10 @@ fn timeout_error(what: &'static str, waited: Duration) -> IndexJumpError {
     IndexJumpError::TimedOut { what, waited_ms: millis(waited) }
 }
 
+fn is_not_leading(error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> bool {
+    matches!(error, RaftError::APIError(ClientWriteError::ForwardToLeader(_)))
+}
+
 /// Ensures that the log is beyond `least`. If it is not, it continues after `to`.
 pub async fn ensure_log_beyond(consensus: &Consensus, least: Index, to: Index) -> Result<(), IndexJumpError> {
     let Inner { replica, proposer, read_gate, membership, .. } = &*consensus.inner;
@@ -129,7 +133,10 @@ impl IndexJump<'_> {
         if voters == alone {
             return self.jump_as_only_voter(to).await;
         }
-        self.set_voters(&alone).await?;
+        match self.set_voters(&alone).await {
+            Err(IndexJumpError::ChangeVoters(error)) if is_not_leading(&error) => return Ok(()),
+            changed => changed?,
+        }
         let leapt = self.jump_as_only_voter(to).await;
         // The votes are returned whether or not the log was continued.
         if let Err(error) = self.restore_voters(&voters).await {
@@ -140,11 +147,20 @@ impl IndexJump<'_> {
 
     /// Makes these members the only voters. All others stay members.
     async fn set_voters(&self, voters: &BTreeSet<u64>) -> Result<(), IndexJumpError> {
-        let change = self.replica.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters.clone()), true);
-        let changed = timeout(STEP_TIMEOUT, change)
-            .await
-            .map_err(|_| timeout_error("the change of voters was not committed", STEP_TIMEOUT))?;
-        changed.map(drop).map_err(|error| IndexJumpError::ChangeVoters(Box::new(error)))
+        let started = Instant::now();
+        loop {
+            let change = self.replica.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters.clone()), true);
+            let changed = timeout(STEP_TIMEOUT, change)
+                .await
+                .map_err(|_| timeout_error("the change of voters was not committed", STEP_TIMEOUT))?;
+            let Err(error) = changed else { return Ok(()) };
+            // A leader refuses changes while it has no lease, which a new one gets with the first acknowledgement of a majority.
+            let lacks_lease = is_not_leading(&error) && self.replica.claims_leadership();
+            if !lacks_lease || started.elapsed() > STEP_TIMEOUT {
+                return Err(IndexJumpError::ChangeVoters(Box::new(error)));
+            }
+            tokio::time::sleep(RETRY_BACKOFF_MIN).await;
+        }
     }
 
     /// Returns the votes when a majority has the snapshot. A voter that is away also gets its vote back, and receives the snapshot later.

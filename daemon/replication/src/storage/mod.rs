@@ -50,7 +50,7 @@ pub use recovery::{StartupReport, Storage, StorageConfig};
 pub use scratch::{ScratchError, ScratchState};
 pub use session_expiry::{SessionExpiryQueue, SessionExpiryTracker};
 pub use snapshot_file::SnapshotFile;
-pub use space::{SpaceConfig, SpaceMonitor, StorageUsage};
+pub use space::{RestoreDemand, SpaceConfig, SpaceMonitor, StorageUsage};
 pub use state_machine::{SnapshotBuilder, StateMachine, StateStore, position_of};
 pub use waiting_node::discard_unused_storage;
 

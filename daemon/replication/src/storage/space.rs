@@ -17,6 +17,7 @@ use crate::metrics::StorageMetrics;
 use crate::telemetry::events;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
+use konsul_state::{StagedSize, fields};
 use rand::Rng;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -49,6 +50,18 @@ pub struct StorageUsage {
     /// Whether a write of the state does.
     pub state_waits_for_space: bool,
 }
+
+/// What a restore is about to write on a node.
+#[derive(Debug, Clone, Copy)]
+pub struct RestoreDemand {
+    /// The size of its log entries.
+    pub log_bytes: u64,
+    pub staged: StagedSize,
+    /// Whether the node leads meanwhile. Only the leader refuses writes, so only it has to keep its reserve.
+    pub is_leader: bool,
+}
+
+fields!(RestoreDemand { log_bytes, staged, is_leader });
 
 /// The free space of this node, which is measured every half second, and more often under load.
 #[derive(Debug)]
@@ -147,6 +160,44 @@ impl FreeSpace {
         let with_margin = |limit: u64| if before < SpaceLevel::DiskLow { limit } else { limit + limit / 4 };
         self.bytes.saturating_add(inside) < with_margin(reserve) || self.inodes < with_margin(INODES_LOW)
     }
+}
+
+/// The bytes that each file system lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct MissingBytes {
+    data: u64,
+    /// On the file system of the state, if it is another one.
+    state: u64,
+}
+
+impl RestoreDemand {
+    fn staged_bytes(&self) -> u64 {
+        self.staged.tree_bytes + self.staged.overflow_bytes
+    }
+
+    /// A restore writes the keys to the log, stages them in the state, and copies them there. The leader accepts the entry for the copy
+    /// while it has its reserve, so the copy may use the reserve. Free space in the log does not count, because the log prepares new
+    /// segments as fast as it fills them.
+    fn missing_bytes(&self, disks: &FreeSpaceByDisk, files: &StorageUsage, reserve: u64) -> MissingBytes {
+        let reserve = if self.is_leader { reserve } else { 0 };
+        let for_staging = self.staged_bytes().saturating_sub(files.state.free_bytes);
+        let state_free_bytes = files.state.free_bytes.saturating_sub(self.staged_bytes());
+        let for_copy = self.staged.file_growth(state_free_bytes);
+        let Some(state_disk) = disks.state else {
+            let needed = self.log_bytes + for_staging + for_copy.max(reserve);
+            return MissingBytes { data: needed.saturating_sub(disks.data.bytes), state: 0 };
+        };
+        let state_reserve = disks.state_disk_reserve(reserve).saturating_sub(state_free_bytes);
+        MissingBytes {
+            data: (self.log_bytes + reserve).saturating_sub(disks.data.bytes),
+            state: (for_staging + for_copy.max(state_reserve)).saturating_sub(state_disk.bytes),
+        }
+    }
+}
+
+/// Returns the advice for a directory that lacks this many bytes, unless that is zero.
+fn advice_to_free(missing_bytes: u64, dir: &Path) -> Option<String> {
+    (missing_bytes > 0).then(|| format!("free more than {} MiB in {}", missing_bytes.div_ceil(1 << 20), dir.display()))
 }
 
 fn assess_space(disks: &FreeSpaceByDisk, files: &StorageUsage, reserve: u64, before: SpaceLevel) -> SpaceAssessment {
@@ -274,8 +325,23 @@ impl SpaceMonitor {
     pub fn shortage_for_growth(&self, bytes: u64) -> Option<String> {
         // The regular measurement reports a failure.
         let disk = free_space_of(&self.config.state_dir).ok()?;
-        let missing = bytes.checked_sub(disk.bytes).filter(|missing| *missing > 0)?;
-        Some(format!("free more than {} MiB in {}", missing.div_ceil(1 << 20), self.config.state_dir.display()))
+        advice_to_free(bytes.saturating_sub(disk.bytes), &self.config.state_dir)
+    }
+
+    /// Returns what an operator has to do before a restore can begin. `abandoned_bytes`: what an earlier one has left staged.
+    pub fn shortage_for_restore(&self, demand: &RestoreDemand, abandoned_bytes: u64) -> Option<String> {
+        let SpaceConfig { data_dir, state_dir, reserve_bytes, .. } = &self.config;
+        // The regular measurement reports a failure.
+        let disks = self.measure_disks().ok()?;
+        let mut files = *lock(&self.last_usage);
+        files.state.free_bytes += abandoned_bytes;
+        let missing = demand.missing_bytes(&disks, &files, *reserve_bytes);
+        files.state.used_bytes = files.state.used_bytes.saturating_sub(abandoned_bytes) + demand.staged_bytes();
+        let is_state_full = assess_space(&disks, &files, 0, SpaceLevel::Enough).level == SpaceLevel::StateFull;
+        let raise_limit = (demand.is_leader && is_state_full)
+            .then(|| format!("raise `storage.map_size` well above {} MiB", files.state.used_bytes.div_ceil(1 << 20)));
+        let advice = [advice_to_free(missing.data, data_dir), advice_to_free(missing.state, state_dir), raise_limit];
+        advice.into_iter().flatten().reduce(|all, next| format!("{all} and {next}"))
     }
 
     /// Whether the disk has no space even for entries from the leader. Sending no response is better than a failed flush.

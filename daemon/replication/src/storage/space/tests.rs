@@ -164,3 +164,43 @@ fn growth_beyond_the_free_disk_space_is_a_shortage() {
     assert_eq!(space.shortage_for_growth(MIB), None);
     assert!(space.shortage_for_growth(1 << 60).is_some_and(|remedy| remedy.starts_with("free more than")));
 }
+
+/// Returns a restore that writes 100 MiB to the log, and stages 120 MiB.
+fn restore_demand(is_leader: bool) -> RestoreDemand {
+    let staged = StagedSize { entries: 0, tree_bytes: 120 * MIB, overflow_bytes: 0 };
+    RestoreDemand { log_bytes: 100 * MIB, staged, is_leader }
+}
+
+#[test]
+fn a_restore_needs_space_for_the_log_the_staged_keys_and_either_their_copy_or_the_leaders_reserve() {
+    // Columns: whether the node leads; MiB free on the disks of the data and the state; free space in the files; MiB missing on both disks.
+    // The reserve is 256 MiB, and 200 MiB on a disk of the state.
+    let table = [
+        (true, 476, None, storage_usage(0, 0, 0), [0, 0]),
+        (true, 400, None, storage_usage(0, 0, 0), [76, 0]),
+        (false, 340, None, storage_usage(0, 0, 0), [0, 0]),
+        (false, 300, None, storage_usage(0, 0, 0), [40, 0]),
+        (true, 400, None, storage_usage(60, 0, 0), [76, 0]),
+        // An earlier restore has left free pages.
+        (true, 300, None, storage_usage(0, 240, 0), [56, 0]),
+        (false, 100, None, storage_usage(0, 240, 0), [0, 0]),
+        (true, 300, Some(300), storage_usage(0, 0, 0), [56, 20]),
+        (false, 300, Some(200), storage_usage(0, 0, 0), [0, 40]),
+    ];
+    for (is_leader, data_mib, state_mib, files, [data, state]) in table {
+        let disks = FreeSpaceByDisk { data: disk_of(data_mib, 99), state: state_mib.map(|free| disk_of(free, 99)) };
+        let missing = restore_demand(is_leader).missing_bytes(&disks, &files, 256 * MIB);
+        assert_eq!(missing, MissingBytes { data: data * MIB, state: state * MIB }, "{is_leader} {disks:?} {files:?}");
+    }
+}
+
+#[test]
+fn the_old_and_the_staged_keys_have_to_fit_the_leaders_limit_of_the_state() {
+    let dir = tempfile::tempdir().unwrap();
+    let space = space(dir.path(), 0);
+    space.measure(storage_usage(100, 240, 900)).unwrap();
+    let advice = space.shortage_for_restore(&restore_demand(true), 0);
+    assert_eq!(advice.as_deref(), Some("raise `storage.map_size` well above 1020 MiB"));
+    assert_eq!(space.shortage_for_restore(&restore_demand(true), 120 * MIB), None);
+    assert_eq!(space.shortage_for_restore(&restore_demand(false), 0), None);
+}

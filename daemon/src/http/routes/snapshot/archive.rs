@@ -2,20 +2,20 @@
 //! accurate status codes.
 //!
 //! Saving writes one view of the state into an unnamed file and sends it from there, so that a slow client does not hold a view of the
-//! state. Restoring verifies the whole archive before the first change. Then the keys go through the log and replace the
-//! old ones at once, so no reader ever sees a partial restore.
+//! state. Restoring verifies the whole archive and stages its keys before the first change. The keys replace the old ones at once, as the
+//! last step.
 
 use crate::acl::api_mode;
 use crate::audit::event;
 use crate::backup::{
     self, AclRestorePlan, AclSelection, AclSelectionError, Archive, ArchiveError, ArchiveFault, ArchiveOrigin,
-    BackupJobFailure, ChunkSender, CreatorInfo, EphemeralKeys, JobResult, ReportError, RestoreError, RestoredState,
-    SettingsRestore,
+    BackupJobFailure, CreatorInfo, EphemeralKeys, JobResult, ReportError, RestoreError, RestoreFailure, RestoredState,
+    SettingsRestore, restore_check,
 };
-use crate::cluster::identity::JoinPrerequisites;
 use crate::durable::create_unnamed_file;
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited::AuditedOperation;
+use crate::http::config::ClusterHandles;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -25,16 +25,17 @@ use crate::http::route::{
     Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
 use crate::http::routes::snapshot::consul::{spool_upload, streaming_body};
+use crate::http::routes::snapshot::restore_steps::{PreparedRestore, RestoredCounts};
 use crate::http::routes::snapshot::work_file::io_error_mapper;
-use crate::issuer::Issuer;
 use crate::metrics;
-use crate::raft::Consistency;
+use crate::raft::{Consistency, NotCommitted, ProposeError};
+use crate::storage::RestoreDemand;
 use crate::telemetry::chain;
 use konsul_api::archive::{
     AclRestoreResponse, ArchiveInfo, BackupDestination, BackupOperation, BackupReport, BackupSettings, BackupStatus,
     DestinationObservation, RestorablePeriod, RestoreCoverage, RestoreResponse,
 };
-use konsul_state::{StateError, Store, View};
+use konsul_state::{Index, StateError, View};
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -156,10 +157,23 @@ impl From<RestoreError> for ApiError {
             RestoreError::Propose { source } => source.into(),
             RestoreError::ReadLockHolders(source) => source.into(),
             RestoreError::Refused { why } => ApiError::refused_with_500(why),
-            RestoreError::ReadArchive { .. } | RestoreError::AdvanceLogIndex { .. } => {
-                ApiError::refused_with_500(error.to_string())
-            }
+            RestoreError::ReadArchive { .. }
+            | RestoreError::AdvanceLogIndex { .. }
+            | RestoreError::TooLittleSpace { .. } => ApiError::refused_with_500(error.to_string()),
         }
+    }
+}
+
+impl From<RestoreFailure> for ApiError {
+    fn from(RestoreFailure { cause, changes }: RestoreFailure) -> ApiError {
+        let cause = match cause {
+            // Its usual text calls the outcome unknown, which may be true only of staged keys.
+            RestoreError::Propose {
+                source: ProposeError::NotCommitted(NotCommitted::OutcomeUnknown { waited_ms }),
+            } => ApiError::timed_out(format!("the cluster did not confirm a write within {waited_ms} ms")),
+            other => other.into(),
+        };
+        ApiError::StatusAndText { status: cause.status(), text: format!("{cause}; {changes}").into() }
     }
 }
 
@@ -192,7 +206,7 @@ async fn save(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let mut response = headers::ok_response(value::MIME_OCTET_STREAM, body);
     let reported = serde_json::to_string(&facts).expect("strings and numbers are JSON");
     response.headers_mut().insert(name::ARCHIVE_INFO, headers::text_value(&reported));
-    headers::add_query_meta(response.headers_mut(), konsul_state::Index::new(facts.index), context.leader_contact());
+    headers::add_query_meta(response.headers_mut(), Index::new(facts.index), context.leader_contact());
     Ok(response)
 }
 
@@ -203,19 +217,23 @@ struct TrialRestore {
     restored: RestoredState,
     /// The number of its keys that are not restored.
     skipped_key_count: u64,
+    demand: RestoreDemand,
 }
 
 impl TrialRestore {
     fn run(file: File, dir: &Path, bytes_max: u64) -> Result<TrialRestore, ArchiveError> {
         let mut archive = Archive::open(file)?;
         let restored = archive.test_restore(dir, bytes_max)?;
-        let ephemeral = restored.store().view().and_then(|view| EphemeralKeys::find_in(&view));
-        let skipped_key_count = ephemeral.map_err(|source| ArchiveError::LoadRecords { source })?.count();
+        let unreadable = |source| ArchiveError::LoadRecords { source };
+        let view = restored.store().view().map_err(unreadable)?;
+        let skipped_key_count = EphemeralKeys::find_in(&view).map_err(unreadable)?.count();
+        let demand = restore_check::measure_demand(&view).map_err(unreadable)?;
         Ok(TrialRestore {
             archive_info: archive.info(),
             cluster_id: archive.header.cluster_id,
             restored,
             skipped_key_count,
+            demand,
         })
     }
 }
@@ -301,6 +319,10 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
     {
         check_datacenter(&trial.archive_info, request)?;
     }
+    let origin = ArchiveOrigin { cluster_id: Some(trial.cluster_id), index: trial.archive_info.index };
+    let ClusterHandles { consensus, space, .. } = &context.cluster;
+    let check = restore_check::check_restorable(consensus, space, origin, Index::new(before.index), trial.demand);
+    Box::pin(check).await.map_err(RestoreFailure::before_any_change)?;
     if dry_run {
         return Ok(request.respond_json(&RestoreResponse { dry_run, ..before }));
     }
@@ -308,14 +330,28 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
     if matches!(acl_plan, AclRestorePlan::Restore { .. }) && !matches!(request.client, Client::AdminSocket(_)) {
         return Err(context.admin_only_error(request, "restore the access control of an archive", ""));
     }
-    let TrialRestore { archive_info, cluster_id, restored, .. } = trial;
-    let origin = ArchiveOrigin { cluster_id: Some(cluster_id), index: archive_info.index };
+    let TrialRestore { archive_info, restored, .. } = trial;
     let (key_count, archive) = (before.keys, &archive_info.id);
     let what = format!("{key_count} keys of archive {archive}, in place of {}", before.keys_before);
     let audited_operation = AuditedOperation::begin(context, request, event::KV_RESTORE, what);
-    let replacement = PreparedRestore { origin, key_count, restored, acl_plan, settings, audited_operation };
-    let replaced = context.tasks.spawn(run_restore(context, replacement)).await??;
-    let (replaced, RestoredCounts { services, tenants }) = replaced;
+    let prepared = PreparedRestore {
+        consensus: consensus.clone(),
+        issuer: context.cluster.issuer.clone(),
+        join_prerequisites: context.cluster.certificates.join_prerequisites.clone(),
+        origin,
+        key_count,
+        restored,
+        acl_plan,
+        settings,
+    };
+    let tasks = context.tasks.clone();
+    // Runs in its own task, so that a client that disconnects does not leave a partial restore behind.
+    let restoring = context.tasks.spawn(async move {
+        let done = Box::pin(prepared.run(&tasks)).await.map_err(ApiError::from);
+        audited_operation.record_result(&done);
+        done
+    });
+    let (replaced, RestoredCounts { services, tenants }) = restoring.await??;
     let (key_count, index) = (replaced.key_count, replaced.index.get());
     Ok(request.respond_json(&RestoreResponse { keys: key_count, index, services, tenants, ..before }))
 }
@@ -439,22 +475,24 @@ async fn plan_restore(
     trial: &TrialRestore,
     datacenter: &str,
 ) -> Result<RestorePlan, ApiError> {
-    let TrialRestore { archive_info, cluster_id, restored, skipped_key_count } = trial;
+    let TrialRestore { archive_info, cluster_id, restored, skipped_key_count, .. } = trial;
     let ours = context.cluster.consensus.identity().cluster_id;
     let issuer = &context.cluster.issuer;
     let skips_tenants = !issuer.can_have_tenants()? && !issuer.missing_tenants(restored.store())?.is_empty();
     let view = context.view(Consistency::Leader).await?;
     let archived = restored.store().view()?;
-    let access = AclRestorePlan::decide(&archived, &view, *cluster_id != ours)?;
+    let now_ms = context.host.clock.wall().as_millis();
+    let access = AclRestorePlan::decide(&archived, &view, *cluster_id != ours, now_ms)?;
     check_cluster_version(&archived, &view, access, *cluster_id != ours)?;
     let acl_not_restored = match access {
         AclRestorePlan::Restore { .. } => Vec::new(),
-        AclRestorePlan::NothingToRestore | AclRestorePlan::SkipArchivedTokens { .. } => {
-            backup::acl_differences(&archived, &view, context.host.clock.wall().as_millis())?
-        }
+        AclRestorePlan::NothingToRestore
+        | AclRestorePlan::AlreadyRestored { .. }
+        | AclRestorePlan::SkipArchivedTokens { .. } => backup::acl_differences(&archived, &view, now_ms)?,
     };
     let (access_control, tokens, tokens_left_out) = match access {
         AclRestorePlan::NothingToRestore => (None, 0, 0),
+        AclRestorePlan::AlreadyRestored { tokens } => (None, tokens, 0),
         AclRestorePlan::SkipArchivedTokens { tokens } => (None, 0, tokens),
         AclRestorePlan::Restore { mode, tokens } => (Some(api_mode(mode)), tokens, 0),
     };
@@ -482,84 +520,4 @@ async fn plan_restore(
         coverage: RestoreCoverage { acl_not_restored, instances_restored, ..coverage },
     };
     Ok(RestorePlan { response, acl_plan: access, settings })
-}
-
-/// The data that replaces all keys.
-struct PreparedRestore {
-    origin: ArchiveOrigin,
-    key_count: u64,
-    restored: RestoredState,
-    acl_plan: AclRestorePlan,
-    settings: SettingsRestore,
-    audited_operation: AuditedOperation,
-}
-
-/// The number of objects that were missing in the cluster and were restored.
-#[derive(Debug, Clone, Copy)]
-struct RestoredCounts {
-    services: u64,
-    tenants: u64,
-}
-
-async fn restore_tenants(
-    issuer: &Issuer,
-    setup: Option<&JoinPrerequisites>,
-    archive: &Store,
-    origin: ArchiveOrigin,
-) -> Result<u64, RestoreError> {
-    let failed = |error: &(dyn std::error::Error + 'static)| RestoreError::Refused {
-        why: format!("restore the tenants of the archive: {}", chain(error)),
-    };
-    let missing = issuer.missing_tenants(archive).map_err(|error| failed(&error))?;
-    if missing.is_empty() {
-        return Ok(0);
-    }
-    if !issuer.can_have_tenants().map_err(|error| failed(&error))? {
-        // The restore continues without them, because the keys and values are more important.
-        tracing::warn!(
-            tenants = missing.len(),
-            "the tenants of the archive were not restored, because this cluster does not support tenants"
-        );
-        return Ok(0);
-    }
-    if let Some(setup) = setup {
-        setup.ensure_ca().await.map_err(|error| failed(&error))?;
-    }
-    let cluster_id = origin.cluster_id.unwrap_or_default();
-    issuer.restore_tenants(&missing, (archive, cluster_id)).await.map_err(|error| failed(&error))
-}
-
-/// Must run in its own task, so that a client that disconnects does not leave a partial restore behind.
-fn run_restore(
-    context: &MemberContext,
-    replacement: PreparedRestore,
-) -> impl Future<Output = Result<(backup::RestoreOutcome, RestoredCounts), RestoreError>> + Send + 'static {
-    let (consensus, tasks) = (context.cluster.consensus.clone(), context.tasks.clone());
-    let (issuer, setup) = (context.cluster.issuer.clone(), context.cluster.certificates.join_prerequisites.clone());
-    async move {
-        let PreparedRestore { origin, key_count, restored, acl_plan, settings, audited_operation } = replacement;
-        // Runs first, because it only adds data: if it fails, every key is unchanged.
-        let added = async {
-            if matches!(acl_plan, AclRestorePlan::Restore { .. }) {
-                backup::restore_acl(&consensus, restored.store()).await?;
-            }
-            settings.apply(&consensus).await?;
-            let is_of_other = origin.cluster_id != Some(consensus.identity().cluster_id);
-            let services = backup::restore_registrations(&consensus, restored.store(), is_of_other).await?;
-            let tenants = restore_tenants(&issuer, setup.as_ref(), restored.store(), origin).await?;
-            Ok(RestoredCounts { services, tenants })
-        };
-        let replaced = match added.await {
-            Ok(added) => {
-                let (chunker, chunks) = ChunkSender::channel();
-                let walking = tasks.spawn_blocking(move || backup::send_entries(restored.store(), chunker));
-                // The task ends when its entries are no longer received.
-                drop(walking);
-                backup::replace_all_keys(&consensus, origin, key_count, chunks).await.map(|replaced| (replaced, added))
-            }
-            Err(error) => Err(error),
-        };
-        audited_operation.record_result(&replaced);
-        replaced
-    }
 }

@@ -1,0 +1,99 @@
+//! Carries out the restore of an archive that was verified and planned.
+//!
+//! The keys are staged first, because that takes longest and may fail, but changes nothing. Each later step writes only what the cluster
+//! still lacks, so a repeated restore completes one that has failed.
+
+use crate::backup::{
+    self, AclRestorePlan, ArchiveOrigin, ChunkSender, RestoreChanges, RestoreError, RestoreFailure, RestoreOutcome,
+    RestorePart, RestoredState, SettingsRestore, StagedKeys,
+};
+use crate::cluster::identity::JoinPrerequisites;
+use crate::issuer::Issuer;
+use crate::raft::Consensus;
+use crate::tasks::TaskTracker;
+use crate::telemetry::chain;
+
+/// A restore, with the parts of the node that it uses.
+pub(super) struct PreparedRestore {
+    pub(super) consensus: Consensus,
+    pub(super) issuer: Issuer,
+    pub(super) join_prerequisites: Option<JoinPrerequisites>,
+    pub(super) origin: ArchiveOrigin,
+    pub(super) key_count: u64,
+    pub(super) restored: RestoredState,
+    pub(super) acl_plan: AclRestorePlan,
+    pub(super) settings: SettingsRestore,
+}
+
+/// The number of objects that were missing in the cluster and were restored.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RestoredCounts {
+    pub(super) services: u64,
+    pub(super) tenants: u64,
+}
+
+impl PreparedRestore {
+    pub(super) async fn run(self, tasks: &TaskTracker) -> Result<(RestoreOutcome, RestoredCounts), RestoreFailure> {
+        let (chunker, chunks) = ChunkSender::channel();
+        let archive = self.restored.store().clone();
+        // The task ends when its entries are no longer received.
+        drop(tasks.spawn_blocking(move || backup::send_entries(&archive, chunker)));
+        let keys = StagedKeys::stage(&self.consensus, self.origin, self.key_count, chunks).await?;
+        let mut changes = RestoreChanges::default();
+        let added = self.add_missing(&mut changes).await;
+        // The copy of the archive may be on the disk that the commit needs.
+        drop(self.restored);
+        match added {
+            Ok(added) => Ok((keys.commit(changes).await?, added)),
+            Err(cause) => Err(keys.abandon(cause, changes).await),
+        }
+    }
+
+    /// Restores everything but the keys. Access control comes first, so that protected data is never readable without a token.
+    async fn add_missing(&self, changes: &mut RestoreChanges) -> Result<RestoredCounts, RestoreError> {
+        let PreparedRestore { consensus, restored, .. } = self;
+        if matches!(self.acl_plan, AclRestorePlan::Restore { .. }) {
+            changes.begin(RestorePart::AccessControl);
+            backup::restore_acl(consensus, restored.store()).await?;
+            changes.end(RestorePart::AccessControl, true);
+        }
+        if !self.settings.is_empty() {
+            changes.begin(RestorePart::Settings);
+            self.settings.apply(consensus).await?;
+            changes.end(RestorePart::Settings, true);
+        }
+        changes.begin(RestorePart::Registrations);
+        let is_of_other = self.origin.cluster_id != Some(consensus.identity().cluster_id);
+        let registrations = backup::restore_registrations(consensus, restored.store(), is_of_other).await?;
+        changes.end(RestorePart::Registrations, registrations.writes > 0);
+        Ok(RestoredCounts { services: registrations.services, tenants: self.add_missing_tenants(changes).await? })
+    }
+
+    async fn add_missing_tenants(&self, changes: &mut RestoreChanges) -> Result<u64, RestoreError> {
+        let failed = |error: &(dyn std::error::Error + 'static)| RestoreError::Refused {
+            why: format!("restore the tenants of the archive: {}", chain(error)),
+        };
+        let archive = self.restored.store();
+        let missing = self.issuer.missing_tenants(archive).map_err(|error| failed(&error))?;
+        if missing.is_empty() {
+            return Ok(0);
+        }
+        if !self.issuer.can_have_tenants().map_err(|error| failed(&error))? {
+            // The restore continues without them, because the keys and values are more important.
+            tracing::warn!(
+                tenants = missing.len(),
+                "the tenants of the archive were not restored, because this cluster does not support tenants"
+            );
+            return Ok(0);
+        }
+        changes.begin(RestorePart::Tenants);
+        if let Some(setup) = &self.join_prerequisites {
+            setup.ensure_ca().await.map_err(|error| failed(&error))?;
+        }
+        let cluster_id = self.origin.cluster_id.unwrap_or_default();
+        let added =
+            self.issuer.restore_tenants(&missing, (archive, cluster_id)).await.map_err(|error| failed(&error))?;
+        changes.end(RestorePart::Tenants, true);
+        Ok(added)
+    }
+}
