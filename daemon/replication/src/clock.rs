@@ -2,6 +2,7 @@
 //!
 //! Functions that decide by time take a [`Timestamp`], so that tests control the time. Only the owners of loops read the [`Clock`].
 
+pub mod leader;
 pub mod rate;
 pub mod slots;
 

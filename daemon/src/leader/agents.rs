@@ -24,7 +24,7 @@ use konsul_state::{AgentHost, CatalogWrite, CheckReport, CheckStatus, RemoveAgen
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// If a round begins later than this, the process was paused or had no majority, and could not hear the hosts.
+/// If a round gets its permit later than this after the previous one, the process was paused or had no majority, and could not hear the hosts.
 const LEADER_PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
 /// Maximum number of changes that are proposed at the same time.
 const CONCURRENT_WRITES: usize = 256;
@@ -59,14 +59,12 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
     while stop.run_until_cancelled(duty.run_round()).await.is_some() {
         stop.run_until_cancelled(rounds.tick()).await;
     }
-    let metrics = &duty.deps.metrics.cluster;
-    metrics.agents.set(0);
-    metrics.agents_silent.set(0);
+    duty.reset_metrics();
 }
 
 struct AgentMonitor {
     deps: LeaderDeps,
-    /// The time from which silence counts: the beginning of the term, or the end of a pause of this process.
+    /// The time from which silence counts: the beginning of the term, or the end of a long pause.
     observed_since: Timestamp,
     last_round: Timestamp,
     /// The time since which many hosts are silent; `None`: they are not.
@@ -153,21 +151,22 @@ enum HostChange {
 
 impl AgentMonitor {
     async fn run_round(&mut self) {
-        let now = self.deps.clock.now();
-        if now.since(self.last_round) > LEADER_PAUSE_THRESHOLD {
-            self.observed_since = now;
-        }
-        self.last_round = now;
-        let failed = self.update_catalog(now).await.err();
+        let failed = self.update_catalog().await.err();
         if let Some(error) = failed.as_ref().filter(|_| failed != self.last_error) {
             tracing::warn!(error, "not all agents were written to the catalog; the leader tries again");
         }
         self.last_error = failed;
     }
 
-    async fn update_catalog(&mut self, now: Timestamp) -> Result<(), String> {
+    async fn update_catalog(&mut self) -> Result<(), String> {
         let consensus = self.deps.consensus.clone();
-        let permit = consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
+        let permit = consensus.permit(Consistency::Leader).await;
+        let permit = permit.inspect_err(|_| self.reset_metrics()).map_err(|error| chain(&error))?;
+        let now = self.deps.clock.now();
+        if now.since(self.last_round) > LEADER_PAUSE_THRESHOLD {
+            self.observed_since = now;
+        }
+        self.last_round = now;
         let AgentMonitor { deps, observed_since, outage_since, .. } = self;
         let times = HealthTiming {
             now,
@@ -206,6 +205,12 @@ impl AgentMonitor {
             written = results.into_iter().fold(written, Result::and);
         }
         written
+    }
+
+    /// Leaves the metrics to the node that may lead by now.
+    fn reset_metrics(&self) {
+        self.deps.metrics.cluster.agents.set(0);
+        self.deps.metrics.cluster.agents_silent.set(0);
     }
 
     /// Updates the metrics, and reports that many hosts fell silent.

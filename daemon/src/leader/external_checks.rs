@@ -2,6 +2,7 @@
 
 use super::LeaderDeps;
 use crate::checks::{RunningExternalChecks, checked_hosts};
+use crate::clock::leader::LeaderClock;
 use crate::telemetry::chain;
 use konsul_state::{CatalogTable, HostRows, Index, StateError, View};
 use std::time::{Duration, Instant};
@@ -20,12 +21,16 @@ struct HostScan {
 }
 
 /// Runs until `stop`, the end of the term.
-pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
+pub(super) async fn run(deps: LeaderDeps, clock: LeaderClock, stop: CancellationToken) {
     let follow = async {
         let (mut scan, mut running) = (HostScan::default(), RunningExternalChecks::default());
         loop {
             let begun = Instant::now();
-            if let Err(error) = follow_catalog(&deps, &mut scan, &mut running).await {
+            if !clock.is_running() {
+                // The checks of a leader that is cut off would fail although their hosts work.
+                scan = HostScan::default();
+                running = RunningExternalChecks::default();
+            } else if let Err(error) = follow_catalog(&deps, &mut scan, &mut running).await {
                 tracing::warn!(error, "the checks of external hosts were not read; the leader tries again");
             }
             tokio::time::sleep(POLL_INTERVAL.max(begun.elapsed() * PAUSE_TO_SCAN_TIME_RATIO)).await;

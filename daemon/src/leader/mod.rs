@@ -1,8 +1,8 @@
 //! The duties of the leader. This module does not depend on HTTP.
 //!
 //! Each term of leadership has a [`LeaderTerm`], which starts the duties. When it ends, the duties are cancelled and awaited before
-//! those of another term start. Therefore a duty never checks whether its node still leads. If leadership is already lost,
-//! consensus rejects the writes of the duty.
+//! those of another term start. They continue while no majority answers, because consensus rejects their writes then, and a leader with
+//! frequent lapses would otherwise never finish one. A duty that judges silence must not count that time: see [`LeaderClock`].
 
 mod agents;
 mod autopilot;
@@ -26,6 +26,7 @@ pub use members::CONSUL_VERSION;
 use crate::audit::Audit;
 use crate::checks::ExternalChecks;
 use crate::clock::Clock;
+use crate::clock::leader::LeaderClock;
 use crate::cluster::catalog_address::CatalogAddressResolver;
 use crate::cluster::identity::ClusterCa;
 use crate::cluster::liveness::AgentLiveness;
@@ -73,25 +74,26 @@ pub(crate) struct LeaderTerm {
     pub(crate) term: u64,
     /// Cancelled when the term ends.
     pub(crate) stop: CancellationToken,
+    clock: LeaderClock,
     tasks: TaskTracker,
 }
 
-/// The pause after which a leader checks again whether it leads. Changes of its role are signalled, but not that it loses or regains contact
-/// with its majority.
+/// The pause after which a leader checks again whether a majority answers it. Only changes of its role are signalled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl LeaderTerm {
-    fn begin(deps: LeaderDeps, term: u64, seen: autopilot::SavedHealthTracker) -> LeaderTerm {
-        let term = LeaderTerm { deps, term, stop: CancellationToken::new(), tasks: TaskTracker::new() };
+    fn begin(deps: LeaderDeps, term: u64) -> LeaderTerm {
+        let clock = LeaderClock::start(deps.clock);
+        let term = LeaderTerm { deps, term, stop: CancellationToken::new(), clock, tasks: TaskTracker::new() };
         tracing::info!(term = term.term, "this node is the leader and starts its duties");
-        term.tasks.spawn(autopilot::run(term.deps.clone(), term.term, term.stop.clone(), seen));
+        term.tasks.spawn(autopilot::run(term.deps.clone(), term.term, term.clock.clone(), term.stop.clone()));
         term.tasks.spawn(reboot::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(members::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(agents::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(comparison::run(term.deps.clone(), term.stop.clone()));
-        term.tasks.spawn(sessions::run(term.deps.clone(), term.term, term.stop.clone()));
+        term.tasks.spawn(sessions::run(term.deps.clone(), term.term, term.clock.clone(), term.stop.clone()));
         term.tasks.spawn(services::run(term.deps.clone(), term.stop.clone()));
-        term.tasks.spawn(external_checks::run(term.deps.clone(), term.stop.clone()));
+        term.tasks.spawn(external_checks::run(term.deps.clone(), term.clock.clone(), term.stop.clone()));
         term.tasks.spawn(history::run(term.deps.consensus.clone(), term.stop.clone()));
         term.tasks.spawn(expiry::run(term.deps.clone(), term.stop.clone()));
         if let Some(ca) = term.deps.ca.clone() {
@@ -118,21 +120,16 @@ pub async fn run(deps: LeaderDeps, stop: CancellationToken) {
 /// Starts and ends terms until `stop`.
 async fn run_terms(deps: &LeaderDeps, stop: &CancellationToken) {
     let mut leading: Option<LeaderTerm> = None;
-    let seen = autopilot::SavedHealthTracker::default();
     let mut changes = deps.consensus.leadership_changes();
     loop {
-        let term = deps.consensus.leading_term();
-        if leading.as_ref().map(|leading| leading.term) != term {
-            if let Some(over) = leading.take() {
-                over.end().await;
-            }
-            leading = term.map(|term| LeaderTerm::begin(deps.clone(), term, seen.clone()));
+        let status = deps.consensus.status();
+        let is_leader = status.role == Role::Leader;
+        if let Some(over) = leading.take_if(|leading| !is_leader || leading.term != status.term) {
+            over.end().await;
+            continue;
         }
-        let is_leader = deps.consensus.status().role == Role::Leader;
-        if leading.is_none() && !is_leader {
-            // A leader that loses contact with its majority keeps the expiry times of sessions, because its term may continue. Now
-            // the term is over.
-            deps.consensus.state().session_expiry().clear();
+        if is_leader && deps.consensus.leading_term() == Some(status.term) {
+            leading.get_or_insert_with(|| LeaderTerm::begin(deps.clone(), status.term)).clock.keep_running();
         }
         tokio::select! {
             () = stop.cancelled() => break,

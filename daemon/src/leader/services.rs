@@ -14,8 +14,12 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
     let mut counted_at = Index::ZERO;
     while stop.run_until_cancelled(tokio::time::sleep(COUNT_INTERVAL)).await.is_some() {
-        // Without a permit this node has lost leadership, and this duty is about to end.
-        let Ok(permit) = deps.consensus.permit(Consistency::Leader).await else { continue };
+        let Ok(permit) = deps.consensus.permit(Consistency::Leader).await else {
+            // Another node may lead by now.
+            deps.metrics.http.catalog.failing_services.set(0);
+            counted_at = Index::ZERO;
+            continue;
+        };
         match count_on_blocking_thread(&deps, permit, counted_at).await {
             Ok(Some((index, failing))) => {
                 deps.metrics.http.catalog.failing_services.set(failing);

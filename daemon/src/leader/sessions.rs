@@ -1,42 +1,39 @@
 //! The leader ends sessions that are not renewed in time.
 
 use super::LeaderDeps;
-use crate::raft::{Consensus, Role};
+use crate::clock::leader::LeaderClock;
+use crate::raft::Consensus;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of sessions that end in one log entry, because applying it delays all other entries.
 const EXPIRY_BATCH_MAX: usize = 256;
 /// Maximum pause between two checks for expired sessions.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// If this process wakes up later than this, it was suspended, and clients could not renew their sessions.
-const STALL_THRESHOLD: Duration = Duration::from_secs(2);
-/// Pause after an expiry that was not committed.
+/// Pause after an expiry that was not committed, and while no majority answers.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Runs until `stop`, the end of the term.
-pub(super) async fn run(deps: LeaderDeps, term: u64, stop: CancellationToken) {
-    stop.run_until_cancelled(run_loop(&deps, term)).await;
-    let times = deps.consensus.state().session_expiry();
-    if deps.consensus.status().role == Role::Leader {
-        // The leader has lost contact with its majority, perhaps only for a moment. Its term may continue.
-        times.pause();
-    } else {
-        times.clear();
+pub(super) async fn run(deps: LeaderDeps, term: u64, clock: LeaderClock, stop: CancellationToken) {
+    // Loading is not cancelled, because it would outlast the term.
+    while !stop.is_cancelled()
+        && let Err(error) = load_sessions(&deps, clock.clone()).await
+    {
+        tracing::warn!(error, "cannot read the sessions, so none expires; the leader tries again");
+        stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
     }
+    stop.run_until_cancelled(run_loop(&deps, term)).await;
+    deps.consensus.state().session_expiry().clear();
 }
 
 async fn run_loop(deps: &LeaderDeps, term: u64) {
-    let state = Arc::clone(deps.consensus.state());
-    while let Err(error) = load_sessions(deps, term).await {
-        tracing::warn!(error, "cannot read the sessions, so none expires; the leader tries again");
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    let times = state.session_expiry();
+    let times = deps.consensus.state().session_expiry();
     let mut reported = None;
     loop {
+        while deps.consensus.leading_term().is_none() {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
         let expired = times.take_expired(EXPIRY_BATCH_MAX);
         if !expired.is_empty() {
             let failed = end_sessions(&deps.consensus, term, &expired).await.err();
@@ -53,21 +50,14 @@ async fn run_loop(deps: &LeaderDeps, term: u64) {
             reported = failed;
             continue;
         }
-        let pause = times.time_to_next_expiry().unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL);
-        let began = Instant::now();
-        tokio::time::sleep(pause).await;
-        let late = began.elapsed().saturating_sub(pause);
-        if late > STALL_THRESHOLD {
-            tracing::warn!(?late, "this process was paused; sessions expire later by this time");
-            times.exclude_process_pause(late);
-        }
+        tokio::time::sleep(times.time_to_next_expiry().unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)).await;
     }
 }
 
 /// Reads the sessions on a blocking thread, so that the threads of consensus are not delayed.
-async fn load_sessions(deps: &LeaderDeps, term: u64) -> Result<(), String> {
+async fn load_sessions(deps: &LeaderDeps, clock: LeaderClock) -> Result<(), String> {
     let (state, metrics) = (Arc::clone(deps.consensus.state()), deps.metrics.cluster.sessions.clone());
-    let read = tokio::task::spawn_blocking(move || state.session_expiry().track_term(term, &metrics, || state.view()));
+    let read = tokio::task::spawn_blocking(move || state.session_expiry().track_term(clock, &metrics, || state.view()));
     read.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 

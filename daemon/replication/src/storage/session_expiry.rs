@@ -2,12 +2,13 @@
 //!
 //! A session lasts for twice its TTL after its creation or last renewal. So a client that renews it once per TTL has the same time again as
 //! a reserve for a slow network. Renewals are not written to the log. So a new leader knows of none, and gives every session its full time
-//! again. Time in which no client could renew does not count, because the leader had no majority or its process was paused.
+//! again. Time in which no client could renew does not count, because the [`LeaderClock`] stands still then.
 //!
 //! There is one ordered queue and no timer. A renewal only changes the expiry time of the session. Its position in the queue is updated
 //! when that position is reached.
 
-use crate::clock::{Clock, Timestamp};
+use crate::clock::Timestamp;
+use crate::clock::leader::LeaderClock;
 use crate::metrics::SessionMetrics;
 use konsul_api::sync::lock;
 use konsul_state::{SessionChange, StateError, View};
@@ -24,7 +25,6 @@ const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The expiry times of all sessions. Only a leader keeps them.
 #[derive(Debug)]
 pub struct SessionExpiryTracker {
-    clock: Clock,
     /// Read by the apply thread without the lock.
     is_tracking: AtomicBool,
     term_sessions: Mutex<Option<TermSessions>>,
@@ -33,7 +33,7 @@ pub struct SessionExpiryTracker {
 /// The data that a leader keeps.
 #[derive(Debug)]
 struct TermSessions {
-    term: u64,
+    clock: LeaderClock,
     /// Whether every session that existed at the beginning of the term is in the queue.
     has_all_sessions: bool,
     queue: SessionExpiryQueue,
@@ -42,28 +42,18 @@ struct TermSessions {
 
 impl SessionExpiryTracker {
     pub(super) fn start() -> SessionExpiryTracker {
-        SessionExpiryTracker {
-            clock: Clock::start(),
-            is_tracking: AtomicBool::new(false),
-            term_sessions: Mutex::new(None),
-        }
+        SessionExpiryTracker { is_tracking: AtomicBool::new(false), term_sessions: Mutex::new(None) }
     }
 
-    /// Starts or resumes the expiry times when this node leads and a majority answers it. In the same term, the times continue where they
-    /// stopped.
+    /// Gives every session its full time, at the beginning of a term that this node leads.
     pub fn track_term(
         &self,
-        term: u64,
+        clock: LeaderClock,
         metrics: &SessionMetrics,
         view: impl FnOnce() -> Result<View, StateError>,
     ) -> Result<(), StateError> {
-        let now = self.clock.now();
-        if let Some(kept) = self.term_sessions().as_mut().filter(|kept| kept.term == term && kept.has_all_sessions) {
-            kept.queue.resume_clock(now);
-            return Ok(());
-        }
         *self.term_sessions() = Some(TermSessions {
-            term,
+            clock,
             has_all_sessions: false,
             queue: SessionExpiryQueue::default(),
             metrics: metrics.clone(),
@@ -76,23 +66,15 @@ impl SessionExpiryTracker {
             let session = session?.value;
             found.push((session.id, session.ttl_ms));
         }
-        if let Some(kept) = self.term_sessions().as_mut().filter(|kept| kept.term == term) {
-            let now = self.clock.now();
+        if let Some(kept) = self.term_sessions().as_mut() {
+            let now = kept.clock.now();
             found.into_iter().for_each(|(id, ttl_ms)| kept.queue.add(id, ttl_ms, now));
             kept.has_all_sessions = true;
         }
         Ok(())
     }
 
-    /// Stops the time when a majority no longer answers this node, because clients cannot renew sessions then.
-    pub fn pause(&self) {
-        let now = self.clock.now();
-        if let Some(kept) = self.term_sessions().as_mut() {
-            kept.queue.stop_clock(now);
-        }
-    }
-
-    /// Discards the times, because this node follows another leader.
+    /// Discards the times, because the term has ended.
     pub fn clear(&self) {
         self.is_tracking.store(false, Ordering::SeqCst);
         *self.term_sessions() = None;
@@ -103,17 +85,15 @@ impl SessionExpiryTracker {
         if changes.is_empty() || !self.is_tracking.load(Ordering::SeqCst) {
             return;
         }
-        let now = self.clock.now();
         let mut kept = self.term_sessions();
         let Some(kept) = kept.as_mut() else { return };
+        let now = kept.clock.now();
         for change in changes {
             match *change {
                 SessionChange::Created { id, ttl_ms } => kept.queue.add(id, ttl_ms, now),
                 SessionChange::Ended { id, why } => {
                     kept.queue.remove(id);
-                    if !kept.queue.is_clock_stopped() {
-                        kept.metrics.count_session_end(why);
-                    }
+                    kept.metrics.count_session_end(why);
                 }
             }
         }
@@ -121,27 +101,25 @@ impl SessionExpiryTracker {
 
     /// Restarts the time of a session. Returns whether a session with this id and a TTL exists, or `None` if this node does not know.
     pub fn renew(&self, id: SessionId) -> Option<bool> {
-        let now = self.clock.now();
         let mut kept = self.term_sessions();
-        let kept = kept.as_mut().filter(|kept| kept.has_all_sessions && !kept.queue.is_clock_stopped())?;
-        Some(kept.queue.renew(id, now))
+        let kept = kept.as_mut().filter(|kept| kept.has_all_sessions)?;
+        Some(kept.queue.renew(id, kept.clock.now()))
     }
 
     /// Returns the remaining time of each of these sessions if it is not renewed. An inner `None` means that the session has no TTL or has
     /// ended.
     pub fn remaining_ttls(&self, ids: &[SessionId]) -> Option<Vec<Option<Duration>>> {
-        let now = self.clock.now();
         let kept = self.term_sessions();
         let kept = kept.as_ref().filter(|kept| kept.has_all_sessions)?;
+        let now = kept.clock.now();
         Some(ids.iter().map(|id| kept.queue.remaining_ttl(*id, now)).collect())
     }
 
     /// Returns up to `sessions_max` expired sessions. From then on they cannot be renewed.
     pub fn take_expired(&self, sessions_max: usize) -> Vec<SessionId> {
-        let now = self.clock.now();
         let mut kept = self.term_sessions();
-        let kept = kept.as_mut().filter(|kept| kept.has_all_sessions && !kept.queue.is_clock_stopped());
-        kept.map(|kept| kept.queue.take_expired(now, sessions_max)).unwrap_or_default()
+        let kept = kept.as_mut().filter(|kept| kept.has_all_sessions);
+        kept.map(|kept| kept.queue.take_expired(kept.clock.now(), sessions_max)).unwrap_or_default()
     }
 
     /// Removes sessions that have ended or did not exist.
@@ -153,15 +131,7 @@ impl SessionExpiryTracker {
 
     /// Returns the time until the next session may expire, or `None` if there is none.
     pub fn time_to_next_expiry(&self) -> Option<Duration> {
-        let now = self.clock.now();
-        self.term_sessions().as_ref().and_then(|kept| kept.queue.time_to_next_expiry(now))
-    }
-
-    /// Excludes a period in which this process was paused and answered no client.
-    pub fn exclude_process_pause(&self, time: Duration) {
-        if let Some(kept) = self.term_sessions().as_mut() {
-            kept.queue.paused_time += time;
-        }
+        self.term_sessions().as_ref().and_then(|kept| kept.queue.time_to_next_expiry(kept.clock.now()))
     }
 
     fn term_sessions(&self) -> MutexGuard<'_, Option<TermSessions>> {
@@ -174,10 +144,6 @@ impl SessionExpiryTracker {
 pub struct SessionExpiryQueue {
     expiries: HashMap<SessionId, Expiry>,
     by_expiry: BTreeSet<(Timestamp, SessionId)>,
-    /// The total time that does not count.
-    paused_time: Duration,
-    /// The time at which the clock of the queue was stopped, if it is.
-    clock_stopped_at: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -192,32 +158,13 @@ struct Expiry {
 }
 
 impl SessionExpiryQueue {
-    /// Returns `now` without the time that does not count.
-    fn effective_time(&self, now: Timestamp) -> Timestamp {
-        Timestamp::from_start(self.clock_stopped_at.unwrap_or(now).since_clock_start().saturating_sub(self.paused_time))
-    }
-
-    fn is_clock_stopped(&self) -> bool {
-        self.clock_stopped_at.is_some()
-    }
-
-    fn stop_clock(&mut self, now: Timestamp) {
-        self.clock_stopped_at.get_or_insert(now);
-    }
-
-    fn resume_clock(&mut self, now: Timestamp) {
-        if let Some(stopped) = self.clock_stopped_at.take() {
-            self.paused_time += now.since(stopped);
-        }
-    }
-
     /// Adds a session. A session that is in the queue already keeps its time.
     pub fn add(&mut self, id: SessionId, ttl_ms: u64, now: Timestamp) {
         if ttl_ms == 0 || self.expiries.contains_key(&id) {
             return;
         }
         let lifetime = Duration::from_millis(ttl_ms.saturating_mul(2));
-        let expires_at = self.effective_time(now).plus(lifetime);
+        let expires_at = now.plus(lifetime);
         self.expiries.insert(id, Expiry { lifetime, expires_at, sort_key: expires_at, is_end_proposed: false });
         self.by_expiry.insert((expires_at, id));
     }
@@ -231,19 +178,17 @@ impl SessionExpiryQueue {
 
     /// Restarts the time of a session. Returns whether the session exists and can still be renewed.
     pub fn renew(&mut self, id: SessionId, now: Timestamp) -> bool {
-        let now = self.effective_time(now);
         let Some(limit) = self.expiries.get_mut(&id).filter(|limit| !limit.is_end_proposed) else { return false };
         limit.expires_at = limit.expires_at.max(now.plus(limit.lifetime));
         true
     }
 
     fn remaining_ttl(&self, id: SessionId, now: Timestamp) -> Option<Duration> {
-        self.expiries.get(&id).map(|limit| limit.expires_at.since(self.effective_time(now)))
+        self.expiries.get(&id).map(|limit| limit.expires_at.since(now))
     }
 
     /// Returns up to `sessions_max` expired sessions. From then on they cannot be renewed.
     pub fn take_expired(&mut self, now: Timestamp, sessions_max: usize) -> Vec<SessionId> {
-        let now = self.effective_time(now);
         let mut expired = Vec::new();
         while expired.len() < sessions_max
             && let Some((place, id)) = self.by_expiry.first().copied().filter(|(place, _)| *place <= now)
@@ -263,7 +208,7 @@ impl SessionExpiryQueue {
     }
 
     fn time_to_next_expiry(&self, now: Timestamp) -> Option<Duration> {
-        self.by_expiry.first().map(|(place, _)| place.since(self.effective_time(now)))
+        self.by_expiry.first().map(|(place, _)| place.since(now))
     }
 }
 
@@ -308,18 +253,6 @@ mod tests {
         queue.remove(SESSION_A);
         assert!(queue.take_expired(at_second(39), 9).is_empty());
         assert_eq!((queue.expiries.len(), queue.by_expiry.len()), (1, 1));
-    }
-
-    #[test]
-    fn session_expiry_is_paused_while_renewals_are_impossible() {
-        let mut queue = queue();
-        queue.stop_clock(at_second(15));
-        queue.stop_clock(at_second(16));
-        assert_eq!(queue.remaining_ttl(SESSION_A, at_second(100)), Some(Duration::from_secs(5)));
-        queue.resume_clock(at_second(115));
-        queue.paused_time += Duration::from_secs(10);
-        assert!(queue.take_expired(at_second(129), 9).is_empty());
-        assert_eq!(queue.take_expired(at_second(130), 9), [SESSION_A]);
     }
 
     #[test]

@@ -9,43 +9,22 @@ mod report;
 pub use report::{Report, ServerReport};
 
 use super::LeaderDeps;
+use crate::clock::leader::LeaderClock;
 use crate::raft::AutopilotConfig;
 use inputs::HealthTracker;
-use konsul_api::sync::lock;
 use konsul_state::StateError;
 use plan::Plan;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The observations of the previous run, and their term. A leader may lose contact with its majority for a moment and still
-/// continue its term. On a busy host that happens repeatedly: without this memory, no member would ever count as silent or stable
-/// for long enough.
-#[derive(Clone, Default)]
-pub(super) struct SavedHealthTracker(Arc<Mutex<Option<(u64, HealthTracker)>>>);
-
-impl SavedHealthTracker {
-    fn save(&self, term: u64, tracker: HealthTracker) {
-        *lock(&self.0) = Some((term, tracker));
-    }
-
-    /// Returns the observations, if they are from this term.
-    fn take(&self, term: u64) -> Option<HealthTracker> {
-        let kept = lock(&self.0).take();
-        kept.filter(|(of, _)| *of == term).map(|(_, tracker)| tracker)
-    }
-}
-
-/// Runs while the term lasts and the leader has contact with a majority.
-pub(super) async fn run(deps: LeaderDeps, term: u64, stop: CancellationToken, before: SavedHealthTracker) {
+/// Runs until `stop`, the end of the term.
+pub(super) async fn run(deps: LeaderDeps, term: u64, clock: LeaderClock, stop: CancellationToken) {
     let mut tick = tokio::time::interval(ROUND_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let now = deps.clock.now();
-    let tracker =
-        before.take(term).map_or_else(|| HealthTracker::new(now), |tracker| tracker.resume_after_quorum_loss(now));
-    let mut duty = Autopilot { tracker, deps, term, last_plan: Plan::default() };
+    let mut duty =
+        Autopilot { tracker: HealthTracker::new(clock.now()), deps, term, clock, last_plan: Plan::default() };
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
@@ -56,12 +35,13 @@ pub(super) async fn run(deps: LeaderDeps, term: u64, stop: CancellationToken, be
         }
     }
     duty.deps.metrics.autopilot.reset();
-    before.save(term, duty.tracker);
 }
 
 struct Autopilot {
     deps: LeaderDeps,
     term: u64,
+    /// Time without a majority is neither silence nor stability of a member, because this node may have been the isolated one.
+    clock: LeaderClock,
     tracker: HealthTracker,
     /// The plan of the last round. Repeated notes are not logged again.
     last_plan: Plan,
@@ -74,9 +54,10 @@ impl Autopilot {
         let Some(_turn) = consensus.membership().acquire_change_permit().await else { return Ok(()) };
         let policy = consensus.membership().autopilot_config()?.config;
         let Some(seen) = consensus.membership().observe_as_leader()?.filter(|seen| seen.term == self.term) else {
+            self.deps.metrics.autopilot.reset();
             return Ok(());
         };
-        let now = self.deps.clock.now();
+        let now = self.clock.now();
         self.tracker.observe(&seen, &HealthLimits::from_config(&policy, &self.deps), now);
         let inputs = self.tracker.inputs(&seen, self.deps.config.configured_voters);
         let plan = plan::plan(&policy, &inputs, now.as_millis());
@@ -91,7 +72,7 @@ impl Autopilot {
 
     fn publish_report(&self, seen: &crate::raft::ObservedMembership, plan: &Plan) {
         let wall = self.deps.clock.wall().as_millis();
-        let report = self.tracker.report(seen, self.deps.clock.now(), wall, &plan.notes);
+        let report = self.tracker.report(seen, self.clock.now(), wall, &plan.notes);
         let servers = report.servers.iter().map(|server| (server.id, server.healthy)).collect();
         self.deps.metrics.autopilot.publish(
             report.failure_tolerance(),
