@@ -8,7 +8,7 @@ use super::super::reachability::probe_via;
 use super::super::replica::{CallFailed, LEADER_PATH_FAILURE_TIME, MemberProgress, Peer, Replica, STALL_THRESHOLD};
 use super::Membership;
 use super::transfer::{Successor, TransferError, run_transfer};
-use super::voter_disks::{DiskCondition, faster_successor, probe_silent_via_successor, ranked_successors};
+use super::voter_disks::{DiskCondition, MemberDisk, faster_successor, probe_silent_via_successor, ranked_successors};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use konsul_api::number::majority;
 use konsul_api::problems::PEER_PORT_FAULT;
@@ -62,56 +62,41 @@ pub(in crate::raft) async fn is_leader_unreachable(replica: &Replica) -> bool {
 }
 
 async fn find_fault_and_successor(replica: &Replica, from: &Peer) -> Option<(LeaderFault, Peer)> {
-    if handlers::leads_as_learner(&replica.raft) {
-        let best = ranked_successors(replica, from).await.into_iter().next()?;
-        return Some((LeaderFault::NoVote, best.peer));
-    }
+    let is_learner = handlers::leads_as_learner(&replica.raft);
     // A leader without a majority falls silent, and the others hold an election.
-    if !replica.leadership.has_quorum() {
+    if !is_learner && !replica.leadership.has_quorum() {
         return None;
     }
-    match successor_on_disk_fault(replica, from).await.or_else(|| outpacing_successor(replica)) {
-        Some(found) => Some(found),
-        None => Some((LeaderFault::Unreachable, reachable_successor(replica).await?)),
+    let is_full = replica.space.is_short_of_space();
+    if is_learner || is_full || replica.overdue_write_wait().is_some() || replica.progress().is_stalled() {
+        let successors = ranked_successors(replica, from).await;
+        let best = successors.first()?;
+        if is_learner {
+            return Some((LeaderFault::NoVote, best.peer.clone()));
+        }
+        if is_full && best.condition < DiskCondition::Full {
+            return Some((LeaderFault::DiskFull, best.peer.clone()));
+        }
+        if let Some(found) = outpacing_successor(replica, successors).await {
+            return Some(found);
+        }
     }
+    Some((LeaderFault::Unreachable, reachable_successor(replica).await?))
 }
 
-/// Returns the successor of a leader that is stalled while a majority of the voters is clearly faster. If the successor lacks the entries
-/// that wait, the transfer only ends the heartbeats, and the voters hold an election.
-fn outpacing_successor(replica: &Replica) -> Option<(LeaderFault, Peer)> {
-    let own = Some(replica.progress()).filter(|own| own.is_stalled())?;
-    let reports = replica.progress_meter().member_reports(replica.clock.now());
-    let mut faster = replica.status().members;
-    faster.retain(|member| {
-        member.is_voter && reports.get(&member.peer.id).is_some_and(|it| it.is_faster(own.oldest_entry_wait))
-    });
-    if faster.len() < majority(replica.voter_count()) {
-        return None;
+/// Returns the successor of a leader that waits while a majority of the voters is clearly faster. An overdue write shows that before the
+/// leader is stalled. If the successor lacks the entries that wait, the transfer only ends the heartbeats, and the voters hold an election.
+async fn outpacing_successor(replica: &Replica, mut successors: Vec<MemberDisk>) -> Option<(LeaderFault, Peer)> {
+    if replica.overdue_write_wait().is_some_and(|waited| waited >= STALL_THRESHOLD) {
+        probe_silent_via_successor(replica, &mut successors).await;
     }
-    let successor =
-        faster.into_iter().min_by_key(|member| (!reports[&member.peer.id].has_space, member.lag_entries))?;
-    let fault = if replica.overdue_write_wait().is_some() { LeaderFault::DiskStalled } else { LeaderFault::NoProgress };
-    Some((fault, successor.peer))
-}
-
-/// Returns the successor of a leader whose disk is full, or has an overdue write. The first refuses writes, so that no entry waits, and the
-/// second does not have to wait until it is stalled.
-async fn successor_on_disk_fault(replica: &Replica, from: &Peer) -> Option<(LeaderFault, Peer)> {
-    if replica.space.is_short_of_space() {
-        let best = ranked_successors(replica, from)
-            .await
-            .into_iter()
-            .next()
-            .filter(|successor| successor.condition < DiskCondition::Full)?;
-        return Some((LeaderFault::DiskFull, best.peer));
-    }
-    let overdue = replica.overdue_write_wait()?;
-    let mut heirs = ranked_successors(replica, from).await;
-    if overdue >= STALL_THRESHOLD {
-        probe_silent_via_successor(replica, &mut heirs).await;
-    }
-    let successor = faster_successor(&heirs, replica.voter_count(), replica.overdue_write_wait()?)?;
-    Some((LeaderFault::DiskStalled, successor.peer.clone()))
+    let write_wait = replica.overdue_write_wait();
+    let own = replica.progress();
+    let mut outpacing = replica.progress_meter().member_reports(replica.clock.now());
+    outpacing.retain(|_, report| own.is_stalled() && report.is_faster(own.oldest_entry_wait));
+    let successor = faster_successor(&successors, replica.voter_count(), write_wait, |id| outpacing.contains_key(&id))?;
+    let fault = if write_wait.is_some() { LeaderFault::DiskStalled } else { LeaderFault::NoProgress };
+    Some((fault, successor.peer.clone()))
 }
 
 /// Returns the successor of a leader that a majority of the voters cannot reach. These voters have to reach the successor, and it has to

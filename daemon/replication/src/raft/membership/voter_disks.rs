@@ -253,16 +253,18 @@ pub(in crate::raft) async fn fetch_report_for_peer(replica: &Replica, id: u64) -
     examined.map_err(|error| PeerRefusal::UnreadableRequest(error.to_string()))
 }
 
-/// Returns the successor of a leader whose disk has been stalled for this time. There is none unless the faster voters are a majority:
-/// otherwise the election, and every write after it, would wait for a stalled disk as well.
+/// Returns the best voter that is faster than the leader: by its disk if a write of the leader is overdue, or by its progress. There is none
+/// unless the faster voters are a majority: otherwise the election, and every write after it, would wait as well.
 pub(super) fn faster_successor(
     successors: &[MemberDisk],
     voter_count: usize,
-    stalled: Duration,
+    write_wait: Option<Duration>,
+    outpaces_leader: impl Fn(u64) -> bool,
 ) -> Option<&MemberDisk> {
-    let mut faster = successors.iter().filter(|successor| successor.is_faster_than_leader(stalled));
+    let has_faster_disk = |voter: &MemberDisk| write_wait.is_some_and(|waited| voter.is_faster_than_leader(waited));
+    let mut faster = successors.iter().filter(|voter| has_faster_disk(voter) || outpaces_leader(voter.peer.id));
     let is_majority = faster.clone().count() >= majority(voter_count);
-    faster.find(|successor| is_majority && successor.condition < DiskCondition::Full)
+    faster.find(|voter| is_majority && (voter.condition < DiskCondition::Full || outpaces_leader(voter.peer.id)))
 }
 
 /// Whether every voter reports that it has no space. One that does not answer may have space, and an emptied history does not come back.
@@ -309,16 +311,25 @@ mod tests {
             ("earlier releases have kept up for long", vec![old, old], 5, Some(2)),
         ] {
             let successors = sample_disks(&successors);
-            let successor = faster_successor(&successors, successors.len() + 1, Duration::from_secs(stalled_s));
+            let successor =
+                faster_successor(&successors, successors.len() + 1, Some(Duration::from_secs(stalled_s)), |_| false);
             assert_eq!(successor.map(|successor| successor.peer.id), expected, "{what}");
         }
+    }
+
+    #[test]
+    fn a_leader_without_progress_hands_over_only_to_a_majority_that_outpaces_it() {
+        let successors = sample_disks(&[(Healthy, Some(5)), (Healthy, Some(5)), (Full, Some(5)), (Full, Some(5))]);
+        let successor = |id_min| faster_successor(&successors, 5, None, |id| id >= id_min).map(|voter| voter.peer.id);
+        assert_eq!([2, 3, 4].map(successor), [Some(2), Some(3), None]);
     }
 
     #[test]
     fn a_voter_with_a_recently_slow_disk_succeeds_the_leader_only_after_a_longer_stall() {
         let mut successors = sample_disks(&[(Healthy, Some(5)); 2]);
         successors[0].speed.as_mut().unwrap().slowest_recent_write = Duration::from_secs(20);
-        let has_successor = |stalled_s| faster_successor(&successors, 3, Duration::from_secs(stalled_s)).is_some();
+        let has_successor =
+            |stalled_s| faster_successor(&successors, 3, Some(Duration::from_secs(stalled_s)), |_| false).is_some();
         assert_eq!([1, 3].map(has_successor), [false, true]);
     }
 
