@@ -10,8 +10,8 @@
 use super::super::batch_window::BatchWindow;
 use super::super::messages::{Committed, NotCommitted};
 use super::super::timer::sleep_precisely;
-use super::budget::BudgetReservation;
-use super::{AttemptResult, GROUPABLE_BYTES_MAX};
+use super::AttemptResult;
+use super::budget::{BudgetReservation, GROUPABLE_BYTES_MAX};
 use crate::telemetry::trace::Parent;
 use bytes::Bytes;
 use konsul_api::sync::lock;
@@ -33,6 +33,8 @@ const AWAITED_SUBMISSIONS_MAX: usize = 64;
 const GROUP_COMMANDS_MAX: usize = 512;
 /// Upper bound of the bytes in one group. A single command that is larger is sent alone.
 const GROUP_BYTES_MAX: usize = 256 << 10;
+/// The bytes of all groups in progress.
+pub(super) const GROUPED_BYTES_MAX: usize = GROUP_WRITERS_MAX * GROUP_BYTES_MAX;
 
 /// Commands that wait for a writer.
 #[derive(Debug, Default)]
@@ -207,6 +209,11 @@ impl CommandGrouper {
     }
 }
 
+/// Returns whether a follower has sent several commands together.
+pub(super) fn is_group(command: &[u8]) -> bool {
+    groupable_commands(command).is_some_and(|commands| commands.len() > 1)
+}
+
 /// Refuses the commands of followers, because this node does not lead, and returns the others.
 pub(super) fn refuse_forwarded(members: Vec<Submission>) -> Vec<Submission> {
     let (forwarded, own): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.is_forwarded);
@@ -256,7 +263,7 @@ mod tests {
     type ResultReceiver = oneshot::Receiver<AttemptResult>;
 
     fn reservation() -> BudgetReservation {
-        InFlightBudget::new(usize::MAX / 2).reserve(1).unwrap()
+        InFlightBudget::new(usize::MAX / 2, 1, 1).reserve(1).unwrap()
     }
 
     fn submission(bytes: usize) -> (Submission, ResultReceiver) {

@@ -18,10 +18,10 @@ use crate::raft_types::{EncodedCommand as LogPayload, TypeConfig};
 use crate::storage::AclEnforcement;
 use crate::telemetry::trace::{self, Parent, SpanKind};
 use attempt::{committed_result, failure_label};
-use budget::{BudgetReservation, InFlightBudget};
+use budget::{BudgetReservation, GROUPABLE_BYTES_MAX, InFlightBudget};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use group::{CommandGrouper, GROUP_OVERLAP_DELAY, Submission};
+use group::{CommandGrouper, GROUP_OVERLAP_DELAY, GROUPED_BYTES_MAX, Submission};
 use konsul_api::time::millis;
 use konsul_state::{AclMode, GroupPart, NotApplied, Proposal, VERSION_MIN, divide_group, grows_state, lacks_acl_check};
 use openraft::error::{ClientWriteError, RaftError};
@@ -29,7 +29,7 @@ use openraft::raft::WriteOption;
 use openraft::raft::{ClientWriteResponse, WriteResponse, WriteResult};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::RwLockWriteGuard;
+use tokio::sync::{RwLockWriteGuard, oneshot};
 use tokio::time::Instant;
 
 /// The reason why a command did not succeed, or why its outcome is unknown.
@@ -41,9 +41,6 @@ pub enum ProposeError {
     #[error(transparent)]
     NotApplied(#[from] NotApplied),
 }
-
-/// Upper bound of the commands that are grouped. Copying a larger command costs more than grouping saves.
-const GROUPABLE_BYTES_MAX: usize = 16 << 10;
 
 /// Interval at which a write that waits for its commit checks whether this node has space for it.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,7 +60,9 @@ struct Queue {
 
 impl Proposer {
     pub(super) fn new(replica: Arc<Replica>, inflight_bytes_max: usize) -> Proposer {
-        let budget = InFlightBudget::new(inflight_bytes_max);
+        // A follower receives one message at a time, so more than the next one would only wait in the log.
+        let large_bytes_max = replica.storage.log.payload_bytes_max() * 2;
+        let budget = InFlightBudget::new(inflight_bytes_max, GROUPED_BYTES_MAX, large_bytes_max);
         let queue = Queue { budget, grouper: CommandGrouper::default() };
         Proposer { replica, queue: Arc::new(queue) }
     }
@@ -71,6 +70,11 @@ impl Proposer {
     /// Returns the bytes of commands that are not answered yet.
     pub(super) fn in_flight_bytes(&self) -> usize {
         self.queue.budget.in_flight_bytes()
+    }
+
+    /// Keeps the warning about refused writes current.
+    pub(super) fn report_overload(&self) {
+        self.queue.budget.report_overload(&self.replica.participation.local_faults);
     }
 
     /// Whether commands have waited for a lease to enter the log, although it is not closed on purpose.
@@ -178,10 +182,27 @@ impl Proposer {
         if let Some(why) = self.replica.fence_reason() {
             return Err(NotCommitted::ReadOnly { reason: format!("fenced: {why}") });
         }
-        let share = self.queue.budget.reserve(command.len())?;
+        let share = self.queue.budget.admit(command.len(), &self.replica).await?;
         if groupable {
             return self.propose_in_group(command, share, part_of).await;
         }
+        if command.len() <= GROUPABLE_BYTES_MAX {
+            return self.propose_alone(command, share, part_of).await;
+        }
+        // A large command occupies the links until it is committed, so it keeps its share even if its client disconnects.
+        let (reply, answered) = oneshot::channel();
+        let this = self.clone();
+        let proposed = async move { drop(reply.send(this.propose_alone(command, share, part_of).await)) };
+        self.replica.tasks.spawn_for_clients(proposed);
+        answered.await.unwrap_or(Err(NotCommitted::OutcomeUnknown { waited_ms: 0 }))
+    }
+
+    async fn propose_alone(
+        &self,
+        command: Bytes,
+        _share: BudgetReservation,
+        part_of: Option<Parent>,
+    ) -> Result<Committed, NotCommitted> {
         let started = Instant::now();
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
@@ -373,10 +394,13 @@ impl Proposer {
         if !self.replica.claims_leadership() || self.replica.is_fenced() {
             return Err(PeerRefusal::NotLeader);
         }
-        if let Err(error) = self.check_acl_not_bypassed(&command) {
-            return Ok(Err(error));
-        }
-        let share = match self.queue.budget.reserve(command.len()) {
+        // The follower has admitted its groups. If they waited here, so would its small commands.
+        let share = if command.len() <= GROUPABLE_BYTES_MAX || group::is_group(&command) {
+            self.queue.budget.reserve(command.len())
+        } else {
+            self.queue.budget.admit(command.len(), &self.replica).await
+        };
+        let share = match self.check_acl_not_bypassed(&command).and(share) {
             Ok(share) => share,
             Err(error) => return Ok(Err(error)),
         };

@@ -47,6 +47,7 @@ impl Housekeeper {
                 self.replica.pool.set_quorum_status(LeaderQuorumStatus::CutOff);
             }
             missed = misses;
+            self.gauges.proposer.report_overload();
             let files = self.gauges.file_usage();
             if let Err(error) = self.replica.space.measure(files) {
                 tracing::error!(%error, "cannot read how much space is left");

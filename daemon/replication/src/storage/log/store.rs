@@ -54,6 +54,11 @@ impl LogStore {
         Ok(is_whole.then_some(entries))
     }
 
+    /// Returns the upper bound of the entries in one replication message, in bytes.
+    pub fn payload_bytes_max(&self) -> usize {
+        self.reader.payload_bytes_max
+    }
+
     /// Returns the last saved vote. A vote is saved before any other node receives it.
     pub fn vote(&self) -> Option<Vote> {
         self.shared.lock().vote
