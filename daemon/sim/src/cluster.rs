@@ -2,6 +2,7 @@
 
 use crate::disk::Disk;
 use crate::event::Event;
+use crate::first_vote;
 use crate::handover;
 use crate::mutant::Mutant;
 use crate::network::{AttachedNode, Network, RpcSender};
@@ -9,14 +10,13 @@ use crate::oracle::Oracle;
 use crate::sessions;
 use crate::state_machine::{Raft, SimStateMachine};
 use crate::types::{now, sleep, spawn};
-use futures_util::future::join_all;
 use konsul_replication::peer::DiskStateTracker;
 use konsul_replication::raft::{QuorumContact, RaftConfig, Timing, handlers};
 use konsul_replication::raft_types::NodeInfo;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, ServerState};
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -166,15 +166,20 @@ impl Cluster {
         let raft = raft.map_err(|error| format!("node {id}: {error}"))?;
         raft.run();
         spawn(stop_heartbeats_without_quorum(raft.clone(), self.mutant));
-        let has_announced = Arc::new(AtomicBool::new(self.mutant == Mutant::VotesAtOnce));
-        let known_disk_states = disks.clone();
-        let node =
-            AttachedNode { raft: raft.clone(), incarnation, known_disk_states, disk, election_grace, has_announced };
+        let node = AttachedNode {
+            raft: raft.clone(),
+            incarnation,
+            known_disk_states: disks.clone(),
+            disk,
+            election_grace,
+            first_vote: Arc::default(),
+            has_heard_leader: Arc::default(),
+        };
         self.network.attach(id, node.clone());
         self.oracle.record(Event::Fault(format!("node {id} starts")));
         self.lock_nodes()
             .insert(id, RunningNode { id, incarnation, raft: raft.clone(), state_machine, peer_disk_states: disks });
-        spawn(self.clone().take_part_in_elections(id, node));
+        spawn(first_vote::take_part_in_elections(self.network.clone(), id, node, LEASE_DURATION, self.mutant));
         spawn(self.clone().hand_over_if_faulty(id, incarnation));
         if let Some(RunningNode { incarnation, raft, state_machine, .. }) = self.node(id) {
             spawn(sessions::run_expiry(self.network.clone(), (id, incarnation), raft, state_machine));
@@ -187,20 +192,6 @@ impl Cluster {
             }
         });
         Ok(())
-    }
-
-    /// Lets a node vote and campaign after it has contacted every member: one of them may know that its disk was reset.
-    async fn take_part_in_elections(self, id: u64, node: AttachedNode) {
-        let AttachedNode { raft, incarnation, known_disk_states, has_announced, .. } = node;
-        let others = self.ids().into_iter().filter(|other| *other != id);
-        join_all(others.map(|other| self.network.call((id, incarnation), other, LEASE_DURATION, async |_| Ok(()))))
-            .await;
-        has_announced.store(true, Ordering::SeqCst);
-        if incarnation == 1 || self.mutant != Mutant::NeverElects {
-            raft.runtime_config().elect(!known_disk_states.is_own_disk_rolled_back());
-            drop(known_disk_states.until_own_rollback().await);
-            raft.runtime_config().elect(false);
-        }
     }
 
     /// Transfers leadership whenever this incarnation leads but cannot serve, as konsuld does.

@@ -25,6 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const ACK_WAIT: Duration = Duration::from_secs(1);
 /// How long clients write while some nodes are isolated.
 const WRITE_PHASE_MS: std::ops::Range<u64> = 300..1_500;
+/// How much later than the others a node may start, if they are to wait for it.
+const LATE_START_MS: std::ops::Range<u64> = 0..1_200;
 
 pub(crate) async fn run(cluster: &Cluster, rng: &mut StdRng) -> Result<(), String> {
     let Some(leader) = heal(cluster).await? else { return Ok(()) };
@@ -55,12 +57,18 @@ pub(crate) async fn run(cluster: &Cluster, rng: &mut StdRng) -> Result<(), Strin
     if is_fenced && !cluster.oracle.is_violated() { join_again(cluster, id).await } else { Ok(()) }
 }
 
-/// Resets the disk of the leader. It is a majority with the nodes that lack its last entries, and it hears their requests for a vote before
-/// it reaches the nodes that remember its disk.
-pub(crate) async fn restore_leader(cluster: &Cluster, rng: &mut StdRng) -> Result<(), String> {
+/// A stopped leader whose disk was reset. It is a majority with the nodes that are behind.
+struct RestoredLeader {
+    leader: RunningNode,
+    /// The nodes that have its last entries.
+    witnesses: Vec<u64>,
+    behind: Vec<u64>,
+}
+
+async fn reset_disk_of_leader(cluster: &Cluster, rng: &mut StdRng) -> Result<Option<RestoredLeader>, String> {
     heal(cluster).await?;
     sleep(ACK_WAIT).await;
-    let Some(leader) = wait_for_writing_leader(cluster, None, RECOVERY_TIMEOUT).await else { return Ok(()) };
+    let Some(leader) = wait_for_writing_leader(cluster, None, RECOVERY_TIMEOUT).await else { return Ok(None) };
     let mut witnesses: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader.id).collect();
     let behind = witnesses.split_off(witnesses.len() / 2);
     let image = cluster.disk(leader.id).image();
@@ -71,6 +79,32 @@ pub(crate) async fn restore_leader(cluster: &Cluster, rng: &mut StdRng) -> Resul
     cluster.disk(leader.id).roll_back(image);
     cluster.oracle.record(Event::Fault(format!("the disk of leader {} is put back to an older state", leader.id)));
     cluster.network.heal();
+    Ok(Some(RestoredLeader { leader, witnesses, behind }))
+}
+
+/// Resets the disk of the leader, and restarts all nodes. Only the logs of the last ones show that entries are missing.
+pub(crate) async fn restore_leader_after_power_cut(cluster: &Cluster, rng: &mut StdRng) -> Result<(), String> {
+    let Some(RestoredLeader { leader, witnesses, behind }) = reset_disk_of_leader(cluster, rng).await? else {
+        return Ok(());
+    };
+    for id in cluster.ids() {
+        cluster.kill(id).await;
+    }
+    for id in behind.into_iter().chain([leader.id]) {
+        cluster.start(id).await?;
+    }
+    sleep(Duration::from_millis(rng.random_range(LATE_START_MS))).await;
+    for id in witnesses {
+        cluster.start(id).await?;
+    }
+    Ok(())
+}
+
+/// Resets the disk of the leader. It hears the requests for a vote of the nodes that are behind before it reaches those that remember its disk.
+pub(crate) async fn restore_leader(cluster: &Cluster, rng: &mut StdRng) -> Result<(), String> {
+    let Some(RestoredLeader { leader, witnesses, behind }) = reset_disk_of_leader(cluster, rng).await? else {
+        return Ok(());
+    };
     for witness in witnesses {
         for (from, to) in behind.iter().flat_map(|other| [(witness, *other), (*other, witness)]) {
             cluster.network.cut_link(from, to);

@@ -40,6 +40,8 @@ pub enum FaultScenario {
     MembershipChanges,
     /// The disk of the leader is reset to an older state, and only distant members know that.
     RestoredLeaders,
+    /// The same while all nodes lose their power, so that no member knows it. Those with the newest log start last.
+    RestoredLeadersAfterPowerCuts,
     /// One node accepts no connections, or opens none. The others have to serve their clients.
     Firewalls,
     /// All of them, while some connections can be opened in one direction only.
@@ -72,6 +74,9 @@ pub(crate) async fn run(
             FaultScenario::Distance => distant_voters::check_leader_failover(cluster, rng).await?,
             FaultScenario::MembershipChanges => membership_changes::interrupt_one(clients, rng).await?,
             FaultScenario::RestoredLeaders => disk_rollback::restore_leader(cluster, rng).await?,
+            FaultScenario::RestoredLeadersAfterPowerCuts => {
+                disk_rollback::restore_leader_after_power_cut(cluster, rng).await?;
+            }
             FaultScenario::Firewalls => firewalls::block_one_node(clients, rng).await?,
             FaultScenario::AllBehindFirewalls => {
                 if rng.random_bool(0.4) {

@@ -18,6 +18,7 @@ mod distant_voters;
 mod event;
 mod faults;
 mod firewalls;
+mod first_vote;
 mod handover;
 mod invariants;
 mod liveness;

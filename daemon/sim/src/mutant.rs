@@ -40,6 +40,10 @@ pub enum Mutant {
     LeadsUnreachable,
     /// A node votes before it has asked the other members about its disk.
     VotesAtOnce,
+    /// A node does not wait for a member that starts a moment later.
+    GreetsOnce,
+    /// A node that has started supports a candidate although another voter has a newer log.
+    IgnoresNewerLogs,
     /// No leader is elected after the first fault.
     NeverElects,
 }

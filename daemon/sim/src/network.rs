@@ -4,10 +4,13 @@ use crate::disk::Disk;
 use crate::mutant::Mutant;
 use crate::runtime::SimRuntime;
 use crate::state_machine::Raft;
-use crate::types::{ElectionGrace, Records, SimTypes, Vote, now, sleep};
+use crate::types::{ElectionGrace, LogId, Records, SimTypes, Vote, now, sleep};
 use konsul_replication::peer::{DiskState, DiskStateTracker};
+use konsul_replication::raft::first_vote::FirstVote;
 use konsul_replication::raft::handlers;
-use konsul_replication::raft_types::{ElectionCause, FLUSH_TIME_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, VOTE_TIMEOUT};
+use konsul_replication::raft_types::{
+    AppendResponse, ElectionCause, FLUSH_TIME_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, VOTE_TIMEOUT,
+};
 use openraft::OptionalSend;
 use openraft::async_runtime::AsyncRuntime as _;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -28,7 +31,6 @@ const LATENCY_US: std::ops::Range<u64> = 100..900;
 const SLOW_LINK_LATENCY_US: std::ops::Range<u64> = 5_000..60_000;
 /// openraft's pause between attempts to reach an absent node.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
-const ANNOUNCE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// One incarnation of a node, as other nodes reach it.
 #[derive(Clone)]
@@ -39,16 +41,14 @@ pub(crate) struct AttachedNode {
     pub(crate) known_disk_states: DiskStateTracker,
     pub(crate) disk: Disk,
     pub(crate) election_grace: ElectionGrace,
-    /// Whether the node has contacted all members since its start.
-    pub(crate) has_announced: Arc<AtomicBool>,
+    pub(crate) first_vote: Arc<FirstVote>,
+    pub(crate) has_heard_leader: Arc<AtomicBool>,
 }
 
 impl AttachedNode {
-    /// Returns an error if the node must not vote. As in konsuld, that is known only when it has contacted all members.
-    async fn check_may_vote(&self) -> Result<(), String> {
-        while !self.has_announced.load(Ordering::SeqCst) {
-            sleep(ANNOUNCE_POLL_INTERVAL).await;
-        }
+    /// Returns an error if the node must not vote for a candidate whose log ends with this entry.
+    async fn check_may_vote(&self, log_end: Option<LogId>) -> Result<(), String> {
+        self.first_vote.check_candidate(log_end).await?;
         self.check_no_rollback()
     }
 
@@ -276,9 +276,10 @@ impl RaftNetworkV2<SimTypes> for RpcClient {
             node.check_no_rollback()?;
             let flushed_at = node.disk.last_flush_end();
             let is_disk_working = || !waits_for_flush || Some(now()) >= flushed_at;
-            handlers::handle_append_entries(&node.raft, &node.election_grace, rpc, is_disk_working)
-                .await
-                .map_err(|e| e.to_string())
+            let response = handlers::handle_append_entries(&node.raft, &node.election_grace, rpc, is_disk_working);
+            let response = response.await.map_err(|e| e.to_string())?;
+            node.has_heard_leader.fetch_or(!matches!(response, AppendResponse::HigherVote(_)), Ordering::SeqCst);
+            Ok(response)
         };
         let response = self.call(&option, slow, serve).await?;
         let result = response.to_result(previous, last).expect("the beginning of the log causes no conflict");
@@ -295,7 +296,7 @@ impl RaftNetworkV2<SimTypes> for RpcClient {
     ) -> Result<VoteResponse<SimTypes>, RpcError> {
         let cause = ElectionCause::take_from(&mut rpc);
         let serve = |node: AttachedNode| async move {
-            node.check_may_vote().await?;
+            node.check_may_vote(rpc.last_log_id).await?;
             handlers::handle_vote(&node.raft, rpc, cause).await.map_err(|e| e.to_string())
         };
         let response = self.call(&option, VOTE_TIMEOUT, serve).await?;
@@ -312,7 +313,7 @@ impl RaftNetworkV2<SimTypes> for RpcClient {
     ) -> Result<VoteResponse<SimTypes>, RpcError> {
         self.sender.election_grace.check_campaign_allowed().map_err(|why| unreachable_error(why.to_owned()))?;
         let serve = |node: AttachedNode| async move {
-            node.check_may_vote().await?;
+            node.check_may_vote(rpc.last_log_id).await?;
             node.election_grace.check_pre_vote_allowed()?;
             node.raft.pre_vote(rpc).await.map_err(|e| e.to_string())
         };

@@ -149,6 +149,18 @@ fn the_restored_disk_of_a_leader_loses_no_write_unless_it_votes_at_once() {
 }
 
 #[test]
+fn a_restored_disk_loses_no_write_after_a_power_cut_unless_a_part_of_the_rule_for_the_first_vote_is_missing() {
+    let faults = FaultScenario::RestoredLeadersAfterPowerCuts;
+    let violation =
+        |seed, mutant| run(seed, Options { fault_duration: Duration::from_secs(6), faults, mutant }).unwrap().violation;
+    assert_eq!((1..=SEEDS / 4).find_map(|seed| violation(seed, Mutant::None)), None);
+    for mutant in [Mutant::GreetsOnce, Mutant::IgnoresNewerLogs] {
+        let found = (1..=SEEDS).find_map(|seed| violation(seed, mutant));
+        assert_eq!(found.map(|violation| violation.invariant), Some("leader_completeness"), "{mutant:?}");
+    }
+}
+
+#[test]
 fn runs_with_the_same_seed_are_identical() {
     assert_eq!(simulated(7, Mutant::None), simulated(7, Mutant::None));
     assert_ne!(simulated(7, Mutant::None).events_hash, simulated(8, Mutant::None).events_hash);

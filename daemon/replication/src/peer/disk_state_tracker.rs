@@ -99,6 +99,11 @@ impl DiskStateTracker {
         all
     }
 
+    /// Records the end of a member's log, as its greeting names it.
+    pub fn record_log_end(&self, node_id: u64, log_end: Option<LogId>) {
+        self.lock().greeted_log_ends.insert(node_id, log_end);
+    }
+
     /// Returns the end of the newest log among these members when this node last connected to them, if it is newer than its own.
     pub fn newer_log_end(&self, node_ids: impl Iterator<Item = u64>) -> Option<LogId> {
         let own = self.own_state()?.last_log_id;
@@ -156,8 +161,8 @@ impl DiskStateTracker {
         // Earlier binaries do not send their disk state.
         let Some(now) = greeting.sender_disk else { return false };
         let is_less = before.is_some_and(|before| now < before);
+        self.record_log_end(node_id, now.last_log_id);
         let mut members = self.lock();
-        members.greeted_log_ends.insert(node_id, now.last_log_id);
         if is_less {
             members.rolled_back_ids.insert(node_id)
         } else {

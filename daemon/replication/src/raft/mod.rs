@@ -10,6 +10,7 @@ mod comparison;
 mod config;
 mod consistency;
 mod disks;
+pub mod first_vote;
 mod forward;
 pub mod handlers;
 mod index_jump;
@@ -391,9 +392,10 @@ pub async fn until_outpaced(consensus: &Consensus) {
     consensus.inner.replica.progress_meter().until_outpaced().await;
 }
 
-/// Prepares for a stop of this node: it transfers leadership, and in an outage its requests no longer wait for a leader.
+/// Prepares for a stop of this node: it transfers leadership and no longer campaigns. In an outage, its requests no longer wait for a leader.
 pub async fn begin_drain(consensus: &Consensus) {
     consensus.inner.replica.participation.set_draining();
+    consensus.inner.replica.update_campaigning();
     consensus.membership().transfer_if_leader().await;
     // Distant members may still have writes on the way to this node, if it led a moment ago.
     tokio::time::sleep(consensus.inner.replica.storage.log.election_grace().network_time_per_step()).await;

@@ -25,6 +25,8 @@ use bytes::Bytes;
 use openraft::Snapshot;
 use std::sync::Arc;
 
+const STOPPING: &str = "this node is stopping";
+
 /// Answers the requests of other members.
 pub struct PeerServer {
     pub(super) replica: Arc<Replica>,
@@ -90,12 +92,10 @@ impl PeerServer {
 
     /// Returns an error if this node must not vote for the candidate. After a start, that is known only when the other members were asked.
     async fn check_may_vote_for(&self, request: &VoteRequest) -> Result<(), String> {
-        let may_vote = self.replica.participation.until_may_vote();
-        let log_end_min = self.replica.tasks.stop.run_until_cancelled(may_vote).await.ok_or("this node is stopping")?;
+        let checked = self.replica.participation.first_vote.check_candidate(request.last_log_id);
+        let checked = self.replica.tasks.stop.run_until_cancelled(checked).await.ok_or(STOPPING)?;
         self.check_not_fenced()?;
-        if request.last_log_id < log_end_min {
-            return Err("this node has just started, and another voter has a newer log".to_owned());
-        }
+        checked?;
         check_not_diverged(&self.replica, request.vote.leader_id.node_id)
     }
 
@@ -106,6 +106,10 @@ impl PeerServer {
     /// Takes over leadership at the request of the leader.
     pub async fn take_over_leadership(&self, request: TransferLeaderRequest) -> Result<TransferLeaderResponse, String> {
         self.check_not_fenced()?;
+        // openraft would campaign for a transfer although elections are off.
+        if self.replica.participation.is_draining() && *request.to_node_id() == self.replica.identity.node_id {
+            return Err(STOPPING.to_owned());
+        }
         let (election_grace, flush) =
             (self.replica.storage.log.election_grace(), self.replica.disk_meter().expected_flush_time());
         handlers::handle_leader_transfer(&self.replica.raft, election_grace, request, flush)

@@ -20,7 +20,7 @@ pub(super) use leadership::{Leadership, OwnVoterRole, RETRY_BACKOFF_MIN};
 pub use local_faults::LocalFaults;
 pub(super) use local_faults::{LEADER_PATH, LEADER_PATH_FAILURE_TIME};
 pub(super) use log_ends::LogEndHistory;
-pub(super) use participation::{ElectionRole, Participation};
+pub(super) use participation::Participation;
 pub(super) use progress::{LogPositions, MemberProgress, OUTPACED_FACTOR, ProgressMeter, UNREPORTED_PROGRESS};
 pub(super) use status::role_of;
 pub use status::{LeaderContact, MemberStatus, Peer, Role, Status, node_uuid};
@@ -266,9 +266,9 @@ impl Replica {
         self.storage.fence.is_fenced() || self.pool.disk_states().is_own_disk_rolled_back()
     }
 
-    /// Enables elections if this node may campaign. It may not while it is fenced, unless no other node could lead.
+    /// Enables elections if this node may campaign. It may not while it stops, nor while it is fenced, unless no other node could lead.
     pub(super) fn update_campaigning(&self) {
-        let may = self.participation.may_campaign();
+        let may = self.participation.first_vote.may_campaign() && !self.participation.is_draining();
         self.raft.runtime_config().elect(may && (!self.is_fenced() || self.is_only_voter()));
     }
 

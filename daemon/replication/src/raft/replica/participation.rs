@@ -1,5 +1,6 @@
 //! Tracks how far this node and the others take part in the cluster: whether they may campaign, keep up, are fenced, or have to leave.
 
+use super::super::first_vote::FirstVote;
 use super::local_faults::LocalFaults;
 use super::log_agreement::LogAgreement;
 use super::progress::ProgressMeter;
@@ -11,19 +12,6 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
-
-/// The part that a node may take in elections. It grows after the start.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) enum ElectionRole {
-    /// Another member may know that the disk of this node was restored, and so lacks entries that a candidate has to have.
-    None,
-    /// A candidate has asked for its vote, but the node may not vote yet.
-    Asked,
-    /// The node has exchanged greetings with all members that it reaches. It votes for no candidate whose log ends before `log_end_min`.
-    Voter { log_end_min: Option<LogId> },
-    /// It has also made sure that the cluster has not continued without it.
-    Candidate,
-}
 
 /// The limits on the participation of this node.
 pub(in crate::raft) struct Participation {
@@ -38,7 +26,7 @@ pub(in crate::raft) struct Participation {
     /// The reason why this node must stop.
     failure_reason: watch::Sender<Option<String>>,
     started_at: Timestamp,
-    election_role: watch::Sender<ElectionRole>,
+    pub(in crate::raft) first_vote: FirstVote,
     /// Whether the node has caught up with a leader since its start.
     has_caught_up: AtomicBool,
     /// The fenced members, as far as the leader knows.
@@ -61,7 +49,7 @@ impl Participation {
             is_draining: AtomicBool::new(false),
             failure_reason: watch::Sender::new(None),
             started_at,
-            election_role: watch::Sender::new(ElectionRole::None),
+            first_vote: FirstVote::default(),
             has_caught_up: AtomicBool::new(false),
             fenced_members: Mutex::default(),
             progress_meter: ProgressMeter::default(),
@@ -111,7 +99,7 @@ impl Participation {
         self.is_draining.store(true, Ordering::SeqCst);
     }
 
-    pub(super) fn is_draining(&self) -> bool {
+    pub(in crate::raft) fn is_draining(&self) -> bool {
         self.is_draining.load(Ordering::SeqCst)
     }
 
@@ -128,34 +116,6 @@ impl Participation {
     /// Returns the time since consensus has started on this node.
     pub(in crate::raft) fn uptime(&self, now: Timestamp) -> Duration {
         now.since(self.started_at)
-    }
-
-    pub(in crate::raft) fn may_campaign(&self) -> bool {
-        *self.election_role.borrow() == ElectionRole::Candidate
-    }
-
-    /// Waits until this node may vote. Returns the entry that a candidate's log has to reach, whatever this node's own log holds.
-    pub(in crate::raft) async fn until_may_vote(&self) -> Option<LogId> {
-        self.election_role.send_modify(|role| {
-            if *role == ElectionRole::None {
-                *role = ElectionRole::Asked;
-            }
-        });
-        // The sender lives as long as this value.
-        drop(self.election_role.subscribe().wait_for(|role| *role != ElectionRole::Asked).await);
-        match *self.election_role.borrow() {
-            ElectionRole::Voter { log_end_min } => log_end_min,
-            ElectionRole::None | ElectionRole::Asked | ElectionRole::Candidate => None,
-        }
-    }
-
-    /// Waits for the first call of [`Participation::until_may_vote`].
-    pub(in crate::raft) async fn until_vote_is_requested(&self) {
-        drop(self.election_role.subscribe().wait_for(|role| *role != ElectionRole::None).await);
-    }
-
-    pub(in crate::raft) fn set_election_role(&self, role: ElectionRole) {
-        self.election_role.send_replace(role);
     }
 
     pub(in crate::raft) fn has_caught_up(&self) -> bool {
