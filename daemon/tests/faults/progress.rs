@@ -1,6 +1,9 @@
 //! Whatever stops a server from making progress, its agents leave it, it does not count as a reserve, and the headline names it. Servers
 //! that are all slow keep their roles and their agents. With `--nocapture`, each cell of the table prints its times.
 
+mod lapses;
+mod overload;
+
 use crate::faults::disk::fill_with;
 use crate::support::agents::{self, NAME, addresses};
 use crate::support::cluster::Disk;
