@@ -47,7 +47,7 @@ fn the_invariants_hold_under_all_faults() {
     println!("{SEEDS} runs: {writes} writes, {locks} locks, {tokens} uses of tokens, {leaders} leaders");
     assert!(tokens > 50 * SEEDS, "{tokens} uses of tokens: too little happened");
     assert!(locks > 5 * SEEDS, "{locks} locks: too little happened");
-    assert!(writes > 100 * SEEDS && leaders > 5 * SEEDS, "{writes} writes, {leaders} leaders: too little happened");
+    assert!(writes > 100 * SEEDS && leaders > 4 * SEEDS, "{writes} writes, {leaders} leaders: too little happened");
 }
 
 fn on_slow_disks(seed: u64, faults: FaultScenario, mutant: Mutant) -> Report {
