@@ -110,11 +110,16 @@ fi
 exit 0
 
 %preun
+# At a downgrade, the disk already has the programs of the older version.
+if [ "$1" -eq 0 ] || ! konsulctl lock --help | grep -q -- --fence; then
+  /usr/libexec/konsul/stop-holders || :
+fi
 if [ "$1" -eq 0 ]; then
   if [ -d /run/systemd/system ]; then
     # All units stop together, because a remaining socket would start the service again.
-    systemctl stop %{units} konsul-archive.service konsul-notify.service konsul-migrate.service konsul-drain.service konsul-reboot.timer konsul-reboot.service konsul-join-token.timer konsul-join-token.service || :
+    systemctl stop %{units} konsul-archive.service konsul-notify.service konsul-migrate.service konsul-drain.service konsul-reboot.timer konsul-reboot.service konsul-join-token.timer konsul-join-token.service 'konsul-watch@*.service' || :
   fi
+  rm -rf /run/konsul-join-token
   systemctl --no-reload disable %{units} konsul-archive.service konsul-migrate.service konsul-reboot.timer konsul-join-token.timer || :
 fi
 if [ "$1" -eq 0 ] || ! konsulctl migrate reload --help >/dev/null 2>&1; then

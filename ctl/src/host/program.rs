@@ -3,13 +3,19 @@
 use anyhow::{Context as _, ensure};
 use std::{fs, process::Command};
 
+/// Prepares a program whose output is parsed, so that it does not depend on the user's language, colours or time zone.
+pub(crate) fn command(program: &str, arguments: &[&str]) -> Command {
+    let mut command = Command::new(program);
+    command.args(arguments).env("LC_ALL", "C").env("SYSTEMD_COLORS", "0").env_remove("TZ");
+    // systemd's own programs would report their exit to the unit of this process, which logs a warning each time.
+    command.env_remove("NOTIFY_SOCKET");
+    command
+}
+
 /// Returns what a program prints, or fails with its messages.
 pub(crate) fn run(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let line = format!("{program} {}", arguments.join(" "));
-    let mut command = Command::new(program);
-    // Callers parse the output, so it must not depend on the user's language, colours or time zone.
-    command.args(arguments).env("LC_ALL", "C").env("SYSTEMD_COLORS", "0").env_remove("TZ");
-    let output = command.output().with_context(|| format!("run {line}"))?;
+    let output = command(program, arguments).output().with_context(|| format!("run {line}"))?;
     let messages = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{line} has failed ({}): {}", output.status, messages.trim());
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())

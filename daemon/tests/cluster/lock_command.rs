@@ -176,3 +176,18 @@ fn a_stopping_unit_releases_its_lock_although_a_helper_of_its_application_ignore
     assert!(status.success());
     assert_eq!(sessions(node), []);
 }
+
+#[test]
+fn a_lost_lock_kills_a_process_that_has_left_the_group_and_ignores_sigterm() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let mut command = Command::new("setsid");
+    command.arg(ctl::konsulctl()).env("KONSUL_HTTP_ADDR", format!("http://{}", node.http));
+    let script = r#"setsid sh -c 'trap "" TERM; echo $$; exec sleep 600'; exit"#;
+    command.args(["lock", "jobs/a", "--", "sh", "-c", script]);
+    let mut job = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let process = BufReader::new(job.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    konsulctl::run_ok(node, &format!("sessions end {}", holder(node, "jobs/a")));
+    assert_eq!(job.wait().unwrap().code(), Some(7));
+    assert!(!std::path::Path::new("/proc").join(process).exists());
+}

@@ -3,11 +3,7 @@
 use super::orphans::Orphans;
 use crate::{
     exit::child_exit_code,
-    host::{
-        child::{Child, ChildOutcome},
-        own_unit,
-        process::signal_as_user_of,
-    },
+    host::{child::Child, own_unit, process::signal_as_user_of},
 };
 use anyhow::{Context as _, ensure};
 use rustix::{
@@ -35,6 +31,16 @@ const RELOAD_SIGNALS: [Signal; 3] = [Signal::HUP, Signal::USR1, Signal::USR2];
 /// The signals that end the command. systemd sends SIGABRT when the watchdog expires.
 const STOP_SIGNALS: [Signal; 4] = [Signal::TERM, Signal::INT, Signal::QUIT, Signal::ABORT];
 
+/// The way in which a command has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CommandOutcome {
+    Exited(u8),
+    /// The lock was lost, and the command was stopped.
+    Stopped,
+    /// The same, but some of its processes may not be signalled, as below `sudo`.
+    PartlyStopped,
+}
+
 /// Lets the main process of a unit survive a reload while it waits for the lock. The command reads its settings when it starts.
 pub(super) fn ignore_reloads_in_unit() -> anyhow::Result<()> {
     if own_unit::is_main_process() {
@@ -54,7 +60,7 @@ pub(super) async fn run(
     command: &[OsString],
     environment: impl IntoIterator<Item = (&'static str, String)>,
     lost: impl Future<Output = ()>,
-) -> anyhow::Result<ChildOutcome> {
+) -> anyhow::Result<CommandOutcome> {
     let mut passed_on = listen(RELOAD_SIGNALS.into_iter().chain(STOP_SIGNALS))?;
     // At a terminal, the command has no process group of its own, because it could not read from the terminal then. There, the terminal also
     // sends signals such as Ctrl-C to the command directly.
@@ -111,7 +117,14 @@ pub(super) async fn run(
             }
         }
     };
-    Ok(if kill_at.is_some() { ChildOutcome::StoppedByParent } else { ChildOutcome::Exited(child_exit_code(status)) })
+    if kill_at.is_none() {
+        return Ok(CommandOutcome::Exited(child_exit_code(status)));
+    }
+    let is_rest_gone = match orphans {
+        Some(orphans) => orphans.kill().await,
+        None => true,
+    };
+    Ok(if is_rest_gone { CommandOutcome::Stopped } else { CommandOutcome::PartlyStopped })
 }
 
 /// Waits for the command, and during a stop also for the processes that it leaves behind. Cancel safe.

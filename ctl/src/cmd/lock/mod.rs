@@ -1,12 +1,14 @@
-//! `konsulctl lock`: runs a command while it holds a lock.
+//! `konsulctl lock`: runs a command, or has systemd run a service, while it holds a lock.
 //!
 //! The lock belongs to a session with a TTL. This program treats the lock as lost when it could not renew the session for one TTL, while
 //! the server waits twice as long. So the command has been stopped or killed before another client can get the lock.
 
 mod child;
+mod holder;
 mod orphans;
 mod period;
 mod session;
+mod systemctl;
 mod unit_status;
 
 use crate::{
@@ -14,12 +16,20 @@ use crate::{
     context::Context,
     exit::{Exit, ExitError, precondition_error, usage_error},
     format::duration,
-    host::{child::ChildOutcome, interrupt::StopSignals, own_unit},
+    host::{interrupt::StopSignals, own_unit},
 };
-use konsul_api::kv::{JOBS_PREFIX, JobRun};
+use child::CommandOutcome;
+use futures_util::FutureExt as _;
+use holder::{Holder, UnitOutcome};
+use konsul_api::{
+    kv::{JOBS_PREFIX, JobRun},
+    text::escape_single_line,
+};
 use period::Schedule;
 use session::{AcquiredLock, Acquisition, Session};
-use std::{ffi::OsString, time::Duration};
+use std::{convert::Infallible, ffi::OsString, time::Duration};
+use systemctl::NOT_STARTED_CODE;
+use tokio::time::Instant;
 use unit_status::Unit;
 
 /// The shortest TTL that every server accepts. It leaves the command time to end before the lock is free.
@@ -29,8 +39,6 @@ const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The exit code of a command that SIGTERM has ended.
 const TERMINATED_CODE: u8 = 128 + 15;
-/// The code that is recorded for a command that could not be started, as in a shell.
-const NOT_STARTED_CODE: u8 = 127;
 
 /// The session has ended before it got the lock.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +47,7 @@ struct SessionLost(String);
 
 /// `konsulctl lock`.
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("holder").args(["standby", "once_per", "fence"]))]
 #[command(after_help = "\
 Environment of the command:
   KONSUL_LOCK_INDEX    the fencing token, which grows each time the key is locked
@@ -51,9 +60,12 @@ the lock unnoticed.
 If the lock is lost, the command and its child processes get SIGTERM, and after 8 seconds SIGKILL. At a terminal, only \
 the command itself gets them. Signals are forwarded to the command.
 
-As the main process of a unit with Type=notify, it is ready when it holds the lock. Until then, its status names the holder, \
-and it serves the watchdog and ignores reloads. With NotifyAccess=all, the command then serves the watchdog, and reports its own \
-readiness unless --standby has done so. In any unit, SIGHUP, SIGUSR1 and SIGUSR2 reach only the command, not its children.
+For a systemd service, leave its ExecStart= as it is, and copy a drop-in. konsul-lock@NAME.service then runs the service \
+on one host at a time, with the key NAME/lock. konsul-once@NAME.service runs the service of a timer once in each period, with \
+the key jobs/NAME. Both use the token in /etc/konsul/NAME.token, if there is one. After a lost lock, the service has 12 \
+seconds to stop.
+  install -D -m 644 /usr/share/konsul/lock.conf /etc/systemd/system/NAME.service.d/lock.conf
+  install -D -m 644 /usr/share/konsul/once.conf /etc/systemd/system/NAME.timer.d/once.conf
 
 Exit code: that of the command, or 128 plus the signal that ended it; 3 if the lock was not free in time, 7 if it was lost.
 
@@ -61,8 +73,6 @@ Examples:
   konsulctl lock jobs/backup -- /usr/local/bin/backup
   konsulctl lock jobs/report --try 0s -- make report      # skipped if it runs elsewhere
   konsulctl lock jobs/convert -n 3 -- ./convert           # on three hosts at a time
-  konsulctl lock worker/lock --standby -- worker          # in a unit: one instance, and a standby
-  konsulctl lock jobs/report --once-per report.timer -- report
   konsulctl lock jobs/report --once-per 'Mon 02:00' -- report")]
 pub(crate) struct LockArgs {
     /// The key that is locked
@@ -71,7 +81,7 @@ pub(crate) struct LockArgs {
     /// The lock is lost when it cannot be renewed for this time, 10s to 24h
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = parse_ttl)]
     ttl: Duration,
-    /// Name of the session [default: the command]
+    /// Name of the session [default: the command or the unit]
     #[arg(long)]
     name: Option<String>,
     /// Give up if the lock is not free within this time [default: wait]
@@ -80,15 +90,21 @@ pub(crate) struct LockArgs {
     /// Number of holders at a time, each with its own key below KEY; all have to use the same number
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     limit: u32,
-    /// For a unit with Type=notify: be ready at once, so that the boot does not wait, and keep waiting through outages
-    #[arg(long, conflicts_with_all = ["acquire_timeout", "once_per"])]
+    /// For a unit with Type=notify: be ready without the lock, so that the boot does not wait, and keep waiting through outages
+    #[arg(long, conflicts_with = "acquire_timeout")]
     standby: bool,
     /// Skip the command if any host has started it in the present period of this systemd timer, or of a calendar expression such as daily.
     /// That host repeats its exit code, and the others exit with 0. KEY records the last run; below jobs/, `konsulctl status` reports a failed one
     #[arg(long, value_name = "TIMER|CALENDAR", conflicts_with = "limit")]
     once_per: Option<String>,
+    /// Have systemd start and stop this service, in place of a command. For konsul-lock@.service and konsul-once@.service
+    #[arg(long, value_name = "SERVICE", requires = "holder", conflicts_with = "command")]
+    unit: Option<String>,
+    /// For their ExecStopPost=: only stop the service, if its holder was killed
+    #[arg(long, requires = "unit", conflicts_with = "command")]
+    fence: bool,
     /// The command, and its arguments
-    #[arg(last = true, required = true, value_name = "COMMAND")]
+    #[arg(last = true, required_unless_present = "unit", value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
@@ -112,15 +128,37 @@ impl LockArgs {
     }
 
     fn name(&self) -> String {
-        self.name.clone().unwrap_or_else(|| self.command[0].to_string_lossy().into_owned())
+        self.name
+            .as_ref()
+            .or(self.unit.as_ref())
+            .cloned()
+            .unwrap_or_else(|| self.command[0].to_string_lossy().into_owned())
     }
 }
 
-/// The command with all that was learned about it at the start.
+/// What runs under the lock.
+enum Work {
+    /// A child process. This process may be the main process of its unit.
+    Command(Unit),
+    /// A service of its own.
+    Unit(Holder),
+}
+
+impl Work {
+    /// Notifies systemd for as long as this process runs.
+    async fn attend(&self, context: &Context) -> Infallible {
+        match self {
+            Work::Command(unit) => unit.serve_watchdog(context).await,
+            Work::Unit(holder) => Box::pin(holder.attend()).await,
+        }
+    }
+}
+
+/// The work with all that was learned about it at the start.
 struct Job<'a> {
     args: &'a LockArgs,
     schedule: Option<Schedule>,
-    unit: Unit,
+    work: Work,
 }
 
 pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Exit> {
@@ -129,13 +167,24 @@ pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
     }
     let schedule = args.once_per.as_deref().map(Schedule::parse).transpose()?;
     let mut stop = StopSignals::listen()?;
-    child::ignore_reloads_in_unit()?;
-    let unit = Unit::new(args.standby, context);
-    own_unit::report(&unit_status::waiting_status(&args.key, ""), args.standby)?;
-    let job = Job { args, schedule, unit };
+    let work = if let Some(unit) = &args.unit {
+        let holder = Holder::new(unit, args.standby, context.output)?;
+        holder.fence().await;
+        if args.fence {
+            return Ok(Exit::Done);
+        }
+        holder.require_service().await?;
+        Work::Unit(holder)
+    } else {
+        child::ignore_reloads_in_unit()?;
+        Work::Command(Unit::new(args.standby, context))
+    };
+    // A holder tries the lock before it is ready.
+    own_unit::report(&unit_status::waiting_status(&args.key, ""), args.standby && args.unit.is_none())?;
+    let job = Job { args, schedule, work };
     tokio::select! {
         ended = Box::pin(run_through_outages(&job, &mut stop, context)) => ended,
-        never = job.unit.serve_watchdog(context) => match never {},
+        never = job.work.attend(context) => match never {},
     }
 }
 
@@ -158,8 +207,12 @@ async fn run_through_outages(job: &Job<'_>, stop: &mut StopSignals, context: &Co
 
 async fn run_with_session(job: &Job<'_>, stop: &mut StopSignals, context: &Context) -> anyhow::Result<Exit> {
     let name = job.args.name();
+    let previous = match &job.work {
+        Work::Command(_) => None,
+        Work::Unit(holder) => holder.previous_session(),
+    };
     let session = tokio::select! {
-        session = Session::create(&name, job.args.ttl, job.schedule.as_ref(), context) => session?,
+        session = Session::open(&name, job.args.ttl, previous, job.schedule.as_ref(), context) => session?,
         () = stop.recv() => return Ok(Exit::Interrupted),
     };
     let ended = acquire_and_run(job, &session, stop, context).await;
@@ -188,7 +241,7 @@ async fn acquire_and_run(
             return Err(precondition_error(format!("{} is locked{holder}; the command was not run", args.key)));
         }
     };
-    let ended = run_command(job, session, &taken, context).await;
+    let ended = run_with_lock(job, session, &taken, stop, context).await;
     let exit_code = match &ended {
         Ok(Exit::ChildCode(code)) => Some(*code),
         Err(error) if !error.is::<ExitError>() => Some(NOT_STARTED_CODE),
@@ -213,20 +266,25 @@ fn skip(JobRun { host, started, exit_code, .. }: &JobRun, context: &Context) -> 
         None if is_own => ", and it was killed or lost its lock".to_owned(),
         Some(0) | None => String::new(),
     };
-    context.output.note(&format!("skipped: {host} has started the command of this period at {started}{result}"));
+    // Any client that may write the key has chosen these texts.
+    let text = format!("skipped: {host} has started the command of this period at {started}{result}");
+    context.output.note(&escape_single_line(text.as_bytes()));
     if is_own { exit_code.map_or(Exit::PartlyDone, Exit::ChildCode) } else { Exit::Done }
 }
 
-async fn run_command(
+/// Runs the command or the unit while the session holds the lock.
+async fn run_with_lock(
     job: &Job<'_>,
     session: &Session<'_>,
     taken: &AcquiredLock,
+    stop: &mut StopSignals,
     context: &Context,
 ) -> anyhow::Result<Exit> {
-    job.unit.hand_over(&taken.key)?;
+    let key = &taken.key;
+    let subject = job.args.unit.as_deref().unwrap_or("the command");
     let environment = [
         ("KONSUL_LOCK_INDEX", taken.fencing_token.to_string()),
-        ("KONSUL_LOCK_KEY", taken.key.clone()),
+        ("KONSUL_LOCK_KEY", key.clone()),
         ("KONSUL_LOCK_SESSION", session.id.clone()),
     ];
     let lost = async {
@@ -234,13 +292,31 @@ async fn run_command(
             why = session.keep_alive() => why,
             why = session.wait_until_lost(taken) => why,
         };
-        context.output.note(&format!("the lock on {} is lost: {why}; the command is stopped", taken.key));
+        context.output.note(&format!("the lock on {key} is lost: {why}; {subject} is stopped"));
+        session.expiry().min(Instant::now())
     };
-    Ok(match child::run(&job.args.command, environment, lost).await? {
-        ChildOutcome::Exited(code) => Exit::ChildCode(code),
-        ChildOutcome::StoppedByParent => {
-            let text = format!("the lock on {} was lost, and the command was stopped", taken.key);
-            return Err(ExitError::with_code(Exit::PartlyDone, text));
+    let lost_error = |end: &str| ExitError::with_code(Exit::PartlyDone, format!("the lock on {key} was lost, {end}"));
+    match &job.work {
+        Work::Command(unit) => {
+            unit.hand_over(key)?;
+            match child::run(&job.args.command, environment, lost.map(drop)).await? {
+                CommandOutcome::Exited(code) => Ok(Exit::ChildCode(code)),
+                CommandOutcome::Stopped => Err(lost_error("and the command was stopped")),
+                CommandOutcome::PartlyStopped => {
+                    Err(lost_error("but processes of the command still run, because they belong to another user"))
+                }
+            }
         }
-    })
+        Work::Unit(holder) => match Box::pin(holder.run(key, &environment, lost, stop)).await? {
+            // The service's own unit shows its failure, and the holder has done its work.
+            UnitOutcome::Exited(_) if job.args.standby => Ok(Exit::Done),
+            UnitOutcome::Exited(code) => Ok(Exit::ChildCode(code)),
+            UnitOutcome::Stopped => Ok(Exit::ChildCode(TERMINATED_CODE)),
+            UnitOutcome::LockLost => Err(lost_error(&format!("and {subject} was stopped"))),
+            UnitOutcome::Restarting => {
+                session.leave_to_successor();
+                Ok(Exit::Done)
+            }
+        },
+    }
 }

@@ -45,6 +45,20 @@ impl Orphans {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+
+    /// Kills all that are left, and returns whether that was permitted. The command has to have ended.
+    pub(super) async fn kill(self) -> bool {
+        loop {
+            let children = own_children();
+            let is_running = |child: &Pid| matches!(waitpid(Some(*child), WaitOptions::NOHANG), Ok(None));
+            let is_protected = |child: &Pid| signal_as_user_of(*child, || kill_process(*child, Signal::KILL)).is_err();
+            // Each child that ends passes its own children on to this process.
+            if children.iter().copied().filter(is_running).filter(is_protected).count() == children.len() {
+                return children.is_empty();
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
 }
 
 /// The kernel gives orphans to the thread that has started the command.

@@ -61,6 +61,8 @@ pub(super) struct Session<'c> {
     holder_description: String,
     /// The time when the last successful renewal was sent.
     renewed_at: Cell<Instant>,
+    /// Whether the next process of this unit continues the session.
+    has_successor: Cell<bool>,
     /// The periods in each of which the command runs once.
     schedule: Option<&'c Schedule>,
     context: &'c Context,
@@ -69,9 +71,11 @@ pub(super) struct Session<'c> {
 }
 
 impl<'c> Session<'c> {
-    pub(super) async fn create(
+    /// Continues the session `previous` if it still exists, or else creates one.
+    pub(super) async fn open(
         name: &str,
         ttl: Duration,
+        mut previous: Option<String>,
         schedule: Option<&'c Schedule>,
         context: &'c Context,
     ) -> anyhow::Result<Self> {
@@ -80,12 +84,24 @@ impl<'c> Session<'c> {
         let text = format!("{}s", ttl.as_secs_f64());
         let wanted = json!({ "Name": name, "TTL": text, "Behavior": "release", "NodeChecks": [] });
         let begun = Instant::now();
-        let (sent, created) = loop {
+        let (sent, id) = loop {
             let sent = Instant::now();
-            let request = ApiRequest::put("/v1/session/create").json(&wanted)?;
-            // If the response is lost, the session that was created expires by itself.
-            match context.client.send_for_json::<SessionCreated>(&request).await.context("create a session") {
-                Ok(created) => break (sent, created),
+            let opened = if let Some(id) = previous.clone() {
+                match context.client.send_for_json::<Vec<IgnoredAny>>(&renewal(&id)).await {
+                    Err(error) if error.status() == Some(404) => {
+                        previous = None;
+                        continue;
+                    }
+                    renewed => renewed.map(|_| id).context("renew the session"),
+                }
+            } else {
+                // If the response is lost, the session that was created expires by itself.
+                let request = ApiRequest::put("/v1/session/create").json(&wanted)?;
+                let created = context.client.send_for_json::<SessionCreated>(&request).await;
+                created.map(|created| created.id).context("create a session")
+            };
+            match opened {
+                Ok(id) => break (sent, id),
                 Err(error) if may_elect_leader_soon(&error, begun) => sleep(RETRY_DELAY).await,
                 Err(error) => return Err(error),
             }
@@ -93,14 +109,25 @@ impl<'c> Session<'c> {
         let holder_description = format!("{}, process {}", host_name(), std::process::id());
         let renewal_client = context.client.with_servers(context.client.servers().to_vec(), ttl / 4);
         Ok(Self {
-            id: created.id,
+            id,
             ttl,
             holder_description,
             renewed_at: Cell::new(sent),
+            has_successor: Cell::new(false),
             schedule,
             context,
             renewal_client,
         })
+    }
+
+    /// Returns the earliest time at which the server ends the session for lack of renewals.
+    pub(super) fn expiry(&self) -> Instant {
+        self.renewed_at.get() + 2 * self.ttl
+    }
+
+    /// Keeps the session and its lock beyond the end of this process.
+    pub(super) fn leave_to_successor(&self) {
+        self.has_successor.set(true);
     }
 
     /// Renews the session in time. Returns when the session is lost, with the reason.
@@ -108,7 +135,7 @@ impl<'c> Session<'c> {
         loop {
             sleep_until(self.renewed_at.get() + self.ttl / 3).await;
             let (sent, lost_at) = (Instant::now(), self.renewed_at.get() + self.ttl);
-            let request = ApiRequest::put(format!("/v1/session/renew/{}", self.id));
+            let request = renewal(&self.id);
             let failed = match timeout_at(lost_at, self.renewal_client.send_for_json::<Vec<IgnoredAny>>(&request)).await
             {
                 Ok(Ok(_session)) => {
@@ -326,12 +353,17 @@ impl<'c> Session<'c> {
     }
 
     async fn send_cleanup(&self, request: ApiRequest) {
-        if let Ok(Err(error)) =
-            tokio::time::timeout(CLEANUP_TIMEOUT, self.context.client.send_expecting_success(&request)).await
+        if !self.has_successor.get()
+            && let Ok(Err(error)) =
+                tokio::time::timeout(CLEANUP_TIMEOUT, self.context.client.send_expecting_success(&request)).await
         {
             self.context.output.note(&format!("{error}; the lock is released when the session expires"));
         }
     }
+}
+
+fn renewal(session: &str) -> ApiRequest {
+    ApiRequest::put(format!("/v1/session/renew/{session}"))
 }
 
 /// Returns whether the cluster may elect a leader soon. A server that cannot be reached, or is in no cluster, is reported at once.

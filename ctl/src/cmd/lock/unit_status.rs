@@ -9,6 +9,7 @@ use crate::{
         own_unit::{is_supervised, report},
         program,
     },
+    output::Output,
 };
 use anyhow::Context as _;
 use konsul_api::catalog::STANDBY_MARK;
@@ -41,15 +42,7 @@ impl Unit {
 
     /// Serves `WatchdogSec=` until the command starts. From then on, a command that hangs has to be noticed.
     pub(super) async fn serve_watchdog(&self, context: &Context) -> Infallible {
-        if let Some(timeout) = sd_notify::watchdog_enabled().filter(|timeout| is_supervised() && !timeout.is_zero()) {
-            while !self.has_handed_over.get() {
-                if let Err(error) = sd_notify::notify(&[NotifyState::Watchdog]) {
-                    context.output.warn(&format!("notify systemd's watchdog: {error}"));
-                }
-                tokio::time::sleep(timeout / 3).await;
-            }
-        }
-        std::future::pending().await
+        serve_watchdog(|| self.has_handed_over.get(), context.output).await
     }
 
     /// Reports that the lock is held, just before the command starts.
@@ -61,6 +54,19 @@ impl Unit {
         }
         report(&format!("holds the lock on {key}"), self.is_ready_with_lock)
     }
+}
+
+/// Serves `WatchdogSec=` until `is_done`, and never returns.
+pub(super) async fn serve_watchdog(is_done: impl Fn() -> bool, output: Output) -> Infallible {
+    if let Some(timeout) = sd_notify::watchdog_enabled().filter(|timeout| is_supervised() && !timeout.is_zero()) {
+        while !is_done() {
+            if let Err(error) = sd_notify::notify(&[NotifyState::Watchdog]) {
+                output.warn(&format!("notify systemd's watchdog: {error}"));
+            }
+            tokio::time::sleep(timeout / 3).await;
+        }
+    }
+    std::future::pending().await
 }
 
 /// Returns the status of a process that waits. `holder`: the result of `describe_holder`.

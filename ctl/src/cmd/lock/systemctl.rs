@@ -1,0 +1,193 @@
+//! Asks systemd about a service, and has it start, stop and signal that service.
+//!
+//! This uses `systemctl`, which reaches systemd without D-Bus, and also during a shutdown.
+
+use crate::{
+    host::{child::Child, program},
+    output::Output,
+};
+use anyhow::Context as _;
+use rustix::process::{Pid, test_kill_process};
+use std::{collections::HashMap, fs, process::Command, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// Interval between two questions to systemd. It runs its jobs only while it has no question to answer, so on a busy host a short
+/// interval would delay the very stop that the caller waits for.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while the service runs.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between checks whether its main process has ended.
+const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The code that is recorded for a command that could not be started, as in a shell.
+pub(super) const NOT_STARTED_CODE: u8 = 127;
+
+const PROPERTIES: &str = "LoadState,ActiveState,SubState,Job,MainPID,NRestarts,Result,ExecMainStatus,ConditionResult,\
+                          ControlGroup,TriggeredBy";
+
+/// A service that systemd runs.
+pub(super) struct Service {
+    pub(super) name: String,
+    pub(super) output: Output,
+}
+
+impl Service {
+    /// Returns the state. It retries until systemd answers, because an upgrade of systemd must not end an application.
+    pub(super) async fn state(&self) -> ServiceState {
+        loop {
+            match program::run_async("systemctl", &["show", "--property", PROPERTIES, "--", &self.name]).await {
+                Ok(shown) => return ServiceState::parse(&shown),
+                Err(error) => self.output.warn(&format!("{error:#}; trying again")),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Starts the service, and returns whether that has succeeded. Without `waits`, it only requests the start. Cancel safe.
+    pub(super) async fn start(&self, waits: bool) -> anyhow::Result<bool> {
+        // With this mode, the start does not cancel a stop that an operator has just requested.
+        let mut command = program::command("systemctl", &["start", "--job-mode=fail"]);
+        succeeds(command.args((!waits).then_some("--no-block")).args(["--", &self.name])).await
+    }
+
+    /// Clears the result of the last run, its count of automatic restarts, and its start limit.
+    pub(super) async fn reset(&self) -> anyhow::Result<()> {
+        program::run_async("systemctl", &["reset-failed", "--", &self.name]).await.map(drop)
+    }
+
+    /// Stops the service and the sockets that would start it again. The next state shows the result. Cancel safe.
+    pub(super) async fn stop(&self, state: &ServiceState) -> anyhow::Result<()> {
+        // With any other mode, the stop would wait for other units, and would end the holder for good, which is part of the service.
+        let mut command = program::command("systemctl", &["stop", "--job-mode=ignore-dependencies", "--", &self.name]);
+        succeeds(command.args(state.get("TriggeredBy").split(' ').filter(|unit| unit.ends_with(".socket"))))
+            .await
+            .map(drop)
+    }
+
+    /// Sends a signal to every process of the service.
+    pub(super) async fn signal(&self, signal: &str) {
+        let sent = program::run_async("systemctl", &["kill", "--signal", signal, "--", &self.name]).await;
+        // It also fails if the last process has just ended, which the next state shows.
+        if let Err(error) = sent.with_context(|| format!("send {signal} to {}", self.name)) {
+            self.output.warn(&format!("{error:#}"));
+        }
+    }
+}
+
+/// Runs `systemctl`, whose messages go to the journal. Its job continues if this future is dropped.
+async fn succeeds(command: &mut Command) -> anyhow::Result<bool> {
+    Ok(Child::start(command)?.wait().await?.success())
+}
+
+/// The properties of a service at one instant.
+#[derive(Debug)]
+pub(super) struct ServiceState(HashMap<String, String>);
+
+impl ServiceState {
+    fn parse(shown: &str) -> ServiceState {
+        let properties = shown.lines().filter_map(|line| line.split_once('='));
+        ServiceState(properties.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+    }
+
+    fn get(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+
+    fn number(&self, name: &str) -> i32 {
+        self.get(name).parse().unwrap_or(0)
+    }
+
+    /// Returns `loaded`, or the reason why systemd cannot run the service.
+    pub(super) fn load_state(&self) -> &str {
+        self.get("LoadState")
+    }
+
+    /// Returns whether the service starts, runs or stops.
+    pub(super) fn is_running(&self) -> bool {
+        !matches!(self.get("ActiveState"), "inactive" | "failed")
+    }
+
+    /// Returns whether systemd is about to change the state, as between the two halves of a restart.
+    pub(super) fn has_job(&self) -> bool {
+        self.number("Job") != 0
+    }
+
+    /// Returns whether the service has ended by itself since its last reset, and its `Restart=` applies.
+    pub(super) fn has_crashed(&self) -> bool {
+        self.get("SubState").starts_with("auto-restart") || self.number("NRestarts") > 0
+    }
+
+    /// Returns whether the control group has processes. `KillMode=process` leaves some behind in a service that has stopped.
+    pub(super) fn has_processes(&self) -> bool {
+        let group = self.get("ControlGroup");
+        let is_member = |process: fs::DirEntry| {
+            fs::read_to_string(process.path().join("cgroup")).is_ok_and(|groups| is_in_group(&groups, group))
+        };
+        !group.is_empty() && fs::read_dir("/proc").map_or(true, |processes| processes.flatten().any(is_member))
+    }
+
+    /// Returns the exit code of a run that has ended. `has_started`: the result of [`Service::start`].
+    pub(super) fn exit_code(&self, has_started: bool) -> u8 {
+        let status = u8::try_from(self.number("ExecMainStatus")).unwrap_or(u8::MAX);
+        match self.get("Result") {
+            "success" if self.get("ConditionResult") == "no" => NOT_STARTED_CODE,
+            "success" if has_started && !self.has_crashed() => 0,
+            "exit-code" if status != 0 => status,
+            "signal" | "core-dump" if status != 0 => status.saturating_add(128),
+            // Another line than `ExecStart=` has failed, or a unit that the service requires, or a time limit has passed.
+            _ => 1,
+        }
+    }
+
+    /// Waits until the state may have changed.
+    pub(super) async fn wait_for_change(&self) {
+        let Some(main) = Pid::from_raw(self.number("MainPID")) else {
+            return sleep(if self.get("ActiveState") == "active" { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+        };
+        let end = Instant::now() + IDLE_POLL_INTERVAL;
+        sleep(PROCESS_POLL_INTERVAL).await;
+        while test_kill_process(main).is_ok() && Instant::now() < end {
+            sleep(PROCESS_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns whether a process is in this control group or below it. `groups`: the content of `/proc/PID/cgroup`.
+fn is_in_group(groups: &str, group: &str) -> bool {
+    let mut paths = groups.lines().filter_map(|line| line.splitn(3, ':').nth(2));
+    paths.any(|path| path.strip_prefix(group).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_has_succeeded_only_if_systemd_has_started_it_and_seen_it_succeed() {
+        for (shown, has_started, expected) in [
+            ("Result=success\nConditionResult=yes\nExecMainStatus=0", true, 0),
+            ("Result=success\nConditionResult=yes\nExecMainStatus=3", true, 0),
+            ("Result=exit-code\nExecMainStatus=9", false, 9),
+            ("Result=exit-code\nExecMainStatus=0", false, 1),
+            ("Result=signal\nExecMainStatus=9", true, 137),
+            ("Result=timeout\nExecMainStatus=15", false, 1),
+            ("Result=success\nConditionResult=yes", false, 1),
+            ("Result=success\nConditionResult=yes\nNRestarts=1", true, 1),
+            ("Result=success\nConditionResult=no", true, NOT_STARTED_CODE),
+        ] {
+            assert_eq!(ServiceState::parse(shown).exit_code(has_started), expected, "{shown}");
+        }
+    }
+
+    #[test]
+    fn a_process_belongs_to_its_control_group_and_to_those_above() {
+        for (groups, expected) in [
+            ("0::/system.slice/cron.service\n", true),
+            ("0::/system.slice/cron.service/payload\n", true),
+            ("1:name=systemd:/system.slice/cron.service\n0::/\n", true),
+            ("0::/system.slice/cron.service2\n", false),
+            ("0::/system.slice\n", false),
+        ] {
+            assert_eq!(is_in_group(groups, "/system.slice/cron.service"), expected, "{groups}");
+        }
+    }
+}
