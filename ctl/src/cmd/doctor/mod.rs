@@ -11,6 +11,7 @@ mod definitions;
 mod disk;
 mod finding;
 mod host;
+mod locked_units;
 mod net;
 mod notifications;
 mod settings;
@@ -69,6 +70,7 @@ pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Resul
     }
     let process = DaemonProcess::find(&settings);
     findings.extend(host::check(&settings, process.as_ref()));
+    findings.extend(locked_units::check());
     findings.extend(net::check_ports(&settings, is_agent, responses && process.is_some()));
     let cluster = match node {
         DetectedNode::Unreachable(error) => cluster::unreachable_findings(&error, &settings),

@@ -1,0 +1,81 @@
+//! Finds units of this host that run something without the lock that was meant to guard them.
+
+use super::finding::{Finding, SUDO_REMEDY, unknown, warning};
+use crate::host::program;
+use std::{fs, path::Path};
+
+const CHECK_NAME: &str = "units under a lock";
+const PAGE: &str = "/usr/share/doc/konsul/daemon/docs/applications-reference.md";
+const PROPERTIES: &str =
+    "Id,ExecCondition,ExecStartPre,ExecStart,ExecStartPost,ExecReload,ExecStop,ExecStopPost,Unit,DropInPaths";
+/// The beginning of the unit that the drop-in for jobs lets a timer start.
+const JOB_HOLDER: &str = "Unit=konsul-once@";
+
+/// Reports nothing on a host without systemd, or without such units.
+pub(super) fn check() -> Vec<Finding> {
+    if !Path::new("/run/systemd/system").exists() {
+        return Vec::new();
+    }
+    match program::run("systemctl", &["show", "--all", "--property", PROPERTIES, "--", "*.service", "*.timer"]) {
+        Ok(shown) => {
+            shown.split("\n\n").filter_map(|unit| unguarded_lines(unit).or_else(|| unguarded_timer(unit))).collect()
+        }
+        Err(error) => vec![unknown(CHECK_NAME, format!("{error:#}"), SUDO_REMEDY)],
+    }
+}
+
+fn property<'u>(unit: &'u str, name: &str) -> &'u str {
+    unit.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
+}
+
+/// Finds a service whose `ExecStart=` is `konsulctl lock … -- COMMAND`, which guards no other line. `unit`: its properties.
+fn unguarded_lines(unit: &str) -> Option<Finding> {
+    let commands = unit.lines().filter_map(|line| line.split_once("={ ")).filter(|(name, _)| name.starts_with("Exec"));
+    let (locked, others): (Vec<_>, Vec<_>) = commands
+        .filter(|(_, command)| !command.contains("konsulctl drain "))
+        .partition(|(_, command)| command.contains("konsulctl lock ") && command.contains(" -- "));
+    if !locked.iter().any(|(name, _)| *name == "ExecStart") || others.is_empty() {
+        return None;
+    }
+    let mut names: Vec<String> = others.iter().map(|(name, _)| format!("{name}=")).collect();
+    names.dedup();
+    let found = format!("{} runs {} without its lock", property(unit, "Id"), names.join(" and "));
+    Some(warning(CHECK_NAME, found, format!("convert it to a holder unit, as {PAGE} describes")))
+}
+
+/// Finds a timer that has the drop-in for jobs and its own `Unit=`. systemd then ignores the drop-in.
+fn unguarded_timer(unit: &str) -> Option<Finding> {
+    let is_for_jobs =
+        |path: &str| fs::read_to_string(path).is_ok_and(|text| text.lines().any(|line| line.starts_with(JOB_HOLDER)));
+    let started = unit.lines().find(|line| line.starts_with("Unit="))?;
+    if started.starts_with(JOB_HOLDER) || !property(unit, "DropInPaths").split(' ').any(is_for_jobs) {
+        return None;
+    }
+    let timer = property(unit, "Id");
+    let found = format!("{timer} starts {} without its lock", property(unit, "Unit"));
+    Some(warning(CHECK_NAME, found, format!("remove the timer's own Unit= with `systemctl edit --full {timer}`")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_is_named_if_lock_guards_only_one_of_its_commands() {
+        let found = |lines: &[(&str, &str)]| {
+            let line =
+                |(name, words): &(&str, &str)| format!("{name}={{ path=x ; argv[]={words} ; ignore_errors=no }}\n");
+            let unit = format!("{}ExecStop=\nId=a.service\n", lines.iter().map(line).collect::<String>());
+            unguarded_lines(&unit).map(|finding| finding.found)
+        };
+        let locked = ("ExecStart", "konsulctl lock a/lock --standby -- a");
+        let before = ("ExecStartPre", "ip address add");
+        let named = found(&[before, before, locked, ("ExecStopPost", "ip address delete")]);
+        assert_eq!(named.unwrap(), "a.service runs ExecStartPre= and ExecStopPost= without its lock");
+        assert_eq!(found(&[locked]), None);
+        assert_eq!(found(&[locked, ("ExecStop", "konsulctl drain a")]), None);
+        assert_eq!(found(&[before, ("ExecStart", "a")]), None);
+        let holder = "/usr/bin/konsulctl lock a/lock --unit a.service";
+        assert_eq!(found(&[("ExecStart", holder), ("ExecStopPost", holder)]), None);
+    }
+}
