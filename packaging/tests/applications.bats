@@ -36,13 +36,8 @@ tell_applications() {
   tail --lines=15 "$HOSTS_DIR"/{load,haproxy,nginx,dns-*}
   on 1 konsulctl status
   for n in 4 5; do
-    on "$n" journalctl --no-pager --lines=60 --unit={web,nginx,redis-server,dnsmasq,script,ttl,worker,report,'konsul-watch@*'} || true
+    on "$n" journalctl --no-pager --lines=60 --unit={web,nginx,redis-server,dnsmasq,script,ttl,worker,report,'konsul-*@*'} || true
   done
-}
-
-install_konsul() {
-  cp "$PACKAGES"/konsul_*.deb "$HOSTS_DIR/$1/root/root/konsul.deb"
-  on "$1" dpkg --install /root/konsul.deb
 }
 
 # from_page HOSTS PATH...: gives the hosts these files of the page.
@@ -134,7 +129,7 @@ reboot_host() {
 }
 
 reboot_waits_for() { [[ $(on "$1" konsulctl reboot --dry-run) == "no: $2"* ]]; }
-has_no_job() { [[ $(on 1 konsulctl sessions list --json) != *bin/report* ]]; }
+has_no_job() { [[ $(on 1 konsulctl sessions list --json) != *report.service* ]]; }
 
 cut_off() { ip -n "$SWITCH" link set "p$1" nomaster; }
 reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
@@ -148,8 +143,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   local name n
   page_begin $MANUAL
   on_each "4 5" add_recipes
-  from_page "4 5" /etc/konsul/services.d/worker.hcl /etc/systemd/system/worker.service.d/konsul.conf
-  from_page "1 4 5" /etc/systemd/system/report.service.d/konsul.conf
+  from_page "4 5" /etc/konsul/services.d/worker.hcl
   typed 1 "policy write web"
   copy web.token 1 4 5
   typed "4 5" "enable --now konsul-watch@web"
@@ -253,7 +247,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   [[ $(periods) == "$(seq "$(periods | head --lines=1)" "$(periods | tail --lines=1)")" ]]
   for n in 1 4 5; do
     on "$n" systemctl disable --now report.timer
-    ! journal_has "$n" "Failed with result" report.service || false
+    ! journal_has "$n" "Failed with result" konsul-once@report.service || false
   done
   echo "# $(periods | wc --lines) periods" >&3
   has_periods 3
@@ -345,9 +339,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 @test "the standby takes over after a stop, and a service without an active instance is a problem" {
   on_network 1 dns-worker "$PROGRAM" resolver worker
   find_active
-  [[ $(on "$STANDBY" systemctl status worker) == *"standby: waiting for the lock on worker/lock, held by n$ACTIVE"* ]]
-  [[ $(on "$ACTIVE" systemctl show --property=PIDFile --value worker) == "" ]]
-  [[ $(on "$ACTIVE" systemctl show --property=SendSIGKILL --value worker) == yes ]]
+  [[ $(on "$STANDBY" systemctl status konsul-lock@worker) == *"standby: waiting for the lock on worker/lock, held by n$ACTIVE"* ]]
   on "$ACTIVE" systemctl stop worker
   [[ $(on "$ACTIVE" systemctl is-active worker) == inactive ]]
   wait_until "the standby has taken over" 30 passes_on worker "n$STANDBY"
@@ -358,44 +350,26 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   wait_until "that is a problem" 30 headline_is "worker is down"
   find_active
   workers_are_right
-}
-
-@test "through a reboot, a power cut and a partition, one worker runs at most, and DNS never returns the standby" {
-  find_active
-  reboot_host "$ACTIVE"
-  wait_until "the standby has taken over" 30 passes_on worker "n$STANDBY"
-  find_active
-  host_stop "$ACTIVE"
-  wait_until "the standby has taken over" 90 passes_on worker "n$STANDBY"
-  host_boot "$ACTIVE"
-  find_active
-  cut_off "$ACTIVE"
-  wait_until "the standby has taken over" 90 passes_on worker "n$STANDBY"
-  reconnect "$ACTIVE"
-  find_active
-  workers_are_right
   stop_background dns-worker
 }
 
-@test "gunicorn and Redis keep their other recipes as a standby pair" {
+@test "nginx and Redis keep their other recipes as a standby pair, and a change moves neither" {
   local name n before
   active_host() { passing_hosts "$1" | sed --quiet 's/^n\([45]\)$/\1/p' | grep .; }
   is_served() { has_no_rollout && serves "$1" "$2" "$(active_host "$1")"; }
-  main_processes() { for n in 4 5; do on "$n" systemctl show --value --property=MainPID web redis-server; done; }
-  for name in web redis; do
-    grep --only-matching --extended-regexp 'key(_prefix)? "(web/|worker/lock).*\}' "$PAGE_OF_RECIPES" | sed "s/worker/web/; $(names_of $name)" |
+  lock_index() { on 1 konsulctl kv get "$(unit_of "$1")/lock" --json | jq --exit-status .LockIndex; }
+  for name in nginx redis; do
+    grep --only-matching --extended-regexp 'key(_prefix)? "(web/|worker/lock).*\}' "$PAGE_OF_RECIPES" | sed "s/worker/$(unit_of $name)/; s/web/$name/g" |
       on 1 konsulctl acl policy write $name -
     for n in 4 5; do add_standby_recipe $n $name; done
-    deploy $name
+    wait_until "one $name is active" 60 active_host $name
+    before=$(lock_index $name)
     set_value $name paired
     wait_until "the active $name has the change" 90 is_served $name paired
+    [[ $(lock_index $name) == "$before" ]]
   done
   wait_until "everything works" 60 headline_is "Everything works"
-  before=$(main_processes)
-  for n in 4 5; do on $n systemctl reload web; done
-  is_served web paired
-  [[ $(main_processes) == "$before" ]]
-  for name in web redis; do
+  for name in nginx redis; do
     n=$(active_host $name)
     reboot_host "$n"
     wait_until "the standby of $name has taken over" 60 passes_on $name "n$((9 - n))"
@@ -430,6 +404,6 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   for n in $SERVERS 4; do host_stop "$n"; done
   host_boot 4 &
   wait_until "the application serves" 60 serves nginx corrected 4
-  on 4 systemctl start report
-  wait_until "the job waits for the cluster" 90 journal_has 4 "trying again" report.service
+  on 4 systemctl start konsul-once@report
+  wait_until "the job waits for the cluster" 90 journal_has 4 "trying again" konsul-once@report.service
 }

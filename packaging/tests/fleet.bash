@@ -3,7 +3,7 @@
 
 teardown_file() {
   local file
-  for file in "$HOSTS_DIR"/*.pid; do kill "$(<"$file")" || true; done
+  for file in "$HOSTS_DIR"/*.pid; do [[ ! -e $file ]] || kill "$(<"$file")" || true; done
   hosts_down
 }
 
@@ -24,6 +24,14 @@ in_background() {
 }
 
 put_file() { on "$1" install -D --mode="${3:-0644}" /dev/stdin "$2"; }
+
+# put_unit HOST NAME LINE...
+put_unit() { printf '%s\n' '[Service]' "${@:3}" '[Install]' WantedBy=multi-user.target | put_file "$1" "/etc/systemd/system/$2.service"; }
+
+install_konsul() {
+  cp "$PACKAGES"/konsul_*.deb "$HOSTS_DIR/$1/root/root/konsul.deb"
+  on "$1" dpkg --install /root/konsul.deb
+}
 
 join_as_agent() { on 1 konsulctl cluster generate-token --role agent | on "$1" konsulctl cluster join -; }
 

@@ -152,7 +152,7 @@ host_boot() {
       # Without BPF, IPAddressDeny= has no effect, and systemd does not report that.
       SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1 systemd-nspawn --quiet --directory="$dir/root" \
         --machine="$HOSTS_NAME-n$n" --hostname="n$n" --boot --register=no --keep-unit --console=pipe \
-        --kill-signal=SIGRTMIN+3 --system-call-filter=bpf "${more[@]}" &
+        --kill-signal=SIGRTMIN+3 --system-call-filter=bpf --capability=CAP_NET_ADMIN "${more[@]}" &
       echo $! >"$dir/nspawn"
       ! is_hardened "$n" || harden_boot "$n"
       code=0

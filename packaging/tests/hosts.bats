@@ -565,7 +565,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   ! runs_worker 1 || false
   # That is all that an upgrade does to the process of konsulctl.
   on 4 sh -c 'cp --preserve=all /usr/bin/konsulctl /usr/bin/konsulctl.new && mv /usr/bin/konsulctl.new /usr/bin/konsulctl'
-  on 4 needrestart -b | lacks worker.service
+  on 4 needrestart -b | lacks worker
   before=$(init_of 4)
   # PID 1 may be gone before it answers.
   on 4 konsulctl reboot || true

@@ -52,14 +52,12 @@ install_applications() {
   for name in worker report; do
     put_unit "$1" $name User=$name ExecStart=/usr/local/bin/$name StandardOutput=append:/var/log/$name StandardError=journal
   done
-  # Some of Debian's units have these settings.
-  printf '%s\n' '[Service]' PIDFile=/run/worker.pid SendSIGKILL=no | put_file "$1" /etc/systemd/system/worker.service.d/debian.conf
+  # The job prints its own record.
+  printf '%s\n' '[Service]' LoadCredential=token:/etc/konsul/report.token Environment=KONSUL_HTTP_TOKEN_FILE=%d/token |
+    put_file "$1" /etc/systemd/system/report.service.d/token.conf
   printf '%s\n' '[Timer]' "OnCalendar=*:*:0/$PERIOD" RandomizedDelaySec=2s AccuracySec=100ms '[Install]' WantedBy=timers.target |
     put_file "$1" /etc/systemd/system/report.timer
 }
-
-# put_unit HOST NAME LINE...
-put_unit() { printf '%s\n' '[Service]' "${@:3}" '[Install]' WantedBy=multi-user.target | put_file "$1" "/etc/systemd/system/$2.service"; }
 
 # Prints the lines of the files on the page whose paths match, each after its path.
 page_files() {
@@ -92,14 +90,13 @@ add_recipes() {
 
 # add_standby_recipe HOST NAME
 add_standby_recipe() {
-  local unit command
+  local unit
   unit=$(unit_of "$2")
-  command=$(on "$1" systemctl cat "$unit" | sed --quiet 's/^ExecStart=//p')
-  {
-    page_file /etc/systemd/system/worker.service.d/konsul.conf | sed "s|/usr/local/bin/worker|$command|; s/\\bworker\\b/$2/g"
-    [[ $2 != redis ]] || echo ExecPaths=/usr/bin/konsulctl
-  } | put_file "$1" "/etc/systemd/system/$unit.service.d/standby.conf"
-  on "$1" systemctl daemon-reload
+  on "$1" sed --in-place "s/checks = \[/&{ unit = \"konsul-lock@$unit.service\" }, /" "/etc/konsul/services.d/$2.hcl"
+  on "$1" systemctl reload konsul
+  [[ $unit == "$2" ]] || on "$1" cp "/etc/konsul/$2.token" "/etc/konsul/$unit.token"
+  on "$1" install -D --mode=644 /usr/share/konsul/lock.conf "/etc/systemd/system/$unit.service.d/lock.conf"
+  on "$1" systemctl enable --now "$unit"
 }
 
 # set_value NAME VALUE: changes the settings of an application, which then serves this value. It cannot use "broken".

@@ -9,8 +9,7 @@ standby_begin() {
   cp "$root/usr/bin/sleep" "$root/usr/local/bin/napping"
   install <(printf '%s\n' '#!/bin/sh' 'exec napping infinity') "$root/usr/local/bin/worker"
   printf '%s\n' '[Service]' ExecStart=/usr/local/bin/worker '[Install]' WantedBy=multi-user.target >"$root/etc/systemd/system/worker.service"
-  sed --quiet '\,^# /etc/systemd/system/worker.service.d/konsul.conf$,,/^```/p' "$REPO/daemon/docs/applications.md" | grep --invert-match '^```' |
-    install -D --mode=0644 /dev/stdin "$root/etc/systemd/system/worker.service.d/konsul.conf"
+  on "$1" install -D --mode=644 /usr/share/konsul/lock.conf /etc/systemd/system/worker.service.d/lock.conf
   on "$1" systemctl enable --now worker
 }
 
@@ -18,4 +17,4 @@ standby_end() { on "$1" systemctl disable --now worker; }
 
 runs_worker() { on "$1" pgrep --exact napping; }
 
-is_standby() { [[ $(on "$1" systemctl status worker) == *"standby: waiting for the lock"* ]]; }
+is_standby() { [[ $(on "$1" systemctl status konsul-lock@worker) == *"standby: waiting for the lock"* ]]; }

@@ -289,10 +289,11 @@ step_hosts() {
   case $1 in
     tls) step_previous || return ;;
     opentofu) need_micromamba OpenTofu ;;
-    previous_package | migrate_upgrade)
+    previous_package | copied_drop_ins | migrate_upgrade)
       [[ -n ${PREVIOUS_PACKAGES:-} ]] || skip "PREVIOUS_PACKAGES does not name a directory with the package of the last release"
       ;;
   esac
   on_hosts "deb rpm" "packaging/tests/$1.bats"
 }
+step_holders-257() { SUITE=trixie on_hosts deb packaging/tests/holders.bats; }
 step_setup() { SETUP=$1 on_hosts "deb rpm" packaging/tests/migrate_setups.bats; }
