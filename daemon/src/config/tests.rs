@@ -351,6 +351,22 @@ fn a_node_with_certificate_files_that_also_accepts_plain_connections_has_no_clus
 }
 
 #[test]
+fn durations_are_written_as_in_the_api_or_with_a_space_before_the_unit() {
+    let audit_keep_ms = |text: &str| {
+        let config = run_case(&format!("[cluster]\naudit_keep = \"{text}\"\n"));
+        config.ok().map(|config| config.cluster.audit_keep.as_millis())
+    };
+    let of_api =
+        [("1m30s", 90_000), ("1.5h", 5_400_000), ("72h0m0s", 259_200_000), ("0", 0), ("2000µs", 2), ("1ns", 1)];
+    for (text, ms) in of_api.into_iter().chain([("250ms", 250), ("10 s", 10_000), ("05m ", 300_000)]) {
+        assert_eq!(audit_keep_ms(text), Some(ms), "{text}");
+    }
+    for text in ["", "10", "s", "-1s", "1 0s", "1m30", "1d", "87601h", "9999999999h"] {
+        assert_eq!(audit_keep_ms(text), None, "{text}");
+    }
+}
+
+#[test]
 fn each_shown_value_has_its_origin() {
     let (_, settings) = resolve_case("[node]\nname = \"n1\"\n").unwrap();
     let shown = print::render(&settings);

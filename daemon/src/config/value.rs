@@ -31,7 +31,7 @@ pub(crate) enum Kind {
         min: u64,
         max: u64,
     },
-    /// A duration such as `10s`, `250ms` or `5m`.
+    /// A duration such as `10s`, `250ms` or `1m30s`.
     Duration {
         min_ms: u64,
         max_ms: u64,
@@ -403,17 +403,11 @@ fn parse_size_bytes(text: &str) -> Option<u64> {
     number.replace('_', "").parse::<u64>().ok()?.checked_mul(factor)
 }
 
+/// Parses a duration as the API does, and rounds it up to milliseconds. Files may also have a space before the unit: `10 s`.
 fn parse_duration_ms(text: &str) -> Option<u64> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let factor: u64 = match unit.trim() {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return None,
-    };
-    number.parse::<u64>().ok()?.checked_mul(factor)
+    let (number, rest) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let nanos = konsul_api::duration::parse(&[number.trim_end(), rest.trim_end()].concat()).ok()?;
+    Some(u64::try_from(nanos).ok()?.div_ceil(1_000_000))
 }
 
 /// Formats a size in the largest unit that gives a whole number.
