@@ -249,9 +249,9 @@ keys! {
     CLUSTER_CERTIFICATE_LIFE: Duration = key("cluster.certificate_life", millis_range(10_000, 366 * 24 * 3_600_000), "\"72h\"",
         &["How long a certificate from the cluster's own CA is valid. It is renewed when a third of that time is left."]),
     CLUSTER_SEALING_KEY_FILE: Option<PathBuf> = key("cluster.sealing_key_file", Kind::Path, "\"/run/credentials/konsul.service/sealing.key\"",
-        &["File with the key that encrypts the cluster's CA key, the same on all servers: a line",
-          "`konsul-sealing-key-v1` and 64 hex digits. Default: the cluster creates it, as `secrets/sealing.key` in the data",
-          "directory."]),
+        &["File with the key that encrypts the cluster's CA key, the same on all servers. Each key is one line:",
+          "`konsul-sealing-key-v1`, a space, and 64 hex digits. Default: the cluster creates it, as `secrets/sealing.key` in",
+          "the data directory."]),
 
     DISCOVERY_METHODS: Option<Vec<String>> = key("discovery.methods", Kind::Choices(&["dns", "static", "aws"]), "[\"dns\"]",
         &["Methods to use: \"dns\", \"static\", \"aws\". Default: all that are configured below."]),
