@@ -57,21 +57,32 @@ pub(super) fn add_access_keys(
     })
 }
 
-/// Returns the names and values of one section.
+/// Returns the names and values of one section. Like AWS's SDK for Go, it removes quotes and trailing comments, which AWS's command
+/// line keeps in the value.
 pub(super) fn parse_ini_section<'a>(text: &'a str, wanted: &str) -> BTreeMap<&'a str, &'a str> {
     let mut is_wanted = false;
     let mut found = BTreeMap::new();
     for line in text.lines().map(str::trim) {
-        if let Some(name) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
+        if let Some(name) = without_comment(line).strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
             is_wanted = name.trim() == wanted;
         } else if is_wanted
             && !line.starts_with(['#', ';'])
             && let Some((name, value)) = line.split_once('=')
         {
-            found.insert(name.trim(), value.trim());
+            found.insert(name.trim(), without_quotes(without_comment(value.trim())));
         }
     }
     found
+}
+
+/// A trailing comment begins after a space, because the secret keys of some stores contain `#` or `;`.
+fn without_comment(text: &str) -> &str {
+    let mut heads = text.match_indices(['#', ';']).map(|(at, _)| &text[..at]);
+    heads.find(|head| head.ends_with(char::is_whitespace)).unwrap_or(text).trim_end()
+}
+
+fn without_quotes(value: &str) -> &str {
+    ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote)).unwrap_or(value)
 }
 
 #[cfg(test)]
@@ -86,5 +97,22 @@ mod tests {
         assert_eq!((keys["aws_access_key_id"], keys["aws_secret_access_key"], keys.len()), ("A1", "S=1", 2));
         assert_eq!(parse_ini_section(text, "other")["aws_access_key_id"], "A2");
         assert!(parse_ini_section(text, "nobody").is_empty());
+    }
+
+    #[test]
+    fn quotes_and_trailing_comments_are_not_part_of_a_value() {
+        let table = [
+            ("\"S1\"", "S1"),
+            ("'S1' # rotated in May", "S1"),
+            ("S1\t; old", "S1"),
+            ("S#1;2", "S#1;2"),
+            ("#S1", "#S1"),
+            ("\"S1'", "\"S1'"),
+            ("\"", "\""),
+        ];
+        for (written, value) in table {
+            let text = format!("[default] # backups\nkey = {written}\n");
+            assert_eq!(parse_ini_section(&text, "default")["key"], value, "{written}");
+        }
     }
 }
