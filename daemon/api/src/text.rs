@@ -150,7 +150,7 @@ pub fn decode_pem_file(bytes: &[u8]) -> Result<Vec<u8>, TextDecodeError> {
 }
 
 /// Whether a character is invisible, but changes the order or the position of the characters around it.
-fn is_invisible_format_char(c: char) -> bool {
+pub fn is_invisible_format_char(c: char) -> bool {
     matches!(c, '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
 }
 

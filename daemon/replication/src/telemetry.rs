@@ -3,6 +3,7 @@
 //!
 //! This module does not depend on the logged events.
 
+mod escape;
 pub mod events;
 mod journal;
 mod journal_writer;
@@ -12,6 +13,7 @@ pub mod trace;
 pub use journal_writer::dropped_lines;
 pub use konsul_api::error::chain;
 
+use escape::Escaping;
 use journal::JournalLayer;
 use journal_writer::JournalWriter;
 use std::backtrace::Backtrace;
@@ -211,6 +213,7 @@ where
         LogFormat::Text => false,
         LogFormat::Json | LogFormat::Journal => true,
     };
+    let writer = Escaping(writer);
     if json {
         lines::layer().json().flatten_event(true).with_current_span(false).with_writer(writer).boxed()
     } else {
@@ -263,15 +266,19 @@ mod tests {
     }
 
     fn capture_log(format: LogFormat, terminal: bool, filter: &str) -> String {
+        capture_events(format, terminal, filter, || {
+            tracing::info!(term = 7, "leader elected");
+            tracing::debug!("too much to tell");
+        })
+    }
+
+    fn capture_events(format: LogFormat, terminal: bool, filter: &str, log: impl FnOnce()) -> String {
         let sink = CapturedOutput::default();
         let writer = sink.clone();
         let filter: LogFilter = filter.parse().unwrap();
         let subscriber = Registry::default()
             .with(stream_layer(format, terminal, move || writer.clone()).with_filter(filter.targets()));
-        tracing::subscriber::with_default(subscriber, || {
-            tracing::info!(term = 7, "leader elected");
-            tracing::debug!("too much to tell");
-        });
+        tracing::subscriber::with_default(subscriber, log);
         let bytes = sink.0.lock().unwrap().clone();
         String::from_utf8(bytes).unwrap()
     }
@@ -291,6 +298,18 @@ mod tests {
         assert_eq!(line["term"], 7);
         assert_eq!(line["level"], "INFO");
         assert_eq!(line["target"], "konsul_replication::telemetry::tests");
+    }
+
+    #[test]
+    fn characters_that_control_a_terminal_are_escaped_and_json_keeps_their_value() {
+        let name = "é\u{7f}\u{9b}31m\\\u{202e}\u{2066}😀";
+        let capture = |format| capture_events(format, false, "info", || tracing::info!(%name, "{name}"));
+        let json = capture(LogFormat::Json);
+        for text in [&json, &capture(LogFormat::Text)] {
+            assert!(text.contains('é') && !text.contains(['\u{7f}', '\u{9b}', '\u{202e}', '\u{2066}']), "{text:?}");
+        }
+        let line: serde_json::Value = serde_json::from_str(&json).unwrap();
+        assert_eq!([&line["name"], &line["message"]], [name; 2]);
     }
 
     #[test]
