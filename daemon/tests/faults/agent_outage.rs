@@ -1,12 +1,14 @@
-//! Changes of the services and checks of an agent while no server answers.
+//! An agent while no server answers: changes of its services and checks, and DNS.
 
-use crate::support::agents::{agents, join, register, token_of, wait_ready};
+use crate::support::agents::{agents, join, records, register, token_of, wait_ready};
 use crate::support::send_as;
 use crate::support::wait::ensure;
 use crate::support::{Node, Options, Timing, joined_cluster, konsulctl, net, skip, wait_until};
+use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
+use std::thread;
 
 #[test]
 fn changes_during_an_outage_are_queued_and_applied_with_the_permissions_of_their_client() {
@@ -160,4 +162,47 @@ fn a_server_without_a_leader_queues_changes_like_an_agent() {
     wait_until("no change waits", || ensure(!server.data_dir.join("pending.json").exists(), "the file still exists"));
     let services: Value = send_as(server, &root, "GET /v1/agent/services", "").json();
     assert_eq!(services.as_object().unwrap().keys().collect::<Vec<_>>(), ["new"]);
+}
+
+fn anonymous_memory_kib(host: &Node) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{}/status", host.process_id())).unwrap();
+    let memory = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    memory.trim().trim_end_matches(" kB").parse().unwrap()
+}
+
+#[test]
+fn an_agent_resolves_5000_names_through_an_outage_within_the_memory_of_the_manual() {
+    let cluster = agents(1, 1);
+    let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
+    let address = |number: &u32| format!("10.1.{}.{}", number / 250, number % 250 + 1);
+    let hosts: Vec<u32> = (0..5_000).collect();
+    for some in hosts.chunks(64) {
+        let node = |number| json!({ "Node": format!("host{number}"), "Address": address(number) });
+        let operations: Value =
+            some.iter().map(|number| json!({ "Node": { "Verb": "set", "Node": node(number) } })).collect();
+        let reply = send_as(server, "", "PUT /v1/txn", &operations.to_string());
+        assert_eq!(reply.status, 200, "{reply}");
+    }
+    let resolve = |number: &u32| {
+        let name = format!("host{number}.node.consul.");
+        assert_eq!(records(agent, &name, RecordType::A), Ok(vec![address(number)]), "{name}");
+        assert_eq!(records(agent, &name, RecordType::AAAA), Ok(Vec::new()), "{name}");
+    };
+    let resolve_all = |hosts: &[u32]| {
+        thread::scope(|scope| {
+            for some in hosts.chunks(250) {
+                scope.spawn(move || some.iter().for_each(resolve));
+            }
+        });
+    };
+    let before_kib = anonymous_memory_kib(agent);
+    resolve_all(&hosts);
+    // More questions are repeated than the agent can subscribe to.
+    resolve_all(&hosts[..1_000]);
+    server.kill9();
+    wait_until("the agent has tried every server", || records(agent, "host0.node.consul.", RecordType::A));
+    resolve_all(&hosts);
+    let grown_kib = anonymous_memory_kib(agent).saturating_sub(before_kib);
+    println!("the agent has grown by {grown_kib} KiB");
+    assert!(grown_kib < 16 << 10, "{grown_kib} KiB");
 }

@@ -94,8 +94,13 @@ pub(crate) fn wait_status(server: &Node, host: &Node, check: &str, status: &str)
 
 /// Returns the addresses with which a host answers a DNS query.
 pub(crate) fn addresses(host: &Node, name: &str) -> Result<Vec<String>, String> {
+    records(host, name, RecordType::A)
+}
+
+/// Returns the data of the records with which a host answers a DNS query.
+pub(crate) fn records(host: &Node, name: &str, kind: RecordType) -> Result<Vec<String>, String> {
     let mut query = Message::new(4711, MessageType::Query, OpCode::Query);
-    query.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
+    query.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
     let own = if host.netns.is_some() { Net::test_address() } else { host.http.ip() };
     let socket = UdpSocket::bind((own, 0)).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();

@@ -12,15 +12,20 @@ use crate::dns::cache::initial_entry_order;
 use crate::dns::message::{self, Request, TransportLimits};
 use crate::dns::records::Reply;
 use crate::upstream::{Connectivity, Freshness};
-use hickory_proto::op::{Query, ResponseCode};
+use hickory_proto::op::Query;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-use reply_parser::{is_truncated, parse_reply};
+use reply_parser::{is_name_error, is_truncated, parse_reply};
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// The most entries. Half of them remain for questions that are not subscribed to, so that these can be asked a second time.
-const ENTRIES_MAX: usize = 2 * QUESTIONS_MAX;
+/// The most entries. After an eviction, those of 5,000 names remain, for which resolvers ask A and AAAA.
+const ENTRIES_MAX: usize = 12_000;
+/// The size of the queries and answers outside the subscription, whose size the server limits.
+const BYTES_MAX: usize = 16 << 20;
+/// An eviction frees this fraction of each limit, because it sorts all entries.
+const EVICTED_SHARE_DIVISOR: usize = 16;
 /// A question is no longer subscribed to if no client has asked it for this time.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long an answer is still used while the questions are sent again. Otherwise a server that restarts would make all its hosts forward
@@ -50,7 +55,10 @@ pub(super) struct UpstreamReply {
 }
 
 pub(super) struct AnswerStore {
-    entries: HashMap<Query, QuestionEntry>,
+    /// The entries are on the heap, because more than half of the table may be empty.
+    entries: HashMap<Query, Box<QuestionEntry>>,
+    /// An upper bound of the size that [`BYTES_MAX`] limits. Each eviction makes it exact.
+    bytes_bound: usize,
     /// The limits for replies over UDP.
     udp_limits: TransportLimits,
     /// No older answer is used.
@@ -82,9 +90,7 @@ enum AnswerContent {
     /// An answer that a server has sent for a subscription, with a permutation of its entries.
     Subscribed(Reply, Vec<u32>),
     /// The reply to a forwarded query. It is only parsed if no server answers the next one.
-    UnparsedForwarded(Vec<u8>),
-    /// The same after it was parsed.
-    ParsedForwarded(Reply, Vec<u32>),
+    Forwarded(Vec<u8>),
     /// The answer has changed to one that this host does not know.
     Outdated,
 }
@@ -110,23 +116,35 @@ impl AnswerContent {
         AnswerContent::Subscribed(reply, order)
     }
 
-    fn reply(&mut self, question: &Query) -> Option<(&Reply, &mut [u32])> {
-        if let AnswerContent::UnparsedForwarded(message) = self {
-            // A prepared query may have sorted its answers.
-            let reply = Reply { is_ordered: may_be_prepared_query(question), ..parse_reply(message, question)? };
-            let order = initial_entry_order(&reply);
-            *self = AnswerContent::ParsedForwarded(reply, order);
-        }
+    /// Returns the reply to a query, unless the answer is not known.
+    fn reply(&mut self, request: &Request, transport: TransportLimits, random: &mut SmallRng) -> Option<Vec<u8>> {
+        let mut out = Vec::new();
         match self {
-            AnswerContent::Subscribed(reply, order) | AnswerContent::ParsedForwarded(reply, order) => {
-                Some((reply, order))
+            AnswerContent::Subscribed(reply, order) => {
+                message::write_reply(&mut out, request, reply, order, transport, random);
             }
-            AnswerContent::UnparsedForwarded(_) | AnswerContent::Outdated => None,
+            AnswerContent::Forwarded(message) => {
+                // A prepared query may have sorted its answers.
+                let is_ordered = may_be_prepared_query(&request.question);
+                let reply = Reply { is_ordered, ..parse_reply(message, &request.question)? };
+                message::write_reply(&mut out, request, &reply, &mut initial_entry_order(&reply), transport, random);
+            }
+            AnswerContent::Outdated => return None,
         }
+        Some(out)
     }
 }
 
 impl QuestionEntry {
+    fn memory_bytes(&self) -> usize {
+        let answer = match self.answer.as_ref().map(|answer| &answer.content) {
+            Some(AnswerContent::Subscribed(reply, _)) => reply.memory_bytes(),
+            Some(AnswerContent::Forwarded(message)) => message.len(),
+            Some(AnswerContent::Outdated) | None => 0,
+        };
+        self.query.len() + answer
+    }
+
     fn is_unused(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.last_asked) >= IDLE_TIMEOUT
     }
@@ -165,7 +183,7 @@ impl AnswerStore {
     /// Creates an empty store with the limits of this host. They apply until a server reports those that result from both configurations.
     pub(super) fn new(udp_limits: TransportLimits, max_stale: Option<Duration>) -> AnswerStore {
         let random = SmallRng::from_rng(&mut rand::rng());
-        AnswerStore { entries: HashMap::new(), udp_limits, max_stale, acl_version: 0, random }
+        AnswerStore { entries: HashMap::new(), bytes_bound: 0, udp_limits, max_stale, acl_version: 0, random }
     }
 
     /// Counts a query. Returns whether the subscribed questions should now be sent again.
@@ -184,19 +202,11 @@ impl AnswerStore {
             return false;
         }
         entry.is_repeated = true;
-        if self.entries.values().filter(|entry| entry.is_repeated).count() > QUESTIONS_MAX {
-            let wanted = self.entries.values_mut().filter(|entry| entry.is_repeated);
-            wanted.min_by_key(|entry| entry.last_asked).into_iter().for_each(|oldest| oldest.is_repeated = false);
-        }
         true
     }
 
     fn add(&mut self, question: Query, query: &[u8], now: Instant) {
-        if self.entries.len() >= ENTRIES_MAX {
-            let oldest = self.entries.iter().min_by_key(|(_, entry)| (entry.is_repeated, entry.last_asked));
-            let oldest = oldest.map(|(question, _)| question.clone());
-            oldest.into_iter().for_each(|oldest| drop(self.entries.remove(&oldest)));
-        }
+        self.reserve(query.len());
         let entry = QuestionEntry {
             query: query.to_owned(),
             last_asked: now,
@@ -205,7 +215,37 @@ impl AnswerStore {
             answer: None,
             subscription: SubscriptionState::Off,
         };
-        self.entries.insert(question, entry);
+        self.entries.insert(question, Box::new(entry));
+    }
+
+    /// Makes space for an entry or an answer of this size.
+    fn reserve(&mut self, bytes: usize) {
+        if self.entries.len() >= ENTRIES_MAX || self.bytes_bound + bytes > BYTES_MAX {
+            self.evict();
+        }
+        self.bytes_bound += bytes;
+    }
+
+    /// Removes the least useful entries until the store is well within its limits. Those without an answer go first, so that unknown
+    /// names displace no answer during an outage.
+    fn evict(&mut self) {
+        let mut candidates: Vec<_> = self.entries.iter().filter(|(_, entry)| !entry.is_in_last_subscription).collect();
+        candidates.sort_by_cached_key(|(_, entry)| (entry.answer.is_some(), entry.is_repeated, entry.last_asked));
+        self.bytes_bound = candidates.iter().map(|(_, entry)| entry.memory_bytes()).sum();
+        let is_well_within = |used: usize, max: usize| used <= max - max / EVICTED_SHARE_DIVISOR;
+        let mut evicted = Vec::new();
+        for (question, entry) in candidates {
+            if is_well_within(self.entries.len() - evicted.len(), ENTRIES_MAX)
+                && is_well_within(self.bytes_bound, BYTES_MAX)
+            {
+                break;
+            }
+            self.bytes_bound -= entry.memory_bytes();
+            evicted.push(question.clone());
+        }
+        for question in &evicted {
+            self.entries.remove(question);
+        }
     }
 
     /// Returns the reply to a query if no server has to be asked: because one reports the changes of the answer or is about to, or because
@@ -252,13 +292,9 @@ impl AnswerStore {
             return None;
         }
         let is_followed = entry.is_subscribed();
-        let (reply, order) = entry.answer(status.acl_version)?.content.reply(&request.question)?;
         let transport = if is_tcp { self.udp_limits.over_tcp() } else { self.udp_limits };
-        (is_followed || reply.code != ResponseCode::NXDomain).then(|| {
-            let mut out = Vec::new();
-            message::write_reply(&mut out, request, reply, order, transport, &mut self.random);
-            out
-        })
+        let reply = entry.answer(status.acl_version)?.content.reply(request, transport, &mut self.random)?;
+        (is_followed || !is_name_error(&reply)).then_some(reply)
     }
 
     /// Compares the reply of a server with the stored answer, and returns the newer one. Returns `None` if that is not known.
@@ -279,11 +315,8 @@ impl AnswerStore {
         if let Some(known) = entry.answer(acl_version) {
             let is_known = !matches!(known.content, AnswerContent::Outdated);
             if is_followed && is_known || freshness.is_behind(&known.freshness) {
-                let (reply, order) = known.content.reply(&request.question)?;
                 let transport = if is_tcp { self.udp_limits.over_tcp() } else { self.udp_limits };
-                let mut out = Vec::new();
-                message::write_reply(&mut out, request, reply, order, transport, &mut self.random);
-                return Some(out);
+                return known.content.reply(request, transport, &mut self.random);
             }
             let is_same = freshness.state_index.is_some() && freshness.state_index == known.freshness.state_index;
             if is_same && is_known && is_truncated(&message) {
@@ -292,8 +325,9 @@ impl AnswerStore {
             }
         }
         entry.answer =
-            Some(StoredAnswer { content: AnswerContent::UnparsedForwarded(message.clone()), freshness, acl_version });
+            Some(StoredAnswer { content: AnswerContent::Forwarded(message.clone()), freshness, acl_version });
         entry.subscription = SubscriptionState::Off;
+        self.reserve(message.len());
         Some(message)
     }
 
@@ -318,23 +352,28 @@ impl AnswerStore {
         let is_wrong = |entry: &QuestionEntry| {
             if entry.is_in_last_subscription { entry.is_unused(status.now) } else { entry.is_repeated }
         };
-        self.acl_version != status.acl_version || self.entries.values().any(is_wrong)
+        self.acl_version != status.acl_version || self.entries.values().any(|entry| is_wrong(entry))
     }
 
     /// Returns the questions whose answers are to be requested, and the request. Until it is answered, no answer is current.
+    /// If too many questions are repeated, the latest ones are chosen, and the others have to be asked again.
     pub(super) fn subscribe(&mut self, status: &UpstreamStatus) -> (Vec<Query>, Vec<u8>) {
         self.unsubscribe(status);
         self.acl_version = status.acl_version;
         let mut questions = Vec::new();
         let mut request = Vec::new();
-        for (question, entry) in &mut self.entries {
-            entry.is_repeated &= !entry.is_unused(status.now);
+        let mut latest_first: Vec<_> = self.entries.iter_mut().collect();
+        latest_first.sort_by_cached_key(|(_, entry)| Reverse(entry.last_asked));
+        for (question, entry) in latest_first {
+            entry.is_repeated &= !entry.is_unused(status.now) && questions.len() < QUESTIONS_MAX;
             entry.is_in_last_subscription = entry.is_repeated;
             if entry.is_in_last_subscription {
                 questions.push(question.clone());
                 put_query(&mut request, &entry.query);
             }
         }
+        // The answers that have left the subscription count from now on.
+        self.evict();
         (questions, request)
     }
 

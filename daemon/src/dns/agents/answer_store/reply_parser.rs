@@ -1,13 +1,18 @@
 //! Converts a message of a server back into an answer, so that it can be written for a query with other limits and options.
 
 use crate::dns::records::{OwnerName, Record, RecordGroup, Reply};
-use hickory_proto::op::{Message, Query};
+use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, Record as Full};
 use std::collections::HashMap;
 
 /// Returns whether answers are missing in a message.
 pub(super) fn is_truncated(message: &[u8]) -> bool {
     message.get(2).is_some_and(|flags| flags & 2 != 0)
+}
+
+/// Returns whether a message says that the name does not exist.
+pub(super) fn is_name_error(message: &[u8]) -> bool {
+    message.get(3).is_some_and(|flags| ResponseCode::from_low(*flags) == ResponseCode::NXDomain)
 }
 
 /// Returns the answer in a message, or `None` if the message is not valid.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::dns::records::{OwnerName, Record, RecordGroup as Records};
-use hickory_proto::op::{Message, MessageType, OpCode};
+use hickory_proto::op::{Message, MessageType, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::{A, CNAME, SRV, TXT};
 use hickory_proto::rr::{Name, RData, RecordType};
 use konsul_state::Index;
@@ -92,6 +92,14 @@ impl Agent {
         let message = written(&answer(source.state_index.get()), UDP);
         let forwarded = UpstreamReply { message, source: Some(source), acl_version: self.status.acl_version };
         self.store.newer_of_stored_and_forwarded(&request(WEB), false, forwarded, &self.status).map(state_of)
+    }
+
+    /// Forwards a query for another name, to which a server replies with this message.
+    fn forward_other(&mut self, name: &str, message: Vec<u8>) {
+        self.status.now += Duration::from_micros(1);
+        self.count(name);
+        let forwarded = UpstreamReply { message, source: Some(source(1)), acl_version: 0 };
+        self.store.newer_of_stored_and_forwarded(&request(name), false, forwarded, &self.status);
     }
 
     fn learn(&mut self, source: ServerFreshness) {
@@ -255,10 +263,39 @@ fn only_repeated_questions_are_subscribed_to_and_new_ones_evict_the_oldest() {
     let in_turn = [WEB, "db.service.consul.", WEB, "db.service.consul."];
     assert_eq!(in_turn.map(|name| agent.count(name)), [false, false, true, true]);
     let (questions, _) = agent.store.subscribe(&agent.status);
-    assert_eq!((questions.len(), agent.store.entries.len()), (QUESTIONS_MAX, ENTRIES_MAX));
+    assert_eq!(questions.len(), QUESTIONS_MAX);
+    assert!(agent.store.entries.len() <= ENTRIES_MAX);
     let has = |name| questions.contains(&request(name).question);
     assert!(has(WEB) && has("n2.service.consul.") && !has("n1.service.consul."));
     assert!(!agent.store.needs_resubscribe(&agent.status));
+}
+
+#[test]
+fn unknown_names_displace_no_answer_during_an_outage() {
+    let mut agent = Agent::new();
+    let names = || (0..10_000).map(|number| format!("n{number}.node.consul."));
+    let message = written(&answer(1), UDP);
+    names().for_each(|name| agent.forward_other(&name, message.clone()));
+    agent.lose_servers();
+    for number in 0..ENTRIES_MAX / 4 {
+        agent.count(&format!("unknown{number}.node.consul."));
+    }
+    assert!(agent.store.entries.len() <= ENTRIES_MAX);
+    assert!(names().all(|name| agent.store.has_fallback(&request(&name).question)));
+}
+
+#[test]
+fn large_answers_displace_the_oldest_ones_but_no_subscribed_one() {
+    let mut agent = Agent::new();
+    agent.learn(source(1));
+    let name = |number: usize| format!("n{number}.service.consul.");
+    for number in 0..600 {
+        agent.forward_other(&name(number), vec![0; 60_000]);
+        assert!(agent.store.entries.values().map(|entry| entry.memory_bytes()).sum::<usize>() <= BYTES_MAX);
+    }
+    let has = |number| agent.store.has_fallback(&request(&name(number)).question);
+    assert!(!has(0) && (400..600).all(has));
+    assert_eq!(agent.ask(), Some(1));
 }
 
 #[test]
