@@ -249,18 +249,20 @@ impl StartingAgent {
     }
 }
 
-/// Starts the tasks that reload the certificate files of this host and report their faults, if it has such files.
+/// Starts the tasks that reload the certificate files of this host, if it has some, and report that they are unfit or missing.
 fn watch_certificate_files(
     tls: &AgentTls,
     host: &HostContext,
     tasks: &TaskTracker,
     stop: &CancellationToken,
 ) -> Option<CertificateFiles> {
-    let files = CertificateFiles::if_configured(tls.files()?, &host.metrics)?;
-    tasks.spawn(files.clone().run(stop.clone()));
+    let files = tls.files().and_then(|files| CertificateFiles::if_configured(files, &host.metrics));
+    if let Some(files) = &files {
+        tasks.spawn(files.clone().run(stop.clone()));
+    }
     let watching = self_check::watch_agent_certificate(host.faults.clone(), files.clone(), tls.clone(), host.clock);
     tasks.spawn(stop.clone().run_until_cancelled_owned(watching));
-    Some(files)
+    files
 }
 
 /// Starts the DNS thread. The returned future completes when it has ended.

@@ -96,10 +96,20 @@ async fn handshake_fault(consensus: &Consensus, pool: &Pool) -> Option<LocalFaul
 }
 
 /// Keeps the fault of an agent's certificate files current. The agent serves as long as it has its connections. Never returns.
-pub(super) async fn watch_agent_certificate(faults: LocalFaults, files: CertificateFiles, tls: AgentTls, clock: Clock) {
+pub(super) async fn watch_agent_certificate(
+    faults: LocalFaults,
+    files: Option<CertificateFiles>,
+    tls: AgentTls,
+    clock: Clock,
+) {
     loop {
-        let cause = files.renewal_reason(clock.wall().as_millis()).or_else(|| tls.last_mismatch());
-        faults.set(CERTIFICATE_FAULT, cause.map(renewal_fault));
+        let renewal_reason = files.as_ref().and_then(|files| files.renewal_reason(clock.wall().as_millis()));
+        let cause = renewal_reason.or_else(|| tls.last_mismatch());
+        let has_changed = faults.set(CERTIFICATE_FAULT, cause.clone().map(renewal_fault));
+        // No server can report the fault of an agent that it refuses.
+        if let Some(cause) = cause.filter(|_| has_changed) {
+            tracing::warn!(cause, "this host needs new certificate files");
+        }
         sleep(CHECK_INTERVAL).await;
     }
 }

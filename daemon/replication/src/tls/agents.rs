@@ -104,15 +104,31 @@ impl AgentTls {
         };
         let client = join_client_builder(&JoinTrust::Pinned(pin), crypto_provider())?.with_client_auth_cert(chain, key);
         let stream = connect_with_alpn(client.map_err(io::Error::other)?, protocol.name(), address, stream).await?;
-        let checked = check_server_against_files(stream.get_ref().1, files.as_ref());
-        *lock(mismatch) = checked.as_ref().err().map(|error| format!("it refuses the server {address}: {error}"));
-        checked.map(|()| stream)
+        let connection = stream.get_ref().1;
+        let checked = match &files {
+            Some(files) => check_server_against_files(connection, Some(files))
+                .map_err(|error| format!("it refuses the server {address}: {error}")),
+            // The server's refusal would arrive after the handshake, as an alert without a reason.
+            None if uses_certificate_files(connection) => Err(format!(
+                "the server {address} accepts only hosts with a certificate of your CA: set tls.cert_file, tls.key_file \
+                 and tls.ca_file, and restart konsuld"
+            )),
+            None => Ok(()),
+        };
+        *lock(mismatch) = checked.clone().err();
+        checked.map(|()| stream).map_err(|why| io::Error::new(io::ErrorKind::PermissionDenied, why))
     }
 
-    /// Returns why the certificate files of this host did not fit the server of its last handshake.
+    /// Returns why the certificate files of this host, or their absence, did not fit the server of its last handshake.
     pub fn last_mismatch(&self) -> Option<String> {
         lock(&self.own.mismatch).clone()
     }
+}
+
+/// Returns whether the server has certificate files. Only then it presents a link.
+fn uses_certificate_files(connection: &CommonState) -> bool {
+    let presented = connection.peer_certificates().and_then(<[_]>::split_first);
+    presented.is_some_and(|(leaf, others)| link::find(leaf, others).is_some())
 }
 
 /// Returns the name and the hash of the public key of a client. The client holds the key, and its name is only a claim. A node without

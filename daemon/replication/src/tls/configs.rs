@@ -100,10 +100,12 @@ impl Sources {
         let client_verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider))
             .build()
             .map_err(|source| TlsError::BuildClientVerifier { path: config.ca_file.clone(), source })?;
-        let chain = self.chain_for_members(own, &identity.name)?;
+        let mut chain = self.chain_for_members(own, &identity.name)?;
+        // A peer may know only an earlier CA: from its token, or from a copy in its `tls.ca_file`.
+        chain.extend(self.issued.iter().flat_map(|issued| &issued.cross_signed).cloned());
         let to_members = PresentedChain { chain, key: &own.key, config, provider };
         // A client that pinned a CA looks for it among what is presented.
-        let pinned = self.issued.iter().flat_map(|issued| issued.cross_signed.iter().chain(&issued.roots));
+        let pinned = self.issued.iter().flat_map(|issued| &issued.roots);
         let chain = to_members.chain.iter().chain(pinned).cloned().collect();
         let to_joiners = PresentedChain { chain, ..to_members };
         let to_agents =
