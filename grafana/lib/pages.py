@@ -691,7 +691,7 @@ CERTIFICATES = {
         ),
         stat(
             "CA expires in",
-            "Rotate it before then: konsulctl ca rotate.",
+            "A CA from version 0.7.0 or earlier expires. Rotate it before then: konsulctl ca rotate.",
             f'min by (cluster) (konsul_tls_cert_not_after_timestamp_seconds{{{C}, cert="authority"}}) - time()',
             unit="s",
             steps=[(None, "red"), (2592000, "green")],

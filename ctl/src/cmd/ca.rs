@@ -34,11 +34,9 @@ pub(crate) enum CaCommand {
     )]
     Export,
     /// Start a CA rotation, which completes when every member has a certificate from the new CA
-    #[command(
-        after_help = "Both CAs are trusted until then. Rotate the CA well before it expires. If a server was stolen, \
+    #[command(after_help = "Both CAs are trusted until then. The new CA does not expire. If a server was stolen, \
                       use --compromised and follow runbooks/stolen-host.md.\n\nExamples:\n  konsulctl ca rotate\n  \
-    konsulctl ca status\n  sudo konsulctl ca rotate --compromised"
-    )]
+    konsulctl ca status\n  sudo konsulctl ca rotate --compromised")]
     Rotate {
         /// Also revoke all join tokens, and wait until the old CA is no longer trusted
         #[arg(long)]

@@ -24,8 +24,9 @@ use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long a CA is valid.
-const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// The end of a new CA: 9999-12-31T23:59:59Z, which means "no expiry" (RFC 5280, 4.1.2.5). An expiry would only schedule an outage,
+/// because a stolen key needs a rotation at once. The CAs of 0.7.0 and earlier end after ten years.
+const NO_EXPIRY_MS: u64 = 253_402_300_799_000;
 /// How far certificates are dated back at most. Up to this limit, a certificate is valid for as long before its creation as after
 /// it. Hosts whose clocks were ahead when the cluster was formed, or are behind now, therefore accept it as well.
 const BACKDATE_PERIOD_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -97,10 +98,11 @@ impl Subject {
 }
 
 impl Ca {
-    /// Creates a CA with a new key.
+    /// Creates a CA with a new key. It does not expire.
     pub fn create(cluster_id: [u8; 16], now_ms: u64) -> Result<Ca, CaError> {
         let key = new_key()?;
-        let params = ca_params(cluster_id, IssueTimeAndLifetime { now_ms, lifetime: CA_LIFETIME }, 1)?;
+        let lifetime = Duration::from_millis(NO_EXPIRY_MS.saturating_sub(now_ms));
+        let params = ca_params(cluster_id, IssueTimeAndLifetime { now_ms, lifetime }, 1)?;
         let certificate = params.self_signed(&key).map_err(crypto_error("sign the CA certificate"))?;
         Ca::of(certificate.into(), key)
     }

@@ -17,6 +17,13 @@ fn term(lifetime: Duration) -> IssueTimeAndLifetime {
     IssueTimeAndLifetime { now_ms: NOW_MS, lifetime }
 }
 
+/// Creates a CA as 0.7.0 does.
+fn ca_of_ten_years() -> Ca {
+    let key = new_key().unwrap();
+    let certificate = ca_params(CLUSTER, term(3_650 * DAY), 1).unwrap().self_signed(&key).unwrap();
+    Ca::of(certificate.into(), key).unwrap()
+}
+
 /// Returns whether webpki accepts this chain as a client's, with these CAs and at this time.
 fn accepted(roots: &[&CertificateDer<'static>], chain: &[&CertificateDer<'static>], at_ms: u64) -> bool {
     let mut store = RootCertStore::empty();
@@ -111,6 +118,21 @@ fn a_cross_certificate_makes_certificates_of_the_new_ca_valid_under_the_old_ca()
 }
 
 #[test]
+fn a_new_ca_does_not_expire_and_its_cross_certificate_ends_with_its_predecessor() {
+    let new = Ca::create(CLUSTER, NOW_MS + 999).unwrap();
+    assert!(new.certificate().windows(15).any(|bytes| bytes == b"99991231235959Z"));
+    let later_ms = NOW_MS + millis(36_500 * DAY);
+    let later = IssueTimeAndLifetime { now_ms: later_ms, lifetime: DAY };
+    let certificate = new.issue(&new_csr().unwrap().1, &subject(1, "n1"), later).unwrap();
+    assert!(accepted(&[new.certificate()], &[&certificate], later_ms));
+    for (old, is_accepted) in [(Ca::create(CLUSTER, NOW_MS).unwrap(), true), (ca_of_ten_years(), false)] {
+        let crossed = old.cross_sign(&new, CLUSTER).unwrap().cross_signed;
+        assert_eq!(CertInfo::parse(&crossed).unwrap().validity.not_after_ms, old.cert_info.validity.not_after_ms);
+        assert_eq!(accepted(&[old.certificate()], &[&certificate, &crossed], later_ms), is_accepted);
+    }
+}
+
+#[test]
 fn a_certificate_is_backdated_by_its_lifetime_up_to_a_year() {
     let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
     for (lifetime, before) in [(DAY / 2880, DAY / 2880), (3 * DAY, 3 * DAY), (1000 * DAY, 365 * DAY)] {
@@ -124,7 +146,7 @@ fn a_certificate_is_backdated_by_its_lifetime_up_to_a_year() {
 
 #[test]
 fn a_ca_issues_no_certificate_that_outlives_it_and_none_after_it_expires() {
-    let ca = Ca::create(CLUSTER, NOW_MS).unwrap();
+    let ca = ca_of_ten_years();
     let end_ms = CertInfo::parse(ca.certificate()).unwrap().validity.not_after_ms;
     let csr = new_csr().unwrap().1;
     let last =
