@@ -13,6 +13,7 @@ use konsul_api::{
         ClusterStatus, LeaderTransferRequest, LeaderTransferResponse, Member, MemberState, MembershipRequest,
         MembershipResponse,
     },
+    node_name::find_by_name,
     number::{majority, to_u64},
     operator::AutopilotConfiguration,
 };
@@ -117,7 +118,8 @@ pub(crate) async fn move_votes(args: &MoveVotesArgs, context: &Context) -> anyho
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
     check_majority(&status)?;
     let member = |name: &String| {
-        let found = status.members.iter().find(|member| member.name == *name || member.id.to_string() == *name);
+        let by_id = || status.members.iter().find(|member| member.id.to_string() == *name);
+        let found = find_by_name(&status.members, name, |member| &member.name).or_else(by_id);
         found.ok_or_else(|| precondition_error(format!("{name} is not a member of this cluster; nothing was changed")))
     };
     let mut wanted = args.voters.iter().map(member).collect::<anyhow::Result<Vec<_>>>()?;

@@ -33,6 +33,7 @@ pub mod join_token;
 pub mod key_page;
 pub mod kv;
 pub mod migration;
+pub mod node_name;
 pub mod number;
 pub mod operator;
 pub mod prepared_query;

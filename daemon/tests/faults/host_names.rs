@@ -2,6 +2,7 @@
 
 use crate::support::agents::use_token_file;
 use crate::support::agents::{addresses, agents, join, register, servers, token_of, wait_ready, wait_status};
+use crate::support::members::wait_members;
 use crate::support::send_as;
 use crate::support::wait::ensure;
 use crate::support::{Node, konsulctl, wait_until};
@@ -128,4 +129,25 @@ fn the_name_that_a_server_advertises_is_resolved() {
         let address = address_of(server, &server.name);
         ensure(address == "127.0.0.1", address.to_string())
     });
+}
+
+#[test]
+fn the_name_of_a_server_is_the_same_in_any_case() {
+    let cluster = servers(3, 1);
+    let leader = &cluster.nodes[cluster.leader()];
+    let [old, new] = [&cluster.nodes[cluster.followers()[0]], &cluster.spare[0]];
+    let upper = old.name.to_ascii_uppercase();
+    new.replace_in_config(&format!("name = \"{}\"", new.name), &format!("name = \"{upper}\""));
+    new.start();
+    new.wait_joinable();
+    let join = format!("cluster join {}", konsulctl::run_ok(leader, "cluster generate-token"));
+    let why = konsulctl::run_failing(new, &join);
+    assert!(why.contains(&format!("a member named \"{}\" is running", old.name)), "{why}");
+
+    old.kill9();
+    wait_status(leader, old, "serfHealth", "critical");
+    konsulctl::run_ok(new, &join);
+    wait_members(&[leader, new], 3, 0);
+    konsulctl::run_ok(leader, &format!("cluster remove {} --force", old.name));
+    wait_members(&[leader], 2, 0);
 }

@@ -265,7 +265,9 @@ impl Enroller {
             member.is_leader || member.last_contact.is_some_and(|since| since < LIVENESS_WINDOW)
         };
         let members = self.deps.consensus.status().members;
-        if members.iter().any(|member| member.peer.info.name == *name && alive(member)) {
+        let mut named = members.iter().filter(|member| member.peer.info.name.eq_ignore_ascii_case(name));
+        if let Some(running) = named.find(|member| alive(member)) {
+            let name = &running.peer.info.name;
             return refused(format!(
                 "a member named {name:?} is running; give the node another name, or, if it is the same host, wait \
                  until the old process has stopped"

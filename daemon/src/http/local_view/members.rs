@@ -8,6 +8,7 @@ use crate::leader::CONSUL_VERSION;
 use crate::raft::{Consistency, Role, node_uuid};
 use crate::raft_types::NodeInfo;
 use konsul_api::agent::{AgentConfig, AgentMember, AgentSelf};
+use konsul_api::node_name::find_by_name;
 use konsul_state::{AgentHost, CheckStatus, Node, RegistrationOrigin, SERF_HEALTH, View};
 use std::collections::BTreeMap;
 
@@ -197,7 +198,7 @@ pub(super) async fn list_servers_and_agents(context: &MemberContext) -> Result<V
 /// Returns an error unless the host with this name has failed. A living member would be announced again, and a living agent would lose its
 /// services.
 pub(crate) fn require_failed_host(members: &[AgentMember], name: &str) -> Result<(), ApiError> {
-    match members.iter().find(|member| member.name == name) {
+    match find_by_name(members, name, |member| &member.name) {
         Some(member) if member.status == STATUS_FAILED => Ok(()),
         Some(_) => Err(ApiError::refused_with_500(format!(
             "agent: node '{name}' is alive; send PUT /v1/agent/leave to that node"

@@ -11,6 +11,7 @@ use crate::http::routes::catalog::own_node;
 use crate::http::routes::cluster::membership;
 use crate::raft::{MembershipOp, MembershipRequest};
 use konsul_api::agent::{AgentMember, AgentSelf};
+use konsul_api::node_name::find_by_name;
 use konsul_state::{AclMode, CatalogTable, RegistrationOrigin, RowLimit, StateError, View};
 use permissions::PermissionChecker;
 
@@ -78,7 +79,7 @@ impl ServerApi for MemberContext {
                 Some(name) => {
                     members::require_failed_host(&members::list_servers_and_agents(self).await?, name)?;
                     let members = consensus.status().members;
-                    let Some(known) = members.iter().find(|known| known.peer.info.name == name) else {
+                    let Some(known) = find_by_name(&members, name, |known| &known.peer.info.name) else {
                         return membership::remove_agent(self, request, name).await;
                     };
                     (MembershipOp::Remove, known.peer.id)

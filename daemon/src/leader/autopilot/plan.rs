@@ -141,12 +141,19 @@ impl Inputs {
 
     /// Returns the voters with the name of this learner: earlier members on the same host.
     fn voters_with_same_name<'i>(&'i self, learner: &'i Server) -> impl Iterator<Item = &'i Server> {
-        self.voters().filter(|voter| voter.name == learner.name && voter.id < learner.id)
+        self.voters().filter(|voter| learner.succeeds(voter))
     }
 
-    /// Returns whether no node with the same name was admitted later.
-    fn is_newest_with_name(&self, server: &Server) -> bool {
-        !self.servers.iter().any(|other| other.name == server.name && other.id > server.id)
+    /// Returns the newest node with the same name, if one was admitted later.
+    fn successor_of(&self, server: &Server) -> Option<&Server> {
+        self.servers.iter().filter(|other| other.succeeds(server)).max_by_key(|other| other.id)
+    }
+}
+
+impl Server {
+    /// Returns whether this node has the name of that one, and was admitted later.
+    fn succeeds(&self, other: &Server) -> bool {
+        self.name.eq_ignore_ascii_case(&other.name) && self.id > other.id
     }
 }
 
@@ -189,12 +196,12 @@ impl<'i> Planner<'i> {
 
     /// Returns a learner with the same name that is ready to replace this voter.
     fn ready_replacement(&self, voter: &Server) -> Option<&'i Server> {
-        let ready = |server: &&Server| server.name == voter.name && server.id > voter.id && self.may_vote(server);
+        let ready = |server: &&Server| server.succeeds(voter) && self.may_vote(server);
         self.inputs.learners().find(|server| ready(server) && server.healthy)
     }
 
     fn may_vote(&self, server: &Server) -> bool {
-        !server.stays_learner && !server.retired && self.inputs.is_newest_with_name(server)
+        !server.stays_learner && !server.retired && self.inputs.successor_of(server).is_none()
     }
 
     /// Returns whether the remaining voters have a healthy majority, and can therefore commit the removal of this one.
@@ -254,9 +261,17 @@ impl<'i> Planner<'i> {
     }
 
     /// Removes learners that were replaced before they became voters.
-    fn remove_replaced(&self) -> Option<Step> {
-        let stale = self.inputs.learners().find(|learner| !self.inputs.is_newest_with_name(learner))?;
-        Some(Step::Remove { id: stale.id, why: RemovalReason::Replaced })
+    fn remove_replaced(&mut self) -> Option<Step> {
+        let inputs = self.inputs;
+        for learner in inputs.learners() {
+            let Some(successor) = inputs.successor_of(learner) else { continue };
+            if successor.name == learner.name {
+                return Some(Step::Remove { id: learner.id, why: RemovalReason::Replaced });
+            }
+            // Earlier releases admitted `N2` beside a running `n2`, which an upgrade must not remove.
+            self.add_note(format!("{learner} has the same name as {successor}: rename or remove one of them"));
+        }
+        None
     }
 
     fn is_silent_for(&self, server: &Server, after: Duration) -> bool {
@@ -274,7 +289,7 @@ impl<'i> Planner<'i> {
     /// Returns whether a newer node with the same name is about to replace this voter.
     fn has_replacement(&self, dead: &Server) -> bool {
         let mut learners = self.inputs.learners();
-        learners.any(|learner| learner.name == dead.name && learner.id > dead.id && self.may_vote(learner))
+        learners.any(|learner| learner.succeeds(dead) && self.may_vote(learner))
     }
 
     /// Takes the votes of silent voters, and removes members that stay away.

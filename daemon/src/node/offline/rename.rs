@@ -42,8 +42,9 @@ pub(super) fn rename(config: &Config, name: &str) -> CommandResult<RenameOutcome
                    with the new name as a new member, then remove the old member";
         return Err(refused(why.to_owned()));
     }
-    if let Some((id, _)) = left.membership.nodes().find(|(id, info)| **id != identity.node_id && info.name == name) {
-        return Err(refused(format!("node {id} of this cluster is called {name:?}")));
+    let mut others = left.membership.nodes().filter(|(id, _)| **id != identity.node_id);
+    if let Some((id, other)) = others.find(|(_, other)| other.name.eq_ignore_ascii_case(name)) {
+        return Err(refused(format!("node {id} of this cluster is called {:?}", other.name)));
     }
     let (node_id, before) = (identity.node_id, identity.name.clone());
     write_new_name(config, Identity { name: name.to_owned(), ..identity }).map_err(|why| (EXIT_FAILED, why))?;

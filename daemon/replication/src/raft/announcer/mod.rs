@@ -319,8 +319,10 @@ impl Announcer {
             return;
         }
         // Autopilot treats a newer member of the same name as the replacement of the older one.
-        if let Some(other) =
-            seen.members.iter().find(|member| member.peer.id != id && member.peer.info.name == info.name)
+        if let Some(other) = seen
+            .members
+            .iter()
+            .find(|member| member.peer.id != id && member.peer.info.name.eq_ignore_ascii_case(&info.name))
             && seen.member(id).is_some_and(|member| member.peer.info.name != info.name)
         {
             let (name, other) = (&info.name, other.peer.id);

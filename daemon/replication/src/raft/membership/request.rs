@@ -9,7 +9,7 @@ use super::super::messages::{
     PeerResponse, PeerResult, Request,
 };
 use super::super::proposer::ProposeError;
-use super::super::replica::{MemberStatus, RETRY_BACKOFF_MIN};
+use super::super::replica::RETRY_BACKOFF_MIN;
 use super::Membership;
 use super::autopilot_config::AutopilotConfig;
 use super::leader_changes::{Change, ChangeError, ObservedMember, ObservedMembership};
@@ -104,13 +104,10 @@ impl Membership {
 
     /// Replaces the name of the node by its id. When the request is repeated, the name may be gone or belong to another node.
     fn resolve_node_id(&self, request: &mut MembershipRequest) {
-        if let Some(member) =
-            self.replica.status().members.into_iter().find(|member| member.peer.info.name == request.node_id_or_name)
-        {
-            let same_name = |other: &&MemberStatus| other.peer.info.name == request.node_id_or_name;
-            if self.replica.status().members.iter().filter(same_name).count() == 1 {
-                request.node_id_or_name = member.peer.id.to_string();
-            }
+        let mut named = self.replica.status().members;
+        named.retain(|member| member.peer.info.name.eq_ignore_ascii_case(&request.node_id_or_name));
+        if let [member] = named.as_slice() {
+            request.node_id_or_name = member.peer.id.to_string();
         }
     }
 
@@ -300,7 +297,7 @@ impl Membership {
                 format!("{name} is {lag} entries behind; autopilot promotes it when it has caught up and is stable");
             return Ok(Completion::Later(why));
         }
-        let same_name = |other: &&ObservedMember| other.is_voter && other.peer.info.name == *name;
+        let same_name = |other: &&ObservedMember| other.is_voter && other.peer.info.name.eq_ignore_ascii_case(name);
         let former: Vec<&ObservedMember> = seen.members.iter().filter(same_name).collect();
         if let Some(alive) = former.iter().find(|other| other.is_responsive) {
             let why = format!(
@@ -352,12 +349,14 @@ impl Membership {
     }
 }
 
-/// Finds a member by id, or by name if only one member has it.
+/// Finds a member by id, or by name if only one member has it. The exact spelling does not decide between `n2` and `N2`, because
+/// a repeated removal would then take both.
 fn find_member<'s>(seen: &'s ObservedMembership, node: &str) -> Result<Option<&'s ObservedMember>, MembershipError> {
     if let Some(member) = node.parse().ok().and_then(|id| seen.member(id)) {
         return Ok(Some(member));
     }
-    let named: Vec<&ObservedMember> = seen.members.iter().filter(|member| member.peer.info.name == node).collect();
+    let named: Vec<&ObservedMember> =
+        seen.members.iter().filter(|member| member.peer.info.name.eq_ignore_ascii_case(node)).collect();
     if named.len() > 1 {
         let ids: Vec<String> = named.iter().map(|member| member.peer.id.to_string()).collect();
         let why = format!("several members are called {node:?}; use the id: {}", ids.join(" or "));

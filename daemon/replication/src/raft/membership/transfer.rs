@@ -8,6 +8,7 @@ use super::super::messages::{EncodedAutopilotReport, PeerRefusal, PeerResult, Re
 use super::super::replica::{CallFailed, Peer, Replica};
 use super::Membership;
 use super::voter_disks::{DiskCondition, fetch_voter_disks, ranked_successors};
+use konsul_api::node_name::find_by_name;
 use konsul_api::time::millis;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -153,7 +154,8 @@ pub(in crate::raft) async fn begin_transfer(replica: &Replica, to: u64) -> PeerR
 /// Finds the voter with this name or id.
 fn find_voter(replica: &Replica, to: &str, from: &Peer) -> Result<Peer, TransferError> {
     let (members, to) = (replica.status().members, to.to_owned());
-    let found = members.iter().find(|m| m.peer.info.name == to || m.peer.id.to_string() == to);
+    let by_id = || members.iter().find(|member| member.peer.id.to_string() == to);
+    let found = find_by_name(&members, &to, |member| &member.peer.info.name).or_else(by_id);
     let Some(member) = found else {
         let names: Vec<&str> = members.iter().map(|m| m.peer.info.name.as_str()).collect();
         return Err(TransferError::NoSuchMember { to, members: names.join(", ") });

@@ -34,7 +34,8 @@ pub(super) async fn join(context: AgentApiContext<'_>, request: &ApiRequest<'_>)
     let is_wanted = |AgentMember { name, addr, port, tags, .. }: &AgentMember| {
         let host = wanted.strip_suffix(&format!(":{port}")).unwrap_or(&wanted);
         let mut addresses = std::iter::once(addr).chain(tags.get(PEER_ADDRESS_TAG));
-        *name == wanted || addresses.any(|addr| *addr == wanted || addr == host.trim_matches(['[', ']']))
+        name.eq_ignore_ascii_case(&wanted)
+            || addresses.any(|addr| *addr == wanted || addr == host.trim_matches(['[', ']']))
     };
     if context.servers.members(request).await?.iter().any(is_wanted) {
         return Ok(empty_ok());

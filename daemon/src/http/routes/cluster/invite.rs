@@ -30,7 +30,7 @@ pub(super) async fn invite(context: &MemberContext, request: &ApiRequest<'_>, bo
     let consensus = &context.cluster.consensus;
     let id_of_name = || {
         let members = consensus.status().members.into_iter().map(|member| member.peer);
-        members.filter(|peer| peer.info.name == *name).map(|peer| peer.id).max()
+        members.filter(|peer| peer.info.name.eq_ignore_ascii_case(name)).map(|peer| peer.id).max()
     };
     let before = id_of_name();
     let refused = |why: String| match before {
