@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 /// Relays connections, and delays both directions by half a round trip. Not every kernel can delay packets.
-async fn relay(listener: TcpListener, to: SocketAddr, round_trip: watch::Receiver<Duration>) {
+pub(crate) async fn relay(listener: TcpListener, to: SocketAddr, round_trip: watch::Receiver<Duration>) {
     while let Ok((mut client, _)) = listener.accept().await {
         let round_trip = round_trip.clone();
         tokio::spawn(async move {

@@ -29,6 +29,7 @@ mod documented_commands;
 mod encryption;
 mod examples;
 mod external_checks;
+mod failed_restore;
 mod first_release;
 #[path = "../identity/forged.rs"]
 mod forged;
