@@ -7,7 +7,7 @@ use crate::http::change::RequestedChange;
 use crate::http::config::HostContext;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::error::ApiError;
-use crate::http::read::large::Workers;
+use crate::http::workers::Workers;
 use futures_util::future::BoxFuture;
 use konsul_api::agent::{AgentMember, AgentSelf};
 use tokio_util::sync::CancellationToken;

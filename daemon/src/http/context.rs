@@ -16,14 +16,17 @@ use crate::http::protocol::upload::BodyLimit;
 use crate::http::proxy::coalesce::Coalescer;
 use crate::http::proxy::pending::PendingChanges;
 use crate::http::proxy::permission_cache::{PermissionCache, report_refusals};
+use crate::http::proxy::rebuild::Rebuilder;
 use crate::http::proxy::relay::{Relay, RelayError};
 use crate::http::read::blocking::BlockingQueries;
-use crate::http::read::large::{LargeResponseSender, Workers};
+use crate::http::read::large::LargeResponseSender;
 use crate::http::read::reader::LargeQueryReader;
 use crate::http::waiter::WaiterGaugeGuard;
+use crate::http::workers::Workers;
 use crate::raft::{Consistency, LeaderContact, ReadPermit};
 use crate::tasks::TaskTracker;
 use crate::upstream::Upstream;
+use crate::upstream::difference::{DifferenceReceiver, DifferenceSender};
 use bytes::Bytes;
 use hyper::header::{HeaderMap, LOCATION};
 use hyper::{Response, Uri};
@@ -72,6 +75,8 @@ pub(crate) struct MemberContext {
     /// Performs reads that are too large for the threads that serve requests.
     pub(crate) large_reader: LargeQueryReader,
     pub(crate) blocking_queries: BlockingQueries,
+    /// Encodes large responses for agents.
+    pub(crate) differences: DifferenceSender,
     /// Counts how often each signed token was exchanged for an access token, by the token's hash.
     pub(crate) login_rate_limiter: Mutex<FailureRateLimiter<[u8; 32]>>,
     /// The agents that use this node.
@@ -114,10 +119,14 @@ impl AgentNode {
     pub(crate) fn new(parts: AgentResources, stop: CancellationToken) -> AgentNode {
         let AgentResources { host, host_checks, catalog, upstream, pending_changes, is_leaving, init_or_join, tasks } =
             parts;
-        let relay = Relay::new(upstream.clone(), host.limits.clone(), tasks.clone());
+        let workers = Workers::start();
+        let receiver = DifferenceReceiver::new(host.metrics.http.differences.clone());
+        tasks.spawn(stop.clone().run_until_cancelled_owned(receiver.clone().evict_unused()));
+        let rebuilder = Rebuilder { receiver, workers: workers.clone(), limits: host.limits.clone() };
+        let relay = Relay::new(upstream.clone(), host.limits.clone(), rebuilder, tasks.clone());
         let cleaning = relay.cache.clone().evict_unused(upstream.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(cleaning));
-        let (permissions, workers) = (PermissionCache::default(), Workers::start());
+        let permissions = PermissionCache::default();
         let reporting = report_refusals(permissions.unreported_refusals.clone(), upstream.clone(), host.clock);
         tasks.spawn(stop.clone().run_until_cancelled_owned(reporting));
         let coalescer = Coalescer::new(tasks, stop.clone());
@@ -217,6 +226,8 @@ impl MemberContext {
         };
         let blocking_queries =
             BlockingQueries::new(large_reader.clone(), host.metrics.http.clone(), tasks.clone(), stop.clone());
+        let differences = DifferenceSender::new(host.metrics.http.differences.clone());
+        tasks.spawn(stop.clone().run_until_cancelled_owned(differences.clone().evict_unused()));
         let (login_rate_limiter, cluster_info) = Default::default();
         MemberContext {
             host,
@@ -224,6 +235,7 @@ impl MemberContext {
             cluster,
             large_reader,
             blocking_queries,
+            differences,
             login_rate_limiter,
             cluster_info,
             tasks,

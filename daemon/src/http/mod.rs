@@ -29,6 +29,7 @@ mod routes;
 mod server;
 mod validity;
 mod waiter;
+mod workers;
 
 pub use config::{
     AgentResources, ClusterHandles, DefaultTokenError, HostContext, HttpConfig, HttpsConfig, ListenSocket,

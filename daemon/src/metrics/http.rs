@@ -1,6 +1,6 @@
 //! Requests, errors, durations of the HTTP API.
 
-use super::{CatalogMetrics, Gauge, HistogramFamily, OneLabel, register_default, register_metric};
+use super::{CatalogMetrics, DifferenceMetrics, Gauge, HistogramFamily, OneLabel, register_default, register_metric};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::{counter::Counter, family::Family, histogram::Histogram};
 use prometheus_client::registry::Registry;
@@ -14,6 +14,7 @@ const DURATION_BUCKETS_SECONDS: [f64; 15] =
 pub struct HttpMetrics {
     /// Counts of services, hosts and checks.
     pub catalog: CatalogMetrics,
+    pub differences: DifferenceMetrics,
     pub requests: Family<RequestLabels, Counter>,
     pub duration_seconds: HistogramFamily<EndpointLabels>,
     pub refusals: RefusalCounters,
@@ -98,6 +99,7 @@ impl HttpMetrics {
     pub(super) fn new(registry: &mut Registry) -> HttpMetrics {
         HttpMetrics {
             catalog: CatalogMetrics::new(registry),
+            differences: DifferenceMetrics::new(registry),
             requests: register_default(registry, "http_requests", "Finished requests; a rise of code 5xx means that requests of clients fail"),
             duration_seconds: register_metric(registry, Family::new_with_constructor(duration_histogram), "http_request_seconds", "Time from request to response"),
             refusals: RefusalCounters::from_family(&register_default(registry, "http_refused", "Refused requests and connections, by reason; a rise means that a client sends too much, or is too slow")),

@@ -6,19 +6,21 @@
 mod errors;
 
 use super::ended_processes;
-use crate::checks::{Catalog, CatalogError, CatalogSubscription, RowSelection, WriteOutcome, rows_hash};
+use crate::checks::{Catalog, CatalogError, CatalogSubscription, RowSelection, WriteOutcome};
 use crate::clock::Clock;
 use crate::cluster::agent_entry::AgentIdentity;
 use crate::cluster::datacenter::Datacenter;
 use crate::cluster::local_address;
+use crate::metrics::DifferenceMetrics;
 use crate::telemetry::chain;
+use crate::upstream::difference::{Budget, DifferenceReceiver, Exchange, RequestKey, is_difference};
 use crate::upstream::{self, Upstream, UpstreamError, link_failure};
 use bytes::Bytes;
 use errors::{body_text, no_leader_error, refusal_error, unknown_outcome_error};
 use futures_util::future::BoxFuture;
 use hyper::header::HeaderMap;
 use hyper::http::uri::InvalidUri;
-use hyper::{Method, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use konsul_api::headers::{INDEX, KNOWN_LEADER};
 use konsul_api::text::{from_hex, hex};
 use konsul_state::{CatalogWrite, Check, CheckStatus, DecodeError, HostRows, Index, Proposal as _, Row, VERSION_MAX};
@@ -35,8 +37,6 @@ const ROWS_HASH_HEADER: &str = "x-konsul-hash";
 const CA_PIN_HEADER: &str = "x-konsul-pin";
 const SERVERS_HEADER: &str = "x-konsul-servers";
 const REVOCATION_INDEX_HEADER: &str = "x-konsul-revoked";
-/// Marks a response that only has the rows that have changed.
-const CHANGED_SINCE_HEADER: &str = "x-konsul-since";
 const DNS_ACL_VERSION_HEADER: &str = "x-konsul-dns-rights";
 const CLUSTER_INFO_ID_HEADER: &str = "x-konsul-contacts";
 const DATACENTER_HEADER: &str = "x-konsul-datacenter";
@@ -66,6 +66,8 @@ pub struct RemoteCatalog {
     /// How long a request waits for a server.
     server_wait_timeout: Duration,
     rows: watch::Sender<CachedHostRows>,
+    /// Has the last response with rows. It is not the receiver for clients, whose responses would evict it.
+    differences: DifferenceReceiver,
     /// Identifies what this host knows of the cluster.
     cluster_info_id: AtomicU64,
 }
@@ -106,9 +108,6 @@ enum RowsError {
     InvalidHeader { name: &'static str },
     #[error("read the rows of this host")]
     Decode(#[from] DecodeError),
-    /// A row was removed, or this host had other rows than the server assumed.
-    #[error("the changed rows do not complete those of this host")]
-    IncompleteDelta,
 }
 
 /// The catalog of this host has only its own rows.
@@ -128,6 +127,7 @@ impl RemoteCatalog {
             upstream,
             server_wait_timeout,
             rows,
+            differences: DifferenceReceiver::new(DifferenceMetrics::default()),
             cluster_info_id: AtomicU64::default(),
         }
     }
@@ -208,11 +208,13 @@ impl RemoteCatalog {
             Box::pin(self.wait_for_check_reset()).await?;
         }
         let known = self.rows.borrow().clone();
-        let response = self.upstream.long_poll(self.rows_request(&known)?).await.ok_or(PollError::NoResponse)??;
+        let mut request = self.rows_request(known.hash)?;
+        let exchange = self.offer_difference(&mut request);
+        let response = self.upstream.long_poll(request).await.ok_or(PollError::NoResponse)??;
         match response.status() {
             StatusCode::OK => {
                 let last_write_index = known.last_write_index;
-                let rows = CachedHostRows { last_write_index, ..self.resolve_full_rows(&known, &response).await? };
+                let rows = CachedHostRows { last_write_index, ..self.rows_in(&response, exchange).await? };
                 // After a write in the meantime, these rows may be older than those that the response to the write had.
                 replace_rows_if_newer(&self.rows, rows, |known| known == last_write_index);
             }
@@ -234,7 +236,7 @@ impl RemoteCatalog {
         if response.status() != StatusCode::OK {
             return Ok(());
         }
-        let before = decode_rows(&response, &HostRows::default())?;
+        let before = decode_rows(response.headers(), response.body())?;
         let boot_index = before.rows.newest_modify_index().map_err(RowsError::from)?;
         replace_rows_if_newer(&self.rows, before, |known| known == Index::ZERO);
         let is_outdated = |row: &Row<Check<'_>>| {
@@ -248,32 +250,34 @@ impl RemoteCatalog {
     }
 
     /// Returns the request for the rows. A server answers as soon as they differ from the known ones.
-    fn rows_request(&self, known: &CachedHostRows) -> Result<hyper::Request<upstream::Body>, PollError> {
-        let hash = known.hash.map(|hash| hex(&hash)).unwrap_or_default();
-        let (since, contacts) = (known.changed_since_param()?, self.cluster_info_id.load(Ordering::Relaxed));
+    fn rows_request(&self, known_hash: Option<[u8; 16]>) -> Result<Request<upstream::Body>, PollError> {
+        let hash = known_hash.map(|hash| hex(&hash)).unwrap_or_default();
+        let contacts = self.cluster_info_id.load(Ordering::Relaxed);
         let path = format!(
-            "/v1/internal/agent/rows?version={VERSION_MAX}&hash={hash}{since}&contacts={contacts}&{}",
+            "/v1/internal/agent/rows?version={VERSION_MAX}&hash={hash}&contacts={contacts}&{}",
             self.process_query_params()
         );
         Ok(upstream::build_request(Method::GET, &path, Bytes::new())?)
     }
 
-    /// Returns the rows in a response, which may only contain what has changed since the known ones. If rows were removed, asks for all.
-    async fn resolve_full_rows(
-        &self,
-        known: &CachedHostRows,
-        response: &Response<Bytes>,
-    ) -> Result<CachedHostRows, PollError> {
-        match decode_rows(response, &known.rows) {
-            Err(RowsError::IncompleteDelta) => {
-                let response = self.upstream.send_own_request(self.rows_request(&CachedHostRows::default())?).await?;
-                if response.status() != StatusCode::OK {
-                    return Err(PollError::Refused { status: response.status(), text: body_text(&response) });
-                }
-                Ok(decode_rows(&response, &known.rows)?)
-            }
-            received => Ok(received?),
+    fn offer_difference(&self, request: &mut Request<upstream::Body>) -> Exchange {
+        self.differences.offer(RequestKey::of(&"rows"), Budget::MAX, request.headers_mut())
+    }
+
+    /// Returns the rows in a response. If that is a damaged difference, asks for all rows.
+    async fn rows_in(&self, response: &Response<Bytes>, exchange: Exchange) -> Result<CachedHostRows, PollError> {
+        if !is_difference(response.headers()) {
+            return Ok(decode_rows(response.headers(), response.body())?);
         }
+        match exchange.parse(response.body()).and_then(|difference| exchange.apply(difference, |rows| rows.to_vec())) {
+            Ok(rows) => return Ok(decode_rows(response.headers(), &rows)?),
+            Err(error) => tracing::warn!(error = chain(&error), "a difference is damaged, so all rows are requested"),
+        }
+        let response = self.upstream.send_own_request(self.rows_request(None)?).await?;
+        if response.status() != StatusCode::OK {
+            return Err(PollError::Refused { status: response.status(), text: body_text(&response) });
+        }
+        Ok(decode_rows(response.headers(), response.body())?)
     }
 
     /// Returns whether the identity has changed.
@@ -329,9 +333,13 @@ impl RemoteCatalog {
 
     /// Sends a request to a server, and returns its response if that is a success.
     async fn call(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Response<Bytes>, CatalogError> {
-        let began = Instant::now();
         let request = upstream::build_request(method, path, body)
             .map_err(|too_long| CatalogError::Unavailable(too_long.into()))?;
+        self.send(request).await
+    }
+
+    async fn send(&self, request: Request<upstream::Body>) -> Result<Response<Bytes>, CatalogError> {
+        let began = Instant::now();
         let response =
             self.upstream.with_server_wait_timeout(self.server_wait_timeout).send_own_request(request).await.map_err(
                 |error| match error {
@@ -442,24 +450,15 @@ impl Catalog for RemoteCatalog {
             }
             let mut command = Vec::new();
             write.encode(&mut command);
-            let known = self.rows.borrow().clone();
-            let since = match write {
-                // Only all rows show which ones are gone.
-                CatalogWrite::Deregister(_) => String::new(),
-                CatalogWrite::Register(_) | CatalogWrite::ReportCheck(_) => {
-                    known.changed_since_param().map_err(|error| CatalogError::Unavailable(error.into()))?
-                }
-            };
+            let path = format!("/v1/internal/agent/write?version={VERSION_MAX}");
+            let mut request = upstream::build_request(Method::PUT, &path, command).expect("the path is valid");
+            let exchange = self.offer_difference(&mut request);
             let began = Instant::now();
-            let response = self
-                .call(Method::PUT, &format!("/v1/internal/agent/write?version={VERSION_MAX}{since}"), command)
-                .await?;
+            let response = self.send(request).await?;
             let index = index(&response).map_err(|error| CatalogError::Unavailable(error.into()))?;
             // The change was made, but this host cannot show it yet.
-            let rows = self
-                .resolve_full_rows(&known, &response)
-                .await
-                .map_err(|_error| unknown_outcome_error(began.elapsed()))?;
+            let rows =
+                self.rows_in(&response, exchange).await.map_err(|_error| unknown_outcome_error(began.elapsed()))?;
             let rows = CachedHostRows { last_write_index: index, ..rows };
             replace_rows_if_newer(&self.rows, rows, |known| known < index);
             let row_existed = response.headers().get(ROW_EXISTED_HEADER).is_some_and(|value| value == "true");
@@ -473,16 +472,6 @@ impl Catalog for RemoteCatalog {
 
     fn watch_health(&self, _own: &str, _service: Option<&str>) -> Box<dyn CatalogSubscription> {
         self.subscribe()
-    }
-}
-
-impl CachedHostRows {
-    /// Returns the parameter with which a server only sends the rows that have changed.
-    fn changed_since_param(&self) -> Result<String, RowsError> {
-        if self.hash.is_none() {
-            return Ok(String::new());
-        }
-        Ok(format!("&since={}", self.rows.newest_modify_index()?.get()))
     }
 }
 
@@ -516,18 +505,10 @@ fn replace_rows_if_newer(
     })
 }
 
-/// Returns the rows in a response. `known`: the rows of this host when it sent the request.
-fn decode_rows(response: &Response<Bytes>, known: &HostRows) -> Result<CachedHostRows, RowsError> {
-    let hash = response.headers().get(ROWS_HASH_HEADER).and_then(|value| from_hex(value.as_bytes()));
+fn decode_rows(headers: &HeaderMap, body: &[u8]) -> Result<CachedHostRows, RowsError> {
+    let hash = headers.get(ROWS_HASH_HEADER).and_then(|value| from_hex(value.as_bytes()));
     let hash = hash.ok_or(RowsError::InvalidHeader { name: ROWS_HASH_HEADER })?;
-    let mut rows = HostRows::decode(response.body())?;
-    if response.headers().contains_key(CHANGED_SINCE_HEADER) {
-        rows = known.with_changed_rows(rows)?;
-        if rows_hash(&rows.encode()) != hash {
-            return Err(RowsError::IncompleteDelta);
-        }
-    }
-    Ok(CachedHostRows { rows: Arc::new(rows), hash: Some(hash), last_write_index: Index::ZERO })
+    Ok(CachedHostRows { rows: Arc::new(HostRows::decode(body)?), hash: Some(hash), last_write_index: Index::ZERO })
 }
 
 /// Returns the index of a write.

@@ -6,6 +6,7 @@
 mod connection;
 mod connectivity;
 mod dialer;
+pub(crate) mod difference;
 mod freshness;
 mod last_responses;
 mod leader_search;

@@ -9,6 +9,7 @@ mod catalog;
 mod checks;
 mod crash;
 mod datacenter;
+mod differences;
 mod host_settings;
 mod lock_command;
 mod reboot;

@@ -9,7 +9,7 @@ const MODULES_MAX: usize = 25;
 /// The parts of the machinery that dispatch to routes, or answer a request with the functions of a family.
 const CALLERS_OF_ROUTES: [&str; 6] = ["local_view", "pipeline", "remote_view", "router", "routes", "server"];
 /// The parts of `http` that the proxy may use.
-const BELOW_THE_PROXY: [&str; 5] = ["change", "limits", "protocol", "proxy", "validity"];
+const BELOW_THE_PROXY: [&str; 6] = ["change", "limits", "protocol", "proxy", "validity", "workers"];
 
 /// Returns the module directly below `http` that contains this path.
 fn part_of_http(path: &[String]) -> Option<&str> {

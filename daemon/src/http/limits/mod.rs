@@ -5,6 +5,7 @@ mod memory;
 pub(crate) use memory::{MemoryFull, Reservation};
 
 use crate::clock::rate::{RateConfig, RateLimit};
+use crate::upstream::difference::Budget;
 use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
 use memory::MemoryBudget;
@@ -131,6 +132,17 @@ impl LiveLimits {
     /// Reserves memory for a body or a response.
     pub(crate) fn reserve(&self, bytes: usize) -> Result<Reservation, MemoryFull> {
         self.0.memory.reserve(bytes, self.current().buffer_bytes_max)
+    }
+
+    /// Reserves memory for a response that can also be streamed. It leaves half of the budget to requests that have no such choice.
+    pub(crate) fn reserve_spare(&self, bytes: usize) -> Option<Reservation> {
+        let is_spare = self.reserved_bytes().saturating_add(bytes) <= self.memory_bytes_max() / 2;
+        is_spare.then(|| self.0.memory.force_reserve(bytes).0)
+    }
+
+    /// Returns the memory for the responses to which differences refer.
+    pub(crate) fn difference_budget(&self) -> Budget {
+        Budget::for_buffer_bytes(self.memory_bytes_max())
     }
 
     /// Counts the response to a read in the memory for responses, if it is large enough to matter.

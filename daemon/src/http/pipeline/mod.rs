@@ -24,13 +24,13 @@ use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::query::{QueryString, ReadOptions, check_datacenter};
 use crate::http::protocol::upload::{UnreadBody, Upload};
 use crate::http::protocol::{gzip, path};
-use crate::http::read::large::{PIECE_BYTES, Workers};
 use crate::http::route::{
     DC, ErrorFormat, Handler, Method as RouteMethod, ReadParamSupport, RequiredPermission, Route, WritesState,
 };
 use crate::http::router::{self, PathParamKind, ROUTES, RouteMatch};
 use crate::http::routes::cluster::init_or_join;
 use crate::http::routes::issuer;
+use crate::http::workers::Workers;
 use crate::raft::LeaderContact;
 use crate::telemetry::trace;
 use crate::upstream::RENEW_SESSION_PATH;
@@ -207,15 +207,15 @@ async fn route_request(
 /// Compresses a response, unless another client has the same one. While the node stops, a large response is sent uncompressed.
 async fn compress(node: NodeState<'_>, response: &mut Response<Body>, bytes: Bytes) {
     let workers: Option<&Workers> = match node {
-        _ if bytes.len() <= PIECE_BYTES => None,
         NodeState::Member(context) => Some(&context.large_reader.large_responses.workers),
         NodeState::Agent(agent) => Some(&agent.workers),
         NodeState::NotYetMember(..) => None,
     };
+    let body_bytes = bytes.len();
     let work = move || Bytes::from(gzip::compress(&bytes, Compression::fast()));
     let run = || async move {
         match workers {
-            Some(workers) => workers.run_step(&mut workers.begin_job(), work).await.ok_or_else(ApiError::stopping),
+            Some(workers) => workers.run_unless_small(body_bytes, work).await.ok_or_else(ApiError::stopping),
             None => Ok(work()),
         }
     };

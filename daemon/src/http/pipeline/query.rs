@@ -3,13 +3,15 @@
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, status};
-use crate::http::protocol::gzip;
+use crate::http::protocol::gzip::{self, SharedCompressedBody};
 use crate::http::protocol::headers::{self, value};
 use crate::http::read::blocking::with_jitter;
+use crate::http::read::large::CollectedList;
 use crate::http::read::reader::{CacheLookup, FinishedRead};
 use crate::http::read::{Query, QueryResponse, QueryWithCaller};
 use crate::http::validity::CacheValidity;
 use crate::raft::{Consistency, ReadPermit};
+use crate::upstream::difference::{Offer, ReadKind, RequestKey, mark_as_difference};
 use hyper::Response;
 use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use std::sync::Arc;
@@ -24,6 +26,7 @@ pub(super) async fn handle(
     let caller_query = QueryWithCaller { query, caller: request.caller, acl: context.cluster.acl.clone() };
     let permit = context.permit(request.options).await?;
     let is_of_agent = request.client.agent().is_some();
+    let offer = Offer::from_headers(request.headers).filter(|_| is_of_agent).map(|offer| (offer, caller_query.clone()));
     let began = Instant::now();
     // How long the client's token is still valid.
     let token_ttl = if is_of_agent || request.options.seen_index.is_some() {
@@ -57,7 +60,10 @@ pub(super) async fn handle(
             answered
         }
     };
-    let mut response = respond(context, request, reply)?;
+    let mut response = match offer {
+        Some((offer, query)) => Box::pin(respond_to_offer(context, request, reply, &query, offer)).await?,
+        None => respond(context, request, reply)?,
+    };
     headers::index(response.headers_mut(), index);
     if tells_contact {
         headers::add_last_contact(response.headers_mut(), context.leader_contact());
@@ -119,6 +125,50 @@ fn try_inline_read(
     Ok(InlineReadOutcome::Finished(FinishedRead { state_index, index, response }))
 }
 
+/// Returns a large response as a difference, if it fits into the memory of both nodes.
+async fn respond_to_offer(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    mut reply: QueryResponse,
+    query: &QueryWithCaller,
+    offer: Offer,
+) -> Result<Response<Body>, ApiError> {
+    let budget = context.host.limits.difference_budget();
+    let large_responses = &context.large_reader.large_responses;
+    if let QueryResponse::Large(view) = &reply
+        && let Some(CollectedList { json, digest }) = large_responses.collect(view, budget.body_bytes_max()).await
+        && json.len() <= offer.body_bytes_max
+    {
+        let whole = QueryResponse::Json(json, SharedCompressedBody::default(), digest);
+        reply = if view.may_be_filtered() { QueryResponse::FilteredByAcls(Box::new(whole)) } else { whole };
+    }
+    let digest = reply.shared_digest();
+    let mut response = respond(context, request, reply)?;
+    let kind = if request.query.has("index") { ReadKind::Watch } else { ReadKind::Single };
+    if let Body::Full(body) = response.body()
+        && offer.applies_to(body.len(), kind, budget)
+        && let Some(key) = request_key(context, query)
+    {
+        let body = body.clone();
+        let body_bytes = body.len();
+        let sender = context.differences.clone();
+        let encode = move || sender.encode(key, offer, &body, &digest, budget);
+        if let Some(difference) = large_responses.workers.run_unless_small(body_bytes, encode).await {
+            *response.body_mut() = Body::FullUnbudgeted(difference);
+            mark_as_difference(response.headers_mut());
+        }
+    }
+    Ok(response)
+}
+
+/// Returns the key under which the responses to a query are remembered, or `None` if the client's token has just become invalid. It contains
+/// the client's own rules, because the index of all permissions changes with each login of any client.
+fn request_key(context: &MemberContext, query: &QueryWithCaller) -> Option<RequestKey> {
+    let guard = query.acl_guard(&context.cluster.consensus.state().view().ok()?).ok()?;
+    let permissions = serde_json::to_vec(&guard.agent_permissions()).expect("permissions are JSON");
+    Some(RequestKey::of(&(query, permissions)))
+}
+
 fn respond(
     context: &MemberContext,
     request: &ApiRequest<'_>,
@@ -126,7 +176,7 @@ fn respond(
 ) -> Result<Response<Body>, ApiError> {
     Ok(match reply {
         QueryResponse::Absent => headers::response(status::STATUS_ABSENT, Body::EMPTY),
-        QueryResponse::Json(body, compressed) => {
+        QueryResponse::Json(body, compressed, _) => {
             let mut response = headers::ok_response(value::MIME_JSON, Body::Full(body));
             if gzip::compressible_body(request.headers, &response).is_some() {
                 response.extensions_mut().insert(compressed);

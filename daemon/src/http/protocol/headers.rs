@@ -39,8 +39,6 @@ pub(crate) mod name {
     pub(crate) const CA_PIN: HeaderName = HeaderName::from_static("x-konsul-pin");
     /// The addresses of all members, the leader first.
     pub(crate) const SERVER_ADDRESSES: HeaderName = HeaderName::from_static("x-konsul-servers");
-    /// Marks a response that has only those rows of a host that changed after this index.
-    pub(crate) const CHANGED_SINCE_INDEX: HeaderName = HeaderName::from_static("x-konsul-since");
     /// How many connections of one host a server accepts.
     pub(crate) const HOST_CONNECTIONS_MAX: HeaderName = HeaderName::from_static("x-konsul-connections");
     /// The index of the state from which a response was read.

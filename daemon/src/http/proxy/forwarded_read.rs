@@ -59,6 +59,10 @@ impl ForwardedRead {
         Some(ForwardedRead { target: target.parse().ok()?, headers: self.headers.clone() })
     }
 
+    pub(crate) fn target(&self) -> &Uri {
+        &self.target
+    }
+
     pub(crate) fn digest(&self) -> ReadDigest {
         let mut hasher = Sha256::new();
         let mut add = |part: &[u8]| {

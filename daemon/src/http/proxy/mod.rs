@@ -5,5 +5,6 @@ pub(super) mod coalesce;
 pub(super) mod forwarded_read;
 pub(super) mod pending;
 pub(super) mod permission_cache;
+pub(super) mod rebuild;
 pub(super) mod relay;
 pub(super) mod response_cache;

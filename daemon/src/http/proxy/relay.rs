@@ -6,9 +6,11 @@ use crate::http::protocol::body::Body;
 use crate::http::protocol::headers::{self, name};
 use crate::http::proxy::client_queues::{ClientQueues, IN_FLIGHT_PER_CLIENT_MAX};
 use crate::http::proxy::forwarded_read::{ForwardedRead, ReadDigest};
+use crate::http::proxy::rebuild::Rebuilder;
 use crate::http::proxy::response_cache::{RESPONSE_BYTES_MAX, Refresher, ResponseCache};
 use crate::http::validity::CacheValidity;
 use crate::tasks::TaskTracker;
+use crate::upstream::difference::{self, is_difference};
 use crate::upstream::{self, Upstream, UpstreamError, clone_if_buffered};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -33,7 +35,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(70);
 /// The usual length from which on a response is sent while it is received.
 pub(crate) const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// Headers that concern only one connection or this host, and those that the HTTP library writes itself.
-const HOP_BY_HOP_HEADERS: [HeaderName; 15] = [
+const HOP_BY_HOP_HEADERS: [HeaderName; 16] = [
     CONNECTION,
     CONTENT_LENGTH,
     DATE,
@@ -49,6 +51,7 @@ const HOP_BY_HOP_HEADERS: [HeaderName; 15] = [
     name::STATE_INDEX,
     name::REQUEST_UNPROCESSED,
     name::TOKEN_VALID_FOR_MS,
+    difference::BYTES_MAX_HEADER,
 ];
 /// How many servers may pass on a request that they did not begin, because they are stopping.
 const SERVER_ATTEMPTS_MAX: usize = 3;
@@ -58,6 +61,7 @@ const SERVER_ATTEMPTS_MAX: usize = 3;
 pub(crate) struct Relay {
     upstream: Upstream,
     limits: LiveLimits,
+    rebuilder: Rebuilder,
     queues: Arc<ClientQueues>,
     streaming_slots: Arc<Semaphore>,
     /// Owns the tasks that send long responses, and those that keep responses current.
@@ -78,9 +82,17 @@ pub(crate) enum RelayError {
 }
 
 impl Relay {
-    pub(crate) fn new(upstream: Upstream, limits: LiveLimits, tasks: TaskTracker) -> Relay {
+    pub(crate) fn new(upstream: Upstream, limits: LiveLimits, rebuilder: Rebuilder, tasks: TaskTracker) -> Relay {
         let streaming_slots = Arc::new(Semaphore::new(STREAMED_RESPONSES_MAX));
-        Relay { upstream, limits, queues: Arc::default(), streaming_slots, tasks, cache: ResponseCache::default() }
+        Relay {
+            upstream,
+            limits,
+            rebuilder,
+            queues: Arc::default(),
+            streaming_slots,
+            tasks,
+            cache: ResponseCache::default(),
+        }
     }
 
     /// Sends a read that waits for a change. If this host uses another server in the meantime, or if the connection is lost, the same
@@ -135,8 +147,8 @@ impl Relay {
         }
     }
 
-    /// Sends a request. Its body is sent while the client sends it, and a response that is longer than `whole_max` while it is received.
-    /// `cache_key`: identifies the read whose response is cached.
+    /// Sends a request. Its body is sent while the client sends it, and a response that is longer than `whole_max` while it is received,
+    /// unless that is a difference. `cache_key`: identifies the read whose response is cached.
     pub(crate) async fn send(
         &self,
         request: Request<upstream::Body>,
@@ -159,37 +171,18 @@ impl Relay {
             request.headers_mut().insert(PROXY_AUTHORIZATION, mark);
         }
         let is_read = request.method() == Method::GET;
-        let (head, mut body) = self.send_with_failover(request).await?.into_parts();
-        // The next request of this host itself may take seconds, and until then clients would get cached responses. A server may answer a
-        // read without a leader, and not say so.
-        if has_leader(&head) && (head.headers.contains_key(name::KNOWN_LEADER) || !is_read && head.status.is_success())
-        {
-            self.upstream.record_leader_contact();
-        } else if !head.status.is_server_error() && head.status != StatusCode::GONE {
-            self.upstream.record_leaderless_contact();
-        }
-        let mut whole = Vec::new();
-        let mut is_whole = receive_body_up_to(&mut body, &mut whole, BUFFERED_BYTES_MAX).await?;
-        // Without memory for it, a long response is not held back.
-        if !is_whole
-            && whole_max > BUFFERED_BYTES_MAX
-            && let Ok(_room) = self.limits.reserve(whole_max)
-        {
-            is_whole = receive_body_up_to(&mut body, &mut whole, whole_max).await?;
-        }
-        let body = if is_whole {
-            // Such a response may be cached for long.
-            whole.shrink_to_fit();
-            Body::from(whole)
-        } else {
-            let counted = Arc::clone(&self.streaming_slots).try_acquire_owned().ok();
-            // A write was already made, and its client needs the result.
-            if counted.is_none() && is_read {
-                return Err(RelayError::TooManyInFlight(STREAMED_RESPONSES_MAX));
+        let mut offered = self.rebuilder.offer(&mut request);
+        let (head, body) = loop {
+            let (mut head, body) = self.send_with_failover(request).await?.into_parts();
+            self.record_contact(&head, is_read);
+            let Some(read) = offered.take().filter(|_| is_difference(&head.headers)) else {
+                break (head, self.receive_body(body, whole_max, is_read).await?);
+            };
+            // On the heap, so that a query stays small while it waits.
+            match Box::pin(self.rebuilder.rebuild(read, &mut head.headers, body)).await {
+                Ok(body) => break (head, body),
+                Err(fallback) => request = *fallback,
             }
-            let (sender, receiver) = mpsc::channel(1);
-            self.tasks.spawn(stream_remaining_body(Bytes::from(whole), body, sender, counted));
-            Body::Stream(receiver)
         };
         let validity = CacheValidity::from_headers(&head.headers);
         let mut response = headers::response(head.status, body);
@@ -202,6 +195,43 @@ impl Relay {
                 self.cache.store_and_return_newer(read, response, self.upstream.revocation_index(), Instant::now())
             }
             None => response,
+        })
+    }
+
+    fn record_contact(&self, head: &Parts, is_read: bool) {
+        // The next request of this host itself may take seconds, and until then clients would get cached responses. A server may answer a
+        // read without a leader, and not say so.
+        if has_leader(head) && (head.headers.contains_key(name::KNOWN_LEADER) || !is_read && head.status.is_success()) {
+            self.upstream.record_leader_contact();
+        } else if !head.status.is_server_error() && head.status != StatusCode::GONE {
+            self.upstream.record_leaderless_contact();
+        }
+    }
+
+    /// Returns the complete body, or a stream if it is longer than `whole_max`.
+    async fn receive_body(&self, mut body: Incoming, whole_max: usize, is_read: bool) -> Result<Body, RelayError> {
+        let mut whole = Vec::new();
+        let mut is_whole = receive_body_up_to(&mut body, &mut whole, BUFFERED_BYTES_MAX).await?;
+        // Without memory for it, a long response is not held back.
+        if !is_whole
+            && whole_max > BUFFERED_BYTES_MAX
+            && let Ok(_room) = self.limits.reserve(whole_max)
+        {
+            is_whole = receive_body_up_to(&mut body, &mut whole, whole_max).await?;
+        }
+        Ok(if is_whole {
+            // Such a response may be cached for long.
+            whole.shrink_to_fit();
+            Body::from(whole)
+        } else {
+            let counted = Arc::clone(&self.streaming_slots).try_acquire_owned().ok();
+            // A write was already made, and its client needs the result.
+            if counted.is_none() && is_read {
+                return Err(RelayError::TooManyInFlight(STREAMED_RESPONSES_MAX));
+            }
+            let (sender, receiver) = mpsc::channel(1);
+            self.tasks.spawn(stream_remaining_body(Bytes::from(whole), body, sender, counted));
+            Body::Stream(receiver)
         })
     }
 

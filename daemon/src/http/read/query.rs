@@ -8,6 +8,7 @@ use crate::http::protocol::error::ApiError;
 use crate::http::protocol::gzip::SharedCompressedBody;
 use crate::http::protocol::json;
 use crate::http::read::large::{ListDocument, SharedListView};
+use crate::upstream::difference::SharedDigest;
 use crate::watch::Topic;
 use bytes::Bytes;
 use konsul_state::{Index, ListIndexScan, View};
@@ -134,7 +135,7 @@ impl Hash for dyn Query {
 pub(crate) enum QueryResponse {
     /// The requested object does not exist.
     Absent,
-    Json(Bytes, SharedCompressedBody),
+    Json(Bytes, SharedCompressedBody, SharedDigest),
     /// A raw value.
     Raw(Bytes),
     /// Consul's error text for an invalid query. It has an index, like every response.
@@ -149,7 +150,11 @@ impl QueryResponse {
     /// Returns JSON, indented if the client asked for that, after counting it in the memory for responses.
     pub(crate) fn json(compact: Vec<u8>, pretty: bool, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
         let json = if pretty { json::pretty_print(&compact) } else { compact };
-        Ok(QueryResponse::Json(limits.reserve_response(json.into())?, SharedCompressedBody::default()))
+        Ok(QueryResponse::Json(
+            limits.reserve_response(json.into())?,
+            SharedCompressedBody::default(),
+            SharedDigest::default(),
+        ))
     }
 
     /// Returns this value as JSON in the same way.
@@ -160,6 +165,18 @@ impl QueryResponse {
     ) -> Result<QueryResponse, ApiError> {
         let compact = serde_json::to_vec(value).expect("wire types have string keys only and no failing serializer");
         QueryResponse::json(compact, pretty, limits)
+    }
+
+    /// Returns the place for the digest of the body, which the clones of this response share.
+    pub(crate) fn shared_digest(&self) -> SharedDigest {
+        match self {
+            QueryResponse::Json(_, _, digest) => digest.clone(),
+            QueryResponse::FilteredByAcls(response) => response.shared_digest(),
+            QueryResponse::Absent
+            | QueryResponse::Raw(_)
+            | QueryResponse::InvalidQuery(_)
+            | QueryResponse::Large(_) => SharedDigest::default(),
+        }
     }
 
     pub(crate) fn is_large(&self) -> bool {

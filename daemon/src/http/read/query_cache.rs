@@ -2,6 +2,7 @@
 //! response is sent again.
 
 use crate::http::read::query::QueryWithCaller;
+use crate::upstream::difference::SharedDigest;
 use bytes::Bytes;
 use konsul_api::sync::lock;
 use konsul_state::Index;
@@ -32,23 +33,30 @@ pub(crate) struct QueryCache {
 
 #[derive(Default)]
 struct CacheEntries {
-    responses: HashMap<QueryWithCaller, (CacheVersion, Bytes)>,
+    responses: HashMap<QueryWithCaller, (CacheVersion, Bytes, SharedDigest)>,
     used_bytes: usize,
 }
 
 impl QueryCache {
     /// Returns the cached response if it has this stamp.
-    pub(crate) fn get(&self, query: &QueryWithCaller, stamp: CacheVersion) -> Option<Bytes> {
+    pub(crate) fn get(&self, query: &QueryWithCaller, stamp: CacheVersion) -> Option<(Bytes, SharedDigest)> {
         let entries = lock(&self.entries);
         entries
             .responses
             .get(query)
-            .filter(|(written_at, _)| *written_at == stamp)
-            .map(|(_, response)| response.clone())
+            .filter(|(written_at, ..)| *written_at == stamp)
+            .map(|(_, response, digest)| (response.clone(), digest.clone()))
     }
 
     /// Caches a response. `memory_max` is the memory for bodies and responses.
-    pub(crate) fn insert(&self, query: QueryWithCaller, stamp: CacheVersion, response: Bytes, memory_max: usize) {
+    pub(crate) fn insert(
+        &self,
+        query: QueryWithCaller,
+        stamp: CacheVersion,
+        response: Bytes,
+        digest: SharedDigest,
+        memory_max: usize,
+    ) {
         let size = response.len() + ENTRY_OVERHEAD_BYTES;
         let bytes_max = BYTES_MAX.min(memory_max / BUDGET_SHARE_DIVISOR);
         if size > bytes_max / 2 {
@@ -59,7 +67,7 @@ impl QueryCache {
             *entries = CacheEntries::default();
         }
         entries.used_bytes += size;
-        if let Some((_, before)) = entries.responses.insert(query, (stamp, response)) {
+        if let Some((_, before, _)) = entries.responses.insert(query, (stamp, response, digest)) {
             entries.used_bytes -= before.len() + ENTRY_OVERHEAD_BYTES;
         }
     }
@@ -102,18 +110,19 @@ mod tests {
     #[test]
     fn a_response_is_cached_per_client_until_data_or_permissions_change() {
         let (recent, one) = (QueryCache::default(), || caller_query(1, Principal::Anonymous));
-        recent.insert(one(), cache_version(7, 3), Bytes::from_static(b"a"), usize::MAX);
-        assert_eq!(recent.get(&one(), cache_version(7, 3)), Some(Bytes::from_static(b"a")));
-        assert_eq!((recent.get(&one(), cache_version(8, 3)), recent.get(&one(), cache_version(7, 4))), (None, None));
+        let get = |query: &QueryWithCaller, version| recent.get(query, version).map(|(response, _)| response);
+        recent.insert(one(), cache_version(7, 3), Bytes::from_static(b"a"), SharedDigest::default(), usize::MAX);
+        assert_eq!(get(&one(), cache_version(7, 3)), Some(Bytes::from_static(b"a")));
+        assert_eq!((get(&one(), cache_version(8, 3)), get(&one(), cache_version(7, 4))), (None, None));
         for other in [
             caller_query(2, Principal::Anonymous),
             caller_query(1, Principal::Bearer([1; 32])),
             caller_query(1, Principal::Administrator),
         ] {
-            assert_eq!(recent.get(&other, cache_version(7, 3)), None);
+            assert_eq!(get(&other, cache_version(7, 3)), None);
         }
-        recent.insert(one(), cache_version(8, 3), Bytes::from_static(b"b"), usize::MAX);
-        assert_eq!(recent.get(&one(), cache_version(8, 3)), Some(Bytes::from_static(b"b")));
+        recent.insert(one(), cache_version(8, 3), Bytes::from_static(b"b"), SharedDigest::default(), usize::MAX);
+        assert_eq!(get(&one(), cache_version(8, 3)), Some(Bytes::from_static(b"b")));
     }
 
     #[test]
@@ -125,11 +134,12 @@ mod tests {
                     caller_query(n, Principal::Anonymous),
                     cache_version(1, 0),
                     Bytes::from(vec![0; 400 << 10]),
+                    SharedDigest::default(),
                     memory_max,
                 );
                 let entries = recent.entries.lock().unwrap();
                 let bytes: usize =
-                    entries.responses.values().map(|(_, response)| response.len() + ENTRY_OVERHEAD_BYTES).sum();
+                    entries.responses.values().map(|(_, response, _)| response.len() + ENTRY_OVERHEAD_BYTES).sum();
                 assert!(
                     bytes == entries.used_bytes && bytes > 0 && bytes <= bytes_max,
                     "{bytes} {}",

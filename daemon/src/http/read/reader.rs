@@ -69,8 +69,8 @@ impl LargeQueryReader {
     ) -> Result<CacheLookup, ApiError> {
         let known = query.query.index(view)?.map(|index| CacheVersion { index, permissions_index: guard.index() });
         let recent = known.and_then(|stamp| Some((stamp.index, self.cached.get(query, stamp)?)));
-        Ok(recent.map_or(CacheLookup::Miss(known), |(index, response)| {
-            CacheLookup::Hit(index, QueryResponse::Json(response, SharedCompressedBody::default()))
+        Ok(recent.map_or(CacheLookup::Miss(known), |(index, (json, digest))| {
+            CacheLookup::Hit(index, QueryResponse::Json(json, SharedCompressedBody::default(), digest))
         }))
     }
 
@@ -81,8 +81,8 @@ impl LargeQueryReader {
         known: Option<CacheVersion>,
         response: &QueryResponse,
     ) {
-        if let (Some(known), QueryResponse::Json(bytes, _)) = (known, response) {
-            self.cached.insert(query.clone(), known, bytes.clone(), self.limits.memory_bytes_max());
+        if let (Some(known), QueryResponse::Json(bytes, _, digest)) = (known, response) {
+            self.cached.insert(query.clone(), known, bytes.clone(), digest.clone(), self.limits.memory_bytes_max());
         }
     }
 

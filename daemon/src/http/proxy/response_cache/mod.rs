@@ -33,7 +33,7 @@ const EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 const REPEATED_READ_WINDOW: Duration = Duration::from_secs(10);
 /// The most reads that are refreshed at the same time. Each one is a blocking query on a server, which holds those of all hosts.
 const REFRESHERS_MAX: usize = 32;
-/// A longer response is not refreshed, because each change would send all of it again.
+/// A longer response is not refreshed, because the server encodes all of it after each change, also if no client reads it.
 const REFRESHABLE_BYTES_MAX: usize = 64 << 10;
 
 /// The last response to each read. Cheap to clone.
@@ -264,7 +264,7 @@ fn replace_or_remove_entry(
         return;
     }
     let validity = response.extensions().get::<CacheValidity>().filter(|_| was_read_from_state(response));
-    match validity.zip(body::clone_unless_streamed(response)) {
+    match validity.zip(body::clone_unless_streamed(response).filter(|copy| copy.body().len() <= RESPONSE_BYTES_MAX)) {
         Some((&validity, copy)) => {
             let bytes = copy.body().len();
             let cached = CacheEntry {

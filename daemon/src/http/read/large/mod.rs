@@ -5,16 +5,17 @@ mod document;
 mod shared_view;
 mod spill;
 mod transfer;
-mod workers;
 
 pub(crate) use document::{DocumentPart, ListDocument, PIECE_BYTES};
-pub(crate) use shared_view::{QueryThrottle, SharedListView};
-pub(crate) use workers::Workers;
+pub(crate) use shared_view::{CollectedList, QueryThrottle, SharedListView};
 
 use crate::http::limits::LiveLimits;
 use crate::http::limits::MemoryFull;
 use crate::http::protocol::body::Body;
+use crate::http::workers::Workers;
 use crate::tasks::TaskTracker;
+use crate::upstream::difference::SharedDigest;
+use document::DocumentPosition;
 use prometheus_client::metrics::counter::Counter;
 use spill::SpillDir;
 use std::path::Path;
@@ -47,6 +48,33 @@ impl LargeResponseSender {
     /// `dir` holds the files for slow clients. `truncations` counts the clients whose response is cut off.
     pub(crate) fn new(limits: LiveLimits, dir: &Path, tasks: TaskTracker, truncations: Counter) -> LargeResponseSender {
         LargeResponseSender { workers: Workers::start(), limits, spill_dir: SpillDir::in_dir(dir), tasks, truncations }
+    }
+
+    /// Returns the complete response, which is written once for all clients of the view. Returns `None` if it is longer than `bytes_max`,
+    /// if memory is short, or after an error, which [`LargeResponseSender::stream_body`] then reports.
+    pub(crate) async fn collect(&self, view: &Arc<SharedListView>, bytes_max: usize) -> Option<CollectedList> {
+        view.collected.get_or_init(|| self.write_all_pieces(view, bytes_max)).await.clone()
+    }
+
+    async fn write_all_pieces(&self, view: &Arc<SharedListView>, bytes_max: usize) -> Option<CollectedList> {
+        let mut job = self.workers.begin_job();
+        let mut position = DocumentPosition::default();
+        let mut json = Vec::new();
+        loop {
+            let _reservation = self.limits.reserve_spare(json.len() + PIECE_BYTES)?;
+            let view = Arc::clone(view);
+            let step = move || {
+                let piece = view.next_piece(&mut position, false).ok()?;
+                piece.iter().for_each(|piece| json.extend_from_slice(&piece.bytes));
+                (json.len() <= bytes_max).then_some((position, json, piece.is_none()))
+            };
+            let is_complete;
+            (position, json, is_complete) = self.workers.run_step(&mut job, step).await??;
+            if is_complete {
+                let json = self.limits.force_reserve_response(json.into());
+                return Some(CollectedList { json, digest: SharedDigest::default() });
+            }
+        }
     }
 
     /// Returns the body of a response that is produced while it is sent.

@@ -2,6 +2,7 @@
 
 use super::document::{DocumentPosition, ListDocument, PIECE_BYTES};
 use crate::deflate::compress_piece;
+use crate::upstream::difference::SharedDigest;
 use bytes::Bytes;
 use flate2::Crc;
 use konsul_api::sync::lock;
@@ -11,6 +12,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use tokio::sync::OnceCell;
 
 /// The bytes that are kept for other readers of the same view, for each reader. The oldest job of the workers goes first, so the first of
 /// many readers may be at the end before the last one begins.
@@ -31,6 +33,15 @@ pub(crate) struct SharedListView {
     /// The number of readers that have begun.
     reader_count: AtomicUsize,
     throttle: Arc<QueryThrottle>,
+    /// Set when the first reader has needed the whole document. `None`: it has to be streamed.
+    pub(super) collected: OnceCell<Option<CollectedList>>,
+}
+
+/// A whole document in memory.
+#[derive(Clone)]
+pub(crate) struct CollectedList {
+    pub(crate) json: Bytes,
+    pub(crate) digest: SharedDigest,
 }
 
 /// A written piece.
@@ -116,6 +127,7 @@ impl SharedListView {
             recent_pieces: Mutex::default(),
             reader_count: AtomicUsize::new(0),
             throttle,
+            collected: OnceCell::new(),
         }
     }
 

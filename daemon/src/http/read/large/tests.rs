@@ -37,7 +37,7 @@ fn entries() -> DocumentPart {
 }
 
 fn pieces(shared: &SharedListView) -> Vec<Vec<u8>> {
-    let mut position = document::DocumentPosition::default();
+    let mut position = DocumentPosition::default();
     std::iter::from_fn(|| shared.next_piece(&mut position, false).unwrap()).map(|piece| piece.bytes.to_vec()).collect()
 }
 
@@ -73,7 +73,7 @@ fn readers_of_one_view_share_its_pieces_even_one_after_the_other() {
     let dir = tempfile::tempdir().unwrap();
     let shared = open_view(&state(dir.path()), entries(), false);
     let read_all = |gzip| {
-        let mut position = document::DocumentPosition::default();
+        let mut position = DocumentPosition::default();
         std::iter::from_fn(|| shared.next_piece(&mut position, gzip).unwrap()).collect::<Vec<_>>()
     };
     let is_shared = |gzip| read_all(gzip).iter().zip(&read_all(gzip)).all(|(first, second)| Arc::ptr_eq(first, second));

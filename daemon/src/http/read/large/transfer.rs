@@ -9,9 +9,9 @@
 use super::document::{DocumentPosition, PIECE_BYTES};
 use super::shared_view::SharedListView;
 use super::spill::{SpillDir, SpillFile};
-use super::workers::Workers;
 use crate::deflate::{GZIP_HEADER, gzip_trailer};
 use crate::http::limits::Reservation;
+use crate::http::workers::Workers;
 use bytes::Bytes;
 use flate2::Crc;
 use konsul_api::number::to_u64;

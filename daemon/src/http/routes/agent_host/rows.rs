@@ -13,13 +13,14 @@ use crate::http::protocol::headers::{self, name, text_value, value};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::routes::catalog::own_node;
 use crate::raft::{self, Consistency, ReadError};
+use crate::upstream::difference::{Offer, ReadKind, RequestKey, SharedDigest, mark_as_difference};
 use hyper::Response;
 use hyper::header::HeaderValue;
 use konsul_api::text::hex;
 use konsul_api::time::millis;
 use konsul_state::{
-    AclMode, CatalogWrite, Command, HostRows, Index, Level, Node, Registration, RegistrationOrigin, Resource,
-    SERF_HEALTH, VERSION_OF_CLIENT_ISOLATION, View,
+    AclMode, CatalogWrite, Command, Level, Node, Registration, RegistrationOrigin, Resource, SERF_HEALTH,
+    VERSION_OF_CLIENT_ISOLATION, View,
 };
 use std::future::poll_fn;
 use std::net::IpAddr;
@@ -45,7 +46,6 @@ const AGENTS_ROLE_NAME: &str = "konsul-agents";
 
 /// The rows of a host, and the hash by which it recognizes them.
 struct HashedRows {
-    rows: HostRows,
     encoded: Vec<u8>,
     hash: String,
 }
@@ -255,20 +255,23 @@ async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Hashe
     }
     let encoded = rows.encode();
     let hash = hex(&rows_hash(&encoded));
-    Ok(HashedRows { rows, encoded, hash })
+    Ok(HashedRows { encoded, hash })
 }
 
-/// Returns the rows. A host that names the newest change of its own copy only gets the rows that have changed since.
-fn rows_response(context: &MemberContext, request: &ApiRequest<'_>, found: HashedRows) -> ApiResult {
-    let HashedRows { rows, encoded, hash } = found;
-    let Some(since) = request.query.uint("since")? else {
+/// Returns the rows, as a difference if the host accepts one. This does not wait for the threads for large responses, because heartbeats
+/// would wait with it, and because the rows have taken longer to read.
+fn rows_response(context: &MemberContext, request: &ApiRequest<'_>, rows: HashedRows) -> ApiResult {
+    let HashedRows { encoded, hash } = rows;
+    let budget = context.host.limits.difference_budget();
+    let offer = Offer::from_headers(request.headers);
+    let Some(offer) = offer.filter(|offer| offer.applies_to(encoded.len(), ReadKind::Watch, budget)) else {
         return with_cluster_info(context, &hash, headers::ok_response(value::MIME_OCTET_STREAM, Body::from(encoded)));
     };
-    let changed = rows.changed_since(Index::new(since))?.encode();
-    let mut response =
-        with_cluster_info(context, &hash, headers::ok_response(value::MIME_OCTET_STREAM, Body::from(changed)))?;
-    response.headers_mut().insert(name::CHANGED_SINCE_INDEX, HeaderValue::from(since));
-    Ok(response)
+    let key = RequestKey::of(&("rows", request.node_name));
+    let difference = context.differences.encode(key, offer, &encoded, &SharedDigest::default(), budget);
+    let mut response = headers::ok_response(value::MIME_OCTET_STREAM, Body::FullUnbudgeted(difference));
+    mark_as_difference(response.headers_mut());
+    with_cluster_info(context, &hash, response)
 }
 
 /// Adds what the host has to know: the hash of its rows, the key of the cluster's CA, the members, and whether clients lost permissions.

@@ -4,7 +4,7 @@
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::permissions::ClientProposer;
 use crate::http::protocol::error::ApiError;
-use crate::http::read::large::Workers;
+use crate::http::workers::Workers;
 use crate::raft::{Committed, Consensus, Consistency, NotCommitted};
 use konsul_state::{DeletionTarget, KeepHistory, KvBatch, KvWrite, Proposal, STEP_KEYS_MAX};
 use std::time::Duration;

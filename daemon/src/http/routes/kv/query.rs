@@ -185,7 +185,7 @@ mod tests {
     }
 
     fn text(response: Result<QueryResponse, ApiError>) -> String {
-        let Ok(QueryResponse::Json(bytes, _)) = response else { panic!("{response:?} is not JSON") };
+        let Ok(QueryResponse::Json(bytes, ..)) = response else { panic!("{response:?} is not JSON") };
         String::from_utf8(bytes.to_vec()).unwrap()
     }
 

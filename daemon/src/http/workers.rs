@@ -18,6 +18,8 @@ const LONG_JOB_THRESHOLD: Duration = Duration::from_millis(5);
 const SHORT_STEPS_IN_A_ROW_MAX: u32 = 8;
 /// The priority of these threads, which is lower than that of the threads that serve requests and replicate writes.
 const THREAD_NICE_VALUE: i32 = 5;
+/// Work on a body up to this size takes less time than a wait for these threads.
+const SMALL_BODY_BYTES_MAX: usize = 64 << 10;
 
 type JobStep = Box<dyn FnOnce() + Send>;
 
@@ -117,6 +119,15 @@ impl Workers {
     /// Begins a job.
     pub(crate) fn begin_job(&self) -> QueuedJob {
         QueuedJob { arrival_number: self.0.next_job_number.fetch_add(1, Ordering::Relaxed), time_used: Duration::ZERO }
+    }
+
+    /// Runs work on a body of this size: a small one at once, a large one as a job with one step. Returns `None` if the node is stopping.
+    pub(crate) async fn run_unless_small<T: Send + 'static>(
+        &self,
+        body_bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        if body_bytes <= SMALL_BODY_BYTES_MAX { Some(work()) } else { self.run_step(&mut self.begin_job(), work).await }
     }
 
     /// Runs one step of the job, which should take at most a millisecond. Returns `None` if the node is stopping.
