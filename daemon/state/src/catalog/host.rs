@@ -86,38 +86,6 @@ impl HostRows {
         Ok(node.into_iter().chain(services).chain(checks).max().unwrap_or_default())
     }
 
-    /// Returns the rows that have changed after this index. Those that were removed are missing.
-    pub fn changed_since(&self, index: Index) -> Result<HostRows, DecodeError> {
-        let mut changed = HostRows::default();
-        if self.node()?.is_some_and(|row| row.modify_index > index) {
-            changed.node.clone_from(&self.node);
-        }
-        for row in &self.services {
-            changed.services.extend((row.service()?.modify_index > index).then(|| row.clone()));
-        }
-        for row in &self.checks {
-            changed.checks.extend((row.check()?.modify_index > index).then(|| row.clone()));
-        }
-        Ok(changed)
-    }
-
-    /// Returns these rows with those that have changed.
-    pub fn with_changed_rows(&self, changed: HostRows) -> Result<HostRows, DecodeError> {
-        let mut services = BTreeMap::new();
-        for row in self.services.iter().cloned().chain(changed.services) {
-            services.insert(rows::key(&[row.service()?.value.id]), row);
-        }
-        let mut checks = BTreeMap::new();
-        for row in self.checks.iter().cloned().chain(changed.checks) {
-            checks.insert(rows::key(&[row.check()?.value.id]), row);
-        }
-        Ok(HostRows {
-            node: changed.node.or_else(|| self.node.clone()),
-            services: services.into_values().collect(),
-            checks: checks.into_values().collect(),
-        })
-    }
-
     /// Returns the rows without the fields of cluster version 5, for an agent that cannot decode them.
     pub fn without_added_fields(mut self) -> Result<HostRows, DecodeError> {
         let locality = Locality::default();

@@ -2,7 +2,7 @@
 
 use crate::common::TestStore;
 use konsul_state::{
-    CatalogWrite, Changes, Check, CheckReport, CheckStatus, Command, CreateJoinToken, HostRows, JOIN_TOKEN_NO_EXPIRY,
+    CatalogWrite, Changes, Check, CheckStatus, Command, CreateJoinToken, HostRows, JOIN_TOKEN_NO_EXPIRY,
     JOIN_TOKEN_USES_MAX, JOIN_TOKEN_USES_UNLIMITED, JoinRole, JoinTokenRefusal, Locality, Node, Outcome, Proposal,
     Registration, RemoveAgent, Service, UseJoinToken, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CLIENT_ISOLATION,
     WatchKind,
@@ -241,24 +241,6 @@ fn added_fields_need_cluster_version_5_and_can_be_left_out_for_an_older_agent() 
         assert!(rows != plain_rows && version == VERSION_OF_CLIENT_ISOLATION);
         assert_eq!(rows.without_added_fields().unwrap(), plain_rows);
     }
-}
-
-#[test]
-fn changed_rows_are_merged_into_the_known_rows_of_a_host() {
-    let log = Log::new(JOIN_TOKEN_USES_UNLIMITED);
-    log.register("web7");
-    let before = log.host("web7");
-    let report = CheckReport { node: "web7", check_id: "of-web", status: CheckStatus::Warning, output: "slow" };
-    log.apply(&Command::Catalog(CatalogWrite::ReportCheck(report)));
-    let service = Some(Service { id: "App", name: "app", ..Service::default() });
-    let node = Node { name: "web7", ..Node::default() };
-    let registration = Registration { node, skip_node_update: true, service, ..Registration::default() };
-    log.apply(&Command::Catalog(CatalogWrite::Register(registration)));
-    let now = log.host("web7");
-    let changed = now.changed_since(before.newest_modify_index().unwrap()).unwrap();
-    assert_eq!((changed.services().unwrap().len(), changed.checks().unwrap().len()), (1, 1));
-    assert_eq!(before.with_changed_rows(changed).unwrap(), now);
-    assert_eq!(now.changed_since(now.newest_modify_index().unwrap()).unwrap(), HostRows::default());
 }
 
 /// Agents and servers of different versions exchange these bytes.
