@@ -528,6 +528,20 @@ OPERATIONS = {
                 query(rate("konsul_watch_wakeups_total"), "{{node}} woken/s"),
             ],
         ),
+        graph(
+            "Large responses for agents",
+            "Partial ones contain only what has changed. Whole ones follow new watchers, or a full memory for differences.",
+            query(rate("konsul_http_differences_total", "node, result"), "{{node}} {{result}}/s"),
+        ),
+        graph(
+            "Differences for agents: memory and savings",
+            "Memory for previous responses, at most 64 MiB, and the bytes per second that were not sent.",
+            [
+                query(f"konsul_http_difference_memory_bytes{{{N}}}", "{{node}} memory"),
+                query(rate("konsul_http_difference_saved_bytes_total"), "{{node}} saved/s"),
+            ],
+            unit="bytes",
+        ),
         row("Process", collapsed=True),
         graph("CPU", "CPU cores in use.", query(f"rate(process_cpu_seconds_total{{{N}}}[$__rate_interval])")),
         graph(
