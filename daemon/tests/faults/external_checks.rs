@@ -171,6 +171,3 @@ fn the_password_in_a_url_is_never_shown_and_survives_round_trips() {
     let guess = json!({ "Node": "db1", "Address": "10.7.7.7" }).to_string();
     assert_eq!(send_as(node, "", "POST /v1/internal/validate/registration?compare-urls", &guess).status, 403);
 }
-
-#[path = "host_checks.rs"]
-mod host_checks;

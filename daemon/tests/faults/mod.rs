@@ -33,6 +33,7 @@ mod failed_restore;
 mod first_release;
 #[path = "../identity/forged.rs"]
 mod forged;
+mod host_checks;
 mod host_names;
 mod https;
 mod key_history;
