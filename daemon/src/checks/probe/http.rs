@@ -15,8 +15,8 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::header::{
-    ACCEPT, AUTHORIZATION, CONTENT_LENGTH, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION, TRAILER,
-    TRANSFER_ENCODING, USER_AGENT,
+    ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION,
+    TRAILER, TRANSFER_ENCODING, USER_AGENT,
 };
 use hyper::{Method, Request, Response, StatusCode};
 use konsul_api::catalog::mask_password;
@@ -145,6 +145,8 @@ impl ProbeRequest {
         }
         headers.entry(USER_AGENT).or_insert(CHECK_USER_AGENT);
         headers.entry(ACCEPT).or_insert(DEFAULT_ACCEPT);
+        // Otherwise a server that sends no length would be held until the timeout.
+        headers.entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
         let method = Method::try_from(probe.method.to_ascii_uppercase().as_str());
         let method = method.map_err(|_| made(format!("method {:?}", probe.method)))?;
         let url = Url::parse(&probe.url).map_err(|why| HttpError::InvalidUrl { why })?;

@@ -119,6 +119,7 @@ async fn serve_request(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let head = match path.as_str() {
         "/moved" => "302 Found\r\nLocation: /ok".to_owned(),
         "/round" => "307 Temporary Redirect\r\nLocation: round".to_owned(),
+        "/ok" if !request.to_lowercase().contains("connection: close") => "400 Bad Request".to_owned(),
         "/busy" => "429 Too Many Requests".to_owned(),
         "/broken" => "500 Internal Server Error".to_owned(),
         // "user" and "pass:word".
