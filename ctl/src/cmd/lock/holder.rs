@@ -50,7 +50,7 @@ pub(super) enum UnitOutcome {
     Restarting,
 }
 
-pub(super) struct Holder {
+pub(super) struct HolderUnit {
     service: Service,
     /// Whether the service runs for good, and is not a job.
     is_standby: bool,
@@ -59,8 +59,8 @@ pub(super) struct Holder {
     control: Mutex<()>,
 }
 
-impl Holder {
-    pub(super) fn new(unit: &str, is_standby: bool, output: Output) -> anyhow::Result<Holder> {
+impl HolderUnit {
+    pub(super) fn new(unit: &str, is_standby: bool, output: Output) -> anyhow::Result<HolderUnit> {
         // In a shell, nothing would stop the service after this process was killed.
         let directory = env::var_os("RUNTIME_DIRECTORY").ok_or_else(|| {
             usage_error(
@@ -68,7 +68,7 @@ impl Holder {
             )
         })?;
         let name = if unit.ends_with(".service") { unit.to_owned() } else { format!("{unit}.service") };
-        Ok(Holder {
+        Ok(HolderUnit {
             service: Service { name, output },
             is_standby,
             directory: directory.into(),

@@ -20,7 +20,7 @@ use crate::{
 };
 use child::CommandOutcome;
 use futures_util::FutureExt as _;
-use holder::{Holder, UnitOutcome};
+use holder::{HolderUnit, UnitOutcome};
 use konsul_api::{
     kv::{JOBS_PREFIX, JobRun},
     text::escape_single_line,
@@ -141,7 +141,7 @@ enum Work {
     /// A child process. This process may be the main process of its unit.
     Command(Unit),
     /// A service of its own.
-    Unit(Holder),
+    Unit(HolderUnit),
 }
 
 impl Work {
@@ -168,7 +168,7 @@ pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
     let schedule = args.once_per.as_deref().map(Schedule::parse).transpose()?;
     let mut stop = StopSignals::listen()?;
     let work = if let Some(unit) = &args.unit {
-        let holder = Holder::new(unit, args.standby, context.output)?;
+        let holder = HolderUnit::new(unit, args.standby, context.output)?;
         holder.fence().await;
         if args.fence {
             return Ok(Exit::Done);
