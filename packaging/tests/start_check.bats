@@ -64,6 +64,25 @@ predicts() {
   predicts 'no*' '[Unit]' AssertPathExists=/absent
 }
 
+@test "a unit that systemd cannot load prevents a restart, and commands that were not tried are named" {
+  local n
+  for n in $HOSTS; do
+    edit_unit "$n" ExecStart=/usr/bin/konsuld
+    run on "$n" konsulctl cluster can-restart
+    [[ $status -eq 1 && $output == *"konsul.service is bad-setting"* ]]
+    edit_unit "$n" '[Unit]' Requires=absent.service
+    run on "$n" konsulctl cluster can-restart
+    [[ $status -eq 1 && $output == *"absent.service is not-found"* ]]
+    edit_unit "$n" ExecStartPre=/absent
+    on "$n" konsulctl cluster can-restart 2>&1 | grep "ExecStartPre= was not tried"
+    edit_unit "$n"
+    on "$n" touch "${DROP_IN%/*}/new.conf"
+    run on "$n" konsulctl cluster can-restart
+    [[ $status -eq 1 && $output == *"systemctl daemon-reload"* ]]
+    on "$n" sh -c "rm ${DROP_IN%/*}/new.conf && systemctl daemon-reload"
+  done
+}
+
 @test "the check has the credentials of the next start" {
   predicts 'no*CREDENTIALS*' LoadCredential=token:/root/absent
   predicts 'no*konsul.service/token*' "$TOKEN=/run/credentials/konsul.service/token"

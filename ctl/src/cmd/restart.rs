@@ -107,6 +107,9 @@ pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Res
     }
     if verdict.can_restart {
         verdict.interrupted_services = interrupted_services(context).await;
+        if let Some(setting) = super::start_check::untried_commands(context) {
+            context.output.note(&format!("Note: the unit's {setting}= was not tried, and may still fail the start"));
+        }
     }
     let interruptions = describe_interruptions(&verdict.interrupted_services);
     context

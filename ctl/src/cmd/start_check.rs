@@ -22,6 +22,7 @@ use std::{
 };
 
 const UNIT: &str = "konsul.service";
+const DROP_IN_DIRECTORY: &str = "/etc/systemd/system/konsul.service.d";
 /// Makes `konsuld` check its start instead of running a node. Unlike a flag, it passes through any command line and wrapper of the unit.
 const CHECK_VARIABLE: &str = "KONSULD_START_CHECK";
 const KONSULD_EXIT_BAD_CONFIG: i32 = 2;
@@ -38,6 +39,14 @@ pub(super) fn check_restart(context: &Context) -> Option<anyhow::Result<Option<S
         return Some(check_in_unit("restart"));
     }
     check_like_process(&listening_daemon(socket)?)
+}
+
+/// Returns a setting of the unit whose commands could fail its start. [`check_restart`] omits them, because they could disturb the
+/// running node.
+pub(super) fn untried_commands(context: &Context) -> Option<&'static str> {
+    let may_fail = |setting: &&str| unit_property(setting).is_some_and(|it| it.contains("ignore_errors=no"));
+    let is_own_node = context.client.servers() == [ServerAddress::Unix(ADMIN_SOCKET.into())];
+    ["ExecCondition", "ExecStartPre", "ExecStartPost"].into_iter().filter(|_| is_own_node).find(may_fail)
 }
 
 /// Returns why a node would not start with this configuration file, or else with that of the service.
@@ -57,6 +66,9 @@ fn unit_property(name: &str) -> Option<String> {
 fn check_in_unit(kind: &str) -> anyhow::Result<Option<String>> {
     let files = program::run("systemctl", &["cat", UNIT])?;
     ensure!(!is_edited_since_reload(&files), "{UNIT} has changed on disk; run `systemctl daemon-reload`");
+    if let Some(reason) = load_error()? {
+        return Ok(Some(reason));
+    }
     let output = tempfile::NamedTempFile::new_in("/run").context("create a file in /run")?;
     // systemd loads a new unit without a reload, and forgets it when it has ended.
     let copy = tempfile::Builder::new().prefix("konsul-check-").suffix(".service").tempfile_in("/run/systemd/system");
@@ -79,10 +91,25 @@ fn check_in_unit(kind: &str) -> anyhow::Result<Option<String>> {
     }
 }
 
+/// Returns why systemd cannot load the unit, or one that it requires. The copy has no dependencies, and may have several `ExecStart=`.
+fn load_error() -> anyhow::Result<Option<String>> {
+    let required = program::unit_property(UNIT, "Requires,Requisite,BindsTo")?;
+    // The names of mounts and devices are quoted if they have escapes. Those units always load.
+    for unit in required.split_whitespace().filter(|unit| !unit.starts_with('"')).chain([UNIT]) {
+        let state = program::unit_property(unit, "LoadState")?;
+        if state != "loaded" {
+            return Ok(Some(format!("the load state of {unit} is {state}; `systemctl status {unit}` has the reason")));
+        }
+    }
+    Ok(None)
+}
+
 /// Returns whether a restart would use other settings than `systemctl cat` has printed. Newer versions also set `NeedDaemonReload`
 /// when another unit was enabled. Then the newest file is still the one that the generator has written at the last reload.
 fn is_edited_since_reload(files: &str) -> bool {
     let paths = files.lines().filter_map(|line| line.strip_prefix("# ")).filter(|path| path.starts_with('/'));
+    // `systemctl cat` omits a new drop-in, which changes the time of its directory.
+    let paths = paths.chain([DROP_IN_DIRECTORY]);
     let newest = paths.max_by_key(|path| fs::metadata(path).and_then(|file| file.modified()).ok());
     newest.is_some_and(|path| !path.starts_with("/run/systemd/generator"))
         && unit_property("NeedDaemonReload").is_some_and(|needs| needs == "yes")
