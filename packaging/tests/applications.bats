@@ -244,7 +244,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   before=$(periods | wc --lines)
   on "$(leader_host)" systemctl kill --signal=KILL konsul
   wait_until "the job has run 50 times" 300 has_periods $((before > 45 ? before + 5 : 50))
-  [[ $(periods) == "$(seq "$(periods | head --lines=1)" "$(periods | tail --lines=1)")" ]]
+  diff <(periods) <(seq "$(periods | head --lines=1)" "$(periods | tail --lines=1)")
   for n in 1 4 5; do
     on "$n" systemctl disable --now report.timer
     ! journal_has "$n" "Failed with result" konsul-once@report.service || false

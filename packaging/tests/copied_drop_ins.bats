@@ -78,6 +78,7 @@ has_standbys() { [[ $(on "$1" systemctl show --property=StatusText 'worker-*' 'k
 @test "a downgrade stops a service under a holder unit, which then cannot start" {
   PACKAGES=$PREVIOUS_PACKAGES install_konsul 1
   wait_until "host 2 runs both workers" 60 runs_workers 2 2
+  [[ -z $(on 1 systemctl list-units --failed --no-legend 'konsul-lock@*') ]]
   on 1 systemctl daemon-reload
   on 1 systemctl restart worker-424018f1
   runs_workers 1 0

@@ -1,5 +1,5 @@
 #!/usr/bin/env bats
-# shellcheck disable=SC2030,SC2031,SC2086 # each test is a subshell, and UNITS is a list
+# shellcheck disable=SC2016,SC2030,SC2031,SC2046,SC2086,SC2153 # each test is a subshell, UNITS is a list, and eval expands its own words
 # Holder units as a table: each test is one event, which all units of holders.bash meet at once. In no cell may a unit be on two hosts, or
 # outlive its lock; holders.py watches that. `scripts/test holders` runs it on systemd 252 and 257.
 # Host 1 is the server, and 2 and 3 are agents. The tests depend on each other and run in this order.

@@ -6,8 +6,8 @@ use std::{fs, path::Path};
 
 const CHECK_NAME: &str = "units under a lock";
 const PAGE: &str = "/usr/share/doc/konsul/daemon/docs/applications-reference.md";
-const PROPERTIES: &str =
-    "Id,ExecCondition,ExecStartPre,ExecStart,ExecStartPost,ExecReload,ExecStop,ExecStopPost,Unit,DropInPaths";
+const PROPERTIES: &str = "Id,ExecCondition,ExecStartPre,ExecStart,ExecStartPost,ExecReload,ExecStop,ExecStopPost,\
+     Unit,Requires,Wants,BindsTo,DropInPaths";
 /// The beginning of the unit that the drop-in for jobs lets a timer start.
 const JOB_HOLDER: &str = "Unit=konsul-once@";
 
@@ -43,17 +43,26 @@ fn unguarded_lines(unit: &str) -> Option<Finding> {
     Some(warning(CHECK_NAME, found, format!("convert it to a holder unit, as {PAGE} describes")))
 }
 
-/// Finds a timer that has the drop-in for jobs and its own `Unit=`. systemd then ignores the drop-in.
+/// Finds a timer with the drop-in for jobs that also starts the job directly.
 fn unguarded_timer(unit: &str) -> Option<Finding> {
+    let timer = property(unit, "Id");
+    let job = format!("{}.service", timer.strip_suffix(".timer")?);
     let is_for_jobs =
         |path: &str| fs::read_to_string(path).is_ok_and(|text| text.lines().any(|line| line.starts_with(JOB_HOLDER)));
-    let started = unit.lines().find(|line| line.starts_with("Unit="))?;
-    if started.starts_with(JOB_HOLDER) || !property(unit, "DropInPaths").split(' ').any(is_for_jobs) {
-        return None;
+    let (setting, started) = direct_start(unit, &job)?;
+    property(unit, "DropInPaths").split(' ').any(is_for_jobs).then(|| {
+        let remedy = format!("remove the timer's own {setting}= with `systemctl edit --full {timer}`");
+        warning(CHECK_NAME, format!("{timer} starts {started} without its lock"), remedy)
+    })
+}
+
+/// Returns the setting with which a timer bypasses the holder, and the unit that it starts. A timer's own `Unit=` wins over a drop-in.
+fn direct_start<'u>(timer: &'u str, job: &'u str) -> Option<(&'static str, &'u str)> {
+    if !timer.lines().any(|line| line.starts_with(JOB_HOLDER)) {
+        return Some(("Unit", property(timer, "Unit")));
     }
-    let timer = property(unit, "Id");
-    let found = format!("{timer} starts {} without its lock", property(unit, "Unit"));
-    Some(warning(CHECK_NAME, found, format!("remove the timer's own Unit= with `systemctl edit --full {timer}`")))
+    let starts_job = |setting: &&str| property(timer, setting).split(' ').any(|unit| unit == job);
+    ["Requires", "Wants", "BindsTo"].into_iter().find(starts_job).map(|setting| (setting, job))
 }
 
 #[cfg(test)]
@@ -77,5 +86,17 @@ mod tests {
         assert_eq!(found(&[before, ("ExecStart", "a")]), None);
         let holder = "/usr/bin/konsulctl lock a/lock --unit a.service";
         assert_eq!(found(&[("ExecStart", holder), ("ExecStopPost", holder)]), None);
+    }
+
+    #[test]
+    fn a_timer_bypasses_its_holder_with_its_own_unit_or_a_dependency_on_the_job() {
+        for (timer, expected) in [
+            ("Unit=konsul-once@a.service\nRequires=sysinit.target", None),
+            ("Unit=b.service\nRequires=sysinit.target", Some(("Unit", "b.service"))),
+            ("Unit=konsul-once@a.service\nRequires=sysinit.target a.service", Some(("Requires", "a.service"))),
+            ("Unit=konsul-once@a.service\nWants=a.service", Some(("Wants", "a.service"))),
+        ] {
+            assert_eq!(direct_start(timer, "a.service"), expected, "{timer}");
+        }
     }
 }
