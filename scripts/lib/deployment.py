@@ -95,7 +95,7 @@ class Deployment:
 
     def measure(self) -> dict[str, str]:
         """Returns the rows of the table."""
-        rows = {}
+        rows: dict[str, str] = {}
         for label, accepts_gzip in (("with gzip", True), ("without gzip", False)):
             watchers = [Watcher(agent, accepts_gzip) for agent in self.system.agents]
             pool = ThreadPoolExecutor(len(watchers))
