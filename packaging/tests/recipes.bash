@@ -38,7 +38,7 @@ install_applications() {
   on "$1" systemctl disable --now nginx redis-server dnsmasq
   for name in night applications; do put_file "$1" "/usr/local/bin/$name.py" 0755 <"$BATS_TEST_DIRNAME/$name.py"; done
   for name in script ttl worker report; do on "$1" useradd --system "$name"; done
-  echo 'include /etc/nginx/settings/*;' | put_file "$1" /etc/nginx/conf.d/settings.conf
+  echo 'include /etc/nginx/settings/*.conf;' | put_file "$1" /etc/nginx/conf.d/settings.conf
   echo 'include /etc/redis/settings/redis.conf' >>"$HOSTS_DIR/$1/root/etc/redis/redis.conf"
   printf '%s\n' no-resolv hostsdir=/etc/dnsmasq/settings | put_file "$1" /etc/dnsmasq.d/settings.conf
   # shellcheck disable=SC2016 # for systemd
