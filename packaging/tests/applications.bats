@@ -403,7 +403,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   local n
   for n in $SERVERS 4; do host_stop "$n"; done
   host_boot 4 &
-  wait_until "the application serves" 60 serves nginx corrected 4
+  wait_until "the application serves" 60 serves web corrected 4
   on 4 systemctl start konsul-once@report
   wait_until "the job waits for the cluster" 90 journal_has 4 "trying again" konsul-once@report.service
 }
