@@ -37,7 +37,7 @@ pub(super) enum CommandOutcome {
     Exited(u8),
     /// The lock was lost, and the command was stopped.
     Stopped,
-    /// The same, but some of its processes may not be signalled, as below `sudo`.
+    /// The lock was lost, but some processes of the command belong to another user and still run, as below `sudo`.
     PartlyStopped,
 }
 

@@ -136,7 +136,7 @@ impl LockArgs {
     }
 }
 
-/// What runs under the lock.
+/// The command or service that runs under the lock.
 enum Work {
     /// A child process. This process may be the main process of its unit.
     Command(Unit),

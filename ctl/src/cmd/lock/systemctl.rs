@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 /// Interval between two questions to systemd. It runs its jobs only while it has no question to answer, so on a busy host a short
 /// interval would delay the very stop that the caller waits for.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while the service runs.
+/// Interval between two questions to systemd while the service runs.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between checks whether its main process has ended.
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
