@@ -64,7 +64,16 @@ predicts() {
   predicts 'no*' '[Unit]' AssertPathExists=/absent
 }
 
-@test "a unit that systemd cannot load prevents a restart, and commands that were not tried are named" {
+@test "the check has the directories and the limits of the next start, and finds programs that cannot be executed" {
+  predicts 'no*/srv*Read-only*' Environment=KONSUL_STORAGE_STATE_DIR=/srv/state
+  predicts 'yes*' Environment=KONSUL_STORAGE_STATE_DIR=/var/cache/konsul/state CacheDirectory=konsul
+  predicts 'no*LimitAS*' LimitAS=4G
+  predicts 'no*not executable*' ExecStartPre=+/absent
+  predicts 'no*not executable*' ExecStartPost=/bin/true
+  predicts 'yes*' ExecStartPre=-/absent ExecStartPost=/bin/true ExecPaths=/bin/true
+}
+
+@test "a unit that systemd cannot load prevents a restart, and what was not checked is named" {
   local n
   for n in $HOSTS; do
     edit_unit "$n" ExecStart=/usr/bin/konsuld
@@ -73,12 +82,14 @@ predicts() {
     edit_unit "$n" '[Unit]' Requires=absent.service
     run on "$n" konsulctl cluster can-restart
     [[ $status -eq 1 && $output == *"absent.service is not-found"* ]]
-    edit_unit "$n" ExecStartPre=/absent
-    on "$n" konsulctl cluster can-restart 2>&1 | grep "ExecStartPre= was not tried"
+    edit_unit "$n" ExecStartPre=+/bin/false
+    on "$n" konsulctl cluster can-restart 2>&1 | grep "ExecStartPre= was not run"
     edit_unit "$n"
+    on "$n" konsulctl --server 127.0.0.1:8500 cluster can-restart 2>&1 | grep "was not checked"
+    [[ $(on "$n" konsulctl cluster can-restart 2>&1) != *Note* ]]
     on "$n" touch "${DROP_IN%/*}/new.conf"
     run on "$n" konsulctl cluster can-restart
-    [[ $status -eq 1 && $output == *"systemctl daemon-reload"* ]]
+    [[ $status -eq 0 && $output == *"systemctl daemon-reload"* ]]
     on "$n" sh -c "rm ${DROP_IN%/*}/new.conf && systemctl daemon-reload"
   done
 }
@@ -90,7 +101,7 @@ predicts() {
   predicts 'no*token*' LoadCredential=token:/etc/empty "$TOKEN=%d/token"
 }
 
-@test "a unit that was edited without a reload, or that names another data directory, prevents a restart" {
+@test "another data directory prevents a restart, and an edit without a reload is named" {
   local n
   for n in $HOSTS; do
     edit_unit "$n" Environment=KONSUL_STORAGE_DATA_DIR=/var/lib/konsul/other
@@ -98,7 +109,7 @@ predicts() {
     [[ $status -eq 1 && $output == *"not the directory that the node uses"* ]]
     on "$n" sed --in-place /^Environment/d $DROP_IN
     run on "$n" konsulctl cluster can-restart
-    [[ $status -eq 1 && $output == *"systemctl daemon-reload"* ]]
+    [[ $status -eq 0 && $output == *"systemctl daemon-reload"* ]]
     on "$n" systemctl daemon-reload
     on "$n" systemctl --no-reload enable konsul-reboot.timer
     on "$n" konsulctl cluster can-restart

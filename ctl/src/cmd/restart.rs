@@ -39,7 +39,7 @@ pub(super) const TURN_PATH: &str = "/v1/internal/reboot/turn";
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Exit code 0 if it can, 1 if it cannot or that is unknown, 10 if that is because there is no leader.\n\n\
-        With sudo, it also names the services that a reboot of this host would interrupt. To reboot, use `konsulctl reboot`.\n\n\
+        With sudo, it also checks whether the node would start again, and names the services that a reboot of this host would interrupt. To reboot, use `konsulctl reboot`.\n\n\
         Examples:\n  konsulctl cluster can-restart\n  konsulctl cluster can-restart --hand-over --wait 1m && systemctl restart konsul"
 )]
 pub(crate) struct CanRestartArgs {
@@ -107,8 +107,8 @@ pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Res
     }
     if verdict.can_restart {
         verdict.interrupted_services = interrupted_services(context).await;
-        if let Some(setting) = super::start_check::untried_commands(context) {
-            context.output.note(&format!("Note: the unit's {setting}= was not tried, and may still fail the start"));
+        if let Some(unchecked) = super::start_check::describe_unchecked(context) {
+            context.output.note(&format!("Note: {unchecked}"));
         }
     }
     let interruptions = describe_interruptions(&verdict.interrupted_services);

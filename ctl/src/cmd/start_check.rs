@@ -27,26 +27,48 @@ const DROP_IN_DIRECTORY: &str = "/etc/systemd/system/konsul.service.d";
 const CHECK_VARIABLE: &str = "KONSULD_START_CHECK";
 const KONSULD_EXIT_BAD_CONFIG: i32 = 2;
 /// The settings that the copy omits, because they would run other commands, touch the files of the running node, or hide a failure.
-const OMITTED_SETTINGS: &str = "ExecCondition ExecStartPre ExecStartPost ExecReload ExecStop ExecStopPost Sockets PIDFile BusName \
-    RuntimeDirectory StateDirectory CacheDirectory LogsDirectory ConfigurationDirectory WatchdogSec RemainAfterExit Restart \
-    RestartForceExitStatus SuccessExitStatus FailureAction StartLimitAction";
+const OMITTED_SETTINGS: &str = "ExecReload ExecStop ExecStopPost Sockets PIDFile BusName RuntimeDirectory StateDirectory \
+    CacheDirectory LogsDirectory ConfigurationDirectory WatchdogSec RemainAfterExit Restart RestartForceExitStatus \
+    SuccessExitStatus FailureAction StartLimitAction";
+/// These commands could disturb the running node, so the copy only tests whether they can be executed.
+const OTHER_COMMANDS: [&str; 3] = ["ExecCondition", "ExecStartPre", "ExecStartPost"];
+const TEST_PROGRAM: &str = "/usr/bin/test";
+/// The settings for the writable directories that systemd provides, with their parents.
+const DIRECTORY_SETTINGS: [(&str, &str); 4] = [
+    ("StateDirectory", "/var/lib"),
+    ("RuntimeDirectory", "/run"),
+    ("CacheDirectory", "/var/cache"),
+    ("LogsDirectory", "/var/log"),
+];
 
 /// Checks the running node, and returns why it would not start again. Returns no result if this client cannot inspect the node: on
 /// another host, or without the permission.
 pub(super) fn check_restart(context: &Context) -> Option<anyhow::Result<Option<String>>> {
-    let [ServerAddress::Unix(socket)] = context.client.servers() else { return None };
-    if socket == Path::new(ADMIN_SOCKET) && unit_property("MainPID").is_some_and(|process| process != "0") {
+    if is_node_of_unit(context) {
         return Some(check_in_unit("restart"));
     }
-    check_like_process(&listening_daemon(socket)?)
+    check_like_process(&listening_daemon(context)?)
 }
 
-/// Returns a setting of the unit whose commands could fail its start. [`check_restart`] omits them, because they could disturb the
-/// running node.
-pub(super) fn untried_commands(context: &Context) -> Option<&'static str> {
+/// Returns what [`check_restart`] cannot know, although it may fail the start.
+pub(super) fn describe_unchecked(context: &Context) -> Option<String> {
+    if !is_node_of_unit(context) {
+        let text = "whether the node would start again was not checked; that needs sudo on its host, and no other server address";
+        return listening_daemon(context).is_none().then(|| text.to_owned());
+    }
+    if is_edited_since_reload() {
+        return Some(format!(
+            "{UNIT} has changed on disk, but a restart uses its old settings; run `systemctl daemon-reload`, and ask again"
+        ));
+    }
     let may_fail = |setting: &&str| unit_property(setting).is_some_and(|it| it.contains("ignore_errors=no"));
-    let is_own_node = context.client.servers() == [ServerAddress::Unix(ADMIN_SOCKET.into())];
-    ["ExecCondition", "ExecStartPre", "ExecStartPost"].into_iter().filter(|_| is_own_node).find(may_fail)
+    let setting = OTHER_COMMANDS.into_iter().find(may_fail)?;
+    Some(format!("the unit's {setting}= was not run, and may still fail the start"))
+}
+
+fn is_node_of_unit(context: &Context) -> bool {
+    context.client.servers() == [ServerAddress::Unix(ADMIN_SOCKET.into())]
+        && unit_property("MainPID").is_some_and(|process| process != "0")
 }
 
 /// Returns why a node would not start with this configuration file, or else with that of the service.
@@ -65,7 +87,6 @@ fn unit_property(name: &str) -> Option<String> {
 
 fn check_in_unit(kind: &str) -> anyhow::Result<Option<String>> {
     let files = program::run("systemctl", &["cat", UNIT])?;
-    ensure!(!is_edited_since_reload(&files), "{UNIT} has changed on disk; run `systemctl daemon-reload`");
     if let Some(reason) = load_error()? {
         return Ok(Some(reason));
     }
@@ -73,7 +94,8 @@ fn check_in_unit(kind: &str) -> anyhow::Result<Option<String>> {
     // systemd loads a new unit without a reload, and forgets it when it has ended.
     let copy = tempfile::Builder::new().prefix("konsul-check-").suffix(".service").tempfile_in("/run/systemd/system");
     let mut copy = copy.context("create a copy of the unit")?;
-    copy.write_all(copy_of_unit(&files, kind, output.path()).as_bytes()).context("write a copy of the unit")?;
+    let text = copy_of_unit(&files, kind, &unit_directories(), output.path());
+    copy.write_all(text.as_bytes()).context("write a copy of the unit")?;
     let name = copy.path().file_name().unwrap_or_default().to_string_lossy();
     let started = program::run("systemctl", &["start", &name]);
     let printed = String::from_utf8_lossy(&fs::read(&output)?).trim().to_owned();
@@ -86,6 +108,12 @@ fn check_in_unit(kind: &str) -> anyhow::Result<Option<String>> {
             let journal = |arguments: &[&str]| program::run("journalctl", arguments).unwrap_or_default();
             journal(&["--sync"]);
             let reason = journal(&["--quiet", "--output=cat", "--unit", &name]).replace(&*name, UNIT);
+            if reason.contains("Control process exited, code=exited, status=1/") {
+                let settings = OTHER_COMMANDS.join("=, ");
+                return Ok(Some(format!(
+                    "a program in {settings}= of {UNIT} is not executable, or not in its ExecPaths="
+                )));
+            }
             if reason.is_empty() { Err(error) } else { Ok(Some(reason.trim().to_owned())) }
         }
     }
@@ -104,9 +132,10 @@ fn load_error() -> anyhow::Result<Option<String>> {
     Ok(None)
 }
 
-/// Returns whether a restart would use other settings than `systemctl cat` has printed. Newer versions also set `NeedDaemonReload`
+/// Returns whether a restart would use other settings than `systemctl cat` prints. Newer versions also set `NeedDaemonReload`
 /// when another unit was enabled. Then the newest file is still the one that the generator has written at the last reload.
-fn is_edited_since_reload(files: &str) -> bool {
+fn is_edited_since_reload() -> bool {
+    let files = program::run("systemctl", &["cat", UNIT]).unwrap_or_default();
     let paths = files.lines().filter_map(|line| line.strip_prefix("# ")).filter(|path| path.starts_with('/'));
     // `systemctl cat` omits a new drop-in, which changes the time of its directory.
     let paths = paths.chain([DROP_IN_DIRECTORY]);
@@ -115,34 +144,57 @@ fn is_edited_since_reload(files: &str) -> bool {
         && unit_property("NeedDaemonReload").is_some_and(|needs| needs == "yes")
 }
 
+fn unit_directories() -> Vec<String> {
+    let paths_of = |(setting, parent)| {
+        let names = unit_property(setting).unwrap_or_default();
+        names.split_whitespace().map(|name| format!("{parent}/{name}")).collect::<Vec<_>>()
+    };
+    DIRECTORY_SETTINGS.into_iter().flat_map(paths_of).collect()
+}
+
+/// Returns a setting that fails if the program of this command cannot be executed. Prefixes such as `-` and `+` keep their effect.
+fn test_of_program(command: &str) -> Option<String> {
+    let Some(first_word) = command.split_whitespace().next() else { return Some("ExecStartPre=".to_owned()) };
+    let (prefixes, program) = first_word.split_at(first_word.find(|char| !"@-:+!".contains(char))?);
+    program.starts_with('/').then(|| format!("ExecStartPre={}{TEST_PROGRAM} -x {program}", prefixes.replace('@', "")))
+}
+
 /// Returns a unit that starts `konsuld` as these files do, for the check only. It has no dependencies, so it affects no other unit.
-fn copy_of_unit(files: &str, kind: &str, output: &Path) -> String {
+fn copy_of_unit(files: &str, kind: &str, directories: &[String], output: &Path) -> String {
     let lines = files.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
     let text = lines.collect::<Vec<_>>().join("\n").replace("\\\n", " ");
     let with_own_name = |text: &str| text.replace("%n", UNIT).replace("%N", "konsul").replace("%p", "konsul");
     let text = text.split("%%").map(with_own_name).collect::<Vec<_>>().join("%%");
     let mut section = "";
-    let kept = text.lines().filter(|line| match line.split_once('=') {
-        None => {
-            section = if line.starts_with('[') { line } else { section };
-            true
-        }
-        Some((key, _)) if section == "[Service]" => !OMITTED_SETTINGS.split(' ').any(|omitted| omitted == key.trim()),
-        Some((key, _)) => key.starts_with("Condition") || key.starts_with("Assert"),
+    let kept = text.lines().filter_map(|line| {
+        let is_kept = match line.split_once('=').map(|(key, value)| (key.trim(), value)) {
+            None => {
+                section = if line.starts_with('[') { line } else { section };
+                true
+            }
+            Some((key, command)) if OTHER_COMMANDS.contains(&key) => return test_of_program(command),
+            Some((key, _)) if section == "[Service]" => !OMITTED_SETTINGS.split(' ').any(|omitted| omitted == key),
+            Some((key, _)) => key.starts_with("Condition") || key.starts_with("Assert"),
+        };
+        is_kept.then(|| line.to_owned())
     });
-    // konsul.toml cannot use `%d`, so it names the credentials by the path that they have in the real unit. The data
-    // directory is writable as with `StateDirectory=`, but keeps its owner.
+    // konsul.toml cannot use `%d`, so it names the credentials by the path that they have in the real unit. The directories are writable
+    // as with `StateDirectory=`, but keep their owner.
+    let writable: String = directories.iter().map(|dir| format!("ReadWritePaths=-{dir}\n")).collect();
     format!(
         "{}\n[Unit]\nDescription=Konsul's check of its next start\nDefaultDependencies=no\nCollectMode=inactive-or-failed\n\
-         [Service]\nType=oneshot\nEnvironment={CHECK_VARIABLE}={kind}\nBindReadOnlyPaths=-%d:/run/credentials/{UNIT}\n\
-         ReadWritePaths=-/var/lib/konsul\nStandardOutput=append:{}\nStandardError=inherit\nLogLevelMax=notice\n",
+         [Service]\nType=oneshot\nEnvironment={CHECK_VARIABLE}={kind} KONSULD_UNIT_DIRECTORIES={}\n{writable}\
+         BindReadOnlyPaths=-%d:/run/credentials/{UNIT}\nExecPaths=-{TEST_PROGRAM}\n\
+         StandardOutput=append:{}\nStandardError=inherit\nLogLevelMax=notice\n",
         kept.collect::<Vec<_>>().join("\n"),
+        directories.join(":"),
         output.display()
     )
 }
 
-/// Returns the directory in /proc of the daemon that has opened this socket itself.
-fn listening_daemon(socket: &Path) -> Option<PathBuf> {
+/// Returns the directory in /proc of the daemon that has opened the socket of this client itself.
+fn listening_daemon(context: &Context) -> Option<PathBuf> {
+    let [ServerAddress::Unix(socket)] = context.client.servers() else { return None };
     let stream = UnixStream::connect(socket).ok()?;
     stream.set_nonblocking(true).ok()?;
     let process = tokio::net::UnixStream::from_std(stream).ok()?.peer_cred().ok()?.pid()?;
@@ -200,9 +252,22 @@ mod tests {
     fn the_copy_of_a_unit_has_its_conditions_and_settings_but_no_dependency_and_no_other_command() {
         let files = "# /a\n[Unit]\nWants=b\nConditionHost=c\n[Service]\nExecStop = /d \\\n# e\n  User=f\nExecStart=/g \\\n  h\n\n\
                      EnvironmentFile=/%N/%%n\nStateDirectory=i\n[Install]\nWantedBy=j\n";
-        let copy = copy_of_unit(files, "start", Path::new("/out"));
+        let copy = copy_of_unit(files, "start", &[], Path::new("/out"));
         let kept =
             "[Unit]\nConditionHost=c\n[Service]\nExecStart=/g  h\n\nEnvironmentFile=/konsul/%%n\n[Install]\n[Unit]\n";
         assert!(copy.starts_with(kept), "{copy}");
+    }
+
+    #[test]
+    fn other_commands_are_only_tested_for_their_program() {
+        for (command, expected) in [
+            ("/bin/rm -r /a", Some("ExecStartPre=/usr/bin/test -x /bin/rm")),
+            (" -@+/bin/sh name -c x", Some("ExecStartPre=-+/usr/bin/test -x /bin/sh")),
+            ("", Some("ExecStartPre=")),
+            ("rm /a", None),
+            ("\"/a b\"", None),
+        ] {
+            assert_eq!(test_of_program(command).as_deref(), expected);
+        }
     }
 }

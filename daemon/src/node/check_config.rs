@@ -1,6 +1,7 @@
 //! Reads the files that the configuration names, for `--check-config`. It calls the functions of a start.
 
 use super::build::{self, TransportError};
+use super::check_host::{host_mistakes, is_in_unit_directory};
 use super::{NodeError, TokenFileError, TraceCollector, ca_setup, ensure_same_name, member_config, read_join_token};
 use crate::checks::{Definitions, ScriptChecks};
 use crate::clock::Clock;
@@ -34,6 +35,9 @@ pub fn check_files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
         let dir = config.storage.data_dir.display();
         let text = format!("storage.data_dir is {dir}, which is not the directory that the node uses now");
         mistakes.push(Problem::in_section("storage", text));
+    }
+    if start.is_some() {
+        mistakes.extend(host_mistakes(config));
     }
     let parts = [
         ("tls", read_identity(config).map(|()| None)),
@@ -129,7 +133,6 @@ fn may_differ_for_service(error: &NodeError, config: &Config, start: Option<Star
 
 /// A start check has the user of the service. But only a real start gives that user a state directory of systemd that belongs to another.
 fn may_service_have_access(path: &Path, config: &Config, start: Option<StartCheck>) -> bool {
-    let data_dir = &config.storage.data_dir;
-    let is_owner = std::fs::metadata(data_dir).is_ok_and(|dir| dir.uid() == geteuid().as_raw());
-    !is_owner && (start.is_none() || (path.starts_with(data_dir) && data_dir.starts_with("/var/lib")))
+    let is_owner = std::fs::metadata(&config.storage.data_dir).is_ok_and(|dir| dir.uid() == geteuid().as_raw());
+    !is_owner && (start.is_none() || is_in_unit_directory(path))
 }

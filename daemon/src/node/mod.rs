@@ -6,6 +6,7 @@ mod build;
 mod ca_setup;
 mod catalog;
 mod check_config;
+mod check_host;
 mod client_gate;
 mod damaged_log;
 mod data_dir;
