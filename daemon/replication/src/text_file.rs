@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-/// Far more than any of these files has. A mistaken path may name a device without an end.
-const FILE_BYTES_MAX: u64 = 16 << 20;
+/// The limit for a pipe or a device, which is far more than any of these files has. A mistaken path may name a device without an end.
+const STREAM_BYTES_MAX: u64 = 16 << 20;
 
 /// Reads a text file. Bytes that are not UTF-8 cause an error that names the line.
 pub fn read(path: &Path) -> io::Result<String> {
@@ -22,12 +22,11 @@ pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
 
 fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    if to_u64(bytes.len()) > FILE_BYTES_MAX {
-        return Err(io::Error::new(
-            io::ErrorKind::FileTooLarge,
-            format!("it has more than {} MiB", FILE_BYTES_MAX >> 20),
-        ));
+    let file = File::open(path)?;
+    let bytes_max = file.metadata()?.len().max(STREAM_BYTES_MAX);
+    file.take(bytes_max + 1).read_to_end(&mut bytes)?;
+    if to_u64(bytes.len()) > bytes_max {
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("it has more than {} MiB", bytes_max >> 20)));
     }
     Ok(bytes)
 }
@@ -54,7 +53,10 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_an_end_is_refused() {
+    fn a_large_file_is_read_but_a_device_without_an_end_is_refused() {
+        let large = tempfile::NamedTempFile::new().unwrap();
+        large.as_file().set_len(STREAM_BYTES_MAX + 1).unwrap();
+        assert_eq!(to_u64(read_bytes(large.path()).unwrap().len()), STREAM_BYTES_MAX + 1);
         assert_eq!(read_pem(Path::new("/dev/zero")).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
     }
 }
