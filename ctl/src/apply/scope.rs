@@ -3,6 +3,7 @@
 use crate::{exit::usage_error, external_service::ExternalService, file};
 use anyhow::Context as _;
 use glob::Pattern;
+use konsul_api::catalog::mask_password;
 use serde::Deserialize;
 use std::{fs, io, path::Path};
 use toml::Spanned;
@@ -28,6 +29,13 @@ struct Manifest {
     external_services: Vec<ExternalService>,
 }
 
+impl Manifest {
+    /// The error quotes a line, which may contain the URL of a check.
+    fn parse(text: &str) -> Result<Manifest, String> {
+        toml::from_str(text).map_err(|error| mask_password(&error.to_string()))
+    }
+}
+
 /// The keys that a directory is responsible for.
 #[derive(Debug, Default)]
 pub(crate) struct ManagedKeyScope {
@@ -46,7 +54,7 @@ impl ManagedKeyScope {
     /// Parses the manifest of the directory `dir`.
     pub(crate) fn parse(text: &str, dir: &Path) -> anyhow::Result<Self> {
         let wrong = |why: String| usage_error(format!("{}: {why}", dir.join(MANIFEST_FILE).display()));
-        let Manifest { prefixes, ignore, .. } = toml::from_str(text).map_err(|error| wrong(error.to_string()))?;
+        let Manifest { prefixes, ignore, .. } = Manifest::parse(text).map_err(wrong)?;
         let prefixes = prefixes.into_inner();
         if let Some(open) = prefixes.iter().find(|prefix| !prefix.is_empty() && !prefix.ends_with('/')) {
             return Err(wrong(format!("the prefix {open:?} does not end with a slash")));
@@ -90,7 +98,7 @@ impl ManagedKeyScope {
 /// Returns the services of external hosts in the manifest of the directory `dir`.
 pub(crate) fn parse_external_services(text: &str, dir: &Path) -> anyhow::Result<Vec<ExternalService>> {
     let wrong = |why: String| usage_error(format!("{}: {why}", dir.join(MANIFEST_FILE).display()));
-    let services = toml::from_str::<Manifest>(text).map_err(|error| wrong(error.to_string()))?.external_services;
+    let services = Manifest::parse(text).map_err(wrong)?.external_services;
     for (at, service) in services.iter().enumerate() {
         for other in services[..at].iter().filter(|other| other.host.eq_ignore_ascii_case(&service.host)) {
             if other.id().eq_ignore_ascii_case(service.id()) {
@@ -116,7 +124,8 @@ pub(crate) fn read_manifest(dir: &Path) -> anyhow::Result<Option<String>> {
 
 /// Adds prefixes and ignored keys to the text of a manifest, and keeps its comments.
 pub(crate) fn extend_manifest(text: &str, prefixes: &[String], ignore: &[String]) -> anyhow::Result<String> {
-    let parse = |text: &str| toml::from_str::<Manifest>(text).with_context(|| format!("read {MANIFEST_FILE}"));
+    let parse =
+        |text: &str| Manifest::parse(text).map_err(anyhow::Error::msg).with_context(|| format!("read {MANIFEST_FILE}"));
     let mut text = text.to_owned();
     let list = parse(&text)?.prefixes;
     prepend_missing(&mut text, &list, prefixes);

@@ -252,12 +252,17 @@ pub struct NodeServices {
 /// Replaces the password in the URL of a check wherever that is shown.
 const PASSWORD_MASK: &str = "***";
 
-/// Returns the parts of a URL before its password, the password, and the rest from the `@` on.
+/// Returns the parts of a URL before its password, the password, and the rest. A user without a password is a token, so it counts as one.
 fn split_at_password(url: &str) -> Option<[&str; 3]> {
     let start = url.find("://")? + "://".len();
     let authority = url.get(start..)?.split(['/', '?', '#']).next()?;
-    let (user, password) = authority.rsplit_once('@')?.0.split_once(':')?;
-    let (before, rest) = url.split_at(start + user.len() + 1);
+    let credentials = authority.rsplit_once('@')?.0;
+    let (offset, password) = match credentials.split_once(':') {
+        None => (0, credentials),
+        Some((token, "")) => (0, token),
+        Some((user, password)) => (user.len() + 1, password),
+    };
+    let (before, rest) = url.split_at(start + offset);
     Some([before, password, rest.strip_prefix(password)?]).filter(|_| !password.is_empty())
 }
 
@@ -284,8 +289,9 @@ mod tests {
         for (url, expected) in [
             ("http://u:secret@h:80/a", "http://u:***@h:80/a"),
             ("HTTPS://:s:e@c%2Fü@[::1]?a@b", "HTTPS://:***@[::1]?a@b"),
-            ("http://u@h:80/", "http://u@h:80/"),
-            ("http://u:@h/", "http://u:@h/"),
+            ("http://token@h:80/", "http://***@h:80/"),
+            ("http://token:@h/", "http://***:@h/"),
+            ("http://:@h/", "http://:@h/"),
             ("http://h:80/a?mail=a:b@c", "http://h:80/a?mail=a:b@c"),
             ("", ""),
         ] {

@@ -18,6 +18,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+pub(crate) const MASK_AS_PASSWORD: &str = "the password in the URL is the mask that responses show; send the real one";
+
 /// Starts the checks of external hosts. Cheap to clone.
 #[derive(Clone)]
 pub struct ExternalChecks(ProbeResources);
@@ -65,7 +67,7 @@ pub(crate) fn external_job(definition: &str) -> Result<Job, String> {
         return Err(format!("the servers run no check of the type {}", job.probe.kind()));
     }
     if matches!(&job.probe, Probe::Http(probe) if has_masked_password(&probe.url)) {
-        return Err("the password in the URL is the mask that responses show; send the real one".to_owned());
+        return Err(MASK_AS_PASSWORD.to_owned());
     }
     if !job.deregister_after.is_zero() {
         return Err("DeregisterCriticalServiceAfter is not available for a host that the servers check".to_owned());

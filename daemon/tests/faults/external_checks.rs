@@ -166,6 +166,12 @@ fn the_password_in_a_url_is_never_shown_and_survives_round_trips() {
     assert_eq!(run_with_password("diff", "s3cret2"), 0);
     check["Definition"]["HTTP"] = format!("{}/other", url("***")).into();
     assert_eq!(register(&check), 400, "another URL does not get the stored password");
+    let txn = json!([{ "Check": { "Verb": "set", "Check": check } }]);
+    assert_eq!(send_as(node, "", "PUT /v1/txn", &txn.to_string()).status, 400);
+    let of_check = json!({ "Node": "db1", "SkipNodeUpdate": true, "Check": check });
+    assert_eq!(send_as(node, "", "PUT /v1/catalog/register", &of_check.to_string()).status, 400);
+    assert_eq!(run_with_password("diff", "s3cret2"), 0);
+    assert_eq!(run_with_password("diff", "s3cret2@host' x"), 2, "the error quotes the line");
 
     konsulctl::run_ok(node, "acl enable");
     let guess = json!({ "Node": "db1", "Address": "10.7.7.7" }).to_string();

@@ -1,6 +1,7 @@
 //! The secrets in the `Definition` of a check that the servers run: its headers, and the password in its URL.
 
 use super::body::CheckBody;
+use crate::checks::MASK_AS_PASSWORD;
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
@@ -35,7 +36,8 @@ pub(super) fn redacted(definition: &str) -> Option<String> {
     Some(Value::Object(fields).to_string())
 }
 
-/// Keeps the stored password if a client writes back the masked URL that it has read. Another URL never gets that password.
+/// Keeps the stored password if a client writes back the masked URL that it has read. Another URL never gets that password, and is
+/// refused, because the mask would replace the password.
 pub(crate) async fn restore_password(
     context: &MemberContext,
     node: &str,
@@ -43,11 +45,13 @@ pub(crate) async fn restore_password(
 ) -> Result<(), ApiError> {
     let Some(masked) = url_of(&check.definition).filter(|url| has_masked_password(url)) else { return Ok(()) };
     let stored = stored_url(&context.view(Consistency::Leader).await?, node, check.to_row().id)?;
-    if let Some(stored) = stored.filter(|stored| mask_password(stored) == masked) {
-        let mut fields = fields_of(&check.definition);
-        fields.insert(URL_FIELD.to_owned(), stored.into());
-        check.definition = Value::Object(fields).to_string();
+    let Some(stored) = stored.filter(|stored| mask_password(stored) != *stored) else { return Ok(()) };
+    if mask_password(&stored) != masked {
+        return Err(ApiError::bad_request(MASK_AS_PASSWORD.to_owned()));
     }
+    let mut fields = fields_of(&check.definition);
+    fields.insert(URL_FIELD.to_owned(), stored.into());
+    check.definition = Value::Object(fields).to_string();
     Ok(())
 }
 
