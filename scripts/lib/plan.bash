@@ -1,8 +1,8 @@
 # Which steps scripts/test runs, and in which order.
 #
 # The entries of a plan run one after the other. Within an entry, the lanes between + run in parallel, each in its order. A step that
-# stands in two lanes runs in the one that reaches it first, so that they end together. No entry has both a step that compiles and one
-# that runs a cluster, and two cores carry a third lane only if it mostly waits.
+# stands in two lanes runs in the one that reaches it first, so that they end together. A compiler beside a cluster needs the lowest
+# priority, and two cores carry a third lane only if it mostly waits.
 # shellcheck shell=bash disable=SC2034
 
 setups=(packaging/tests/setups/*.bash)
@@ -31,11 +31,12 @@ declare -A STEPS_OF=(
 # The gate has no time to spare, so a new test in it has to replace another one.
 GATE=(
   "tidy + fmt shellcheck"
-  "build deb clippy + python types deny formats ansible dashboards downloads"
+  "build deb + python types deny formats ansible dashboards downloads"
   test
   # Each service on a host gets its own share of the cores, so hosts would starve the fault tests.
-  "sample + systemd"
-  "tour + ui discovery demo consul-cli + beside consul-cli demo discovery"
+  "sample + systemd discovery demo"
+  # Clippy holds the lock of cargo, so no other step here may call that.
+  "tour + ui consul-cli + beside consul-cli + clippy"
 )
 
 # The steps that need no release build come first, because they fail sooner. Those that stand alone need all cores, or have time limits.

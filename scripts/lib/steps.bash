@@ -45,11 +45,17 @@ ignored_tests() { run_tests --test long -- --ignored --nocapture "$@"; }
 step_fmt() { cargo fmt --all --check; }
 # Cargo selects the tests of the long tier only by name or pattern, and ignores both beside --tests.
 step_build() {
-  [[ -e target/debug ]] || cache_restore debug || echo "scripts/test: compiling all dependencies"
+  # The directory alone proves nothing, because tidy creates it.
+  compgen -G 'target/debug/deps/libtokio-*' >/dev/null || cache_restore debug || echo "scripts/test: compiling all dependencies"
   run_tests --no-run --lib --bin konsulctl --test '*' && cache_store debug < <(compiled_dependencies)
 }
 step_tidy() { run_tests --package konsul-tidy; }
-step_clippy() { WITH_RUSTDOC=1 RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --lib --bin konsulctl --test '*'; }
+# Runs at the lowest priority, so that it takes only the time in which the hosts wait. The kernel may compare sessions instead of processes.
+step_clippy() {
+  renice --priority 19 --pid $BASHPID >/dev/null
+  [[ ! -e /proc/self/autogroup ]] || echo 19 >/proc/self/autogroup
+  WITH_RUSTDOC=1 RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --lib --bin konsulctl --test '*'
+}
 # With examples among its targets, cargo selects the same features of the dependencies as for tests. etcd-load needs a feature of its own.
 step_plain() {
   RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint cargo build --locked --no-default-features --features konsulctl/etcd-load \
