@@ -259,7 +259,7 @@ fn after_a_change_of_the_recipient_the_new_key_alone_restores_the_newest_state()
     }
     assert_eq!(host.files().iter().filter(|file| file.contains(".kbs")).count(), 2, "one for each key");
     let plan = host.run_ok("snapshot restore TO --dry-run --identity new");
-    assert!(plan.contains("by 2; nothing was changed"), "{plan}");
+    assert!(plan.contains("with 2 keys from the backup; nothing was changed"), "{plan}");
 }
 
 #[test]

@@ -221,7 +221,7 @@ impl<'c> Site<'c> {
         assert!(self.store.files(&our_id).is_superset(&ours));
         assert!(!self.store.files(&its_id).is_superset(&its), "it removes its own files");
         let plan = other.run_ok(&self.line("snapshot restore TO --dry-run"));
-        assert!(plan.contains("by 1; nothing was changed"), "{plan}");
+        assert!(plan.contains("with 1 key from the backup; nothing was changed"), "{plan}");
 
         other.run_ok(&self.line(SAVE));
         let its = self.store.files(&its_id);
