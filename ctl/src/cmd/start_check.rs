@@ -11,12 +11,15 @@ use anyhow::{Context as _, bail, ensure};
 use rustix::{
     fs::{Gid, Uid},
     process::geteuid,
-    thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid},
+    thread::{LinkNameSpaceType, move_into_link_name_space, set_thread_groups, set_thread_res_gid, set_thread_res_uid},
 };
 use std::{
     fs,
     io::Write as _,
-    os::unix::{fs::MetadataExt as _, net::UnixStream},
+    os::{
+        fd::AsFd as _,
+        unix::{fs::MetadataExt as _, net::UnixStream},
+    },
     path::{Path, PathBuf},
     process::{Command, Output},
 };
@@ -199,13 +202,16 @@ fn listening_daemon(context: &Context) -> Option<PathBuf> {
     stream.set_nonblocking(true).ok()?;
     let process = tokio::net::UnixStream::from_std(stream).ok()?.peer_cred().ok()?.pid()?;
     let dir = PathBuf::from(format!("/proc/{process}"));
-    let id_of = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     // A daemon in a container has other programs and files.
-    let has_our_files = id_of(&dir.join("root"))? == id_of(Path::new("/"))?;
+    let has_our_files = file_id(dir.join("root"))? == file_id("/")?;
     (has_our_files && fs::read_to_string(dir.join("comm")).ok()? == "konsuld\n").then_some(dir)
 }
 
-/// Without the unit, the next start is assumed to have the arguments, variables and user of the running process.
+fn file_id(path: impl AsRef<Path>) -> Option<(u64, u64)> {
+    fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
+}
+
+/// Without the unit, the next start is assumed to have the arguments, variables, network and user of the running process.
 fn check_like_process(process: &Path) -> Option<anyhow::Result<Option<String>>> {
     let read = |file| fs::read(process.join(file)).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let mut command = KonsuldRunner::default().command(None);
@@ -216,12 +222,20 @@ fn check_like_process(process: &Path) -> Option<anyhow::Result<Option<String>>> 
         command.current_dir(dir);
     }
     let status = read("status")?;
-    // Users belong to threads, and a child gets those of its parent.
+    // Users and networks belong to threads, and a child gets those of its parent.
     let check = || {
+        switch_thread_network(&process.join("ns/net")).context("enter the network namespace of konsuld")?;
         switch_thread_user(&status).context("switch to the user of konsuld")?;
         mistake_of(&mut command)
     };
     Some(std::thread::scope(|scope| scope.spawn(check).join()).expect("the check does not panic"))
+}
+
+fn switch_thread_network(namespace: &Path) -> anyhow::Result<()> {
+    if file_id(namespace) != file_id("/proc/self/ns/net") {
+        move_into_link_name_space(fs::File::open(namespace)?.as_fd(), Some(LinkNameSpaceType::Network))?;
+    }
+    Ok(())
 }
 
 fn switch_thread_user(status: &str) -> anyhow::Result<()> {
