@@ -144,6 +144,8 @@ pub(crate) async fn move_votes(args: &MoveVotesArgs, context: &Context) -> anyho
         match step {
             MoveVotesStep::Promote(id) => promote(id, args.wait, context).await?,
             MoveVotesStep::TransferLeadership(id) => {
+                // The answering node refuses a successor until it has learnt of its promotion.
+                verify_voters(|member| member.voter || member.id != id, context).await?;
                 let request = LeaderTransferRequest { to: Some(id.to_string()) };
                 let request =
                     ApiRequest::put("/v1/cluster/transfer-leadership").json(&request)?.extend_timeout(CHANGE_TIMEOUT);
