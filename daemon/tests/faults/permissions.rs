@@ -412,8 +412,9 @@ fn the_acls_of_a_lost_cluster_apply_after_a_restore() {
     assert_eq!(send_as(node, "", "GET /v1/kv/payroll", "").status, 403);
     assert_eq!(send_as(node, "", "PUT /v1/acl/bootstrap", "").status, 403);
     assert!(fence() > 1_000_000, "the lost cluster may have given higher fencing tokens than the archive has");
-    // Now this cluster has its own access control.
-    assert!(!restore().contains("ccess control"));
+    // A repetition leaves access control as it is, but warns again, because the first attempt may have failed before its summary.
+    let repeated = restore();
+    assert!(repeated.contains("Access control was restored earlier") && repeated.contains(says[1]), "{repeated}");
     let deleted = send_as(node, &root, "GET /v1/acl/token/self", "").json::<Token>().accessor_id;
     ctl("acl token create --management");
     ctl(&format!("acl token delete {deleted}"));
