@@ -65,7 +65,7 @@ predicts() {
 }
 
 @test "the check has the directories and the limits of the next start, and finds programs that cannot be executed" {
-  predicts 'no*/srv*Read-only*' Environment=KONSUL_STORAGE_STATE_DIR=/srv/state
+  predicts 'no*cannot write to /srv*' Environment=KONSUL_STORAGE_STATE_DIR=/srv/state
   predicts 'yes*' Environment=KONSUL_STORAGE_STATE_DIR=/var/cache/konsul/state CacheDirectory=konsul
   predicts 'no*LimitAS*' LimitAS=4G
   predicts 'no*not executable*' ExecStartPre=+/absent

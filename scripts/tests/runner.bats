@@ -18,6 +18,7 @@ planted() {
   [[ ! -e $PLANTED/$1.hang ]] || { setsid sleep 1000 & echo $! >"$PLANTED/sleeper" && wait; }
   [[ ! -e $PLANTED/$1.skip ]] || skip planted
   [[ ! -e $PLANTED/$1.partly ]] || echo "SKIPPED one_test: planted"
+  [[ ! -e $PLANTED/$1.empty ]] || echo 1..0
   [[ ! -e $PLANTED/$1.litter ]] || touch "$TMPDIR/litter"
   [[ ! -e $PLANTED/$1.edit ]] || echo edited >src/code
   [[ ! -e $PLANTED/$1.fail ]]
@@ -95,10 +96,10 @@ interrupt() {
   runs "" 0 b scripts/test all
 }
 
-@test "all runs a step again that has failed or was skipped, and remembers skipped tests" {
+@test "all runs a step again that has failed or was skipped, also in part" {
   runs "a.partly b.fail c.skip" 1 "a b c" scripts/test all
-  runs "" 0 "b c" scripts/test all
-  [[ $output == *"skipped: a one_test: planted"* ]]
+  runs "" 0 "a b c" scripts/test all
+  runs "" 0 "" scripts/test all
 }
 
 @test "all starts over after a change of a file, but not after its commit" {
@@ -110,10 +111,13 @@ interrupt() {
   runs "" 0 "" scripts/test all
   touch src/new
   runs "" 0 "a b c" scripts/test all
+  rm src/new
+  runs "" 0 "" scripts/test all
 }
 
 @test "a step does not count if a file has changed meanwhile" {
   runs a.edit 1 a scripts/test all
+  [[ $output == *"these files have changed: src/code"* ]]
   echo first >src/code
   runs "" 0 "a b c" scripts/test all
 }
@@ -125,7 +129,12 @@ interrupt() {
   [[ $output == *"b has exceeded the time limit"* ]]
 }
 
-@test "all refuses a setting with which it would test less" { runs "" 2 "" KEYS=1 scripts/test all; }
+@test "all refuses a setting with which it would test less" {
+  runs "" 2 "" KEYS=1 scripts/test all
+  runs "" 2 "" KONSUL_TEST_PATTERN=x scripts/test all
+}
+
+@test "a step fails if bats selects no test" { runs a.empty 1 a scripts/test a; }
 
 @test "the help names every step and group, and --list accepts each" {
   local name help

@@ -30,7 +30,8 @@ impl Plan {
             let (_, rest) = functions.split_once(&format!("\nstep_{name}() {{")).unwrap_or_else(|| panic!("no {step}"));
             rest.split(if rest.starts_with('\n') { "\n}" } else { "\n" }).next().unwrap()
         });
-        let commands = bodies.collect::<Vec<_>>().join("\n");
+        let lines = bodies.flat_map(str::lines).map(|line| line.split(" # ").next().unwrap());
+        let commands = lines.collect::<Vec<_>>().join("\n");
         Plan { steps, commands }
     }
 
@@ -72,7 +73,9 @@ struct RustTest {
 
 fn modules_of(test_binary: &str) -> BTreeSet<String> {
     let text = read(&format!("daemon/tests/{test_binary}.rs"));
-    text.lines().filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';')).map(str::to_owned).collect()
+    text.lines()
+        .filter_map(|line| Some(line.split("//").next()?.split_once("mod ")?.1.split_once(';')?.0.to_owned()))
+        .collect()
 }
 
 fn rust_tests() -> Vec<RustTest> {
@@ -86,7 +89,8 @@ fn rust_tests() -> Vec<RustTest> {
             let attributes = before.rsplit(['}', ';', '{']).next().unwrap();
             if attributes.contains("#[test]") || attributes.contains("#[tokio::test") {
                 let name = format!("{}::{}", module.join("::"), function.split('(').next().unwrap());
-                tests.push(RustTest { name, is_long, is_ignored: attributes.contains("#[ignore") });
+                let is_ignored = attributes.contains("#[ignore") || attributes.contains(", ignore");
+                tests.push(RustTest { name, is_long, is_ignored });
             }
         }
     }
@@ -96,7 +100,7 @@ fn rust_tests() -> Vec<RustTest> {
 
 #[test]
 fn a_test_that_no_step_selects_is_noticed() {
-    let functions = "\nstep_a() { long_tests a:: && x; }\nstep_b() {\n  ignored_tests slow\n  bats t/*.bats\n}\nstep_c() { long_tests c::; }\n\
+    let functions = "\nstep_a() { long_tests a:: && x; }\nstep_b() {\n  ignored_tests slow\n  bats t/*.bats\n  # long_tests c::\n}\nstep_c() { long_tests c::; }\n\
                      step_hosts() { :; }\n";
     let plan = Plan::new("a b hosts:one", functions);
     let runs = |name: &str, is_long, is_ignored| plan.runs(&RustTest { name: name.to_owned(), is_long, is_ignored });
@@ -118,12 +122,15 @@ fn every_file_of_tests_in_rust_is_compiled() {
     let sources = sources();
     let is_declared = |path: &str| {
         let (dir, name) = path.trim_end_matches(".rs").trim_end_matches("/mod").rsplit_once('/').unwrap();
-        let parents = ["/mod.rs", ".rs", "/main.rs", "/short.rs", "/long.rs"].map(|file| format!("{dir}{file}"));
+        let parents =
+            ["/mod.rs", ".rs", "/main.rs", "/lib.rs", "/short.rs", "/long.rs"].map(|file| format!("{dir}{file}"));
         let may_declare = |source: &&Source| parents.contains(&source.path) || source.code.contains("#[path");
-        let is_binary = name == "main" || dir.ends_with("/tests") && !path.ends_with("/mod.rs");
+        let is_binary = ["main", "lib"].contains(&name)
+            || dir.ends_with("/examples")
+            || dir.ends_with("/tests") && !dir.contains("/src/") && !path.ends_with("/mod.rs");
         is_binary || sources.iter().filter(may_declare).any(|parent| parent.code.contains(&format!("mod {name};")))
     };
-    let with_tests = sources.iter().filter(|source| source.path.contains("/tests/") && source.code.contains("test]"));
+    let with_tests = sources.iter().filter(|source| source.code.contains("test]"));
     let left: Vec<_> = with_tests.map(|source| &source.path).filter(|path| !is_declared(path)).collect();
     assert!(left.is_empty(), "no `mod` names these files: {left:#?}");
 }
