@@ -73,6 +73,32 @@ predicts() {
   predicts 'yes*' ExecStartPre=-/absent ExecStartPost=/bin/true ExecPaths=/bin/true
 }
 
+# configure HOST LINE...
+configure() {
+  printf '%s\n' "${@:2}" | on "$1" tee /etc/konsul/konsul.toml
+  on "$1" systemctl daemon-reload
+}
+
+@test "a state directory on a tmpfs is created at each start, and a new address has to be one that the service can open" {
+  local n dir
+  for n in $HOSTS; do
+    edit_unit "$n"
+    for dir in /run/konsul/state /run/konsuld/state /run/new/state; do
+      configure "$n" "storage.state_dir = '$dir'"
+      on "$n" konsulctl cluster can-restart
+      on "$n" sh -ec "systemctl restart konsul; systemctl stop konsul; rm -rf $dir; systemctl start konsul; test -d $dir"
+    done
+    configure "$n" "dns.listen = ['127.0.0.1:53']"
+    run on "$n" konsulctl cluster can-restart
+    [[ $status -eq 1 && $output == *"127.0.0.1:53"*"restart the sockets"* ]]
+    on "$n" sh -ec "systemctl stop konsul.service 'konsul-*.socket'; systemctl start konsul; konsulctl cluster can-restart"
+    configure "$n" "http.listen = ['0.0.0.0:8500']"
+    on "$n" konsulctl cluster can-restart
+    configure "$n"
+    on "$n" sh -ec "systemctl stop konsul.service 'konsul-*.socket'; systemctl start konsul"
+  done
+}
+
 @test "a unit that systemd cannot load prevents a restart, and what was not checked is named" {
   local n
   for n in $HOSTS; do
@@ -83,7 +109,7 @@ predicts() {
     run on "$n" konsulctl cluster can-restart
     [[ $status -eq 1 && $output == *"absent.service is not-found"* ]]
     edit_unit "$n" ExecStartPre=+/bin/false
-    on "$n" konsulctl cluster can-restart 2>&1 | grep "ExecStartPre= was not run"
+    on "$n" konsulctl cluster can-restart 2>&1 | grep "left out the unit's ExecStartPre="
     edit_unit "$n"
     on "$n" konsulctl --server 127.0.0.1:8500 cluster can-restart 2>&1 | grep "was not checked"
     [[ $(on "$n" konsulctl cluster can-restart 2>&1) != *Note* ]]

@@ -356,7 +356,7 @@ fn local_obstacle(context: &Context) -> Option<String> {
         return None;
     }
     let obstacle = obstacle_in_systemd().unwrap_or_else(|error| Some(format!("systemd cannot be asked: {error:#}")));
-    obstacle.or_else(|| restart::configuration_mistake(context))
+    obstacle.or_else(|| restart::configuration_mistake(super::start_check::NextStart::Boot, context))
 }
 
 fn obstacle_in_systemd() -> anyhow::Result<Option<String>> {

@@ -3,7 +3,10 @@
 //! Packages call it before an upgrade restarts the service, and any script that restarts nodes one after the other may call it too. If two
 //! hosts ask at the same time, only one may restart.
 
-use super::autopilot;
+use super::{
+    autopilot,
+    start_check::{self, NextStart},
+};
 use crate::{
     client::{ApiRequest, ClientError, path::Path, server::ServerAddress},
     cluster::{
@@ -89,7 +92,10 @@ pub(super) struct RestartDecision {
 }
 
 pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Result<Exit> {
-    if let Some(reason) = configuration_mistake(context) {
+    if let Some(unchecked) = start_check::describe_unchecked(context) {
+        context.output.note(&format!("Note: {unchecked}"));
+    }
+    if let Some(reason) = configuration_mistake(NextStart::Restart, context) {
         let verdict = RestartDecision { reason, ..RestartDecision::default() };
         context.output.print_result(&verdict, || format!("no: {}", verdict.reason))?;
         return Ok(Exit::Failed);
@@ -107,9 +113,6 @@ pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Res
     }
     if verdict.can_restart {
         verdict.interrupted_services = interrupted_services(context).await;
-        if let Some(unchecked) = super::start_check::describe_unchecked(context) {
-            context.output.note(&format!("Note: {unchecked}"));
-        }
     }
     let interruptions = describe_interruptions(&verdict.interrupted_services);
     context
@@ -143,8 +146,8 @@ pub(super) fn describe_interruptions(services: &[String]) -> String {
 
 /// Returns why the node would not start again. Returns `None` if it would, or if this client cannot inspect it: on another host, or as
 /// another user than root.
-pub(super) fn configuration_mistake(context: &Context) -> Option<String> {
-    match super::start_check::check_restart(context)? {
+pub(super) fn configuration_mistake(next: NextStart, context: &Context) -> Option<String> {
+    match start_check::check_restart(next, context)? {
         Ok(mistake) => {
             Some(format!("the configuration has a mistake, so the node would not start again: {}", mistake?))
         }

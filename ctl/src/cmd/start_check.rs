@@ -5,7 +5,7 @@ use crate::{
     backup::archive::daemon::KonsuldRunner,
     client::server::{ADMIN_SOCKET, ServerAddress},
     context::Context,
-    host::{process::ids_in_status, program},
+    host::{ports, process::ids_in_status, program},
 };
 use anyhow::{Context as _, bail, ensure};
 use rustix::{
@@ -28,6 +28,8 @@ const UNIT: &str = "konsul.service";
 const DROP_IN_DIRECTORY: &str = "/etc/systemd/system/konsul.service.d";
 /// Makes `konsuld` check its start instead of running a node. Unlike a flag, it passes through any command line and wrapper of the unit.
 const CHECK_VARIABLE: &str = "KONSULD_START_CHECK";
+/// Lists the addresses on which the running node listens. `konsuld` then tries to open each other address of its configuration.
+const ADDRESSES_VARIABLE: &str = "KONSULD_OPEN_ADDRESSES";
 const KONSULD_EXIT_BAD_CONFIG: i32 = 2;
 /// The settings that the copy omits, because they would run other commands, touch the files of the running node, or hide a failure.
 const OMITTED_SETTINGS: &str = "ExecReload ExecStop ExecStopPost Sockets PIDFile BusName RuntimeDirectory StateDirectory \
@@ -35,6 +37,8 @@ const OMITTED_SETTINGS: &str = "ExecReload ExecStop ExecStopPost Sockets PIDFile
     SuccessExitStatus FailureAction StartLimitAction";
 /// These commands could disturb the running node, so the copy only tests whether they can be executed.
 const OTHER_COMMANDS: [&str; 3] = ["ExecCondition", "ExecStartPre", "ExecStartPost"];
+/// Except this one of the package, which does nothing to a directory that exists.
+const STATE_DIR_COMMAND: &str = "/usr/libexec/konsul/create-state-dir";
 const TEST_PROGRAM: &str = "/usr/bin/test";
 /// The settings for the writable directories that systemd provides, with their parents.
 const DIRECTORY_SETTINGS: [(&str, &str); 4] = [
@@ -44,16 +48,33 @@ const DIRECTORY_SETTINGS: [(&str, &str); 4] = [
     ("LogsDirectory", "/var/log"),
 ];
 
-/// Checks the running node, and returns why it would not start again. Returns no result if this client cannot inspect the node: on
-/// another host, or without the permission.
-pub(super) fn check_restart(context: &Context) -> Option<anyhow::Result<Option<String>>> {
-    if is_node_of_unit(context) {
-        return Some(check_in_unit("restart"));
-    }
-    check_like_process(&listening_daemon(context)?)
+/// The way in which the running node would start again.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum NextStart {
+    /// The sockets stay as they are, so the daemon has to open a new address itself, without privileges.
+    Restart,
+    /// systemd opens all addresses.
+    Boot,
 }
 
-/// Returns what [`check_restart`] cannot know, although it may fail the start.
+/// Checks the running node, and returns why it would not start again. Returns no result if this client cannot inspect the node: on
+/// another host, or without the permission.
+pub(super) fn check_restart(next: NextStart, context: &Context) -> Option<anyhow::Result<Option<String>>> {
+    if !is_node_of_unit(context) {
+        return check_like_process(&listening_daemon(context)?);
+    }
+    let addresses = match next {
+        NextStart::Restart => open_addresses(&Path::new("/proc").join(unit_property("MainPID")?)),
+        NextStart::Boot => String::new(),
+    };
+    Some(check_in_unit(&format!("{CHECK_VARIABLE}=restart {ADDRESSES_VARIABLE}={addresses}")))
+}
+
+fn open_addresses(process: &Path) -> String {
+    ports::listening_addresses(process).iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// Returns what [`check_restart`] cannot know, although the start depends on it.
 pub(super) fn describe_unchecked(context: &Context) -> Option<String> {
     if !is_node_of_unit(context) {
         let text = "whether the node would start again was not checked; that needs sudo on its host, and no other server address";
@@ -64,9 +85,12 @@ pub(super) fn describe_unchecked(context: &Context) -> Option<String> {
             "{UNIT} has changed on disk, but a restart uses its old settings; run `systemctl daemon-reload`, and ask again"
         ));
     }
-    let may_fail = |setting: &&str| unit_property(setting).is_some_and(|it| it.contains("ignore_errors=no"));
-    let setting = OTHER_COMMANDS.into_iter().find(may_fail)?;
-    Some(format!("the unit's {setting}= was not run, and may still fail the start"))
+    let may_fail = |setting: &&str| {
+        let value = unit_property(setting).unwrap_or_default();
+        value.contains("ignore_errors=no") || ["file", "append", "truncate"].contains(&value.as_str())
+    };
+    let setting = OTHER_COMMANDS.into_iter().chain(["StandardOutput", "StandardError"]).find(may_fail)?;
+    Some(format!("the check has left out the unit's {setting}=, which may change the outcome of the start"))
 }
 
 fn is_node_of_unit(context: &Context) -> bool {
@@ -77,7 +101,7 @@ fn is_node_of_unit(context: &Context) -> bool {
 /// Returns why a node would not start with this configuration file, or else with that of the service.
 pub(super) fn check_start(config: Option<&Path>) -> anyhow::Result<Option<String>> {
     if config.is_none() && unit_property("LoadState").is_some_and(|state| state == "loaded") {
-        return check_in_unit("start");
+        return check_in_unit(&format!("{CHECK_VARIABLE}=start"));
     }
     // A node also starts with mistakes in its service files.
     mistake_of(KonsuldRunner::default().service_command(config).env("KONSUL_AGENT_SERVICES_DIR", "/nonexistent"))
@@ -88,7 +112,7 @@ fn unit_property(name: &str) -> Option<String> {
     geteuid().is_root().then(|| program::unit_property(UNIT, name).ok()).flatten()
 }
 
-fn check_in_unit(kind: &str) -> anyhow::Result<Option<String>> {
+fn check_in_unit(variables: &str) -> anyhow::Result<Option<String>> {
     let files = program::run("systemctl", &["cat", UNIT])?;
     if let Some(reason) = load_error()? {
         return Ok(Some(reason));
@@ -97,7 +121,7 @@ fn check_in_unit(kind: &str) -> anyhow::Result<Option<String>> {
     // systemd loads a new unit without a reload, and forgets it when it has ended.
     let copy = tempfile::Builder::new().prefix("konsul-check-").suffix(".service").tempfile_in("/run/systemd/system");
     let mut copy = copy.context("create a copy of the unit")?;
-    let text = copy_of_unit(&files, kind, &unit_directories(), output.path());
+    let text = copy_of_unit(&files, variables, &unit_directories(), output.path());
     copy.write_all(text.as_bytes()).context("write a copy of the unit")?;
     let name = copy.path().file_name().unwrap_or_default().to_string_lossy();
     let started = program::run("systemctl", &["start", &name]);
@@ -163,7 +187,7 @@ fn test_of_program(command: &str) -> Option<String> {
 }
 
 /// Returns a unit that starts `konsuld` as these files do, for the check only. It has no dependencies, so it affects no other unit.
-fn copy_of_unit(files: &str, kind: &str, directories: &[String], output: &Path) -> String {
+fn copy_of_unit(files: &str, variables: &str, directories: &[String], output: &Path) -> String {
     let lines = files.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
     let text = lines.collect::<Vec<_>>().join("\n").replace("\\\n", " ");
     let with_own_name = |text: &str| text.replace("%n", UNIT).replace("%N", "konsul").replace("%p", "konsul");
@@ -175,6 +199,7 @@ fn copy_of_unit(files: &str, kind: &str, directories: &[String], output: &Path) 
                 section = if line.starts_with('[') { line } else { section };
                 true
             }
+            Some((_, command)) if command.contains(STATE_DIR_COMMAND) => true,
             Some((key, command)) if OTHER_COMMANDS.contains(&key) => return test_of_program(command),
             Some((key, _)) if section == "[Service]" => !OMITTED_SETTINGS.split(' ').any(|omitted| omitted == key),
             Some((key, _)) => key.starts_with("Condition") || key.starts_with("Assert"),
@@ -186,7 +211,7 @@ fn copy_of_unit(files: &str, kind: &str, directories: &[String], output: &Path) 
     let writable: String = directories.iter().map(|dir| format!("ReadWritePaths=-{dir}\n")).collect();
     format!(
         "{}\n[Unit]\nDescription=Konsul's check of its next start\nDefaultDependencies=no\nCollectMode=inactive-or-failed\n\
-         [Service]\nType=oneshot\nEnvironment={CHECK_VARIABLE}={kind} KONSULD_UNIT_DIRECTORIES={}\n{writable}\
+         [Service]\nType=oneshot\nEnvironment={variables} KONSULD_UNIT_DIRECTORIES={}\n{writable}\
          BindReadOnlyPaths=-%d:/run/credentials/{UNIT}\nExecPaths=-{TEST_PROGRAM}\n\
          StandardOutput=append:{}\nStandardError=inherit\nLogLevelMax=notice\n",
         kept.collect::<Vec<_>>().join("\n"),
@@ -217,6 +242,7 @@ fn check_like_process(process: &Path) -> Option<anyhow::Result<Option<String>>> 
     let mut command = KonsuldRunner::default().command(None);
     command.args(read("cmdline")?.split_terminator('\0').skip(1)).env_clear();
     command.envs(read("environ")?.split('\0').filter_map(|it| it.split_once('='))).env(CHECK_VARIABLE, "restart");
+    command.env(ADDRESSES_VARIABLE, open_addresses(process));
     // A relative path may be in a directory that was deleted.
     if let Some(dir) = fs::read_link(process.join("cwd")).ok().filter(|dir| dir.exists()) {
         command.current_dir(dir);
@@ -266,7 +292,7 @@ mod tests {
     fn the_copy_of_a_unit_has_its_conditions_and_settings_but_no_dependency_and_no_other_command() {
         let files = "# /a\n[Unit]\nWants=b\nConditionHost=c\n[Service]\nExecStop = /d \\\n# e\n  User=f\nExecStart=/g \\\n  h\n\n\
                      EnvironmentFile=/%N/%%n\nStateDirectory=i\n[Install]\nWantedBy=j\n";
-        let copy = copy_of_unit(files, "start", &[], Path::new("/out"));
+        let copy = copy_of_unit(files, "A=b", &[], Path::new("/out"));
         let kept =
             "[Unit]\nConditionHost=c\n[Service]\nExecStart=/g  h\n\nEnvironmentFile=/konsul/%%n\n[Install]\n[Unit]\n";
         assert!(copy.starts_with(kept), "{copy}");

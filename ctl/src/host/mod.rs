@@ -3,6 +3,7 @@
 pub(crate) mod child;
 pub(crate) mod interrupt;
 pub(crate) mod own_unit;
+pub(crate) mod ports;
 pub(crate) mod process;
 pub(crate) mod program;
 pub(crate) mod shutdown;

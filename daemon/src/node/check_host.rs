@@ -8,11 +8,14 @@ use crate::telemetry::chain;
 use rustix::fs::{Access, access};
 use rustix::process::{Resource, getrlimit};
 use std::env;
+use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 
 /// Lists the directories that systemd creates for a real start and gives to the user of the service. Only a copy of the unit has it.
 const UNIT_DIRECTORIES_VARIABLE: &str = "KONSULD_UNIT_DIRECTORIES";
+/// Lists the addresses on which the running node listens. It is empty if systemd will open all addresses again.
+const OPEN_ADDRESSES_VARIABLE: &str = "KONSULD_OPEN_ADDRESSES";
 
 pub(super) fn host_mistakes(config: &Config) -> Vec<Problem> {
     let storage = &config.storage;
@@ -22,13 +25,7 @@ pub(super) fn host_mistakes(config: &Config) -> Vec<Problem> {
         of_storage.extend([unwritable("storage.state_dir", &storage.state_dir), unmappable(storage.map_bytes)]);
     }
     let of_storage = of_storage.into_iter().flatten().map(|text| Problem::in_section("storage", text));
-    let https = &config.http.https;
-    let mut addresses = https.issuer_listen.clone();
-    if env::var_os(UNIT_DIRECTORIES_VARIABLE).or_else(|| env::var_os("LISTEN_FDS")).is_none() {
-        addresses.extend([&config.http.listen, &https.listen, &config.dns.listen].into_iter().flatten());
-        addresses.extend(config.peer.listen.filter(|_| is_server));
-    }
-    of_storage.chain(addresses.into_iter().filter_map(unbindable)).collect()
+    of_storage.chain(unbindable_addresses(config, is_server)).collect()
 }
 
 /// Returns whether the path is in a directory that systemd provides to a real start.
@@ -50,10 +47,21 @@ fn unmappable(map_bytes: u64) -> Option<String> {
     Some(format!("storage.map_size exceeds the limit of the address space, {} MiB; remove `LimitAS=`", limit >> 20))
 }
 
-/// Tries another port, because the running node has the configured one.
-fn unbindable(address: SocketAddr) -> Option<Problem> {
-    let mut any_port = address;
-    any_port.set_port(0);
-    let source = TcpListener::bind(any_port).err()?;
-    Some(Problem::in_section("node", chain(&NodeError::Listen { address, source })))
+fn unbindable_addresses(config: &Config, is_server: bool) -> Vec<Problem> {
+    let open = env::var(OPEN_ADDRESSES_VARIABLE).unwrap_or_default();
+    let open: Vec<SocketAddr> = open.split(',').filter_map(|address| address.parse().ok()).collect();
+    let https = &config.http.https;
+    // A node starts without DNS if its default address is taken.
+    let dns = config.dns.listen.iter().filter(|_| !config.dns.is_listen_default);
+    let peers = config.peer.listen.iter().filter(|_| is_server);
+    let wanted =
+        [&config.http.listen, &https.listen, &https.issuer_listen].into_iter().flatten().chain(dns).chain(peers);
+    let mistake = |&address: &SocketAddr| {
+        let source = TcpListener::bind(address).err()?;
+        let is_own_port = source.kind() == ErrorKind::AddrInUse && open.iter().any(|own| own.port() == address.port());
+        let text = chain(&NodeError::Listen { address, source });
+        let advice = "under systemd, restart the sockets after a change of a listen address";
+        (!is_own_port).then(|| Problem::in_section("node", format!("{text}; {advice}")))
+    };
+    wanted.filter(|address| !open.is_empty() && !open.contains(address)).filter_map(mistake).collect()
 }

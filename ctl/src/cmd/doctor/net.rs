@@ -4,14 +4,11 @@ use super::{
     finding::{Finding, SUDO_REMEDY, ok, problem, unknown, warning},
     settings::DaemonSettings,
 };
-use crate::migration;
-use std::{
-    collections::BTreeSet,
-    fs,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    path::Path,
-    time::Duration,
+use crate::{
+    host::ports::{listening_sockets, open_sockets},
+    migration,
 };
+use std::{collections::BTreeSet, fs, net::SocketAddr, path::Path, time::Duration};
 
 /// Timeout of a DNS query.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,14 +18,12 @@ const SYSTEMD_RESOLVED_ADDRESS: &str = "127.0.0.53";
 /// The service that every cluster has. Its instances are the members.
 const SERVER_SERVICE_NAME: &str = "consul";
 const PORT_CHECK_NAME: &str = "port";
-/// The state of a listening socket in /proc/net/tcp.
-const TCP_STATE_LISTEN: &str = "0A";
 /// Programs that may use the configured ports. systemd holds them for the daemon.
 const ALLOWED_PORT_OWNERS: [&str; 2] = ["konsuld", "systemd"];
 
 /// `is_agent`: this host does not use the port for other nodes. `is_running`: its node should listen on the others.
 pub(super) fn check_ports(settings: &DaemonSettings, is_agent: bool, is_running: bool) -> Vec<Finding> {
-    let listening = listening_sockets();
+    let listening = listening_sockets(Path::new("/proc/self"));
     let used = settings.listen_addresses().into_iter().filter(|(key, _)| !is_agent || *key != "peer.listen");
     let is_aside = migration::is_konsul_on_side_ports();
     let look = |(key, address)| match key {
@@ -76,34 +71,9 @@ fn check_port(key: &'static str, wanted: SocketAddr, listening: &[(SocketAddr, S
     }
 }
 
-/// Returns the addresses on which processes listen, with the inode of each socket.
-fn listening_sockets() -> Vec<(SocketAddr, String)> {
-    let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
-    [read("/proc/net/tcp"), read("/proc/net/tcp6")]
-        .iter()
-        .flat_map(|text| text.lines().filter_map(parse_listening_socket))
-        .collect()
-}
-
-/// Parses a line with `sl local_address rem_address st … inode` (proc(5)).
-fn parse_listening_socket(line: &str) -> Option<(SocketAddr, String)> {
-    let mut fields = line.split_whitespace().skip(1);
-    let (local, state) = (fields.next()?, fields.nth(1)?);
-    let inode = fields.nth(5)?;
-    let (ip, port) = local.split_once(':')?;
-    let words = (0..ip.len() / 8).map(|at| u32::from_str_radix(ip.get(at * 8..at * 8 + 8)?, 16).ok());
-    let bytes: Vec<u8> = words.collect::<Option<Vec<u32>>>()?.into_iter().flat_map(u32::to_ne_bytes).collect();
-    let ip = match bytes.len() {
-        4 => IpAddr::V4(Ipv4Addr::from(<[u8; 4]>::try_from(bytes).ok()?)),
-        _ => IpAddr::V6(Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?)),
-    };
-    let address = SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?);
-    (state == TCP_STATE_LISTEN).then(|| (address, inode.to_owned()))
-}
-
 /// Returns the process that listens on this address.
 pub(super) fn port_owner(address: SocketAddr) -> Option<(u32, String)> {
-    let listening = listening_sockets();
+    let listening = listening_sockets(Path::new("/proc/self"));
     let (_, inode) = listening.iter().find(|(found, _)| *found == address)?;
     socket_owner(inode)
 }
@@ -118,11 +88,7 @@ fn list_processes() -> Vec<(u32, String)> {
 
 /// Returns the process that has this socket open. If there are several, prefers konsuld or systemd.
 fn socket_owner(inode: &str) -> Option<(u32, String)> {
-    let wanted = format!("socket:[{inode}]");
-    let has = |pid: u32| {
-        let open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        open.filter_map(|fd| fs::read_link(fd.path()).ok()).any(|link| link.as_os_str() == wanted.as_str())
-    };
+    let has = |pid: u32| open_sockets(Path::new(&format!("/proc/{pid}"))).any(|open| open == inode);
     let mut holders: Vec<_> = list_processes().into_iter().filter(|(pid, _)| has(*pid)).collect();
     holders.sort_by_key(|(_, name)| !ALLOWED_PORT_OWNERS.contains(&name.as_str()));
     holders.into_iter().next()
@@ -181,25 +147,4 @@ pub(super) async fn check_service_dns(settings: &DaemonSettings) -> Finding {
     }
     let how = "/usr/share/doc/konsul/daemon/docs/dns.md describes how to configure it";
     ok(CHECK_NAME, format!("the resolver of this host does not query Konsul; {how}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn listening_sockets_are_parsed_from_the_kernels_socket_table() {
-        let line =
-            "   0: 0100007F:2134 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1 0";
-        assert_eq!(parse_listening_socket(line), Some(("127.0.0.1:8500".parse().expect("address"), "4711".to_owned())));
-        let six = "   1: 00000000000000000000000001000000:2134 00000000000000000000000000000000:0000 0A 00000000:00000000 \
-                   00:00000000 00000000     0        0 4712 1 0";
-        assert_eq!(parse_listening_socket(six), Some(("[::1]:8500".parse().expect("address"), "4712".to_owned())));
-        let connected = line.replace(" 0A ", " 01 ");
-        assert_eq!(parse_listening_socket(&connected), None);
-        assert_eq!(
-            parse_listening_socket("  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt"),
-            None
-        );
-    }
 }

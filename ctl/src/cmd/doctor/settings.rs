@@ -29,7 +29,8 @@ pub(super) fn installed_version() -> Option<String> {
 
 /// Checks whether the running node would start again, or else whether one would start with this file.
 fn check_start(config: Option<&Path>, context: &Context) -> Finding {
-    let of_running_node = config.is_none().then(|| start_check::check_restart(context)).flatten();
+    let of_running_node =
+        config.is_none().then(|| start_check::check_restart(start_check::NextStart::Boot, context)).flatten();
     match of_running_node.unwrap_or_else(|| start_check::check_start(config)) {
         Ok(None) => ok(CHECK_NAME, "valid"),
         Ok(Some(mistake)) => problem(CHECK_NAME, mistake, MISTAKE_REMEDY),

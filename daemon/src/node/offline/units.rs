@@ -131,6 +131,11 @@ fn drop_ins(config: Result<&Config, &str>, host: &HostProperties) -> Vec<(String
     for dir in &elsewhere {
         writeln!(service, "ReadWritePaths={}", quote_path(dir)).expect("a String takes everything");
     }
+    let [data_dir, state_dir] = dirs;
+    if !state_dir.starts_with(data_dir) && !state_dir.starts_with(DEFAULT_DATA_DIR) {
+        let [state_dir, data_dir] = [state_dir, data_dir].map(|dir| quote_path(dir).replace('$', "$$"));
+        service.push_str(&format!("ExecStartPre=-+/usr/libexec/konsul/create-state-dir {state_dir} {data_dir}\n"));
+    }
     let mounts: String = elsewhere.iter().map(|dir| format!("RequiresMountsFor={}\n", quote_path(dir))).collect();
     let mounts = if mounts.is_empty() { mounts } else { format!("[Unit]\n{mounts}") };
     // Consul uses the same port for DNS, and stops if the port is taken.
@@ -274,8 +279,9 @@ mod tests {
         assert!(service.contains("RequiresMountsFor=\"/srv/a b%%\"\n"), "{service}");
         assert!(service.contains("ReadWritePaths=\"/srv/a b%%\"\n"), "{service}");
         assert!(service.contains("ReadWritePaths=\"/run/konsuld/state\"\n"), "{service}");
+        assert!(service.contains("/create-state-dir \"/run/konsuld/state\" \"/srv/a b%%\"\n"), "{service}");
         let usual = drop_in_of_unit(&drop_ins_for_flags(&[], &default_host()), "konsul.service").to_owned();
-        assert!(!usual.contains("ReadWritePaths") && !usual.contains("RequiresMountsFor"), "{usual}");
+        assert!(usual.ends_with(".\n[Service]\n"), "{usual}");
     }
 
     #[test]
