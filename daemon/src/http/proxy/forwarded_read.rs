@@ -33,6 +33,10 @@ impl ForwardedRead {
         ForwardedRead { target, headers: VARY_HEADERS.into_iter().flat_map(values).collect() }
     }
 
+    pub(crate) fn is_blocking(&self) -> bool {
+        self.target.query().unwrap_or_default().split(['&', ';']).any(is_blocking_param)
+    }
+
     /// Returns the same read without waiting for a change.
     pub(crate) fn non_blocking(&self) -> ForwardedRead {
         let (path, query) = (self.target.path(), self.target.query().unwrap_or_default());

@@ -13,6 +13,12 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONTENT_ENCODING, HeaderMap};
 use hyper::{Method, Request};
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// A client gets nothing before the difference is complete, and may expect data much sooner than that of a blocking query. So on a slow
+/// link, its read is repeated after this time, and streamed.
+const NON_BLOCKING_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Rebuilds responses. Cheap to clone.
 #[derive(Clone)]
@@ -27,6 +33,8 @@ pub(super) struct OfferedRead {
     exchange: Exchange,
     /// The same read without the offer. It does not wait, because the server has already responded once.
     fallback: Request<upstream::Body>,
+    /// The time limit for receiving the difference.
+    wait_max: Duration,
 }
 
 impl Rebuilder {
@@ -36,14 +44,16 @@ impl Rebuilder {
             return None;
         }
         let mut fallback = clone_if_buffered(request)?;
-        let read = ForwardedRead::from_request(request.uri(), request.headers()).non_blocking();
+        let read = ForwardedRead::from_request(request.uri(), request.headers());
+        let wait_max = if read.is_blocking() { Duration::MAX } else { NON_BLOCKING_WAIT_MAX };
+        let read = read.non_blocking();
         fallback.uri_mut().clone_from(read.target());
         let key = RequestKey::of(&read.digest());
         let exchange = self.receiver.offer(key, self.limits.difference_budget(), request.headers_mut());
-        Some(OfferedRead { exchange, fallback })
+        Some(OfferedRead { exchange, fallback, wait_max })
     }
 
-    /// Returns the body for the client, and sets its coding in `headers`. If the difference is incomplete or damaged, or if there is no
+    /// Returns the body for the client, and sets its coding in `headers`. If the difference is incomplete, late or damaged, or if there is no
     /// memory for the body, returns the request that has to be sent instead.
     pub(super) async fn rebuild(
         &self,
@@ -52,7 +62,7 @@ impl Rebuilder {
         difference: Incoming,
     ) -> Result<Body, Box<Request<upstream::Body>>> {
         let accepts_gzip = gzip::is_accepted_by(read.fallback.headers());
-        let Some(body) = self.receive(read.exchange, difference, accepts_gzip).await else {
+        let Some(body) = self.receive(read.exchange, difference, read.wait_max, accepts_gzip).await else {
             return Err(Box::new(read.fallback));
         };
         if accepts_gzip {
@@ -63,10 +73,16 @@ impl Rebuilder {
         Ok(Body::from(body))
     }
 
-    async fn receive(&self, exchange: Exchange, encoded: Incoming, accepts_gzip: bool) -> Option<Vec<u8>> {
+    async fn receive(
+        &self,
+        exchange: Exchange,
+        encoded: Incoming,
+        wait_max: Duration,
+        accepts_gzip: bool,
+    ) -> Option<Vec<u8>> {
         let encoded_bytes = usize::try_from(encoded.size_hint().exact()?).ok()?;
         let _for_difference = self.limits.reserve_spare(encoded_bytes)?;
-        let encoded = Limited::new(encoded, encoded_bytes).collect().await.ok()?.to_bytes();
+        let encoded = timeout(wait_max, Limited::new(encoded, encoded_bytes).collect()).await.ok()?.ok()?.to_bytes();
         let difference = exchange.parse(&encoded).inspect_err(log_damage).ok()?;
         let body_bytes = difference.body_bytes;
         let _for_body = self.limits.reserve_spare(body_bytes)?;

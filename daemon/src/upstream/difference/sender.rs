@@ -6,6 +6,7 @@ use super::offer::Offer;
 use super::store::{Budget, RequestKey, Store};
 use crate::metrics::DifferenceMetrics;
 use bytes::Bytes;
+use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -13,6 +14,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 /// The former bodies of a request may take this many times the memory of its newest one. Beyond that, most chunks have changed, and a
 /// difference saves little.
 const FORMER_BODIES_FACTOR: usize = 2;
+/// A longer difference is kept for other receivers only while half of the budget is free. Otherwise the whole responses for many tokens
+/// would evict each other's bodies, and the next responses would be whole again.
+const SMALL_DIFFERENCE_BYTES_MAX: usize = 16 << 10;
 
 /// Whether a request is likely to be repeated after the next change.
 #[derive(Debug, Clone, Copy)]
@@ -95,7 +99,7 @@ impl DifferenceSender {
             history.push(Arc::clone(&body), budget);
             body
         });
-        let difference = history.difference(base.as_deref(), &body, pool);
+        let difference = history.difference(base.as_deref(), &body, pool, budget);
         drop(history);
         self.histories.evict_to(budget);
         self.metrics.count(base.is_some(), body.length.saturating_sub(difference.len()));
@@ -132,15 +136,25 @@ impl History {
         }
     }
 
-    fn difference(&mut self, base: Option<&ChunkedBody>, body: &ChunkedBody, pool: &ChunkPool) -> Bytes {
+    fn difference(
+        &mut self,
+        base: Option<&ChunkedBody>,
+        body: &ChunkedBody,
+        pool: &ChunkPool,
+        budget: Budget,
+    ) -> Bytes {
         if std::mem::replace(&mut self.differences_to, body.digest) != body.digest {
             self.differences_by_base.clear();
         }
-        let (difference, _charge) = self.differences_by_base.entry(base.map(|base| base.digest)).or_insert_with(|| {
-            let difference = format::encode(base, body);
-            let charge = pool.charge(difference.capacity());
-            (difference.into(), charge)
-        });
-        difference.clone()
+        let base_digest = base.map(|base| base.digest);
+        if let Some((known, _charge)) = self.differences_by_base.get(&base_digest) {
+            return known.clone();
+        }
+        let difference = Bytes::from(format::encode(base, body).into_boxed_slice());
+        let has_space = pool.used_bytes() + to_u64(difference.len()) <= to_u64(budget.bytes_max / 2);
+        if has_space || difference.len() <= SMALL_DIFFERENCE_BYTES_MAX {
+            self.differences_by_base.insert(base_digest, (difference.clone(), pool.charge(difference.len())));
+        }
+        difference
     }
 }

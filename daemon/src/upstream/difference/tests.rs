@@ -264,6 +264,22 @@ fn former_bodies_of_a_list_that_changes_completely_do_not_pile_up() {
 }
 
 #[test]
+fn whole_responses_for_many_tokens_do_not_evict_their_bodies() {
+    let rng = &mut SmallRng::seed_from_u64(5);
+    let sender = Side::new(DifferenceSender::new, Budget { bytes_max: 512 << 10 });
+    let (_, receiver) = pair();
+    let mut body: Vec<u8> = (0..64 << 10).map(|_| rng.random()).collect();
+    for bytes_max in [usize::MAX, 300] {
+        body[0] ^= 1;
+        for token in 0..20 {
+            let (exchange, offer) = receiver.request(token);
+            let encoded = sender.respond(token, offer, &body);
+            assert!(encoded.len() < bytes_max && receive(exchange, &encoded).unwrap() == body, "token {token}");
+        }
+    }
+}
+
+#[test]
 fn a_receiver_evicts_the_body_that_was_needed_least_recently() {
     let rng = &mut SmallRng::seed_from_u64(4);
     let (sender, _) = pair();

@@ -17,14 +17,14 @@ use konsul_api::acl::PermissionDenial;
 
 pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, "/v1/internal/agent/rows", "Wait for a change of the host, its services and its checks")
-        .params(&[ROWS_HASH, ROWS_VERSION, KNOWN_CLUSTER_INFO, PROCESS_NONCE, PROCESS_AGE_MS])
+        .params(&[ROWS_HASH, ROWS_VERSION, CHANGED_SINCE, KNOWN_CLUSTER_INFO, PROCESS_NONCE, PROCESS_AGE_MS])
         .handler(Handler::OnMember(|context, request, _| Box::pin(rows::watch_rows(context, request)))),
     route(Method::Post, "/v1/internal/agent/first", "Wait until the host is known not to be a copy of another one")
         // Not GET: an agent that stops must not send it again to the next server.
         .params(&[PROCESS_NONCE, PROCESS_AGE_MS, ENDED_PROCESSES])
         .handler(Handler::OnMember(|context, request, _| Box::pin(rows::confirm_host_not_cloned(context, request)))),
     route(Method::Put, "/v1/internal/agent/write", "Change the services and checks of the host")
-        .params(&[ROWS_VERSION, HAS_CHOSEN_ADDRESS])
+        .params(&[ROWS_VERSION, CHANGED_SINCE, HAS_CHOSEN_ADDRESS])
         .body(RequestBody::Bytes { description: "A command of the log that changes the catalog." })
         .handler(Handler::OnMember(|context, request, body| Box::pin(rows::write(context, request, body)))),
     route(Method::Get, "/v1/internal/agent/rights", "Read the permissions of a client of the host")
@@ -63,6 +63,8 @@ const ROWS_VERSION: Param =
     Param::new("version", "The newest cluster version whose rows the host can read. Default: 4.");
 const HAS_CHOSEN_ADDRESS: Param =
     Param::new("chosen", "The host has chosen its address, which may differ from that of the connection.");
+const CHANGED_SINCE: Param =
+    Param::new("since", "Has no effect. Agents up to 0.7.0 send it, and accept all rows in response.");
 const KNOWN_CLUSTER_INFO: Param =
     Param::new("contacts", "Identifies what the host knows of the cluster, as in the last response.");
 const PROCESS_NONCE: Param = Param::new("process", "A random number that the process of the host chose at its start.");
