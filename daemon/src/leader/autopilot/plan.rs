@@ -330,5 +330,4 @@ impl fmt::Display for Server {
 }
 
 #[cfg(test)]
-#[path = "plan_tests.rs"]
 mod tests;
