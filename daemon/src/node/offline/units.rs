@@ -129,7 +129,9 @@ fn drop_ins(config: Result<&Config, &str>, host: &HostProperties) -> Vec<(String
         service.push_str(SCRIPT_SANDBOX_OPTIONS);
     }
     for dir in &elsewhere {
-        writeln!(service, "ReadWritePaths={}", quote_path(dir)).expect("a String takes everything");
+        // Otherwise a missing directory would also fail the command that creates it.
+        let if_exists = if *dir == config.storage.state_dir { "-" } else { "" };
+        writeln!(service, "ReadWritePaths={if_exists}{}", quote_path(dir)).expect("a String takes everything");
     }
     let [data_dir, state_dir] = dirs;
     if !state_dir.starts_with(data_dir) && !state_dir.starts_with(DEFAULT_DATA_DIR) {
@@ -278,7 +280,7 @@ mod tests {
         let service = drop_in_of_unit(&drop_ins_for_flags(&flags, &default_host()), "konsul.service").to_owned();
         assert!(service.contains("RequiresMountsFor=\"/srv/a b%%\"\n"), "{service}");
         assert!(service.contains("ReadWritePaths=\"/srv/a b%%\"\n"), "{service}");
-        assert!(service.contains("ReadWritePaths=\"/run/konsuld/state\"\n"), "{service}");
+        assert!(service.contains("ReadWritePaths=-\"/run/konsuld/state\"\n"), "{service}");
         assert!(service.contains("/create-state-dir \"/run/konsuld/state\" \"/srv/a b%%\"\n"), "{service}");
         let usual = drop_in_of_unit(&drop_ins_for_flags(&[], &default_host()), "konsul.service").to_owned();
         assert!(usual.ends_with(".\n[Service]\n"), "{usual}");
