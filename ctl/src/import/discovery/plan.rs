@@ -93,7 +93,7 @@ fn plan_settings(source: &CatalogInventory, here: &DestinationState) -> Vec<Plan
         items.push(PlanItem::not_copied(format!("the name of the datacenter {there}"), why));
     }
     for other in source.datacenters.federated.iter().filter(|other| **other != here.datacenter) {
-        let why = "Konsul forwards no requests to other datacenters, and queries do not fail over to them";
+        let why = "Konsul cannot federate with Consul; once both run Konsul, use `konsulctl cluster link`";
         items.push(PlanItem::not_copied(format!("datacenter {other}"), why));
     }
     if source.may_be_incomplete {

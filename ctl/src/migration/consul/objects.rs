@@ -112,8 +112,8 @@ pub(crate) fn unsupported_key_item(key: &str) -> Option<DryRunItem> {
 pub(crate) async fn unsupported_objects(source: &Client) -> anyhow::Result<Vec<Finding>> {
     let mut items = import_findings(LossKind::Mesh, discovery::predict_mesh_losses(source).await?);
     for name in Datacenters::read(source).await?.federated {
-        let why = "requests to and from it fail. If this datacenter is the primary, tokens stop working there, too: move the \
-                   primary last";
+        let why = "requests to and from it fail until it runs Konsul, too, and `konsulctl cluster link` has linked the two. \
+                   If this datacenter is the primary, tokens stop working there, too: move the primary last";
         items.push(Lost(LossKind::Datacenters).into_finding(format!("datacenter {name}"), why));
     }
     for intention in read_list_if_supported("/v1/connect/intentions", source).await? {

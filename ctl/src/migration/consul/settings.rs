@@ -187,7 +187,7 @@ const SETTING_RULES: &[(&str, SettingRule)] = &[
          acl.enable_token_replication acl_down_policy acl_ttl acl_enforce_version_8 enable_acl_replication",
         Unneeded("the cluster distributes changes of permissions itself"),
     ),
-    ("primary_datacenter retry_interval_wan retry_max_wan", Unneeded("Konsul has one datacenter")),
+    ("primary_datacenter retry_interval_wan retry_max_wan", Unneeded("Konsul's links need no primary or gossip")),
     ("dns_config.recursor_timeout dns_config.recursor_strategy", Unneeded("it only tunes recursors")),
     ("ui ui_config.enabled", Derived("http.ui")),
     (
