@@ -36,56 +36,61 @@ def start_konsul(directory: pathlib.Path, cleanup: contextlib.ExitStack) -> Side
     return cleanup.enter_context(contextlib.closing(Side(ports, server.token)))
 
 
+def run_consul(program: pathlib.Path, directory: pathlib.Path, settings: dict[str, Json], cleanup: contextlib.ExitStack) -> None:
+    """Starts one process of Consul."""
+    config = directory / f"consul-{settings['node_name']}.json"
+    common = {
+        "log_level": "warn",
+        "data_dir": str(config.with_suffix("")),
+        "retry_interval": "100ms",
+        "connect": {"enabled": False},
+        "disable_coordinates": True,
+        "disable_update_check": True,
+        # No timer may change a result: hosts never fail, and new output alone is never written.
+        "gossip_lan": {"probe_interval": "100h"},
+        "check_update_interval": "100h",
+    }
+    config.write_text(json.dumps(common | settings))
+    with config.with_suffix(".log").open("w") as log:
+        process = subprocess.Popen(
+            [program, "agent", "-dev", f"-config-file={config}"],
+            env=os.environ | THRIFTY_GO,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+        )
+    cleanup.callback(process.wait)
+    cleanup.callback(process.kill)
+
+
 def start_consul(program: pathlib.Path, node_ids: dict[str, str], directory: pathlib.Path, cleanup: contextlib.ExitStack) -> Side:
     secret, gossip = str(uuid.uuid4()), {host: own_port() for host in MEMBERS}
     ports = {host: Ports(http=own_port(), dns=own_port()) for host in MEMBERS}
     for host, name in MEMBERS.items():
-        config = directory / f"consul-{host}.json"
-        config.write_text(
-            json.dumps(
-                {
-                    "node_name": name,
-                    "node_id": node_ids[name],
-                    "server": host == "server",
-                    "log_level": "warn",
-                    "data_dir": str(directory / f"consul-{host}"),
-                    "ports": {
-                        "http": ports[host].http,
-                        "dns": ports[host].dns,
-                        "serf_lan": gossip[host],
-                        "server": own_port(),
-                        "serf_wan": -1,
-                        "grpc": -1,
-                    },
-                    "retry_join": [] if host == "server" else [f"127.0.0.1:{gossip['server']}"],
-                    "retry_interval": "100ms",
-                    "connect": {"enabled": False},
-                    "disable_coordinates": True,
-                    "disable_update_check": True,
-                    # No timer may change a result: the agent caches no permissions, hosts never fail, and new output alone is never written.
-                    "acl": {
-                        "enabled": True,
-                        "default_policy": "deny",
-                        "tokens": {"master": secret, "agent": secret},
-                        "token_ttl": "1ns",
-                        "policy_ttl": "1ns",
-                        "role_ttl": "1ns",
-                    },
-                    "gossip_lan": {"probe_interval": "100h"},
-                    "check_update_interval": "100h",
-                }
-            )
-        )
-        with config.with_suffix(".log").open("w") as log:
-            process = subprocess.Popen(
-                [program, "agent", "-dev", f"-config-file={config}"],
-                env=os.environ | THRIFTY_GO,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
-        cleanup.callback(process.wait)
-        cleanup.callback(process.kill)
+        settings = {
+            "node_name": name,
+            "node_id": node_ids[name],
+            "server": host == "server",
+            "ports": {
+                "http": ports[host].http,
+                "dns": ports[host].dns,
+                "serf_lan": gossip[host],
+                "server": own_port(),
+                "serf_wan": -1,
+                "grpc": -1,
+            },
+            "retry_join": [] if host == "server" else [f"127.0.0.1:{gossip['server']}"],
+            # The agent caches no permissions, so that no timer changes a result.
+            "acl": {
+                "enabled": True,
+                "default_policy": "deny",
+                "tokens": {"master": secret, "agent": secret},
+                "token_ttl": "1ns",
+                "policy_ttl": "1ns",
+                "role_ttl": "1ns",
+            },
+        }
+        run_consul(program, directory, settings, cleanup)
         # An agent that joins a server with a leader uses tokens at once. Otherwise it tries again later.
         until(f"the {host} of Consul accepts tokens", lambda host=host: get(ports[host].http, "acl/token/self", secret))
 

@@ -23,6 +23,7 @@ MATCHED_ERRORS = (
     "Missing node registration",
     "index is stale",
     "Session id",
+    "No path to datacenter",
 )
 # Texts of the errors that only Konsul returns, and of those that only Consul returns.
 STRICTER = ("Invalid port", "Invalid check status: 'odd'", "Bad limit", "Invalid warning -1", "TTL must be > 0", 'Selector "Odd"')
@@ -61,9 +62,9 @@ def explanation(difference: Difference) -> Known | None:
     return next((one for one in ALL if one.matches(difference)), None)
 
 
-def rows(page: str) -> list[str]:
+def rows(page: str, heading: str = "Differences from Consul") -> list[str]:
     """Returns the rows, or the items, of the section of a page that lists its differences."""
-    section = (MANUAL / page).read_text().partition("\n## Differences from Consul\n")[2].partition("\n## ")[0]
+    section = (MANUAL / page).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     return re.findall(r"(?m)^(?:\| (?!Consul \||Consul 1.8 \|).*|- .*(?:\n  .*)*)", section)
 
 

@@ -7,7 +7,7 @@ from frame.cluster import PATIENCE_S
 
 from .request import Reply
 
-TYPES = {"A": 1, "NS": 2, "CNAME": 5, "SOA": 6, "TXT": 16, "AAAA": 28, "SRV": 33, "OPT": 41, "ANY": 255}
+TYPES = {"A": 1, "NS": 2, "CNAME": 5, "SOA": 6, "PTR": 12, "TXT": 16, "AAAA": 28, "SRV": 33, "OPT": 41, "ANY": 255}
 TYPE_NAMES = {number: name for name, number in TYPES.items()}
 FLAGS = {"AA": 0x400, "TC": 0x200, "RD": 0x100, "RA": 0x80}
 
@@ -93,7 +93,7 @@ def record_at(message: bytes, at: int) -> tuple[str, int]:
     match kind:
         case "A" | "AAAA":
             text = socket.inet_ntop(socket.AF_INET if kind == "A" else socket.AF_INET6, data)
-        case "CNAME" | "NS":
+        case "CNAME" | "NS" | "PTR":
             text = name_at(message, at)[0]
         case "SRV":
             text = f"{struct.unpack_from('!3H', data)} {name_at(message, at + 6)[0]}"
