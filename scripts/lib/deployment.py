@@ -50,7 +50,8 @@ def registration(host: int, version: int) -> dict[str, Any]:
 class Watcher:
     """A client that repeats a blocking query. It does not parse the list, because that would take the processors from the hosts."""
 
-    def __init__(self, host: Host, accepts_gzip: bool) -> None:
+    def __init__(self, host: Host, accepts_gzip: bool, path: str = PATH) -> None:
+        self.path = path
         self.connection = http.client.HTTPConnection(host.address, HTTP, timeout=LIMIT_S)
         self.headers = {"Accept-Encoding": "gzip"} if accepts_gzip else {}
         self.index, self.body, self.received_at = 0, b"", 0.0
@@ -61,7 +62,7 @@ class Watcher:
         """Returns after the first response that follows the stop."""
         with contextlib.closing(self.connection):
             while not self.is_stopped:
-                self.connection.request("GET", f"{PATH}&index={self.index}&wait=60s", headers=self.headers)
+                self.connection.request("GET", f"{self.path}&index={self.index}&wait=60s", headers=self.headers)
                 response = self.connection.getresponse()
                 body = response.read()
                 if response.status == 200:

@@ -116,17 +116,21 @@ class Konsul(System[H]):
 
     name = "konsul"
 
-    def __init__(self, servers: list[H], agents: list[H], programs: str) -> None:
+    def __init__(self, servers: list[H], agents: list[H], programs: str, datacenter: str = "dc1") -> None:
         super().__init__(servers, agents)
-        self.programs = programs
+        self.programs, self.datacenter = programs, datacenter
 
-    def token(self, *words: str) -> str:
-        """Returns a new token."""
+    def konsulctl(self, *words: str) -> str:
+        """Returns the output of a command."""
         command = [os.path.join(self.programs, "konsulctl"), *words]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode != 0:
             raise Failed(f"{' '.join(command)}: {done.stderr.strip()}")
         return done.stdout
+
+    def administer(self, *words: str) -> str:
+        """Returns the output of a command that an administrator runs on the first server."""
+        return self.konsulctl("--server", f"unix://{self.servers[0].dir}/admin.sock", *words)
 
     def configure(self, host: Host, token: str, more: str = "") -> None:
         """Writes the configuration and the token of a host."""
@@ -141,6 +145,7 @@ data_dir = "{host.dir}/data"
 [peer]
 listen = "{host.address}:{RPC}"
 [http]
+datacenter = "{self.datacenter}"
 listen = ["{host.address}:{HTTP}"]
 admin_socket = "{host.dir}/admin.sock"
 [dns]
@@ -151,7 +156,7 @@ join_token_file = "{token_file}"
         host.command = [os.path.join(self.programs, "konsuld"), "--config", config]
 
     def configure_servers(self) -> None:
-        token = self.token("cluster", "generate-token", "--bootstrap", "--nodes", str(SERVERS))
+        token = self.konsulctl("cluster", "generate-token", "--bootstrap", "--nodes", str(SERVERS))
         seeds = ", ".join(f'"{server.address}:{RPC}"' for server in self.servers)
         for server in self.servers:
             # Hosts on loopback connect from one address, which may try to join 60 times per minute by default.
@@ -160,8 +165,7 @@ join_token_file = "{token_file}"
             server.command[0] = shutil.copy(server.command[0], server.dir)
 
     def configure_agents(self) -> None:
-        socket_of_admin = f"unix://{self.servers[0].dir}/admin.sock"
-        token = self.token("--server", socket_of_admin, "cluster", "generate-token", "--role", "agent")
+        token = self.administer("cluster", "generate-token", "--role", "agent")
         for agent in self.agents:
             self.configure(agent, token)
 
