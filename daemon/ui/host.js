@@ -4,7 +4,7 @@ import { keyPath, read } from './api.js';
 import { h, link, table, title } from './dom.js';
 import { checkTable, condition, members } from './hosts.js';
 import { live } from './live.js';
-import { allProblems, problemTable } from './overview.js';
+import { allProblems, isAboutLink, problemTable } from './overview.js';
 import { may } from './sign_in.js';
 import { duration, parseDuration } from './time.js';
 
@@ -36,7 +36,7 @@ export function host(view, name) {
         ...ofServices(catalog.Services ?? [], checks, everywhere),
         ...ofLocks(sessions),
       ];
-      const here = problems.filter((problem) => problem.name === name || problem.hosts.includes(name));
+      const here = problems.filter((it) => (it.name === name && !isAboutLink(it)) || it.hosts.includes(name));
       view.show(
         path,
         title(name),

@@ -3,7 +3,7 @@
 import { read, session } from './api.js';
 import { COLLATOR, h, link, plural, searchField, sorter, state, steady, table, title } from './dom.js';
 import { live } from './live.js';
-import { allProblems } from './overview.js';
+import { allProblems, isAboutLink } from './overview.js';
 import { may } from './sign_in.js';
 
 /**
@@ -140,7 +140,7 @@ export function hosts(view) {
     () => 'cluster/nodes',
     async (/** @type {HostRow[]} */ data) => {
       const [{ found }, problems] = await Promise.all([members(view.signal), allProblems(view.signal)]);
-      const ofHosts = problems.filter(({ kind }) => kind !== 'service');
+      const ofHosts = problems.filter((it) => it.kind !== 'service' && !isAboutLink(it));
       // The worst problem of a host comes first.
       const bad = new Map(ofHosts.reverse().map((it) => [it.name, isDown(it) ? 'critical' : it.severity]));
       const described = data.map((host) => ({

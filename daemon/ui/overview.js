@@ -3,7 +3,7 @@
 import { Refusal, ask, read, session } from './api.js';
 import { command, h, link, plural, state, steady, table, title } from './dom.js';
 import { live, pause } from './live.js';
-import { picture } from './servers.js';
+import { linkTable, picture } from './servers.js';
 import { clock, when } from './time.js';
 import { by } from './value.js';
 
@@ -115,6 +115,7 @@ function shown({ headline, count, planned = [], hidden = [], unknown = [], clust
     count > problems.length &&
       h('p.quiet.below', {}, `Showing the worst ${causes.length} of ${count - explained} problems.`),
     planned.length > 0 && [h('h2', {}, 'Planned'), problemTable('Planned', planned)],
+    cluster.links && [h('h2', {}, 'Links with other datacenters'), linkTable(cluster.links)],
     hidden.length > 0 && [
       h(
         'p.quiet.below',
@@ -191,8 +192,16 @@ export const problemTable = (about, problems) =>
     problems.map(row),
   );
 
+/**
+ * The problem of a link has the kind `host`, but its name is that of a datacenter.
+ *
+ * @param {Problem} problem
+ */
+export const isAboutLink = ({ reason }) => reason === 'link_down';
+
 /** @param {Problem} problem */
-function row({ id, kind, severity, name, title = '', text, output, cause = output, since, next, step, runbook }) {
+function row(problem) {
+  const { id, kind, severity, name, title = '', text, output, cause = output, since, next, step, runbook } = problem;
   const isBad = severity === 'critical';
   const word = kind === 'maintenance' ? 'Maintenance' : isBad ? (kind === 'service' ? 'Down' : 'Critical') : 'Warning';
   const view = { service: 'services', host: 'hosts', member: 'hosts', backup: 'backups' }[/** @type {string} */ (kind)];
@@ -203,7 +212,7 @@ function row({ id, kind, severity, name, title = '', text, output, cause = outpu
     key: id,
     cells: [
       state(isBad ? 'bad' : 'warn', word),
-      [view ? link(view, name, what) : what, cause && h('span.said', {}, cause), todo],
+      [view && !isAboutLink(problem) ? link(view, name, what) : what, cause && h('span.said', {}, cause), todo],
       since ? when(since) : null,
     ],
   };

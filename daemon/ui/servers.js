@@ -1,10 +1,19 @@
-/** The picture of the cluster: each server with its role, lag and disk, and the agents that use them. */
+/** The picture of the cluster: each server with its role, lag and disk, the agents that use them, and the links. */
 
-import { facts, h, link, plural, state } from './dom.js';
+import { facts, h, link, plural, state, table } from './dom.js';
 import { duration } from './time.js';
 
 /** @type {Record<string, string>} By the reason of a problem. */
 const DISK_FAULTS = { disk_full: 'full', disk_read_only: 'read-only', disk_stalled: 'stalled' };
+/** @type {Record<string, [StateKind, string]>} By the state of a link. The words are those of `konsulctl`. */
+const LINK_STATES = {
+  up: ['good', 'Up'],
+  connecting: ['unknown', 'Connecting'],
+  no_leader: ['warn', 'No leader there'],
+  unreachable: ['warn', 'Unreachable'],
+  removed: ['warn', 'Removed there'],
+  renamed: ['warn', 'Renamed there'],
+};
 
 /**
  * @param {ClusterStatus} status
@@ -64,4 +73,31 @@ function lag({ lag: entries, behind_ms, state }) {
   if (entries === 0) return 'none';
   const count = entries === 1 ? '1 entry' : `${entries.toLocaleString('en')} entries`;
   return behind_ms ? `${count}, ${duration(behind_ms)}` : count;
+}
+
+/** @param {LinkInfo[]} links */
+export const linkTable = (links) =>
+  table('Links', [['Datacenter'], ['Direction'], ['State'], ['Round-trip time', 'number.wide']], links.map(linkRow));
+
+/** @param {LinkInfo} info */
+function linkRow({ datacenter, outgoing, incoming }) {
+  const direction = outgoing ? (incoming ? 'both' : 'outgoing') : 'incoming';
+  const states = outgoing ? linkStates(outgoing.servers) : h('span.quiet', {}, `known only in ${datacenter}`);
+  // A server keeps its last measurement while the link is down.
+  const times = (outgoing?.servers ?? []).flatMap((it) => (it.state === 'up' ? (it.round_trip_ms ?? []) : []));
+  return { key: datacenter, cells: [datacenter, direction, states, times.length > 0 && `${Math.min(...times)} ms`] };
+}
+
+/**
+ * Names the servers only if their states differ.
+ *
+ * @param {LinkHealth[]} servers
+ */
+function linkStates(servers) {
+  const states = [...new Set(servers.map((it) => it.state))];
+  return states.map((name) => {
+    const [kind, word] = LINK_STATES[name] ?? ['unknown', 'Unknown'];
+    const names = servers.filter((it) => it.state === name).map((it) => it.server);
+    return h('div', {}, state(kind, word), states.length > 1 && ` on ${names.join(', ')}`);
+  });
 }

@@ -141,8 +141,24 @@ interface Problems {
     last_backup: number | null;
     last_backup_test: number | null;
     acl: 'off' | 'watch' | 'on';
+    /** Absent if there are none, or the visitor may not read them. */
+    links?: LinkInfo[];
   };
   changes: Change[];
+}
+
+/** The links between this cluster and another one. */
+interface LinkInfo {
+  datacenter: string;
+  outgoing: { servers: LinkHealth[] } | null;
+  incoming: object | null;
+}
+
+/** One server's connection to another datacenter. */
+interface LinkHealth {
+  server: string;
+  state: string;
+  round_trip_ms: number | null;
 }
 
 interface Entry {

@@ -6,6 +6,7 @@ import { deletion } from './deletion.mjs';
 import { edit } from './edit.mjs';
 import { failing_check } from './failing_check.mjs';
 import { instances } from './instances.mjs';
+import { links } from './links.mjs';
 import { looks } from './looks.mjs';
 import { many } from './many.mjs';
 import { outage } from './outage.mjs';
@@ -35,6 +36,7 @@ const journeys = {
   'the second of two users who edit one key sees both values': conflict,
   'a deleted prefix is restored with the same values and flags': deletion,
   'the last backup is shown with its test': backups,
+  'a link is shown with its state, and its problem is not that of a host': links,
   'every view is accessible, light and dark, and fits on a phone': looks,
   'a service on two failed hosts is "1 of 3", and an instance shows its tags, metadata and checks': instances,
   'a session is shown with its locks, and ends after a confirmation': sessions,

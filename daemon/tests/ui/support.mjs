@@ -2,7 +2,7 @@
 // that no user asked for.
 import assert from 'node:assert/strict';
 import { execFile } from 'node:child_process';
-import { accessSync, chmodSync, constants, existsSync, mkdtempSync, rmSync } from 'node:fs';
+import { accessSync, appendFileSync, chmodSync, constants, existsSync, mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { delimiter, join } from 'node:path';
 import { Readable } from 'node:stream';
@@ -24,6 +24,8 @@ process.env.TMPDIR = scratch;
 
 export class Cluster {
   dir = join(scratch, 'cluster');
+  portBase = PORT_BASE;
+  datacenters = [];
   /** With access control on, scripts/env needs a token to see that the cluster has started. */
   token = undefined;
 
@@ -33,15 +35,26 @@ export class Cluster {
   }
 
   async env(...words) {
-    const own = ['--dir', this.dir, '--bin', this.bin, '--port-base', String(PORT_BASE)];
+    const own = ['--dir', this.dir, '--bin', this.bin, '--port-base', String(this.portBase)];
     const env = { ...process.env, KONSUL_HTTP_TOKEN: this.token };
     return (await run(join(root, 'scripts/env'), [...own, ...words], { env })).stdout;
   }
 
-  async start() {
-    await this.env('start');
+  async start(...options) {
+    await this.env(...options, 'start');
     this.nodes = JSON.parse(await this.env('json')).nodes;
     return this;
+  }
+
+  /** Starts another cluster, which has one server. It ends with this one at the latest. */
+  async startDatacenter(name) {
+    const other = Object.assign(new Cluster(this.bin), { dir: join(scratch, name), portBase: this.portBase + 20 });
+    this.datacenters.push(other);
+    await other.start('--nodes', '1');
+    // The last section of the file is [http].
+    appendFileSync(other.nodes[0].config, `datacenter = "${name}"\n`);
+    await other.env('stop');
+    return other.start();
   }
 
   /** Joins one more host as an agent, and returns its name. */
@@ -92,7 +105,7 @@ export class Cluster {
 
   async end() {
     // Without this directory, the start has failed before there was a node.
-    if (existsSync(this.dir)) await this.env('reset');
+    for (const cluster of [this, ...this.datacenters]) if (existsSync(cluster.dir)) await cluster.env('reset');
     rmSync(scratch, { recursive: true, force: true });
   }
 }
