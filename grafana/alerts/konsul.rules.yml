@@ -49,7 +49,7 @@ groups:
         expr: |
           max by (cluster, cluster_id, reason, runbook) (konsul_problems{
             reason!~"no_leader|tolerance_reduced|split_brain|state_full|disk_full|service_failing|member_down|host_silent",
-            reason!~"certificate_expiring|ca_expiring|backup_overdue|backup_untested|backup_failed|backup_test_failed"
+            reason!~"certificate_expiring|ca_expiring|backup_overdue|backup_untested|backup_failed|backup_test_failed|link_down"
           }) > 0
         for: 5m
         labels: { severity: warning }
@@ -618,3 +618,15 @@ groups:
           summary: "A DNS recursor of {{ $labels.node }} in {{ $labels.cluster }} fails"
           description: "A recursor is not responding, or over a quarter of forwarded queries fail. The node's log lists the recursors."
           runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/dns-failing.md'
+
+  - name: konsul-links
+    rules:
+      - alert: KonsulLinkDown
+        # Each server has its own connection, so the clients of a single one may be affected.
+        expr: count by (cluster, cluster_id, to) (konsul_link_up == 0)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The link from {{ $labels.cluster }} to {{ $labels.to }} is down on {{ $value }} of its servers"
+          description: "Their requests to that datacenter fail, or get cached responses. `sudo konsulctl cluster links` shows the cause."
+          runbook_url: '{{ or $externalLabels.runbook_host "http://localhost:8500" }}/ui/runbooks/link-down.md'

@@ -855,7 +855,7 @@ def failing_services(severity: str) -> str:
 SERVICES = {
     "slug": "konsul-services",
     "title": "Konsul / Services",
-    "description": "Registered services, failing checks, locks and sessions, and DNS.",
+    "description": "Registered services, failing checks, locks and sessions, DNS, and links to other datacenters.",
     "panels": [
         stat(
             "Failing services",
@@ -981,6 +981,30 @@ SERVICES = {
             query(f"konsul_dns_recursors_down{{{N}}}"),
             width=24,
             runbook="dns-failing",
+        ),
+        row("Links to other datacenters", collapsed=True),
+        graph(
+            "Servers whose link is down",
+            "By datacenter. Their requests to it fail, or get cached responses. Empty without links.",
+            query(f"sum by (cluster, to) (1 - konsul_link_up{{{N}}})", "to {{to}}"),
+            width=8,
+            runbook="link-down",
+        ),
+        graph(
+            "Round-trip time of links",
+            "From each server to the other datacenter, while its link is up.",
+            query(f"konsul_link_round_trip_seconds{{{N}}} and konsul_link_up{{{N}}} == 1", "{{node}} to {{to}}"),
+            unit="s",
+            width=8,
+        ),
+        graph(
+            "Requests to other datacenters",
+            "HTTP requests and DNS queries. not_sent: the link was down.",
+            query(rate("konsul_link_requests_total", by="to, result"), "to {{to}}: {{result}}"),
+            unit="reqps",
+            width=8,
+            stack=True,
+            runbook="link-down",
         ),
         row("Workload identity", collapsed=True),
         graph(

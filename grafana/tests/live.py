@@ -4,7 +4,7 @@
 Every query of every panel has to be understood and to answer with numbers; every metric of Raft that a node shows has
 to be on a panel; the alert for a cluster without a leader has to fire when there is none, to stay silent over a mere
 change of leader, and to end by itself. A second cluster has the same name, as clusters have that nobody named: each has its
-own alerts, and none has one because of the other.
+own alerts, and none has one because of the other. A third cluster is the target of a link, whose alert has to follow its state.
 
 The first screen of the overview has to be green on a healthy cluster. In each of six faults, the right panels have to change their
 colour, as Grafana's library computes it, and the right alert has to be pending or to fire.
@@ -116,6 +116,17 @@ class Cluster:
         self.must("cluster", "join", token, server=agent["http"])
         self.must("nodes", agent["name"])
         return agent["name"]
+
+    def link_to(self, other, datacenter):
+        """Gives a cluster of one node this name, and links to it."""
+        # The last section of the file is [http].
+        with open(other.nodes["n1"]["config"], "a") as config:
+            config.write(f'datacenter = "{datacenter}"\n')
+        other.env("stop")
+        other.env("start")
+        token = json.loads(other.must("--json", "cluster", "generate-token", "--role", "datacenter"))["token"]
+        self.must("cluster", "link", token)
+        self.must("services", "--datacenter", datacenter)
 
     def pid(self, name):
         return json.loads(self.env("json"))["nodes"][int(name[1]) - 1]["pid"]
@@ -309,6 +320,16 @@ def try_agent_and_backup(cluster, overview):
     overview.wait_fault("a failed backup", "KonsulBackupFailing", "Problems: backup_failed")
 
 
+def try_link(cluster, linked, prometheus):
+    alert = "KonsulLinkDown"
+    until(f"{alert} is inactive", lambda: prometheus.alert(alert, cluster) == "inactive")
+    linked.kill("n1")
+    until(f"{alert} is pending", lambda: prometheus.alert(alert, cluster) != "inactive")
+    cluster.must("cluster", "unlink", "dc2")
+    until(f"{alert} ends", lambda: prometheus.alert(alert, cluster) == "inactive")
+    print(f"the linked cluster is gone: {alert} is pending until the link is removed")
+
+
 def has_numbers(result):
     return any(not math.isnan(float(series["value"][1])) for series in result)
 
@@ -461,6 +482,7 @@ def busy(cluster, prometheus):
 def run(scratch, args):
     cluster, prometheus, load = Cluster(scratch, args.bin, args.port_base), None, None
     other = Cluster(scratch, args.bin, args.port_base + 10, name="other", nodes=1)
+    linked = Cluster(scratch, args.bin, args.port_base + 20, name="linked", nodes=1)
     overview = None
     try:
         targets = cluster.start(*(("--disk", "256") if IS_ROOT else ())).targets() + other.start().targets()
@@ -472,11 +494,13 @@ def run(scratch, args):
         overview.wait("a new cluster", lambda shown: shown == ["Last verified backup: never"])
         cluster.must("snapshot", "save", "--verify", "--report", str(cluster.dir / "backup.kbs"))
         overview.wait("a healthy cluster", lambda shown: not shown)
+        cluster.link_to(linked.start(), "dc2")
         load = busy(cluster, prometheus)
         try_panels(prometheus, labels)
         try_failing_services(cluster, prometheus, labels)
         try_coverage(cluster)
         os.killpg(load.pid, signal.SIGTERM)
+        try_link(cluster, linked, prometheus)
         try_alert(cluster, other, prometheus, overview)
         try_agent_and_backup(cluster, overview)
     finally:
@@ -490,7 +514,7 @@ def run(scratch, args):
             load.wait()
         if prometheus:
             prometheus.end()
-        for made in (cluster, other):
+        for made in (cluster, other, linked):
             if (made.dir / "test-cluster").exists():
                 made.env("reset")
 

@@ -45,3 +45,24 @@ tests:
               summary: "A backup of c failed (rehearsal)"
               description: "base: no archive was saved. rehearsal: the saved archive failed its restore test. The unit retries for an hour."
               runbook_url: http://localhost:8500/ui/runbooks/backup-restore.md
+
+  - name: a link that stays down on two servers, one that recovers, and one that is removed
+    interval: 1m
+    input_series:
+      - { series: 'konsul_link_up{cluster="c", node="n1", to="dc2"}', values: "1x30" }
+      - { series: 'konsul_link_up{cluster="c", node="n2", to="dc2"}', values: "1x5 0x25" }
+      - { series: 'konsul_link_up{cluster="c", node="n3", to="dc2"}', values: "1x5 0x25" }
+      - { series: 'konsul_link_up{cluster="c", node="n1", to="recovers"}', values: "1x5 0x3 1x21" }
+      - { series: 'konsul_link_up{cluster="c", node="n1", to="removed"}', values: "1x5 0x3 stale" }
+      - { series: 'konsul_problems{cluster="c", node="n1", reason="link_down", runbook="link-down.md"}', values: "0x5 1x25" }
+    alert_rule_test:
+      - { eval_time: 10m, alertname: KonsulLinkDown, exp_alerts: [] }
+      - { eval_time: 12m, alertname: KonsulProblem, exp_alerts: [] }
+      - eval_time: 12m
+        alertname: KonsulLinkDown
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, to: dc2 }
+            exp_annotations:
+              summary: "The link from c to dc2 is down on 2 of its servers"
+              description: "Their requests to that datacenter fail, or get cached responses. `sudo konsulctl cluster links` shows the cause."
+              runbook_url: http://localhost:8500/ui/runbooks/link-down.md
