@@ -17,6 +17,32 @@ const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("For scripts and tools", &["txn", "batch", "operator", "bench", "completion", "man"]),
 ];
 
+/// The commands whose requests cross links, and that therefore have `--datacenter`.
+const DATACENTER_COMMANDS: [&str; 19] = [
+    "kv get",
+    "kv put",
+    "kv delete",
+    "kv list",
+    "kv cas",
+    "kv watch",
+    "kv export",
+    "kv import",
+    "txn",
+    "batch",
+    "services",
+    "nodes",
+    "checks",
+    "watch key",
+    "watch prefix",
+    "watch service",
+    "watch services",
+    "watch nodes",
+    "watch checks",
+];
+/// Their options that need the history or a lock, which do not cross links.
+const LOCAL_OPTIONS: [&str; 2] = ["forget", "one_at_a_time"];
+const DATACENTER_OPTION: &str = "datacenter_of_requests";
+
 const EXAMPLES_HELP: &str = "\
 Examples:
   konsulctl status
@@ -43,11 +69,14 @@ pub(crate) struct Args {
     pub(crate) global: GlobalArgs,
     #[command(subcommand)]
     pub(crate) command: Command,
+    /// The value of `--datacenter`.
+    #[arg(skip)]
+    pub(crate) datacenter: Option<String>,
 }
 
 /// Returns the command line, with the commands in groups.
 pub(crate) fn command() -> clap::Command {
-    let whole = Args::command();
+    let whole = DATACENTER_COMMANDS.into_iter().fold(Args::command(), add_datacenter_option);
     let template = format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}{}\n{{options}}{{after-help}}",
         grouped_help(&whole),
@@ -60,7 +89,26 @@ pub(crate) fn command() -> clap::Command {
 pub(crate) fn parse() -> Result<Args, clap::Error> {
     let mut whole = command();
     let text = whole.try_get_matches_from_mut(std::env::args_os())?;
-    Args::from_arg_matches(&text).map_err(|error| error.format(&mut whole))
+    let args = Args::from_arg_matches(&text).map_err(|error| error.format(&mut whole))?;
+    let innermost = std::iter::successors(Some(&text), |text| Some(text.subcommand()?.1)).last().unwrap_or(&text);
+    Ok(Args { datacenter: innermost.try_get_one(DATACENTER_OPTION).ok().flatten().cloned(), ..args })
+}
+
+/// `path`: the words of a command below `parent`.
+fn add_datacenter_option(parent: clap::Command, path: &str) -> clap::Command {
+    if let Some((name, below)) = path.split_once(' ') {
+        return parent.mut_subcommand(name, |command| add_datacenter_option(command, below));
+    }
+    parent.mut_subcommand(path, |command| {
+        let conflicts = LOCAL_OPTIONS.into_iter().filter(|id| command.get_arguments().any(|arg| arg.get_id() == id));
+        let option = clap::Arg::new(DATACENTER_OPTION)
+            .long("datacenter")
+            .value_name("NAME")
+            .value_parser(clap::builder::NonEmptyStringValueParser::new())
+            .help("Use this linked datacenter")
+            .conflicts_with_all(conflicts.collect::<Vec<_>>());
+        command.arg(option)
+    })
 }
 
 fn styled_heading(whole: &clap::Command, text: &str) -> String {
@@ -99,7 +147,7 @@ mod tests {
 
     #[test]
     fn the_clap_definition_is_valid() {
-        Args::command().debug_assert();
+        command().debug_assert();
     }
 
     #[test]

@@ -80,7 +80,7 @@ async fn run(args: Args, output: Output) -> Exit {
         output.error(&wrong);
         return Exit::Usage;
     }
-    let client = Client::new(servers, args.global.timeout).with_address_origin(source);
+    let client = Client::new(servers, args.global.timeout).with_address_origin(source).with_datacenter(args.datacenter);
     let context = Context::new(client, output);
     let done = tokio::select! {
         done = Box::pin(cmd::run(args.command, args::command(), &context)) => done,
@@ -105,10 +105,18 @@ async fn print_response_notes(context: &Context) {
     }
     if !context.has_printed_reachability.get()
         && context.client.saw_no_leader()
-        && let Some(status) = leaderless::fetch_status(&context.client).await.filter(|status| !status.has_quorum)
+        && let Some(cause) = describe_missing_leader(&context.client).await
     {
-        context.output.note(&format!("Note: this may be outdated; {}", leaderless::describe_missing_quorum(&status)));
+        context.output.note(&format!("Note: this may be outdated; {cause}"));
     }
+}
+
+async fn describe_missing_leader(client: &Client) -> Option<String> {
+    if let Some(datacenter) = client.datacenter() {
+        return Some(format!("{datacenter} has no leader, or cannot be reached"));
+    }
+    let status = leaderless::fetch_status(client).await.filter(|status| !status.has_quorum)?;
+    Some(leaderless::describe_missing_quorum(&status))
 }
 
 /// Prints the reason of a failure. If the cluster has no leader, that is the cause, and it comes first.
@@ -124,7 +132,10 @@ async fn report_failure(error: &anyhow::Error, context: &Context) -> Exit {
     };
     let mut text = format!("{error:#}");
     let may_be_leaderless = exit == Exit::Failed && of_client().any(ClientError::may_be_leaderless);
-    if (exit == Exit::Leaderless || may_be_leaderless)
+    // The status of this cluster would not explain the error of another one.
+    if let Some(datacenter) = context.client.datacenter() {
+        text = format!("in datacenter {datacenter}: {text}");
+    } else if (exit == Exit::Leaderless || may_be_leaderless)
         && let Some(status) = leaderless::fetch_status(&context.client).await
         && (exit == Exit::Leaderless || !status.has_quorum)
     {

@@ -21,6 +21,7 @@ pub mod http;
 pub mod issuer;
 pub mod jwt;
 pub mod leader;
+pub mod link;
 #[cfg(test)]
 #[path = "../tests/mangled/mod.rs"]
 mod mangled;

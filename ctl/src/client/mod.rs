@@ -152,6 +152,15 @@ pub(crate) struct PendingRequest {
     pub(crate) timeout: Duration,
 }
 
+/// The parameters that a client adds to its requests.
+#[derive(Debug, Clone, Default)]
+struct RequestScope {
+    /// Whether each read accepts stale data.
+    allows_stale_reads: bool,
+    /// The datacenter that `--datacenter` names.
+    datacenter: Option<String>,
+}
+
 /// Sends requests to one of several servers.
 pub(crate) struct Client {
     servers: Vec<ServerAddress>,
@@ -160,8 +169,7 @@ pub(crate) struct Client {
     /// Sent in place of the configured token.
     token_override: Option<HeaderValue>,
     port_owner_check: Option<PortOwnerCheck>,
-    /// Whether each read accepts stale data.
-    allows_stale_reads: bool,
+    scope: RequestScope,
     /// Idle connections: at most as many as there were requests at the same time.
     idle_connections: Mutex<Vec<Connection>>,
     /// Position of the server that was reached last.
@@ -185,7 +193,7 @@ impl Client {
             timeout,
             token_override: None,
             port_owner_check: None,
-            allows_stale_reads: false,
+            scope: RequestScope::default(),
             idle_connections: Mutex::default(),
             last_server_index: AtomicUsize::new(0),
             is_consul_by_server: Mutex::default(),
@@ -212,7 +220,16 @@ impl Client {
 
     /// Adds `?stale` to each read, so that a server without a leader responds.
     pub(crate) fn with_stale_reads(self) -> Self {
-        Self { allows_stale_reads: true, ..self }
+        Self { scope: RequestScope { allows_stale_reads: true, ..self.scope }, ..self }
+    }
+
+    /// Sends each request to this datacenter. Servers refuse those that cannot cross a link.
+    pub(crate) fn with_datacenter(self, datacenter: Option<String>) -> Self {
+        Self { scope: RequestScope { datacenter, ..self.scope }, ..self }
+    }
+
+    pub(crate) fn datacenter(&self) -> Option<&str> {
+        self.scope.datacenter.as_deref()
     }
 
     /// Returns a client for these servers, some or all of the current ones.
@@ -220,6 +237,7 @@ impl Client {
         Self {
             port_owner_check: self.port_owner_check.clone(),
             source: self.source,
+            scope: RequestScope { allows_stale_reads: false, ..self.scope.clone() },
             ..Self::new(servers, timeout.min(self.timeout))
         }
     }
@@ -474,8 +492,8 @@ async fn build_http_request(
     api_request: &ApiRequest,
     client: &Client,
 ) -> Result<hyper::Request<Body>, ClientError> {
-    let path =
-        api_request.path.clone().with_flag("stale", client.allows_stale_reads && api_request.method == Method::GET);
+    let is_stale = client.scope.allows_stale_reads && api_request.method == Method::GET;
+    let path = api_request.path.clone().with_flag("stale", is_stale).with_optional_param("dc", client.datacenter());
     let mut builder = hyper::Request::builder()
         .method(api_request.method.clone())
         .uri(path.as_str())

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use http_body_util::BodyDataStream;
 use hyper::{StatusCode, body::Incoming, header};
-use konsul_api::{cluster::ErrorResponse, error::root_cause_text, headers, sync::lock};
+use konsul_api::{cluster::ErrorResponse, error::root_cause_text, headers, link::LINK_POLICY_IN_ERRORS, sync::lock};
 use serde::de::DeserializeOwned;
 use std::time::SystemTime;
 use tokio::time;
@@ -121,6 +121,9 @@ impl ApiResponse<'_> {
             // Servers before 0.6.0 name it only in the header.
             Some(missing) if !text.contains(&missing) && !text.contains(" lacks permission ") => {
                 format!("{text}: this needs {missing}; {PERMISSION_REMEDY}")
+            }
+            Some(_) if text.contains(LINK_POLICY_IN_ERRORS) => {
+                format!("{text}; allow it on a server of that datacenter with `konsulctl cluster link-policy`")
             }
             Some(_) => format!("{text}; {PERMISSION_REMEDY}"),
             _ if status == StatusCode::FORBIDDEN && text == "ACL not found" => {

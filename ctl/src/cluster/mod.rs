@@ -3,6 +3,7 @@
 pub(crate) mod availability;
 pub(crate) mod host_settings;
 pub(crate) mod leaderless;
+pub(crate) mod links;
 pub(crate) mod problems;
 pub(crate) mod silent_agents;
 

@@ -3,6 +3,7 @@
 use super::{
     check, compare,
     konsuld::KonsuldArgs,
+    link,
     membership::{self, ForceFlag, MembershipAction},
     restart,
     snapshot::{self as cmd_snapshot, RestoreArgs, RestoreSafetyArgs, SaveArgs, SnapshotCommand},
@@ -175,6 +176,8 @@ pub(crate) enum ClusterCommand {
         /// Id of the token, as `cluster tokens` lists it, or the token itself
         id: String,
     },
+    #[command(flatten)]
+    Links(link::LinkCommand),
 }
 
 /// Saves and restores the whole state, like `konsulctl snapshot`.
@@ -253,6 +256,7 @@ pub(crate) async fn run(cluster: ClusterCommand, context: &Context) -> anyhow::R
         ClusterCommand::GenerateToken(args) => token::generate(&args, context).await,
         ClusterCommand::Tokens => token::list(context).await,
         ClusterCommand::RevokeToken { id } => token::revoke(&id, context).await,
+        ClusterCommand::Links(command) => link::run(command, context).await,
     }
 }
 
@@ -381,7 +385,9 @@ fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Opt
         }
         return output::format_fields(&pairs);
     }
-    let mut pairs = problems.map(|found| problems::status_fields(&found, !status.has_quorum)).unwrap_or_default();
+    let links = problems.iter().flat_map(|found| &found.cluster.links);
+    let mut pairs =
+        problems.as_ref().map(|found| problems::status_fields(found, !status.has_quorum)).unwrap_or_default();
     pairs.extend([
         ("Cluster", Cell::new(if status.cluster_id.is_empty() { "none yet" } else { &status.cluster_id })),
         ("Leader", leader_cell(status)),
@@ -400,6 +406,7 @@ fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Opt
     if let Some(agents) = &status.agents {
         pairs.push(("Agents", Cell::new(format!("{}, of which {} silent", agents.count, agents.silent))));
     }
+    pairs.extend(links.map(|link| ("Link", Cell::new(cluster::links::describe(link)))));
     pairs.extend(agent.map(|agent| ("This host", Cell::new(agent))));
     pairs.extend(status.tls_enabled.map(|is_on| ("TLS between nodes", Cell::new(if is_on { "yes" } else { "no" }))));
     if let Some(own) = &node.certificate {

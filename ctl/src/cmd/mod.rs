@@ -16,6 +16,7 @@ pub(crate) mod drain;
 pub(crate) mod identity;
 mod konsuld;
 pub(crate) mod kv;
+pub(crate) mod link;
 pub(crate) mod lock;
 pub(crate) mod membership;
 pub(crate) mod migrate;

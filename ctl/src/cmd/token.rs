@@ -29,6 +29,7 @@ const LISTED_NODES_MAX: usize = 10;
                   konsulctl cluster generate-token --ttl 24h --uses 4\n  \
                   konsulctl cluster generate-token --role agent            # for hosts that do not become members\n  \
                   konsulctl cluster generate-token --role agent --autoscale\n  \
+                  konsulctl cluster generate-token --role datacenter       # lets another cluster link to this one\n  \
                   konsulctl cluster generate-token --bootstrap --nodes 3   # asks no server"
 )]
 pub(crate) struct GenerateTokenArgs {
@@ -60,6 +61,8 @@ enum JoinRoleArg {
     Learner,
     /// Holds no data: applications on the host use the cluster through its agent
     Agent,
+    /// No node joins: another cluster links to this one with `konsulctl cluster link`
+    Datacenter,
 }
 
 fn node_count_parser() -> impl clap::builder::TypedValueParser<Value = u32> {
@@ -88,6 +91,7 @@ pub(super) async fn generate(args: &GenerateTokenArgs, context: &Context) -> any
             JoinRoleArg::Voter => JoinRole::Voter,
             JoinRoleArg::Learner => JoinRole::Learner,
             JoinRoleArg::Agent => JoinRole::Agent,
+            JoinRoleArg::Datacenter => JoinRole::Datacenter,
         }),
         autoscale: args.autoscale.then_some(true),
     };
@@ -96,13 +100,17 @@ pub(super) async fn generate(args: &GenerateTokenArgs, context: &Context) -> any
     context.output.print_result(&response, || response.token.clone())?;
     let (who, id) = (format_node_count(response.uses, &ApiNameCell(response.role).to_string()), &response.id);
     let until = response.expires_at.as_deref().unwrap_or("it is revoked");
+    let next = match response.role {
+        JoinRole::Voter | JoinRole::Learner | JoinRole::Agent => "On the new host: konsulctl cluster join -",
+        JoinRole::Datacenter => "On a server of the other cluster: konsulctl cluster link -",
+    };
     context.output.note(&format!(
-        "For {who}, until {until}. On the new host: konsulctl cluster join -    # and paste it\n\
+        "For {who}, until {until}. {next}    # and paste it\n\
          To revoke it: konsulctl cluster revoke-token {id}"
     ));
     if let Some(address) = loopback_only_address(&response.token) {
         context.output.note(&format!(
-            "Only new nodes on the same host can use this token, because the cluster's node has the address {address}. \
+            "Only nodes on the same host can use this token, because the cluster's node has the address {address}. \
              For other hosts, set peer.listen or peer.advertise, restart the node, and create another token."
         ));
     }
@@ -111,7 +119,7 @@ pub(super) async fn generate(args: &GenerateTokenArgs, context: &Context) -> any
 
 /// Returns an address in the token if all of them are loopback addresses, so that nodes on other hosts cannot use it.
 fn loopback_only_address(token: &str) -> Option<String> {
-    let token = Token::parse(token).ok()?;
+    let token = Token::parse_any(token).ok()?;
     let is_loopback = |contact: &String| {
         let address = contact.parse::<SocketAddr>().map(|address| address.ip().is_loopback());
         address.unwrap_or_else(|_name| contact.starts_with("localhost:"))
@@ -184,7 +192,7 @@ fn joined_node_names(used_by: &[JoinTokenUse]) -> String {
 
 pub(super) async fn revoke(given: &str, context: &Context) -> anyhow::Result<Exit> {
     // Accepts the id or the whole token, because a user may not know which part is the id. The secret part is never sent.
-    let id = TokenId::parse(given).or_else(|| Token::parse(given).ok().map(|token| token.id()));
+    let id = TokenId::parse(given).or_else(|| Token::parse_any(given).ok().map(|token| token.id()));
     let wrong = "this is not a token id, which has eight characters of a-z and 2-7; see `konsulctl cluster tokens`";
     let id = id.ok_or_else(|| usage_error(wrong))?;
     let request = ApiRequest::delete(format!("/v1/cluster/join-token/{id}"));

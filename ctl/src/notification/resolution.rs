@@ -1,11 +1,12 @@
 //! Decides how a problem has ended. A problem also vanishes when its service, host or check is removed, so a recovery needs evidence.
 
 use super::message::{ProblemEntry, ProblemResolution, one_line};
-use crate::client::Client;
+use crate::{client::Client, cluster::links::fetch_links};
 use konsul_api::{
     availability::InstanceState,
     catalog::{Check, NodeOverview, SHUTDOWN_CHECK_ID, ServiceOverview, is_maintenance_check},
     cluster::{ClusterStatus, Member, MemberState},
+    link::{LinkInfo, LinkState},
 };
 use sha2::{Digest as _, Sha256};
 
@@ -20,6 +21,7 @@ pub(super) struct ResolutionEvidence {
     services: Vec<String>,
     hosts: Vec<String>,
     members: Vec<Member>,
+    links: Vec<LinkInfo>,
     /// The name of the node that was asked.
     responding_node: String,
 }
@@ -51,6 +53,11 @@ impl ResolutionEvidence {
             services: services.into_iter().map(|service| service.name).collect(),
             hosts: hosts.into_iter().map(|host| host.name).collect(),
             members: status.members,
+            links: match fetch_links(client).await {
+                // The server is older than links.
+                Err(error) if error.status() == Some(404) => Vec::new(),
+                links => links?,
+            },
             responding_node: status.node.name,
         })
     }
@@ -84,6 +91,7 @@ impl ResolutionEvidence {
             Some(("host", _)) if !is_among(&self.hosts) => Some(ProblemResolution::Removed),
             Some(("service" | "host", _)) => self.resolution_from_checks(item),
             Some(("member", _)) => self.member_resolution(id),
+            Some(("link", _)) => self.link_resolution(id),
             // Nothing was repaired, or the other side may only be out of reach.
             Some(("maintenance" | "reboot" | "reboot-wait", _)) => Some(ProblemResolution::Unknown),
             // The next run has only begun, or the key was deleted.
@@ -122,6 +130,16 @@ impl ResolutionEvidence {
             return Some(ProblemResolution::Recovered);
         }
         (self.state_of(&member.name, "") == InstanceState::Maintenance).then_some(ProblemResolution::Maintenance)
+    }
+
+    fn link_resolution(&self, id: &str) -> Option<ProblemResolution> {
+        let link = self.links.iter().find(|link| is_problem_about(id, &link.datacenter));
+        let Some(outgoing) = link.and_then(|link| link.outgoing.as_ref()) else {
+            return Some(ProblemResolution::Removed);
+        };
+        // A server that does not answer has a problem of its own.
+        let mut states = outgoing.servers.iter().map(|server| server.state).filter(|it| *it != LinkState::Unknown);
+        states.all(|state| state == LinkState::Up).then_some(ProblemResolution::Recovered)
     }
 
     /// Returns the state of an instance, or of the host itself if `service_id` is empty.

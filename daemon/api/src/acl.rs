@@ -28,7 +28,7 @@ pub struct Token {
     /// The hosts that the token stands for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub node_identities: Vec<NodeIdentity>,
-    /// The value that the client gave on creation. It has no effect, because there is only one datacenter.
+    /// Whether linked datacenters treat the client as one without a token.
     pub local: bool,
     /// The auth method by which the holder logged in; empty: the token was not created by a login.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -180,7 +180,7 @@ pub struct AuthMethod {
     /// The lifetime of a login, such as `1h0m0s`; empty: it lasts until the logout.
     #[serde(rename = "MaxTokenTTL", skip_serializing_if = "String::is_empty")]
     pub max_token_ttl: String,
-    /// `local` or `global`, as the client gave it. It has no effect, because there is only one datacenter.
+    /// `local` or `global`, as the client gave it. Only `global` tokens have their permissions in linked datacenters.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub token_locality: String,
     /// The issuer, its keys, and the claims that are used.

@@ -13,6 +13,8 @@ pub enum JoinRole {
     Learner,
     /// The host does not become a member. It uses the cluster through its agent.
     Agent,
+    /// No node joins. Another cluster links to this one with the token.
+    Datacenter,
 }
 
 /// `POST /v1/cluster/join-token`. An empty body requests the default values.

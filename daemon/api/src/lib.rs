@@ -2,7 +2,7 @@
 //!
 //! There are two groups of types: those of Consul's API (`kv`, `txn`, `session`, `status`, `agent`, `operator`), whose format Consul
 //! defines, and Konsul's own (`batch`, `cluster`, `ca`, `history`, `join_token`, `audit`, `health`, `archive`, `recover`, `problems`,
-//! `key_page`, `migration`).
+//! `key_page`, `link`, `migration`).
 //!
 //! The programs also share small functions: `text` decodes files that users edit, `hcl` parses them, `time` formats times, `duration` and
 //! `quote` use the notation of Go, `epoch` orders recoveries, `availability` decides whether a host may stop, and `error`, `number` and
@@ -32,6 +32,7 @@ pub mod identity;
 pub mod join_token;
 pub mod key_page;
 pub mod kv;
+pub mod link;
 pub mod migration;
 pub mod node_name;
 pub mod number;

@@ -68,7 +68,7 @@ pub struct ServiceQuery {
     pub connect: bool,
 }
 
-/// The other datacenters to ask. Konsul has only one datacenter and rejects a query that names another one.
+/// The linked datacenters to ask if no local instance is found: first the nearest ones, then the named ones.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Failover {

@@ -2,6 +2,7 @@
 
 use crate::acl::Mode;
 use crate::history::KeyChange;
+use crate::link::LinkInfo;
 use serde::{Deserialize, Serialize};
 
 pub use crate::reason::{NextStep, ProblemKind, ProblemReason};
@@ -157,4 +158,7 @@ pub struct ClusterSummary {
     pub last_backup_test: Option<u64>,
     /// The mode of access control.
     pub acl: Mode,
+    /// The links with other datacenters. Absent if there are none, or the client may not read them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub links: Vec<LinkInfo>,
 }

@@ -81,6 +81,8 @@ pub enum ProblemReason {
     RebootWaiting,
     /// The last run of a `konsulctl lock --once-per` has failed or was killed, or no run has followed it in time.
     JobFailed,
+    /// Requests to a linked datacenter fail on some or all servers.
+    LinkDown,
 }
 
 /// What fails. The order is that of the response. Released clients refuse an unknown kind, so none is added.
@@ -231,6 +233,7 @@ impl ProblemReason {
                 .advice("start or repair the host; or, to let the others continue without it"),
             Self::RebootWaiting => on_its_host(Host, "update-os.md", "sudo konsulctl reboot --dry-run"),
             Self::JobFailed => on_its_host(Host, "services-failing.md", "systemctl list-timers"),
+            Self::LinkDown => on_any_server(Host, "link-down.md", "sudo konsulctl cluster links"),
         }
     }
 

@@ -3,6 +3,7 @@
 //! ```text
 //! konsul-join-v1.<id>.<secret>.<pin>.<checksum>[@host:port,…]
 //! konsul-agent-v1.<id>.<secret>.<pin>.<checksum>[@host:port,…]
+//! konsul-link-v1.<id>.<secret>.<pin>.<checksum>[@host:port,…]
 //! konsul-bootstrap-v1.<id>.<nodes>.<secret>.<checksum>[@host:port,…]
 //! ```
 //!
@@ -19,6 +20,7 @@ use std::fmt;
 
 const JOIN_PREFIX: &str = "konsul-join-v1";
 const AGENT_PREFIX: &str = "konsul-agent-v1";
+const LINK_PREFIX: &str = "konsul-link-v1";
 const BOOTSTRAP_PREFIX: &str = "konsul-bootstrap-v1";
 const BASE32_ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 const ID_BYTES: usize = 5;
@@ -46,6 +48,11 @@ pub enum Purpose {
     },
     /// Using the cluster whose CA has a key with this SHA-256, from a host that is not a member.
     Agent {
+        /// SHA-256 of the SPKI.
+        ca_pin: [u8; 32],
+    },
+    /// Linking another cluster to the one whose CA has a key with this SHA-256.
+    Link {
         /// SHA-256 of the SPKI.
         ca_pin: [u8; 32],
     },
@@ -87,6 +94,16 @@ pub enum BadToken {
          that `konsulctl cluster generate-token` printed"
     )]
     UnknownPrefix,
+    #[error(
+        "this token links two datacenters, and no host can join with it; run `konsulctl cluster link -` on a server of \
+         the other cluster"
+    )]
+    ForLink,
+    #[error(
+        "this token lets a host join, and does not link two datacenters; create one with `konsulctl cluster \
+         generate-token --role datacenter`"
+    )]
+    NotForLink,
     #[error("the token has the newer version {version}; upgrade this binary, or create a token with an older one")]
     NewerVersion { version: String },
     #[error(
@@ -138,8 +155,22 @@ impl Token {
         Token { id: TokenId(id), purpose, secret, contacts, is_local_admin_only }
     }
 
-    /// Parses the output of [`Token::render`]. White space around it and the byte order mark of a file are ignored.
+    /// Parses a token with which a host joins.
     pub fn parse(text: &str) -> Result<Token, BadToken> {
+        Some(Token::parse_any(text)?).filter(|token| !token.is_for_link()).ok_or(BadToken::ForLink)
+    }
+
+    /// Parses a token with which a cluster links to another one.
+    pub fn parse_for_link(text: &str) -> Result<Token, BadToken> {
+        Some(Token::parse_any(text)?).filter(Token::is_for_link).ok_or(BadToken::NotForLink)
+    }
+
+    fn is_for_link(&self) -> bool {
+        matches!(self.purpose, Purpose::Link { .. })
+    }
+
+    /// Parses the output of [`Token::render`]. White space around it and the byte order mark of a file are ignored.
+    pub fn parse_any(text: &str) -> Result<Token, BadToken> {
         let text = text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
         let (body, contacts) = match text.split_once('@') {
             Some((body, contacts)) => (body, parse_contacts(contacts)?),
@@ -162,6 +193,7 @@ impl Token {
         let (purpose, secret) = match *kind {
             JOIN_PREFIX => (Purpose::Join { ca_pin: parse_ca_pin(third)? }, second),
             AGENT_PREFIX => (Purpose::Agent { ca_pin: parse_ca_pin(third)? }, second),
+            LINK_PREFIX => (Purpose::Link { ca_pin: parse_ca_pin(third)? }, second),
             _bootstrap => (Purpose::Bootstrap { node_count: parse_node_count(second)? }, third),
         };
         let is_local_admin_only = *kind == BOOTSTRAP_PREFIX && second.starts_with('0');
@@ -172,13 +204,11 @@ impl Token {
     pub fn render(&self) -> String {
         let secret = to_base32(&self.secret.0);
         let mark = if self.is_local_admin_only { "0" } else { "" };
+        let pinned = |prefix, ca_pin| format!("{prefix}.{}.{secret}.{}", self.id, URL_SAFE_NO_PAD.encode(ca_pin));
         let covered = match self.purpose {
-            Purpose::Join { ca_pin } => {
-                format!("{JOIN_PREFIX}.{}.{secret}.{}", self.id, URL_SAFE_NO_PAD.encode(ca_pin))
-            }
-            Purpose::Agent { ca_pin } => {
-                format!("{AGENT_PREFIX}.{}.{secret}.{}", self.id, URL_SAFE_NO_PAD.encode(ca_pin))
-            }
+            Purpose::Join { ca_pin } => pinned(JOIN_PREFIX, ca_pin),
+            Purpose::Agent { ca_pin } => pinned(AGENT_PREFIX, ca_pin),
+            Purpose::Link { ca_pin } => pinned(LINK_PREFIX, ca_pin),
             Purpose::Bootstrap { node_count } => format!("{BOOTSTRAP_PREFIX}.{}.{mark}{node_count}.{secret}", self.id),
         };
         let at = if self.contacts.is_empty() { String::new() } else { format!("@{}", self.contacts.join(",")) };
@@ -220,7 +250,7 @@ impl Token {
 }
 
 fn check_prefix(kind: &str) -> Result<(), BadToken> {
-    const KNOWN_PREFIXES: [&str; 3] = [JOIN_PREFIX, AGENT_PREFIX, BOOTSTRAP_PREFIX];
+    const KNOWN_PREFIXES: [&str; 4] = [JOIN_PREFIX, AGENT_PREFIX, LINK_PREFIX, BOOTSTRAP_PREFIX];
     if KNOWN_PREFIXES.contains(&kind) {
         return Ok(());
     }

@@ -23,11 +23,39 @@ pub struct Denied {
 }
 
 fn describe_token(accessor: &[u8; 16]) -> String {
-    if *accessor == ANONYMOUS_ACCESSOR {
-        "anonymous token".to_owned()
-    } else {
-        format!("token with AccessorID '{}'", Uuid::from_bytes(*accessor))
+    match *accessor {
+        ANONYMOUS_ACCESSOR => "anonymous token".to_owned(),
+        LINK_POLICY_ACCESSOR => konsul_api::link::LINK_POLICY_IN_ERRORS.to_owned(),
+        LINKED_CLIENT_ACCESSOR => "the token".to_owned(),
+        accessor => format!("token with AccessorID '{}'", Uuid::from_bytes(accessor)),
     }
+}
+
+/// Stands for the policy of a link in a refusal.
+pub(super) const LINK_POLICY_ACCESSOR: [u8; 16] = [0xff; 16];
+/// Stands for the token of a client in another datacenter, which is not known here.
+const LINKED_CLIENT_ACCESSOR: [u8; 16] = [0xfe; 16];
+
+/// Converts permissions to the form in which they are sent to other hosts.
+pub fn to_api_rules(permissions: &Permissions) -> Vec<AgentEnforcedRule> {
+    let rule = |rule: Rule| AgentEnforcedRule {
+        resource: rule.resource.keyword().to_owned(),
+        name: rule.name,
+        is_prefix: rule.is_prefix,
+        level: rule.level.keyword().to_owned(),
+    };
+    permissions.rules().into_iter().map(rule).collect()
+}
+
+/// Converts them back.
+pub fn from_api_rules(rules: &[AgentEnforcedRule]) -> Permissions {
+    let rule = |rule: &AgentEnforcedRule| {
+        // A newer server may have more kinds of resources, which nothing here needs, and more levels, which must not allow anything.
+        let resource = Resource::from_keyword(&rule.resource)?;
+        let level = Level::from_keyword(&rule.level).unwrap_or(Level::Deny);
+        Some(Rule { resource, name: rule.name.clone(), is_prefix: rule.is_prefix, level })
+    };
+    Permissions::from_rules(&rules.iter().filter_map(rule).collect::<Vec<_>>())
 }
 
 /// How much of a resource a client may see.
@@ -49,6 +77,8 @@ struct Enforcement {
     index: Index,
     /// Set in watch mode: missing permissions are recorded, and the request is allowed.
     watch_mode: Option<WatchModeRecorder>,
+    /// The policy of the link over which the request came. `token` includes it; a refusal names it if it is the cause.
+    link_policy: Option<Arc<ResolvedToken>>,
     /// Whether a list left out elements that the client may not see.
     has_filtered_results: Arc<AtomicBool>,
 }
@@ -71,7 +101,21 @@ impl AclGuard {
         index: Index,
         watch_mode: Option<WatchModeRecorder>,
     ) -> AclGuard {
-        AclGuard(Some(Enforcement { token, index, watch_mode, has_filtered_results: Arc::default() }))
+        AclGuard(Some(Enforcement {
+            token,
+            index,
+            watch_mode,
+            link_policy: None,
+            has_filtered_results: Arc::default(),
+        }))
+    }
+
+    /// Creates the guard for a client in another datacenter. It allows what both the client and the policy of the link may do.
+    pub(super) fn for_linked_client(client: &Permissions, policy: Arc<ResolvedToken>, index: Index) -> AclGuard {
+        let permissions = client.intersection(&policy.permissions);
+        let token = Arc::new(ResolvedToken { accessor: LINKED_CLIENT_ACCESSOR, permissions, expires_ms: 0 });
+        let has_filtered_results = Arc::default();
+        AclGuard(Some(Enforcement { token, index, watch_mode: None, link_policy: Some(policy), has_filtered_results }))
     }
 
     /// Creates the same guard as that of the server which described these permissions.
@@ -79,16 +123,9 @@ impl AclGuard {
         if permissions.open {
             return AclGuard::ALLOW_ALL;
         }
-        let rule = |rule: &AgentEnforcedRule| {
-            // A newer server may have more kinds of resources, which nothing here needs, and more levels, which must not allow anything.
-            let resource = Resource::from_keyword(&rule.resource)?;
-            let level = Level::from_keyword(&rule.level).unwrap_or(Level::Deny);
-            Some(Rule { resource, name: rule.name.clone(), is_prefix: rule.is_prefix, level })
-        };
-        let rules: Vec<Rule> = permissions.rules.iter().filter_map(rule).collect();
         let holder = ResolvedToken {
             accessor: Uuid::try_parse(&permissions.accessor).unwrap_or_default().into_bytes(),
-            permissions: Permissions::from_rules(&rules).with_list_level(permissions.lists_apart),
+            permissions: from_api_rules(&permissions.rules).with_list_level(permissions.lists_apart),
             expires_ms: permissions.expires_ms,
         };
         AclGuard::for_token(Arc::new(holder), Index::ZERO, None)
@@ -110,12 +147,6 @@ impl AclGuard {
         let Some(Enforcement { token, watch_mode, .. }) = &self.0 else {
             return AgentEnforcedPermissions { open: true, ..AgentEnforcedPermissions::default() };
         };
-        let rule = |rule: Rule| AgentEnforcedRule {
-            resource: rule.resource.keyword().to_owned(),
-            name: rule.name,
-            is_prefix: rule.is_prefix,
-            level: rule.level.keyword().to_owned(),
-        };
         AgentEnforcedPermissions {
             // Hosts of version 0.2.0 would refuse the requests otherwise.
             open: watch_mode.is_some(),
@@ -123,7 +154,7 @@ impl AclGuard {
             accessor: Uuid::from_bytes(token.accessor).to_string(),
             expires_ms: token.expires_ms,
             lists_apart: token.permissions.needs_list_level(),
-            rules: token.permissions.rules().into_iter().map(rule).collect(),
+            rules: to_api_rules(&token.permissions),
         }
     }
 
@@ -138,9 +169,9 @@ impl AclGuard {
         self.0.as_ref().map_or(Index::ZERO, |judging| judging.index)
     }
 
-    /// Returns the accessor of the client's token.
+    /// Returns the accessor of the client's token, if that is a token of this cluster.
     pub fn accessor(&self) -> Option<[u8; 16]> {
-        self.0.as_ref().map(|judging| judging.token.accessor)
+        self.0.as_ref().filter(|judging| judging.link_policy.is_none()).map(|judging| judging.token.accessor)
     }
 
     /// Returns how long the client's token is still valid; `None`: it does not expire.
@@ -250,11 +281,12 @@ impl AclGuard {
         is_allowed: impl Fn(&Permissions) -> bool,
         missing: impl Fn() -> MissingPermission,
     ) -> Result<(), Denied> {
-        let Some(Enforcement { token, watch_mode, .. }) = &self.0 else { return Ok(()) };
+        let Some(Enforcement { token, watch_mode, link_policy, .. }) = &self.0 else { return Ok(()) };
         if is_allowed(&token.permissions) {
             return Ok(());
         }
-        let (accessor, missing) = (token.accessor, missing());
+        let lacking = link_policy.as_ref().filter(|policy| !is_allowed(&policy.permissions)).unwrap_or(token);
+        let (accessor, missing) = (lacking.accessor, missing());
         match watch_mode {
             None => Err(Denied { accessor, missing }),
             Some(WatchModeRecorder { refusals, client_address, clock }) => {

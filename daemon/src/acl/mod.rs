@@ -8,14 +8,16 @@
 
 mod guard;
 mod issuers;
+mod link_policy;
 mod method;
 mod mode;
 mod refusals;
 mod resolver;
 mod secrets;
 
-pub use guard::{AclGuard, Denied, Visibility};
+pub use guard::{AclGuard, Denied, Visibility, from_api_rules, to_api_rules};
 pub use issuers::{IssuerKeyCache, KeyFetchError, LoginError};
+pub use link_policy::parse_link_policy;
 pub use method::JwtLoginMethod;
 pub(crate) use method::MethodConfig;
 pub(crate) use mode::api_mode;

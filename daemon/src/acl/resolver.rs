@@ -1,7 +1,8 @@
 //! Looks up the permissions of a client.
 
-use super::guard::{AclGuard, Denied, WatchModeRecorder};
+use super::guard::{AclGuard, Denied, LINK_POLICY_ACCESSOR, WatchModeRecorder};
 use super::issuers::IssuerKeyCache;
+use super::link_policy::parse_link_policy;
 use super::refusals::{MissingPermission, Refusal, Refusals};
 use crate::clock::Clock;
 use konsul_api::sync::lock;
@@ -27,20 +28,34 @@ pub enum Principal {
     Dns,
     /// A client that presents a token; this is the SHA-256 of the token's secret.
     Bearer([u8; 32]),
+    /// A linked datacenter; this is the SHA-256 of its public key.
+    Link([u8; 32]),
 }
 
 /// The client as far as the response to a request depends on it. Clients with equal values share cached responses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Caller {
     principal: Principal,
     /// The client's address. Set only while access control is in watch mode, which records the missing permissions of each client.
     address: Option<IpAddr>,
+    /// What a linked datacenter allows its client; `None`: nothing.
+    delegated: Option<Arc<Permissions>>,
 }
 
 impl Caller {
     /// Returns the client without an address.
     pub fn without_address(principal: Principal) -> Caller {
-        Caller { principal, address: None }
+        Caller { principal, address: None, delegated: None }
+    }
+
+    /// Returns a client of the datacenter that has proved this key.
+    pub fn via_link(spki_hash: [u8; 32], delegated: Permissions) -> Caller {
+        Caller { principal: Principal::Link(spki_hash), address: None, delegated: Some(Arc::new(delegated)) }
+    }
+
+    /// Returns whether the client is in another datacenter. Its permissions are then checked even if access control is off.
+    pub fn is_via_link(&self) -> bool {
+        matches!(self.principal, Principal::Link(_))
     }
 }
 
@@ -72,7 +87,14 @@ struct ResolverState {
 #[derive(Debug, Default)]
 struct TokenCache {
     index: Index,
-    token_by_principal: HashMap<Principal, Option<Arc<ResolvedToken>>>,
+    token_by_principal: HashMap<CacheKey, Option<Arc<ResolvedToken>>>,
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct CacheKey {
+    who: Principal,
+    /// The datacenter to which the permissions apply; `None`: this one.
+    other_datacenter: Option<Box<str>>,
 }
 
 impl AclResolver {
@@ -100,9 +122,9 @@ impl AclResolver {
         &self.0.issuer_keys
     }
 
-    /// Returns the same client with its address, if the address matters (see [`Caller`]).
-    pub fn add_address_in_watch_mode(&self, caller: Caller, from: Option<IpAddr>) -> Caller {
-        Caller { address: from.filter(|_| self.0.is_watch_mode.load(Ordering::Relaxed)), ..caller }
+    /// Adds the address to a client, if the address matters (see [`Caller`]).
+    pub fn add_address_in_watch_mode(&self, caller: &mut Caller, from: Option<IpAddr>) {
+        caller.address = from.filter(|_| self.0.is_watch_mode.load(Ordering::Relaxed));
     }
 
     /// Records a request that was refused for lack of a permission.
@@ -117,7 +139,12 @@ impl AclResolver {
     }
 
     /// Returns what the client may do, as of this view of the state.
-    pub fn guard_for(&self, caller: Caller, view: &View) -> Result<AclGuard, AccessError> {
+    pub fn guard_for(&self, caller: &Caller, view: &View) -> Result<AclGuard, AccessError> {
+        if caller.is_via_link() {
+            let policy = self.unexpired_token(caller, None, view)?.ok_or(AccessError::UnknownToken)?;
+            let client = caller.delegated.clone().unwrap_or_default();
+            return Ok(AclGuard::for_linked_client(&client, policy, view.acl_index()?));
+        }
         let mode = view.acl_mode()?;
         let is_watched = mode == AclMode::Watch;
         if self.0.is_watch_mode.load(Ordering::Relaxed) != is_watched {
@@ -127,9 +154,7 @@ impl AclResolver {
             return Ok(AclGuard::ALLOW_ALL);
         }
         let index = view.acl_index()?;
-        let now_ms = self.0.clock.wall().as_millis();
-        let holder = self.resolve_token(caller.principal, index, view)?;
-        let holder = holder.filter(|holder| holder.expires_ms == 0 || now_ms < holder.expires_ms);
+        let holder = self.unexpired_token(caller, None, view)?;
         if is_watched {
             let nobody =
                 || Arc::new(ResolvedToken { accessor: [0; 16], permissions: Permissions::default(), expires_ms: 0 });
@@ -144,38 +169,83 @@ impl AclResolver {
         Ok(AclGuard::for_token(holder.ok_or(AccessError::UnknownToken)?, index, None))
     }
 
-    fn resolve_token(
+    /// Returns the token of a client with the permissions that it has in another datacenter; `None`: this cluster refuses it nothing.
+    pub fn token_in_datacenter(
         &self,
-        who: Principal,
-        index: Index,
+        caller: &Caller,
+        datacenter: &str,
+        view: &View,
+    ) -> Result<Option<Arc<ResolvedToken>>, AccessError> {
+        // A link is not transitive.
+        if caller.is_via_link() {
+            return Err(AccessError::UnknownToken);
+        }
+        if view.acl_mode()? != AclMode::On || caller.principal == Principal::Administrator {
+            return Ok(None);
+        }
+        self.unexpired_token(caller, Some(datacenter), view)?.ok_or(AccessError::UnknownToken).map(Some)
+    }
+
+    fn unexpired_token(
+        &self,
+        caller: &Caller,
+        other_datacenter: Option<&str>,
         view: &View,
     ) -> Result<Option<Arc<ResolvedToken>>, StateError> {
+        let key = CacheKey { who: caller.principal, other_datacenter: other_datacenter.map(Box::from) };
+        let now_ms = self.0.clock.wall().as_millis();
+        Ok(self.cached_token(key, view)?.filter(|token| token.expires_ms == 0 || now_ms < token.expires_ms))
+    }
+
+    fn cached_token(&self, key: CacheKey, view: &View) -> Result<Option<Arc<ResolvedToken>>, StateError> {
+        let index = view.acl_index()?;
         let known = || lock(&self.0.cache);
         {
             let known = known();
             if known.index == index
-                && let Some(holder) = known.token_by_principal.get(&who)
+                && let Some(holder) = known.token_by_principal.get(&key)
             {
                 return Ok(holder.clone());
             }
         }
-        let secret = if let Principal::Bearer(secret) = &who { Some(secret) } else { None };
-        let of_role =
-            if who == Principal::Dns { view.acl_role_permissions(DNS_ROLE, &self.0.datacenter)? } else { None };
-        let holder = match of_role {
-            Some(permissions) => {
-                Some(Arc::new(ResolvedToken { accessor: ANONYMOUS_ACCESSOR, permissions, expires_ms: 0 }))
-            }
-            None => view.resolve_acl_token(secret, &self.0.datacenter)?.map(Arc::new),
-        };
+        let holder = self.resolve_token(&key, view)?.map(Arc::new);
         let mut known = known();
         if known.index < index || known.token_by_principal.len() >= CACHED_TOKENS_MAX {
             *known = TokenCache { index, token_by_principal: HashMap::new() };
         }
         // The view may be older than the cached permissions.
         if known.index == index {
-            known.token_by_principal.insert(who, holder.clone());
+            known.token_by_principal.insert(key, holder.clone());
         }
         Ok(holder)
+    }
+
+    fn resolve_token(&self, key: &CacheKey, view: &View) -> Result<Option<ResolvedToken>, StateError> {
+        let datacenter = key.other_datacenter.as_deref().unwrap_or(&self.0.datacenter);
+        let without_expiry = |accessor, permissions| ResolvedToken { accessor, permissions, expires_ms: 0 };
+        match &key.who {
+            Principal::Link(spki_hash) => {
+                let link = view.link_from_key(spki_hash)?.and_then(|row| row.value.incoming);
+                // A policy is checked before it is stored.
+                let permissions = link.map(|link| parse_link_policy(&link.policy).unwrap_or_default());
+                Ok(permissions.map(|permissions| without_expiry(LINK_POLICY_ACCESSOR, permissions)))
+            }
+            Principal::Dns => match view.acl_role_permissions(DNS_ROLE, datacenter)? {
+                Some(permissions) => Ok(Some(without_expiry(ANONYMOUS_ACCESSOR, permissions))),
+                None => view.resolve_acl_token(None, datacenter),
+            },
+            Principal::Administrator | Principal::Anonymous => view.resolve_acl_token(None, datacenter),
+            Principal::Bearer(secret) => {
+                let Some(token) = view.resolve_acl_token(Some(secret), datacenter)? else { return Ok(None) };
+                if key.other_datacenter.is_none()
+                    || view.acl_token(&token.accessor)?.is_none_or(|row| !row.value.is_local)
+                {
+                    return Ok(Some(token));
+                }
+                // As in Consul, a local token counts as the anonymous one elsewhere.
+                let anonymous = view.resolve_acl_token(None, datacenter)?;
+                Ok(anonymous.map(|anonymous| ResolvedToken { expires_ms: token.expires_ms, ..anonymous }))
+            }
+        }
     }
 }

@@ -12,6 +12,11 @@ pub const MEMBER_DEMOTE: &str = "member.demote";
 pub const MEMBER_DUPLICATE: &str = "member.duplicate";
 /// An agent was removed.
 pub const AGENT_REMOVE: &str = "agent.remove";
+/// A link to or from another datacenter was created.
+pub const LINK_CREATE: &str = "link.create";
+/// The policy of a link was changed.
+pub const LINK_POLICY: &str = "link.policy";
+pub const LINK_REMOVE: &str = "link.remove";
 /// A cluster was formed. This is its first row.
 pub const CLUSTER_INIT: &str = "cluster.init";
 /// The cluster was recovered without its majority.

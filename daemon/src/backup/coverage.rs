@@ -55,7 +55,7 @@ fn treatment(table: Table) -> Treatment {
         | Table::ACL_POLICIES_BY_NAME
         | Table::ACL_ROLES_BY_NAME
         | Table::KV_HISTORY => Treatment::Derived,
-        Table::MEMBERS | Table::AGENTS | Table::JOIN_TOKENS | Table::AUDIT => Treatment::Kept,
+        Table::MEMBERS | Table::AGENTS | Table::LINKS | Table::JOIN_TOKENS | Table::AUDIT => Treatment::Kept,
         Table::SESSIONS => Treatment::LeftBehind("sessions and their locks"),
         Table::LOCK_DELAYS => Treatment::LeftBehind("lock delays"),
         Table::EVENTS => Treatment::LeftBehind("events"),

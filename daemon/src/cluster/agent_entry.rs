@@ -196,6 +196,7 @@ impl JoiningAgent<'_> {
             wants_to_form_cluster: false,
             versions: SupportedVersions::THIS_BINARY,
             datacenter,
+            link: None,
             key,
             files: None,
         };

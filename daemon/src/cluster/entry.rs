@@ -194,6 +194,7 @@ pub async fn join_with_token(
     // The key is the same after a crash, so that a token that was used with it can be used with it again.
     let key = IdentityFiles::in_data_dir(&me.data_dir).load_or_create_joining_key().map_err(|error| failed(&error))?;
     let mut applicant = JoiningNode {
+        link: None,
         name: me.name.clone(),
         rpc_address: String::new(),
         http_url: me.http_url.clone(),
@@ -318,7 +319,7 @@ impl JoinParameters<'_> {
 
     fn expected_node_count(&self) -> Option<usize> {
         match self.token.purpose() {
-            Purpose::Join { .. } | Purpose::Agent { .. } => None,
+            Purpose::Join { .. } | Purpose::Agent { .. } | Purpose::Link { .. } => None,
             Purpose::Bootstrap { node_count } => usize::try_from(node_count).ok(),
         }
     }

@@ -18,6 +18,7 @@ pub mod identity;
 pub mod init_or_join_requests;
 mod join;
 pub mod leader_search;
+pub mod link_row;
 pub mod liveness;
 pub mod local_address;
 pub mod quorum_loss_recovery;

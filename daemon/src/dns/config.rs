@@ -2,6 +2,7 @@
 
 use crate::clock::rate::RateConfig;
 use ipnet::IpNet;
+use konsul_api::time::millis;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -56,6 +57,23 @@ pub struct DnsOverrides {
 }
 
 impl DnsConfig {
+    /// Returns the overrides with which another datacenter answers as this host would.
+    pub(super) fn as_overrides(&self) -> DnsOverrides {
+        DnsOverrides {
+            domain: self.domains.first().cloned(),
+            alt_domain: Some(self.domains.get(1).cloned()),
+            answers_reverse: Some(self.answers_reverse),
+            node_ttl: Some(self.records.node_ttl),
+            service_ttl: Some(self.records.service_ttl),
+            soa_minimum: Some(self.records.soa_minimum),
+            only_passing: Some(self.records.only_passing),
+            max_stale_ms: Some(self.max_stale.map_or(0, millis)),
+            udp_answers_max: Some(self.udp.answers_max),
+            udp_bytes_max: Some(self.udp.bytes_max),
+            marks_truncated: Some(self.udp.marks_truncated),
+        }
+    }
+
     /// Returns the configuration for the clients of a host with these overrides, and with this value of `dns.addresses_max`.
     pub(super) fn with_overrides(&self, host: &DnsOverrides, addresses_max: Option<usize>) -> DnsConfig {
         let domain = host.domain.as_ref().or_else(|| self.domains.first());

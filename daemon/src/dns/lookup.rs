@@ -2,23 +2,31 @@
 
 use super::config::RecordRules;
 use super::names::{CatalogNameIndex, DottedNameKind};
-use super::records::{OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix};
+use super::record_data::{
+    ServiceTarget, address_rdata, address_record, has_metadata, metadata_records, node_target, select_target,
+    srv_record,
+};
+use super::records::{
+    LinkQuestion, LinkTarget, OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix,
+};
 use super::zone::{NameCategory, NameSubject, Zone};
 use crate::acl::{AccessError, AclGuard, AclResolver};
 use crate::checks::{checks_with_host, without_drain_marks};
 use crate::go_format::duration::parse_nanos;
+use crate::link::all_links_topic;
 use crate::prepared_query::near::{ClientLocation, Near};
 use crate::prepared_query::{QueryError, caller_of_stored_token, find_and_render, selects_instance};
 use crate::telemetry::chain;
 use crate::watch::Topic;
-use hickory_proto::op::ResponseCode;
-use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, SOA, SRV, TXT};
+use hickory_proto::op::{Query, ResponseCode};
+use hickory_proto::rr::rdata::{CNAME, NS, SOA};
 use hickory_proto::rr::{Name, RData, RecordType};
+use konsul_api::prepared_query::PreparedQuery;
 use konsul_api::sync::lock;
-use konsul_state::{Check, CheckStatus, Instance, Node, Row, StateError, View, WatchKind};
+use konsul_state::{Check, CheckStatus, Instance, Row, StateError, View, WatchKind};
 use rand::seq::IndexedRandom as _;
+use std::cell::OnceCell;
 use std::collections::{HashMap, HashSet};
-use std::net::IpAddr;
 use std::sync::Mutex;
 
 /// The service whose instances are the members of the cluster. They are the name servers of its domains.
@@ -31,8 +39,6 @@ const ALIAS_DEPTH_MAX: u8 = 3;
 /// too.
 const NS_TARGET_OFFSET: usize = 10;
 const SRV_TARGET_OFFSET: usize = 16;
-/// Maximum length of each string in a TXT record.
-const TXT_BYTES_MAX: usize = 255;
 
 /// Answers questions from one version of the state.
 #[derive(Clone, Copy)]
@@ -49,6 +55,17 @@ pub(super) struct Lookup<'a> {
     pub(super) node: &'a str,
     /// The serial number of the zone, in seconds since 1970.
     pub(super) zone_serial: u32,
+    pub(super) reach: Reach<'a>,
+}
+
+/// The data from which a question is answered.
+#[derive(Clone, Copy)]
+pub(super) enum Reach<'a> {
+    /// This datacenter and the linked ones. The cell receives the question for those.
+    WithLinks(&'a OnceCell<LinkQuestion>),
+    /// The catalog of this datacenter, for a linked one. Its own links and prepared queries are not used, because they have permissions
+    /// that the link lacks.
+    CatalogOnly,
 }
 
 /// Returns the topics on which an answer depends, as far as the question determines them.
@@ -65,7 +82,9 @@ pub(super) fn topics_to_watch(zone: &Zone, name: &Name, kind: RecordType) -> Vec
             let tables = [WatchKind::PreparedQueries, WatchKind::Nodes, WatchKind::Services, WatchKind::Checks];
             tables.map(|table| Topic::prefix(table, b"")).into()
         }
-        (_, NameSubject::Address(_) | NameSubject::EmptyNonTerminal | NameSubject::Nonexistent) => Vec::new(),
+        // The name may be that of a datacenter that gets a link.
+        (_, NameSubject::Nonexistent) => vec![all_links_topic()],
+        (_, NameSubject::Address(_) | NameSubject::EmptyNonTerminal) => Vec::new(),
     }
 }
 
@@ -79,13 +98,6 @@ struct DomainQuestion<'a> {
     aliases_left: u8,
 }
 
-/// The address or the name at which a service or a host is reached.
-enum ServiceTarget {
-    Address(IpAddr),
-    /// A name from a registration, instead of an address.
-    Name(Name),
-}
-
 /// An instance that clients may use.
 struct UsableInstance<'v> {
     instance: Instance<'v>,
@@ -95,6 +107,15 @@ struct UsableInstance<'v> {
 impl Lookup<'_> {
     pub(super) fn answer(&self, name: &Name, kind: RecordType) -> Result<Reply, StateError> {
         self.answer_with_alias_limit(name, kind, ALIAS_DEPTH_MAX)
+    }
+
+    /// Answers with the instances that a query of another datacenter selects here.
+    pub(super) fn answer_failover(&self, question: &Query, query: &PreparedQuery) -> Result<Reply, StateError> {
+        let NameCategory::InOwnDomain(domain) = self.zone.category(question.name()) else {
+            return Ok(Reply::non_authoritative(ResponseCode::Refused));
+        };
+        let (name, kind) = (question.name(), question.query_type());
+        self.selected_instances_reply(DomainQuestion { name, domain, kind, aliases_left: ALIAS_DEPTH_MAX }, query)
     }
 
     fn answer_with_alias_limit(&self, name: &Name, kind: RecordType, aliases_left: u8) -> Result<Reply, StateError> {
@@ -122,8 +143,34 @@ impl Lookup<'_> {
                 Ok(self.single_record_reply(asked, address_record(kind, self.rules.node_ttl, address)))
             }
             NameSubject::EmptyNonTerminal => Ok(self.negative_reply(domain, ResponseCode::NoError)),
-            NameSubject::Nonexistent => Ok(self.negative_reply(domain, ResponseCode::NXDomain)),
+            NameSubject::Nonexistent => self.other_datacenter_reply(asked),
         }
+    }
+
+    /// Answers for a name that may be in a linked datacenter. Only its services and hosts need the link.
+    fn other_datacenter_reply(&self, asked: DomainQuestion<'_>) -> Result<Reply, StateError> {
+        let linked = if let Reach::WithLinks(_) = self.reach { self.view.linked_datacenters()? } else { Vec::new() };
+        for datacenter in linked {
+            let zone = &self.zone.of_datacenter(&datacenter);
+            match zone.parse_subject(asked.name, asked.domain) {
+                NameSubject::Service { .. } | NameSubject::Node { .. } => {
+                    return Ok(self.defer(asked, LinkTarget::Datacenter(datacenter)));
+                }
+                NameSubject::Address(_) | NameSubject::EmptyNonTerminal => {
+                    return Lookup { zone, ..*self }.answer(asked.name, asked.kind);
+                }
+                NameSubject::PreparedQuery { .. } | NameSubject::Nonexistent => {}
+            }
+        }
+        Ok(self.negative_reply(asked.domain, ResponseCode::NXDomain))
+    }
+
+    /// Leaves a question to other datacenters, and returns the reply for the case that they do not answer.
+    fn defer(&self, asked: DomainQuestion<'_>, target: LinkTarget) -> Reply {
+        if let Reach::WithLinks(deferred) = self.reach {
+            deferred.get_or_init(|| LinkQuestion { question: Query::query(asked.name.clone(), asked.kind), target });
+        }
+        Reply::non_authoritative(ResponseCode::ServFail)
     }
 
     /// Returns a reply with this record, or a reply without answers if there is no such record.
@@ -238,6 +285,9 @@ impl Lookup<'_> {
 
     /// Runs a prepared query.
     fn prepared_query_reply(&self, asked: DomainQuestion<'_>, name: &str) -> Result<Reply, StateError> {
+        if let Reach::CatalogOnly = self.reach {
+            return Ok(self.negative_reply(asked.domain, ResponseCode::NXDomain));
+        }
         let query = match find_and_render(name, self.view) {
             Ok(query) => query,
             Err(QueryError::State(error)) => return Err(error),
@@ -249,7 +299,7 @@ impl Lookup<'_> {
                 return Ok(Reply::empty(ResponseCode::ServFail));
             }
         };
-        let guard = match caller_of_stored_token(&query).map(|holder| self.acl.guard_for(holder, self.view)) {
+        let guard = match caller_of_stored_token(&query).map(|holder| self.acl.guard_for(&holder, self.view)) {
             None => self.acl_guard.clone(),
             Some(Ok(guard)) => guard,
             Some(Err(AccessError::State(error))) => return Err(error),
@@ -258,8 +308,21 @@ impl Lookup<'_> {
                 return Ok(self.negative_reply(asked.domain, ResponseCode::NXDomain));
             }
         };
+        let reply = Lookup { acl_guard: &guard, ..*self }.selected_instances_reply(asked, &query)?;
+        let failover = &query.service.failover;
+        let is_target =
+            |name: &String| failover.nearest_n > 0 || failover.datacenters.iter().flatten().any(|it| it == name);
+        if reply.code == ResponseCode::NXDomain && self.view.linked_datacenters()?.iter().any(is_target) {
+            return Ok(self.defer(asked, LinkTarget::Failover(Box::new(query))));
+        }
+        Ok(reply)
+    }
+
+    /// Returns the instances in this datacenter that a prepared query selects. Without one, the name does not exist.
+    fn selected_instances_reply(&self, asked: DomainQuestion<'_>, query: &PreparedQuery) -> Result<Reply, StateError> {
         let mut usable = self.weighted_instances(&query.service.service, |instance, checks| {
-            let is_found = guard.may_see_instance(instance) && selects_instance(&query.service, instance, checks);
+            let is_found =
+                self.acl_guard.may_see_instance(instance) && selects_instance(&query.service, instance, checks);
             is_found.then(|| match worst_status(checks) {
                 CheckStatus::Passing => instance.service.value.weight_passing,
                 CheckStatus::Warning | CheckStatus::Critical => instance.service.value.weight_warning,
@@ -273,7 +336,7 @@ impl Lookup<'_> {
         let ttl = parse_nanos(query.dns.ttl.as_bytes()).and_then(|ttl| u32::try_from(ttl / 1_000_000_000).ok());
         let rules = RecordRules { service_ttl: ttl.unwrap_or(self.rules.service_ttl), ..*self.rules };
         let is_ordered = near != Near::NoPreference;
-        let reply = Lookup { rules: &rules, acl_guard: &guard, ..*self }.instances_reply(asked, &usable, is_ordered)?;
+        let reply = Lookup { rules: &rules, ..*self }.instances_reply(asked, &usable, is_ordered)?;
         Ok(Reply { is_ordered, is_cacheable: reply.is_cacheable && !is_ordered, ..reply })
     }
 
@@ -479,79 +542,4 @@ fn worst_status(checks: &[Row<Check<'_>>]) -> CheckStatus {
 /// Returns the size of the labels of a host's name.
 fn label_bytes(node: &str) -> usize {
     node.len() + 1
-}
-
-fn srv_record(ttl: u32, weight: u16, port: u16, target: Name) -> Option<Record> {
-    Record::new(OwnerName::Question, ttl, RData::SRV(SRV::new(1, weight, port, target)))
-}
-
-fn node_target(node: &Node<'_>, kind: RecordType) -> Option<ServiceTarget> {
-    let tagged =
-        |tag: &str| node.tagged_addresses.iter().flatten().find(|(name, _)| *name == tag).map(|(_, address)| *address);
-    select_target(node.address, tagged, kind)
-}
-
-/// Returns an address of the requested family. A host with addresses of both families has the second one as a tagged address.
-fn select_target<'v>(
-    address: &'v str,
-    tagged: impl Fn(&str) -> Option<&'v str>,
-    kind: RecordType,
-) -> Option<ServiceTarget> {
-    let of_family = match kind {
-        RecordType::A => tagged("lan_ipv4").and_then(|text| text.parse().ok()).filter(IpAddr::is_ipv4),
-        RecordType::AAAA => tagged("lan_ipv6").and_then(|text| text.parse().ok()).filter(IpAddr::is_ipv6),
-        _ => None,
-    };
-    if let Some(address) = of_family {
-        return Some(ServiceTarget::Address(address));
-    }
-    if let Ok(address) = address.parse::<IpAddr>() {
-        return Some(ServiceTarget::Address(address.to_canonical()));
-    }
-    if address.is_empty() {
-        return None;
-    }
-    let mut name = Name::from_ascii(address).ok().filter(|name| !name.is_root())?;
-    name.set_fqdn(true);
-    Some(ServiceTarget::Name(name))
-}
-
-fn address_record(kind: RecordType, ttl: u32, address: IpAddr) -> Option<Record> {
-    Record::new(OwnerName::Question, ttl, address_rdata(kind, address)?)
-}
-
-/// Returns the data of a record for this address, or `None` if questions of this type do not ask for it. TXT does, as in Consul.
-fn address_rdata(kind: RecordType, address: IpAddr) -> Option<RData> {
-    use RecordType as T;
-    match (address, kind) {
-        (IpAddr::V4(address), T::A | T::ANY | T::TXT) => Some(RData::A(A(address))),
-        (IpAddr::V6(address), T::AAAA | T::ANY | T::TXT) => Some(RData::AAAA(AAAA(address))),
-        _ => None,
-    }
-}
-
-fn has_metadata(node: &Node<'_>) -> bool {
-    node.meta.as_ref().is_some_and(|meta| !meta.is_empty())
-}
-
-/// Returns the metadata of a host as TXT records in the format of RFC 1464.
-fn metadata_records(node: &Node<'_>, owner: &OwnerName, ttl: u32) -> Vec<Record> {
-    let text = |(key, value): &(&str, &str)| {
-        let is_plain = key.get(..8).is_some_and(|start| start.eq_ignore_ascii_case("rfc1035-"));
-        let text = if is_plain { (*value).to_owned() } else { format_txt_attribute(key, value) };
-        let parts: Vec<&[u8]> =
-            if text.is_empty() { vec![text.as_bytes()] } else { text.as_bytes().chunks(TXT_BYTES_MAX).collect() };
-        Record::new(owner.clone(), ttl, RData::TXT(TXT::try_new(parts.into_iter()).ok()?))
-    };
-    node.meta.iter().flatten().filter_map(text).collect()
-}
-
-/// Formats `key=value`. A backquote escapes special characters in the key.
-fn format_txt_attribute(key: &str, value: &str) -> String {
-    let inner = key.trim_matches(' ');
-    let before = key.len() - key.trim_start_matches(' ').len();
-    let after = if inner.is_empty() { 0 } else { key.len() - key.trim_end_matches(' ').len() };
-    let spaces = |count: usize| "` ".repeat(count);
-    let inner = inner.replace('`', "``").replace('=', "`=");
-    format!("{}{inner}{}={}", spaces(before), spaces(after), value.replace('`', "``"))
 }

@@ -3,16 +3,19 @@
 //! `lookup` determines the content of an answer, as a pure function of the question and one version of the state. `message`
 //! determines how much of it fits into a reply. `resolver` connects the two. For the sockets of this node, which `udp` and `tcp` handle,
 //! `responder` caches answers until their service changes. One thread serves all their clients, so that DNS never uses more than one
-//! processor. `agents` has the DNS interface of an agent, and the second thread of a server, which answers agents.
+//! processor. `agents` has the DNS interface of an agent, and the second thread of a server, which answers agents. `forwarding` has
+//! what an agent shares with a server that asks a linked datacenter.
 //!
 //! This module does not depend on the Raft protocol or on HTTP.
 
 mod agents;
 mod cache;
 mod config;
+mod forwarding;
 mod lookup;
 mod message;
 mod names;
+mod record_data;
 mod records;
 mod recursor;
 mod resolver;
@@ -29,11 +32,12 @@ mod tests;
 
 pub use agents::forwarder;
 pub use agents::server::{DnsForAgents, RequestingAgent};
-pub use agents::subscription::decode_questions;
 pub use config::{DnsConfig, DnsOverrides, RecordRules, Recursion, TcpLimits, UdpLimits};
-pub use resolver::{Protocol, StateUnavailable};
+pub use forwarding::subscription::decode_questions;
+pub use resolver::{Protocol, QueryOrigin, StateUnavailable};
 
 use crate::acl::AclResolver;
+use crate::link::Links;
 use crate::metrics::DnsMetrics;
 use crate::raft::{Consensus, Consistency, LocalFaults};
 use responder::Responder;
@@ -70,6 +74,7 @@ pub struct Sockets {
 pub struct DnsResources {
     /// The access control of clients. Over DNS they never have a token.
     pub acl: AclResolver,
+    pub links: Links,
     pub sockets: Sockets,
     pub config: DnsConfig,
     pub metrics: DnsMetrics,
@@ -113,12 +118,12 @@ fn spawn_runtime_thread(
 }
 
 async fn serve(parts: DnsResources, member: oneshot::Receiver<Consensus>, stop: CancellationToken) {
-    let DnsResources { acl, sockets, config, metrics, faults, was_member } = parts;
+    let DnsResources { acl, links, sockets, config, metrics, faults, was_member } = parts;
     if sockets.udp.is_empty() && sockets.tcp.is_empty() {
         return;
     }
     let limits = config.tcp;
-    let responder = Rc::new(Responder::new(config, acl, metrics, faults));
+    let responder = Rc::new(Responder::new(config, acl, links, metrics, faults));
     let mut tasks = JoinSet::new();
     let mut beginning = Box::pin(provide_state_when_recent(Rc::clone(&responder), member, was_member));
     // A new member has no state yet, so its clients get an error at once and can ask another server.

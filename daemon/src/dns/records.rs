@@ -1,8 +1,9 @@
 //! The parts of an answer, encoded as far as possible without knowing their place in a message.
 
-use hickory_proto::op::ResponseCode;
+use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, Record as Full, RecordType};
 use hickory_proto::serialize::binary::{BinEncodable as _, BinEncoder, NameEncoding};
+use konsul_api::prepared_query::PreparedQuery;
 
 /// A record without its owner name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,6 +70,23 @@ pub(super) struct Reply {
     pub(super) optional_records: Vec<Record>,
     /// Whether the answer depends only on topics that the question determines, so that it can be cached.
     pub(super) is_cacheable: bool,
+    /// The part of the answer that another datacenter has: all of it, or the addresses of its alias.
+    pub(super) link_question: Option<Box<LinkQuestion>>,
+}
+
+/// A question for other datacenters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct LinkQuestion {
+    pub(super) question: Query,
+    pub(super) target: LinkTarget,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum LinkTarget {
+    /// The datacenter that is part of the name.
+    Datacenter(String),
+    /// The datacenters to which this query fails over.
+    Failover(Box<PreparedQuery>),
 }
 
 impl Record {
@@ -122,6 +140,7 @@ impl Reply {
             authority: Vec::new(),
             optional_records: Vec::new(),
             is_cacheable: true,
+            link_question: None,
         }
     }
 

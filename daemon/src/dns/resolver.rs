@@ -2,10 +2,10 @@
 
 use super::cache::initial_entry_order;
 use super::config::DnsConfig;
-use super::lookup::{Lookup, topics_to_watch};
-use super::message::{self, InvalidQuery, TransportLimits};
+use super::lookup::{Lookup, Reach, topics_to_watch};
+use super::message::{self, InvalidQuery, Request, TransportLimits};
 use super::names::CatalogNameIndex;
-use super::records::{OwnerName, Record, RecordGroup, Reply};
+use super::records::{LinkQuestion, OwnerName, Record, RecordGroup, Reply};
 use super::zone::{NameCategory, NameSubject, Zone};
 use crate::acl::{AccessError, AclGuard, AclResolver, Caller, Principal};
 use crate::raft::{Consensus, Consistency, ReadError, ReadPermit};
@@ -13,8 +13,10 @@ use crate::watch::Topic;
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, RecordType};
+use konsul_api::prepared_query::PreparedQuery;
 use konsul_api::sync::lock;
 use konsul_state::{Index, View};
+use std::cell::OnceCell;
 use std::sync::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -22,9 +24,35 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub(super) struct Resolver {
     pub(super) config: DnsConfig,
     acl: AclResolver,
+    origin: QueryOrigin,
     /// `None`: the configuration has an invalid domain. Its validation refuses that.
     zone: Option<Zone>,
     names: Mutex<CatalogNameIndex>,
+}
+
+/// The datacenter whose clients a resolver answers.
+#[derive(Debug)]
+pub enum QueryOrigin {
+    Local,
+    /// A linked datacenter. `failover`: the prepared query that it asks for, whichever name the question has.
+    Link {
+        caller: Caller,
+        failover: Option<Box<PreparedQuery>>,
+    },
+}
+
+/// The reply to a query of another host.
+pub(super) enum Resolved {
+    /// The message, and the index of a state that has this answer: as far as it is known, the earliest one.
+    Message(Vec<u8>, Index),
+    /// Another datacenter has to complete it.
+    Deferred(DeferredQuery),
+}
+
+/// A query with the part of its reply that this datacenter has.
+pub(super) struct DeferredQuery {
+    pub(super) request: Request,
+    pub(super) reply: Reply,
 }
 
 /// The instances that a question is about.
@@ -57,7 +85,13 @@ impl Resolver {
             names: Mutex::new(CatalogNameIndex::new(config.answers_reverse)),
             config,
             acl,
+            origin: QueryOrigin::Local,
         }
+    }
+
+    /// Creates a resolver for one query of a linked datacenter. It shares no names with others, because its permissions differ.
+    pub(super) fn for_link(config: DnsConfig, acl: AclResolver, origin: QueryOrigin) -> Resolver {
+        Resolver { origin, ..Resolver::new(DnsConfig { answers_reverse: false, ..config }, acl) }
     }
 
     /// Returns the permit to answer queries from the state of this node.
@@ -72,21 +106,23 @@ impl Resolver {
         self.config.max_stale.is_some_and(|max| !consensus.leader_contact().is_fresh_within(max))
     }
 
-    /// Returns the reply to a query of a client on this host, and the index of a state that has this answer: as far as it is known, the earliest one.
-    /// Returns `None` if the message gets no reply.
+    /// Returns the reply to a query of a client on this host, or `None` if the message gets no reply.
     pub(super) fn resolve(
         &self,
         query: &[u8],
         protocol: Protocol,
         host: &str,
         view: &View,
-    ) -> Result<Option<(Vec<u8>, Index)>, ReadError> {
+    ) -> Result<Option<Resolved>, ReadError> {
         let request = match message::parse_query(query) {
             Ok(request) => request,
             Err(InvalidQuery::Ignored) => return Ok(None),
-            Err(InvalidQuery::Refused(_, reply)) => return Ok(Some((reply, Index::ZERO))),
+            Err(InvalidQuery::Refused(_, reply)) => return Ok(Some(Resolved::Message(reply, Index::ZERO))),
         };
         let reply = self.reply(&request.question, host, view)?;
+        if reply.link_question.is_some() {
+            return Ok(Some(Resolved::Deferred(DeferredQuery { request, reply })));
+        }
         let mut out = Vec::new();
         message::write_reply(
             &mut out,
@@ -100,7 +136,7 @@ impl Resolver {
             Some(selection) => view.service_index(&selection.service),
             None => view.applied_index(),
         };
-        Ok(Some((out, state.map_err(|source| ReadError::StateUnreadable { source })?)))
+        Ok(Some(Resolved::Message(out, state.map_err(|source| ReadError::StateUnreadable { source })?)))
     }
 
     /// Returns the limits for replies over this protocol.
@@ -136,9 +172,11 @@ impl Resolver {
 
     /// Returns what clients may see. Over DNS they never have a token.
     pub(super) fn anonymous_guard(&self, view: &View) -> Result<AclGuard, ReadError> {
-        self.acl.guard_for(Caller::without_address(Principal::Dns), view).map_err(|error| match error {
+        let local = Caller::without_address(Principal::Dns);
+        let caller = if let QueryOrigin::Link { caller, .. } = &self.origin { caller } else { &local };
+        self.acl.guard_for(caller, view).map_err(|error| match error {
             AccessError::State(source) => ReadError::StateUnreadable { source },
-            // Clients without a token always have the anonymous one.
+            // Clients without a token always have the anonymous one, so a link was just removed.
             AccessError::UnknownToken => ReadError::Stopping,
         })
     }
@@ -158,6 +196,8 @@ impl Resolver {
                 Ok(ptr_reply(name.map_err(failed)?.flatten()))
             }
             NameCategory::InOwnDomain(_) => {
+                let deferred = OnceCell::new();
+                let is_local = matches!(self.origin, QueryOrigin::Local);
                 let lookup = Lookup {
                     zone,
                     rules: &self.config.records,
@@ -167,10 +207,27 @@ impl Resolver {
                     names: &self.names,
                     node: host,
                     zone_serial: unix_time_s(),
+                    reach: if is_local { Reach::WithLinks(&deferred) } else { Reach::CatalogOnly },
                 };
-                lookup.answer(question.name(), question.query_type()).map_err(failed)
+                let reply = match &self.origin {
+                    QueryOrigin::Link { failover: Some(query), .. } => lookup.answer_failover(question, query),
+                    QueryOrigin::Link { .. } | QueryOrigin::Local => {
+                        lookup.answer(question.name(), question.query_type())
+                    }
+                };
+                Ok(with_link_question(reply.map_err(failed)?, question, deferred.into_inner()))
             }
         }
+    }
+}
+
+/// Adds the question that other datacenters have to answer. They are not asked for the targets of SRV records, whose addresses are optional.
+fn with_link_question(reply: Reply, question: &Query, deferred: Option<LinkQuestion>) -> Reply {
+    let is_needed =
+        |it: &LinkQuestion| question.query_type() != RecordType::SRV || it.question.name() == question.name();
+    match deferred.filter(is_needed) {
+        Some(deferred) => Reply { link_question: Some(Box::new(deferred)), is_cacheable: false, ..reply },
+        None => reply,
     }
 }
 

@@ -2,13 +2,16 @@
 
 use super::cache::{AnswerCache, AnswerComputation, CacheHit, initial_entry_order};
 use super::config::DnsConfig;
+use super::forwarding::exchange;
+use super::forwarding::links::LinkForwarder;
 use super::message::{self, InvalidQuery, Request, TransportLimits};
 use super::records::Reply;
 use super::recursor::{PendingReply, Recursor};
-use super::resolver::{Protocol, Resolver};
+use super::resolver::{DeferredQuery, Protocol, Resolver};
 use super::zone::NameCategory;
 use crate::acl::AclResolver;
 use crate::clock::rate::{RateConfig, RateLimit};
+use crate::link::Links;
 use crate::metrics::{DnsMetrics, DnsResult};
 use crate::raft::{Consensus, LocalFaults, ReadError, ReadPermit};
 use crate::standby;
@@ -25,6 +28,7 @@ use std::time::Instant;
 /// Answers queries on the single thread of the interface.
 pub(super) struct Responder {
     resolver: Resolver,
+    links: LinkForwarder,
     /// Set when the state may be used.
     consensus: OnceCell<Consensus>,
     pub(super) admission: QueryAdmission,
@@ -36,6 +40,13 @@ pub(super) struct Responder {
 struct ResponderState {
     cache: AnswerCache,
     random: SmallRng,
+}
+
+/// The result of writing an answer.
+enum Written {
+    Complete(DnsResult),
+    /// This reply needs another datacenter.
+    Nothing(Reply),
 }
 
 /// The client's address and transport.
@@ -133,10 +144,17 @@ impl QueryAdmission {
 }
 
 impl Responder {
-    pub(super) fn new(config: DnsConfig, access: AclResolver, metrics: DnsMetrics, faults: LocalFaults) -> Responder {
+    pub(super) fn new(
+        config: DnsConfig,
+        access: AclResolver,
+        links: Links,
+        metrics: DnsMetrics,
+        faults: LocalFaults,
+    ) -> Responder {
         let admission = QueryAdmission::new(&config, metrics, faults);
         let memory = ResponderState { cache: AnswerCache::default(), random: SmallRng::from_rng(&mut rand::rng()) };
         Responder {
+            links: LinkForwarder::new(&config, links),
             resolver: Resolver::new(config, access),
             consensus: OnceCell::new(),
             admission,
@@ -162,14 +180,28 @@ impl Responder {
         permit.ok()
     }
 
-    /// Appends the reply to `out`. Returns false if there is none.
-    pub(super) fn respond(&self, query: &[u8], client: Client, permit: Option<&ReadPermit>, out: &mut Vec<u8>) -> bool {
-        let before = out.len();
-        if let Some(request) = self.admission.admit(query, client, out) {
-            let result = self.write_answer(&request, client, permit, out);
-            self.admission.count_query(&request, result);
+    /// Appends the reply to `out`, if there is one. Returns the query instead if another datacenter has to complete its reply.
+    pub(super) fn respond(
+        &self,
+        query: &[u8],
+        client: Client,
+        permit: Option<&ReadPermit>,
+        out: &mut Vec<u8>,
+    ) -> Option<DeferredQuery> {
+        let request = self.admission.admit(query, client, out)?;
+        match self.write_answer(&request, client, permit, out) {
+            Written::Complete(result) => self.admission.count_query(&request, result),
+            Written::Nothing(reply) => return Some(DeferredQuery { request, reply }),
         }
-        out.len() > before
+        None
+    }
+
+    /// Returns the reply to a query that [`Responder::respond`] has deferred.
+    pub(super) async fn complete(&self, deferred: DeferredQuery, query: &[u8], client: Client) -> Vec<u8> {
+        let consensus = self.consensus.get().expect("the state has deferred the query");
+        let reply = self.links.complete(consensus, &deferred, query, client == Client::Tcp).await;
+        self.admission.count_query(&deferred.request, exchange::result_for_metrics(&reply));
+        reply
     }
 
     fn write_answer(
@@ -178,14 +210,14 @@ impl Responder {
         client: Client,
         permit: Option<&ReadPermit>,
         out: &mut Vec<u8>,
-    ) -> DnsResult {
+    ) -> Written {
         let ResponderState { cache, random } = &mut *self.cache_and_rng.borrow_mut();
         let transport = self.resolver.transport(client.protocol());
         let mut write = |found: CacheHit<'_>| {
             if message::write_reply(out, request, found.reply, found.entry_order, transport, random) {
                 self.admission.metrics.truncated_replies.inc();
             }
-            result_for_metrics(found.reply)
+            Written::Complete(result_for_metrics(found.reply))
         };
         // The permit also covers cached answers, because computing them again would give the same result.
         if permit.is_some()
@@ -194,6 +226,7 @@ impl Responder {
             return write(found);
         }
         match self.compute_reply(&request.question, permit) {
+            Some((reply, _)) if reply.link_question.is_some() => Written::Nothing(reply),
             Some((reply, Some(made))) if reply.is_cacheable && !reply.entries.is_empty() => {
                 write(cache.insert(request.question.clone(), reply, made))
             }

@@ -47,8 +47,12 @@ impl QueryHandler for Responder {
     }
 
     async fn answer(&self, query: &[u8], reply: &mut Vec<u8>) -> bool {
+        let before = reply.len();
         let permit = self.permit().await;
-        self.respond(query, Client::Tcp, permit.as_ref(), reply)
+        if let Some(deferred) = self.respond(query, Client::Tcp, permit.as_ref(), reply) {
+            reply.extend(self.complete(deferred, query, Client::Tcp).await);
+        }
+        reply.len() > before
     }
 }
 

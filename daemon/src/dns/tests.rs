@@ -1,9 +1,9 @@
 //! Answers questions from a catalog that the test fills, without sockets.
 
 use super::agents::shared_answers::{AnswerContent, SharedAnswers};
-use super::agents::subscription::encode_reply;
 use super::cache::initial_entry_order;
 use super::config::{DnsConfig, DnsOverrides, RecordRules, TcpLimits, UdpLimits};
+use super::forwarding::subscription::encode_reply;
 use super::lookup::Lookup;
 use super::message::{self, InvalidQuery, TransportLimits};
 use super::names::CatalogNameIndex;
@@ -130,7 +130,7 @@ impl Server {
         let view = self.scratch.store().view().unwrap();
         let (name, kind) = (request.question.name(), request.question.query_type());
         let acl = AclResolver::new("dc1", Clock::start());
-        let acl_guard = acl.guard_for(Caller::without_address(Principal::Dns), &view).unwrap();
+        let acl_guard = acl.guard_for(&Caller::without_address(Principal::Dns), &view).unwrap();
         let names = Mutex::new(CatalogNameIndex::new(true));
         let reply = match self.zone.category(name) {
             NameCategory::Reverse(address) => {
@@ -142,7 +142,8 @@ impl Server {
             NameCategory::InOwnDomain(_) | NameCategory::Foreign => {
                 let (zone, rules, acl, names) = (&self.zone, &self.rules, &acl, &names);
                 let (view, acl_guard, node) = (&view, &acl_guard, "n1");
-                let lookup = Lookup { zone, rules, view, acl_guard, acl, names, node, zone_serial: 1 };
+                let reach = super::lookup::Reach::WithLinks(&std::cell::OnceCell::new());
+                let lookup = Lookup { zone, rules, view, acl_guard, acl, names, node, zone_serial: 1, reach };
                 lookup.answer(name, kind).unwrap()
             }
         };
@@ -475,7 +476,12 @@ fn a_resolver_answers_from_the_given_view_and_marks_which_answers_are_cacheable(
     let server = Server::new([json!({ "Node": "n1", "Address": "10.0.5.1" })]);
     let resolver = Resolver::new(config(), AclResolver::new("dc1", Clock::start()));
     let view = server.scratch.store().view().unwrap();
-    let asked = |bytes: &[u8]| resolver.resolve(bytes, Protocol::Udp, "n1", &view).unwrap().map(|(reply, _)| reply);
+    let asked = |bytes: &[u8]| {
+        resolver.resolve(bytes, Protocol::Udp, "n1", &view).unwrap().map(|resolved| match resolved {
+            super::resolver::Resolved::Message(reply, _) => reply,
+            super::resolver::Resolved::Deferred(_) => panic!("there is no link"),
+        })
+    };
     for (name, kind) in [("n1.node.consul", "A"), ("1.5.0.10.in-addr.arpa", "PTR")] {
         let reply = Message::from_vec(&asked(&query(name, kind, None)).unwrap()).unwrap();
         assert_eq!(reply.answers.len(), 1, "{name}");

@@ -41,7 +41,11 @@ pub(super) async fn serve(socket: std::net::UdpSocket, responder: Rc<Responder>,
     }
 }
 
-async fn serve_socket(socket: std::net::UdpSocket, responder: &Responder, stop: &CancellationToken) -> io::Result<()> {
+async fn serve_socket(
+    socket: std::net::UdpSocket,
+    responder: &Rc<Responder>,
+    stop: &CancellationToken,
+) -> io::Result<()> {
     socket.set_nonblocking(true)?;
     let is_wildcard = enable_pktinfo(&socket)?;
     let socket = Rc::new(UdpSocket::from_std(socket)?);
@@ -63,10 +67,16 @@ async fn serve_socket(socket: std::net::UdpSocket, responder: &Responder, stop: 
                 }
             };
             reply.clear();
-            if !responder.respond(&query[..arrived.len], Client::Udp(arrived.client), permit.as_ref(), &mut reply) {
+            let (query, client) = (&query[..arrived.len], Client::Udp(arrived.client));
+            let Some(deferred) = responder.respond(query, client, permit.as_ref(), &mut reply) else {
+                replies.send(&responder.admission, query, &mut reply, arrived).await;
                 continue;
-            }
-            replies.send(&responder.admission, &query[..arrived.len], &mut reply, arrived).await;
+            };
+            let (query, sender, responder) = (query.to_vec(), replies.clone(), Rc::clone(responder));
+            replies.tasks.spawn_local(async move {
+                let mut reply = responder.complete(deferred, &query, client).await;
+                sender.send(&responder.admission, &query, &mut reply, arrived).await;
+            });
         }
     }
     replies.tasks.close();
@@ -78,7 +88,7 @@ async fn serve_socket(socket: std::net::UdpSocket, responder: &Responder, stop: 
 #[derive(Clone)]
 pub(super) struct ReplySender {
     pub(super) socket: Rc<UdpSocket>,
-    /// Owns the replies that wait for a recursor.
+    /// Owns the replies that wait for a recursor or for another datacenter.
     pub(super) tasks: TaskTracker,
 }
 

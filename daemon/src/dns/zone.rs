@@ -37,7 +37,7 @@ pub(super) enum NameSubject {
     PreparedQuery { name: String },
     /// `service.consul` or `consul`: a name without records. There may be names below it, so it exists (RFC 8020).
     EmptyNonTerminal,
-    /// A name that cannot exist.
+    /// A name that cannot exist in this datacenter.
     Nonexistent,
 }
 
@@ -70,6 +70,17 @@ impl Zone {
             );
         }
         NameCategory::Foreign
+    }
+
+    /// Returns the same names for another datacenter.
+    pub(super) fn of_datacenter(&self, datacenter: &str) -> Zone {
+        Zone { datacenter: datacenter.to_owned(), ..self.clone() }
+    }
+
+    /// Returns whether a name is known to be that of a service or a host in this datacenter.
+    pub(super) fn is_local(&self, name: &Name) -> bool {
+        let NameCategory::InOwnDomain(domain) = self.category(name) else { return false };
+        matches!(self.parse_subject(name, domain), NameSubject::Service { .. } | NameSubject::Node { .. })
     }
 
     /// Returns the subject of a name below `domain`. In names in the format of RFC 2782, the label `service` is optional.

@@ -13,6 +13,7 @@ use crate::dns::DnsForAgents;
 use crate::http::limits::{HttpLimits, LiveLimits};
 use crate::http::proxy::pending::PendingChanges;
 use crate::issuer::Issuer;
+use crate::link::Links;
 use crate::metrics::{Metrics, RefusalCounters};
 use crate::raft::{Consensus, Consistency, LocalFaults};
 use crate::storage::SpaceMonitor;
@@ -164,6 +165,8 @@ pub struct ClusterHandles {
     pub space: Arc<SpaceMonitor>,
     /// Access control.
     pub acl: AclResolver,
+    /// The links to other datacenters.
+    pub links: Links,
     /// The audit, which records events.
     pub audit: Audit,
     /// Issues signed tokens to programs.

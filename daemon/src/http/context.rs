@@ -13,11 +13,10 @@ use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::json;
 use crate::http::protocol::query::{QueryString, ReadOptions};
 use crate::http::protocol::upload::BodyLimit;
-use crate::http::proxy::coalesce::Coalescer;
 use crate::http::proxy::pending::PendingChanges;
 use crate::http::proxy::permission_cache::{PermissionCache, report_refusals};
 use crate::http::proxy::rebuild::Rebuilder;
-use crate::http::proxy::relay::{Relay, RelayError};
+use crate::http::proxy::relay::{Relay, RelayResources};
 use crate::http::read::blocking::BlockingQueries;
 use crate::http::read::large::LargeResponseSender;
 use crate::http::read::reader::LargeQueryReader;
@@ -27,7 +26,6 @@ use crate::raft::{Consistency, LeaderContact, ReadPermit};
 use crate::tasks::TaskTracker;
 use crate::upstream::Upstream;
 use crate::upstream::difference::{DifferenceReceiver, DifferenceSender};
-use bytes::Bytes;
 use hyper::header::{HeaderMap, LOCATION};
 use hyper::{Response, Uri};
 use konsul_state::View;
@@ -77,6 +75,8 @@ pub(crate) struct MemberContext {
     pub(crate) blocking_queries: BlockingQueries,
     /// Encodes large responses for agents.
     pub(crate) differences: DifferenceSender,
+    /// Sends the requests of clients to linked datacenters.
+    pub(crate) link_relays: Arc<RelayResources>,
     /// Counts how often each signed token was exchanged for an access token, by the token's hash.
     pub(crate) login_rate_limiter: Mutex<FailureRateLimiter<[u8; 32]>>,
     /// The agents that use this node.
@@ -86,9 +86,6 @@ pub(crate) struct MemberContext {
     /// Cancelled when the node stops.
     pub(crate) stop: CancellationToken,
 }
-
-/// The response for all clients that share a query. `None`: it is too long to be shared.
-pub(crate) type CoalescedResponse = Result<Option<Response<Bytes>>, RelayError>;
 
 /// An agent. It answers requests about itself, and forwards all others.
 pub(crate) struct AgentNode {
@@ -107,8 +104,6 @@ pub(crate) struct AgentNode {
     pub(crate) permissions: PermissionCache,
     /// Sends the requests of clients to a server.
     pub(crate) relay: Relay,
-    /// The blocking queries of clients.
-    pub(crate) coalescer: Coalescer<CoalescedResponse>,
     /// The threads that write large responses.
     pub(crate) workers: Workers,
     /// Cancelled when the host stops.
@@ -120,16 +115,15 @@ impl AgentNode {
         let AgentResources { host, host_checks, catalog, upstream, pending_changes, is_leaving, init_or_join, tasks } =
             parts;
         let workers = Workers::start();
-        let receiver = DifferenceReceiver::new(host.metrics.http.differences.clone());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(receiver.clone().evict_unused()));
-        let rebuilder = Rebuilder { receiver, workers: workers.clone(), limits: host.limits.clone() };
-        let relay = Relay::new(upstream.clone(), host.limits.clone(), rebuilder, tasks.clone());
-        let cleaning = relay.cache.clone().evict_unused(upstream.clone());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(cleaning));
+        let is_cut_off = {
+            let upstream = upstream.clone();
+            move || upstream.is_leader_unreachable()
+        };
+        let shared = RelayResources::start(rebuilder(&host, &workers), is_cut_off, tasks.clone(), stop.clone());
+        let relay = Relay { upstream: upstream.clone(), shared };
         let permissions = PermissionCache::default();
         let reporting = report_refusals(permissions.unreported_refusals.clone(), upstream.clone(), host.clock);
         tasks.spawn(stop.clone().run_until_cancelled_owned(reporting));
-        let coalescer = Coalescer::new(tasks, stop.clone());
         AgentNode {
             host,
             host_checks,
@@ -140,11 +134,15 @@ impl AgentNode {
             init_or_join,
             permissions,
             relay,
-            coalescer,
             workers,
             stop,
         }
     }
+}
+
+fn rebuilder(host: &HostContext, workers: &Workers) -> Rebuilder {
+    let receiver = DifferenceReceiver::new(host.metrics.http.differences.clone());
+    Rebuilder { receiver, workers: workers.clone(), limits: host.limits.clone() }
 }
 
 /// One request, without its body.
@@ -228,6 +226,9 @@ impl MemberContext {
             BlockingQueries::new(large_reader.clone(), host.metrics.http.clone(), tasks.clone(), stop.clone());
         let differences = DifferenceSender::new(host.metrics.http.differences.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(differences.clone().evict_unused()));
+        let rebuilder = rebuilder(&host, &large_reader.large_responses.workers);
+        let links = cluster.links.clone();
+        let link_relays = RelayResources::start(rebuilder, move || links.is_any_down(), tasks.clone(), stop.clone());
         let (login_rate_limiter, cluster_info) = Default::default();
         MemberContext {
             host,
@@ -236,6 +237,7 @@ impl MemberContext {
             large_reader,
             blocking_queries,
             differences,
+            link_relays,
             login_rate_limiter,
             cluster_info,
             tasks,
@@ -279,9 +281,7 @@ impl MemberContext {
         let requested = headers::has_value(request.headers, name::LEADER_REDIRECT, "1")
             || request.query.first("leader_redirect") == Some(b"1");
         let how = if requested { NonLeaderWrites::Redirect } else { self.host.config.non_leader_writes };
-        // The clients of an agent cannot reach the leader.
-        let is_of_agent = request.client.agent().is_some();
-        if how == NonLeaderWrites::Forward || is_of_agent || self.leader_contact().is_leader {
+        if how == NonLeaderWrites::Forward || request.client.is_proxy() || self.leader_contact().is_leader {
             return Ok(None);
         }
         let Some(leader) = self.cluster.consensus.leader() else {

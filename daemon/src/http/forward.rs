@@ -1,24 +1,27 @@
-//! Forwards requests of clients from an agent to a server.
+//! Forwards requests of clients to a server: from an agent, or from a server to a linked datacenter.
 //!
 //! Nearly all of them are sent unchanged. Equal blocking queries share one request. Reads that may be stale get their last response while it
 //! is kept current, and if no server answers them.
 
 use crate::cluster::identity::CERTIFICATE_FAULT;
-use crate::http::context::{AgentNode, ApiRequest, CoalescedResponse};
+use crate::http::config::HostContext;
+use crate::http::context::{AgentNode, ApiRequest};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::administrator::AdministratorMark;
 use crate::http::protocol::body::{self, Body};
 use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::gzip::SharedCompressedBody;
 use crate::http::protocol::headers::name;
 use crate::http::protocol::query::ReadOptions;
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::proxy::coalesce::ResponseReceiver;
 use crate::http::proxy::forwarded_read::{ForwardedRead, ReadDigest};
-use crate::http::proxy::relay::{BUFFERED_BYTES_MAX, Relay, RelayError};
+use crate::http::proxy::relay::{BUFFERED_BYTES_MAX, CoalescedResponse, Relay, RelayError};
 use crate::http::proxy::response_cache::{CacheHit, RESPONSE_BYTES_MAX};
 use crate::http::route::{ErrorFormat, Method, ReadParamSupport, Route};
 use crate::http::waiter::WaiterGaugeGuard;
 use crate::raft::{Consistency, LeaderContact, NotCommitted, ReadError};
+use crate::upstream::difference::SharedDigest;
 use crate::upstream::{self, Connectivity};
 use hyper::header::HeaderValue;
 use hyper::{Request, Response, Uri};
@@ -32,16 +35,28 @@ const SHUTDOWN_READ_TIMEOUT: Duration = Duration::from_millis(600);
 /// The routes whose responses can be kept current.
 const REFRESHABLE_PATHS: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/kv/", "/v1/session/"];
 
+/// A host that forwards requests, and where to.
+#[derive(Clone, Copy)]
+pub(crate) struct Forwarding<'f> {
+    pub(crate) host: &'f HostContext,
+    pub(crate) relay: &'f Relay,
+}
+
+/// Returns the last response to a read, if its client accepts that and does not have it yet.
+pub(crate) fn last_response(via: Forwarding<'_>, route: &Route, request: &ApiRequest<'_>) -> Option<Response<Body>> {
+    BlockingOrCachedRead::from_request(via, route, request, Connectivity::NoServer)?.cached_if_newer(via)
+}
+
 /// Returns the response of a server, or an equal one.
-pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(crate) async fn forward(via: Forwarding<'_>, route: &Route, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let began = Instant::now();
     let failed = |why| no_response_error(why, route.method, began.elapsed());
-    let reach = agent.upstream.connectivity();
-    let read = BlockingOrCachedRead::from_request(agent, route, request, reach);
+    let reach = via.relay.upstream.connectivity();
+    let read = BlockingOrCachedRead::from_request(via, route, request, reach);
     let known = read.as_ref().and_then(|read| match reach {
-        Connectivity::ServerWithLeader => read.cached_if_fresh(agent),
+        Connectivity::ServerWithLeader => read.cached_if_fresh(via),
         Connectivity::NoLeader => None,
-        Connectivity::Starting | Connectivity::NoServer => read.cached_if_newer(agent),
+        Connectivity::Starting | Connectivity::NoServer => read.cached_if_newer(via),
     });
     if let Some(known) = known {
         return Ok(known);
@@ -49,7 +64,10 @@ pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiReque
     // Programs wait, because the servers may only be restarted. Operators get the reason at once.
     let is_of_operator =
         route.method == Method::Get && route.error_format == ErrorFormat::Json && !request.query.has("index");
-    if is_of_operator && reach != Connectivity::ServerWithLeader && agent.upstream.servers_if_unreachable().is_some() {
+    if is_of_operator
+        && reach != Connectivity::ServerWithLeader
+        && via.relay.upstream.servers_if_unreachable().is_some()
+    {
         return Err(failed(RelayError::NoServer));
     }
     let Some(read) = read else {
@@ -60,28 +78,28 @@ pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiReque
             body
         };
         let request = upstream_request(route.method, request, body);
-        return agent.relay.send(request, BUFFERED_BYTES_MAX, None).await.map_err(failed);
+        return via.relay.send(request, BUFFERED_BYTES_MAX, None).await.map_err(failed);
     };
     let answered = match read.wait_mode {
-        WaitMode::BlockingCoalesced | WaitMode::BlockingUncoalesced => blocking_query(agent, &read).await,
+        WaitMode::BlockingCoalesced | WaitMode::BlockingUncoalesced => blocking_query(via, &read).await,
         WaitMode::NonBlocking => {
             let request = if reach == Connectivity::NoLeader {
                 read.forwarded.request()
             } else {
                 upstream_request(route.method, request, body)
             };
-            let response = agent.relay.send(request, RESPONSE_BYTES_MAX, read.cache_key).await;
+            let response = via.relay.send(request, RESPONSE_BYTES_MAX, read.cache_key).await;
             if reach != Connectivity::NoLeader && is_refreshable(route, read.request) {
-                read.start_refresh(agent);
+                read.start_refresh(via);
             }
             response
         }
     };
     match answered {
-        Ok(error) if error.status().is_server_error() => Ok(read.cached_if_newer(agent).unwrap_or(error)),
+        Ok(error) if error.status().is_server_error() => Ok(read.cached_if_newer(via).unwrap_or(error)),
         Ok(response) => Ok(response),
         Err(full @ RelayError::TooManyInFlight(_)) => Err(failed(full)),
-        Err(why) => read.cached_response(agent).ok_or_else(|| failed(why)),
+        Err(why) => read.cached_response(via).ok_or_else(|| failed(why)),
     }
 }
 
@@ -161,7 +179,7 @@ struct BlockingOrCachedRead<'r> {
 impl<'r> BlockingOrCachedRead<'r> {
     /// Returns `None` for a request that does not wait, and whose response is not cached.
     fn from_request(
-        agent: &AgentNode,
+        via: Forwarding<'_>,
         route: &Route,
         request: &'r ApiRequest<'r>,
         reach: Connectivity,
@@ -171,12 +189,12 @@ impl<'r> BlockingOrCachedRead<'r> {
         }
         // Servers refuse invalid parameters.
         let options = request.query.read_options(request.headers).ok()?;
-        let wait_mode = match effective_consistency(agent, request, options, Duration::ZERO) {
+        let wait_mode = match effective_consistency(via, request, options, Duration::ZERO) {
             _ if options.seen_index.is_none() => WaitMode::NonBlocking,
             Consistency::Strong => WaitMode::BlockingUncoalesced,
             Consistency::Leader | Consistency::Stale => WaitMode::BlockingCoalesced,
         };
-        let is_kept = effective_consistency(agent, request, options, Duration::ZERO) == Consistency::Stale;
+        let is_kept = effective_consistency(via, request, options, Duration::ZERO) == Consistency::Stale;
         if wait_mode == WaitMode::NonBlocking && !is_kept {
             return None;
         }
@@ -197,27 +215,26 @@ impl<'r> BlockingOrCachedRead<'r> {
     }
 
     /// Returns the last response of a server, if the client accepts its age.
-    fn cached_response(&self, agent: &AgentNode) -> Option<Response<Body>> {
+    fn cached_response(&self, via: Forwarding<'_>) -> Option<Response<Body>> {
         self.response_if_age_accepted(
-            agent,
-            agent.relay.cache.find(&self.cache_key?, agent.upstream.revocation_index(), Instant::now())?,
+            via,
+            via.relay.shared.cache.find(&self.cache_key?, via.relay.upstream.revocation_index(), Instant::now())?,
         )
     }
 
     /// Returns the same, unless the client knows this response. If it waits for a change, it would ask again at once.
-    fn cached_if_newer(&self, agent: &AgentNode) -> Option<Response<Body>> {
+    fn cached_if_newer(&self, via: Forwarding<'_>) -> Option<Response<Body>> {
         let seen = self.options.seen_index.map(HeaderValue::from);
-        self.cached_response(agent)
-            .filter(|cached| seen.is_none() || cached.headers().get(name::INDEX) != seen.as_ref())
+        self.cached_response(via).filter(|cached| seen.is_none() || cached.headers().get(name::INDEX) != seen.as_ref())
     }
 
     /// Returns the response that this host keeps current, if the client accepts its age.
-    fn cached_if_fresh(&self, agent: &AgentNode) -> Option<Response<Body>> {
+    fn cached_if_fresh(&self, via: Forwarding<'_>) -> Option<Response<Body>> {
         let read = self.cache_key.filter(|_| self.wait_mode == WaitMode::NonBlocking)?;
-        let upstream = &agent.upstream;
+        let upstream = &via.relay.upstream;
         self.response_if_age_accepted(
-            agent,
-            agent.relay.cache.find_fresh(
+            via,
+            via.relay.shared.cache.find_fresh(
                 &read,
                 upstream.revocation_index(),
                 upstream.leader_contact_age(),
@@ -226,17 +243,17 @@ impl<'r> BlockingOrCachedRead<'r> {
         )
     }
 
-    fn response_if_age_accepted(&self, agent: &AgentNode, cached: CacheHit) -> Option<Response<Body>> {
-        let accepts_stale = effective_consistency(agent, self.request, self.options, cached.age) == Consistency::Stale;
+    fn response_if_age_accepted(&self, via: Forwarding<'_>, cached: CacheHit) -> Option<Response<Body>> {
+        let accepts_stale = effective_consistency(via, self.request, self.options, cached.age) == Consistency::Stale;
         (accepts_stale && self.cache_age_max.is_none_or(|max| cached.age <= max)).then(|| cached.into_response())
     }
 
     /// Begins to keep the response current if clients repeat this read.
-    fn start_refresh(&self, agent: &AgentNode) {
-        let refresher = self.cache_key.and_then(|read| agent.relay.cache.start_refresh(read, Instant::now()));
+    fn start_refresh(&self, via: Forwarding<'_>) {
+        let refresher = self.cache_key.and_then(|read| via.relay.shared.cache.start_refresh(read, Instant::now()));
         if let Some(refresher) = refresher {
-            let following = agent.relay.clone().keep_response_current(self.forwarded.non_blocking(), refresher);
-            agent.relay.tasks.spawn(agent.stop.clone().run_until_cancelled_owned(following));
+            let following = via.relay.clone().keep_response_current(self.forwarded.non_blocking(), refresher);
+            via.relay.shared.tasks.spawn(via.relay.shared.stop.clone().run_until_cancelled_owned(following));
         }
     }
 }
@@ -253,12 +270,12 @@ fn is_refreshable_route(route: &Route) -> bool {
 
 /// Returns the consistency that a client asks for, if the data of this host has this age.
 fn effective_consistency(
-    agent: &AgentNode,
+    via: Forwarding<'_>,
     request: &ApiRequest<'_>,
     options: ReadOptions,
     age: Duration,
 ) -> Consistency {
-    let default = if request.query.has("cached") { Consistency::Stale } else { agent.host.config.default_consistency };
+    let default = if request.query.has("cached") { Consistency::Stale } else { via.host.config.default_consistency };
     options.consistency(default, || LeaderContact::with_staleness(false, age))
 }
 
@@ -270,27 +287,31 @@ async fn send_coalesced_read(
     limits: LiveLimits,
 ) -> CoalescedResponse {
     let response = body::clone_unless_streamed(&relay.read_without_blocking(&read, cache_key).await?);
-    // Counted once, regardless of the number of clients.
-    Ok(response.map(|response| response.map(|body| limits.force_reserve_response(body))))
+    // Counted, compressed and compared with the previous response once, regardless of the number of clients.
+    Ok(response.map(|mut response| {
+        response.extensions_mut().insert(SharedCompressedBody::default());
+        response.extensions_mut().insert(SharedDigest::default());
+        response.map(|body| limits.force_reserve_response(body))
+    }))
 }
 
 /// Returns the response to a blocking query. When this host stops, that is the current data.
-async fn blocking_query(agent: &AgentNode, read: &BlockingOrCachedRead<'_>) -> Result<Response<Body>, RelayError> {
-    let _counted = WaiterGaugeGuard::register(&agent.host.metrics.http.blocking_queries);
+async fn blocking_query(via: Forwarding<'_>, read: &BlockingOrCachedRead<'_>) -> Result<Response<Body>, RelayError> {
+    let _counted = WaiterGaugeGuard::register(&via.host.metrics.http.blocking_queries);
     let answered = async {
         let response = if read.wait_mode == WaitMode::BlockingCoalesced {
-            coalesced_query(agent, read).await
+            coalesced_query(via, read).await
         } else {
-            let watching = Box::pin(agent.relay.clone().run_blocking_query(read.forwarded.clone(), read.cache_key));
-            agent.stop.run_until_cancelled(watching).await
+            let watching = Box::pin(via.relay.clone().run_blocking_query(read.forwarded.clone(), read.cache_key));
+            via.relay.shared.stop.run_until_cancelled(watching).await
         };
         match response {
             Some(response) => response,
-            None => agent.relay.read_without_blocking(&read.forwarded, read.cache_key).await,
+            None => via.relay.read_without_blocking(&read.forwarded, read.cache_key).await,
         }
     };
     let overdue = async {
-        agent.stop.cancelled().await;
+        via.relay.shared.stop.cancelled().await;
         tokio::time::sleep(SHUTDOWN_READ_TIMEOUT).await;
     };
     tokio::select! {
@@ -302,14 +323,14 @@ async fn blocking_query(agent: &AgentNode, read: &BlockingOrCachedRead<'_>) -> R
 
 /// Returns the response that clients with equal queries share. Returns `None` if it is too long for that, or if this host stops.
 async fn coalesced_query(
-    agent: &AgentNode,
+    via: Forwarding<'_>,
     read: &BlockingOrCachedRead<'_>,
 ) -> Option<Result<Response<Body>, RelayError>> {
-    let relay = &agent.relay;
-    let place = agent.coalescer.subscribe(
+    let relay = via.relay;
+    let place = relay.shared.coalescer.subscribe(
         read.forwarded.digest(),
         relay.clone().run_blocking_query(read.forwarded.clone(), read.cache_key),
-        send_coalesced_read(relay.clone(), read.forwarded.clone(), read.cache_key, agent.host.limits.clone()),
+        send_coalesced_read(relay.clone(), read.forwarded.clone(), read.cache_key, via.host.limits.clone()),
     );
     match place {
         ResponseReceiver::FirstClient(response) => response.await.ok(),

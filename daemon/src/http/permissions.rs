@@ -12,6 +12,7 @@ use crate::http::protocol::client::Client;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query::QueryString;
 use crate::http::route::{Handler, Method, RequiredPermission, Route, WritesState};
+use crate::link;
 use crate::raft::{Committed, Consensus, Consistency, ProposeError};
 use crate::storage::AclEnforcement;
 use hyper::header::{AUTHORIZATION, HeaderMap};
@@ -37,7 +38,15 @@ const AUTHORIZE_ATTEMPTS_MAX: u32 = 20;
 /// How long this node may take to apply the entry that revoked the permissions.
 const REVOCATION_APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the identity of the client.
+/// Returns the client as access control knows it.
+pub(crate) fn identify_caller(client: &Client, query: &QueryString<'_>, headers: &HeaderMap) -> Caller {
+    match client {
+        Client::Link(link) => Caller::via_link(link.spki_hash, link::parse_permissions(headers)),
+        _ => Caller::without_address(identify_client(client, query, headers)),
+    }
+}
+
+/// Returns the identity of a client in this datacenter.
 pub(crate) fn identify_client(client: &Client, query: &QueryString<'_>, headers: &HeaderMap) -> Principal {
     if matches!(client, Client::AdminSocket(_)) {
         return Principal::Administrator;
@@ -75,7 +84,7 @@ pub(crate) fn with_default_token(
         Client::PlainTcp(_) | Client::Tls(..) => true,
         // The admin socket of an agent has no permissions for the data of the cluster.
         Client::AdminSocket(_) => matches!(node, NodeState::Agent(_)) && is_data_route(route),
-        Client::Agent(_) => false,
+        Client::Agent(_) | Client::Link(_) => false,
     };
     if !applies || sent_token(query, headers).is_some() {
         return None;
@@ -109,6 +118,7 @@ pub(crate) fn required_permission(acl: RequiredPermission) -> Option<(Resource, 
         RequiredPermission::Management => (Resource::Acl, Level::Write),
         RequiredPermission::Public
         | RequiredPermission::AgentConnection
+        | RequiredPermission::LinkConnection
         | RequiredPermission::Administrator
         | RequiredPermission::OwnToken
         | RequiredPermission::PerOperation
@@ -124,7 +134,7 @@ impl MemberContext {
     /// Returns the permissions of the client, as far as this node knows them.
     pub(crate) fn acl_guard(&self, request: &ApiRequest<'_>) -> Result<AclGuard, ApiError> {
         let view = self.cluster.consensus.state().view()?;
-        Ok(self.cluster.acl.guard_for(request.caller, &view)?)
+        Ok(self.cluster.acl.guard_for(&request.caller, &view)?)
     }
 
     /// Returns the permissions of the client, including every change of permissions that was acknowledged before this request.
@@ -136,7 +146,7 @@ impl MemberContext {
             return Ok(guard);
         }
         let view = self.view(Consistency::Leader).await?;
-        Ok(self.cluster.acl.guard_for(request.caller, &view)?)
+        Ok(self.cluster.acl.guard_for(&request.caller, &view)?)
     }
 
     /// Reads the permissions of the client through the leader, even if access control is off as far as this node knows. It may have been
@@ -150,7 +160,7 @@ impl MemberContext {
             return self.fresh_acl_guard(request).await;
         }
         match self.cluster.consensus.permit(Consistency::Leader).await {
-            Ok(permit) => Ok(self.cluster.acl.guard_for(request.caller, &self.cluster.consensus.view(&permit)?)?),
+            Ok(permit) => Ok(self.cluster.acl.guard_for(&request.caller, &self.cluster.consensus.view(&permit)?)?),
             // If access control is off here, clients can still use requests that only concern this node. The cluster cannot change without
             // a leader.
             Err(error) => Some(self.acl_guard(request)?).filter(AclGuard::allows_all).ok_or_else(|| error.into()),
@@ -162,6 +172,9 @@ impl MemberContext {
     pub(crate) async fn admit_to_route(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Index, ApiError> {
         if route.permission == RequiredPermission::AgentConnection && request.client.agent().is_none() {
             return Err(ApiError::forbidden("only an agent may send this request"));
+        }
+        if route.permission == RequiredPermission::LinkConnection && !request.caller.is_via_link() {
+            return Err(ApiError::forbidden("only a linked datacenter may send this request"));
         }
         if route.permission == RequiredPermission::Administrator
             && matches!(request.client, Client::PlainTcp(_) | Client::Tls(..))
@@ -256,7 +269,7 @@ impl MemberContext {
         }
         let view = self.view(Consistency::Leader).await?;
         // An unknown token is refused even if the request has no effect.
-        self.cluster.acl.guard_for(request.caller, &view)?;
+        self.cluster.acl.guard_for(&request.caller, &view)?;
         Ok(finds(&view)?)
     }
 
@@ -279,9 +292,10 @@ impl MemberContext {
             }
             (None, Client::AdminSocket(process)) => ClientOrigin::AdminSocketUser(process.uid),
             (None, Client::Agent(host)) => ClientOrigin::ReceivingHost(Arc::clone(&host.name)),
+            (None, Client::Link(link)) => ClientOrigin::ReceivingHost(Arc::clone(&link.label)),
             (None, Client::PlainTcp(_) | Client::Tls(..)) => ClientOrigin::ReceivingHost(request.node_name.into()),
         };
-        ClientProposer { consensus, acl, caller: request.caller, origin, keep_history: KeepHistory::BestEffort }
+        ClientProposer { consensus, acl, caller: request.caller.clone(), origin, keep_history: KeepHistory::BestEffort }
     }
 }
 
@@ -327,7 +341,7 @@ pub(crate) struct ClientProposer {
 enum ClientOrigin {
     /// The user id of a process on the admin socket.
     AdminSocketUser(u32),
-    /// The host that received the request.
+    /// The host that received the request, or the link over which it came.
     ReceivingHost(Arc<str>),
     /// A person who has used `sudo`, on a member or on an agent.
     Person { name: Arc<str>, is_administrator: bool },
@@ -417,7 +431,7 @@ impl ClientProposer {
             AclEnforcement::Unsupported if acl_change.is_none() && self.keep_history != KeepHistory::Required => {
                 return Ok(self.submit_to_consensus(proposal, may_share).await?);
             }
-            AclEnforcement::Off { revocation_index } if acl_change.is_none() => {
+            AclEnforcement::Off { revocation_index } if acl_change.is_none() && !self.caller.is_via_link() => {
                 Ok(Authorization { revocation_index, basis: None, accessor: None })
             }
             _ => self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, acl_change, &allows),
@@ -454,13 +468,15 @@ impl ClientProposer {
         acl_change: Option<&AclWrite<'_>>,
         allows: &impl Fn(&AclGuard, &View) -> Result<(), E>,
     ) -> Result<Authorization, E> {
-        let guard = self.acl.guard_for(self.caller, view).map_err(ApiError::from)?;
+        let guard = self.acl.guard_for(&self.caller, view).map_err(ApiError::from)?;
         if acl_change.is_some() || !guard.allows_all() {
             allows(&guard, view)?;
         }
         let revocation_index = view.revocation_index().map_err(ApiError::from)?;
         let accessor = guard.accessor();
-        let has_basis = self.consensus.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_ISOLATION;
+        // A basis does not cover the policy of a link.
+        let has_basis = self.consensus.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_ISOLATION
+            && !self.caller.is_via_link();
         let basis =
             has_basis.then(|| view.permission_basis(accessor, acl_change)).transpose().map_err(ApiError::from)?;
         Ok(Authorization { revocation_index, basis, accessor })

@@ -15,6 +15,7 @@ mod dns;
 mod http;
 mod identity;
 mod issuer;
+mod link;
 mod problems;
 mod process;
 mod reload;
@@ -32,6 +33,7 @@ pub use http::{EndpointLabels, HttpMetrics, RefusalCounters, RequestLabels};
 pub use identity::{CertificateExpiry, CertificateMetric, IdentityMetrics};
 pub use issuer::{IssuerMetric, IssuerMetrics};
 pub use konsul_replication::metrics::{Gauge, PeerMetrics, SecondsGauge, StorageMetrics};
+pub use link::LinkMetrics;
 pub use problems::ProblemMetrics;
 pub use reload::{ReloadMetrics, ReloadedPart};
 pub use supervision::SupervisionMetrics;
@@ -62,6 +64,7 @@ pub struct Metrics {
     pub http: HttpMetrics,
     pub identity: IdentityMetrics,
     pub issuer: IssuerMetrics,
+    pub link: LinkMetrics,
     pub peer: PeerMetrics,
     pub raft: RaftMetrics,
     pub storage: StorageMetrics,
@@ -118,6 +121,7 @@ impl Metrics {
             http,
             identity,
             issuer: IssuerMetrics::new(of_members),
+            link: LinkMetrics::new(of_members),
             peer: PeerMetrics::new(of_members, storage.snapshots.clone()),
             raft,
             storage,

@@ -120,6 +120,7 @@ mod tests {
         // Exception: a service that still has a working instance raises no alert. A large fleet always has one, and its clients are served.
         (ProblemReason::ServiceFailing, "KonsulServicesFailing"),
         (ProblemReason::MemberDown, "KonsulNodeDown"),
+        (ProblemReason::LinkDown, "KonsulLinkDown"),
         (ProblemReason::HostSilent, "KonsulAgentDown"),
         (ProblemReason::CertificateExpiring, "KonsulCertExpiring"),
         (ProblemReason::CaExpiring, "KonsulAuthorityExpiring"),

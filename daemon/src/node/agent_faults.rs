@@ -4,7 +4,7 @@ use super::remote_catalog::RemoteCatalog;
 use crate::checks::{Catalog as _, CatalogError, LOCAL_FAULTS_CHECK_ID, RowSelection};
 use crate::raft::{LocalFault, LocalFaults};
 use crate::telemetry::chain;
-use crate::upstream::{Upstream, link_failure};
+use crate::upstream::{Upstream, channel_failure};
 use konsul_state::{CatalogWrite, Check, CheckStatus, Deregistration, Node, Registration, RegistrationOrigin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +16,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) async fn publish(catalog: Arc<RemoteCatalog>, upstream: Upstream, host: String, faults: LocalFaults) {
     loop {
         sleep(POLL_INTERVAL).await;
-        let of_links = link_failure::concerns_all_servers(&upstream).then(|| LocalFault {
+        let of_channels = channel_failure::concerns_all_servers(&upstream).then(|| LocalFault {
             text: "loses its connections to all servers".to_owned(),
             cause: "they fall silent while small packets pass; check firewalls and the MTU of this host".to_owned(),
             prevents_serving: false,
         });
-        faults.set("links", of_links);
-        let of_version = link_failure::find_outdated_server(&upstream).await.map(|server| LocalFault {
+        faults.set("channels", of_channels);
+        let of_version = channel_failure::find_outdated_server(&upstream).await.map(|server| LocalFault {
             text: "is too new for its servers".to_owned(),
             cause: format!(
                 "it needs servers of 0.5.0 or later, but {server} runs an earlier version; upgrade the servers"
@@ -61,8 +61,8 @@ async fn write_if_changed(catalog: &RemoteCatalog, host: &str, faults: &LocalFau
             ..Registration::default()
         })
     };
-    match catalog.write_without_link(&write).await {
-        // Without a free descriptor, only the link is left.
+    match catalog.write_without_channel(&write).await {
+        // Without a free descriptor, only the channel is left.
         Err(CatalogError::Unavailable(why)) => {
             let written = timeout(POLL_INTERVAL, catalog.write(&write)).await;
             written.map_err(|_elapsed| CatalogError::Unavailable(why))?.map(drop)

@@ -14,6 +14,7 @@ use crate::cluster::refusals::{self, RecordedRefusals};
 use crate::cluster::token::Token;
 use crate::cluster::{FoundingPromise, JoinRequest, JoinResponse};
 use crate::issuer::{Issuer, MESSAGE_TAG};
+use crate::link::{self, Links};
 use crate::peer::{
     AgentConnection, DiskStateTracker, Joiner, LeaderQuorumStatus, LocalIdentity, NodeIdStatus, PeerHandler,
     PeerIdentity,
@@ -42,6 +43,7 @@ pub(super) struct PeerServices {
     pub(super) agent_liveness: AgentLiveness,
     pub(super) acl_refusals: Refusals,
     pub(super) address_resolver: CatalogAddressResolver,
+    pub(super) links: Links,
     pub(super) clock: Clock,
     pub(super) datacenter: String,
 }
@@ -55,6 +57,7 @@ impl MemberRequestHandler for PeerServices {
             Some(_) if request.starts_with(&liveness::INQUIRY_PREFIX) => self.agent_liveness.handle_inquiry(&request),
             Some(&liveness::MESSAGE_TAG) => self.agent_liveness.handle_report(&request),
             Some(&datacenter::MESSAGE_TAG) => datacenter::respond_with_name(&self.datacenter),
+            Some(&link::report::MESSAGE_TAG) => link::report::respond(&self.links, &self.consensus),
             Some(&catalog_address::MESSAGE_TAG) => self.address_resolver.desired_address().await.encode(),
             Some(&clock_skew::MESSAGE_TAG) => clock_skew::respond_with_time(self.clock),
             Some(&restore_check::MESSAGE_TAG) => {

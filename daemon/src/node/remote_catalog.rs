@@ -14,7 +14,7 @@ use crate::cluster::local_address;
 use crate::metrics::DifferenceMetrics;
 use crate::telemetry::chain;
 use crate::upstream::difference::{Budget, DifferenceReceiver, Exchange, RequestKey, is_difference};
-use crate::upstream::{self, Upstream, UpstreamError, link_failure};
+use crate::upstream::{self, Upstream, UpstreamError, channel_failure};
 use bytes::Bytes;
 use errors::{body_text, no_leader_error, refusal_error, unknown_outcome_error};
 use futures_util::future::BoxFuture;
@@ -367,15 +367,16 @@ impl RemoteCatalog {
         self.call(Method::PUT, "/v1/internal/agent/write?chosen", command).await.map(drop)
     }
 
-    /// Writes over a connection of its own, which works although the link or its threads fail. The new rows arrive like a change of the leader.
-    pub(super) async fn write_without_link(&self, write: &CatalogWrite<'_>) -> Result<(), CatalogError> {
+    /// Writes over a connection of its own, which works although the channel or its threads fail. The new rows arrive like a change of the leader.
+    pub(super) async fn write_without_channel(&self, write: &CatalogWrite<'_>) -> Result<(), CatalogError> {
         let began = Instant::now();
         let sent = async {
             self.upstream.confirmed_not_cloned().get_or_try_init(|| self.confirm_not_cloned()).await?;
             let mut command = Vec::new();
             write.encode(&mut command);
             let request = upstream::build_request(Method::PUT, "/v1/internal/agent/write", command);
-            let response = link_failure::send_without_link(&self.upstream, request.expect("the path is valid")).await;
+            let response =
+                channel_failure::send_without_channel(&self.upstream, request.expect("the path is valid")).await;
             let response = response.ok_or_else(|| unknown_outcome_error(began.elapsed()))?;
             if response.status() == StatusCode::OK { Ok(()) } else { Err(refusal_error(&response, began.elapsed())) }
         };

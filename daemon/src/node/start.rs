@@ -28,6 +28,7 @@ use crate::config::Config;
 use crate::dns::{self, DnsForAgents};
 use crate::http::{self, BecomeMemberRequest, ClusterHandles, HostContext, Listeners, WaitingNode};
 use crate::issuer::Issuer;
+use crate::link::{LinkDeps, Links};
 use crate::metrics::Metrics;
 use crate::peer::{self, Limits, Pool, Transport};
 use crate::raft::{Consensus, ConsensusInputs};
@@ -57,6 +58,7 @@ struct TaskContext {
 struct ListeningNode {
     /// The access control of clients.
     acl: AclResolver,
+    links: Links,
     peer_pool: Pool,
     peer_handler: Arc<PeerRequestHandler>,
     join_token: Option<Arc<Token>>,
@@ -167,8 +169,10 @@ impl Node {
         let task = work.http_runtime.spawn(http::serve(listeners, waiting, member, stop.clone()));
         let acl = AclResolver::new(&self.config.http.datacenter, self.clock);
         let (dns_state_sender, state) = oneshot::channel();
+        let links = Links::new(acl.clone(), self.metrics.link.clone());
         let parts = dns::DnsResources {
             acl: acl.clone(),
+            links: links.clone(),
             sockets: ports.dns,
             config: self.config.dns.clone(),
             metrics: self.metrics.dns.clone(),
@@ -181,6 +185,7 @@ impl Node {
             (HttpServer { task, stop, host: host.clone() }, Some(dns_state_sender), ports.admin_socket_file);
         Ok(ListeningNode {
             acl,
+            links,
             peer_pool,
             peer_handler,
             join_token,
@@ -373,6 +378,9 @@ impl StartingMember {
         let duties = build::leader_deps(config, &parts, metrics, issuer, liveness);
         let address_resolver = duties.address_resolver.clone();
         member_tasks::spawn_all(duties, config, &work.tasks, &work.stop_peers);
+        let deps = LinkDeps { consensus: consensus.clone(), ca: ca.clone(), clock: *clock, tasks: work.tasks.clone() };
+        let linking = work.stop_peers.clone().run_until_cancelled_owned(open.links.clone().run(deps));
+        work.tasks.spawn_on(linking, &work.http_runtime);
         if consensus.identity().epoch > 0 {
             let local = build::local_identity(config, Some(consensus.identity()));
             let former = FormerMemberMonitor::new(consensus.clone(), self.transport.clone(), local, *clock);
@@ -388,6 +396,7 @@ impl StartingMember {
             agent_liveness: liveness.clone(),
             acl_refusals: open.acl.refusals().clone(),
             address_resolver,
+            links: open.links.clone(),
             clock: *clock,
             datacenter: config.http.datacenter.clone(),
         };
@@ -412,6 +421,7 @@ impl StartingMember {
         let StartingMember { config, clock, metrics, transport, supervisor, consensus, audit, ca, issuer, .. } = self;
         let ListeningNode {
             acl,
+            links,
             peer_pool,
             peer_port,
             init_or_join_handle,
@@ -437,7 +447,8 @@ impl StartingMember {
             CertificateStatus { tls, ca, cert_files, join_prerequisites, pool: peer_pool.clone(), clock };
         let catalog = Arc::new(LocalCatalog::of_host(consensus.clone()));
         let (host_checks, checks) = build::host_checks(&config, catalog, &metrics, &files.reload);
-        let started = DnsForAgents::start(config.dns.clone(), acl.clone(), consensus.clone(), stop_peers.clone());
+        let started =
+            DnsForAgents::start(config.dns.clone(), acl.clone(), links.clone(), consensus.clone(), stop_peers.clone());
         let (agent_dns, answering) = started.map_err(|source| NodeError::StartDnsThread { source })?;
         tasks.spawn(answering);
         let watching = self_check::watch_certificate(http.host.faults.clone(), certificates.clone(), consensus.clone());
@@ -446,6 +457,7 @@ impl StartingMember {
             consensus: consensus.clone(),
             space: self.space,
             acl,
+            links,
             audit,
             issuer,
             certificates,

@@ -6,8 +6,9 @@ pub(crate) mod template;
 
 use crate::acl::{Caller, Principal};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use konsul_api::prepared_query::{PreparedQuery, ServiceQuery};
+use konsul_api::prepared_query::{Failover, PreparedQuery, ServiceQuery};
 use konsul_state::{Check, CheckStatus, Instance, Row, StateError, StringPairs, View};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
@@ -55,6 +56,21 @@ pub(crate) fn format_token_hash(hash: [u8; 32]) -> String {
 pub(crate) fn caller_of_stored_token(query: &PreparedQuery) -> Option<Caller> {
     let hash = STANDARD.decode(query.token.strip_prefix(TOKEN_HASH_PREFIX)?).ok()?;
     Some(Caller::without_address(Principal::Bearer(hash.try_into().ok()?)))
+}
+
+/// Returns the parameter that lets another datacenter execute a query. It has neither the token, nor anything about this datacenter.
+pub(crate) fn failover_parameter(query: &PreparedQuery) -> String {
+    let service = ServiceQuery { failover: Failover::default(), near: String::new(), ..query.service.clone() };
+    let portable = PreparedQuery { service, dns: query.dns.clone(), ..PreparedQuery::default() };
+    let json = serde_json::to_vec(&portable).expect("wire types have string keys only");
+    format!("definition={}", percent_encode(&json, NON_ALPHANUMERIC))
+}
+
+/// Parses the value of that parameter. The query runs with the permissions of the link, whichever token it names.
+pub(crate) fn parse_for_failover(json: &[u8]) -> Result<PreparedQuery, String> {
+    let PreparedQuery { service, dns, .. } =
+        serde_json::from_slice(json).map_err(|error| format!("Invalid definition: {error}"))?;
+    Ok(PreparedQuery { service, dns, ..PreparedQuery::default() })
 }
 
 /// Returns whether the query selects this instance. `checks`: those of the instance and of its host.

@@ -1,8 +1,8 @@
 //! Decides what fails now. Knows nothing about: HTTP.
 //!
 //! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, `disks` a lack
-//! of space or speed, `settings` hosts with a wrong configuration, `jobs` failed jobs, `reboots` hosts that reboot or wait to, and
-//! `split_brain` a second cluster after a recovery.
+//! of space or speed, `settings` hosts with a wrong configuration, `jobs` failed jobs, `links` lost datacenters,
+//! `reboots` hosts that reboot or wait to, and `split_brain` a second cluster after a recovery.
 //!
 //! `summary` says which one explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All
 //! are pure functions, except that `two_voters` keeps a record. Their limits are those of the alerts in `grafana/alerts`.
@@ -13,6 +13,7 @@ mod cluster;
 mod disks;
 mod jobs;
 mod limits;
+mod links;
 mod reboots;
 mod settings;
 mod split_brain;
@@ -29,6 +30,7 @@ use crate::restart::reboot;
 use cluster::NowAndClusterAge;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
 use konsul_api::kv::NOTIFICATIONS_KEY;
+use konsul_api::link::LinkInfo;
 use konsul_api::number::to_u64;
 use konsul_api::problems::{ClusterSummary, HiddenByAcl, Problem, ProblemKind, ProblemReason, Problems};
 use konsul_state::{Level, Resource, StateError, View};
@@ -56,6 +58,7 @@ pub(crate) struct ProblemInputs {
     pub(crate) datacenter: String,
     /// The names of the datacenter that the members use, the oldest member first.
     pub(crate) member_datacenters: Vec<MemberDatacenter>,
+    pub(crate) links: Vec<LinkInfo>,
     pub(crate) now_ms: u64,
     /// The most problems in the response.
     pub(crate) problems_max: usize,
@@ -94,6 +97,7 @@ pub(crate) fn visible_problems(
         last_backup: time(reported.saved),
         last_backup_test: time(reported.verified),
         acl: api_mode(view.acl_mode()?),
+        links: if is_operator { facts.links.clone() } else { Vec::new() },
     };
     let MissingInformation { hidden_by_acl, unavailable } = gaps;
     Ok(Problems {
@@ -156,6 +160,7 @@ fn all_problems(
     found.extend(two_voters::find_problem(two_voters::read_since_ms_and_index(view)?.0, status));
     found.extend(split_brain::find_problem(view)?);
     found.extend(settings::datacenter_mismatches(&facts.member_datacenters));
+    found.extend(facts.links.iter().filter_map(links::problem));
     found.extend(cluster::overdue_backups(reported, times));
     found.extend(backups::failed_jobs(read_failures(view)?, &status.members));
     found.extend(backups::settings_problems(view, &status.members)?);
@@ -173,6 +178,11 @@ fn redacted(mut problem: Problem, guard: &AclGuard) -> Option<Problem> {
     if problem.reason == Some(ProblemReason::RebootOverdue) {
         // It names services.
         problem.explanation.cause.clear();
+    }
+    if problem.reason == Some(ProblemReason::LinkDown) {
+        // The cause names addresses of the other datacenter.
+        problem.explanation.cause.clear();
+        return problem.hosts.iter().all(|host| guard.may_see_node(host)).then_some(problem);
     }
     if problem.id.starts_with(jobs::HIDDEN_ID_PREFIX) {
         return None;

@@ -85,6 +85,7 @@ fn response_to(situation: &Situation<'_>) -> Problems {
         status: status(members, may_fail, has_leader),
         faults_by_member: BTreeMap::new(),
         unheard_leader: None,
+        links: Vec::new(),
         state_full_message: None,
         cert_expiries: CertificateExpiries {
             node_cert_ms: situation.certificate_left_ms.map(|ms| NOW_MS + ms),

@@ -36,9 +36,9 @@ pub(super) struct Http1Connection {
 
 /// The reason why a request has no response.
 pub(super) enum SendFailure {
-    /// The link is broken, and this request has not left the host.
+    /// The channel is broken, and this request has not left the host.
     Unsent(Box<Request<Body>>),
-    /// The link broke after the request was sent.
+    /// The channel broke after the request was sent.
     LostAfterSend,
     /// Only this request failed, for example because its client disconnected during an upload.
     StreamReset,

@@ -21,6 +21,12 @@ pub fn is_no_leader_error(response: &Response<Bytes>) -> bool {
     response.status() == StatusCode::INTERNAL_SERVER_ERROR && response.body() == "No cluster leader"
 }
 
+/// Records that the server in use answers, but has no leader, and begins to look for one that has.
+pub fn report_missing_leader(upstream: &Upstream) {
+    upstream.record_leaderless_contact();
+    upstream.shared.leader_lost.notify_waiters();
+}
+
 fn has_leader_address(response: &Response<Bytes>) -> bool {
     response.status() == StatusCode::OK && response.body().trim_ascii() != b"\"\""
 }

@@ -1,8 +1,10 @@
-//! The two connections of an agent to a server: one for its heartbeats, and the link that all other requests share.
+//! The two connections of an agent to a server: one for its heartbeats, and the channel that all other requests share.
 //!
 //! All requests use the same server until it stops answering, or until another one has a leader and it has none. Apart from that,
 //! this module does not depend on the meaning of the requests.
 
+mod channel;
+pub mod channel_failure;
 mod connection;
 mod connectivity;
 mod dialer;
@@ -10,17 +12,17 @@ pub(crate) mod difference;
 mod freshness;
 mod last_responses;
 mod leader_search;
-mod link;
-pub mod link_failure;
 mod nearness;
 mod request;
 mod servers;
-mod silent_links;
+mod silent_channels;
 
 use crate::tasks::TaskTracker;
 use crate::telemetry::chain;
 use crate::tls::AgentTls;
 use bytes::Bytes;
+use channel::ServerChannel;
+pub use channel::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, limit_unsent_bytes};
 use connection::{Http1Connection, SendFailure, SilenceCause};
 pub use connectivity::Connectivity;
 use connectivity::{LastContact, time_since_boot};
@@ -35,14 +37,12 @@ use hyper::{Request, Response};
 use konsul_api::sync::lock;
 use konsul_state::Index;
 pub use last_responses::LastResponses;
-pub use leader_search::is_no_leader_error;
-use link::ServerLink;
-pub use link::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, limit_unsent_bytes};
+pub use leader_search::{is_no_leader_error, report_missing_leader};
 pub use nearness::known_server_count;
 pub use request::{Body, RENEW_SESSION_PATH, build_request, clone_if_buffered};
 use request::{clone_if_idempotent, leader_address_request};
 use servers::RankedServers;
-use silent_links::SilentLinks;
+use silent_channels::SilentChannels;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -90,8 +90,8 @@ pub struct Upstream {
     is_for_blocking_queries: bool,
 }
 
-/// An attempt to open a link, which fails with the reason of the last server.
-type ConnectAttempt = future::Shared<BoxFuture<'static, Result<Arc<ServerLink>, String>>>;
+/// An attempt to open a channel, which fails with the reason of the last server.
+type ConnectAttempt = future::Shared<BoxFuture<'static, Result<Arc<ServerChannel>, String>>>;
 
 struct UpstreamInner {
     tls: AgentTls,
@@ -99,9 +99,9 @@ struct UpstreamInner {
     tasks: TaskTracker,
     state: Mutex<ConnectionState>,
     own_request_slots: Semaphore,
-    /// A server that may be too old for a link, if the last attempt to open one has failed at all servers.
+    /// A server that may be too old for a channel, if the last attempt to open one has failed at all servers.
     outdated_server: Mutex<Option<String>>,
-    /// Runs the link.
+    /// Runs the channel.
     runtime: Handle,
     /// Set as soon as a server has confirmed that this host is no copy of another one.
     confirmed_not_cloned: OnceCell<()>,
@@ -117,11 +117,11 @@ struct ConnectionState {
     ca_pin: [u8; 32],
     /// The connection for heartbeats to the server in use, between two of its requests.
     heartbeat_connection: Option<Http1Connection>,
-    link: Option<Arc<ServerLink>>,
+    channel: Option<Arc<ServerChannel>>,
     connect_attempt: Option<ConnectAttempt>,
     /// For each server: cancelled when it is given up, which ends its connections.
     stop_tokens_by_server: HashMap<String, CancellationToken>,
-    silent_links: SilentLinks,
+    silent_channels: SilentChannels,
     /// Cancelled when this host uses another server. The former one may have lost its contact to the cluster, and never notice a change.
     server_switch_token: CancellationToken,
     /// When servers last answered, in the time of [`time_since_boot`].
@@ -137,13 +137,13 @@ struct ConnectionState {
 impl ConnectionState {
     /// Ends the blocking queries at the former server. Its connections close when their other requests are complete.
     fn switch_server(&mut self) {
-        (self.heartbeat_connection, self.link) = (None, None);
+        (self.heartbeat_connection, self.channel) = (None, None);
         std::mem::take(&mut self.server_switch_token).cancel();
     }
 
-    /// Stops using a broken link. Returns `false` if another request has noticed it first.
-    fn discard_link(&mut self, broken: &Arc<ServerLink>) -> bool {
-        self.link.take_if(|link| Arc::ptr_eq(link, broken)).is_some()
+    /// Stops using a broken channel. Returns `false` if another request has noticed it first.
+    fn discard_channel(&mut self, broken: &Arc<ServerChannel>) -> bool {
+        self.channel.take_if(|channel| Arc::ptr_eq(channel, broken)).is_some()
     }
 
     fn connect_timeout(&self) -> Duration {
@@ -183,10 +183,10 @@ impl Upstream {
             servers: RankedServers::new(servers, &mut rand::rng()),
             ca_pin,
             heartbeat_connection: None,
-            link: None,
+            channel: None,
             connect_attempt: None,
             stop_tokens_by_server: HashMap::new(),
-            silent_links: SilentLinks::default(),
+            silent_channels: SilentChannels::default(),
             server_switch_token: CancellationToken::new(),
             last_contact: LastContact::default(),
             revocation_index: Index::ZERO,
@@ -364,10 +364,7 @@ impl Upstream {
         };
         match &reply {
             Some(Ok(response)) if response.status().is_success() => {}
-            Some(Ok(response)) if is_no_leader_error(response) => {
-                self.record_leaderless_contact();
-                self.shared.leader_lost.notify_waiters();
-            }
+            Some(Ok(response)) if is_no_leader_error(response) => report_missing_leader(self),
             Some(Ok(_) | Err(_)) => self.switch_away_from(&server),
             None => self.state().abandon_server(&server),
         }
@@ -404,29 +401,29 @@ impl Upstream {
     ) -> Result<Response<Incoming>, UpstreamError> {
         let mut again = clone_if_idempotent(&request);
         for _ in 0..SEND_ATTEMPTS_MAX {
-            let link = self.link().await?;
-            let _counted = if is_limited { Some(link.acquire_slot(self.is_for_blocking_queries)?) } else { None };
+            let channel = self.channel().await?;
+            let _counted = if is_limited { Some(channel.acquire_slot(self.is_for_blocking_queries)?) } else { None };
             // A server that is cut off would hold the request for `raft.hold`. Blocking queries follow this host by themselves.
             let may_follow = again.is_some() && !self.is_for_blocking_queries;
             let moved = may_follow.then(|| self.server_switch_token());
             let sent = match moved {
-                Some(moved) => moved.run_until_cancelled(link.send(request)).await,
-                None => Some(link.send(request).await),
+                Some(moved) => moved.run_until_cancelled(channel.send(request)).await,
+                None => Some(channel.send(request).await),
             };
             request = match sent.unwrap_or(Err(SendFailure::StreamReset)) {
                 Ok(response) => {
                     if closes_connection(&response) {
-                        self.switch_away_from(&link.server);
+                        self.switch_away_from(&channel.server);
                     }
                     return Ok(response);
                 }
                 Err(SendFailure::Unsent(request)) => {
-                    self.state().discard_link(&link);
+                    self.state().discard_channel(&channel);
                     *request
                 }
                 Err(SendFailure::LostAfterSend) => {
-                    if self.state().discard_link(&link) && !self.is_for_blocking_queries {
-                        self.switch_away_from(&link.server);
+                    if self.state().discard_channel(&channel) && !self.is_for_blocking_queries {
+                        self.switch_away_from(&channel.server);
                     }
                     again.take().ok_or(UpstreamError::LostAfterSend)?
                 }
@@ -436,14 +433,14 @@ impl Upstream {
         Err(UpstreamError::NoServer { why: "the servers close the connections of this host".to_owned() })
     }
 
-    /// Returns the link to the server in use. Waits for `server_wait_timeout`, and at least until each server could be tried.
-    async fn link(&self) -> Result<Arc<ServerLink>, UpstreamError> {
+    /// Returns the channel to the server in use. Waits for `server_wait_timeout`, and at least until each server could be tried.
+    async fn channel(&self) -> Result<Arc<ServerChannel>, UpstreamError> {
         let began = Instant::now();
         loop {
             let (attempt, servers) = {
                 let mut state = self.state();
-                if let Some(link) = &state.link {
-                    return Ok(Arc::clone(link));
+                if let Some(channel) = &state.channel {
+                    return Ok(Arc::clone(channel));
                 }
                 let attempt = state.connect_attempt.clone().unwrap_or_else(|| self.spawn_connect_attempt());
                 // A host that stops waits for its tasks, so the attempt has to end with its request.
@@ -453,7 +450,7 @@ impl Upstream {
             let round = servers.iter().map(|_| CONNECT_TIMEOUT).sum::<Duration>() + RETRY_DELAY;
             let why = match timeout(self.server_wait_timeout.saturating_sub(began.elapsed()).max(round), attempt).await
             {
-                Ok(Ok(link)) => return Ok(link),
+                Ok(Ok(channel)) => return Ok(channel),
                 Ok(Err(why)) => why,
                 Err(_elapsed) => format!("no connection within {} s", began.elapsed().as_secs()),
             };
@@ -464,14 +461,14 @@ impl Upstream {
         }
     }
 
-    /// One task opens the link, however many requests wait, so a request that gives up does not abandon the handshake.
+    /// One task opens the channel, however many requests wait, so a request that gives up does not abandon the handshake.
     fn spawn_connect_attempt(&self) -> ConnectAttempt {
         let task = self.shared.tasks.spawn_on(self.clone().try_servers(), &self.shared.runtime);
         AbortOnDropHandle::new(task).map(|ended| ended.map_err(|stopped| stopped.to_string())?).boxed().shared()
     }
 
     /// Tries each server once, beginning with the one in use.
-    async fn try_servers(self) -> Result<Arc<ServerLink>, String> {
+    async fn try_servers(self) -> Result<Arc<ServerChannel>, String> {
         let mut why = "no server is known".to_owned();
         let mut outdated_server = None;
         let mut untried = self.state().servers.all().len();
@@ -479,20 +476,20 @@ impl Upstream {
             let (moved, limit) = (self.server_switch_token(), self.state().connect_timeout());
             let Some(server) = self.current_server() else { break };
             let (upstream, silent) = (self.clone(), server.clone());
-            let open = ServerLink::open(self.dialer(&server), limit, move || upstream.avoid_server(&silent));
+            let open = ServerChannel::open(self.dialer(&server), limit, move || upstream.avoid_server(&silent));
             let opened = moved.run_until_cancelled(Box::pin(open)).await;
             let mut state = self.state();
             match opened.filter(|_| !moved.is_cancelled()) {
-                Some(Ok(link)) => {
-                    let link = Arc::new(link);
-                    state.link = Some(Arc::clone(&link)).filter(|_| !self.shared.tasks.is_closed());
+                Some(Ok(channel)) => {
+                    let channel = Arc::new(channel);
+                    state.channel = Some(Arc::clone(&channel)).filter(|_| !self.shared.tasks.is_closed());
                     (state.connect_attempt, state.all_connects_failed) = (None, false);
                     *lock(&self.shared.outdated_server) = None;
-                    return Ok(link);
+                    return Ok(channel);
                 }
                 Some(Err(error)) => {
                     outdated_server =
-                        outdated_server.or_else(|| link::may_be_unsupported(&error).then(|| server.clone()));
+                        outdated_server.or_else(|| channel::may_be_unsupported(&error).then(|| server.clone()));
                     why = format!("{server}: {}", chain(&error));
                     state.switch_away_from(&server);
                     untried -= 1;
@@ -557,7 +554,7 @@ fn closes_connection(response: &Response<Incoming>) -> bool {
 }
 
 /// Reads the whole response.
-async fn read_full_response(response: Response<Incoming>) -> Result<Response<Bytes>, UpstreamError> {
+pub async fn read_full_response(response: Response<Incoming>) -> Result<Response<Bytes>, UpstreamError> {
     let (head, body) = response.into_parts();
     let body = body.collect().await.map_err(|_lost| UpstreamError::LostAfterSend)?;
     Ok(Response::from_parts(head, body.to_bytes()))

@@ -21,15 +21,15 @@ pub fn known_server_count(upstream: &Upstream) -> usize {
 }
 
 impl Upstream {
-    /// Leaves a server whose link has fallen silent. For a while, this host returns only if the others fail.
+    /// Leaves a server whose channel has fallen silent. For a while, this host returns only if the others fail.
     pub(super) fn avoid_server(&self, server: &str) {
         tracing::warn!(
             server,
-            "the link to this server fell silent, so this host prefers others; check firewalls and the MTU"
+            "the channel to this server fell silent, so this host prefers others; check firewalls and the MTU"
         );
         let mut state = self.state();
         let servers = state.servers.all();
-        state.silent_links.record(server, &servers, time_since_boot());
+        state.silent_channels.record(server, &servers, time_since_boot());
         state.switch_away_from(server);
     }
 
@@ -65,7 +65,7 @@ impl Upstream {
     /// Returns the time to connect. A server that is avoided or has no leader has none, so that this host does not return to one that it had
     /// to leave.
     async fn measure_connect_time(&self, server: String) -> (String, Option<Duration>) {
-        if self.state().silent_links.is_avoided(&server, time_since_boot()) {
+        if self.state().silent_channels.is_avoided(&server, time_since_boot()) {
             return (server, None);
         }
         let began = Instant::now();

@@ -19,11 +19,13 @@ pub enum WatchKind {
     PreparedQueries,
     /// The rows of a host with its services and checks, and its agent, by name of the host.
     HostRows,
+    /// Links, by name of the other datacenter.
+    Links,
 }
 
 impl WatchKind {
     /// The number of kinds.
-    pub const COUNT: usize = 8;
+    pub const COUNT: usize = 9;
 
     /// Returns the number of the kind, from 0.
     pub const fn ordinal(self) -> usize {
@@ -36,6 +38,7 @@ impl WatchKind {
             WatchKind::Events => 5,
             WatchKind::PreparedQueries => 6,
             WatchKind::HostRows => 7,
+            WatchKind::Links => 8,
         }
     }
 }

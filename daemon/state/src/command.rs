@@ -15,7 +15,7 @@ use crate::{
     AclWrite, AdmitMember, Attribution, AuditEvent, CatalogWrite, CheckPoint, CreateJoinToken, Event, ForgetHistory,
     FormCluster, Index, KvBatch, KvWrite, LockWrite, Outcome, PermissionBasis, PreparedQueryWrite, Proposal,
     PruneAudit, RemoveAgent, Restore, RetireMember, RevokeJoinToken, SessionWrite, StateError, TxnOp, UpgradeCluster,
-    UseJoinToken, WriteClusterRecord, txn,
+    UseJoinToken, WriteClusterRecord, WriteLink, txn,
 };
 
 /// Defines [`Command`] from its rows: the numbers with which the encoded command begins, its type, and whether it makes the state larger or
@@ -180,6 +180,8 @@ commands! {
     33 => RemoveAgent(RemoveAgent<'a>), adds_data: never_adds_data;
     /// Removes old values of keys from the history.
     35 => ForgetHistory(ForgetHistory<'a>), adds_data: never_adds_data;
+    /// Creates, changes or removes the links with a datacenter.
+    37 => Link(WriteLink<'a>), adds_data: never_adds_data;
 }
 
 /// For commands that free space, and those for the cluster itself. They are accepted as long as possible.

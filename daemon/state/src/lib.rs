@@ -31,6 +31,7 @@ mod indexes;
 mod join_token;
 mod kv;
 mod limits;
+mod link;
 mod lock;
 mod members;
 mod open;
@@ -89,6 +90,7 @@ pub use kv::{
     ListIndexScan, ListLimit, OldValue, STEP_KEYS_MAX, WriteInfo,
 };
 pub use limits::RowLimit;
+pub use link::{IncomingLink, Link, OutgoingLink, WriteLink};
 pub use lock::LockWrite;
 pub use members::{AdmitMember, FormCluster, Member, RetireMember};
 pub use outcome::{JoinRole, JoinTokenRefusal, Outcome, TxnEntry, TxnFailure, TxnResult};
@@ -107,6 +109,6 @@ pub use times::{CommandTimes, command_of_entry, prepend_times, times_of_entry};
 pub use txn::{TXN_RESULT_BYTES_MAX, TxnOp, TxnOutcome};
 pub use version::{
     UpgradeCluster, VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CHECK_POINTS, VERSION_OF_CLIENT_ISOLATION,
-    VERSION_OF_LOG_SEGMENTS, VERSION_OF_QUORUM_LOSS_FLAG, VERSION_OF_SESSIONS, version_features,
+    VERSION_OF_LINKS, VERSION_OF_LOG_SEGMENTS, VERSION_OF_QUORUM_LOSS_FLAG, VERSION_OF_SESSIONS, version_features,
 };
 pub use view::{RaftPosition, View};

@@ -4,7 +4,7 @@
 //! clients, so nodes report the use of every limit here. A limit never changes within a cluster version.
 
 use crate::schema::{
-    ACL_BINDINGS, ACL_METHODS, ACL_POLICIES, ACL_ROLES, ACL_TOKENS, CHECKS, JOIN_TOKENS, KV_UNKEPT, NODES,
+    ACL_BINDINGS, ACL_METHODS, ACL_POLICIES, ACL_ROLES, ACL_TOKENS, CHECKS, JOIN_TOKENS, KV_UNKEPT, LINKS, NODES,
     PREPARED_QUERIES, SERVICES, SESSIONS,
 };
 use crate::table::TableId;
@@ -63,6 +63,7 @@ row_limits! {
     BindingRules: ACL_BINDINGS, 10_000, "binding_rules", "binding rules", "delete unused ones";
     JoinTokens: JOIN_TOKENS, 1_000, "join_tokens", "valid join tokens", "revoke some, or wait until they expire";
     HistoryExclusions: KV_UNKEPT, 100, "history_exclusions", "keys and prefixes without a history", "use a common prefix";
+    Links: LINKS, 64, "links", "linked datacenters", "remove unused links";
 }
 
 impl RowLimit {

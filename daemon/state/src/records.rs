@@ -5,16 +5,16 @@ use crate::codec::DecodeError;
 use crate::scan::Record;
 use crate::schema::{
     ACL_BINDINGS, ACL_METHODS, ACL_POLICIES, ACL_ROLES, ACL_TOKENS, AGENTS, AUDIT, CHECKS, EVENTS, FORMAT, JOIN_TOKENS,
-    KV, KV_CHANGES, LOCK_INDEXES, MEMBERS, NODES, PREPARED_QUERIES, RECORDS, SERVICES, SESSIONS, SM, TABLES,
+    KV, KV_CHANGES, LINKS, LOCK_INDEXES, MEMBERS, NODES, PREPARED_QUERIES, RECORDS, SERVICES, SESSIONS, SM, TABLES,
     check_format, sm, table_of_number,
 };
 use crate::store::Store;
 use crate::table::TableId;
 use crate::version::VERSION_OF_SESSIONS;
 use crate::{
-    AclAuthMethod, AclBindingRule, AclPolicy, AclRole, AclToken, AgentHost, Check, CommandTimes, Event, Index, Node,
-    PreparedQuery, Service, Session, StateError, View, audit, cluster_record, join_token, kv, lock, members, rows,
-    version,
+    AclAuthMethod, AclBindingRule, AclPolicy, AclRole, AclToken, AgentHost, Check, CommandTimes, Event, Index, Link,
+    Node, PreparedQuery, Service, Session, StateError, View, audit, cluster_record, join_token, kv, lock, members,
+    rows, version,
 };
 
 /// The size of a [`RecordLoader`]'s transactions, which limits their memory.
@@ -178,6 +178,7 @@ fn check_value_readable(id: TableId, record: &Record<'_>) -> Result<(), DecodeEr
         ACL_METHODS => rows::decode::<AclAuthMethod<'_>>(record.value).map(drop),
         ACL_BINDINGS => rows::decode::<AclBindingRule<'_>>(record.value).map(drop),
         AGENTS => rows::decode::<AgentHost<'_>>(record.value).map(drop),
+        LINKS => rows::decode::<Link>(record.value).map(drop),
         // The other tables have only one format, or are checked when they are read. The test below lists them.
         _ => Ok(()),
     }

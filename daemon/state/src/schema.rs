@@ -113,6 +113,8 @@ tables! {
     KV_CHANGES = 37, "kv_changes";
     /// The keys and prefixes that have no history.
     KV_UNKEPT = 38, "kv_unkept";
+    /// Links, by the name of the other datacenter. The table is empty before cluster version 6.
+    LINKS = 39, "links";
 }
 
 /// Keys of the table [`SM`].

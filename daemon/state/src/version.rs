@@ -7,6 +7,7 @@
 //! | 3 | the times of each command ([`crate::CommandTimes`]), locks, sessions, hosts, services and checks |
 //! | 4 | agents ([`crate::JoinRole::Agent`], [`crate::RemoveAgent`]), and the authors of changes ([`crate::Attribution`]) |
 //! | 5 | what the permissions of a change depend on ([`crate::PermissionBasis`]), persons as authors, and fields with a mark, such as [`crate::Locality`] |
+//! | 6 | links between datacenters ([`crate::JoinRole::Datacenter`], [`crate::WriteLink`]) |
 //!
 //! Since version 3 a node may keep its log in segment files, which no older binary can read. Messages between members follow the cluster
 //! version as well: since version 2 a leader may report that it is cut off. Since version 5 the state machine keeps the index of a
@@ -27,7 +28,7 @@ use crate::{Index, Outcome, StateError, View};
 /// The oldest cluster version that this binary supports.
 pub const VERSION_MIN: u32 = 1;
 /// The newest cluster version that this binary supports. A new cluster begins with it.
-pub const VERSION_MAX: u32 = 5;
+pub const VERSION_MAX: u32 = 6;
 
 /// The first cluster version whose log may contain check points.
 pub const VERSION_OF_CHECK_POINTS: u32 = 2;
@@ -47,6 +48,9 @@ pub const VERSION_OF_AGENTS: u32 = 4;
 /// The first cluster version in which the deletion of a token, a policy or a key affects only the clients that use it.
 pub const VERSION_OF_CLIENT_ISOLATION: u32 = 5;
 
+/// The first cluster version with links between datacenters.
+pub const VERSION_OF_LINKS: u32 = 6;
+
 /// Returns a description of the features that this version enables; `None`: it is the first version, or this binary does not know it.
 pub fn version_features(version: u32) -> Option<&'static str> {
     match version {
@@ -65,6 +69,7 @@ pub fn version_features(version: u32) -> Option<&'static str> {
             "the deletion of tokens, policies and keys does not affect the writes and blocking queries of other clients; \
              Locality and SocketPath in the catalog; the policy builtin/global-read-only; and the names of persons in the history of keys",
         ),
+        VERSION_OF_LINKS => Some("links between datacenters"),
         _ => None,
     }
 }

@@ -11,6 +11,7 @@ mod crash;
 mod datacenter;
 mod differences;
 mod host_settings;
+mod links;
 mod lock_command;
 mod reboot;
 mod recursors;

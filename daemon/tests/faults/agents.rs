@@ -257,6 +257,7 @@ fn a_token_for_agents_admits_no_member() {
     assert_eq!(status()["agents"], json!({ "count": 1, "silent": 0 }));
     let token = as_member_token(&Token::parse(&token_of(server)).unwrap());
     let applicant = JoiningNode {
+        link: None,
         files: None,
         name: "n9".to_owned(),
         rpc_address: "127.0.0.1:9".to_owned(),

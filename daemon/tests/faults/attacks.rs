@@ -53,6 +53,7 @@ impl Attacker {
     fn applicant(&self) -> JoiningNode {
         let key = IdentityFiles::in_data_dir(self.dir.path()).load_or_create_joining_key().unwrap();
         JoiningNode {
+            link: None,
             files: None,
             name: "evil".to_owned(),
             rpc_address: "10.77.0.254:8300".to_owned(),
@@ -79,6 +80,7 @@ impl Attacker {
     /// Sends a request to join without a proof of the token.
     fn joins_without_token(&self, pin: [u8; 32]) {
         let body = EnrolRequest {
+            link: konsuld::cluster::enrol::ReportedLinkOrigin(None),
             token_id: *b"aaaaaaaa",
             name: "evil".to_owned(),
             rpc_address: "10.77.0.254:8300".to_owned(),

@@ -1,9 +1,9 @@
 //! Real processes that are killed, paused, isolated and damaged, and whose disks fill up. Acknowledged writes survive, and a node that
 //! cannot know the current state refuses to answer.
 
+mod agent_channel;
 mod agent_copies;
 mod agent_fleet;
-mod agent_link;
 mod agent_outage;
 mod agent_reads;
 mod agent_traffic;
@@ -38,6 +38,7 @@ mod host_names;
 mod https;
 mod key_history;
 mod linearizability;
+mod links;
 mod local_faults;
 mod locks;
 mod many_agents;

@@ -1,5 +1,6 @@
 //! Access control on real nodes: each client can do what its token allows, and nothing else. No node accepts a deleted token.
 
+mod links;
 mod login;
 mod names;
 mod table;

@@ -96,7 +96,7 @@ fn a_standalone_node_accepts_joins_after_its_first_token() {
     drop(other);
     let reported = konsulctl::run(alone, "cluster generate-token");
     let note = String::from_utf8(reported.stderr).unwrap();
-    assert!(note.contains("Only new nodes on the same host") && note.contains("peer.advertise"), "{note}");
+    assert!(note.contains("Only nodes on the same host") && note.contains("peer.advertise"), "{note}");
     join(joiner, alone);
     let both = [alone, joiner];
     cluster.wait_healthy_of(&both);

@@ -156,6 +156,7 @@ async fn a_join_request_replayed_on_another_connection_is_refused() {
     let token = n1.token(5, HOUR).await;
     let trust = JoinTrust::Pinned(n1.authority.active_ca_pin().unwrap().unwrap());
     let body = EnrolRequest {
+        link: konsuld::cluster::enrol::ReportedLinkOrigin(None),
         token_id: token.id().bytes(),
         name: "n2".to_owned(),
         rpc_address: "127.0.0.1:1".to_owned(),
@@ -277,6 +278,7 @@ fn nodes_form_a_cluster_only_if_both_prove_the_same_bootstrap_token() {
     let tls_keying_material = [1; 32];
     let request = |token: &Token, tls_keying_material: &[u8; 32]| {
         let request = EnrolRequest {
+            link: konsuld::cluster::enrol::ReportedLinkOrigin(None),
             token_id: token.id().bytes(),
             name: "n2".to_owned(),
             rpc_address: "127.0.0.1:1".to_owned(),

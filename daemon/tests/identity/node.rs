@@ -380,6 +380,7 @@ impl Node {
 pub(crate) fn applicant(name: &str, rpc_address: &str, files: &IdentityFiles) -> JoiningNode {
     let (name, rpc_address, http_url) = (name.to_owned(), rpc_address.to_owned(), String::new());
     JoiningNode {
+        link: None,
         files: None,
         name,
         rpc_address,

@@ -6,7 +6,7 @@ use crate::peer::refused::CLOSE_TIMEOUT;
 use konsuld::peer::{Limits, Transport};
 use konsuld::tasks::TaskTracker;
 use konsuld::tls::{AgentProtocol, AgentTls, PeerTls, TlsCredentials, TlsVersion};
-use konsuld::upstream::{self, Upstream, link_failure};
+use konsuld::upstream::{self, Upstream, channel_failure};
 use rcgen::{KeyPair, PublicKeyData as _};
 use rustls::server::Acceptor;
 use rustls::{NamedGroup, ServerConfig};
@@ -136,7 +136,7 @@ async fn an_agent_names_a_server_that_does_not_know_the_protocol_of_its_link() {
         loop {
             let request = upstream::build_request(hyper::Method::GET, "/v1/kv/a", "").unwrap();
             upstream.send_own_request(request).await.unwrap_err();
-            if let Some(outdated) = link_failure::find_outdated_server(&upstream).await {
+            if let Some(outdated) = channel_failure::find_outdated_server(&upstream).await {
                 return outdated;
             }
         }

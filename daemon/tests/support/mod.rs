@@ -6,6 +6,7 @@ pub(crate) mod certs;
 pub(crate) mod cluster;
 pub(crate) mod crash;
 pub(crate) mod ctl;
+pub(crate) mod datacenters;
 pub(crate) mod dnsmasq;
 pub(crate) mod files;
 pub(crate) mod flood;

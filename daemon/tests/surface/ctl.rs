@@ -90,7 +90,7 @@ fn count(listed: &str) -> usize {
 
 /// Routes for programs: for the web page, for registration and discovery by Consul's clients and Prometheus, for signed tokens and their keys, and for
 /// agents. konsulctl has its own commands for users, which use some of these routes.
-const APPLICATION_ROUTES: [&str; 15] = [
+const APPLICATION_ROUTES: [&str; 16] = [
     "/.well-known/",
     "/v1/acl/list",
     "/v1/agent/",
@@ -100,6 +100,7 @@ const APPLICATION_ROUTES: [&str; 15] = [
     "/v1/event/",
     "/v1/health/",
     "/v1/internal/agent/",
+    "/v1/internal/link/",
     // packaging/tests/migrate.bats covers these, because they need Consul and systemd.
     "/v1/internal/migration/",
     // tests/cluster/reboot.rs and packaging/tests/reboots.bats cover these.

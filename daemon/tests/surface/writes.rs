@@ -1,5 +1,6 @@
 //! Tests every writing route of the table on followers, and checks that followers answer all other routes themselves.
 
+use crate::support::datacenters::ignores_datacenter;
 use crate::support::{Cluster, Node, wait_until};
 use crate::surface::client::{self, Address, RawResponse, Request};
 use crate::surface::three_voters;
@@ -55,6 +56,7 @@ fn request(route: &Route, requested: RedirectRequest, kept: &StoredData, leader:
         .replace("{key}", "canary/key")
         .replace("{id}", "canarytk")
         .replace("{tenant}", "canary")
+        .replace("{datacenter}", "canary")
         .replace("{client}", "canary/web")
         .replace("/ui/{path}", "/ui/");
     let mut path = path.replace("{session}", "8d2c9f0e-5f0b-4a6e-9d5c-1f2e3a4b5c6d").replace("{name}", "canary");
@@ -66,7 +68,8 @@ fn request(route: &Route, requested: RedirectRequest, kept: &StoredData, leader:
         (Method::Get | Method::Delete, _) | (Method::Put | Method::Post, "/v1/cluster/snapshot") => None,
         // A valid request would create a CA.
         (Method::Post, "/v1/cluster/join-token") => Some(br#"{"ttl":"1s"}"#.to_vec()),
-        (Method::Post, "/v1/cluster/ca/rotate") => None,
+        (Method::Post, "/v1/cluster/ca/rotate" | "/v1/cluster/links") => None,
+        (Method::Put, "/v1/cluster/links/{datacenter}") => Some(br#"{"policy":""}"#.to_vec()),
         (Method::Post, "/v1/cluster/compare" | "/v1/cluster/upgrade") => None,
         // Members always refuse these requests.
         (Method::Post, "/v1/cluster/init" | "/v1/cluster/join") => None,
@@ -158,9 +161,9 @@ fn check_refusal(response: &RawResponse, leader: &Node, what: &str) {
 /// Returns the expected status of a route that was not redirected. These clusters have static peers, and neither a CA nor a join token.
 fn expected_status(route: &Route) -> u16 {
     match (route.method, route.template()) {
-        (Method::Post, "/v1/cluster/join-token") => 400,
+        (Method::Post, "/v1/cluster/join-token" | "/v1/cluster/links") => 400,
         (Method::Post, "/v1/cluster/ca/rotate") => 409,
-        (Method::Delete, "/v1/cluster/join-token/{id}") => 404,
+        (_, "/v1/cluster/join-token/{id}" | "/v1/cluster/links/{datacenter}") => 404,
         (Method::Post, "/v1/identity/tenant/{tenant}") => 409,
         // There is no tenant.
         (_, path) if path.starts_with("/v1/identity/") => 404,
@@ -312,17 +315,6 @@ fn a_write_on_a_follower_is_redirected_if_configured() {
 #[test]
 fn a_write_on_a_follower_is_refused_if_configured() {
     check("non_leader_writes = \"reject\"", FollowerMode::Reject);
-}
-
-/// Returns whether a route concerns only the answering host, lists the datacenters, or serves Konsul's own processes. Consul's clients send
-/// `dc` to all routes, and Consul ignores it on these.
-fn ignores_datacenter(route: &Route) -> bool {
-    let path = route.template();
-    !path.starts_with("/v1/")
-        || ["/v1/openapi.json", "/v1/catalog/datacenters", "/v1/coordinate/datacenters"].contains(&path)
-        || ["/v1/agent/", "/v1/internal/agent/", "/v1/internal/migration/"]
-            .iter()
-            .any(|family| path.starts_with(family))
 }
 
 #[test]

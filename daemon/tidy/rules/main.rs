@@ -47,7 +47,7 @@ const FLOORS: [&[&str]; 14] = [
     &["raft"],
     &["audit", "restart"],
     &["acl", "backup", "cluster"],
-    &["issuer", "prepared_query", "problems"],
+    &["issuer", "link", "prepared_query", "problems"],
     &["dns", "leader"],
     &["http"],
     &["config"],

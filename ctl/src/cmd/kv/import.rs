@@ -64,8 +64,9 @@ pub(super) async fn run(import: &ImportArgs, context: &Context) -> anyhow::Resul
         return Err(usage_error(format!("{} cannot be resumed: use a file", display_name(&import.file))));
     }
     // A stream can be read only once, so its import cannot be resumed.
-    let mut state =
-        length.map(|size| ProgressFile::open(&import.file, size, &import.prefix, import.resume)).transpose()?;
+    let mut state = length
+        .map(|size| ProgressFile::open(&import.file, size, &import.prefix, context.client.datacenter(), import.resume))
+        .transpose()?;
     let skipped = state.as_ref().map_or(0, ProgressFile::confirmed_entries);
     let bar = context.output.progress_bar(length);
     let entries = EntryReader::new(bar.wrap_read(source), skipped, import.prefix.clone());

@@ -357,7 +357,8 @@ async fn run_delete_tree(prefix: &Key, delete: &DeleteArgs, context: &Context) -
     if keys.is_empty() {
         note_if_not_normalized(prefix, context);
     } else if sent.is_undoable {
-        context.output.note(&format!("to restore them, run `konsulctl kv undo '{prefix}' --recurse`"));
+        let place = context.client.datacenter().map(|name| format!(" on a host of {name}")).unwrap_or_default();
+        context.output.note(&format!("to restore them, run `konsulctl kv undo '{prefix}' --recurse`{place}"));
     }
     context.output.print_result(&true, || {
         if all { format!("deleted {count}") } else { format!("deleted {count} under {prefix}") }

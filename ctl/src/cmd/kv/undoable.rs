@@ -54,7 +54,8 @@ pub(super) async fn send(
     };
     let Some(why) = not_undoable_reason(&error) else { return Err(error.into()) };
     // Where a client has excluded keys from the history, a write is no surprise.
-    if kind != MutationKind::Write || fetch_newest_change(key, false, context).await?.enabled {
+    let is_remote = context.client.datacenter().is_some();
+    if kind != MutationKind::Write || is_remote || fetch_newest_change(key, false, context).await?.enabled {
         context.output.note(&format!("this cannot be undone: {why}"));
         if can_ask && !prompt::ask_confirmation(&format!("{what} permanently?"), "", context.output)? {
             bail!("nothing was changed; to save keys in a file first, use `konsulctl kv export`");

@@ -22,6 +22,9 @@ struct Progress {
     /// Size of the imported file. If it has changed, the import would continue at the wrong entry.
     size: u64,
     prefix: String,
+    /// The value of `--datacenter`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    datacenter: Option<String>,
 }
 
 /// The open progress file of one import.
@@ -33,9 +36,21 @@ pub(crate) struct ProgressFile {
 
 impl ProgressFile {
     /// Opens the progress file of `file`. With `resume`, the import continues where the last one stopped.
-    pub(crate) fn open(file: &str, size: u64, prefix: &str, resume: bool) -> anyhow::Result<Self> {
+    pub(crate) fn open(
+        file: &str,
+        size: u64,
+        prefix: &str,
+        datacenter: Option<&str>,
+        resume: bool,
+    ) -> anyhow::Result<Self> {
         let path = PathBuf::from(format!("{file}.import-state"));
-        let fresh = Progress { version: 1, confirmed: 0, size, prefix: prefix.to_owned() };
+        let fresh = Progress {
+            version: 1,
+            confirmed: 0,
+            size,
+            prefix: prefix.to_owned(),
+            datacenter: datacenter.map(str::to_owned),
+        };
         let old = if resume { read(&path)? } else { None };
         let progress = match old {
             None => fresh,
@@ -44,6 +59,9 @@ impl ProgressFile {
             }
             Some(old) if old.prefix != prefix => {
                 bail!("the interrupted import used --prefix '{}'; resume it with the same prefix", old.prefix)
+            }
+            Some(old) if old.datacenter != fresh.datacenter => {
+                bail!("the interrupted import was for another datacenter; resume it with the same --datacenter")
             }
             Some(old) => old,
         };

@@ -51,6 +51,8 @@ pub struct AgentTls {
     own: Arc<OwnKey>,
     /// The certificate files of this host, if it brings some.
     files: Option<PeerTls>,
+    /// Whether a server without certificate files is accepted, although this host has some.
+    are_files_optional: bool,
 }
 
 #[derive(Debug)]
@@ -72,12 +74,18 @@ impl AgentTls {
         Ok(AgentTls {
             own: Arc::new(OwnKey { name: name.to_owned(), key, certificate, mismatch: Mutex::default() }),
             files: None,
+            are_files_optional: false,
         })
     }
 
     /// Each connection presents the certificate that these files have at that time.
     pub fn with_files(self, files: Option<PeerTls>) -> AgentTls {
         AgentTls { files, ..self }
+    }
+
+    /// Like [`AgentTls::with_files`], for the servers of another cluster, whose operator decides whether they have files.
+    pub fn with_optional_files(self, files: PeerTls) -> AgentTls {
+        AgentTls { files: Some(files), are_files_optional: true, ..self }
     }
 
     pub fn files(&self) -> Option<&PeerTls> {
@@ -106,6 +114,7 @@ impl AgentTls {
         let stream = connect_with_alpn(client.map_err(io::Error::other)?, protocol.name(), address, stream).await?;
         let connection = stream.get_ref().1;
         let checked = match &files {
+            Some(_) if self.are_files_optional && !uses_certificate_files(connection) => Ok(()),
             Some(files) => check_server_against_files(connection, Some(files))
                 .map_err(|error| format!("it refuses the server {address}: {error}")),
             // The server's refusal would arrive after the handshake, as an alert without a reason.

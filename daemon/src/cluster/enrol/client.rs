@@ -1,6 +1,8 @@
 //! Joins a cluster with a token: proves the token's secret, and trusts only a node that the token identifies.
 
-use super::message::{EnrolRequest, EnrolResponse, JoinGrant, RefusalCode, TokenProofEnvelope};
+use super::message::{
+    EnrolRequest, EnrolResponse, JoinGrant, LinkOrigin, RefusalCode, ReportedLinkOrigin, TokenProofEnvelope,
+};
 use crate::cluster::ca::{self, CaError};
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
@@ -33,6 +35,8 @@ pub struct JoiningNode {
     pub versions: SupportedVersions,
     /// The name of the datacenter in its configuration.
     pub datacenter: ReportedDatacenter,
+    /// Set if the node does not join, but asks for a link for its cluster.
+    pub link: Option<LinkOrigin>,
     /// Its key, which is the same in every attempt, so that a token that was used with it can be used with it again.
     pub key: KeyPair,
     /// Its certificate of the operator's CA, if it brings one.
@@ -43,7 +47,7 @@ pub struct JoiningNode {
 pub enum JoinOutcome {
     /// This node is a member.
     Admitted(Box<GrantedMembership>),
-    /// The cluster knows this host, and serves its agent.
+    /// The cluster knows the key of this agent or of this link, and serves its requests.
     AgentAdmitted {
         cluster_id: [u8; 16],
         /// Addresses of the members, `host:port`.
@@ -104,6 +108,7 @@ impl JoiningNode {
             csr,
             versions,
             datacenter,
+            link: ReportedLinkOrigin(self.link),
         })
     }
 }
@@ -124,7 +129,7 @@ pub async fn join(token: &Token, address: &str, me: &JoiningNode) -> Result<Join
 pub async fn request_join(token: &Token, address: &str, me: &JoiningNode) -> Result<JoinOutcome, JoinCallError> {
     let body = me.enrol_request(token)?.encode();
     let trust = match token.purpose() {
-        Purpose::Join { ca_pin } | Purpose::Agent { ca_pin } => JoinTrust::Pinned(ca_pin),
+        Purpose::Join { ca_pin } | Purpose::Agent { ca_pin } | Purpose::Link { ca_pin } => JoinTrust::Pinned(ca_pin),
         Purpose::Bootstrap { .. } => JoinTrust::BootstrapSecret,
     };
     let request = |tls_keying_material: &[u8; 32]| {
@@ -159,7 +164,7 @@ pub async fn request_join(token: &Token, address: &str, me: &JoiningNode) -> Res
             Err(JoinCallError::TokenNotProven { address })
         }
         EnrolResponse::NotMember { allows_founding } => Ok(JoinOutcome::NotMember { allows_founding }),
-        EnrolResponse::Granted(granted) if granted.role == JoinRole::Agent => {
+        EnrolResponse::Granted(granted) if matches!(granted.role, JoinRole::Agent | JoinRole::Datacenter) => {
             let JoinGrant { cluster_id, member_addresses, datacenter, .. } = granted;
             Ok(JoinOutcome::AgentAdmitted { cluster_id, member_addresses, datacenter })
         }

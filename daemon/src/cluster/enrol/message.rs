@@ -63,9 +63,37 @@ pub struct EnrolRequest {
     pub versions: SupportedVersions,
     /// The name of the datacenter in its configuration.
     pub datacenter: ReportedDatacenter,
+    /// Sent only after a datacenter.
+    pub link: ReportedLinkOrigin,
 }
 
-fields!(EnrolRequest { token_id, name, rpc_address, http_url, wants_to_form_cluster, csr, versions, datacenter });
+fields!(EnrolRequest { token_id, name, rpc_address, http_url, wants_to_form_cluster, csr, versions, datacenter, link });
+
+/// The cluster that asks for a link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LinkOrigin {
+    pub cluster_id: [u8; 16],
+    /// Whether the request is only checked, without using the token.
+    pub is_dry_run: bool,
+}
+
+fields!(LinkOrigin { cluster_id, is_dry_run });
+
+/// The end of a request; `None`: a host wants to join, and nothing is encoded.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ReportedLinkOrigin(pub Option<LinkOrigin>);
+
+impl Encode for ReportedLinkOrigin {
+    fn put(&self, to: &mut Writer) {
+        self.0.iter().for_each(|origin| origin.put(to));
+    }
+}
+
+impl Decode<'_> for ReportedLinkOrigin {
+    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ReportedLinkOrigin, DecodeError> {
+        Ok(ReportedLinkOrigin(if from.rest().is_empty() { None } else { Some(LinkOrigin::get(from, name)?) }))
+    }
+}
 
 impl EnrolRequest {
     pub fn encode(&self) -> Vec<u8> {
@@ -242,6 +270,7 @@ mod tests {
             csr: vec![1, 2, 3],
             versions,
             datacenter,
+            link: ReportedLinkOrigin(None),
         }
     }
 

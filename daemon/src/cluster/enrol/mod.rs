@@ -3,12 +3,15 @@
 mod agent_names;
 mod client;
 mod invitation;
+mod link;
 mod message;
 mod server;
 mod without_token;
 
 pub use client::{GrantedMembership, JoinCallError, JoinOutcome, JoiningNode, join, request_join};
 pub use invitation::{invite, respond_to_invitation};
-pub use message::{EnrolRequest, EnrolResponse, JoinGrant, RefusalCode, TokenProofEnvelope};
+pub use message::{
+    EnrolRequest, EnrolResponse, JoinGrant, LinkOrigin, RefusalCode, ReportedLinkOrigin, TokenProofEnvelope,
+};
 pub use server::{Enroller, EnrollerDeps, respond_as_non_member};
 pub use without_token::has_issued_join_tokens;

@@ -1,10 +1,11 @@
 //! Admits nodes to the cluster. A client that proves a token's secret over its connection becomes a member, or, with a token for agents,
-//! a host that the cluster serves.
+//! a host that the cluster serves. With a token for a datacenter, its cluster gets a link.
 //!
 //! Before the proof, a client learns nothing: the refusal is the same for an unknown token and a wrong secret. After it, every
 //! refusal contains the reason.
 
 use super::agent_names::{self, AgentNameArbiter, NameDecision};
+use super::link::LinkApplicant;
 use super::message::{EnrolRequest, EnrolResponse, JoinGrant, RefusalCode, TokenProofEnvelope};
 use crate::audit::{Audit, JoinRefusalReason, describe_token, format_origin};
 use crate::clock::Clock;
@@ -13,6 +14,7 @@ use crate::cluster::FoundingPromise;
 use crate::cluster::ca::VerifiedCsrKey;
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::{ClusterCa, ClusterCaError, SignedChain};
+use crate::cluster::link_row::LinkChangeError;
 use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, TokenId, public_key, sign_proof};
@@ -142,8 +144,11 @@ impl Enroller {
         let (from, token) = (joiner.address, token_id(request));
         match self.verify_and_admit(joiner, envelope, request).await {
             Ok(granted) => {
-                let by = describe_token(token);
-                self.deps.audit.join_granted(&from.ip().to_string(), &request.name, &by, granted.node_id);
+                // The command that creates a link has its own row.
+                if granted.role != JoinRole::Datacenter {
+                    let by = describe_token(token);
+                    self.deps.audit.join_granted(&from.ip().to_string(), &request.name, &by, granted.node_id);
+                }
                 EnrolResponse::Granted(granted)
             }
             Err(GrantFailure::NotLeader) => {
@@ -167,7 +172,8 @@ impl Enroller {
     ) -> Result<JoinGrant, GrantFailure> {
         let (consensus, from) = (&self.deps.consensus, joiner.address);
         check_certificate(&joiner.certificate, &request.name)?;
-        if !consensus.leader_contact().is_leader {
+        // Any server admits a link, because the other datacenter may reach only some of them.
+        if !consensus.leader_contact().is_leader && request.link.0.is_none() {
             return Err(GrantFailure::NotLeader);
         }
         let Some(ca) = &self.deps.ca else {
@@ -179,6 +185,9 @@ impl Enroller {
         let key =
             key.map_err(|error| denied(RefusalCode::InvalidCsr, JoinRefusalReason::Malformed, error.to_string()))?;
         let spki = key.spki_sha256();
+        if token.role == JoinRole::Datacenter || request.link.0.is_some() {
+            return self.admit_link(from, request, &token, spki).await;
+        }
         let has_joined = token.uses.iter().any(|used| used.spki_hash == spki);
         // A host with an old token tries again and again, which must not fill the log. The state machine knows which agents have joined.
         let now_ms = self.deps.clock.wall().as_millis();
@@ -307,6 +316,31 @@ impl Enroller {
             consensus.propose(&former).await.map_err(|error| try_later(error.to_string()))?;
         }
         Ok(self.build_grant(0, role, SignedChain::default())?)
+    }
+
+    /// Admits a link from another cluster. A link that was removed needs a new token, even with the same key.
+    async fn admit_link(
+        &self,
+        from: SocketAddr,
+        request: &EnrolRequest,
+        token: &JoinToken,
+        spki: [u8; 32],
+    ) -> Result<JoinGrant, GrantFailure> {
+        let EnrollerDeps { consensus, clock, datacenter, .. } = &self.deps;
+        let refused = |why| denied(RefusalCode::DatacenterMismatch, JoinRefusalReason::NodeIdNotAllowed, why);
+        let failed = |error| match error {
+            LinkChangeError::Refused(why) => refused(why),
+            error => try_later(chain(&error)),
+        };
+        let now_ms = clock.wall().as_millis();
+        token.authorize_join(now_ms, false).map_err(unusable_token_denial)?;
+        let applicant = LinkApplicant::new(request, token.role).map_err(refused)?;
+        applicant.check(consensus, datacenter).map_err(failed)?;
+        if !applicant.origin.is_dry_run {
+            self.use_token(from, request, spki).await?;
+            applicant.store(consensus, spki, from, now_ms).await.map_err(failed)?;
+        }
+        Ok(self.build_grant(0, JoinRole::Datacenter, SignedChain::default())?)
     }
 
     /// Checks the cluster versions that the node supports. Called before the token is used, so that it stays valid for another attempt.

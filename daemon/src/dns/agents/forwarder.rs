@@ -1,26 +1,25 @@
 //! The DNS interface of an agent. It answers repeated questions itself, from answers that a server keeps up to date, and forwards
 //! the others. While no server answers, it returns the last answer.
 
-use super::answer_store::{AnswerStore, IDLE_TIMEOUT, UpstreamReply, UpstreamStatus, may_be_prepared_query};
-use super::query_coalescer::QueryCoalescer;
-use super::subscription::{AnswerFrame, read_answer, read_udp_limits, split_freshness, take_frame};
 use crate::dns::config::{DnsConfig, DnsOverrides};
-use crate::dns::message::{self, Request, TransportLimits};
-use crate::dns::records::Reply;
+use crate::dns::forwarding::answer_store::{AnswerStore, IDLE_TIMEOUT, UpstreamStatus, may_be_prepared_query};
+use crate::dns::forwarding::exchange::{Exchange, result_for_metrics, server_failure, settings_parameters};
+use crate::dns::forwarding::query_coalescer::QueryCoalescer;
+use crate::dns::forwarding::subscription::{AnswerFrame, read_answer, read_udp_limits, take_frame};
+use crate::dns::message::{Request, TransportLimits};
 use crate::dns::responder::{Client, QueryAdmission};
 use crate::dns::tcp::{self, Connections, QueryHandler};
+use crate::dns::zone::Zone;
 use crate::dns::{DRAIN_TIMEOUT, Sockets, spawn_runtime_thread, udp};
-use crate::metrics::{DnsMetrics, DnsResult};
+use crate::metrics::DnsMetrics;
 use crate::raft::LocalFaults;
 use crate::upstream::{self, Upstream, UpstreamError};
 use bytes::BytesMut;
-use hickory_proto::op::{Query, ResponseCode};
+use hickory_proto::op::Query;
 use http_body_util::BodyExt as _;
-use hyper::header::CONTENT_TYPE;
 use hyper::http::uri::InvalidUri;
 use hyper::{Method, StatusCode};
 use konsul_state::DecodeError;
-use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::ops::Range;
@@ -86,11 +85,8 @@ async fn serve(parts: ForwarderResources, runtime: Handle, stop: CancellationTok
         runtime,
         coalescer: QueryCoalescer::default(),
         store: RefCell::new(AnswerStore::new(TransportLimits::udp(&config), config.max_stale)),
-        settings_parameters: format!(
-            "settings={}&addresses={}",
-            percent_encode(&config.overrides.encode(), NON_ALPHANUMERIC),
-            config.records.addresses_max.map(|max| max.to_string()).unwrap_or_default()
-        ),
+        settings_parameters: settings_parameters(&config.overrides, config.records.addresses_max),
+        zone: Zone::new(&config.domains, &config.datacenter),
         addresses_max: config.records.addresses_max.unwrap_or(0),
         should_warn_of_old_server: Cell::new(config.overrides != DnsOverrides::default()),
         resubscribe: Notify::new(),
@@ -176,6 +172,8 @@ struct Forwarder {
     store: RefCell<AnswerStore>,
     /// The settings of this host, as parameters of requests.
     settings_parameters: String,
+    /// The names as far as this host knows them. Its server may have other domains.
+    zone: Option<Zone>,
     /// `dns.addresses_max` of this host, for servers that do not know the key.
     addresses_max: usize,
     /// Whether this host has settings, and has not logged yet that a server ignores them.
@@ -236,12 +234,15 @@ impl Forwarder {
         let forward = async {
             let transport = if is_tcp { "tcp" } else { "udp" };
             let path = format!("/v1/internal/agent/dns?transport={transport}&{}", self.settings_parameters);
-            let limit =
-                if self.store.borrow().has_fallback(&request.question) { FAILOVER_TIMEOUT } else { REPLY_TIMEOUT };
-            let forwarded = self
-                .spawn_on_runtime(forward(self.upstream.clone(), path, query.to_vec(), acl_version, limit))
-                .await
-                .ok()??;
+            let has_fallback = self.store.borrow().has_fallback(&request.question);
+            let exchange = Exchange {
+                upstream: self.upstream.clone(),
+                request: upstream::build_request(Method::POST, &path, query.to_vec()).ok()?,
+                may_cross_link: !self.zone.as_ref().is_some_and(|zone| zone.is_local(request.question.name())),
+                acl_version,
+                time_limit: if has_fallback { FAILOVER_TIMEOUT } else { REPLY_TIMEOUT },
+            };
+            let forwarded = self.spawn_on_runtime(exchange.run()).await.ok()??;
             if forwarded.source.is_none() && self.should_warn_of_old_server.take() {
                 tracing::warn!(
                     target: LOG_TARGET,
@@ -263,11 +264,7 @@ impl Forwarder {
     fn reply_or_fallback(&self, request: &Request, is_tcp: bool, reply: Option<Vec<u8>>) -> Vec<u8> {
         let last =
             || self.store.borrow_mut().reply_from_stored_answer(request, is_tcp, &self.status_for(&request.question));
-        let reply = reply.or_else(last).unwrap_or_else(|| {
-            let (mut reply, failed) = (Vec::new(), Reply::non_authoritative(ResponseCode::ServFail));
-            message::write_reply(&mut reply, request, &failed, &mut [], TransportLimits::UNLIMITED, &mut rand::rng());
-            reply
-        });
+        let reply = reply.or_else(last).unwrap_or_else(|| server_failure(request));
         self.admission.count_query(request, result_for_metrics(&reply));
         reply
     }
@@ -392,44 +389,5 @@ impl Forwarder {
         request: impl Future<Output = T> + Send + 'static,
     ) -> AbortOnDropHandle<T> {
         AbortOnDropHandle::new(self.runtime.spawn(request))
-    }
-}
-
-/// Returns the reply of a server. A query changes nothing, so it is sent again if its connection was lost.
-async fn forward(
-    upstream: Upstream,
-    path: String,
-    query: Vec<u8>,
-    acl_version: u64,
-    limit: Duration,
-) -> Option<UpstreamReply> {
-    let request = || upstream::build_request(Method::POST, &path, query.clone()).ok();
-    let answered = timeout(limit, async {
-        match upstream.send_own_request(request()?).await {
-            Err(UpstreamError::LostAfterSend) => upstream.send_own_request(request()?).await.ok(),
-            answered => answered.ok(),
-        }
-    });
-    let answer = answered.await.ok()??;
-    if answer.status() != StatusCode::OK {
-        return None;
-    }
-    if answer.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "application/dns-message") {
-        return Some(UpstreamReply { message: answer.body().to_vec(), source: None, acl_version });
-    }
-    let (source, message) = split_freshness(answer.body()).ok()?;
-    Some(UpstreamReply { message: message.to_vec(), source: Some(source), acl_version })
-}
-
-/// Returns the result for the metrics.
-fn result_for_metrics(reply: &[u8]) -> DnsResult {
-    let code = ResponseCode::from_low(reply.get(3).copied().unwrap_or_default());
-    let has_answers = reply.get(6..8).is_some_and(|count| count != [0, 0]);
-    match code {
-        ResponseCode::NoError if has_answers => DnsResult::Answered,
-        ResponseCode::NoError => DnsResult::NoData,
-        ResponseCode::NXDomain => DnsResult::NoName,
-        ResponseCode::ServFail => DnsResult::Failed,
-        _ => DnsResult::Refused,
     }
 }

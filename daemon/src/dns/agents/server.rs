@@ -6,11 +6,13 @@
 
 use super::host_turns::HostTurns;
 use super::shared_answers::{AnswerContent, SharedAnswers};
-use super::subscription::{self, ServerFreshness, put_answer, put_udp_limits};
 use crate::acl::AclResolver;
 use crate::dns::config::{DnsConfig, DnsOverrides};
-use crate::dns::resolver::{Protocol, Resolver, StateUnavailable};
+use crate::dns::forwarding::links::LinkForwarder;
+use crate::dns::forwarding::subscription::{self, ServerFreshness, put_answer, put_udp_limits};
+use crate::dns::resolver::{Protocol, QueryOrigin, Resolved, Resolver, StateUnavailable};
 use crate::dns::spawn_runtime_thread;
+use crate::link::Links;
 use crate::raft::{Consensus, ReadError, ReadPermit, local_faults};
 use crate::telemetry::chain;
 use crate::watch::LastChangeTracker;
@@ -63,6 +65,7 @@ pub struct RequestingAgent {
 
 enum Job {
     Resolve {
+        origin: QueryOrigin,
         query: Bytes,
         protocol: Protocol,
         reply_sender: oneshot::Sender<Result<Option<Vec<u8>>, StateUnavailable>>,
@@ -83,6 +86,7 @@ impl DnsForAgents {
     pub fn start(
         config: DnsConfig,
         acl: AclResolver,
+        links: Links,
         consensus: Consensus,
         stop: CancellationToken,
     ) -> io::Result<(DnsForAgents, impl Future<Output = ()> + Send)> {
@@ -92,6 +96,7 @@ impl DnsForAgents {
             let worker = Worker {
                 config,
                 acl,
+                links,
                 consensus,
                 resolvers: RefCell::default(),
                 shared_answers: RefCell::default(),
@@ -108,12 +113,13 @@ impl DnsForAgents {
     pub async fn resolve(
         &self,
         host: RequestingAgent,
+        origin: QueryOrigin,
         query: Bytes,
         protocol: Protocol,
     ) -> Result<Option<Vec<u8>>, StateUnavailable> {
         let (reply_sender, response) = oneshot::channel();
         // If the thread has ended, the job is dropped with its sender.
-        drop(self.0.send((host, Job::Resolve { query, protocol, reply_sender })).await);
+        drop(self.0.send((host, Job::Resolve { origin, query, protocol, reply_sender })).await);
         response.await.map_err(|_ended| ReadError::Stopping)?
     }
 
@@ -131,11 +137,18 @@ impl DnsForAgents {
     }
 }
 
+/// Answers the hosts that have one configuration.
+struct HostResolver {
+    local: Resolver,
+    links: LinkForwarder,
+}
+
 struct Worker {
     config: DnsConfig,
     acl: AclResolver,
+    links: Links,
     consensus: Consensus,
-    resolvers: RefCell<HashMap<HostSettings, Rc<Resolver>>>,
+    resolvers: RefCell<HashMap<HostSettings, Rc<HostResolver>>>,
     shared_answers: RefCell<SharedAnswers>,
     host_turns: HostTurns,
     /// Orders the turns of the subscriptions.
@@ -156,9 +169,15 @@ impl Worker {
     }
 
     async fn run_job(self: Rc<Worker>, host: RequestingAgent, job: Job) {
-        let resolver = self.resolver((host.overrides.clone().unwrap_or_default(), host.addresses_max));
+        let settings = (host.overrides.clone().unwrap_or_default(), host.addresses_max);
         match job {
-            Job::Resolve { query, protocol, mut reply_sender } => {
+            Job::Resolve { origin, query, protocol, mut reply_sender } => {
+                let resolver = match origin {
+                    QueryOrigin::Local => self.resolver(settings),
+                    QueryOrigin::Link { .. } => {
+                        Rc::new(self.new_resolver(&settings, |config, acl| Resolver::for_link(config, acl, origin)))
+                    }
+                };
                 tokio::select! {
                     biased;
                     // The host has given up.
@@ -167,8 +186,9 @@ impl Worker {
                 }
             }
             Job::Subscribe { questions, frame_sender: reply_sender, stop } => {
+                let resolver = self.resolver(settings);
                 let subscription =
-                    Subscription { worker: &self, resolver: &resolver, host: &host, frame_sender: &reply_sender };
+                    Subscription { worker: &self, resolver: &resolver.local, host: &host, frame_sender: &reply_sender };
                 tokio::select! {
                     () = stop.cancelled() => {}
                     () = reply_sender.closed() => {}
@@ -181,28 +201,42 @@ impl Worker {
         }
     }
 
-    fn resolver(&self, settings: HostSettings) -> Rc<Resolver> {
+    fn resolver(&self, settings: HostSettings) -> Rc<HostResolver> {
         let mut resolvers = self.resolvers.borrow_mut();
         if resolvers.len() > RESOLVERS_MAX {
             resolvers.clear();
         }
-        let new = |(overrides, addresses_max): &HostSettings| {
-            Rc::new(Resolver::new(self.config.with_overrides(overrides, *addresses_max), self.acl.clone()))
-        };
-        Rc::clone(resolvers.entry(settings).or_insert_with_key(new))
+        Rc::clone(resolvers.entry(settings).or_insert_with_key(|it| Rc::new(self.new_resolver(it, Resolver::new))))
+    }
+
+    fn new_resolver(
+        &self,
+        (overrides, addresses_max): &HostSettings,
+        local: impl FnOnce(DnsConfig, AclResolver) -> Resolver,
+    ) -> HostResolver {
+        let config = self.config.with_overrides(overrides, *addresses_max);
+        HostResolver { links: LinkForwarder::new(&config, self.links.clone()), local: local(config, self.acl.clone()) }
     }
 
     async fn resolve(
         &self,
-        resolver: &Resolver,
+        HostResolver { local: resolver, links }: &HostResolver,
         host: &RequestingAgent,
         query: &[u8],
         protocol: Protocol,
     ) -> Result<Option<Vec<u8>>, StateUnavailable> {
         let permit = resolver.permit(&self.consensus).await?;
         let resolve = || resolver.resolve(query, protocol, &host.name, &self.consensus.view(&permit)?);
-        let resolved = self.host_turns.run(&host.name, resolve).await?;
-        Ok(resolved.map(|(message, state)| match host.overrides {
+        let (message, state) = match self.host_turns.run(&host.name, resolve).await? {
+            None => return Ok(None),
+            Some(Resolved::Message(message, state)) => (message, state),
+            Some(Resolved::Deferred(deferred)) => {
+                let message =
+                    Box::pin(links.complete(&self.consensus, &deferred, query, protocol == Protocol::Tcp)).await;
+                (message, self.consensus.watches().applied_index())
+            }
+        };
+        Ok(Some(match host.overrides {
             Some(_) => subscription::with_freshness(self.source(resolver, state), &message),
             None => message,
         }))

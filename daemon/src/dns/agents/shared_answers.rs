@@ -3,10 +3,10 @@
 //! A change of a service seldom changes an answer: most changes are the output of a check, or concern instances with other tags. So the
 //! service is read once after a change, for a digest of the instances with each tag. An answer is only computed again if its digest differs.
 
-use super::subscription::encode_reply;
 use crate::acl::AclGuard;
 use crate::checks::{checks_with_host, without_drain_marks};
 use crate::dns::config::DnsOverrides;
+use crate::dns::forwarding::subscription::encode_reply;
 use crate::dns::resolver::{InstanceSelector, Resolver};
 use crate::raft::ReadError;
 use bytes::Bytes;

@@ -1,7 +1,9 @@
 //! Limits for clients, which can change while the node runs, and the memory budget that all requests share.
 
+mod link_quota;
 mod memory;
 
+pub(crate) use link_quota::LinkQuota;
 pub(crate) use memory::{MemoryFull, Reservation};
 
 use crate::clock::rate::{RateConfig, RateLimit};

@@ -129,13 +129,14 @@ fn consul_info_stats(context: &MemberContext) -> Result<StatsByGroup, ApiError> 
     let voters = status.members.iter().filter(|member| member.is_voter).count();
     let leader =
         status.leader.as_ref().map(|leader| leader.info.peer_or_client_address().to_owned()).unwrap_or_default();
+    let linked = context.cluster.consensus.state().view()?.linked_datacenters()?.len();
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let values = [
         ("build", "prerelease", String::new()),
         ("build", "revision", String::new()),
         ("build", "version", CONSUL_VERSION.to_owned()),
         ("consul", "bootstrap", (voters == 1).to_string()),
-        ("consul", "known_datacenters", "1".to_owned()),
+        ("consul", "known_datacenters", (1 + linked).to_string()),
         ("consul", "leader", leads.to_string()),
         ("consul", "leader_addr", leader),
         ("consul", "server", "true".to_owned()),

@@ -125,7 +125,7 @@ fn refuse_if_on_other_host(
     target: ServiceOrCheck<'_>,
 ) -> Result<(), ApiError> {
     let (view, own) = (context.cluster.consensus.state().view()?, request.node_name);
-    let guard = context.cluster.acl.guard_for(request.caller, &view)?;
+    let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
     let mut hosts = Vec::new();
     for node in view.nodes()? {
         let host = node.value.name;

@@ -1,10 +1,15 @@
 //! Processes one request: parses its path, finds its route, and returns the response.
 
+mod difference;
+mod failover;
+mod incoming_link;
 mod metrics;
 mod origin;
+mod outgoing_link;
 mod outpaced;
 mod postpone;
 mod query;
+mod redirect;
 mod scope;
 mod standby;
 
@@ -12,36 +17,37 @@ pub(crate) use crate::http::routes::problems::run_problem_counter;
 pub(crate) use metrics::RouteMetrics;
 pub(crate) use postpone::replay_pending;
 
-use crate::acl::{Caller, Denied, Refusal};
+use crate::acl::{Denied, Refusal};
 use crate::http::config::{HostContext, WaitingNode};
 use crate::http::context::{AgentNode, ApiRequest, MemberContext, NodeState};
-use crate::http::forward::{forward, with_outage_reason};
+use crate::http::forward::{Forwarding, forward, with_outage_reason};
 use crate::http::permissions;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::{Client, PortKind};
-use crate::http::protocol::error::{ApiError, status};
+use crate::http::protocol::error::ApiError;
 use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::query::{QueryString, ReadOptions, check_datacenter};
 use crate::http::protocol::upload::{UnreadBody, Upload};
 use crate::http::protocol::{gzip, path};
 use crate::http::route::{
-    DC, ErrorFormat, Handler, Method as RouteMethod, ReadParamSupport, RequiredPermission, Route, WritesState,
+    ErrorFormat, Handler, Method as RouteMethod, ReadParamSupport, RequiredPermission, Route, WritesState,
 };
-use crate::http::router::{self, PathParamKind, ROUTES, RouteMatch};
+use crate::http::router::{self, ROUTES, RouteMatch};
 use crate::http::routes::cluster::init_or_join;
 use crate::http::routes::issuer;
 use crate::http::workers::Workers;
+use crate::link::HEARTBEAT_PATH;
 use crate::raft::LeaderContact;
 use crate::telemetry::trace;
 use crate::upstream::RENEW_SESSION_PATH;
 use bytes::Bytes;
 use flate2::Compression;
 use hyper::body::Incoming;
-use hyper::header::{ALLOW, CONTENT_TYPE, HeaderMap, LOCATION, VARY};
+use hyper::header::{ALLOW, HeaderMap, VARY};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response};
-use konsul_api::kv::LITERAL_KEY_PARAMETER;
 use konsul_state::Index;
+use redirect::{permanent_redirect, unclean_path_response, with_trailing_slash};
 use std::borrow::Cow;
 use std::pin::pin;
 use std::sync::Arc;
@@ -110,11 +116,14 @@ async fn handle_parts(
     response
 }
 
-/// Returns the name under which the request of an agent counts against the rate limit. Heartbeats and session renewals have a budget of their
+/// Returns the name under which the request of an agent or a link counts against the rate limit. Heartbeats and session renewals have a budget of their
 /// own, so that a flood of one client ends no session of its host.
 fn rate_limit_key(client: &Client, parts: &Parts) -> Option<Arc<str>> {
-    let (host, path) = (&client.agent()?.name, parts.uri.path());
-    let keeps_alive = path.strip_prefix(INTERNAL_AGENT_PREFIX) == Some("rows") || path.starts_with(RENEW_SESSION_PATH);
+    let host = if let Client::Link(link) = client { &link.label } else { &client.agent()?.name };
+    let path = parts.uri.path();
+    let keeps_alive = path.strip_prefix(INTERNAL_AGENT_PREFIX) == Some("rows")
+        || path.starts_with(RENEW_SESSION_PATH)
+        || path == HEARTBEAT_PATH;
     Some(if keeps_alive { format!("{host} keep-alive").into() } else { Arc::clone(host) })
 }
 
@@ -242,7 +251,7 @@ async fn handle_route_match(
             let datacenter = &datacenter.name();
             let with_token = permissions::with_default_token(&node, route, client, &query, &parts.headers);
             let (uri, headers) = (&parts.uri, with_token.as_deref().unwrap_or(&parts.headers));
-            let caller = Caller::without_address(permissions::identify_client(client, &query, headers));
+            let caller = permissions::identify_caller(client, &query, headers);
             let mut request =
                 ApiRequest { client, caller, uri, headers, path_suffix: suffix, query, datacenter, node_name, options };
             let answered = dispatch_by_node_state(node, route, &mut request, body).await;
@@ -252,17 +261,8 @@ async fn handle_route_match(
                 record_refused_request(node, client, &request, &error);
                 error.to_response(route.error_format == ErrorFormat::Json)
             });
-            if route.reports_consistency
-                && let NodeState::Member(context) = node
-            {
-                add_consistency_headers(context, &request, &mut response);
-            }
-            if let NodeState::Member(context) = node
-                && route.error_format == ErrorFormat::Json
-            {
-                // Without a leader, the data may be old regardless of the requested consistency. Consul's own endpoints have Consul's
-                // headers.
-                headers::add_last_contact(response.headers_mut(), context.leader_contact());
+            if let NodeState::Member(context) = node {
+                add_leader_headers(context, route, &request, &mut response);
             }
             (Some(index), response)
         }
@@ -283,7 +283,7 @@ async fn handle_route_match(
 /// would treat each refused connection as a missing service. Agents change their server instead.
 fn is_cut_off_by_stop(host: &HostContext, route: &Route, request: &ApiRequest<'_>) -> bool {
     host.are_ports_closing.load(Ordering::Relaxed)
-        && request.client.agent().is_none()
+        && !request.client.is_proxy()
         && (route.method, route.error_format) == (RouteMethod::Get, ErrorFormat::Text)
         && (request.query.has("index") || request.query.has("hash"))
 }
@@ -302,7 +302,14 @@ async fn dispatch_by_node_state(
         NodeState::NotYetMember(waiting, context) => {
             Box::pin(handle_before_join(waiting, context, route, request, body)).await
         }
-        NodeState::Member(context) => handle_on_member(context, route, request, body).await,
+        NodeState::Member(context) => match request.client {
+            Client::Link(link) => {
+                let _slot = incoming_link::admit(&context.host, link, route, request)?;
+                let response = Box::pin(handle_on_member(context, route, request, body)).await;
+                incoming_link::finish(&context.host, link, route, response)
+            }
+            _ => handle_on_member(context, route, request, body).await,
+        },
         NodeState::Agent(agent) => {
             let answered = Box::pin(handle_on_agent(agent, route, request, body)).await;
             answered.map_err(|error| with_outage_reason(agent, error))
@@ -339,6 +346,23 @@ fn record_refused_request(node: NodeState<'_>, client: &Client, request: &ApiReq
         ApiError::DeniedByServer { .. } => node.host().refusal_metrics().permission_denied.inc(),
         _other => 0,
     };
+}
+
+/// Describes the contact to the leader, unless the response is that of another datacenter, which has described its own.
+fn add_leader_headers(context: &MemberContext, route: &Route, request: &ApiRequest<'_>, response: &mut Response<Body>) {
+    if response.headers().contains_key(name::FROM_OTHER_DATACENTER) {
+        if request.client.agent().is_none() {
+            response.headers_mut().remove(name::FROM_OTHER_DATACENTER);
+        }
+        return;
+    }
+    if route.reports_consistency {
+        add_consistency_headers(context, request, response);
+    }
+    if route.error_format == ErrorFormat::Json {
+        // Without a leader, the data may be old regardless of the requested consistency. Consul's own endpoints have Consul's headers.
+        headers::add_last_contact(response.headers_mut(), context.leader_contact());
+    }
 }
 
 /// Adds the headers that catalog responses have in addition to those of every read. Consul also sends them with failed reads, where they
@@ -388,16 +412,20 @@ async fn handle_on_member(
     if let Some(host) = request.client.agent() {
         context.cluster.liveness.record_request_if_alive(&host.name);
     }
+    if let Some(datacenter) = outgoing_link::requested_datacenter(route, request) {
+        return Box::pin(outgoing_link::handle(context, route, request, &datacenter, body)).await;
+    }
     // If the body decides whether a request writes, the handler performs the checks that depend on it.
     if route.writes_state == WritesState::Yes
         && let Some(elsewhere) = context.leader_redirect(request)?
     {
         return Ok(elsewhere);
     }
+    outgoing_link::refuse_local_route(context, route, request)?;
     parse_common_parameters(route, request)?;
-    request.caller = context.cluster.acl.add_address_in_watch_mode(request.caller, request.client.address());
+    context.cluster.acl.add_address_in_watch_mode(&mut request.caller, request.client.address());
     let response = pin!(authorize_and_run(context, route, request, body));
-    if request.client.agent().is_none() {
+    if !request.client.is_proxy() {
         return response.await;
     }
     outpaced::respond_unless_outpaced(context, outpaced::is_retryable_fresh_read(context, route, request), response)
@@ -465,7 +493,7 @@ async fn handle_on_agent(
         }
         Handler::OnAnyNode { .. } if route.method != RouteMethod::Get => Err(init_or_join::already_joined_error()),
         Handler::StateQuery(_) | Handler::OnMember(_) | Handler::OnAnyNode { .. } => {
-            forward(agent, route, request, body).await
+            forward(Forwarding { host: &agent.host, relay: &agent.relay }, route, request, body).await
         }
     }
 }
@@ -475,125 +503,8 @@ fn parse_common_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Resul
     if route.read_params != ReadParamSupport::Ignored && route.writes_state != WritesState::DependsOnBody {
         request.options = request.query.read_options(request.headers)?;
     }
-    // Newer versions of Consul know both names.
-    let has_dc = route.checks_datacenter();
-    for named in [DC.name, "datacenter"].iter().filter(|_| has_dc).filter_map(|name| request.query.first(name)) {
+    for named in request.query.datacenters().filter(|_| route.checks_datacenter()) {
         check_datacenter(named, request.datacenter)?;
     }
     Ok(())
-}
-
-/// Returns Consul's response to a path that contains `//`, `.` or `..`, or non-printable characters. Returns `None` if the path is clean,
-/// or if it contains a key literally.
-fn unclean_path_response(strict: bool, parts: &Parts, decoded: &[u8]) -> Option<Response<Body>> {
-    let refused = strict && !path::is_printable(decoded);
-    let clean = path::clean_if_needed(decoded);
-    if (!refused && clean.is_none()) || skips_path_cleaning(parts, decoded) {
-        return None;
-    }
-    match clean {
-        Some(clean) if !refused => Some(permanent_redirect(parts, &clean)),
-        Some(_) | None => Some(ApiError::BadPath.to_response(false)),
-    }
-}
-
-/// Returns whether the path is used unchanged. Keys from a transaction or an import may contain any characters, and so may ids and
-/// names of the catalog, which are set in bodies. Consul redirects an escaped slash in a key, so keys need a parameter for this.
-fn skips_path_cleaning(parts: &Parts, decoded: &[u8]) -> bool {
-    match router::path_param_kind(decoded) {
-        PathParamKind::None => false,
-        PathParamKind::Keys => {
-            QueryString::parse(parts.uri.query()).is_ok_and(|query| query.has(LITERAL_KEY_PARAMETER))
-        }
-        PathParamKind::IdOrName => path::clean_if_needed(parts.uri.path().as_bytes()).is_none(),
-    }
-}
-
-/// Adds the final slash to a path. That of the web page becomes relative, because a proxy may add a path.
-fn with_trailing_slash(path: &[u8]) -> Vec<u8> {
-    let path = if path == b"/ui" { &path[1..] } else { path };
-    [path, &b"/"[..]].concat()
-}
-
-/// Returns a 301 to the cleaned path, with the short HTML page that Go's mux sends with it.
-fn permanent_redirect(parts: &Parts, path: &[u8]) -> Response<Body> {
-    let mut location = path::escape_path(path);
-    if let Some(query) = parts.uri.query() {
-        location = format!("{location}?{query}");
-    }
-    let reads = parts.method == Method::GET;
-    let page = || format!("<a href=\"{}\">Moved Permanently</a>.\n\n", escape_html(&location));
-    let body = if reads { Body::from(page().into_bytes()) } else { Body::EMPTY };
-    let mut response = headers::response(status::REDIRECT_TO_CLEAN_PATH, body);
-    if reads || parts.method == Method::HEAD {
-        response.headers_mut().insert(CONTENT_TYPE, value::MIME_HTML);
-    }
-    response.headers_mut().insert(LOCATION, headers::text_value(&location));
-    response
-}
-
-fn escape_html(text: &str) -> String {
-    let pairs = [("&", "&amp;"), ("<", "&lt;"), (">", "&gt;"), ("\"", "&#34;"), ("'", "&#39;")];
-    pairs.into_iter().fold(text.to_owned(), |text, (raw, escaped)| text.replace(raw, escaped))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn request_parts(method: &str, uri: &str) -> Parts {
-        Request::builder().method(method).uri(uri).body(()).unwrap().into_parts().0
-    }
-
-    fn body_text(response: Response<Body>) -> String {
-        let (Body::Full(bytes) | Body::FullUnbudgeted(bytes)) = response.into_body() else { panic!("a stream") };
-        String::from_utf8(bytes.to_vec()).unwrap()
-    }
-
-    #[test]
-    fn a_non_canonical_path_is_redirected_like_in_go() {
-        let response = permanent_redirect(&request_parts("GET", "/v1/kv/ckv/../ckv/a?x=1&y='"), b"/v1/kv/ckv/a");
-        assert_eq!(response.status(), status::REDIRECT_TO_CLEAN_PATH);
-        assert_eq!(response.headers()[LOCATION], "/v1/kv/ckv/a?x=1&y='");
-        assert_eq!(response.headers()[CONTENT_TYPE], "text/html; charset=utf-8");
-        let page = "<a href=\"/v1/kv/ckv/a?x=1&amp;y=&#39;\">Moved Permanently</a>.\n\n";
-        assert_eq!(body_text(response), page);
-        let response = permanent_redirect(&request_parts("PUT", "/v1/kv/ckv//dbl"), b"/v1/kv/ckv/dbl");
-        assert!(!response.headers().contains_key(CONTENT_TYPE));
-        assert_eq!(body_text(response), "");
-        assert_eq!(with_trailing_slash(b"/v1/kv"), b"/v1/kv/");
-        let response = permanent_redirect(&request_parts("GET", "/ui"), &with_trailing_slash(b"/ui"));
-        assert_eq!(response.headers()[LOCATION], "ui/", "relative, for proxies that add a path");
-    }
-
-    #[test]
-    fn paths_with_escaped_ids_or_the_literal_parameter_are_not_normalized() {
-        let status = |strict, uri| {
-            let parts = request_parts("GET", uri);
-            let decoded = path::unescape(parts.uri.path().as_bytes(), false).unwrap();
-            unclean_path_response(strict, &parts, &decoded).map(|response| response.status().as_u16())
-        };
-        let table = [
-            ("/v1/kv/a/b", None),
-            ("/v1/kv/a//b", Some(301)),
-            ("/v1/kv/%2Fetc%2Fmotd", Some(301)),
-            ("/v1/kv/a%C2%A0b", Some(400)),
-            ("/v1/kv/a%C2%A0b//", Some(400)),
-            ("/v1/kv/a//b?literal", None),
-            ("/v1/kv/%2Fetc%2Fmotd?raw&literal", None),
-            ("/v1/kv/up%2F..%2Fdown?literal=", None),
-            ("/v1/kv/a%C2%A0b?literal", None),
-            ("/v1/kv/a//b?literal&%zz", Some(301)),
-            ("/v1//kv/a?literal", Some(301)),
-            ("/v1/cluster/../kv/a?literal", Some(301)),
-            ("/v1/agent/service/deregister/a%2F%2Fb", None),
-            ("/v1/agent/service/deregister/%2F..%2Fb%E2%80%A8", None),
-            ("/v1/agent/service/deregister//b", Some(301)),
-            ("/v1/agent//services", Some(301)),
-        ];
-        for (uri, expected) in table {
-            assert_eq!(status(true, uri), expected, "{uri}");
-        }
-        assert_eq!(status(false, "/v1/kv/a%C2%A0b"), None);
-    }
 }

@@ -22,7 +22,7 @@ const HOSTS_FILE: &str = "/etc/hosts";
 /// Refuses requests that no web page may send.
 pub(crate) fn check_browser_request(node: &NodeState<'_>, client: &Client, parts: &Parts) -> Result<(), ApiError> {
     // That host has checked the requests of its clients, which use its names.
-    if client.agent().is_some() {
+    if client.is_proxy() {
         return Ok(());
     }
     // Only programs on this host, including its browser, can reach a loopback address, and their own address is a loopback address, too.

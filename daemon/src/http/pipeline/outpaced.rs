@@ -14,7 +14,7 @@ use std::pin::Pin;
 /// Returns whether the request is a read that needs the current state, and may be repeated at another server.
 pub(super) fn is_retryable_fresh_read(context: &MemberContext, route: &Route, request: &ApiRequest<'_>) -> bool {
     route.method == Method::Get
-        && route.permission != RequiredPermission::AgentConnection
+        && !matches!(route.permission, RequiredPermission::AgentConnection | RequiredPermission::LinkConnection)
         && !accepts_stale_read(context, request)
 }
 

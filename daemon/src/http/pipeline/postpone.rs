@@ -98,7 +98,7 @@ impl HostChangeBackend for MemberContext {
         Box::pin(async move {
             // A fenced server gets no view, and must not acknowledge anything.
             let host_registrations = self.view(Consistency::Stale).await?;
-            let guard = self.cluster.acl.guard_for(request.caller, &host_registrations)?;
+            let guard = self.cluster.acl.guard_for(&request.caller, &host_registrations)?;
             if !guard.allows_all() {
                 PermissionChecker { guard, host_registrations, host: &self.host.node_name }.check(changes)?;
             }

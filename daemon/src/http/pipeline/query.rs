@@ -1,5 +1,6 @@
 //! Queries of the replicated state: reads with the requested consistency, at once or after a change.
 
+use super::{difference, failover};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, status};
@@ -11,7 +12,7 @@ use crate::http::read::reader::{CacheLookup, FinishedRead};
 use crate::http::read::{Query, QueryResponse, QueryWithCaller};
 use crate::http::validity::CacheValidity;
 use crate::raft::{Consistency, ReadPermit};
-use crate::upstream::difference::{Offer, ReadKind, RequestKey, mark_as_difference};
+use crate::upstream::difference::{Offer, RequestKey};
 use hyper::Response;
 use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use std::sync::Arc;
@@ -23,13 +24,14 @@ pub(super) async fn handle(
     query: Arc<dyn Query>,
 ) -> Result<Response<Body>, ApiError> {
     let tells_contact = query.reports_last_contact();
-    let caller_query = QueryWithCaller { query, caller: request.caller, acl: context.cluster.acl.clone() };
+    let caller_query =
+        QueryWithCaller { query: Arc::clone(&query), caller: request.caller.clone(), acl: context.cluster.acl.clone() };
     let permit = context.permit(request.options).await?;
-    let is_of_agent = request.client.agent().is_some();
-    let offer = Offer::from_headers(request.headers).filter(|_| is_of_agent).map(|offer| (offer, caller_query.clone()));
+    let is_of_proxy = request.client.is_proxy();
+    let offer = Offer::from_headers(request.headers).filter(|_| is_of_proxy).map(|offer| (offer, caller_query.clone()));
     let began = Instant::now();
     // How long the client's token is still valid.
-    let token_ttl = if is_of_agent || request.options.seen_index.is_some() {
+    let token_ttl = if is_of_proxy || request.options.seen_index.is_some() {
         // Checked here, because the response may come from another client's equal query, and the token may have expired since.
         let guard = caller_query.acl_guard(&context.cluster.consensus.view(&permit)?)?;
         guard.remaining_validity(context.host.clock.wall().as_millis())
@@ -60,6 +62,12 @@ pub(super) async fn handle(
             answered
         }
     };
+    if let Some(name) = query.executed_prepared_query()
+        && let Some(mut response) = Box::pin(failover::respond(context, request, name, &reply)).await?
+    {
+        headers::index(response.headers_mut(), index);
+        return Ok(response);
+    }
     let mut response = match offer {
         Some((offer, query)) => Box::pin(respond_to_offer(context, request, reply, &query, offer)).await?,
         None => respond(context, request, reply)?,
@@ -68,7 +76,7 @@ pub(super) async fn handle(
     if tells_contact {
         headers::add_last_contact(response.headers_mut(), context.leader_contact());
     }
-    if is_of_agent {
+    if is_of_proxy {
         let token_ttl = token_ttl.map(|token_ttl| token_ttl.saturating_sub(began.elapsed()));
         CacheValidity { state_index, token_ttl }.write_headers(response.headers_mut());
     }
@@ -144,20 +152,7 @@ async fn respond_to_offer(
     }
     let digest = reply.shared_digest();
     let mut response = respond(context, request, reply)?;
-    let kind = if request.query.has("index") { ReadKind::Watch } else { ReadKind::Single };
-    if let Body::Full(body) = response.body()
-        && offer.applies_to(body.len(), kind, budget)
-        && let Some(key) = request_key(context, query)
-    {
-        let body = body.clone();
-        let body_bytes = body.len();
-        let sender = context.differences.clone();
-        let encode = move || sender.encode(key, offer, &body, &digest, budget);
-        if let Some(difference) = large_responses.workers.run_unless_small(body_bytes, encode).await {
-            *response.body_mut() = Body::FullUnbudgeted(difference);
-            mark_as_difference(response.headers_mut());
-        }
-    }
+    difference::encode(context, request, &mut response, (offer, digest), || request_key(context, query)).await;
     Ok(response)
 }
 

@@ -15,6 +15,6 @@ pub(super) fn refuse_while_consul_serves(client: &Client, headers: &HeaderMap) -
             "Konsul serves no clients while Consul is in charge; see `sudo konsulctl migrate status`".to_owned(),
         )),
         // An agent has checked its own clients.
-        Client::PlainTcp(_) | Client::Tls(..) | Client::Agent(_) | Client::AdminSocket(_) => Ok(()),
+        Client::PlainTcp(_) | Client::Tls(..) | Client::Agent(_) | Client::Link(_) | Client::AdminSocket(_) => Ok(()),
     }
 }

@@ -1,5 +1,6 @@
 //! The client of a request: on the network, or a process on this host that may use the admin socket.
 
+use crate::http::limits::LinkQuota;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -14,7 +15,20 @@ pub(crate) enum Client {
     Tls(SocketAddr, PortKind),
     /// An agent. It forwards the requests of its clients, and sends its own.
     Agent(Arc<AgentClient>),
+    /// A server of a linked datacenter. It forwards the requests of its clients without their tokens.
+    Link(Arc<LinkClient>),
     AdminSocket(ProcessCredentials),
+}
+
+/// A connection of a server in another datacenter.
+#[derive(Debug)]
+pub(crate) struct LinkClient {
+    pub(crate) address: SocketAddr,
+    /// Names the link for operators: `the link from dc2`.
+    pub(crate) label: Arc<str>,
+    /// SHA-256 of the link's public key.
+    pub(crate) spki_hash: [u8; 32],
+    pub(crate) quota: Arc<LinkQuota>,
 }
 
 /// A connection of an agent.
@@ -55,6 +69,7 @@ impl Client {
         match self {
             Client::PlainTcp(address) | Client::Tls(address, _) => Some(address.ip()),
             Client::Agent(host) => Some(host.address.ip()),
+            Client::Link(link) => Some(link.address.ip()),
             Client::AdminSocket(_) => None,
         }
     }
@@ -64,6 +79,7 @@ impl Client {
         match self {
             Client::PlainTcp(address) | Client::Tls(address, _) => address.ip().to_string(),
             Client::Agent(host) => format!("host {}", host.name),
+            Client::Link(link) => link.label.to_string(),
             Client::AdminSocket(_) => self.to_string(),
         }
     }
@@ -77,8 +93,14 @@ impl Client {
     pub(crate) fn agent(&self) -> Option<&AgentClient> {
         match self {
             Client::Agent(host) => Some(host),
-            Client::PlainTcp(_) | Client::Tls(..) | Client::AdminSocket(_) => None,
+            Client::PlainTcp(_) | Client::Tls(..) | Client::Link(_) | Client::AdminSocket(_) => None,
         }
+    }
+
+    /// Returns whether this is an agent or a linked server. Such a client caches responses, accepts differences, and can use another
+    /// server, but cannot follow a redirect.
+    pub(crate) fn is_proxy(&self) -> bool {
+        matches!(self, Client::Agent(_) | Client::Link(_))
     }
 
     /// Describes the client for the audit if it has no token. Only the address is known of a client on the network.
@@ -86,6 +108,7 @@ impl Client {
         match self {
             Client::PlainTcp(_) | Client::Tls(..) => "http client".to_owned(),
             Client::Agent(host) => format!("agent {}", host.name),
+            Client::Link(link) => link.label.to_string(),
             Client::AdminSocket(ProcessCredentials { uid, gid, pid: Some(pid) }) => {
                 format!("uid {uid} gid {gid} pid {pid}")
             }
@@ -99,6 +122,7 @@ impl fmt::Display for Client {
         match self {
             Client::PlainTcp(address) | Client::Tls(address, _) => address.fmt(f),
             Client::Agent(host) => host.address.fmt(f),
+            Client::Link(link) => link.address.fmt(f),
             Client::AdminSocket(_) => f.write_str("admin socket"),
         }
     }

@@ -9,11 +9,13 @@ use crate::go_format::object::JsonError;
 use crate::http::limits::MemoryFull;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::headers::{self, name, value};
+use crate::link::{LinkDown, RouteError};
 use crate::raft::{CompareError, MembershipError, NotCommitted, ProposeError, ReadError, TransferError};
 use crate::telemetry::chain;
 use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::{Response, StatusCode};
 use konsul_api::cluster::ErrorResponse;
+use konsul_api::link::LinkState;
 use konsul_state::{DecodeError, NotApplied};
 use std::borrow::Cow;
 use std::io;
@@ -28,6 +30,8 @@ pub(crate) mod status {
     pub(crate) const STATUS_UNCHANGED: StatusCode = StatusCode::NO_CONTENT;
     /// The object does not exist. The headers still contain the index to wait for.
     pub(crate) const STATUS_ABSENT: StatusCode = StatusCode::NOT_FOUND;
+    /// The cluster does not know the key of an agent or a link.
+    pub(crate) const KEY_UNKNOWN: StatusCode = StatusCode::GONE;
     /// A transaction or atomic batch was rolled back.
     pub(crate) const STATUS_ROLLED_BACK: StatusCode = StatusCode::CONFLICT;
     /// The cluster is unhealthy, and an operator has to act.
@@ -81,6 +85,9 @@ pub(crate) enum ApiError {
     /// An agent cannot answer, because it reaches none.
     #[error("{}: {why}", NO_LEADER_MESSAGE)]
     NoServerReachable { why: String },
+    /// A linked datacenter does not take requests.
+    #[error(transparent)]
+    LinkDown(#[from] LinkDown),
     #[error("read the request body")]
     ReadBody {
         #[source]
@@ -203,6 +210,16 @@ impl From<AccessError> for ApiError {
     }
 }
 
+impl From<RouteError> for ApiError {
+    fn from(error: RouteError) -> ApiError {
+        match error {
+            RouteError::NotLinked => ApiError::refused_with_500(error.to_string()),
+            RouteError::Access(error) => error.into(),
+            RouteError::TooManyRules => ApiError::too_large(error.to_string()),
+        }
+    }
+}
+
 impl From<konsul_state::StateError> for ApiError {
     fn from(source: konsul_state::StateError) -> ApiError {
         ApiError::Read(ReadError::StateUnreadable { source })
@@ -233,6 +250,10 @@ impl ApiError {
 
     pub(crate) fn too_large(text: impl Into<Cow<'static, str>>) -> ApiError {
         ApiError::StatusAndText { status: StatusCode::PAYLOAD_TOO_LARGE, text: text.into() }
+    }
+
+    pub(crate) fn too_many_requests(text: impl Into<Cow<'static, str>>) -> ApiError {
+        ApiError::StatusAndText { status: StatusCode::TOO_MANY_REQUESTS, text: text.into() }
     }
 
     pub(crate) fn timed_out(text: impl Into<Cow<'static, str>>) -> ApiError {
@@ -292,6 +313,9 @@ impl ApiError {
             | ApiError::NoServerReachable { .. }
             | ApiError::TempFileIo { .. }
             | ApiError::Unexpected { .. } => StatusCode::INTERNAL_SERVER_ERROR,
+            // After 403, agents drop their cached response.
+            ApiError::LinkDown(LinkDown { state: LinkState::Removed, .. }) => StatusCode::FORBIDDEN,
+            ApiError::LinkDown(_) => StatusCode::INTERNAL_SERVER_ERROR,
             ApiError::AclsDisabled => StatusCode::UNAUTHORIZED,
             ApiError::UnknownToken | ApiError::Denied(_) | ApiError::DeniedByServer { .. } => StatusCode::FORBIDDEN,
             ApiError::NotLeader { .. } => StatusCode::CONFLICT,

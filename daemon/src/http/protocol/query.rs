@@ -97,6 +97,11 @@ impl<'r> QueryString<'r> {
         self.all_texts(name).next().unwrap_or_default()
     }
 
+    /// Returns the datacenters that the request names. Newer versions of Consul know two parameters for it.
+    pub(crate) fn datacenters(&self) -> impl Iterator<Item = &[u8]> {
+        ["dc", "datacenter"].into_iter().filter_map(|name| self.non_empty(name))
+    }
+
     /// Returns whether the parameter is present.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.first(name).is_some()
@@ -239,7 +244,7 @@ fn cache_control_age_max(headers: &HeaderMap) -> Result<Option<Duration>, ApiErr
     Ok(usual.map(|usual| usual.max(in_outage)))
 }
 
-/// Checks the name of a datacenter in a request, which can only be the one that exists.
+/// Checks the name of a datacenter in a request that crosses no link.
 pub(crate) fn check_datacenter(named: &[u8], ours: &str) -> Result<(), ApiError> {
     if named.is_empty() || named == ours.as_bytes() {
         Ok(())

@@ -1,8 +1,10 @@
 //! Limits the requests that an agent forwards for each client, so that a flood waits here, and not in front of other requests at the server.
 //!
-//! Nearly all clients connect from loopback. So they are told apart by program, token and kind of request. That also lets the session renewals
-//! of a program pass its own reads and writes.
+//! Nearly all clients connect from loopback. So they are told apart by program, token, kind of request and datacenter. That also lets
+//! the session renewals of a program pass its own reads and writes, and its local requests those that wait for a lost datacenter.
 
+use super::forwarded_read::filter_params;
+use crate::link::PERMISSIONS_HEADER;
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, HeaderName, USER_AGENT};
 use konsul_api::sync::lock;
@@ -30,10 +32,12 @@ impl ClientQueues {
         &self,
         request: &Request<B>,
     ) -> impl Future<Output = Option<OwnedSemaphorePermit>> + use<B> {
-        let names = [USER_AGENT, AUTHORIZATION, HeaderName::from_static("x-consul-token")];
+        let names = [USER_AGENT, AUTHORIZATION, HeaderName::from_static("x-consul-token"), PERMISSIONS_HEADER];
         // For example `kv` or `session`.
         let family = request.uri().path().split('/').nth(2);
-        let client = self.hasher.hash_one((names.map(|name| request.headers().get(name)), request.method(), family));
+        let datacenter = filter_params(request.uri(), |name| matches!(name, b"dc" | b"datacenter"));
+        let headers = names.map(|name| request.headers().get(name));
+        let client = self.hasher.hash_one((headers, request.method(), family, datacenter));
         let mut queues = lock(&self.slots_by_client_hash);
         if queues.len() == queues.capacity() {
             queues.retain(|_, queue| Arc::strong_count(queue) > 1);

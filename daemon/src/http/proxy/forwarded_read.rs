@@ -1,6 +1,7 @@
 //! Recognizes equal reads on an agent.
 
 use crate::http::protocol::path;
+use crate::link::PERMISSIONS_HEADER;
 use crate::upstream;
 use http_body_util::{Either, Full};
 use hyper::header::{ACCEPT_ENCODING, AUTHORIZATION, HOST, HeaderMap, HeaderName};
@@ -11,7 +12,8 @@ use std::borrow::Cow;
 use std::num::NonZeroU64;
 
 /// The headers on which the response to a read depends. The host name counts, because that of a tenant only serves the tenant's routes.
-const VARY_HEADERS: [HeaderName; 4] = [HOST, ACCEPT_ENCODING, AUTHORIZATION, HeaderName::from_static("x-consul-token")];
+const VARY_HEADERS: [HeaderName; 5] =
+    [HOST, ACCEPT_ENCODING, AUTHORIZATION, HeaderName::from_static("x-consul-token"), PERMISSIONS_HEADER];
 
 /// How long a read waits for the next response. After that, this host checks whether clients still repeat the read.
 const REFRESH_WAIT: &str = "60s";
@@ -34,17 +36,12 @@ impl ForwardedRead {
     }
 
     pub(crate) fn is_blocking(&self) -> bool {
-        self.target.query().unwrap_or_default().split(['&', ';']).any(is_blocking_param)
+        !filter_params(&self.target, is_blocking_param).is_empty()
     }
 
     /// Returns the same read without waiting for a change.
     pub(crate) fn non_blocking(&self) -> ForwardedRead {
-        let (path, query) = (self.target.path(), self.target.query().unwrap_or_default());
-        let rest: Vec<&str> =
-            query.split(['&', ';']).filter(|pair| !pair.is_empty() && !is_blocking_param(pair)).collect();
-        let target = if rest.is_empty() { path.to_owned() } else { format!("{path}?{}", rest.join("&")) };
-        let target = target.parse().expect("a part of a valid target is valid");
-        ForwardedRead { target, headers: self.headers.clone() }
+        ForwardedRead { target: without_params(&self.target, is_blocking_param), headers: self.headers.clone() }
     }
 
     /// Returns the read that waits for the response after the one with this index. `self` must not wait. `None`: it would be too long.
@@ -95,9 +92,24 @@ impl ForwardedRead {
     }
 }
 
-/// Returns whether this parameter makes a read wait for a change.
-fn is_blocking_param(pair: &str) -> bool {
-    param_name(pair).is_some_and(|name| matches!(&*name, b"index" | b"wait"))
+/// Returns whether the parameter with this name makes a read wait for a change.
+pub(crate) fn is_blocking_param(name: &[u8]) -> bool {
+    matches!(name, b"index" | b"wait")
+}
+
+/// Returns the parameters whose names `keeps` accepts, as they were sent.
+pub(crate) fn filter_params(target: &Uri, keeps: impl Fn(&[u8]) -> bool) -> String {
+    let pairs = target.query().unwrap_or_default().split(['&', ';']);
+    let kept: Vec<&str> =
+        pairs.filter(|pair| !pair.is_empty() && keeps(&param_name(pair).unwrap_or_default())).collect();
+    kept.join("&")
+}
+
+/// Returns the path with the parameters whose names `drops` does not accept.
+pub(crate) fn without_params(target: &Uri, drops: impl Fn(&[u8]) -> bool) -> Uri {
+    let (path, rest) = (target.path(), filter_params(target, |name| !drops(name)));
+    let target = if rest.is_empty() { path.to_owned() } else { format!("{path}?{rest}") };
+    target.parse().expect("a part of a valid target is valid")
 }
 
 /// Returns the decoded name of a parameter.

@@ -1,4 +1,5 @@
-//! The proxy of an agent: its requests to a server, and what it caches or stores for an outage. Knows nothing about: routes.
+//! The proxy of an agent, and of a server for linked datacenters: its requests, and what it caches or stores for an outage.
+//! Knows nothing about: routes.
 
 mod client_queues;
 pub(super) mod coalesce;

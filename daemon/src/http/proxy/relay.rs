@@ -1,10 +1,10 @@
-//! Sends requests of clients from an agent to a server, and returns its responses.
+//! Sends requests of clients to a server, and returns its responses: from an agent, or from a server to a linked datacenter.
 
-use crate::http::limits::LiveLimits;
 use crate::http::protocol::administrator::AdministratorMark;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::headers::{self, name};
 use crate::http::proxy::client_queues::{ClientQueues, IN_FLIGHT_PER_CLIENT_MAX};
+use crate::http::proxy::coalesce::Coalescer;
 use crate::http::proxy::forwarded_read::{ForwardedRead, ReadDigest};
 use crate::http::proxy::rebuild::Rebuilder;
 use crate::http::proxy::response_cache::{RESPONSE_BYTES_MAX, Refresher, ResponseCache};
@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 /// Long responses that clients read at the same time. Each holds up to a stream's window, and together they leave half of the connection's
 /// window to other responses.
@@ -35,7 +36,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(70);
 /// The usual length from which on a response is sent while it is received.
 pub(crate) const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// Headers that concern only one connection or this host, and those that the HTTP library writes itself.
-const HOP_BY_HOP_HEADERS: [HeaderName; 16] = [
+const HOP_BY_HOP_HEADERS: [HeaderName; 17] = [
     CONNECTION,
     CONTENT_LENGTH,
     DATE,
@@ -48,6 +49,7 @@ const HOP_BY_HOP_HEADERS: [HeaderName; 16] = [
     TRAILER,
     TRANSFER_ENCODING,
     UPGRADE,
+    name::FROM_OTHER_DATACENTER,
     name::STATE_INDEX,
     name::REQUEST_UNPROCESSED,
     name::TOKEN_VALID_FOR_MS,
@@ -59,15 +61,49 @@ const SERVER_ATTEMPTS_MAX: usize = 3;
 /// Sends requests to servers. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Relay {
-    upstream: Upstream,
-    limits: LiveLimits,
+    pub(crate) upstream: Upstream,
+    pub(crate) shared: Arc<RelayResources>,
+}
+
+/// The caches and limits of a host. All links of a server share them, so its memory does not grow with their number.
+pub(crate) struct RelayResources {
     rebuilder: Rebuilder,
-    queues: Arc<ClientQueues>,
+    queues: ClientQueues,
     streaming_slots: Arc<Semaphore>,
-    /// Owns the tasks that send long responses, and those that keep responses current.
-    pub(crate) tasks: TaskTracker,
     /// The last responses to reads that may be stale.
     pub(crate) cache: ResponseCache,
+    /// The blocking queries of clients.
+    pub(crate) coalescer: Coalescer<CoalescedResponse>,
+    /// Owns the tasks that send long responses, and those that keep responses current.
+    pub(crate) tasks: TaskTracker,
+    /// Cancelled when the host stops.
+    pub(crate) stop: CancellationToken,
+}
+
+/// The response for all clients that share a query. `None`: it is too long to be shared.
+pub(crate) type CoalescedResponse = Result<Option<Response<Bytes>>, RelayError>;
+
+impl RelayResources {
+    /// `is_outage`: returns whether cached responses cannot be replaced at present, and so must not expire.
+    pub(crate) fn start(
+        rebuilder: Rebuilder,
+        is_outage: impl Fn() -> bool + Send + 'static,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+    ) -> Arc<RelayResources> {
+        let cache = ResponseCache::default();
+        tasks.spawn(stop.clone().run_until_cancelled_owned(rebuilder.receiver.clone().evict_unused()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(cache.clone().evict_unused(is_outage)));
+        Arc::new(RelayResources {
+            rebuilder,
+            queues: ClientQueues::default(),
+            streaming_slots: Arc::new(Semaphore::new(STREAMED_RESPONSES_MAX)),
+            cache,
+            coalescer: Coalescer::new(tasks.clone(), stop.clone()),
+            tasks,
+            stop,
+        })
+    }
 }
 
 /// The reason why there is no response.
@@ -82,19 +118,6 @@ pub(crate) enum RelayError {
 }
 
 impl Relay {
-    pub(crate) fn new(upstream: Upstream, limits: LiveLimits, rebuilder: Rebuilder, tasks: TaskTracker) -> Relay {
-        let streaming_slots = Arc::new(Semaphore::new(STREAMED_RESPONSES_MAX));
-        Relay {
-            upstream,
-            limits,
-            rebuilder,
-            queues: Arc::default(),
-            streaming_slots,
-            tasks,
-            cache: ResponseCache::default(),
-        }
-    }
-
     /// Sends a read that waits for a change. If this host uses another server in the meantime, or if the connection is lost, the same
     /// read is sent without waiting. `cache_key`: identifies the read whose response is cached.
     pub(crate) async fn run_blocking_query(
@@ -155,7 +178,8 @@ impl Relay {
         whole_max: usize,
         cache_key: Option<ReadDigest>,
     ) -> Result<Response<Body>, RelayError> {
-        let _turn = self.queues.acquire(&request).await.ok_or(RelayError::TooManyInFlight(IN_FLIGHT_PER_CLIENT_MAX))?;
+        let _turn =
+            self.shared.queues.acquire(&request).await.ok_or(RelayError::TooManyInFlight(IN_FLIGHT_PER_CLIENT_MAX))?;
         Box::pin(self.send_without_queueing(request, whole_max, cache_key)).await
     }
 
@@ -171,7 +195,7 @@ impl Relay {
             request.headers_mut().insert(PROXY_AUTHORIZATION, mark);
         }
         let is_read = request.method() == Method::GET;
-        let mut offered = self.rebuilder.offer(&mut request);
+        let mut offered = self.shared.rebuilder.offer(&mut request);
         let (head, body) = loop {
             let (mut head, body) = self.send_with_failover(request).await?.into_parts();
             self.record_contact(&head, is_read);
@@ -179,7 +203,7 @@ impl Relay {
                 break (head, self.receive_body(body, whole_max, is_read).await?);
             };
             // On the heap, so that a query stays small while it waits.
-            match Box::pin(self.rebuilder.rebuild(read, &mut head.headers, body)).await {
+            match Box::pin(self.shared.rebuilder.rebuild(read, &mut head.headers, body)).await {
                 Ok(body) => break (head, body),
                 Err(fallback) => request = *fallback,
             }
@@ -191,14 +215,20 @@ impl Relay {
             response.extensions_mut().insert(validity);
         }
         Ok(match cache_key {
-            Some(read) => {
-                self.cache.store_and_return_newer(read, response, self.upstream.revocation_index(), Instant::now())
-            }
+            Some(read) => self.shared.cache.store_and_return_newer(
+                read,
+                response,
+                self.upstream.revocation_index(),
+                Instant::now(),
+            ),
             None => response,
         })
     }
 
     fn record_contact(&self, head: &Parts, is_read: bool) {
+        if head.headers.contains_key(name::FROM_OTHER_DATACENTER) {
+            return;
+        }
         // The next request of this host itself may take seconds, and until then clients would get cached responses. A server may answer a
         // read without a leader, and not say so.
         if has_leader(head) && (head.headers.contains_key(name::KNOWN_LEADER) || !is_read && head.status.is_success()) {
@@ -215,7 +245,7 @@ impl Relay {
         // Without memory for it, a long response is not held back.
         if !is_whole
             && whole_max > BUFFERED_BYTES_MAX
-            && let Ok(_room) = self.limits.reserve(whole_max)
+            && let Ok(_room) = self.shared.rebuilder.limits.reserve(whole_max)
         {
             is_whole = receive_body_up_to(&mut body, &mut whole, whole_max).await?;
         }
@@ -224,13 +254,13 @@ impl Relay {
             whole.shrink_to_fit();
             Body::from(whole)
         } else {
-            let counted = Arc::clone(&self.streaming_slots).try_acquire_owned().ok();
+            let counted = Arc::clone(&self.shared.streaming_slots).try_acquire_owned().ok();
             // A write was already made, and its client needs the result.
             if counted.is_none() && is_read {
                 return Err(RelayError::TooManyInFlight(STREAMED_RESPONSES_MAX));
             }
             let (sender, receiver) = mpsc::channel(1);
-            self.tasks.spawn(stream_remaining_body(Bytes::from(whole), body, sender, counted));
+            self.shared.tasks.spawn(stream_remaining_body(Bytes::from(whole), body, sender, counted));
             Body::Stream(receiver)
         })
     }

@@ -30,7 +30,7 @@ pub(crate) struct QueryWithCaller {
 impl QueryWithCaller {
     /// Returns the current permissions of the client.
     pub(crate) fn acl_guard(&self, view: &View) -> Result<AclGuard, AccessError> {
-        self.acl.guard_for(self.query.effective_caller(self.caller, view), view)
+        self.acl.guard_for(&self.query.effective_caller(&self.caller, view), view)
     }
 
     /// Calls [`Query::read_inline`], and marks a response from which the client's lack of permissions has removed elements. `guard` must be
@@ -68,8 +68,13 @@ pub(crate) trait Query: DynEqHash + fmt::Debug + Send + Sync {
     fn topics(&self) -> Vec<Topic>;
 
     /// Returns the identity whose permissions apply to the response.
-    fn effective_caller(&self, client: Caller, _view: &View) -> Caller {
-        client
+    fn effective_caller(&self, client: &Caller, _view: &View) -> Caller {
+        client.clone()
+    }
+
+    /// Returns the name of the prepared query that this one executes, and that may fail over to other datacenters.
+    fn executed_prepared_query(&self) -> Option<&str> {
+        None
     }
 
     /// Returns whether responses say if there is a leader. Those of Consul's event endpoints do not.
@@ -176,6 +181,18 @@ impl QueryResponse {
             | QueryResponse::Raw(_)
             | QueryResponse::InvalidQuery(_)
             | QueryResponse::Large(_) => SharedDigest::default(),
+        }
+    }
+
+    /// Returns the body, if it is complete JSON.
+    pub(crate) fn json_body(&self) -> Option<&Bytes> {
+        match self {
+            QueryResponse::Json(body, ..) => Some(body),
+            QueryResponse::FilteredByAcls(response) => response.json_body(),
+            QueryResponse::Absent
+            | QueryResponse::Raw(_)
+            | QueryResponse::InvalidQuery(_)
+            | QueryResponse::Large(_) => None,
         }
     }
 

@@ -25,6 +25,8 @@ pub struct Route {
     pub(crate) reports_consistency: bool,
     /// The permission that the client's token needs if access control is on.
     pub permission: RequiredPermission,
+    /// Whether a client may send it to a linked datacenter, with `?dc=`.
+    pub crosses_links: bool,
     /// Whether errors are text, as in Consul, or JSON.
     pub error_format: ErrorFormat,
     /// The body of its requests, for the OpenAPI document.
@@ -87,6 +89,8 @@ pub enum RequiredPermission {
     Public,
     /// The connection of an agent. Other clients cannot use the route.
     AgentConnection,
+    /// The connection of a linked datacenter. Other clients cannot use the route.
+    LinkConnection,
     /// The admin socket. An agent forwards such a request only for its own administrators.
     Administrator,
     /// The client's own token.
@@ -130,7 +134,9 @@ impl Param {
 }
 
 /// The name of the datacenter. The pipeline checks it for each route that has this parameter.
-pub(crate) const DC: Param = Param::new("dc", "Name of the datacenter, of which there is only one.");
+pub(crate) const DC: Param = Param::new("dc", "Name of this datacenter. Another one is refused.");
+/// The same for a route that crosses links.
+pub(crate) const LINKED_DC: Param = Param::new("dc", "Name of this datacenter, or of a linked one.");
 pub(crate) const PRETTY: Param = Param::new("pretty", "Indent the JSON.");
 
 /// A route that still lacks its handler.
@@ -149,6 +155,7 @@ impl RouteBuilder {
             read_params: ReadParamSupport::Ignored,
             reports_consistency: false,
             permission: RequiredPermission::Public,
+            crosses_links: false,
             error_format: ErrorFormat::Text,
             body: RequestBody::None,
             summary,
@@ -213,6 +220,11 @@ impl RouteBuilder {
 
     pub(crate) const fn params(self, params: &'static [Param]) -> RouteBuilder {
         RouteBuilder(Route { params, ..self.0 })
+    }
+
+    /// Lets clients send the request to a linked datacenter. The parameters include [`LINKED_DC`].
+    pub(crate) const fn crosses_links(self) -> RouteBuilder {
+        RouteBuilder(Route { crosses_links: true, ..self.0 })
     }
 
     /// Completes the route.

@@ -8,8 +8,8 @@ mod tests;
 
 use crate::http::route::{ErrorFormat, Handler, Method, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::{
-    acl, agent, agent_host, catalog, cluster, coordinate, event, health, identity, issuer, kv, migration, operator,
-    overview, prepared_query, probes, problems, prometheus, reboot, session, snapshot, status, txn, ui,
+    acl, agent, agent_host, catalog, cluster, coordinate, event, health, identity, issuer, kv, link, migration,
+    operator, overview, prepared_query, probes, problems, prometheus, reboot, session, snapshot, status, txn, ui,
 };
 use hyper::Method as HttpMethod;
 use konsul_api::kv::LITERAL_KEY_PARAMETER;
@@ -43,6 +43,8 @@ const ROUTE_TABLES: &[&[Route]] = &[
     snapshot::archive::ROUTES,
     snapshot::log::ROUTES,
     cluster::join_token::ROUTES,
+    link::ROUTES,
+    link::internal::ROUTES,
     cluster::sessions::ROUTES,
     cluster::upgrade::ROUTES,
     cluster::ca::ROUTES,

@@ -5,7 +5,7 @@ use crate::http::filter::{CHECK_FIELDS, SERVICE_HEALTH_FIELDS};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query::parse_bool;
 use crate::http::read::Query;
-use crate::http::route::{DC, Handler, PRETTY, Param, Route, RouteBuilder};
+use crate::http::route::{Handler, LINKED_DC, PRETTY, Param, Route, RouteBuilder};
 use crate::http::routes::catalog::catalog_query;
 use crate::http::routes::catalog::query::LookupKind;
 use crate::http::routes::catalog::selection::{CACHED, FILTER, NEAR, NODE_META, TAG};
@@ -14,16 +14,20 @@ use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::catalog_read("/v1/health/service/{service}", "List the instances of a service with their checks")
-        .params(&[SERVICE, PASSING, TAG, NODE_META, NEAR, FILTER, CACHED, DC, PRETTY])
+        .params(&[SERVICE, PASSING, TAG, NODE_META, NEAR, FILTER, CACHED, LINKED_DC, PRETTY])
+        .crosses_links()
         .handler(Handler::StateQuery(service_health_query)),
     RouteBuilder::catalog_read("/v1/health/checks/{service}", "List the checks of a service")
-        .params(&[SERVICE, NODE_META, NEAR, FILTER, DC, PRETTY])
+        .params(&[SERVICE, NODE_META, NEAR, FILTER, LINKED_DC, PRETTY])
+        .crosses_links()
         .handler(Handler::StateQuery(service_checks_query)),
     RouteBuilder::catalog_read("/v1/health/node/{node}", "List the checks of a host")
-        .params(&[NODE, FILTER, DC, PRETTY])
+        .params(&[NODE, FILTER, LINKED_DC, PRETTY])
+        .crosses_links()
         .handler(Handler::StateQuery(node_checks_query)),
     RouteBuilder::catalog_read("/v1/health/state/{state}", "List the checks with a status")
-        .params(&[STATE, NODE_META, NEAR, FILTER, DC, PRETTY])
+        .params(&[STATE, NODE_META, NEAR, FILTER, LINKED_DC, PRETTY])
+        .crosses_links()
         .handler(Handler::StateQuery(checks_in_state_query)),
 ];
 

@@ -92,7 +92,7 @@ const fn route(method: Method, template: &'static str, summary: &'static str) ->
 fn require_server_admin(context: &MemberContext, request: &ApiRequest<'_>) -> Result<(), ApiError> {
     match request.client {
         Client::AdminSocket(_) => Ok(()),
-        Client::Agent(_) | Client::PlainTcp(_) | Client::Tls(..) => {
+        Client::Agent(_) | Client::Link(_) | Client::PlainTcp(_) | Client::Tls(..) => {
             Err(context.admin_only_error(request, "do this", ""))
         }
     }

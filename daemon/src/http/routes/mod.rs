@@ -11,6 +11,7 @@ pub(super) mod health;
 pub(super) mod identity;
 pub(super) mod issuer;
 pub(super) mod kv;
+pub(crate) mod link;
 pub(super) mod migration;
 pub(super) mod operator;
 pub(super) mod overview;

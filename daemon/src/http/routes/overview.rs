@@ -4,7 +4,9 @@ use crate::acl::AclGuard;
 use crate::checks::{checks_with_host, instance_state};
 use crate::http::context::ApiRequest;
 use crate::http::read::Query;
-use crate::http::route::{Handler, Method, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
+use crate::http::route::{
+    Handler, LINKED_DC, Method, PRETTY, ReadParamSupport, RequiredPermission, Route, RouteBuilder,
+};
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::query::{all_topics, newest_index};
 use crate::leader::last_heard_in_output;
@@ -24,10 +26,14 @@ pub(crate) const ROUTES: &[Route] = &[
     )
     .permission(RequiredPermission::CatalogRead)
     .read_params(ReadParamSupport::Blocking)
+    .params(&[LINKED_DC, PRETTY])
+    .crosses_links()
     .handler(Handler::StateQuery(|request| Ok(overview_query(OverviewLookup::Services, request)))),
     RouteBuilder::cluster_api(Method::Get, "/v1/cluster/nodes", "List all hosts of the catalog with their health")
         .permission(RequiredPermission::CatalogRead)
         .read_params(ReadParamSupport::Blocking)
+        .params(&[LINKED_DC, PRETTY])
+        .crosses_links()
         .handler(Handler::StateQuery(|request| Ok(overview_query(OverviewLookup::Nodes, request)))),
 ];
 

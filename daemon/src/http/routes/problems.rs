@@ -15,6 +15,7 @@ use crate::http::routes::cluster::describe_cluster;
 use crate::http::routes::kv::changes;
 use crate::http::validity::CacheValidity;
 use crate::leader::Report;
+use crate::link;
 use crate::problems::{CertificateExpiries, PROBLEMS_MAX, ProblemInputs, problems_for_metrics, visible_problems};
 use crate::raft::{self, Consensus};
 use crate::watch::Topic;
@@ -50,20 +51,21 @@ struct VisibleProblems {
 
 async fn list_problems(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let permit = context.permit(request.options).await?;
-    let (caller, access) = (request.caller, context.cluster.acl.clone());
+    let (caller, access) = (request.caller.clone(), context.cluster.acl.clone());
     if let Some(seen) = request.options.seen_index {
-        let question = QueryWithCaller { query: Arc::new(CatalogChangeQuery), caller, acl: access.clone() };
+        let question =
+            QueryWithCaller { query: Arc::new(CatalogChangeQuery), caller: caller.clone(), acl: access.clone() };
         let wait = with_jitter(request.options.wait);
         Box::pin(context.blocking_queries.wait_for_change(question, &permit, seen, wait)).await?;
     }
     let problems_max = if request.query.has("all") { usize::MAX } else { PROBLEMS_MAX };
     let omits_locks = request.query.has(WITHOUT_LOCKS.name);
-    let facts = collect_problem_inputs(context, request.datacenter, problems_max).await;
+    let facts = collect_problem_inputs(context, request.datacenter, problems_max).await?;
     let consensus = context.cluster.consensus.clone();
     let workers = &context.large_reader.large_responses.workers;
     let read = move || {
         let view = consensus.view(&permit)?;
-        let guard = access.guard_for(caller, &view)?;
+        let guard = access.guard_for(&caller, &view)?;
         Ok::<_, ApiError>(find_visible_problems(&view, &guard, &facts, omits_locks)?)
     };
     let found = workers.run_step(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??;
@@ -75,16 +77,21 @@ async fn list_problems(context: &MemberContext, request: &ApiRequest<'_>) -> Api
     Ok(if found.is_filtered { headers::mark_filtered(response) } else { response })
 }
 
-async fn collect_problem_inputs(context: &MemberContext, datacenter: &str, problems_max: usize) -> ProblemInputs {
+async fn collect_problem_inputs(
+    context: &MemberContext,
+    datacenter: &str,
+    problems_max: usize,
+) -> Result<ProblemInputs, StateError> {
     let member_disks = context.cluster.consensus.member_disks();
     let member_datacenters = Box::pin(datacenter::query_members(&context.cluster.consensus, datacenter));
-    let (status, faults_by_member, unheard_leader, member_datacenters) = tokio::join!(
+    let (status, faults_by_member, unheard_leader, member_datacenters, links) = tokio::join!(
         Box::pin(describe_cluster(context)),
         Box::pin(member_disks.faults_by_member()),
         Box::pin(raft::find_unheard_leader(&context.cluster.consensus)),
-        member_datacenters
+        member_datacenters,
+        Box::pin(link::report::describe_all(&context.cluster.links, &context.cluster.consensus))
     );
-    ProblemInputs {
+    Ok(ProblemInputs {
         permanent_learner_ids: Box::pin(silent_learners(&context.cluster.consensus, &status)).await,
         status,
         faults_by_member,
@@ -93,9 +100,10 @@ async fn collect_problem_inputs(context: &MemberContext, datacenter: &str, probl
         cert_expiries: CertificateExpiries::from_status(&context.cluster.certificates),
         datacenter: datacenter.to_owned(),
         member_datacenters,
+        links: links?,
         now_ms: context.host.clock.wall().as_millis(),
         problems_max,
-    }
+    })
 }
 
 /// Keeps `konsul_problems` current while the metrics of this node are read. Never returns.
@@ -119,7 +127,7 @@ async fn problems_if_leader(context: &MemberContext) -> Result<Vec<Problem>, Api
     if consensus.leading_term().is_none() {
         return Ok(Vec::new());
     }
-    let facts = collect_problem_inputs(context, &context.host.datacenter.name(), usize::MAX).await;
+    let facts = collect_problem_inputs(context, &context.host.datacenter.name(), usize::MAX).await?;
     let workers = &context.large_reader.large_responses.workers;
     let read = move || consensus.state().view().and_then(|view| problems_for_metrics(&view, &facts));
     Ok(workers.run_step(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??)

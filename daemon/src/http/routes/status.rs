@@ -19,7 +19,7 @@ pub(crate) const ROUTES: &[Route] = &[
 fn read_leader(context: &MemberContext, request: &ApiRequest<'_>) -> Response<Body> {
     let consensus = &context.cluster.consensus;
     // Agents choose their server by this response.
-    let leader = consensus.leader().filter(|_| request.client.agent().is_none() || !raft::is_outpaced(consensus));
+    let leader = consensus.leader().filter(|_| !request.client.is_proxy() || !raft::is_outpaced(consensus));
     request.respond_json(&leader.map(|peer| peer.info.peer_or_client_address().to_owned()).unwrap_or_default())
 }
 

@@ -1,4 +1,4 @@
-//! Serves agents. Their connections come from the port for other nodes, which has verified that the client holds its key.
+//! Serves agents and linked datacenters. Their connections come from the port for other nodes, which has verified that the client holds its key.
 
 use super::tls_port::serve_stream;
 use super::{ServedNode, Server, agent_streams};
@@ -6,7 +6,8 @@ use crate::checks::subscribe;
 use crate::clock::slots::ClientSlots;
 use crate::http::cluster_info::CONNECTIONS_PER_HOST_MAX;
 use crate::http::context::MemberContext;
-use crate::http::protocol::client::{AgentClient, Client};
+use crate::http::limits::LinkQuota;
+use crate::http::protocol::client::{AgentClient, Client, LinkClient};
 use crate::http::protocol::error::ApiError;
 use crate::peer::AgentConnection;
 use crate::raft::{Consistency, ReadError};
@@ -19,12 +20,15 @@ use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use konsul_state::View;
+use konsul_api::sync::lock;
+use konsul_state::{StateError, View};
+use std::collections::HashMap;
 use std::convert::Infallible;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::os::fd::AsFd as _;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -41,18 +45,22 @@ const UNKNOWN_AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: Arc<Server>, connections: TaskTracker) {
-    // Counted by the key of their host.
+    // Counted by the key and the name of their host, because all servers of a linked datacenter have one key.
     let places = ClientSlots::new(CONNECTIONS_MAX, CONNECTIONS_PER_HOST_MAX);
     let http2_places = ClientSlots::new(CONNECTIONS_MAX, HTTP2_CONNECTIONS_PER_HOST_MAX);
+    let hasher = RandomState::new();
+    let quotas = Arc::new(LinkQuotas::default());
     while let Some(connection) = agents.recv().await {
         let is_reserved = crate::open_files::uses_reserved_fd(connection.stream.get_ref().0);
         let places = if is_http2(&connection.stream) { &http2_places } else { &places };
-        let Some(place) = places.try_acquire(connection.spki_sha256).filter(|_| !is_reserved) else {
+        let Some(place) =
+            places.try_acquire(hasher.hash_one((connection.spki_sha256, &connection.name))).filter(|_| !is_reserved)
+        else {
             server.refusal_metrics().connection_limit.inc();
             tracing::debug!(host = connection.name, "too many connections from agents");
             continue;
         };
-        let serving = serve(server.clone(), connection, connections.clone());
+        let serving = serve(server.clone(), connection, Arc::clone(&quotas), connections.clone());
         connections.spawn(async move {
             serving.await;
             drop(place);
@@ -64,8 +72,30 @@ fn is_http2(stream: &TlsStream<TcpStream>) -> bool {
     stream.get_ref().1.alpn_protocol() == Some(AgentProtocol::Http2.name())
 }
 
-/// Serves one connection until it ends or its host is removed.
-async fn serve(server: Arc<Server>, connection: AgentConnection, tasks: TaskTracker) {
+/// The quotas of the links that have a connection, by their key.
+#[derive(Default)]
+struct LinkQuotas(Mutex<HashMap<[u8; 32], Weak<LinkQuota>>>);
+
+impl LinkQuotas {
+    fn of(&self, spki: [u8; 32]) -> Arc<LinkQuota> {
+        let mut quotas = lock(&self.0);
+        quotas.retain(|_, quota| quota.strong_count() > 0);
+        let quota = quotas.get(&spki).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(LinkQuota::new()));
+        quotas.insert(spki, Arc::downgrade(&quota));
+        quota
+    }
+}
+
+/// The owner of the key that a connection has proved.
+enum KeyOwner {
+    /// An agent, with its name as the cluster spells it.
+    Agent(Arc<str>),
+    /// A linked datacenter, with its name.
+    Datacenter(String),
+}
+
+/// Serves one connection until it ends, or its host or link is removed.
+async fn serve(server: Arc<Server>, connection: AgentConnection, quotas: Arc<LinkQuotas>, tasks: TaskTracker) {
     let AgentConnection { mut stream, address, name, spki_sha256 } = connection;
     if let Err(error) = move_to_current_runtime(&mut stream) {
         return tracing::warn!(host = name, %error, "the connection of a host cannot be served");
@@ -73,8 +103,18 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, tasks: TaskTrac
     let ServedNode::MemberOrWaiting { waiting, context } = &server.backend else { return };
     // After a restart, this node is a member again shortly.
     let Some(context) = waiting.wait_for_membership(context).await else { return };
-    let host = match find_host(context, &name, &spki_sha256).await {
-        Ok(Some(host)) => host,
+    let (client, _link_slot) = match find_owner(context, &name, &spki_sha256).await {
+        Ok(Some(KeyOwner::Agent(name))) => {
+            (Client::Agent(AgentClient { address, name, has_new_heartbeat: AtomicBool::new(false) }.into()), None)
+        }
+        Ok(Some(KeyOwner::Datacenter(datacenter))) => {
+            let (label, quota) = (format!("the link from {datacenter}").into(), quotas.of(spki_sha256));
+            let Some(slot) = quota.connection_slot() else {
+                server.refusal_metrics().connection_limit.inc();
+                return tracing::debug!(datacenter, "too many connections from a linked datacenter");
+            };
+            (Client::Link(LinkClient { address, label, spki_hash: spki_sha256, quota }.into()), Some(slot))
+        }
         Ok(None) if is_http2(&stream) => {
             return drop(
                 timeout(UNKNOWN_AGENT_TIMEOUT, Box::pin(agent_streams::serve(&server, stream, None, &tasks))).await,
@@ -84,8 +124,6 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, tasks: TaskTrac
         // The host uses another server.
         Err(error) => return tracing::debug!(host = name, %error, "cannot tell whether the host is in the cluster"),
     };
-    let client = AgentClient { address, name: host.clone(), has_new_heartbeat: AtomicBool::new(false) };
-    let client = Client::Agent(client.into());
     let serving = if is_http2(&stream) {
         agent_streams::serve(&server, stream, Some(client), &tasks).boxed()
     } else {
@@ -93,7 +131,7 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, tasks: TaskTrac
     };
     tokio::select! {
         () = serving => {}
-        () = until_removed(context, &host, &spki_sha256) => tracing::debug!(%host, "the host was removed, so its connection ends"),
+        () = until_removed(context, &name, &spki_sha256) => tracing::debug!(host = name, "the host was removed, so its connection ends"),
     }
 }
 
@@ -105,33 +143,32 @@ fn move_to_current_runtime(stream: &mut TlsStream<TcpStream>) -> io::Result<()> 
     limit_unsent_bytes(socket)
 }
 
-/// Returns the name of the host with this key, as the cluster spells it. Returns `None` if the cluster does not know the host.
-async fn find_host(context: &MemberContext, name: &str, spki: &[u8; 32]) -> Result<Option<Arc<str>>, ReadError> {
+/// Returns the owner of this key, or `None` if the cluster does not know it. `name`: the one that the host claims.
+async fn find_owner(context: &MemberContext, name: &str, spki: &[u8; 32]) -> Result<Option<KeyOwner>, ReadError> {
     let consensus = &context.cluster.consensus;
     // This node may not know yet that the host has joined.
     for consistency in [Consistency::Stale, Consistency::Leader] {
         let permit = consensus.permit(consistency).await?;
-        if let Some(host) = host_in_view(&consensus.view(&permit)?, name, spki)? {
-            return Ok(Some(host));
+        let owner = owner_in_view(&consensus.view(&permit)?, name, spki);
+        if let Some(owner) = owner.map_err(|source| ReadError::StateUnreadable { source })? {
+            return Ok(Some(owner));
         }
     }
     Ok(None)
 }
 
-fn host_in_view(view: &View, name: &str, spki: &[u8; 32]) -> Result<Option<Arc<str>>, ReadError> {
-    let host = view.agent_host(name).map_err(|source| ReadError::StateUnreadable { source })?;
-    Ok(host.filter(|host| host.value.spki_hash == *spki).map(|host| host.value.name.into()))
+fn owner_in_view(view: &View, name: &str, spki: &[u8; 32]) -> Result<Option<KeyOwner>, StateError> {
+    Ok(match view.agent_host(name)?.filter(|host| host.value.spki_hash == *spki) {
+        Some(host) => Some(KeyOwner::Agent(host.value.name.into())),
+        None => view.link_from_key(spki)?.map(|link| KeyOwner::Datacenter(link.value.datacenter)),
+    })
 }
 
-/// Returns shortly after the host was removed.
+/// Returns shortly after the host was removed. The removal of a link wakes all watchers.
 async fn until_removed(context: &MemberContext, host: &str, spki: &[u8; 32]) {
     let consensus = &context.cluster.consensus;
     let mut changes = subscribe(consensus.watches(), host);
-    let is_known = || {
-        let view = consensus.state().view().map_err(|source| ReadError::StateUnreadable { source })?;
-        host_in_view(&view, host, spki)
-    };
-    while is_known().is_ok_and(|host| host.is_some()) {
+    while consensus.state().view().and_then(|view| owner_in_view(&view, host, spki)).is_ok_and(|it| it.is_some()) {
         changes.next().await;
     }
     sleep(REMOVAL_GRACE_PERIOD).await;

@@ -29,7 +29,7 @@ pub struct AclAuthMethod<'a> {
     pub config: &'a str,
 }
 
-/// Whether the tokens of an auth method are local. It has no effect, because there is only one datacenter.
+/// Whether the tokens of an auth method are local, and therefore anonymous in linked datacenters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TokenLocality {
     /// The client did not say it. The tokens are local.

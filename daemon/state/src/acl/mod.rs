@@ -30,4 +30,5 @@ pub use write::AclWrite;
 
 pub(crate) use permission_check::{
     EncodedAclChecked, TAG_ACL_CHECKED, TAG_ACL_CHECKED_WITH_AUTHOR, TAG_ACL_CHECKED_WITH_BASIS, is_check_current,
+    record_acl_change,
 };

@@ -198,7 +198,7 @@ pub(crate) fn is_check_current(
 }
 
 /// Records a change of access control at `index`. `revokes` says whether the change may have revoked permissions of a client.
-pub(super) fn record_acl_change(w: &mut Writes<'_>, index: Index, revokes: bool) {
+pub(crate) fn record_acl_change(w: &mut Writes<'_>, index: Index, revokes: bool) {
     w.indexes.set(ACL_TOKENS, index.get());
     w.changes.affects_cluster_metadata = true;
     if revokes {

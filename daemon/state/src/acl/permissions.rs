@@ -1,11 +1,11 @@
 //! The combined permissions of all rules that apply to a client.
 
 use super::rule::{Level, Resource, Rule};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 /// The merged rules of one client. Clients do not share them.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Permissions {
     rules: BTreeMap<Resource, NameRules>,
     /// Whether a list of keys requires the level `list`.
@@ -13,7 +13,7 @@ pub struct Permissions {
 }
 
 /// Rules for one kind of resource. The names are in the form in which they are compared.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 struct NameRules {
     exact: BTreeMap<Vec<u8>, Level>,
     prefixes: BTreeMap<Vec<u8>, Level>,
@@ -56,6 +56,25 @@ impl Permissions {
         rules
     }
 
+    /// Returns the permissions that both have. The result has no rule without an effect, so equal permissions have equal rules.
+    pub fn intersection(&self, other: &Permissions) -> Permissions {
+        let needs_list_level = self.needs_list_level || other.needs_list_level;
+        let mut result = Permissions { rules: BTreeMap::new(), needs_list_level };
+        for (resource, own) in &self.rules {
+            let Some(others) = other.rules.get(resource) else { continue };
+            // A side that does not need the level `list` lists whatever it reads.
+            let level = |side: &Permissions, level: Option<Level>| match level.unwrap_or(Level::Deny) {
+                Level::Read if *resource == Resource::Key && needs_list_level && !side.needs_list_level => Level::List,
+                level => level,
+            };
+            let names = own.combine(others, |own, others| level(self, own).lower(level(other, others)));
+            if names != NameRules::default() {
+                result.rules.insert(*resource, names);
+            }
+        }
+        result
+    }
+
     /// Whether the keys under a prefix may be listed. The list contains only the keys that the client may read.
     pub fn allows_listing(&self, prefix: &[u8]) -> bool {
         !self.needs_list_level || self.allows(Resource::Key, prefix, Level::List)
@@ -64,9 +83,7 @@ impl Permissions {
     /// Whether a name may be used at the wanted level. The exact rule for the name decides, else the rule with the longest matching prefix.
     pub fn allows(&self, resource: Resource, name: &[u8], wanted: Level) -> bool {
         let Some(names) = self.rules.get(&resource) else { return false };
-        let name = resource.normalize_name(name);
-        let rule = names.exact.get(&name).copied().or_else(|| names.longest_prefix_level(&name));
-        rule.is_some_and(|level| level.includes(wanted))
+        names.level(&resource.normalize_name(name)).is_some_and(|level| level.includes(wanted))
     }
 
     /// Whether all keys under a prefix may be deleted by one command.
@@ -98,6 +115,30 @@ impl Permissions {
 }
 
 impl NameRules {
+    fn level(&self, name: &[u8]) -> Option<Level> {
+        self.exact.get(name).copied().or_else(|| self.longest_prefix_level(name))
+    }
+
+    /// Returns the fewest rules that give each name the level which `combine` makes of its two levels.
+    fn combine(&self, other: &NameRules, combine: impl Fn(Option<Level>, Option<Level>) -> Level) -> NameRules {
+        let mut result = NameRules::default();
+        let inherited = |result: &NameRules, name| result.longest_prefix_level(name).unwrap_or(Level::Deny);
+        // In order, so that each prefix follows the shorter ones that contain it.
+        for prefix in self.prefixes.keys().chain(other.prefixes.keys()).collect::<BTreeSet<_>>() {
+            let level = combine(self.longest_prefix_level(prefix), other.longest_prefix_level(prefix));
+            if level != inherited(&result, prefix) {
+                result.prefixes.insert(prefix.clone(), level);
+            }
+        }
+        for name in self.exact.keys().chain(other.exact.keys()) {
+            let level = combine(self.level(name), other.level(name));
+            if level != inherited(&result, name) {
+                result.exact.insert(name.clone(), level);
+            }
+        }
+        result
+    }
+
     /// Returns the levels of all rules whose names begin with `prefix`.
     fn levels_under_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = Level> {
         [&self.exact, &self.prefixes].into_iter().flat_map(move |names| {

@@ -49,7 +49,7 @@ pub struct AclToken<'a> {
     pub roles: Vec<[u8; 16]>,
     /// The identities that the token grants in addition to its policies and roles.
     pub identities: Identities<'a>,
-    /// Whether the client requested a local token. It has no effect, because there is only one datacenter.
+    /// Whether the token is local. In requests to another datacenter, it then counts as the anonymous token.
     pub is_local: bool,
     /// The creation time by the wall clock.
     pub created_ms: u64,

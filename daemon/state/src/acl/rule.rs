@@ -121,6 +121,11 @@ impl Level {
         if strength(other) > strength(self) { other } else { self }
     }
 
+    /// Returns the level that both include.
+    pub(super) fn lower(self, other: Level) -> Level {
+        if self.includes(other) { other } else { self }
+    }
+
     /// Whether this level includes the wanted one.
     pub(super) fn includes(self, wanted: Level) -> bool {
         let height = |level| match level {

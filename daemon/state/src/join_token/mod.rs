@@ -14,7 +14,7 @@ use crate::fields::fields;
 use crate::limits::RowLimit;
 use crate::proposal::{LogCommand, expect_no_result, expect_written, proposal};
 use crate::schema::JOIN_TOKENS;
-use crate::version::{VERSION_MIN, VERSION_OF_AGENTS};
+use crate::version::{VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_LINKS};
 use crate::writes::Writes;
 use crate::{Index, JoinRole, JoinTokenRefusal, NotApplied, Outcome, Proposal, StateError, View};
 use record::id_text;
@@ -74,7 +74,11 @@ impl Proposal for CreateJoinToken<'_> {
     const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
 
     fn cluster_version_min(&self) -> u32 {
-        if self.role == JoinRole::Agent { VERSION_OF_AGENTS } else { Self::CLUSTER_VERSION_MIN }
+        match self.role {
+            JoinRole::Voter | JoinRole::Learner => Self::CLUSTER_VERSION_MIN,
+            JoinRole::Agent => VERSION_OF_AGENTS,
+            JoinRole::Datacenter => VERSION_OF_LINKS,
+        }
     }
 
     fn convert_outcome(reply: Outcome) -> Result<(), NotApplied> {

@@ -11,6 +11,8 @@ pub enum JoinRole {
     Learner,
     /// The host does not become a member. It uses the cluster through its agent.
     Agent,
+    /// No node joins. Another cluster gets a link to this one.
+    Datacenter,
 }
 
 impl JoinRole {
@@ -20,11 +22,12 @@ impl JoinRole {
             JoinRole::Voter => "voter",
             JoinRole::Learner => "learner",
             JoinRole::Agent => "agent",
+            JoinRole::Datacenter => "datacenter",
         }
     }
 }
 
-variants!(JoinRole { 1 => Voter, 2 => Learner, 3 => Agent });
+variants!(JoinRole { 1 => Voter, 2 => Learner, 3 => Agent, 4 => Datacenter });
 
 /// The reason why a node cannot join with a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

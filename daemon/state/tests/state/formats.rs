@@ -8,12 +8,12 @@ use crate::mangled::fuzz;
 use konsul_state::{
     AclAuthMethod, AclBindType, AclBindingRule, AclMode, AclPolicy, AclRole, AclToken, AclWrite, AdmitMember,
     Attribution, AuditEvent, Author, CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, CheckPoint, CheckReport,
-    CheckStatus, Command, CreateJoinToken, Deregistration, Event, ForgetHistory, FormCluster, Identities, Index,
-    JoinRole, JoinTokenRefusal, KeepHistory, KvBatch, KvWrite, Locality, LockWrite, MANAGEMENT_POLICY_ID, Node,
-    NodeIdentity, Outcome, PreparedQuery, PreparedQueryWrite, PruneAudit, Reader, Registration, RegistrationOrigin,
-    RemoveAgent, Restore, RetireMember, RevokeJoinToken, Service, ServiceIdentity, Session, SessionBehavior,
-    SessionWrite, StagedEntry, TokenLocality, TxnEntry, TxnFailure, TxnOp, TxnResult, UpgradeCluster, UseJoinToken,
-    WriteClusterRecord, Writer,
+    CheckStatus, Command, CreateJoinToken, Deregistration, Event, ForgetHistory, FormCluster, Identities, IncomingLink,
+    Index, JoinRole, JoinTokenRefusal, KeepHistory, KvBatch, KvWrite, Link, Locality, LockWrite, MANAGEMENT_POLICY_ID,
+    Node, NodeIdentity, Outcome, OutgoingLink, PreparedQuery, PreparedQueryWrite, PruneAudit, Reader, Registration,
+    RegistrationOrigin, RemoveAgent, Restore, RetireMember, RevokeJoinToken, Service, ServiceIdentity, Session,
+    SessionBehavior, SessionWrite, StagedEntry, TokenLocality, TxnEntry, TxnFailure, TxnOp, TxnResult, UpgradeCluster,
+    UseJoinToken, WriteClusterRecord, WriteLink, Writer,
 };
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -147,6 +147,8 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
             Command::Acl(AclWrite::AuthMethod(AclAuthMethod { locality: TokenLocality::Local, ..acl_method() })),
         ),
         ("forget-history", FORGET_HISTORY),
+        ("token-create-datacenter", token_create(JoinRole::Datacenter)),
+        ("link", write_link()),
         (
             "txn-of-all",
             Command::Txn(vec![
@@ -189,6 +191,21 @@ fn acl_checked_with_basis() -> Command<'static> {
     let basis = node.store.view().unwrap().permission_basis(Some(ID), None).unwrap();
     let by = Attribution { author: Author::Token(ID), keep_history: KeepHistory::BestEffort };
     Command::AclChecked { known: 300, basis: Some(basis), by: Some(by), command: b"\x01\x10" }
+}
+
+fn write_link() -> Command<'static> {
+    let outgoing = OutgoingLink {
+        token_id: *b"abcdefg2",
+        sealed_key: vec![1, 2, 3],
+        ca_pin: [4; 32],
+        addresses: vec!["10.2.0.1:8300".to_owned(), "[fd00::2]:8300".to_owned()],
+        has_fixed_addresses: true,
+        created_ms: 1_700_000_000_005,
+    };
+    let incoming = IncomingLink { spki_hash: [6; 32], policy: "# none".to_owned(), created_ms: 1_700_000_000_007 };
+    let link =
+        Link { datacenter: "Dc2".to_owned(), cluster_id: ID, outgoing: Some(outgoing), incoming: Some(incoming) };
+    Command::Link(WriteLink { link, index: 0, event: Some(AUDIT_EVENT) })
 }
 
 const FORGET_HISTORY: Command<'_> =
@@ -381,6 +398,7 @@ fn outcomes() -> Vec<(&'static str, Outcome)> {
         ("token-voter", Outcome::JoinTokenUsed(Ok(JoinRole::Voter))),
         ("token-learner", Outcome::JoinTokenUsed(Ok(JoinRole::Learner))),
         ("token-agent", Outcome::JoinTokenUsed(Ok(JoinRole::Agent))),
+        ("token-datacenter", Outcome::JoinTokenUsed(Ok(JoinRole::Datacenter))),
         ("token-unknown", Outcome::JoinTokenUsed(Err(JoinTokenRefusal::Unknown))),
         ("token-expired", Outcome::JoinTokenUsed(Err(JoinTokenRefusal::Expired))),
         ("token-used-up", Outcome::JoinTokenUsed(Err(JoinTokenRefusal::UsedUp))),

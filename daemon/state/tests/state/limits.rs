@@ -4,8 +4,9 @@ use crate::common::{TestStore, encoded, list};
 use konsul_state::{
     AUDIT_BATCH_EVENTS_MAX, AUDIT_ROWS_MAX, AclAuthMethod, AclBindingRule, AclPolicy, AclRole, AclToken, AclWrite,
     Attribution, AuditEvent, Author, CatalogWrite, Changes, Check, Command, CreateJoinToken, EVENTS_MAX, Event,
-    ForgetHistory, FormCluster, JoinRole, KvWrite, LockWrite, Node, Outcome, PreparedQuery, PreparedQueryWrite, Record,
-    Registration, RowLimit, Service, Session, SessionWrite, StateError, VERSION_MAX, VERSION_OF_AGENTS,
+    ForgetHistory, FormCluster, IncomingLink, JoinRole, KvWrite, Link, LockWrite, Node, Outcome, PreparedQuery,
+    PreparedQueryWrite, Record, Registration, RowLimit, Service, Session, SessionWrite, StateError, VERSION_MAX,
+    VERSION_OF_AGENTS, WriteLink,
 };
 use proptest::prelude::*;
 use std::cell::Cell;
@@ -100,6 +101,10 @@ fn create(limit: RowLimit, number: u8, name: &str) -> Command<'_> {
             requested_by: "root",
             client_address: "",
         }),
+        RowLimit::Links => {
+            let link = Link { datacenter: name.to_owned(), incoming: Some(IncomingLink::default()), ..Link::default() };
+            Command::Link(WriteLink { link, index: 0, event: None })
+        }
         RowLimit::HistoryExclusions => {
             let path = name.as_bytes();
             Command::ForgetHistory(ForgetHistory { path, is_tree: false, keeps_future_history: Some(false) })

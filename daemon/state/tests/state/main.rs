@@ -11,6 +11,7 @@ mod formats;
 mod golden;
 mod history;
 mod limits;
+mod links;
 #[path = "../../../tests/mangled/mod.rs"]
 mod mangled;
 mod model;

@@ -1,7 +1,7 @@
 //! The commands of konsulctl that use the operations of the API.
 
 /// Method, path and command of every operation, except those that only Consul's clients need.
-pub(super) const COVERAGE: [(&str, &str, &str); 105] = [
+pub(super) const COVERAGE: [(&str, &str, &str); 109] = [
     ("GET", "/v1/kv/{key}", "kv get"),
     ("PUT", "/v1/kv/{key}", "kv put"),
     ("DELETE", "/v1/kv/{key}", "kv delete"),
@@ -32,6 +32,10 @@ pub(super) const COVERAGE: [(&str, &str, &str); 105] = [
     ("POST", "/v1/cluster/join-token", "cluster generate-token"),
     ("GET", "/v1/cluster/join-token", "cluster tokens"),
     ("DELETE", "/v1/cluster/join-token/{id}", "cluster revoke-token"),
+    ("POST", "/v1/cluster/links", "cluster link"),
+    ("GET", "/v1/cluster/links", "cluster links"),
+    ("PUT", "/v1/cluster/links/{datacenter}", "cluster link-policy"),
+    ("DELETE", "/v1/cluster/links/{datacenter}", "cluster unlink"),
     ("GET", "/v1/cluster/sessions", "sessions list"),
     ("GET", "/v1/cluster/audit", "audit"),
     ("GET", "/v1/acl/mode", "acl status"),

@@ -10,7 +10,7 @@ use crate::http::protocol::headers::{self, name, value};
 use crate::http::proxy::forwarded_read::ReadDigest;
 use crate::http::validity::CacheValidity;
 use crate::raft::LeaderContact;
-use crate::upstream::{Freshness, LastResponses, Upstream};
+use crate::upstream::{Freshness, LastResponses};
 use bytes::Bytes;
 use hyper::header::{AGE, HeaderValue};
 use hyper::{Response, StatusCode};
@@ -212,11 +212,11 @@ impl ResponseCache {
         Some(CacheHit { response: cached.response.clone(), age: cached.freshness.age(now), known_leader: false })
     }
 
-    /// Removes unused responses from time to time, except while this host is cut off.
-    pub(crate) async fn evict_unused(self, upstream: Upstream) {
+    /// Removes unused responses from time to time, except during an outage.
+    pub(crate) async fn evict_unused(self, is_outage: impl Fn() -> bool) {
         loop {
             sleep(EVICTION_INTERVAL).await;
-            if !upstream.is_leader_unreachable() {
+            if !is_outage() {
                 lock(&self.0).remove_unused(IDLE_TTL, Instant::now());
             }
         }

@@ -72,6 +72,7 @@ fn permission_text(acl: RequiredPermission) -> String {
     match acl {
         RequiredPermission::Public => "none".to_owned(),
         RequiredPermission::AgentConnection => "an agent".to_owned(),
+        RequiredPermission::LinkConnection => "a linked datacenter".to_owned(),
         RequiredPermission::Administrator => "an administrator of the host".to_owned(),
         RequiredPermission::OwnToken => "the token itself".to_owned(),
         RequiredPermission::PerOperation => "by operation".to_owned(),

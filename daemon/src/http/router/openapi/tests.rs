@@ -109,7 +109,8 @@ fn the_api_reference_describes_every_route() {
     let sections = responses::sections_by_heading();
     // Agents, `konsulctl migrate` and `konsulctl reboot` alone use the others.
     for route in ROUTES.iter().filter(|route| {
-        ![RequiredPermission::AgentConnection, RequiredPermission::Administrator].contains(&route.permission)
+        ![RequiredPermission::AgentConnection, RequiredPermission::LinkConnection, RequiredPermission::Administrator]
+            .contains(&route.permission)
     }) {
         let title = section_heading(route);
         assert!(sections.contains_key(title.as_str()), "add \"### {title}\" with an example to docs/api.md");

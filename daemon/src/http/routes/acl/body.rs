@@ -75,7 +75,7 @@ impl Object<'_> for TokenBody {
         list.field("Policies", &mut body.policies, "The policies whose rules apply to the token.");
         list.field("Roles", &mut body.roles, "The roles whose policies and identities apply as well.");
         body.visit_identity_fields(list);
-        list.field("Local", &mut body.local, "Stored without effect; there is one datacenter.");
+        list.field("Local", &mut body.local, "Whether it counts as the anonymous token in other datacenters.");
         list.field_with_reader::<Nanos, _>("ExpirationTTL", ttl, parse_nanos_or_empty, "The lifetime, at least 1m.");
         list.field_with_reader::<String, _>("ExpirationTime", expires, parse_time, "Instead: its end, in RFC 3339.");
         list.ignored_fields::<()>(&["CreateTime", "AuthMethod", "Legacy"]);

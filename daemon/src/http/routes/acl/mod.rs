@@ -283,7 +283,7 @@ async fn view_after_blocking(context: &MemberContext, request: &ApiRequest<'_>) 
     let consensus = &context.cluster.consensus;
     if let Some(seen) = request.options.seen_index {
         let permit = consensus.permit(consistency).await?;
-        let guard = context.cluster.acl.guard_for(request.caller, &require_enabled(consensus.view(&permit)?)?)?;
+        let guard = context.cluster.acl.guard_for(&request.caller, &require_enabled(consensus.view(&permit)?)?)?;
         let wait = with_jitter(request.options.wait);
         let wait = guard.remaining_validity(context.host.clock.wall().as_millis()).map_or(wait, |left| wait.min(left));
         tokio::select! {

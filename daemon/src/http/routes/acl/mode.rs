@@ -176,7 +176,7 @@ pub(super) async fn evaluate_token_permissions(
     // another client.
     let shown = permissions::non_anonymous_token(&request.query, request.headers)
         .map(|token| Caller::without_address(Principal::Bearer(permissions::hash_secret(token))));
-    let guard = context.cluster.acl.guard_for(shown.unwrap_or(request.caller), &view)?;
+    let guard = context.cluster.acl.guard_for(shown.as_ref().unwrap_or(&request.caller), &view)?;
     drop(view);
     let text = upload::read(body, BODY_LIMIT).await?;
     let requests: Vec<PermissionCheck> = object::parse_body(&text)

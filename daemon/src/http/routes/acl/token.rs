@@ -108,7 +108,7 @@ pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> A
         context.fresh_acl_guard(request).await?.require_acl_permission(Level::Read)?;
     }
     let view = view_after_blocking(context, request).await?;
-    let guard = context.cluster.acl.guard_for(request.caller, &view)?;
+    let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
     let accessor = if is_own {
         let accessor =
             guard.accessor().filter(|accessor| *accessor != ANONYMOUS_ACCESSOR).ok_or(ApiError::UnknownToken)?;
@@ -202,7 +202,7 @@ fn sealing_context(accessor: [u8; 16]) -> Vec<u8> {
 pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = view_after_blocking(context, request).await?;
     let shows_secrets =
-        context.cluster.acl.guard_for(request.caller, &view)?.require_acl_permission(Level::Write).is_ok();
+        context.cluster.acl.guard_for(&request.caller, &view)?.require_acl_permission(Level::Write).is_ok();
     let sealer = sealer(context).filter(|_| shows_secrets && !request.query.has("hide-secrets"));
     let [policy, role, method, service] =
         ["policy", "role", "authmethod", "servicename"].map(|name| ListFilter::from_param(request, name));

@@ -76,7 +76,7 @@ pub(super) async fn force_leave(context: AgentApiContext<'_>, request: &ApiReque
     // The client wants the member to stay in its own cluster.
     if request.query.first("wan").is_some_and(|value| parse_bool(value) != Some(false)) {
         return Err(ApiError::bad_request(
-            "wan is not supported, because Konsul has one datacenter; no member was removed",
+            "wan is not supported, because datacenters share no members; use `konsulctl cluster unlink`",
         ));
     }
     context.servers.remove_host(request, Some(&String::from_utf8_lossy(request.path_suffix))).await?;

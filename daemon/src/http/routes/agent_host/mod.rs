@@ -3,7 +3,9 @@
 
 mod rows;
 
-use crate::dns::{self, DnsOverrides, Protocol, RequestingAgent};
+pub(crate) use rows::ca_pin;
+
+use crate::dns::{self, DnsOverrides, Protocol, QueryOrigin, RequestingAgent};
 use crate::http::agent_api::{ServerApi as _, ServiceOrCheck};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
@@ -45,7 +47,9 @@ pub(crate) const ROUTES: &[Route] = &[
     route(Method::Post, "/v1/internal/agent/dns", "Answer a DNS query of a client of the host")
         .params(&[TRANSPORT, DNS_SETTINGS, ADDRESSES_MAX])
         .body(RequestBody::Bytes { description: "The query." })
-        .handler(Handler::OnMember(|context, request, body| Box::pin(resolve_dns_query(context, request, body)))),
+        .handler(Handler::OnMember(|context, request, body| {
+            Box::pin(resolve_dns_query(context, request, body, QueryOrigin::Local))
+        })),
     route(
         Method::Post,
         "/v1/internal/agent/answers",
@@ -74,10 +78,11 @@ const ENDED_PROCESSES: Param =
 const STALE: Param = Param::new("stale", "Accept the permissions that this server knows, which needs no leader.");
 const SERVICE: Param = Param::new("service", "The id of the service.");
 const CHECK: Param = Param::new("check", "The id of the check.");
-const TRANSPORT: Param = Param::new("transport", "The protocol of the client: udp or tcp.");
-const DNS_SETTINGS: Param =
+pub(crate) const TRANSPORT: Param = Param::new("transport", "The protocol of the client: udp or tcp.");
+pub(crate) const DNS_SETTINGS: Param =
     Param::new("settings", "The keys of the section dns that the host sets, in a binary format.");
-const ADDRESSES_MAX: Param = Param::new("addresses", "`dns.addresses_max` of the host; empty: it is not set.");
+pub(crate) const ADDRESSES_MAX: Param =
+    Param::new("addresses", "`dns.addresses_max` of the host; empty: it is not set.");
 
 /// Valid queries with all usual options are smaller.
 const DNS_QUERY_LIMIT: BodyLimit = BodyLimit { bytes_max: 4_096, error_advice: "The body is one DNS query." };
@@ -95,7 +100,7 @@ const fn route(method: Method, template: &'static str, summary: &'static str) ->
 async fn read_permissions(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let mut response = if request.query.has(STALE.name) {
         let view = context.view(Consistency::Stale).await?;
-        let guard = context.cluster.acl.guard_for(request.caller, &view)?;
+        let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
         let mut response = request.respond_json(&guard.agent_permissions());
         // The host may know of a later loss of permissions.
         response.headers_mut().insert(name::REVOCATION_INDEX, view.revocation_index()?.get().into());
@@ -134,14 +139,19 @@ async fn check_id_not_on_other_host(context: &MemberContext, request: &ApiReques
     Ok(headers::empty_ok())
 }
 
-async fn resolve_dns_query(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(crate) async fn resolve_dns_query(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    body: Upload,
+    origin: QueryOrigin,
+) -> ApiResult {
     let query = upload::read(body, DNS_QUERY_LIMIT).await?;
     let is_tcp = request.query.all_texts("transport").next().is_some_and(|transport| transport == "tcp");
     let protocol = if is_tcp { Protocol::Tcp } else { Protocol::Udp };
     let host = requesting_agent(request)?;
     // The source of the reply precedes it for a host that has sent its settings.
     let kind = if host.overrides.is_some() { value::MIME_OCTET_STREAM } else { value::MIME_DNS_MESSAGE };
-    let reply = context.cluster.agent_dns.resolve(host, query, protocol).await;
+    let reply = context.cluster.agent_dns.resolve(host, origin, query, protocol).await;
     let reply = reply.map_err(|error| ApiError::no_cluster(error.to_string()))?;
     let reply = reply.ok_or_else(|| ApiError::bad_request("the body is not a DNS query"))?;
     Ok(headers::ok_response(kind, Body::from(reply)))

@@ -294,18 +294,24 @@ fn with_cluster_info(context: &MemberContext, hash: &str, mut response: Response
     Ok(response)
 }
 
-fn read_cluster_info(context: &MemberContext) -> Result<ClusterInfo, ApiError> {
+/// Returns the key by which agents and linked datacenters recognize the members.
+pub(crate) fn ca_pin(context: &MemberContext) -> Result<[u8; 32], ApiError> {
     let ca = context.cluster.certificates.ca.as_ref().map(ClusterCa::pin_valid_for_all_members);
     let Some(Ok(Some(pin))) = ca else {
         let what = "the cluster's CA certificate for agents cannot be read".to_owned();
         return Err(ApiError::Unexpected { what });
     };
+    Ok(pin)
+}
+
+fn read_cluster_info(context: &MemberContext) -> Result<ClusterInfo, ApiError> {
+    let pin = ca_pin(context)?;
     let members = context.cluster.consensus.status().members.into_iter();
     let servers: Vec<String> =
         members.map(|member| member.peer.info.peer_address).filter(|rpc| !rpc.is_empty()).collect();
     let view = context.cluster.consensus.state().view()?;
     let revoked = view.revocation_index()?;
-    let of_dns = context.cluster.acl.guard_for(Caller::without_address(Principal::Dns), &view)?.agent_permissions();
+    let of_dns = context.cluster.acl.guard_for(&Caller::without_address(Principal::Dns), &view)?.agent_permissions();
     let digest = rows_hash(&serde_json::to_vec(&of_dns).expect("permissions are JSON"));
     let dns_permissions = u64::from_le_bytes(std::array::from_fn(|at| digest[at]));
     Ok(ClusterInfo {

@@ -13,12 +13,12 @@ mod register;
 pub(crate) mod secrets;
 pub(crate) mod selection;
 
-use crate::http::context::ApiRequest;
+use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::filter::{CATALOG_SERVICE_FIELDS, Field, Filter, NODE_FIELDS, SERVICE_FIELDS};
-use crate::http::protocol::error::ApiError;
+use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::read::Query;
 use crate::http::route::{
-    DC, Handler, Method, PRETTY, Param, RequestBody, RequiredPermission, Route, RouteBuilder, ready_future,
+    DC, Handler, LINKED_DC, Method, PRETTY, Param, RequestBody, RequiredPermission, Route, RouteBuilder, ready_future,
 };
 use lookup::LookupQuery;
 use query::{CatalogLookup, LookupKind};
@@ -27,23 +27,28 @@ use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::catalog_read("/v1/catalog/service/{service}", "List the instances of a service with their hosts")
-        .params(&[SERVICE_NAME, TAG, NODE_META, NEAR, FILTER, CACHED, DC, PRETTY])
+        .params(&[SERVICE_NAME, TAG, NODE_META, NEAR, FILTER, CACHED, LINKED_DC, PRETTY])
+        .crosses_links()
         .handler(Handler::StateQuery(service_query)),
     RouteBuilder::catalog_read("/v1/catalog/services", "List the names of all services with their tags")
-        .params(&[NODE_META, INSTANCE_FILTER, DC, PRETTY])
+        .params(&[NODE_META, INSTANCE_FILTER, LINKED_DC, PRETTY])
+        .crosses_links()
         .handler(Handler::StateQuery(services_query)),
     RouteBuilder::catalog_read("/v1/catalog/nodes", "List all hosts")
-        .params(&[NODE_META, NEAR, FILTER, DC, PRETTY])
+        .params(&[NODE_META, NEAR, FILTER, LINKED_DC, PRETTY])
+        .crosses_links()
         .handler(Handler::StateQuery(nodes_query)),
     RouteBuilder::catalog_read("/v1/catalog/node/{node}", "Read a host and its services, by id")
-        .params(&[NODE_NAME, FILTER, DC, PRETTY])
+        .params(&[NODE_NAME, FILTER, LINKED_DC, PRETTY])
+        .crosses_links()
         .handler(Handler::StateQuery(node_query)),
     RouteBuilder::catalog_read("/v1/catalog/node-services/{node}", "Read a host and a list of its services")
-        .params(&[NODE_NAME, FILTER, DC, PRETTY])
+        .params(&[NODE_NAME, FILTER, LINKED_DC, PRETTY])
+        .crosses_links()
         .handler(Handler::StateQuery(node_services_query)),
-    RouteBuilder::get("/v1/catalog/datacenters", "Read the name of the datacenter")
+    RouteBuilder::get("/v1/catalog/datacenters", "List this datacenter, and then the linked ones")
         .params(&[PRETTY])
-        .handler(Handler::OnMember(|_, request, _| ready_future(Ok(request.respond_json(&[request.datacenter]))))),
+        .handler(Handler::OnMember(|context, request, _| ready_future(list_datacenters(context, request)))),
     write_route("/v1/catalog/register", "Register a host, a service on it, and checks")
         .body(RequestBody::json::<register::RegisterBody>())
         .handler(Handler::OnMember(|context, request, body| Box::pin(register::register(context, request, body)))),
@@ -70,6 +75,14 @@ const fn write_route(template: &'static str, summary: &'static str) -> RouteBuil
     RouteBuilder::write(Method::Put, template, summary)
         .permission(RequiredPermission::CatalogWrite)
         .params(&[DC, PRETTY])
+}
+
+/// Needs no leader and no token, as in Consul. The order does not follow the distance, so that it changes only with the links.
+fn list_datacenters(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let mut names = context.cluster.consensus.state().view()?.linked_datacenters()?;
+    names.retain(|name| name != request.datacenter);
+    names.insert(0, request.datacenter.to_owned());
+    Ok(request.respond_json(&names))
 }
 
 fn nodes_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {

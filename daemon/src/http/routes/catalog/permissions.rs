@@ -78,7 +78,7 @@ pub(crate) async fn refused_node_id_changes<'n>(
         return Ok(Vec::new());
     }
     let view = context.view(Consistency::Leader).await?;
-    let guard = context.cluster.acl.guard_for(request.caller, &view)?;
+    let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
     let judge = |node: &Node<'_>| {
         authorize_node(&guard, node.name)?;
         if !keeps_node_id(&view, node)? {

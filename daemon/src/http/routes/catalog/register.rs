@@ -76,7 +76,7 @@ pub(super) async fn validate(context: &MemberContext, api_request: &ApiRequest<'
         let view = context.view(Consistency::Leader).await?;
         let node = registration.node.name;
         // Otherwise any client could test guesses of a password.
-        let guard = context.cluster.acl.guard_for(api_request.caller, &view)?;
+        let guard = context.cluster.acl.guard_for(&api_request.caller, &view)?;
         guard.require(Resource::Node, node.as_bytes(), Level::Write)?;
         for check in &registration.checks {
             is_same &= secrets::has_stored_url(&view, node, check)?;

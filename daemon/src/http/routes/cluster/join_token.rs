@@ -57,12 +57,17 @@ const AFTER_AUDIT_ID: Param = Param::new("after", "Only rows after the one with 
 
 impl Object<'_> for JoinTokenRequest {
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
-        let roles = [JoinRole::Voter, JoinRole::Learner, JoinRole::Agent]
+        let roles = [JoinRole::Voter, JoinRole::Learner, JoinRole::Agent, JoinRole::Datacenter]
             .map(|role| (to_state_role(role).api_name(), Some(role)));
         list.field("ttl", &mut self.ttl, "The lifetime of the token, 1m to 720h. Default: 1h, and 24h for agents.");
         let uses = "The number of nodes that may join with it. Default: 1. For agents, 0 stands for any number and is the default.";
         list.field("uses", &mut self.uses, uses);
-        list.enum_field("role", &mut self.role, &roles, "The role of these nodes. Default: voter.");
+        list.enum_field(
+            "role",
+            &mut self.role,
+            &roles,
+            "The role of these nodes; `datacenter`: another cluster links to this one. Default: voter.",
+        );
         let autoscale = "For agents of an autoscaling group: the token is valid until it is revoked, and its hosts are removed after one hour of silence.";
         list.field("autoscale", &mut self.autoscale, autoscale);
     }
@@ -141,8 +146,11 @@ async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload)
         ca.enable_join_tokens().await.map_err(|error| ApiError::conflict(chain(&error)))?;
     }
     let pin = ca_pin(context).await?;
-    let purpose =
-        if options.role == JoinRole::Agent { Purpose::Agent { ca_pin: pin } } else { Purpose::Join { ca_pin: pin } };
+    let purpose = match options.role {
+        JoinRole::Voter | JoinRole::Learner => Purpose::Join { ca_pin: pin },
+        JoinRole::Agent => Purpose::Agent { ca_pin: pin },
+        JoinRole::Datacenter => Purpose::Link { ca_pin: pin },
+    };
     let token = token::generate(purpose, contact_addresses(context), &SystemRandom::new())
         .map_err(|error| ApiError::Unexpected { what: error.to_string() })?;
     let created_ms = context.host.clock.wall().as_millis();
@@ -270,6 +278,7 @@ fn describe_token(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>],
             StateRole::Voter => JoinRole::Voter,
             StateRole::Learner => JoinRole::Learner,
             StateRole::Agent => JoinRole::Agent,
+            StateRole::Datacenter => JoinRole::Datacenter,
         },
         uses: (!is_for_any).then_some(token.uses_max),
         used_by: listed.chain(joined).collect(),
@@ -323,6 +332,7 @@ fn to_state_role(role: JoinRole) -> StateRole {
         JoinRole::Voter => StateRole::Voter,
         JoinRole::Learner => StateRole::Learner,
         JoinRole::Agent => StateRole::Agent,
+        JoinRole::Datacenter => StateRole::Datacenter,
     }
 }
 

@@ -6,7 +6,7 @@ use crate::http::audited;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
-use crate::http::route::{Handler, Method, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
+use crate::http::route::{Handler, LINKED_DC, Method, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::kv;
 use crate::http::routes::kv::command_cost;
 use crate::raft::Consistency;
@@ -20,7 +20,8 @@ pub(crate) const ROUTES: &[Route] = &[route(Method::Put), route(Method::Post)];
 const fn route(method: Method) -> Route {
     RouteBuilder::write(method, "/v1/batch", "Write many keys in one log entry")
         .permission(RequiredPermission::PerOperation)
-        .params(&[UNDOABLE])
+        .params(&[UNDOABLE, LINKED_DC])
+        .crosses_links()
         .body(RequestBody::json::<BatchBody<'static>>())
         .with_json_errors()
         .handler(Handler::OnMember(|context, request, body| Box::pin(write(context, request, body))))

@@ -8,9 +8,9 @@ use konsul_api::prepared_query::{Failover, PreparedQuery, QueryDns, ServiceQuery
 use uuid::Uuid;
 
 /// Parses a query and checks that it can be stored.
-pub(super) fn parse(text: &[u8], datacenter: &str) -> Result<PreparedQuery, ApiError> {
+pub(super) fn parse(text: &[u8]) -> Result<PreparedQuery, ApiError> {
     let query: PreparedQuery = object::parse_body(text)?;
-    match validation_error(&query, datacenter) {
+    match validation_error(&query) {
         Some(why) => Err(ApiError::refused_with_500(why)),
         None => Ok(query),
     }
@@ -30,7 +30,7 @@ pub(super) fn to_row<'a>(
     konsul_state::PreparedQuery { id, name: &query.name, is_template: !query.template.kind.is_empty(), definition }
 }
 
-fn validation_error(query: &PreparedQuery, datacenter: &str) -> Option<String> {
+fn validation_error(query: &PreparedQuery) -> Option<String> {
     let PreparedQuery { name, session, template, service, dns, .. } = query;
     let invalid = |why: &str| Some(format!("Invalid prepared query: {why}"));
     if !session.is_empty() {
@@ -50,9 +50,6 @@ fn validation_error(query: &PreparedQuery, datacenter: &str) -> Option<String> {
     }
     if service.connect {
         return invalid("Connect is not supported, because there is no service mesh; remove it");
-    }
-    if let Some(other) = service.failover.datacenters.iter().flatten().find(|name| *name != datacenter) {
-        return invalid(&format!("Failover: datacenter '{other}' does not exist; remove it"));
     }
     match parse_nanos(dns.ttl.as_bytes()) {
         _ if dns.ttl.is_empty() => {}
@@ -102,7 +99,7 @@ impl Object<'_> for ServiceQuery {
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
         list.field("Service", &mut self.service, "The name of the service.");
-        list.field("Failover", &mut self.failover, "Other datacenters to ask; there is only one.");
+        list.field("Failover", &mut self.failover, "Linked datacenters to ask if no instance is found.");
         list.field("OnlyPassing", &mut self.only_passing, "Exclude instances with warnings.");
         list.field("IgnoreCheckIDs", &mut self.ignore_check_ids, "The ids of checks that are ignored.");
         let about = "Instances on this host come first. `_agent`: the answering host; `_ip`: the host of the client.";
@@ -159,13 +156,9 @@ mod tests {
                 "failed compiling template: Bad Template.Type 'bogus'",
             ),
             (r#"{"Service":{"Service":"web"}}"#, "Invalid prepared query: it needs a name"),
-            (
-                r#"{"Name":"y","Service":{"Service":"web","Failover":{"Datacenters":["dc1","dc2"]}}}"#,
-                "Invalid prepared query: Failover: datacenter 'dc2' does not exist; remove it",
-            ),
         ];
         for (text, expected) in table {
-            assert_eq!(parse(text.as_bytes(), "dc1").unwrap_err().to_string(), expected, "{text}");
+            assert_eq!(parse(text.as_bytes()).unwrap_err().to_string(), expected, "{text}");
         }
     }
 
@@ -173,7 +166,7 @@ mod tests {
     fn prepared_query_fields_are_parsed_case_insensitively_and_stored() {
         let text = r#"{"name":"q","token":"secret","template":{"type":"name_prefix_match"},"dns":{"ttl":"5s"},
             "service":{"service":"web","onlypassing":true,"tags":["a"],"failover":{"Targets":null},"Partition":""}}"#;
-        let query = parse(text.as_bytes(), "dc1").unwrap();
+        let query = parse(text.as_bytes()).unwrap();
         assert!(query.service.only_passing && query.token == "secret" && query.dns.ttl == "5s");
         let definition = definition_json(&query);
         assert_eq!(serde_json::from_str::<PreparedQuery>(&definition).unwrap(), query);

@@ -13,10 +13,11 @@ use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, Res
 use crate::http::routes::catalog::query::service_index;
 use crate::http::routes::catalog::selection::client_location;
 use crate::prepared_query::near::{ClientLocation, Order};
-use crate::prepared_query::{caller_of_stored_token, find_and_render, selects_instance};
+use crate::prepared_query::{caller_of_stored_token, find_and_render, parse_for_failover, selects_instance};
 use crate::watch::Topic;
 use konsul_api::prepared_query::PreparedQuery;
 use konsul_state::{Index, Level, Resource, StateError, View, WatchKind};
+use std::sync::Arc;
 
 /// Executes a query, and returns the instances that it finds now.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -38,17 +39,11 @@ impl ExecuteQuery {
                 "connect is not supported, because Konsul has no service mesh; leave it out",
             ));
         }
-        let limit = match request.query.non_empty("limit") {
-            None => 0,
-            Some(text) => std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or_else(|| {
-                ApiError::refused_with_500(format!("Bad limit: strconv.Atoi: parsing {}: invalid syntax", quoted(text)))
-            })?,
-        };
         let (name, near) = (String::from_utf8_lossy(name).into_owned(), request.query.text("near"));
         let from = client_location(request);
         Ok(ExecuteQuery {
             name,
-            limit,
+            limit: parse_limit(request)?,
             near,
             client_location: from,
             datacenter: request.datacenter.into(),
@@ -60,9 +55,30 @@ impl ExecuteQuery {
         let query = find_and_render(&self.name, view)?;
         let near = if self.near.is_empty() { &query.service.near } else { &self.near };
         let near = Order::random(near, &self.client_location);
-        let lookup = ResolvedQuery { query, near, limit: self.limit, datacenter: self.datacenter.clone() };
+        let lookup =
+            ResolvedQuery { query, near, limit: self.limit, datacenter: self.datacenter.clone(), failovers: 0 };
         Ok(LookupQuery { lookup, pretty: self.pretty })
     }
+}
+
+fn parse_limit(request: &ApiRequest<'_>) -> Result<usize, ApiError> {
+    let Some(text) = request.query.non_empty("limit") else { return Ok(0) };
+    std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or_else(|| {
+        ApiError::refused_with_500(format!("Bad limit: strconv.Atoi: parsing {}: invalid syntax", quoted(text)))
+    })
+}
+
+/// Executes a query of a linked datacenter, which has found no instance itself.
+pub(crate) fn failover_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    let lookup = ResolvedQuery {
+        query: parse_for_failover(request.query.first("definition").unwrap_or_default())
+            .map_err(ApiError::bad_request)?,
+        near: Order::random("", &client_location(request)),
+        limit: parse_limit(request)?,
+        datacenter: request.datacenter.into(),
+        failovers: request.query.uint("failovers")?.unwrap_or_default(),
+    };
+    Ok(Arc::new(LookupQuery { lookup, pretty: request.wants_pretty() }))
 }
 
 impl Query for ExecuteQuery {
@@ -71,9 +87,14 @@ impl Query for ExecuteQuery {
         tables.map(|table| Topic::prefix(table, b"")).into()
     }
 
-    fn effective_caller(&self, client: Caller, view: &View) -> Caller {
+    fn effective_caller(&self, client: &Caller, view: &View) -> Caller {
         // If the query cannot be resolved, the client gets an error regardless of its permissions.
-        find_and_render(&self.name, view).ok().and_then(|query| caller_of_stored_token(&query)).unwrap_or(client)
+        let query = find_and_render(&self.name, view).ok();
+        query.as_ref().and_then(caller_of_stored_token).unwrap_or_else(|| client.clone())
+    }
+
+    fn executed_prepared_query(&self) -> Option<&str> {
+        Some(&self.name)
     }
 
     fn read_inline(
@@ -98,9 +119,16 @@ struct ResolvedQuery {
     near: Order,
     limit: usize,
     datacenter: Box<str>,
+    /// How many other datacenters were asked, including this one.
+    failovers: u64,
 }
 
 impl Lookup for ResolvedQuery {
+    fn is_cacheable(&self) -> bool {
+        // Each response has another order.
+        false
+    }
+
     fn watch_topics(&self) -> Vec<Topic> {
         Vec::new()
     }
@@ -126,9 +154,8 @@ impl Lookup for ResolvedQuery {
         page.write_unfiltered(|out| json::write_string(out, self.query.dns.ttl.as_bytes()))?;
         page.write_literal("},\"Datacenter\":");
         page.write_unfiltered(|out| json::write_string(out, self.datacenter.as_bytes()))?;
-        page.write_literal(
-            ",\"Failovers\":0,\"Index\":0,\"LastContact\":0,\"KnownLeader\":true,\"ConsistencyLevel\":\"leader\"}",
-        );
+        page.write_literal(&format!(",\"Failovers\":{}", self.failovers));
+        page.write_literal(",\"Index\":0,\"LastContact\":0,\"KnownLeader\":true,\"ConsistencyLevel\":\"leader\"}");
         Ok(())
     }
 }

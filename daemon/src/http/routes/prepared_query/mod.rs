@@ -1,9 +1,9 @@
 //! `/v1/query`: prepared queries.
 //!
-//! There is one datacenter, and queries are not bound to sessions. So a query needs a name, and never fails over.
+//! Queries are not bound to sessions, so a query needs a name. The pipeline lets one fail over that finds no instance here.
 
 mod body;
-mod execute;
+pub(crate) mod execute;
 
 use crate::acl::AclGuard;
 use crate::http::context::{ApiRequest, MemberContext};
@@ -16,6 +16,7 @@ use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
 use crate::http::route::{DC, Handler, Method, PRETTY, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::catalog::selection::NEAR;
 use crate::prepared_query::{self, QueryError, decode_stored};
+use crate::raft::Consistency;
 use crate::telemetry::chain;
 use crate::watch::Topic;
 use execute::{ExecuteQuery, ExplainQuery};
@@ -58,7 +59,7 @@ pub(crate) const ROUTES: &[Route] = &[
 const LIST_PATH: &str = "/v1/query";
 const ITEM_PATH: &str = "/v1/query/{query}";
 const QUERY_ID: Param = Param::new("query", "The id of the query; its name also works to run or explain it.");
-const LIMIT: Param = Param::new("limit", "Maximum number of instances in the response; 0: all.");
+pub(crate) const LIMIT: Param = Param::new("limit", "Maximum number of instances in the response; 0: all.");
 const CONNECT: Param = Param::new("connect", "`true` is refused, because Konsul has no service mesh.");
 
 fn parse_read_request(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
@@ -105,7 +106,14 @@ async fn parse_body(
     request: &ApiRequest<'_>,
     body: Upload,
 ) -> Result<PreparedQuery, ApiError> {
-    let query = body::parse(&upload::read(body, context.txn_limit()).await?, request.datacenter)?;
+    let query = body::parse(&upload::read(body, context.txn_limit()).await?)?;
+    // Where there are links, a list may name a datacenter that gets one later, as in Consul.
+    if let Some(other) = query.service.failover.datacenters.iter().flatten().find(|name| *name != request.datacenter)
+        && context.view(Consistency::Leader).await?.linked_datacenters()?.is_empty()
+    {
+        let text = format!("Invalid prepared query: Failover: datacenter '{other}' does not exist; remove it");
+        return Err(ApiError::refused_with_500(text));
+    }
     let token = match query.token.as_str() {
         "" => String::new(),
         // A client that may change the query must not use a token that it does not know.

@@ -160,7 +160,7 @@ fn authorize_renewal(
 ) -> Result<Option<RenewableSession>, ApiError> {
     let row = view.session(id)?;
     authorize_write_by_id(
-        &context.cluster.acl.guard_for(request.caller, view)?,
+        &context.cluster.acl.guard_for(&request.caller, view)?,
         row.as_ref().map(|row| row.value.node),
     )?;
     Ok(row.map(|row| RenewableSession { session: query::to_api(&row), has_ttl: row.value.ttl_ms != 0 }))

@@ -16,7 +16,8 @@ use crate::http::protocol::json;
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::read::large::{PIECE_BYTES, QueryThrottle, SharedListView};
 use crate::http::route::{
-    DC, Handler, Method, PRETTY, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder, WritesState,
+    Handler, LINKED_DC, Method, PRETTY, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
+    WritesState,
 };
 use crate::http::routes::catalog::host_protection;
 use crate::http::routes::catalog::json::is_checked_host;
@@ -35,7 +36,8 @@ pub(crate) const ROUTES: &[Route] =
         .permission(RequiredPermission::PerOperation)
         .read_params(ReadParamSupport::Consistency)
         .writes_state(WritesState::DependsOnBody)
-        .params(&[DC, PRETTY])
+        .params(&[LINKED_DC, PRETTY])
+        .crosses_links()
         .body(RequestBody::json::<Vec<OpEnvelope<'static>>>())
         .handler(Handler::OnMember(|context, request, body| Box::pin(handle_txn(context, request, body))))];
 
@@ -54,6 +56,11 @@ async fn handle_txn(context: &MemberContext, request: &ApiRequest<'_>, body: Upl
     operation::check_sizes(&ops, limits.txn_ops_max, limits.value_bytes_max)?;
     for op in &mut ops {
         let Op::Catalog(row) = op else { continue };
+        if request.caller.is_via_link() {
+            return Err(ApiError::forbidden(
+                "Permission denied: a transaction in another datacenter may only use keys",
+            ));
+        }
         if let Some(node) = row.written_node() {
             host_protection::keep_cluster_host_address(context, node)?;
         }
@@ -192,7 +199,7 @@ async fn run_read_only_txn(context: &MemberContext, request: &ApiRequest<'_>, op
     let mut response = match operation::plan(ops) {
         Ok(planned) => {
             let view = context.requested_view(options).await?;
-            let guard = context.cluster.acl.guard_for(request.caller, &view)?;
+            let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
             let (planned, places) = permissions::remove_hidden_reads(&guard, planned);
             let denied = permissions::denied_op_failures(&guard, &view, &planned)?;
             let ops = operation::resolve_get_or_empty(&planned, &view)?;

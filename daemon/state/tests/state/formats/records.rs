@@ -2,14 +2,14 @@
 
 use super::{
     AUDIT_EVENT, FORGET_HISTORY, ID, LOCK, POLICY, QUERY, TOKEN_REVOKE, TOKEN_USE, acl_binding, acl_method, acl_role,
-    acl_token, check, hex, node, recorded, service, session, token_create, unhex,
+    acl_token, check, hex, node, recorded, service, session, token_create, unhex, write_link,
 };
 use crate::common::{TestStore, encoded, list};
 use konsul_state::{
     AclMode, AclWrite, AdmitMember, Attribution, AuditEvent, Author, CatalogWrite, Check, Command, CommandTimes, Event,
     FormCluster, Index, JoinRole, KeepHistory, KvWrite, LockWrite, Outcome, PreparedQueryWrite, Record, RecordLoader,
-    Registration, Restore, RetireMember, Session, SessionWrite, StagedEntry, VERSION_OF_AGENTS, VERSION_OF_SESSIONS,
-    WriteClusterRecord, prepend_times,
+    Registration, Restore, RetireMember, Session, SessionWrite, StagedEntry, VERSION_OF_AGENTS, VERSION_OF_LINKS,
+    VERSION_OF_SESSIONS, WriteClusterRecord, prepend_times,
 };
 
 /// Returns a store with a record of every table and kind.
@@ -216,5 +216,16 @@ fn records_of_the_history_load_and_read_as_they_were_written() {
         (Author::AnonymousViaNode("web7"), Author::Token(ID))
     );
     assert_eq!(loaded.kv_history_exclusion(b"vault/a", false).unwrap(), Some(&b"vault/"[..]));
+    assert_eq!(loaded.digest().unwrap(), written.digest().unwrap());
+}
+
+#[test]
+fn records_of_links_load_and_read_as_they_were_written() {
+    let form = Command::Form(FormCluster { cluster_id: ID, version: VERSION_OF_LINKS });
+    let written = applied_in_turn(&[form, token_create(JoinRole::Datacenter), write_link()]);
+    let loaded = loaded_from("v6-link-records.txt", &written);
+    let (loaded, written) = (loaded.store.view().unwrap(), written.store.view().unwrap());
+    assert_eq!(loaded.linked_datacenters().unwrap(), ["Dc2"]);
+    assert_eq!(loaded.link_from_key(&[6; 32]).unwrap(), written.link("dc2").unwrap());
     assert_eq!(loaded.digest().unwrap(), written.digest().unwrap());
 }

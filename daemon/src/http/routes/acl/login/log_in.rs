@@ -159,7 +159,7 @@ fn token_from_grants<'b>(view: &View, bound: &'b [Grant], datacenter: &'b str) -
 
 pub(super) async fn logout(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = current_view_if_enabled(context).await?;
-    let accessor = context.cluster.acl.guard_for(request.caller, &view)?.accessor();
+    let accessor = context.cluster.acl.guard_for(&request.caller, &view)?.accessor();
     let accessor = accessor.filter(|accessor| *accessor != ANONYMOUS_ACCESSOR).ok_or(ApiError::UnknownToken)?;
     let is_of_login = view.acl_token(&accessor)?.is_some_and(|row| !row.value.auth_method.is_empty());
     drop(view);

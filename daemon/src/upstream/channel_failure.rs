@@ -1,27 +1,27 @@
-//! Lets a host notice and report that its link fails at every server.
+//! Lets a host notice and report that its channel fails at every server.
 
 use super::{Body, RECONNECT_TIMEOUT, Upstream, read_full_response, time_since_boot};
 use bytes::Bytes;
 use hyper::{Request, Response};
 use konsul_api::sync::lock;
 
-/// Returns whether links have fallen silent repeatedly and at every server.
+/// Returns whether channels have fallen silent repeatedly and at every server.
 pub fn concerns_all_servers(upstream: &Upstream) -> bool {
-    upstream.state().silent_links.have_all_failed(time_since_boot())
+    upstream.state().silent_channels.have_all_failed(time_since_boot())
 }
 
-/// Returns a server that is too old for a link, unless another one accepts it. Such a server still answers heartbeats.
+/// Returns a server that is too old for a channel, unless another one accepts it. Such a server still answers heartbeats.
 pub async fn find_outdated_server(upstream: &Upstream) -> Option<String> {
     let known = || lock(&upstream.shared.outdated_server).clone();
     known()?;
     // The servers may have been upgraded since the last request.
-    let server = upstream.link().await.err().and_then(|_failure| known())?;
+    let server = upstream.channel().await.err().and_then(|_failure| known())?;
     // A server of another cluster would refuse this connection, too.
     upstream.dialer(&server).connect(RECONNECT_TIMEOUT).await.is_ok().then_some(server)
 }
 
 /// Sends a request to the server in use over a new connection. Returns `None` if there is no response.
-pub async fn send_without_link(upstream: &Upstream, request: Request<Body>) -> Option<Response<Bytes>> {
+pub async fn send_without_channel(upstream: &Upstream, request: Request<Body>) -> Option<Response<Bytes>> {
     let mut connection = upstream.dialer(&upstream.current_server()?).connect(RECONNECT_TIMEOUT).await.ok()?;
     connection.requests.ready().await.ok()?;
     read_full_response(connection.requests.send_request(request).await.ok()?).await.ok()

@@ -26,7 +26,7 @@ pub const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 pub const HEADER_LIST_BYTES_MAX: u32 = 128 << 10;
 /// The maximum of HTTP/2, so that slow readers never use up the window that all streams share.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// The bytes that wait in the kernel to be sent. Streams take turns only in front of that buffer, which otherwise holds seconds of a slow link.
+/// The bytes that wait in the kernel to be sent. Streams take turns only in front of that buffer, which otherwise holds seconds of a slow network.
 const UNSENT_BYTES_MAX: u32 = 16 << 10;
 /// The requests of clients that may wait for one server at the same time.
 const BLOCKING_QUERIES_MAX: usize = 20_000;
@@ -38,20 +38,20 @@ const PING_INTERVAL: Duration = Duration::from_millis(2_500);
 const PING_TIMEOUT: Duration = Duration::from_millis(3_500);
 
 /// Carries requests to one server. Its connection closes when it is dropped and the last response is complete.
-pub(super) struct ServerLink {
+pub(super) struct ServerChannel {
     pub(super) server: String,
     requests: http2::SendRequest<Body>,
     blocking_query_slots: Semaphore,
     other_request_slots: Semaphore,
 }
 
-impl ServerLink {
-    /// Opens a link within this time. Calls `on_silence` if the link ends because the server has fallen silent.
+impl ServerChannel {
+    /// Opens a channel within this time. Calls `on_silence` if the channel ends because the server has fallen silent.
     pub(super) async fn open(
         dialer: Dialer,
         limit: Duration,
         on_silence: impl FnOnce() + Send + 'static,
-    ) -> io::Result<ServerLink> {
+    ) -> io::Result<ServerChannel> {
         let stream = dialer.handshake(AgentProtocol::Http2, limit).await?;
         limit_unsent_bytes(stream.get_ref().0)?;
         let (mut requests, connection) = http2::Builder::new(dialer.tasks.clone())
@@ -74,7 +74,7 @@ impl ServerLink {
         });
         // A server that starts or stops may close the connection after the handshake, which would leave the outcome of a write unknown.
         timeout(limit, requests.send_request(leader_address_request())).await?.map_err(io::Error::other)?;
-        Ok(ServerLink {
+        Ok(ServerChannel {
             server: dialer.server,
             requests,
             blocking_query_slots: Semaphore::new(BLOCKING_QUERIES_MAX),
@@ -97,7 +97,7 @@ impl ServerLink {
     }
 }
 
-/// Returns whether the server may not know the protocol of links. It then takes this host for a member, and presents no CA that fits the pin.
+/// Returns whether the server may not know the protocol of channels. It then takes this host for a member, and presents no CA that fits the pin.
 pub(super) fn may_be_unsupported(error: &io::Error) -> bool {
     let of_tls = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
     matches!(of_tls, Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)))

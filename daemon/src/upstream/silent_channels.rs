@@ -1,19 +1,19 @@
-//! Remembers at which servers the link has fallen silent. All times are those of `time_since_boot`.
+//! Remembers at which servers the channel has fallen silent. All times are those of `time_since_boot`.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// A server is ranked last for this time after its link fell silent. A measurement would not show the fault: its packets are small.
+/// A server is ranked last for this time after its channel fell silent. A measurement would not show the fault: its packets are small.
 const AVOIDANCE_PERIOD: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
-pub(super) struct SilentLinks {
+pub(super) struct SilentChannels {
     times_by_server: HashMap<String, Duration>,
-    /// When a link last fell silent although it was not the first, and no other server was left.
+    /// When a channel last fell silent although it was not the first, and no other server was left.
     all_failed_at: Option<Duration>,
 }
 
-impl SilentLinks {
+impl SilentChannels {
     /// `servers`: all that this host knows.
     pub(super) fn record(&mut self, server: &str, servers: &[String], now: Duration) {
         self.times_by_server.retain(|_, at| is_recent(*at, now));
@@ -28,7 +28,7 @@ impl SilentLinks {
         self.times_by_server.get(server).is_some_and(|at| is_recent(*at, now))
     }
 
-    /// Returns whether links have fallen silent repeatedly and at every server, so that the cause is probably on this host.
+    /// Returns whether channels have fallen silent repeatedly and at every server, so that the cause is probably on this host.
     pub(super) fn have_all_failed(&self, now: Duration) -> bool {
         self.all_failed_at.is_some_and(|at| is_recent(at, now))
     }
@@ -53,10 +53,10 @@ mod tests {
         ];
         for (servers, silences, expected) in table {
             let servers: Vec<String> = servers.iter().map(|server| (*server).to_owned()).collect();
-            let mut links = SilentLinks::default();
-            silences.iter().for_each(|(server, at)| links.record(server, &servers, Duration::from_secs(*at)));
-            assert_eq!(links.have_all_failed(Duration::from_secs(601)), expected, "{silences:?}");
-            assert!(!links.have_all_failed(Duration::from_secs(1_200)));
+            let mut channels = SilentChannels::default();
+            silences.iter().for_each(|(server, at)| channels.record(server, &servers, Duration::from_secs(*at)));
+            assert_eq!(channels.have_all_failed(Duration::from_secs(601)), expected, "{silences:?}");
+            assert!(!channels.have_all_failed(Duration::from_secs(1_200)));
         }
     }
 }

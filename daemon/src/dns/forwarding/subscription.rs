@@ -24,28 +24,28 @@ const LENGTH_PREFIX_BYTES: usize = 4;
 /// A longer frame is an error.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 /// The most questions that a host follows.
-pub(super) const QUESTIONS_MAX: usize = 1_000;
+pub(in crate::dns) const QUESTIONS_MAX: usize = 1_000;
 
 /// The origin of an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ServerFreshness {
+pub(in crate::dns) struct ServerFreshness {
     /// The index of a state that has the answer.
-    pub(super) state_index: Index,
-    pub(super) has_leader: bool,
+    pub(in crate::dns) state_index: Index,
+    pub(in crate::dns) has_leader: bool,
     /// The time since the server has heard a leader.
-    pub(super) since_leader_ms: u64,
+    pub(in crate::dns) since_leader_ms: u64,
     /// `dns.max_stale` for this host.
-    pub(super) max_stale_ms: Option<u64>,
+    pub(in crate::dns) max_stale_ms: Option<u64>,
 }
 
 /// A frame after the first one.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct AnswerFrame {
+pub(in crate::dns) struct AnswerFrame {
     /// The number of the query.
-    pub(super) question_number: usize,
+    pub(in crate::dns) question_number: usize,
     /// `None`: the host has to forward the query.
-    pub(super) reply: Option<Reply>,
-    pub(super) source: Option<ServerFreshness>,
+    pub(in crate::dns) reply: Option<Reply>,
+    pub(in crate::dns) source: Option<ServerFreshness>,
 }
 
 impl DnsOverrides {
@@ -60,18 +60,18 @@ impl DnsOverrides {
 }
 
 /// Returns the response to a forwarded query of a host that has sent its overrides.
-pub(super) fn with_freshness(source: ServerFreshness, message: &[u8]) -> Vec<u8> {
+pub(in crate::dns) fn with_freshness(source: ServerFreshness, message: &[u8]) -> Vec<u8> {
     [&encoded(&source), message].concat()
 }
 
 /// Returns the source and the message in such a response.
-pub(super) fn split_freshness(response: &[u8]) -> Result<(ServerFreshness, &[u8]), DecodeError> {
+pub(in crate::dns) fn split_freshness(response: &[u8]) -> Result<(ServerFreshness, &[u8]), DecodeError> {
     let mut from = Reader::new(response);
     Ok((Decode::get(&mut from, "source")?, from.rest()))
 }
 
 /// Appends a query to the request of the host.
-pub(super) fn put_query(out: &mut Vec<u8>, query: &[u8]) {
+pub(in crate::dns) fn put_query(out: &mut Vec<u8>, query: &[u8]) {
     out.extend_from_slice(&u16::try_from(query.len()).expect("a query is short").to_be_bytes());
     out.extend_from_slice(query);
 }
@@ -93,7 +93,7 @@ fn put_frame(out: &mut Vec<u8>, frame: Vec<u8>) {
 }
 
 /// Removes the next frame from the received bytes, if it is complete.
-pub(super) fn take_frame(received: &mut BytesMut) -> Result<Option<BytesMut>, DecodeError> {
+pub(in crate::dns) fn take_frame(received: &mut BytesMut) -> Result<Option<BytesMut>, DecodeError> {
     let Some(length) = received.first_chunk() else { return Ok(None) };
     let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
     if length > FRAME_BYTES_MAX {
@@ -107,7 +107,7 @@ pub(super) fn take_frame(received: &mut BytesMut) -> Result<Option<BytesMut>, De
 }
 
 /// Appends the first frame.
-pub(super) fn put_udp_limits(out: &mut Vec<u8>, config: &DnsConfig, with_addresses: bool) {
+pub(in crate::dns) fn put_udp_limits(out: &mut Vec<u8>, config: &DnsConfig, with_addresses: bool) {
     let udp = (config.udp.answers_max, config.udp.bytes_max, config.udp.marks_truncated);
     let frame = if with_addresses {
         encode_versioned(LIMITS_WITH_ADDRESSES_VERSION, &(udp, config.records.addresses_max.unwrap_or(0)))
@@ -118,7 +118,7 @@ pub(super) fn put_udp_limits(out: &mut Vec<u8>, config: &DnsConfig, with_address
 }
 
 /// Decodes the first frame. `own_addresses_max` applies if the frame has no such limit.
-pub(super) fn read_udp_limits(frame: &[u8], own_addresses_max: usize) -> Result<TransportLimits, DecodeError> {
+pub(in crate::dns) fn read_udp_limits(frame: &[u8], own_addresses_max: usize) -> Result<TransportLimits, DecodeError> {
     let what = "limits of DNS answers";
     let ((answers_max, bytes_max, marks_truncated), addresses_max) = if frame.first() == Some(&FORMAT_VERSION) {
         (decode_versioned(FORMAT_VERSION, what, frame)?, own_addresses_max)
@@ -129,7 +129,12 @@ pub(super) fn read_udp_limits(frame: &[u8], own_addresses_max: usize) -> Result<
 }
 
 /// Appends another frame. `reply`: from [`encode_reply`].
-pub(super) fn put_answer(out: &mut Vec<u8>, number: usize, reply: Option<&[u8]>, source: Option<ServerFreshness>) {
+pub(in crate::dns) fn put_answer(
+    out: &mut Vec<u8>,
+    number: usize,
+    reply: Option<&[u8]>,
+    source: Option<ServerFreshness>,
+) {
     let mut frame = Writer::new();
     frame.usize(number);
     frame.bool(reply.is_some());
@@ -139,7 +144,7 @@ pub(super) fn put_answer(out: &mut Vec<u8>, number: usize, reply: Option<&[u8]>,
 }
 
 /// Decodes another frame.
-pub(super) fn read_answer(frame: &[u8]) -> Result<AnswerFrame, DecodeError> {
+pub(in crate::dns) fn read_answer(frame: &[u8]) -> Result<AnswerFrame, DecodeError> {
     let mut from = Reader::new(frame);
     let question_number = from.usize("number")?;
     let reply = if from.bool("answer")? { Some(read_reply(&mut from)?) } else { None };
@@ -170,6 +175,7 @@ fn read_reply(from: &mut Reader<'_>) -> Result<Reply, DecodeError> {
         authority: Decode::get(from, "authority")?,
         optional_records: Decode::get(from, "notes")?,
         is_cacheable: true,
+        link_question: None,
     };
     let is_in_record = |entry: &RecordGroup| {
         let end = entry.target.map_or(Some(0), |target| target.offset.checked_add(target.prefix_bytes));

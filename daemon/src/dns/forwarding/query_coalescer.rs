@@ -21,12 +21,12 @@ struct CoalescingKey {
 
 /// The requests for which clients wait.
 #[derive(Debug, Default)]
-pub(super) struct QueryCoalescer(RefCell<HashMap<CoalescingKey, Weak<SharedReplyCell>>>);
+pub(in crate::dns) struct QueryCoalescer(RefCell<HashMap<CoalescingKey, Weak<SharedReplyCell>>>);
 
 impl QueryCoalescer {
     /// Returns the reply to an equal query that already waits, or else that of `forward`. `acl_version` names the permissions on which the
     /// reply depends.
-    pub(super) async fn reply(
+    pub(in crate::dns) async fn reply(
         &self,
         query: &[u8],
         is_tcp: bool,

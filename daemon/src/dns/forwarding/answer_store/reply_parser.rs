@@ -11,12 +11,12 @@ pub(super) fn is_truncated(message: &[u8]) -> bool {
 }
 
 /// Returns whether a message says that the name does not exist.
-pub(super) fn is_name_error(message: &[u8]) -> bool {
+pub(in crate::dns) fn is_name_error(message: &[u8]) -> bool {
     message.get(3).is_some_and(|flags| ResponseCode::from_low(*flags) == ResponseCode::NXDomain)
 }
 
 /// Returns the answer in a message, or `None` if the message is not valid.
-pub(super) fn parse_reply(message: &[u8], question: &Query) -> Option<Reply> {
+pub(in crate::dns) fn parse_reply(message: &[u8], question: &Query) -> Option<Reply> {
     let message = Message::from_vec(message).ok()?;
     let record = |full: &Full| {
         let owner = if full.name == *question.name() { OwnerName::Question } else { OwnerName::name(&full.name) };

@@ -3,7 +3,7 @@
 //! A server sends each change of the answers to repeated questions (see `subscription`), so most queries need no server. The replies to
 //! forwarded queries are stored in the same entries, and replace the servers in an outage.
 
-mod reply_parser;
+pub(super) mod reply_parser;
 #[cfg(test)]
 mod tests;
 
@@ -27,34 +27,34 @@ const BYTES_MAX: usize = 16 << 20;
 /// An eviction frees this fraction of each limit, because it sorts all entries.
 const EVICTED_SHARE_DIVISOR: usize = 16;
 /// A question is no longer subscribed to if no client has asked it for this time.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+pub(in crate::dns) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long an answer is still used while the questions are sent again. Otherwise a server that restarts would make all its hosts forward
 /// all their queries, just when the other servers have to accept them.
 const RESUBSCRIBE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// The view that this host has of its cluster at one time.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct UpstreamStatus {
-    pub(super) now: Instant,
-    pub(super) connectivity: Connectivity,
+pub(in crate::dns) struct UpstreamStatus {
+    pub(in crate::dns) now: Instant,
+    pub(in crate::dns) connectivity: Connectivity,
     /// Whether every server has failed. `connectivity` shows an outage earlier, while only the server in use hangs.
-    pub(super) have_all_servers_failed: bool,
+    pub(in crate::dns) have_all_servers_failed: bool,
     /// The time since a server with a leader last answered.
-    pub(super) since_leader_contact: Option<Duration>,
+    pub(in crate::dns) since_leader_contact: Option<Duration>,
     /// Changes whenever the permissions may have changed on which the answer depends.
-    pub(super) acl_version: u64,
+    pub(in crate::dns) acl_version: u64,
 }
 
 /// The reply of a server to a forwarded query.
-pub(super) struct UpstreamReply {
-    pub(super) message: Vec<u8>,
+pub(in crate::dns) struct UpstreamReply {
+    pub(in crate::dns) message: Vec<u8>,
     /// `None`: the server does not report it.
-    pub(super) source: Option<ServerFreshness>,
+    pub(in crate::dns) source: Option<ServerFreshness>,
     /// [`UpstreamStatus::acl_version`] before the query was sent.
-    pub(super) acl_version: u64,
+    pub(in crate::dns) acl_version: u64,
 }
 
-pub(super) struct AnswerStore {
+pub(in crate::dns) struct AnswerStore {
     /// The entries are on the heap, because more than half of the table may be empty.
     entries: HashMap<Query, Box<QuestionEntry>>,
     /// An upper bound of the size that [`BYTES_MAX`] limits. Each eviction makes it exact.
@@ -106,7 +106,7 @@ enum SubscriptionState {
 }
 
 /// Returns whether this may name a prepared query, which can have the permissions of a token. Such questions are not subscribed to.
-pub(super) fn may_be_prepared_query(question: &Query) -> bool {
+pub(in crate::dns) fn may_be_prepared_query(question: &Query) -> bool {
     question.name().iter().any(|label| label.eq_ignore_ascii_case(b"query"))
 }
 
@@ -181,13 +181,13 @@ impl QuestionEntry {
 
 impl AnswerStore {
     /// Creates an empty store with the limits of this host. They apply until a server reports those that result from both configurations.
-    pub(super) fn new(udp_limits: TransportLimits, max_stale: Option<Duration>) -> AnswerStore {
+    pub(in crate::dns) fn new(udp_limits: TransportLimits, max_stale: Option<Duration>) -> AnswerStore {
         let random = SmallRng::from_rng(&mut rand::rng());
         AnswerStore { entries: HashMap::new(), bytes_bound: 0, udp_limits, max_stale, acl_version: 0, random }
     }
 
     /// Counts a query. Returns whether the subscribed questions should now be sent again.
-    pub(super) fn record_query(&mut self, request: &Request, query: &[u8], status: &UpstreamStatus) -> bool {
+    pub(in crate::dns) fn record_query(&mut self, request: &Request, query: &[u8], status: &UpstreamStatus) -> bool {
         let Some(entry) = self.entries.get_mut(&request.question) else {
             self.add(request.question.clone(), query, status.now);
             return false;
@@ -250,7 +250,7 @@ impl AnswerStore {
 
     /// Returns the reply to a query if no server has to be asked: because one reports the changes of the answer or is about to, or because
     /// none answers.
-    pub(super) fn reply_without_forwarding(
+    pub(in crate::dns) fn reply_without_forwarding(
         &mut self,
         request: &Request,
         is_tcp: bool,
@@ -268,7 +268,7 @@ impl AnswerStore {
     }
 
     /// Returns whether there is an answer that may only be used when all servers have failed.
-    pub(super) fn has_fallback(&self, question: &Query) -> bool {
+    pub(in crate::dns) fn has_fallback(&self, question: &Query) -> bool {
         self.entries
             .get(question)
             .is_some_and(|entry| entry.answer.is_some() && !entry.is_subscribed_or_resubscribing())
@@ -276,7 +276,7 @@ impl AnswerStore {
 
     /// Returns the reply from the last answer, unless that is too old. That a name does not exist only counts while a server would report it.
     /// Otherwise clients would take an outage for a missing service.
-    pub(super) fn reply_from_stored_answer(
+    pub(in crate::dns) fn reply_from_stored_answer(
         &mut self,
         request: &Request,
         is_tcp: bool,
@@ -298,7 +298,7 @@ impl AnswerStore {
     }
 
     /// Compares the reply of a server with the stored answer, and returns the newer one. Returns `None` if that is not known.
-    pub(super) fn newer_of_stored_and_forwarded(
+    pub(in crate::dns) fn newer_of_stored_and_forwarded(
         &mut self,
         request: &Request,
         is_tcp: bool,
@@ -348,7 +348,7 @@ impl AnswerStore {
     }
 
     /// Returns whether the questions should be sent again, because some are missing or no longer needed.
-    pub(super) fn needs_resubscribe(&self, status: &UpstreamStatus) -> bool {
+    pub(in crate::dns) fn needs_resubscribe(&self, status: &UpstreamStatus) -> bool {
         let is_wrong = |entry: &QuestionEntry| {
             if entry.is_in_last_subscription { entry.is_unused(status.now) } else { entry.is_repeated }
         };
@@ -357,7 +357,7 @@ impl AnswerStore {
 
     /// Returns the questions whose answers are to be requested, and the request. Until it is answered, no answer is current.
     /// If too many questions are repeated, the latest ones are chosen, and the others have to be asked again.
-    pub(super) fn subscribe(&mut self, status: &UpstreamStatus) -> (Vec<Query>, Vec<u8>) {
+    pub(in crate::dns) fn subscribe(&mut self, status: &UpstreamStatus) -> (Vec<Query>, Vec<u8>) {
         self.unsubscribe(status);
         self.acl_version = status.acl_version;
         let mut questions = Vec::new();
@@ -378,12 +378,12 @@ impl AnswerStore {
     }
 
     /// Sets the limits for replies over UDP.
-    pub(super) fn set_udp_limits(&mut self, udp: TransportLimits) {
+    pub(in crate::dns) fn set_udp_limits(&mut self, udp: TransportLimits) {
         self.udp_limits = udp;
     }
 
     /// Stores an answer that a server has sent. Without one, the queries are forwarded.
-    pub(super) fn store_answer(
+    pub(in crate::dns) fn store_answer(
         &mut self,
         question: &Query,
         reply: Option<Reply>,
@@ -411,7 +411,7 @@ impl AnswerStore {
     }
 
     /// Records that the server has sent all changes up to this state.
-    pub(super) fn confirm_up_to_date(&mut self, source: ServerFreshness, status: &UpstreamStatus) {
+    pub(in crate::dns) fn confirm_up_to_date(&mut self, source: ServerFreshness, status: &UpstreamStatus) {
         let confirmed = self.freshness(Some(source), status);
         for entry in self.entries.values_mut().filter(|entry| entry.is_subscribed()) {
             let Some(known) = entry.answer.as_mut().filter(|known| !confirmed.is_behind(&known.freshness)) else {
@@ -429,7 +429,7 @@ impl AnswerStore {
     }
 
     /// Records that no server reports changes for now.
-    pub(super) fn unsubscribe(&mut self, status: &UpstreamStatus) {
+    pub(in crate::dns) fn unsubscribe(&mut self, status: &UpstreamStatus) {
         for entry in self.entries.values_mut().filter(|entry| entry.is_subscribed()) {
             if let (SubscriptionState::On, Some(answer)) = (&entry.subscription, &mut entry.answer) {
                 answer.freshness = answer.freshness.renewed_by_leader_contact(status.now, status.since_leader_contact);

@@ -1,0 +1,86 @@
+//! Decides whether another cluster may have a link to this one, and stores it.
+
+use super::message::{EnrolRequest, LinkOrigin};
+use crate::audit::{event, format_origin};
+use crate::cluster::link_row::{self, LinkChangeError, RENAME_ADVICE};
+use crate::cluster::token::BadToken;
+use crate::raft::Consensus;
+use crate::tls::is_node_name;
+use konsul_api::link::DEFAULT_LINK_POLICY;
+use konsul_state::{AuditEvent, IncomingLink, JoinRole, Link};
+use std::net::SocketAddr;
+
+/// A cluster that asks for a link. The refusals are shown on that cluster.
+pub(super) struct LinkApplicant<'r> {
+    /// The server that has sent the request.
+    server: &'r str,
+    datacenter: &'r str,
+    pub(super) origin: LinkOrigin,
+}
+
+impl<'r> LinkApplicant<'r> {
+    /// `role`: that of the token, whose text a client can change.
+    pub(super) fn new(request: &'r EnrolRequest, role: JoinRole) -> Result<LinkApplicant<'r>, String> {
+        let Some(origin) = request.link.0 else { return Err(BadToken::ForLink.to_string()) };
+        if role != JoinRole::Datacenter {
+            return Err(BadToken::NotForLink.to_string());
+        }
+        let datacenter =
+            request.datacenter.0.as_deref().filter(|name| is_node_name(name) && is_node_name(&request.name));
+        Ok(LinkApplicant {
+            server: &request.name,
+            datacenter: datacenter.ok_or("the request has an invalid name")?,
+            origin,
+        })
+    }
+
+    pub(super) fn check(&self, consensus: &Consensus, own_datacenter: &str) -> Result<(), LinkChangeError> {
+        if self.origin.cluster_id == consensus.identity().cluster_id {
+            let why = "the token is from this same cluster; run `konsulctl cluster link` on the other one";
+            return Err(LinkChangeError::Refused(why.to_owned()));
+        }
+        if self.datacenter.eq_ignore_ascii_case(own_datacenter) {
+            let why = format!("both datacenters are called {own_datacenter}. Rename one of them: {RENAME_ADVICE}");
+            return Err(LinkChangeError::Refused(why));
+        }
+        let known = consensus.state().view()?.link(self.datacenter)?;
+        known.map_or(Ok(()), |row| self.check_name(&row.value)).map_err(LinkChangeError::Refused)
+    }
+
+    fn check_name(&self, known: &Link) -> Result<(), String> {
+        if !link_row::is_of_other_cluster(known, self.origin.cluster_id) {
+            return Ok(());
+        }
+        let name = &known.datacenter;
+        Err(format!(
+            "it is already linked with another cluster that is called {name}. If that one no longer exists, run `konsulctl \
+             cluster unlink {name}` there. Otherwise rename this datacenter: {RENAME_ADVICE}"
+        ))
+    }
+
+    /// Stores the key. A link that replaces one of the same cluster keeps its policy.
+    pub(super) async fn store(
+        &self,
+        consensus: &Consensus,
+        spki_hash: [u8; 32],
+        from: SocketAddr,
+        now_ms: u64,
+    ) -> Result<(), LinkChangeError> {
+        let edit = |link: &mut Link| {
+            self.check_name(link)?;
+            let policy = link.incoming.take().map_or_else(|| DEFAULT_LINK_POLICY.to_owned(), |before| before.policy);
+            link.incoming = Some(IncomingLink { spki_hash, policy, created_ms: now_ms });
+            link.cluster_id = self.origin.cluster_id;
+            Ok(())
+        };
+        let event = AuditEvent {
+            time_ms: now_ms,
+            event: event::LINK_CREATE,
+            client: self.server,
+            client_address: &format_origin(&from.ip().to_string(), &consensus.identity().name),
+            target: &format!("link from {}", self.datacenter),
+            outcome: "ok",
+        };
+        link_row::change(consensus, self.datacenter, Some(event), edit).await
+    }
+}

@@ -1,0 +1,200 @@
+//! Completes the replies that need another datacenter.
+//!
+//! A name with a datacenter is forwarded as on an agent, and gets its last answer while the link is down. A prepared query that fails over
+//! never does, because it exists to find instances that work.
+
+use super::answer_store::reply_parser::{is_name_error, parse_reply};
+use super::answer_store::{AnswerStore, UpstreamReply, UpstreamStatus};
+use super::exchange::{Exchange, result_for_metrics, server_failure, settings_parameters};
+use super::query_coalescer::QueryCoalescer;
+use crate::acl::{Caller, Principal};
+use crate::dns::cache::initial_entry_order;
+use crate::dns::config::DnsConfig;
+use crate::dns::message::{self, Request, TransportLimits};
+use crate::dns::records::{LinkQuestion, LinkTarget, Reply};
+use crate::dns::resolver::DeferredQuery;
+use crate::link::{Access, FailoverOutcome, LinkRoute, Links, first_with_instances};
+use crate::metrics::DnsResult;
+use crate::prepared_query::{caller_of_stored_token, failover_parameter};
+use crate::raft::Consensus;
+use crate::upstream;
+use hickory_proto::op::{Message, MessageType, OpCode};
+use hyper::Method;
+use konsul_api::prepared_query::PreparedQuery;
+use std::cell::RefCell;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
+
+/// Time limit for the reply of another datacenter. An agent waits two seconds for that of its server.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Queries that wait for other datacenters at the same time. Further ones get the last answer, or SERVFAIL.
+const PENDING_QUERIES_MAX: usize = 1_024;
+
+/// Asks other datacenters for the hosts that have one configuration.
+pub(in crate::dns) struct LinkForwarder {
+    links: Links,
+    /// That configuration, as parameters of requests.
+    settings: String,
+    udp_limits: TransportLimits,
+    store: RefCell<AnswerStore>,
+    coalescer: QueryCoalescer,
+    slots: Semaphore,
+}
+
+/// A query as it is sent to another datacenter.
+#[derive(Clone, Copy)]
+struct ForwardedQuery<'q> {
+    request: &'q Request,
+    bytes: &'q [u8],
+    is_tcp: bool,
+}
+
+impl LinkForwarder {
+    pub(in crate::dns) fn new(config: &DnsConfig, links: Links) -> LinkForwarder {
+        let udp_limits = TransportLimits::udp(config);
+        LinkForwarder {
+            links,
+            settings: settings_parameters(&config.as_overrides(), Some(config.records.addresses_max.unwrap_or(0))),
+            udp_limits,
+            store: RefCell::new(AnswerStore::new(udp_limits, config.max_stale)),
+            coalescer: QueryCoalescer::default(),
+            slots: Semaphore::new(PENDING_QUERIES_MAX),
+        }
+    }
+
+    /// Returns the complete reply. If the answer is unknown, that is SERVFAIL. `bytes`: the query.
+    pub(in crate::dns) async fn complete(
+        &self,
+        consensus: &Consensus,
+        deferred: &DeferredQuery,
+        bytes: &[u8],
+        is_tcp: bool,
+    ) -> Vec<u8> {
+        let DeferredQuery { request, reply } = deferred;
+        let query = ForwardedQuery { request, bytes, is_tcp };
+        let completed = match reply.link_question.as_deref() {
+            Some(LinkQuestion { target, .. }) if reply.entries.is_empty() => self.ask(consensus, query, target).await,
+            Some(of_alias) => self.complete_alias(consensus, query, reply.clone(), of_alias).await,
+            None => None,
+        };
+        completed.unwrap_or_else(|| server_failure(request))
+    }
+
+    /// Adds the addresses of an alias, because stub resolvers do not ask for them.
+    async fn complete_alias(
+        &self,
+        consensus: &Consensus,
+        query: ForwardedQuery<'_>,
+        mut reply: Reply,
+        LinkQuestion { question, target }: &LinkQuestion,
+    ) -> Option<Vec<u8>> {
+        let mut own = Message::new(0, MessageType::Query, OpCode::Query);
+        own.add_query(question.clone());
+        let bytes = own.to_vec().ok()?;
+        let request = message::parse_query(&bytes).ok()?;
+        let answer =
+            self.ask(consensus, ForwardedQuery { request: &request, bytes: &bytes, is_tcp: false }, target).await?;
+        // With the client's question, the records keep their own name.
+        let found = parse_reply(&answer, &query.request.question)?.entries.into_iter();
+        let records = found.flat_map(|entry| std::iter::once(entry.record).chain(entry.alias_records));
+        reply.entries.first_mut()?.alias_records.extend(records);
+        let transport = if query.is_tcp { self.udp_limits.over_tcp() } else { self.udp_limits };
+        let (mut out, mut order) = (Vec::new(), initial_entry_order(&reply));
+        message::write_reply(&mut out, query.request, &reply, &mut order, transport, &mut rand::rng());
+        Some(out)
+    }
+
+    async fn ask(&self, consensus: &Consensus, query: ForwardedQuery<'_>, target: &LinkTarget) -> Option<Vec<u8>> {
+        match target {
+            LinkTarget::Datacenter(name) => {
+                let route =
+                    || self.links.route(&consensus.state().view().ok()?, name, &dns_caller(), Access::ReadCatalog).ok();
+                self.ask_datacenter(query, &route()?).await
+            }
+            LinkTarget::Failover(prepared) => self.fail_over(consensus, query, prepared).await,
+        }
+    }
+
+    /// Returns the reply of a datacenter, or else its last one.
+    async fn ask_datacenter(&self, query: ForwardedQuery<'_>, link: &LinkRoute) -> Option<Vec<u8>> {
+        let ForwardedQuery { request, bytes, is_tcp } = query;
+        let before = link_status(link)?;
+        self.store.borrow_mut().record_query(request, bytes, &before);
+        let forward = async {
+            let forwarded = self.exchange(query, link, "").await?;
+            self.store.borrow_mut().newer_of_stored_and_forwarded(request, is_tcp, forwarded, &link_status(link)?)
+        };
+        let reply = match self.slots.try_acquire() {
+            Ok(_slot) => self.coalescer.reply(bytes, is_tcp, before.acl_version, forward).await,
+            Err(_none_free) => None,
+        };
+        reply.or_else(|| self.store.borrow_mut().reply_from_stored_answer(request, is_tcp, &link_status(link)?))
+    }
+
+    async fn fail_over(
+        &self,
+        consensus: &Consensus,
+        query: ForwardedQuery<'_>,
+        prepared: &PreparedQuery,
+    ) -> Option<Vec<u8>> {
+        let _slot = self.slots.try_acquire().ok()?;
+        let caller = caller_of_stored_token(prepared).unwrap_or_else(dns_caller);
+        let routes =
+            self.links.failover_routes(&consensus.state().view().ok()?, &prepared.service.failover, &caller).ok()?;
+        let definition = &failover_parameter(prepared);
+        let attempts = routes.iter().map(async |link| match self.exchange(query, link, definition).await {
+            Some(reply) if is_name_error(&reply.message) => FailoverOutcome::NoInstances(reply.message),
+            Some(reply) => FailoverOutcome::Found(reply.message),
+            None => FailoverOutcome::Unknown(link.datacenter().to_owned()),
+        });
+        match first_with_instances(attempts.collect()).await? {
+            FailoverOutcome::Found(message) | FailoverOutcome::NoInstances(message) => Some(message),
+            FailoverOutcome::Unknown(_) => None,
+        }
+    }
+
+    /// Returns the reply of a datacenter, unless that is an error.
+    async fn exchange(&self, query: ForwardedQuery<'_>, link: &LinkRoute, parameter: &str) -> Option<UpstreamReply> {
+        let transport = if query.is_tcp { "tcp" } else { "udp" };
+        let path = format!("/v1/internal/link/dns?transport={transport}&{}&{parameter}", self.settings);
+        let mut request = upstream::build_request(Method::POST, &path, query.bytes.to_vec()).ok()?;
+        request.headers_mut().clone_from(&link.headers);
+        let exchange = Exchange {
+            upstream: link.upstream_for_request(true).ok()?,
+            request,
+            may_cross_link: true,
+            acl_version: acl_version(link),
+            time_limit: REPLY_TIMEOUT,
+        };
+        let is_error = |reply: &UpstreamReply| {
+            matches!(result_for_metrics(&reply.message), DnsResult::Failed | DnsResult::Refused)
+        };
+        Box::pin(exchange.run()).await.filter(|reply| !is_error(reply))
+    }
+}
+
+fn dns_caller() -> Caller {
+    Caller::without_address(Principal::Dns)
+}
+
+/// Returns a number that changes with the link, its policy, and the permissions of the client.
+fn acl_version(link: &LinkRoute) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    link.headers.values().for_each(|value| value.hash(&mut hasher));
+    link.policy_index().hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Describes a link for the store. Returns `None` if its answers may not be used any more.
+fn link_status(link: &LinkRoute) -> Option<UpstreamStatus> {
+    let upstream = link.upstream_of_last_responses()?;
+    Some(UpstreamStatus {
+        now: Instant::now(),
+        connectivity: upstream.connectivity(),
+        // A stored answer is only used after this query has failed.
+        have_all_servers_failed: true,
+        since_leader_contact: upstream.leader_contact_age(),
+        acl_version: acl_version(link),
+    })
+}

@@ -1,0 +1,209 @@
+//! Sends a request with `?dc=` to that datacenter, through the proxy that agents use.
+//!
+//! The token stays here. The request is rebuilt with the permissions that this cluster grants its client there, and with nothing else that
+//! could identify the client. So equal reads of all hosts share one query and one cached response.
+
+use super::difference;
+use crate::http::context::{ApiRequest, MemberContext};
+use crate::http::forward::{Forwarding, forward, last_response};
+use crate::http::protocol::body::Body;
+use crate::http::protocol::error::{ApiError, ApiResult, status};
+use crate::http::protocol::headers::{name, value};
+use crate::http::protocol::query::{QueryString, ReadOptions};
+use crate::http::protocol::upload::Upload;
+use crate::http::proxy::forwarded_read::{ForwardedRead, is_blocking_param, without_params};
+use crate::http::proxy::relay::Relay;
+use crate::http::route::{Method, RequiredPermission, Route};
+use crate::http::validity::CacheValidity;
+use crate::link::{Access, LinkDown, LinkRoute, RouteError, all_links_topic};
+use crate::raft::Consistency;
+use crate::upstream::Upstream;
+use crate::upstream::difference::{Offer, RequestKey};
+use hyper::header::{CACHE_CONTROL, HeaderMap, USER_AGENT};
+use hyper::{Response, Uri};
+use konsul_api::link::LinkState;
+use konsul_state::Index;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Returns the other datacenter that a local client asks for, if the route crosses links. Everything else is refused later.
+pub(super) fn requested_datacenter(route: &Route, request: &ApiRequest<'_>) -> Option<String> {
+    let named = request.query.datacenters().next().filter(|named| *named != request.datacenter.as_bytes())?;
+    let may_cross = route.crosses_links && !request.caller.is_via_link();
+    let is_unambiguous = request.query.datacenters().all(|other| other == named);
+    (may_cross && is_unambiguous).then(|| String::from_utf8_lossy(named).into_owned())
+}
+
+/// Refuses a linked datacenter on a route that does not cross links, so that nobody looks for a fault of the link.
+pub(super) fn refuse_local_route(
+    context: &MemberContext,
+    route: &Route,
+    request: &ApiRequest<'_>,
+) -> Result<(), ApiError> {
+    let is_local = route.checks_datacenter() && !route.crosses_links && !request.caller.is_via_link();
+    let Some(named) = request.query.datacenters().find(|named| is_local && *named != request.datacenter.as_bytes())
+    else {
+        return Ok(());
+    };
+    if context.cluster.consensus.state().view()?.linked_datacenters()?.iter().any(|name| name.as_bytes() == named) {
+        return Err(ApiError::refused_with_500(
+            "No path to datacenter: links carry only reads of the catalog, and requests for keys",
+        ));
+    }
+    Ok(())
+}
+
+/// A request for another datacenter.
+#[derive(Clone, Copy)]
+struct LinkedRequest<'r> {
+    context: &'r MemberContext,
+    route: &'r Route,
+    request: &'r ApiRequest<'r>,
+    datacenter: &'r str,
+}
+
+/// The permissions of a client in another datacenter, and the state that grants them.
+struct Grant {
+    link: LinkRoute,
+    state_index: Index,
+}
+
+pub(super) async fn handle(
+    context: &MemberContext,
+    route: &Route,
+    request: &ApiRequest<'_>,
+    datacenter: &str,
+    body: Upload,
+) -> ApiResult {
+    let linked = LinkedRequest { context, route, request, datacenter };
+    let is_read = route.method == Method::Get;
+    let options = if is_read { request.query.read_options(request.headers)? } else { ReadOptions::default() };
+    // An unknown name is refused at once, also without a leader.
+    if context.cluster.consensus.state().view()?.link(datacenter)?.is_none() {
+        return Err(RouteError::NotLinked.into());
+    }
+    // The permissions are as current as those for the same request to this datacenter.
+    let accepts_stale = is_read && linked.accepts_stale(options);
+    context.cluster.consensus.permit(if accepts_stale { Consistency::Stale } else { Consistency::Leader }).await?;
+    let mut response = if is_read {
+        linked.read(accepts_stale).await?
+    } else {
+        linked.send(&linked.grant()?.link, &without_params(request.uri, is_secret_param), false, body).await?
+    };
+    response.headers_mut().insert(name::FROM_OTHER_DATACENTER, value::TRUE);
+    Ok(response)
+}
+
+fn is_secret_param(name: &[u8]) -> bool {
+    name == b"token"
+}
+
+impl LinkedRequest<'_> {
+    fn accepts_stale(&self, options: ReadOptions) -> bool {
+        let default = self.context.host.config.default_consistency;
+        let default = if self.request.query.has("cached") { Consistency::Stale } else { default };
+        options.consistency(default, || self.context.leader_contact()) == Consistency::Stale
+    }
+
+    fn grant(&self) -> Result<Grant, ApiError> {
+        let access = match (self.route.method, self.route.permission) {
+            (Method::Get, RequiredPermission::CatalogRead) => Access::ReadCatalog,
+            (Method::Get, _) => Access::ReadKeys,
+            (Method::Put | Method::Post | Method::Delete, _) => Access::WriteKeys,
+        };
+        let view = self.context.cluster.consensus.state().view()?;
+        let link = self.context.cluster.links.route(&view, self.datacenter, &self.request.caller, access)?;
+        Ok(Grant { link, state_index: view.applied_index()? })
+    }
+
+    fn token_ttl(&self, link: &LinkRoute) -> Option<Duration> {
+        let now_ms = self.context.host.clock.wall().as_millis();
+        (link.token_expires_ms != 0).then(|| Duration::from_millis(link.token_expires_ms.saturating_sub(now_ms)))
+    }
+
+    /// Reads with the permissions that the client has when the response arrives. If they change meanwhile, or if the link goes down, the
+    /// read is repeated without waiting.
+    async fn read(&self, accepts_stale: bool) -> ApiResult {
+        let mut changes = self.context.cluster.consensus.watches().subscribe(vec![all_links_topic()]);
+        let mut target = without_params(self.request.uri, is_secret_param);
+        loop {
+            let Grant { link, .. } = self.grant()?;
+            let mut watched = link.clone();
+            let is_granted = |grant: &Grant| grant.link.headers == link.headers;
+            let revoked = async {
+                while self.grant().is_ok_and(|grant| is_granted(&grant)) {
+                    changes.changed().await;
+                }
+            };
+            let response = tokio::select! {
+                biased;
+                response = self.send(&link, &target, accepts_stale, Upload::empty()) => Some(response),
+                () = revoked => None,
+                () = watched.until_outdated() => None,
+                () = sleep(self.token_ttl(&link).unwrap_or(Duration::MAX)) => None,
+            };
+            if let Some((response, grant)) = response.zip(Some(self.grant()?).filter(is_granted)) {
+                return self.finish_read(response?, &grant, &target).await;
+            }
+            target = without_params(&target, is_blocking_param);
+        }
+    }
+
+    /// Adds what an agent needs to cache the response. It compares the index with the revocations of this cluster.
+    async fn finish_read(&self, mut response: Response<Body>, grant: &Grant, target: &Uri) -> ApiResult {
+        if self.request.client.agent().is_none() {
+            return Ok(response);
+        }
+        let validity = CacheValidity { state_index: grant.state_index, token_ttl: self.token_ttl(&grant.link) };
+        validity.write_headers(response.headers_mut());
+        if let Some(offer) = Offer::from_headers(self.request.headers) {
+            let key = || {
+                Some(RequestKey::of(&ForwardedRead::from_request(target, &grant.link.headers).non_blocking().digest()))
+            };
+            let digest = response.extensions_mut().remove().unwrap_or_default();
+            difference::encode(self.context, self.request, &mut response, (offer, digest), key).await;
+        }
+        Ok(response)
+    }
+
+    async fn send(&self, link: &LinkRoute, target: &Uri, accepts_stale: bool, body: Upload) -> ApiResult {
+        let LinkedRequest { context, route, request, .. } = *self;
+        let headers = linked_headers(link, request);
+        let request = &ApiRequest {
+            caller: request.caller.clone(),
+            uri: target,
+            headers: &headers,
+            query: QueryString::parse(target.query())?,
+            ..*request
+        };
+        let relay = match link.upstream_for_request(accepts_stale) {
+            Ok(upstream) => link_relay(context, upstream),
+            Err(down) => {
+                let relay = link.upstream_of_last_responses().map(|upstream| link_relay(context, upstream));
+                let last = relay
+                    .and_then(|relay| last_response(Forwarding { host: &context.host, relay: &relay }, route, request));
+                return last.ok_or_else(|| down.into());
+            }
+        };
+        let down = |state| ApiError::from(LinkDown { datacenter: link.datacenter().to_owned(), state });
+        match forward(Forwarding { host: &context.host, relay: &relay }, route, request, body).await {
+            Ok(response) if response.status() == status::KEY_UNKNOWN => Err(down(LinkState::Removed)),
+            Err(error) if error.lacks_leader() => Err(down(LinkState::Unreachable)),
+            response => response,
+        }
+    }
+}
+
+pub(super) fn link_relay(context: &MemberContext, upstream: Upstream) -> Relay {
+    Relay { upstream, shared: Arc::clone(&context.link_relays) }
+}
+
+/// Returns the headers for the other datacenter. Of those of the client, it gets two that cannot contain a secret.
+fn linked_headers(link: &LinkRoute, request: &ApiRequest<'_>) -> HeaderMap {
+    let mut headers = link.headers.clone();
+    for name in [CACHE_CONTROL, USER_AGENT] {
+        headers.extend(request.headers.get(&name).map(|value| (name.clone(), value.clone())));
+    }
+    headers
+}

@@ -1,0 +1,66 @@
+//! `/v1/internal/link/*`: the requests of a linked datacenter for which clients have no route. The connection determines the link.
+
+use crate::dns::QueryOrigin;
+use crate::http::context::{ApiRequest, MemberContext};
+use crate::http::protocol::client::Client;
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::upload::Upload;
+use crate::http::route::{
+    Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
+};
+use crate::http::routes::agent_host::{self, ADDRESSES_MAX, DNS_SETTINGS, TRANSPORT};
+use crate::http::routes::prepared_query::{LIMIT, execute};
+use crate::link::HEARTBEAT_PATH;
+use crate::prepared_query::parse_for_failover;
+use crate::raft::{self, Consistency};
+use konsul_api::link::LinkHeartbeat;
+use konsul_api::text::hex;
+
+pub(crate) const ROUTES: &[Route] = &[
+    route(Method::Get, HEARTBEAT_PATH, "Read what a linked datacenter has to know of this one")
+        .handler(Handler::OnMember(|context, request, _| Box::pin(heartbeat(context, request)))),
+    RouteBuilder::catalog_read("/v1/internal/link/query", "Execute a prepared query of a linked datacenter")
+        .permission(RequiredPermission::LinkConnection)
+        .read_params(ReadParamSupport::Consistency)
+        .params(&[DEFINITION, FAILOVERS, LIMIT, PRETTY])
+        .handler(Handler::StateQuery(execute::failover_query)),
+    route(Method::Post, "/v1/internal/link/dns", "Answer a DNS query of a client in a linked datacenter")
+        .params(&[TRANSPORT, DNS_SETTINGS, ADDRESSES_MAX, DEFINITION])
+        .body(RequestBody::Bytes { description: "The query." })
+        .handler(Handler::OnMember(|context, request, body| Box::pin(resolve_dns_query(context, request, body)))),
+];
+
+const DEFINITION: Param = Param::new("definition", "The prepared query that fails over, as JSON.");
+const FAILOVERS: Param = Param::new("failovers", "How many datacenters it has asked, including this one.");
+
+const fn route(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
+    RouteBuilder::new(method, template, summary).permission(RequiredPermission::LinkConnection)
+}
+
+async fn heartbeat(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let consensus = &context.cluster.consensus;
+    let Client::Link(link) = request.client else { return Err(ApiError::UnknownAgent) };
+    let row = context.view(Consistency::Stale).await?.link_from_key(&link.spki_hash)?;
+    let members = consensus.status().members.into_iter();
+    Ok(request.respond_json(&LinkHeartbeat {
+        policy_index: row.ok_or(ApiError::UnknownAgent)?.modify_index.get(),
+        datacenter: request.datacenter.to_owned(),
+        has_leader: context.leader_contact().is_leader_known && !raft::is_outpaced(consensus),
+        ca_pin: hex(&agent_host::ca_pin(context)?),
+        addresses: members.map(|member| member.peer.info.peer_address).collect(),
+    }))
+}
+
+async fn resolve_dns_query(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    // A link that was just removed must get an error, and no reply without names.
+    context.acl_guard(request)?;
+    let failover = request.query.first(DEFINITION.name).map(parse_for_failover).transpose();
+    let failover = failover.map_err(ApiError::bad_request)?.map(Box::new);
+    agent_host::resolve_dns_query(
+        context,
+        request,
+        body,
+        QueryOrigin::Link { caller: request.caller.clone(), failover },
+    )
+    .await
+}

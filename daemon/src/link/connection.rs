@@ -1,0 +1,319 @@
+//! The connection of this server to one linked cluster, and its health.
+//!
+//! The heartbeat is a request on the connection that clients use. So it proves what matters to them, measures their round-trip time, and
+//! keeps the connection open for their next request.
+
+use crate::clock::Clock;
+use crate::cluster::identity::{ClusterCa, SecretSealer};
+use crate::cluster::link_row;
+use crate::cluster::token::{CONTACTS_MAX, is_contact_address};
+use crate::metrics::LinkMetrics;
+use crate::raft::Consensus;
+use crate::tasks::TaskTracker;
+use crate::telemetry::chain;
+use crate::tls::AgentTls;
+use crate::upstream::{self, Connectivity, Upstream, UpstreamError};
+use crate::watch::Topic;
+use bytes::Bytes;
+use hyper::{Method, StatusCode};
+use konsul_api::link::{LinkHeartbeat, LinkState};
+use konsul_api::text::from_hex;
+use konsul_state::{Index, Link, OutgoingLink, WatchKind};
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+pub const HEARTBEAT_PATH: &str = "/v1/internal/link/heartbeat";
+/// The pause between two heartbeats. With the next limit, a cut is known after 10 s at most.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// The time limit of a heartbeat. It is enough to notice a silent server, and to connect to another one.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a request waits for a server of a link that is not known to be down.
+const SERVER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The round-trip time rises by at most this fraction for each heartbeat, because a slow one has usually waited behind other work.
+const ROUND_TRIP_RISE_DIVISOR: u32 = 8;
+/// Binds the sealed key of a link to its use.
+pub(super) const KEY_PURPOSE: &[u8] = b"konsul link key v1";
+
+/// The parts of a member that links use.
+#[derive(Clone)]
+pub struct LinkDeps {
+    pub consensus: Consensus,
+    /// Has the key with which secrets are sealed; `None`: static peers that do not require TLS.
+    pub ca: Option<ClusterCa>,
+    pub clock: Clock,
+    /// Owns the tasks of the connections.
+    pub tasks: TaskTracker,
+}
+
+/// Identifies a link. One that replaces it under the same name may lead to another cluster, or have another policy.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct LinkId {
+    pub(super) datacenter: String,
+    pub(super) token_id: [u8; 8],
+}
+
+impl LinkId {
+    /// Returns the id of the outgoing link in a row.
+    pub(super) fn of(link: Link) -> Option<LinkId> {
+        Some(LinkId { token_id: link.outgoing?.token_id, datacenter: link.datacenter })
+    }
+}
+
+/// What this server knows of a link. Its receivers are notified when the link goes down, or has another policy.
+pub(super) struct LinkStatus {
+    pub(super) state: LinkState,
+    pub(super) cause: String,
+    pub(super) since_ms: Option<u64>,
+    pub(super) round_trip: Option<Duration>,
+    pub(super) policy_index: Index,
+    /// `None`: the key of the link is not unsealed yet.
+    pub(super) upstream: Option<Upstream>,
+}
+
+impl Default for LinkStatus {
+    fn default() -> LinkStatus {
+        LinkStatus {
+            state: LinkState::Connecting,
+            cause: String::new(),
+            since_ms: None,
+            round_trip: None,
+            policy_index: Index::ZERO,
+            upstream: None,
+        }
+    }
+}
+
+/// A request to another datacenter fails. Every client sees this text, so it names no address.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{}", self.describe())]
+pub struct LinkDown {
+    pub datacenter: String,
+    pub state: LinkState,
+}
+
+impl LinkDown {
+    fn describe(&self) -> String {
+        let name = &self.datacenter;
+        match self.state {
+            LinkState::Removed => format!("Permission denied: {name} has removed the link from this datacenter"),
+            LinkState::Renamed => format!("No path to datacenter: {name} has changed its name"),
+            LinkState::NoLeader => format!("Remote DC has no leader: {name} answers only stale reads"),
+            // Consul's words come first.
+            LinkState::Up | LinkState::Connecting | LinkState::Unreachable | LinkState::Unknown => {
+                format!("Remote DC has no server currently reachable: the link to {name} is down")
+            }
+        }
+    }
+}
+
+/// A heartbeat without a valid response.
+enum HeartbeatError {
+    /// The other cluster does not know the key of the link.
+    UnknownKey,
+    Failed(String),
+}
+
+pub(super) struct Connection<'l> {
+    pub(super) deps: &'l LinkDeps,
+    pub(super) id: LinkId,
+    pub(super) status: watch::Sender<LinkStatus>,
+    pub(super) metrics: &'l LinkMetrics,
+}
+
+/// Closes the connections of a link when it is removed, or when the node stops.
+struct DisconnectGuard(Upstream);
+
+impl Drop for DisconnectGuard {
+    fn drop(&mut self) {
+        self.0.disconnect();
+    }
+}
+
+impl Connection<'_> {
+    /// Keeps the connection open as long as the state has this link.
+    pub(super) async fn run_until_removed(self) -> LinkId {
+        let mut changes = self.deps.consensus.watches().subscribe(vec![all_links_topic()]);
+        let removed = async {
+            while self.stored().is_some() {
+                changes.changed().await;
+            }
+        };
+        tokio::select! {
+            () = removed => {}
+            () = Box::pin(self.keep_open()) => {}
+        }
+        self.metrics.forget(&self.id.datacenter);
+        self.id
+    }
+
+    fn stored(&self) -> Option<OutgoingLink> {
+        let row = self.deps.consensus.state().view().and_then(|view| view.link(&self.id.datacenter)).ok()??;
+        row.value.outgoing.filter(|link| link.token_id == self.id.token_id)
+    }
+
+    async fn keep_open(&self) {
+        let DisconnectGuard(upstream) = &loop {
+            match self.create_upstream() {
+                Ok(upstream) => break DisconnectGuard(upstream),
+                // A server that has just joined may not have the sealing key yet.
+                Err(cause) => {
+                    self.set_state(LinkState::Unreachable, format!("cannot use the key of the link: {cause}"))
+                }
+            }
+            sleep(HEARTBEAT_INTERVAL).await;
+        };
+        self.status.send_if_modified(|status| {
+            status.upstream = Some(upstream.clone());
+            false
+        });
+        let heartbeats = async {
+            loop {
+                self.send_heartbeat(upstream).await;
+                sleep(HEARTBEAT_INTERVAL).await;
+            }
+        };
+        let (near, with_leader) = (upstream.clone().prefer_near_servers(), upstream.clone().seek_server_with_leader());
+        tokio::join!(heartbeats, near, with_leader, self.follow_addresses(upstream));
+    }
+
+    fn create_upstream(&self) -> Result<Upstream, String> {
+        let LinkDeps { consensus, ca, tasks, .. } = self.deps;
+        let stored = self.stored().ok_or("the link was removed")?;
+        let ca = ca.as_ref().ok_or("tls.mode is not \"required\" on this server")?;
+        let key = SecretSealer::of(ca).unseal(&stored.sealed_key, KEY_PURPOSE).map_err(|error| chain(&error))?;
+        let tls = AgentTls::new(&String::from_utf8_lossy(&key), &consensus.identity().name);
+        let tls = tls.map_err(|error| chain(&error))?.with_optional_files(ca.tls().clone());
+        let upstream = Upstream::new(tls, stored.ca_pin, stored.addresses, tasks.clone(), Handle::current());
+        Ok(upstream.with_server_wait_timeout(SERVER_WAIT_TIMEOUT))
+    }
+
+    /// Uses the addresses that any server of this cluster has stored.
+    async fn follow_addresses(&self, upstream: &Upstream) {
+        let mut changes = self.deps.consensus.watches().subscribe(vec![all_links_topic()]);
+        let mut known = None;
+        loop {
+            // Other changes must not undo what a heartbeat has reported while this cluster could not store it.
+            if let Some(stored) = self.stored().filter(|stored| known.as_ref() != Some(stored)) {
+                upstream.set_servers(stored.ca_pin, stored.addresses.clone());
+                known = Some(stored);
+            }
+            changes.changed().await;
+        }
+    }
+
+    async fn send_heartbeat(&self, upstream: &Upstream) {
+        let began = Instant::now();
+        let cause = match request_heartbeat(upstream).await {
+            Err(HeartbeatError::UnknownKey) => {
+                return self.set_state(LinkState::Removed, format!("{} has removed the link", self.id.datacenter));
+            }
+            Ok(LinkHeartbeat { datacenter, .. }) if datacenter != self.id.datacenter => {
+                return self.set_state(LinkState::Renamed, format!("the datacenter is now called {datacenter:.63}"));
+            }
+            Err(HeartbeatError::Failed(cause)) => cause,
+            Ok(heartbeat) => {
+                self.record_response(upstream, &heartbeat, began.elapsed());
+                if heartbeat.has_leader {
+                    upstream.record_leader_contact();
+                    self.set_state(LinkState::Up, String::new());
+                    return self.learn_addresses(upstream, heartbeat);
+                }
+                upstream::report_missing_leader(upstream);
+                "its servers have no leader".to_owned()
+            }
+        };
+        match upstream.connectivity() {
+            // An election, or a restart of one server, is no outage.
+            Connectivity::ServerWithLeader => {}
+            Connectivity::NoLeader => self.set_state(LinkState::NoLeader, cause),
+            Connectivity::Starting | Connectivity::NoServer => self.set_state(LinkState::Unreachable, cause),
+        }
+    }
+
+    fn record_response(&self, upstream: &Upstream, heartbeat: &LinkHeartbeat, took: Duration) {
+        upstream.record_revocation_index(Index::new(heartbeat.policy_index));
+        self.status.send_if_modified(|status| {
+            let round_trip = status.round_trip.map_or(took, |known| took.min(known + known / ROUND_TRIP_RISE_DIVISOR));
+            status.round_trip = Some(round_trip);
+            self.metrics.set_round_trip(&self.id.datacenter, round_trip);
+            let before = std::mem::replace(&mut status.policy_index, upstream.revocation_index());
+            before != Index::ZERO && before != status.policy_index
+        });
+    }
+
+    fn set_state(&self, state: LinkState, cause: String) {
+        let datacenter = self.id.datacenter.as_str();
+        self.metrics.set_up(datacenter, state == LinkState::Up);
+        self.status.send_if_modified(|status| {
+            status.cause = cause;
+            if std::mem::replace(&mut status.state, state) == state {
+                return false;
+            }
+            status.since_ms = Some(self.deps.clock.wall().as_millis());
+            if state.is_down() {
+                tracing::warn!(datacenter, cause = status.cause, "the link to this datacenter is down");
+            } else {
+                tracing::info!(datacenter, "the link to this datacenter is up");
+            }
+            state.is_down()
+        });
+    }
+
+    /// Follows the members and the CA of the other cluster, and stores them for the next start and for new servers.
+    fn learn_addresses(&self, upstream: &Upstream, heartbeat: LinkHeartbeat) {
+        let Some((stored, ca_pin)) = self.stored().zip(from_hex(heartbeat.ca_pin.as_bytes())) else { return };
+        let reported = heartbeat.addresses.into_iter().filter(|address| is_contact_address(address));
+        let mut addresses: Vec<String> = reported.take(CONTACTS_MAX).collect();
+        addresses.sort();
+        if stored.has_fixed_addresses || addresses.is_empty() {
+            addresses.clone_from(&stored.addresses);
+        }
+        upstream.set_servers(ca_pin, addresses.clone());
+        let learned = OutgoingLink { ca_pin, addresses, ..stored.clone() };
+        let consensus = self.deps.consensus.clone();
+        if learned == stored || !consensus.leader_contact().is_leader_known {
+            return;
+        }
+        let datacenter = self.id.datacenter.clone();
+        // In a task, because heartbeats must not wait for this cluster. The next one repeats a write that has failed.
+        self.deps.tasks.spawn(timeout(HEARTBEAT_INTERVAL, async move {
+            let edit = |link: &mut Link| {
+                link.outgoing.iter_mut().filter(|link| **link == stored).for_each(|link| link.clone_from(&learned));
+                Ok(())
+            };
+            if let Err(error) = link_row::change(&consensus, &datacenter, None, edit).await {
+                tracing::debug!(datacenter, error = chain(&error), "the addresses of a link were not stored");
+            }
+        }));
+    }
+}
+
+async fn request_heartbeat(upstream: &Upstream) -> Result<LinkHeartbeat, HeartbeatError> {
+    let request = upstream::build_request(Method::GET, HEARTBEAT_PATH, Bytes::new());
+    let server = upstream.current_server().unwrap_or_default();
+    let Ok(sent) = timeout(HEARTBEAT_TIMEOUT, upstream.send_own_request(request.expect("the path is valid"))).await
+    else {
+        // The server may still answer pings, and would hold the requests of clients.
+        upstream.disconnect();
+        return Err(HeartbeatError::Failed(format!("{server}: no response within {} s", HEARTBEAT_TIMEOUT.as_secs())));
+    };
+    let response = sent.map_err(|error| match error {
+        UpstreamError::NoServer { why } => HeartbeatError::Failed(format!("none of its servers answers: {why}")),
+        error => HeartbeatError::Failed(error.to_string()),
+    })?;
+    let heartbeat = serde_json::from_slice(response.body()).ok().filter(|_| response.status() == StatusCode::OK);
+    heartbeat.ok_or_else(|| {
+        upstream.switch_to_next_server();
+        match response.status() {
+            StatusCode::GONE => HeartbeatError::UnknownKey,
+            status => HeartbeatError::Failed(format!("{server} has answered {status}")),
+        }
+    })
+}
+
+/// Returns the topic of all changes of links. A loss of permissions wakes its watchers, too.
+pub fn all_links_topic() -> Topic {
+    Topic::prefix(WatchKind::Links, b"")
+}

@@ -1,0 +1,94 @@
+//! The datacenters that a prepared query asks if it finds no local instance, and which response counts. The API and DNS share these rules.
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesOrdered;
+use konsul_api::prepared_query::Failover;
+use std::time::Duration;
+
+pub(super) struct FailoverCandidate {
+    pub(super) datacenter: String,
+    pub(super) round_trip: Option<Duration>,
+    pub(super) is_down: bool,
+}
+
+/// Returns the nearest datacenters, and then the named ones. A lost datacenter does not count as one of the nearest, but stays in the
+/// list, because it may have the only instances.
+pub(super) fn failover_order(mut linked: Vec<FailoverCandidate>, failover: &Failover) -> Vec<String> {
+    linked.sort_by_key(|candidate| candidate.round_trip.unwrap_or(Duration::MAX));
+    let mut order = Vec::new();
+    let mut missing = failover.nearest_n;
+    for candidate in &linked {
+        if missing > 0 {
+            order.push(candidate.datacenter.clone());
+            missing -= u64::from(!candidate.is_down);
+        }
+    }
+    for named in failover.datacenters.iter().flatten() {
+        if linked.iter().any(|candidate| candidate.datacenter == *named) && !order.contains(named) {
+            order.push(named.clone());
+        }
+    }
+    order
+}
+
+/// The response of one datacenter to a query that fails over.
+#[derive(Debug, PartialEq, Eq)]
+pub enum FailoverOutcome<T> {
+    Found(T),
+    NoInstances(T),
+    /// The datacenter with this name has not answered.
+    Unknown(String),
+}
+
+/// Returns the first response with instances. Without one, "none" counts only if every datacenter has said so. All are asked at once, so
+/// that several silent ones take no longer than one.
+pub async fn first_with_instances<T>(
+    mut attempts: FuturesOrdered<impl Future<Output = FailoverOutcome<T>>>,
+) -> Option<FailoverOutcome<T>> {
+    let mut result = None;
+    while let Some(outcome) = attempts.next().await {
+        match (&outcome, &result) {
+            (FailoverOutcome::Found(_), _) => return Some(outcome),
+            (_, Some(FailoverOutcome::Unknown(_))) => {}
+            (FailoverOutcome::NoInstances(_) | FailoverOutcome::Unknown(_), _) => result = Some(outcome),
+        }
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use FailoverOutcome::{Found, NoInstances, Unknown};
+
+    #[tokio::test]
+    async fn a_silent_datacenter_is_skipped_but_never_counts_as_one_without_instances() {
+        let first =
+            async |outcomes: Vec<_>| first_with_instances(outcomes.into_iter().map(std::future::ready).collect()).await;
+        let silent = || Unknown("dc2".to_owned());
+        assert_eq!(first(vec![]).await, None);
+        assert_eq!(first(vec![silent(), NoInstances(1), Found(2), Found(3)]).await, Some(Found(2)));
+        assert_eq!(first(vec![NoInstances(1), NoInstances(2)]).await, Some(NoInstances(2)));
+        assert_eq!(first(vec![silent(), NoInstances(2)]).await, Some(silent()));
+        assert_eq!(first(vec![NoInstances(1), silent()]).await, Some(silent()));
+    }
+
+    #[test]
+    fn a_query_fails_over_to_the_nearest_datacenters_and_then_to_the_named_ones() {
+        let order = |down: &str, nearest_n, named: &[&str]| {
+            let linked = [("far", Some(150)), ("near", Some(10)), ("new", None)].map(|(name, ms)| FailoverCandidate {
+                datacenter: name.to_owned(),
+                round_trip: ms.map(Duration::from_millis),
+                is_down: name == down,
+            });
+            let datacenters = Some(named.iter().map(|name| (*name).to_owned()).collect());
+            failover_order(linked.into(), &Failover { nearest_n, datacenters }).join(" ")
+        };
+        assert_eq!(order("", 0, &[]), "");
+        assert_eq!(order("", 1, &[]), "near");
+        assert_eq!(order("", 9, &[]), "near far new");
+        assert_eq!(order("", 0, &["nope", "far", "NEAR", "far", "near"]), "far near");
+        assert_eq!(order("", 1, &["new", "near"]), "near new");
+        assert_eq!(order("near", 1, &[]), "near far");
+    }
+}

@@ -1,0 +1,35 @@
+//! A link cannot exhaust the datacenter that it uses.
+
+use crate::support::datacenters::{Datacenter, hosts, ok};
+use crate::support::wait::ensure;
+use crate::support::{Options, send_as, wait_until};
+use konsul_api::link::LinkState;
+use std::io::Write as _;
+use std::net::TcpStream;
+
+/// The blocking queries that one link may have on a server.
+const BLOCKING_QUERIES_MAX: u32 = 4096;
+
+#[test]
+fn a_link_at_its_limit_of_blocking_queries_stays_up_and_leaves_room_for_other_requests() {
+    let cluster = hosts(Options { nodes: 2, ..Options::default() });
+    let dc1 = Datacenter::form("dc1", &cluster.nodes[..1], None);
+    let dc2 = Datacenter::form("dc2", &cluster.nodes[1..], None);
+    dc1.link_to(&dc2);
+    let blocking = |key: u32| format!("GET /v1/kv/shared/{key}?dc=dc2&index=1000000");
+    let wait_for_key = |key| {
+        let mut client = TcpStream::connect(dc1.server().http).unwrap();
+        write!(client, "{} HTTP/1.1\r\nHost: dc1\r\n\r\n", blocking(key)).unwrap();
+        client
+    };
+    let _waiting: Vec<TcpStream> = (0..BLOCKING_QUERIES_MAX).map(wait_for_key).collect();
+    wait_until("all queries wait in dc2", || {
+        let waiting = dc2.server().metric("konsul_blocking_queries", "")?;
+        ensure(waiting >= f64::from(BLOCKING_QUERIES_MAX), waiting.to_string())
+    });
+    let refused = send_as(dc1.server(), "", &blocking(BLOCKING_QUERIES_MAX), "");
+    assert_eq!(refused.status, 429, "{refused}");
+    ok(&send_as(dc1.server(), "", "PUT /v1/kv/shared/a?dc=dc2", ""));
+    ok(&send_as(dc2.server(), "", "GET /v1/kv/shared/a?index=1", ""));
+    dc1.wait_link("dc2", Some(LinkState::Up));
+}
