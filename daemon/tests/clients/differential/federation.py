@@ -19,9 +19,10 @@ DATACENTERS = {"server": "dc1", "agent": "dc1", "remote": "dc2"}
 LINK_POLICY = 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" } key_prefix "" { policy = "write" }'
 # The time for which a blocking query has to ignore a change in the wrong datacenter.
 QUIET_S = 0.5
+SELF = ("Datacenter", "NodeName", "known_datacenters")
 # The rest of these responses describes ports and gossip.
 COMPARED_PARTS: dict[str, Callable[[Json], Json]] = {
-    "agent/self": lambda body: [body["Config"]["Datacenter"], body["Config"]["NodeName"]],
+    "agent/self": lambda body: {name: (body["Config"] | body["Stats"]["consul"]).get(name) for name in SELF},
     "agent/members": lambda body: body and sorted(member["Name"] for member in body),
 }
 
