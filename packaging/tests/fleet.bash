@@ -2,9 +2,13 @@
 # shellcheck shell=bash
 
 teardown_file() {
+  end_background
+  hosts_down
+}
+
+end_background() {
   local file
   for file in "$HOSTS_DIR"/*.pid; do [[ ! -e $file ]] || kill "$(<"$file")" || true; done
-  hosts_down
 }
 
 # on_each HOSTS FUNCTION: calls the function for all of these hosts at the same time.

@@ -18,6 +18,7 @@ declare -A STEPS_OF=(
   [install]="hosts:packages hosts:minimal hosts:beside hosts:start_check"
   [reboots]="hosts:reboots"
   [applications]="hosts:applications"
+  [datacenters]="hosts:datacenters"
   [holders]="hosts:holders holders-257"
   [tls]="hosts:tls"
   [typed]="hosts:runbooks"
@@ -54,6 +55,7 @@ ALL=(
   "hosts install reboots applications tls + typed disaster deploy opentofu tls applications"
   "hosts:hardened tour + lost"
   "holders + holders"
+  datacenters
   migrate
   "moves + moves"
   "arm64 release reproducible"

@@ -294,6 +294,7 @@ step_lost() { on_hardened_hosts packaging/tests/disaster.bats; }
 step_hosts() {
   case $1 in
     tls) step_previous || return ;;
+    datacenters) need_go ;;
     opentofu) need_micromamba OpenTofu ;;
     previous_package | copied_drop_ins | migrate_upgrade)
       [[ -n ${PREVIOUS_PACKAGES:-} ]] || skip "PREVIOUS_PACKAGES does not name a directory with the package of the last release"
