@@ -42,9 +42,17 @@ pub(crate) struct Forwarding<'f> {
     pub(crate) relay: &'f Relay,
 }
 
-/// Returns the last response to a read, if its client accepts that and does not have it yet.
-pub(crate) fn last_response(via: Forwarding<'_>, route: &Route, request: &ApiRequest<'_>) -> Option<Response<Body>> {
-    BlockingOrCachedRead::from_request(via, route, request, Connectivity::NoServer)?.cached_if_newer(via)
+/// Returns the last response to a read, if its client accepts that. A blocking query that already has it waits as for an unchanged one.
+pub(crate) async fn last_response(
+    via: Forwarding<'_>,
+    route: &Route,
+    request: &ApiRequest<'_>,
+) -> Option<Response<Body>> {
+    let read = BlockingOrCachedRead::from_request(via, route, request, Connectivity::NoServer)?;
+    if read.cached_if_newer(via).is_none() && read.cached_response(via).is_some() {
+        via.relay.shared.stop.run_until_cancelled(tokio::time::sleep(read.options.wait)).await;
+    }
+    read.cached_response(via)
 }
 
 /// Returns the response of a server, or an equal one.

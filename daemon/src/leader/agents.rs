@@ -209,17 +209,17 @@ impl AgentMonitor {
 
     /// Leaves the metrics to the node that may lead by now.
     fn reset_metrics(&self) {
-        self.deps.metrics.cluster.agents.set(0);
-        self.deps.metrics.cluster.agents_silent.set(0);
+        self.deps.metrics.cluster.agents.total.set(0);
+        self.deps.metrics.cluster.agents.silent.set(0);
     }
 
     /// Updates the metrics, and reports that many hosts fell silent.
     fn report_health(&mut self, plan: &HealthPlan) {
         let metrics = &self.deps.metrics.cluster;
-        metrics.agents.set(to_u64(plan.new_statuses.len()));
-        metrics.agents_silent.set(to_u64(plan.silent_count + plan.critical_count));
+        metrics.agents.total.set(to_u64(plan.new_statuses.len()));
+        metrics.agents.silent.set(to_u64(plan.silent_count + plan.critical_count));
         if self.outage_since.is_none() && plan.outage_since.is_some() {
-            metrics.mass_agent_outages.inc();
+            metrics.agents.mass_outages.inc();
             tracing::warn!(
                 message_id = events::AGENTS_SILENT,
                 count = plan.silent_count,

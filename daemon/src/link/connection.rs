@@ -61,7 +61,7 @@ impl LinkId {
     }
 }
 
-/// What this server knows of a link. Its receivers are notified when the link goes down, or has another policy.
+/// What this server knows of a link. Its receivers are notified when the link goes down, comes back, or has another policy.
 pub(super) struct LinkStatus {
     pub(super) state: LinkState,
     pub(super) cause: String,
@@ -204,17 +204,16 @@ impl Connection<'_> {
     }
 
     async fn send_heartbeat(&self, upstream: &Upstream) {
-        let began = Instant::now();
         let cause = match request_heartbeat(upstream).await {
             Err(HeartbeatError::UnknownKey) => {
                 return self.set_state(LinkState::Removed, format!("{} has removed the link", self.id.datacenter));
             }
-            Ok(LinkHeartbeat { datacenter, .. }) if datacenter != self.id.datacenter => {
+            Ok((LinkHeartbeat { datacenter, .. }, _)) if datacenter != self.id.datacenter => {
                 return self.set_state(LinkState::Renamed, format!("the datacenter is now called {datacenter:.63}"));
             }
             Err(HeartbeatError::Failed(cause)) => cause,
-            Ok(heartbeat) => {
-                self.record_response(upstream, &heartbeat, began.elapsed());
+            Ok((heartbeat, took)) => {
+                self.record_response(upstream, &heartbeat, took);
                 if heartbeat.has_leader {
                     upstream.record_leader_contact();
                     self.set_state(LinkState::Up, String::new());
@@ -248,7 +247,8 @@ impl Connection<'_> {
         self.metrics.set_up(datacenter, state == LinkState::Up);
         self.status.send_if_modified(|status| {
             status.cause = cause;
-            if std::mem::replace(&mut status.state, state) == state {
+            let before = std::mem::replace(&mut status.state, state);
+            if before == state {
                 return false;
             }
             status.since_ms = Some(self.deps.clock.wall().as_millis());
@@ -257,7 +257,7 @@ impl Connection<'_> {
             } else {
                 tracing::info!(datacenter, "the link to this datacenter is up");
             }
-            state.is_down()
+            before.is_down() || state.is_down()
         });
     }
 
@@ -290,21 +290,26 @@ impl Connection<'_> {
     }
 }
 
-async fn request_heartbeat(upstream: &Upstream) -> Result<LinkHeartbeat, HeartbeatError> {
+/// Returns the response and its round-trip time, which does not include a handshake.
+async fn request_heartbeat(upstream: &Upstream) -> Result<(LinkHeartbeat, Duration), HeartbeatError> {
     let request = upstream::build_request(Method::GET, HEARTBEAT_PATH, Bytes::new());
     let server = upstream.current_server().unwrap_or_default();
-    let Ok(sent) = timeout(HEARTBEAT_TIMEOUT, upstream.send_own_request(request.expect("the path is valid"))).await
-    else {
+    let exchange = async {
+        upstream::connect(upstream).await?;
+        let began = Instant::now();
+        Ok((upstream.send_own_request(request.expect("the path is valid")).await?, began.elapsed()))
+    };
+    let Ok(sent) = timeout(HEARTBEAT_TIMEOUT, exchange).await else {
         // The server may still answer pings, and would hold the requests of clients.
         upstream.disconnect();
         return Err(HeartbeatError::Failed(format!("{server}: no response within {} s", HEARTBEAT_TIMEOUT.as_secs())));
     };
-    let response = sent.map_err(|error| match error {
+    let (response, took) = sent.map_err(|error| match error {
         UpstreamError::NoServer { why } => HeartbeatError::Failed(format!("none of its servers answers: {why}")),
         error => HeartbeatError::Failed(error.to_string()),
     })?;
     let heartbeat = serde_json::from_slice(response.body()).ok().filter(|_| response.status() == StatusCode::OK);
-    heartbeat.ok_or_else(|| {
+    heartbeat.zip(Some(took)).ok_or_else(|| {
         upstream.switch_to_next_server();
         match response.status() {
             StatusCode::GONE => HeartbeatError::UnknownKey,

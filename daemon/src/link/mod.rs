@@ -171,7 +171,7 @@ impl LinkRoute {
         self.status.borrow().policy_index
     }
 
-    /// Returns when the link has gone down or has another policy, so that a waiting request has to end.
+    /// Returns when the link has gone down, has come back or has another policy, so that a waiting request has to end.
     pub async fn until_outdated(&mut self) {
         if self.status.changed().await.is_err() {
             // The link was removed, which the state reports.

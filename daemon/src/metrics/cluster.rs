@@ -1,7 +1,7 @@
 //! Metrics of joins, refused connections and the audit.
 
 use super::{
-    Gauge, MembershipMetrics, OneLabel, ProblemMetrics, SessionMetrics, duplicate_process_counter, label,
+    Gauge, LinkMetrics, MembershipMetrics, OneLabel, ProblemMetrics, SessionMetrics, duplicate_process_counter, label,
     register_default, register_family,
 };
 use prometheus_client::metrics::{counter::Counter, family::Family};
@@ -14,11 +14,8 @@ pub struct ClusterMetrics {
     pub lost_audit_events: Counter,
     pub recovery_epoch: Gauge,
     pub membership: MembershipMetrics,
-    /// Hosts that use the cluster without being members. Counted by the leader.
-    pub agents: Gauge,
-    pub agents_silent: Gauge,
-    /// How often many of them fell silent at the same time.
-    pub mass_agent_outages: Counter,
+    pub agents: AgentFleetMetrics,
+    pub link: LinkMetrics,
     /// 1 on the leader while a host has the turn to reboot, and is within its time.
     pub planned_reboots: Gauge,
     /// Processes that were turned away because another one has their identity.
@@ -26,6 +23,15 @@ pub struct ClusterMetrics {
     pub sessions: SessionMetrics,
     pub problems: ProblemMetrics,
     joins: Family<OneLabel, Counter>,
+}
+
+/// Hosts that use the cluster without being members. Counted by the leader.
+#[derive(Debug, Clone)]
+pub struct AgentFleetMetrics {
+    pub total: Gauge,
+    pub silent: Gauge,
+    /// How often many of them fell silent at the same time.
+    pub mass_outages: Counter,
 }
 
 label! {
@@ -52,9 +58,12 @@ impl ClusterMetrics {
             lost_audit_events: register_default(registry, "audit_lost", "Events that are only in this node's log, because the audit could not be written for a long time"),
             recovery_epoch: register_default(registry, "recovery_epoch", "How often the cluster was recovered without a majority; a rise means that an operator continued with one node"),
             membership: MembershipMetrics::new(registry),
-            agents: register_default(registry, "agents", "Hosts that use the cluster without being members, as the leader counts them; other nodes report 0"),
-            agents_silent: register_default(registry, "agents_silent", "Agents that the leader has not heard for 5 s or more; other nodes report 0"),
-            mass_agent_outages: register_default(registry, "agents_outages", "How often many agents fell silent at the same time while this node led; a rise means that the network failed, and not the hosts"),
+            agents: AgentFleetMetrics {
+                total: register_default(registry, "agents", "Hosts that use the cluster without being members, as the leader counts them; other nodes report 0"),
+                silent: register_default(registry, "agents_silent", "Agents that the leader has not heard for 5 s or more; other nodes report 0"),
+                mass_outages: register_default(registry, "agents_outages", "How often many agents fell silent at the same time while this node led; a rise means that the network failed, and not the hosts"),
+            },
+            link: LinkMetrics::new(registry),
             planned_reboots: register_default(registry, "planned_reboots", "Hosts that hold the reboot lock and are \
                 within their time limit, as the leader counts them: 0 or 1; other nodes report 0"),
             duplicate_processes: duplicate_process_counter(registry),

@@ -56,9 +56,7 @@ struct TaskContext {
 
 /// A node with open ports, which reports the phase of its start to clients.
 struct ListeningNode {
-    /// The access control of clients.
-    acl: AclResolver,
-    links: Links,
+    access: ClientAccess,
     peer_pool: Pool,
     peer_handler: Arc<PeerRequestHandler>,
     join_token: Option<Arc<Token>>,
@@ -72,6 +70,12 @@ struct ListeningNode {
     /// Taken when DNS has a state to answer from.
     dns_state_sender: Option<oneshot::Sender<Consensus>>,
     admin_socket: Option<SocketFileGuard>,
+}
+
+/// What clients may use, in this datacenter and in linked ones. HTTP and DNS share it.
+struct ClientAccess {
+    acl: AclResolver,
+    links: Links,
 }
 
 /// Files that are read again while the node runs.
@@ -169,7 +173,7 @@ impl Node {
         let task = work.http_runtime.spawn(http::serve(listeners, waiting, member, stop.clone()));
         let acl = AclResolver::new(&self.config.http.datacenter, self.clock);
         let (dns_state_sender, state) = oneshot::channel();
-        let links = Links::new(acl.clone(), self.metrics.link.clone());
+        let links = Links::new(acl.clone(), self.metrics.cluster.link.clone());
         let parts = dns::DnsResources {
             acl: acl.clone(),
             links: links.clone(),
@@ -184,8 +188,7 @@ impl Node {
         let (http, dns_state_sender, admin_socket) =
             (HttpServer { task, stop, host: host.clone() }, Some(dns_state_sender), ports.admin_socket_file);
         Ok(ListeningNode {
-            acl,
-            links,
+            access: ClientAccess { acl, links },
             peer_pool,
             peer_handler,
             join_token,
@@ -379,7 +382,7 @@ impl StartingMember {
         let address_resolver = duties.address_resolver.clone();
         member_tasks::spawn_all(duties, config, &work.tasks, &work.stop_peers);
         let deps = LinkDeps { consensus: consensus.clone(), ca: ca.clone(), clock: *clock, tasks: work.tasks.clone() };
-        let linking = work.stop_peers.clone().run_until_cancelled_owned(open.links.clone().run(deps));
+        let linking = work.stop_peers.clone().run_until_cancelled_owned(open.access.links.clone().run(deps));
         work.tasks.spawn_on(linking, &work.http_runtime);
         if consensus.identity().epoch > 0 {
             let local = build::local_identity(config, Some(consensus.identity()));
@@ -394,9 +397,9 @@ impl StartingMember {
             ca: ca.clone(),
             issuer: issuer.clone(),
             agent_liveness: liveness.clone(),
-            acl_refusals: open.acl.refusals().clone(),
+            acl_refusals: open.access.acl.refusals().clone(),
             address_resolver,
-            links: open.links.clone(),
+            links: open.access.links.clone(),
             clock: *clock,
             datacenter: config.http.datacenter.clone(),
         };
@@ -420,8 +423,7 @@ impl StartingMember {
     ) -> Result<RunningNode, NodeError> {
         let StartingMember { config, clock, metrics, transport, supervisor, consensus, audit, ca, issuer, .. } = self;
         let ListeningNode {
-            acl,
-            links,
+            access: ClientAccess { acl, links },
             peer_pool,
             peer_port,
             init_or_join_handle,
@@ -433,11 +435,10 @@ impl StartingMember {
             ..
         } = open;
         let TaskContext { tasks, stop_peers, http_runtime: runtime } = work;
-        let data_dir = config.storage.data_dir.clone();
         let rejoin = RejoinMonitor {
             consensus: consensus.clone(),
             ca: ca.clone(),
-            data_dir,
+            data_dir: config.storage.data_dir.clone(),
             clock,
             join_requests: Mutex::new(init_or_join_requests),
         };

@@ -553,6 +553,11 @@ fn closes_connection(response: &Response<Incoming>) -> bool {
     response.headers().get(CONNECTION).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"))
 }
 
+/// Opens the channel, unless it is open.
+pub async fn connect(upstream: &Upstream) -> Result<(), UpstreamError> {
+    upstream.channel().await.map(drop)
+}
+
 /// Reads the whole response.
 pub async fn read_full_response(response: Response<Incoming>) -> Result<Response<Bytes>, UpstreamError> {
     let (head, body) = response.into_parts();

@@ -108,10 +108,23 @@ fn a_query_fails_over_and_never_takes_a_lost_datacenter_for_an_empty_one() {
             assert_eq!(addresses(host, name), Err("SERVFAIL".to_owned()), "{name}");
         }
         assert_eq!(addresses(host, "web.service.dc2.consul.").unwrap(), ["192.0.2.2"]);
-        assert_eq!(ok(&host.get(stale_read).unwrap())[0]["Node"]["Address"], "192.0.2.2");
+        let last = host.get(stale_read).unwrap();
+        assert_eq!(ok(&last)[0]["Node"]["Address"], "192.0.2.2");
+        let unchanged = format!("{stale_read}&index={}&wait=10ms", last.header("x-consul-index").unwrap());
+        assert_eq!(ok(&host.get(&unchanged).unwrap()), ok(&last));
         assert_eq!(host.ready().unwrap().0, 200);
     }
     assert_eq!(dc1.server().metric("konsul_link_up", "to=\"dc2\""), Ok(0.0));
+
+    // A watcher learns of the end of the outage. Otherwise its request would time out.
+    let index = dc1.server().get(stale_read).unwrap().header("x-consul-index").unwrap().to_owned();
+    thread::scope(|scope| {
+        let waiting = scope.spawn(|| send_as(dc1.server(), "", &format!("GET {stale_read}&index={index}"), ""));
+        dc2.servers[0].start();
+        cluster.wait_healthy_of(&dc2.servers);
+        dc2.register("web", "192.0.2.22", "passing");
+        ok(&waiting.join().unwrap());
+    });
 }
 
 #[test]

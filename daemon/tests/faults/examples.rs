@@ -1,6 +1,7 @@
 //! Runs the examples in the page of the API on a real cluster, and compares the responses with the OpenAPI document.
 
 use crate::support::cluster::Formation;
+use crate::support::datacenters::{Datacenter, hosts};
 use crate::support::{Cluster, Node, Options, konsulctl, wait_until};
 use serde_json::{Value, json};
 use std::process::Command;
@@ -109,8 +110,12 @@ fn every_api_example_works_and_its_response_has_the_documented_fields() {
     konsulctl::form_and_join(&cluster.nodes);
     cluster.wait_healthy();
     let node = &cluster.nodes[0];
+    let other_hosts = hosts(Options { nodes: 1, ..Options::default() });
+    let other = Datacenter::form("dc2", &other_hosts.nodes, None);
+    other.run(&format!("cluster link {}", konsulctl::run_ok(node, "cluster generate-token --role datacenter")));
+    let substitutions = vec![("konsul-link-v1.kcolvawd.…".to_owned(), other.link_token())];
     let root = konsulctl::run_ok(node, "acl enable");
-    let mut shell = Shell { node, dir: tempfile::tempdir().unwrap(), root, substitutions: Vec::new() };
+    let mut shell = Shell { node, dir: tempfile::tempdir().unwrap(), root, substitutions };
     let document: Value = serde_json::from_str(&shell.run("curl localhost:8500/v1/openapi.json").unwrap()).unwrap();
     for section in PAGE.split("\n### ").skip(1) {
         let (title, rest) = section.split_once('\n').unwrap();

@@ -536,8 +536,8 @@ fn every_command_works_on_a_follower() {
     access::acl_commands(&ctl, follower.http, &format!("--server unix://{}/admin.sock", follower.data_dir.display()));
     identities(&ctl, follower.http);
     let requested = ctl.commands.borrow();
-    // The tests of the cluster try `notify` with receivers.
-    for (method, path, command) in COVERAGE.iter().filter(|(_, _, command)| *command != "notify") {
+    // The tests of the cluster try `notify` with receivers, and links with another datacenter.
+    for (method, path, command) in COVERAGE.iter().filter(|(_, _, it)| *it != "notify" && !it.contains("link")) {
         let was_asked = requested.iter().any(|line| line == command || line.starts_with(&format!("{command} ")));
         assert!(was_asked, "`konsulctl {command}`, which reaches {method} {path}, was not tried");
     }

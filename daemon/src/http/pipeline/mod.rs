@@ -470,6 +470,9 @@ async fn handle_on_agent(
     if route.permission == RequiredPermission::Administrator && !matches!(request.client, Client::AdminSocket(_)) {
         return Err(permissions::admin_only_error(&agent.host, "do this", ""));
     }
+    if route.template() == JOIN_PATH || route.template() == LEAVE_PATH {
+        parse_common_parameters(route, request)?;
+    }
     // All but `forward` are on the heap, so that a blocking query stays small.
     match route.handler {
         Handler::AboutProcess(response) => response(NodeState::Agent(agent), request),

@@ -122,7 +122,7 @@ impl LinkedRequest<'_> {
         (link.token_expires_ms != 0).then(|| Duration::from_millis(link.token_expires_ms.saturating_sub(now_ms)))
     }
 
-    /// Reads with the permissions that the client has when the response arrives. If they change meanwhile, or if the link goes down, the
+    /// Reads with the permissions that the client has when the response arrives. If they change meanwhile, or if the link goes down or up, the
     /// read is repeated without waiting.
     async fn read(&self, accepts_stale: bool) -> ApiResult {
         let mut changes = self.context.cluster.consensus.watches().subscribe(vec![all_links_topic()]);
@@ -180,10 +180,9 @@ impl LinkedRequest<'_> {
         let relay = match link.upstream_for_request(accepts_stale) {
             Ok(upstream) => link_relay(context, upstream),
             Err(down) => {
-                let relay = link.upstream_of_last_responses().map(|upstream| link_relay(context, upstream));
-                let last = relay
-                    .and_then(|relay| last_response(Forwarding { host: &context.host, relay: &relay }, route, request));
-                return last.ok_or_else(|| down.into());
+                let upstream = link.upstream_of_last_responses().ok_or_else(|| down.clone())?;
+                let via = Forwarding { host: &context.host, relay: &link_relay(context, upstream) };
+                return last_response(via, route, request).await.ok_or_else(|| down.into());
             }
         };
         let down = |state| ApiError::from(LinkDown { datacenter: link.datacenter().to_owned(), state });

@@ -113,7 +113,10 @@ impl Sites<'_> {
                 "/v1/kv/{key}" => assert_eq!(shows_data, allowed.keys >= Keys::Read, "{request}: {reply}"),
                 path if CATALOG_READS.contains(&path) => assert_eq!(shows_data, allowed.catalog, "{request}: {reply}"),
                 _ => {
-                    assert!(reply.status == 403 || reply.text().contains("No path to datacenter"), "{request}: {reply}")
+                    assert!(
+                        [403, 409].contains(&reply.status) || reply.text().contains("No path to datacenter"),
+                        "{request}: {reply}"
+                    )
                 }
             }
         }
