@@ -182,6 +182,9 @@ fn busy() -> String {
     metrics.supervision.runtime_lag_seconds.get_or_create(&[("runtime", "raft")]).set(0.0);
     let failing = Problem::new(String::new(), ProblemReason::ServiceFailing, Severity::Critical, String::new());
     metrics.cluster.problems.publish(vec![failing]);
+    metrics.cluster.link.set_up("dc2", true);
+    metrics.cluster.link.set_round_trip("dc2", Duration::from_millis(70));
+    metrics.cluster.link.count_request("dc2", "sent");
     metrics.encode_for(|problem| Some(problem.clone()))
 }
 

@@ -32,6 +32,7 @@ fn every_route_except_get_declares_whether_it_writes() {
             "/t/{path}",
             "/v1/coordinate/update",
             "/v1/internal/acl/authorize",
+            "/v1/internal/link/dns",
             "/v1/internal/validate/policy",
             "/v1/internal/validate/registration",
             "/v1/internal/validate/role",
