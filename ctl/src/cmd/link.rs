@@ -131,8 +131,12 @@ async fn create(token: &str, via: Vec<String>, context: &Context) -> anyhow::Res
         let state = link.outgoing.as_ref().map(describe_outgoing).unwrap_or_default();
         format!("linked to {name}: {state}")
     })?;
-    if let Some(LinkHealth { server, cause, .. }) = servers(&link).find(|server| server.state.is_down()) {
-        context.output.warn(&format!("{server} cannot use the link yet, and keeps trying: {cause}"));
+    if let Some(LinkHealth { server, cause, state, .. }) = servers(&link).find(|server| server.state.is_down()) {
+        context.output.warn(&if *state == LinkState::Removed {
+            format!("{cause}; repeat the command with a new token")
+        } else {
+            format!("{server} cannot use the link yet, and keeps trying: {cause}")
+        });
         return Ok(Exit::Failed);
     }
     context.output.note(&format!("To try it: konsulctl services --datacenter {name}"));
@@ -178,6 +182,11 @@ async fn set_policy(datacenter: &str, path: &str, context: &Context) -> anyhow::
         // `link-policy dc1 > dc1.hcl` leaves such a file if it fails.
         bail!("{} is empty; to allow {datacenter} nothing, remove its link", file::display_name(path));
     }
+    if !policy.contains("service") || !policy.contains("node") {
+        context
+            .output
+            .warn(&format!("{datacenter} finds instances only if the policy lets it read both services and nodes"));
+    }
     let request = ApiRequest::put(item_path(datacenter)).json(&LinkPolicyRequest { policy })?;
     context
         .send_and_print(&request, |link: &LinkInfo| format!("replaced the policy of the link from {}", link.datacenter))
@@ -187,7 +196,7 @@ async fn set_policy(datacenter: &str, path: &str, context: &Context) -> anyhow::
 async fn remove(datacenter: &str, only: Option<Direction>, context: &Context) -> anyhow::Result<Exit> {
     let before = find(datacenter, context).await?;
     let path = item_path(datacenter).with_optional_param("only", only.map(|only| ApiNameCell(only).to_string()));
-    let after: Option<LinkInfo> = context.client.send_for_json(&ApiRequest::delete(path)).await?;
+    let _left: Option<LinkInfo> = context.client.send_for_json(&ApiRequest::delete(path)).await?;
     let name = &before.datacenter;
     let incoming = before.incoming.as_ref().filter(|_| only != Some(Direction::Outgoing));
     let removed = match (before.outgoing.is_some() && only != Some(Direction::Incoming), incoming.is_some()) {
@@ -195,7 +204,7 @@ async fn remove(datacenter: &str, only: Option<Direction>, context: &Context) ->
         (true, false) => "link to",
         (false, _) => "link from",
     };
-    context.output.print_result(&after, || format!("removed the {removed} {name}"))?;
+    context.output.print_result(&before, || format!("removed the {removed} {name}"))?;
     if let Some(incoming) = incoming.filter(|incoming| incoming.policy != DEFAULT_LINK_POLICY) {
         context.output.note(&format!("Its policy was:\n{}", incoming.policy.trim_end()));
     }

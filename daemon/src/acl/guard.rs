@@ -34,7 +34,7 @@ fn describe_token(accessor: &[u8; 16]) -> String {
 /// Stands for the policy of a link in a refusal.
 pub(super) const LINK_POLICY_ACCESSOR: [u8; 16] = [0xff; 16];
 /// Stands for the token of a client in another datacenter, which is not known here.
-const LINKED_CLIENT_ACCESSOR: [u8; 16] = [0xfe; 16];
+pub(super) const LINKED_CLIENT_ACCESSOR: [u8; 16] = [0xfe; 16];
 
 /// Converts permissions to the form in which they are sent to other hosts.
 pub fn to_api_rules(permissions: &Permissions) -> Vec<AgentEnforcedRule> {

@@ -1,6 +1,6 @@
 //! Looks up the permissions of a client.
 
-use super::guard::{AclGuard, Denied, LINK_POLICY_ACCESSOR, WatchModeRecorder};
+use super::guard::{AclGuard, Denied, LINK_POLICY_ACCESSOR, LINKED_CLIENT_ACCESSOR, WatchModeRecorder};
 use super::issuers::IssuerKeyCache;
 use super::link_policy::parse_link_policy;
 use super::refusals::{MissingPermission, Refusal, Refusals};
@@ -130,6 +130,10 @@ impl AclResolver {
     /// Records a request that was refused for lack of a permission.
     pub fn record_denial(&self, denied: &Denied, client_address: Option<IpAddr>) {
         let Denied { accessor, missing } = denied.clone();
+        // No token of this cluster could get the permission.
+        if [LINK_POLICY_ACCESSOR, LINKED_CLIENT_ACCESSOR].contains(&accessor) {
+            return;
+        }
         self.0.refusals.record(Refusal { accessor, client_address, missing }, self.0.clock.wall().as_millis());
     }
 
@@ -145,6 +149,16 @@ impl AclResolver {
             let client = caller.delegated.clone().unwrap_or_default();
             return Ok(AclGuard::for_linked_client(&client, policy, view.acl_index()?));
         }
+        self.guard_in_datacenter(caller, None, view)
+    }
+
+    /// Returns what the token of a local client allows in a linked datacenter; `None`: in this one.
+    pub fn guard_in_datacenter(
+        &self,
+        caller: &Caller,
+        datacenter: Option<&str>,
+        view: &View,
+    ) -> Result<AclGuard, AccessError> {
         let mode = view.acl_mode()?;
         let is_watched = mode == AclMode::Watch;
         if self.0.is_watch_mode.load(Ordering::Relaxed) != is_watched {
@@ -154,7 +168,7 @@ impl AclResolver {
             return Ok(AclGuard::ALLOW_ALL);
         }
         let index = view.acl_index()?;
-        let holder = self.unexpired_token(caller, None, view)?;
+        let holder = self.unexpired_token(caller, datacenter, view)?;
         if is_watched {
             let nobody =
                 || Arc::new(ResolvedToken { accessor: [0; 16], permissions: Permissions::default(), expires_ms: 0 });

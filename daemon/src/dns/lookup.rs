@@ -153,14 +153,15 @@ impl Lookup<'_> {
         for datacenter in linked {
             let zone = &self.zone.of_datacenter(&datacenter);
             match zone.parse_subject(asked.name, asked.domain) {
-                NameSubject::Service { .. } | NameSubject::Node { .. } => {
-                    return Ok(self.defer(asked, LinkTarget::Datacenter(datacenter)));
-                }
+                // The other datacenter applies the permissions. Asking for them here lets watch mode record a missing one.
+                NameSubject::Service { name, .. } => _ = self.acl_guard.may_see_service(&name),
+                NameSubject::Node { name } => _ = self.acl_guard.may_see_node(&name),
                 NameSubject::Address(_) | NameSubject::EmptyNonTerminal => {
                     return Lookup { zone, ..*self }.answer(asked.name, asked.kind);
                 }
-                NameSubject::PreparedQuery { .. } | NameSubject::Nonexistent => {}
+                NameSubject::PreparedQuery { .. } | NameSubject::Nonexistent => continue,
             }
+            return Ok(self.defer(asked, LinkTarget::Datacenter(datacenter)));
         }
         Ok(self.negative_reply(asked.domain, ResponseCode::NXDomain))
     }
@@ -310,8 +311,9 @@ impl Lookup<'_> {
         };
         let reply = Lookup { acl_guard: &guard, ..*self }.selected_instances_reply(asked, &query)?;
         let failover = &query.service.failover;
-        let is_target =
-            |name: &String| failover.nearest_n > 0 || failover.datacenters.iter().flatten().any(|it| it == name);
+        let is_target = |name: &String| {
+            failover.nearest_n > 0 || failover.datacenters.iter().flatten().any(|it| it.eq_ignore_ascii_case(name))
+        };
         if reply.code == ResponseCode::NXDomain && self.view.linked_datacenters()?.iter().any(is_target) {
             return Ok(self.defer(asked, LinkTarget::Failover(Box::new(query))));
         }
@@ -459,6 +461,7 @@ impl Lookup<'_> {
                 }
                 Some(ServiceTarget::Name(name)) => {
                     reply.is_cacheable = false;
+                    let name = self.target_for_client(name);
                     let glue = match resolved.get(&name) {
                         Some(glue) => glue.clone(),
                         None => {
@@ -506,6 +509,7 @@ impl Lookup<'_> {
         target: &Name,
         ttl: u32,
     ) -> Result<Option<RecordGroup>, StateError> {
+        let target = &self.target_for_client(target.clone());
         let Some(record) = Record::new(OwnerName::Question, ttl, RData::CNAME(CNAME(target.clone()))) else {
             return Ok(None);
         };
@@ -514,6 +518,13 @@ impl Lookup<'_> {
             kind => self.target_records(target, kind, asked.aliases_left)?,
         };
         Ok(Some(RecordGroup { alias_records, ..RecordGroup::from_record(record) }))
+    }
+
+    fn target_for_client(&self, name: Name) -> Name {
+        match self.reach {
+            Reach::WithLinks(_) => name,
+            Reach::CatalogOnly => self.zone.with_datacenter(name),
+        }
     }
 
     /// Returns the records of another name, if this node answers for it.

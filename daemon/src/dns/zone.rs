@@ -83,6 +83,14 @@ impl Zone {
         matches!(self.parse_subject(name, domain), NameSubject::Service { .. } | NameSubject::Node { .. })
     }
 
+    /// Adds the datacenter to the name of a local service or host, so that it has the same meaning in a linked one.
+    pub(super) fn with_datacenter(&self, name: Name) -> Name {
+        let NameCategory::InOwnDomain(domain) = self.category(&name) else { return name };
+        let labels = name.iter().take(name.iter().len() - domain.iter().len());
+        let qualified = subdomain(labels.chain([self.datacenter.as_bytes()]), domain);
+        qualified.filter(|qualified| self.is_local(&name) && self.is_local(qualified)).unwrap_or(name)
+    }
+
     /// Returns the subject of a name below `domain`. In names in the format of RFC 2782, the label `service` is optional.
     pub(super) fn parse_subject(&self, name: &Name, domain: &Name) -> NameSubject {
         let labels: Option<Vec<String>> =

@@ -16,7 +16,7 @@ use crate::http::protocol::query::ReadOptions;
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::proxy::coalesce::ResponseReceiver;
 use crate::http::proxy::forwarded_read::{ForwardedRead, ReadDigest};
-use crate::http::proxy::relay::{BUFFERED_BYTES_MAX, CoalescedResponse, Relay, RelayError};
+use crate::http::proxy::relay::{BUFFERED_BYTES_MAX, CoalescedResponse, FromOtherDatacenter, Relay, RelayError};
 use crate::http::proxy::response_cache::{CacheHit, RESPONSE_BYTES_MAX};
 use crate::http::route::{ErrorFormat, Method, ReadParamSupport, Route};
 use crate::http::waiter::WaiterGaugeGuard;
@@ -97,7 +97,8 @@ pub(crate) async fn forward(via: Forwarding<'_>, route: &Route, request: &ApiReq
                 upstream_request(route.method, request, body)
             };
             let response = via.relay.send(request, RESPONSE_BYTES_MAX, read.cache_key).await;
-            if reach != Connectivity::NoLeader && is_refreshable(route, read.request) {
+            let is_local = response.as_ref().is_ok_and(|it| it.extensions().get::<FromOtherDatacenter>().is_none());
+            if is_local && reach != Connectivity::NoLeader && is_refreshable(route, read.request) {
                 read.start_refresh(via);
             }
             response

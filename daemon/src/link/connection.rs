@@ -43,6 +43,8 @@ pub struct LinkDeps {
     /// Has the key with which secrets are sealed; `None`: static peers that do not require TLS.
     pub ca: Option<ClusterCa>,
     pub clock: Clock,
+    /// The name of this datacenter.
+    pub datacenter: String,
     /// Owns the tasks of the connections.
     pub tasks: TaskTracker,
 }
@@ -158,9 +160,10 @@ impl Connection<'_> {
             match self.create_upstream() {
                 Ok(upstream) => break DisconnectGuard(upstream),
                 // A server that has just joined may not have the sealing key yet.
-                Err(cause) => {
-                    self.set_state(LinkState::Unreachable, format!("cannot use the key of the link: {cause}"))
-                }
+                Err(cause) => self.set_state(
+                    LinkState::Unreachable,
+                    format!("cannot use the key of the link: {cause}; if that lasts, link again"),
+                ),
             }
             sleep(HEARTBEAT_INTERVAL).await;
         };
@@ -184,7 +187,7 @@ impl Connection<'_> {
         let ca = ca.as_ref().ok_or("tls.mode is not \"required\" on this server")?;
         let key = SecretSealer::of(ca).unseal(&stored.sealed_key, KEY_PURPOSE).map_err(|error| chain(&error))?;
         let tls = AgentTls::new(&String::from_utf8_lossy(&key), &consensus.identity().name);
-        let tls = tls.map_err(|error| chain(&error))?.with_optional_files(ca.tls().clone());
+        let tls = tls.map_err(|error| chain(&error))?.between_datacenters();
         let upstream = Upstream::new(tls, stored.ca_pin, stored.addresses, tasks.clone(), Handle::current());
         Ok(upstream.with_server_wait_timeout(SERVER_WAIT_TIMEOUT))
     }
@@ -204,6 +207,10 @@ impl Connection<'_> {
     }
 
     async fn send_heartbeat(&self, upstream: &Upstream) {
+        if self.id.datacenter.eq_ignore_ascii_case(&self.deps.datacenter) {
+            let cause = "this cluster has taken the same name; change its http.datacenter";
+            return self.set_state(LinkState::Renamed, cause.to_owned());
+        }
         let cause = match request_heartbeat(upstream).await {
             Err(HeartbeatError::UnknownKey) => {
                 return self.set_state(LinkState::Removed, format!("{} has removed the link", self.id.datacenter));
@@ -223,6 +230,10 @@ impl Connection<'_> {
                 "its servers have no leader".to_owned()
             }
         };
+        // Otherwise clients would get the last responses again, as soon as the other cluster closes its port.
+        if self.status.borrow().state == LinkState::Removed {
+            return;
+        }
         match upstream.connectivity() {
             // An election, or a restart of one server, is no outage.
             Connectivity::ServerWithLeader => {}

@@ -24,9 +24,8 @@ pub(super) fn failover_order(mut linked: Vec<FailoverCandidate>, failover: &Fail
         }
     }
     for named in failover.datacenters.iter().flatten() {
-        if linked.iter().any(|candidate| candidate.datacenter == *named) && !order.contains(named) {
-            order.push(named.clone());
-        }
+        let mut names = linked.iter().map(|candidate| &candidate.datacenter);
+        order.extend(names.find(|name| name.eq_ignore_ascii_case(named) && !order.contains(name)).cloned());
     }
     order
 }

@@ -67,11 +67,18 @@ pub async fn create(ca: &ClusterCa, new: NewLink<'_>) -> Result<String, SetupErr
     let known = consensus.view(&permit).map_err(LinkChangeError::from)?.links().map_err(LinkChangeError::from)?;
     let known: Vec<Link> = known.into_iter().map(|row| row.value).collect();
     if let Some(same) = known.iter().find(|link| link.outgoing.as_ref().is_some_and(|it| it.token_id == token_id)) {
+        if !new.via.is_empty() && same.outgoing.as_ref().is_some_and(|link| link.addresses != new.via) {
+            let why = format!(
+                "this token has already created the link to {}; other addresses need a new token",
+                same.datacenter
+            );
+            return Err(LinkChangeError::Refused(why).into());
+        }
         return Ok(same.datacenter.clone());
     }
     let key = ca::new_key().map_err(|error| SetupError::Key(chain(&error)))?;
     let mut applicant = applicant(ca, new.own_datacenter, key);
-    let other = enrol_with_fitting_certificate(&new, &mut applicant).await?;
+    let other = enrol_at_any_address(&new, &applicant).await?;
     check_fits(&known, &other).map_err(LinkChangeError::Refused)?;
     let sealed = SecretSealer::of(ca).seal(applicant.key.serialize_pem().as_bytes(), KEY_PURPOSE).await;
     let sealed_key = sealed.map_err(|error| SetupError::Key(chain(&error)))?;
@@ -108,7 +115,7 @@ fn applicant(ca: &ClusterCa, own_datacenter: &str, key: KeyPair) -> JoiningNode 
         datacenter: ReportedDatacenter(Some(own_datacenter.to_owned())),
         link: Some(LinkOrigin { cluster_id: identity.cluster_id, is_dry_run: true }),
         key,
-        files: ca.tls().file_credentials(),
+        files: None,
     }
 }
 
@@ -128,21 +135,6 @@ fn name_clash(name: &str) -> String {
          `konsulctl cluster unlink {name}` here. Otherwise rename the new one: {}",
         link_row::RENAME_ADVICE
     )
-}
-
-/// Presents the certificate files of this server only if the other cluster requires them, because the other servers then need some, too.
-async fn enrol_with_fitting_certificate(
-    new: &NewLink<'_>,
-    applicant: &mut JoiningNode,
-) -> Result<OtherCluster, SetupError> {
-    let files = applicant.files.take();
-    match enrol_at_any_address(new, applicant).await {
-        Err(SetupError::Refused(_)) if files.is_some() => {
-            applicant.files = files;
-            enrol_at_any_address(new, applicant).await
-        }
-        result => result,
-    }
 }
 
 async fn enrol_at_any_address(new: &NewLink<'_>, applicant: &JoiningNode) -> Result<OtherCluster, SetupError> {

@@ -381,7 +381,8 @@ impl StartingMember {
         let duties = build::leader_deps(config, &parts, metrics, issuer, liveness);
         let address_resolver = duties.address_resolver.clone();
         member_tasks::spawn_all(duties, config, &work.tasks, &work.stop_peers);
-        let deps = LinkDeps { consensus: consensus.clone(), ca: ca.clone(), clock: *clock, tasks: work.tasks.clone() };
+        let (tasks, datacenter) = (work.tasks.clone(), config.http.datacenter.clone());
+        let deps = LinkDeps { consensus: consensus.clone(), ca: ca.clone(), clock: *clock, datacenter, tasks };
         let linking = work.stop_peers.clone().run_until_cancelled_owned(open.access.links.clone().run(deps));
         work.tasks.spawn_on(linking, &work.http_runtime);
         if consensus.identity().epoch > 0 {

@@ -5,6 +5,7 @@
 
 mod clients;
 mod limits;
+mod setups;
 
 use crate::support::datacenters::{Datacenter, SHARED_KEYS_RULE, create_token, hosts, ok, start_in};
 use crate::support::members::wait_members;
@@ -15,7 +16,7 @@ use konsul_api::link::LinkState::{self, NoLeader, Removed, Unreachable, Up};
 use konsul_api::problems::{ProblemReason, Problems};
 use serde_json::json;
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 struct Event {
     name: &'static str,
@@ -31,7 +32,7 @@ const HARMLESS: Event = Event { name: "", begin: |_| (), states: [Some(Up); 2], 
 const CUT: Event = Event { states: [Some(Unreachable); 2], end: |sites| sites.cluster.net().heal(), ..HARMLESS };
 const CRASH: Event = Event { disturbs_dc1: true, end: start_servers, ..HARMLESS };
 
-const EVENTS: [Event; 13] = [
+const EVENTS: [Event; 14] = [
     Event { name: "a cut", begin: cut, ..CUT },
     Event { name: "a cut in one direction", begin: cut_one_direction, ..CUT },
     Event { name: "a new leader", begin: |sites| sites.leader().kill9(), ..CRASH },
@@ -42,6 +43,13 @@ const EVENTS: [Event; 13] = [
     Event { name: "a restore", begin: restore, disturbs_dc1: true, ..HARMLESS },
     Event { name: "a restore drill", begin: drill, ..HARMLESS },
     Event { name: "removed links", begin: unlink, states: [None, Some(Removed)], end: link, ..HARMLESS },
+    Event {
+        name: "a cut after removed links",
+        begin: unlink_and_cut,
+        states: [None, Some(Removed)],
+        end: heal_and_link,
+        ..HARMLESS
+    },
     Event { name: "access control", begin: |sites| sites.root = sites.dc1.run("acl enable"), ..HARMLESS },
     Event { name: "a deleted token", begin: |sites| delete_token(sites, |_| ()), ..HARMLESS },
     Event { name: "a deleted token during a cut", begin: |sites| delete_token(sites, cut), ..CUT },
@@ -173,6 +181,19 @@ fn drill(sites: &mut Sites<'_>) {
 
 fn unlink(sites: &mut Sites<'_>) {
     sites.dc1.run("cluster unlink dc2");
+}
+
+fn unlink_and_cut(sites: &mut Sites<'_>) {
+    unlink(sites);
+    sites.dc2.wait_link("dc1", Some(Removed));
+    cut(sites);
+    // Nothing may change when the heartbeats fail, so there is no state to wait for.
+    thread::sleep(Duration::from_secs(12));
+}
+
+fn heal_and_link(sites: &mut Sites<'_>) {
+    sites.cluster.net().heal();
+    link(sites);
 }
 
 fn link(sites: &mut Sites<'_>) {

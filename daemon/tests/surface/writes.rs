@@ -325,7 +325,9 @@ fn each_route_about_the_cluster_refuses_another_datacenter() {
         let reply = cluster.nodes[0].client().request(route.method.name(), &format!("{path}?dc=dc2"), b"").unwrap();
         reply.status != 500 || !reply.text().contains("No path to datacenter")
     };
-    let accepting = ROUTES.iter().filter(|route| !ignores_datacenter(route)).filter(accepts);
+    // Only linked datacenters can use those, whatever the parameters are.
+    let is_for_links = |route: &Route| route.template().starts_with("/v1/internal/link/");
+    let accepting = ROUTES.iter().filter(|route| !ignores_datacenter(route) && !is_for_links(route)).filter(accepts);
     let accepting: Vec<String> =
         accepting.map(|route| format!("{} {}", route.method.name(), route.template())).collect();
     assert_eq!(accepting, [""; 0]);

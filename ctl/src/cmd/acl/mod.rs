@@ -7,6 +7,7 @@ mod policy;
 mod refusals;
 mod token;
 
+use crate::cluster::links::fetch_links;
 use crate::{
     acl::{ANONYMOUS_POLICY, ANONYMOUS_TOKEN_ID},
     client::{ApiRequest, Client, path::Path},
@@ -295,5 +296,12 @@ async fn list_permitted_tokens(permission: &PermissionArgs, context: &Context) -
     permission.resource_and_access()?;
     let path = Path::new("/v1/acl/who").with_param("right", &permission.access).with_param("name", &permission.name);
     let tokens: Vec<Token> = context.client.get(path).await?;
+    // Earlier servers have no links, and the client may not be allowed to list them.
+    for link in fetch_links(&context.client).await.into_iter().flatten().filter(|link| link.incoming.is_some()) {
+        let name = link.datacenter;
+        context
+            .output
+            .note(&format!("The clients of {name} are not listed; see `konsulctl cluster link-policy {name}`."));
+    }
     context.output.print_list(&tokens, "no token allows it", || token::tokens_table(&tokens))
 }

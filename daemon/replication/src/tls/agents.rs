@@ -35,8 +35,19 @@ impl AgentProtocol {
             AgentProtocol::Http2 => b"konsul-agent/2",
         }
     }
+
+    /// Returns its name if the client is a server of a linked datacenter.
+    pub const fn name_between_datacenters(self) -> &'static [u8] {
+        match self {
+            AgentProtocol::Http1 => b"konsul-link/1",
+            AgentProtocol::Http2 => b"konsul-link/2",
+        }
+    }
 }
 
+/// With these protocols, a client needs no certificate of the operator's CA. So it must never be taken for an agent.
+pub const DATACENTER_ALPN: [&[u8]; 2] =
+    [AgentProtocol::Http1.name_between_datacenters(), AgentProtocol::Http2.name_between_datacenters()];
 pub(super) const AGENT_ALPN: [&[u8]; 2] = [AgentProtocol::Http1.name(), AgentProtocol::Http2.name()];
 
 /// Returns the cryptography of these connections. With P-384, which the library chooses whenever both sides have it, a handshake takes
@@ -51,8 +62,8 @@ pub struct AgentTls {
     own: Arc<OwnKey>,
     /// The certificate files of this host, if it brings some.
     files: Option<PeerTls>,
-    /// Whether a server without certificate files is accepted, although this host has some.
-    are_files_optional: bool,
+    /// Whether the servers are those of another cluster.
+    is_between_datacenters: bool,
 }
 
 #[derive(Debug)]
@@ -74,7 +85,7 @@ impl AgentTls {
         Ok(AgentTls {
             own: Arc::new(OwnKey { name: name.to_owned(), key, certificate, mismatch: Mutex::default() }),
             files: None,
-            are_files_optional: false,
+            is_between_datacenters: false,
         })
     }
 
@@ -83,9 +94,9 @@ impl AgentTls {
         AgentTls { files, ..self }
     }
 
-    /// Like [`AgentTls::with_files`], for the servers of another cluster, whose operator decides whether they have files.
-    pub fn with_optional_files(self, files: PeerTls) -> AgentTls {
-        AgentTls { files: Some(files), are_files_optional: true, ..self }
+    /// Connects to the servers of a linked datacenter. Certificate files have no part in that, because each site has its own CA.
+    pub fn between_datacenters(self) -> AgentTls {
+        AgentTls { files: None, is_between_datacenters: true, ..self }
     }
 
     pub fn files(&self) -> Option<&PeerTls> {
@@ -111,14 +122,14 @@ impl AgentTls {
             None => (vec![certificate.clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into()),
         };
         let client = join_client_builder(&JoinTrust::Pinned(pin), crypto_provider())?.with_client_auth_cert(chain, key);
-        let stream = connect_with_alpn(client.map_err(io::Error::other)?, protocol.name(), address, stream).await?;
+        let alpn = if self.is_between_datacenters { protocol.name_between_datacenters() } else { protocol.name() };
+        let stream = connect_with_alpn(client.map_err(io::Error::other)?, alpn, address, stream).await?;
         let connection = stream.get_ref().1;
         let checked = match &files {
-            Some(_) if self.are_files_optional && !uses_certificate_files(connection) => Ok(()),
             Some(files) => check_server_against_files(connection, Some(files))
                 .map_err(|error| format!("it refuses the server {address}: {error}")),
             // The server's refusal would arrive after the handshake, as an alert without a reason.
-            None if uses_certificate_files(connection) => Err(format!(
+            None if uses_certificate_files(connection) && !self.is_between_datacenters => Err(format!(
                 "the server {address} accepts only hosts with a certificate of your CA: set tls.cert_file, tls.key_file \
                  and tls.ca_file, and restart konsuld"
             )),

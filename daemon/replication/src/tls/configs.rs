@@ -47,6 +47,8 @@ pub(super) struct MemberConfigs {
     pub(super) server: Arc<ServerConfig>,
     /// For agents.
     pub(super) agent_server: Arc<ServerConfig>,
+    /// For the servers of linked datacenters.
+    pub(super) datacenter_server: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
 }
 
@@ -126,6 +128,11 @@ impl Sources {
             identity,
             server: to_members.server_config(config.min_version, members, &[])?,
             agent_server: to_agents.server_config(TlsVersion::V1_3, agents, &agents::AGENT_ALPN)?,
+            datacenter_server: to_agents.server_config(
+                TlsVersion::V1_3,
+                requiring(RequiredOfClient::AnyKey),
+                &agents::DATACENTER_ALPN,
+            )?,
             client: to_members.client_config(servers)?,
             client_verifier,
         };

@@ -20,7 +20,7 @@ mod outgoing;
 mod secret_file;
 mod verify;
 
-pub use agents::{AgentProtocol, AgentTls};
+pub use agents::{AgentProtocol, AgentTls, DATACENTER_ALPN};
 pub use certificate::{
     CertIdentity, CertInfo, MemberId, NODE_URI_PREFIX, NotX509, Validity, fingerprint, is_node_name, peer_identity_of,
 };
@@ -353,13 +353,16 @@ impl PeerTls {
                 "this node has no certificate yet, so it only accepts responses about joining",
             ));
         };
-        if agents::AGENT_ALPN.iter().any(|protocol| offers_only(&start.client_hello(), protocol)) {
-            let (runtime, config) = (takes_agent().map_err(io::Error::other)?, Arc::clone(&ends.agent_server));
+        let offers_one_of = |names: [&[u8]; 2]| names.iter().any(|name| offers_only(&start.client_hello(), name));
+        let is_agent = offers_one_of(agents::AGENT_ALPN);
+        if is_agent || offers_one_of(DATACENTER_ALPN) {
+            let config = if is_agent { &ends.agent_server } else { &ends.datacenter_server };
+            let (runtime, config) = (takes_agent().map_err(io::Error::other)?, Arc::clone(config));
             // `into_stream` computes the key exchange before it returns its future.
             let stream =
                 AbortOnDropHandle::new(runtime.spawn(async move { start.into_stream(config).await })).await??;
             let (name, spki_sha256) =
-                agents::claimed_name_and_key_hash(stream.get_ref().1, loaded.sources.files.is_some())?;
+                agents::claimed_name_and_key_hash(stream.get_ref().1, is_agent && loaded.sources.files.is_some())?;
             return Ok(AcceptedConnection::Agent { stream, name, spki_sha256 });
         }
         let stream = start.into_stream(Arc::clone(&ends.server)).await;

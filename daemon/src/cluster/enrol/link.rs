@@ -58,7 +58,7 @@ impl<'r> LinkApplicant<'r> {
         ))
     }
 
-    /// Stores the key. A link that replaces one of the same cluster keeps its policy.
+    /// Stores the key. A link replaces the one from the same cluster, and keeps its policy, even if that cluster had another name.
     pub(super) async fn store(
         &self,
         consensus: &Consensus,
@@ -66,9 +66,15 @@ impl<'r> LinkApplicant<'r> {
         from: SocketAddr,
         now_ms: u64,
     ) -> Result<(), LinkChangeError> {
+        let mut known = consensus.state().view()?.links()?.into_iter().map(|row| row.value);
+        let renamed = known.find(|link| {
+            let has_other_name = !link.datacenter.eq_ignore_ascii_case(self.datacenter);
+            has_other_name && link.cluster_id == self.origin.cluster_id && link.incoming.is_some()
+        });
         let edit = |link: &mut Link| {
             self.check_name(link)?;
-            let policy = link.incoming.take().map_or_else(|| DEFAULT_LINK_POLICY.to_owned(), |before| before.policy);
+            let before = link.incoming.take().or_else(|| renamed.clone()?.incoming);
+            let policy = before.map_or_else(|| DEFAULT_LINK_POLICY.to_owned(), |before| before.policy);
             link.incoming = Some(IncomingLink { spki_hash, policy, created_ms: now_ms });
             link.cluster_id = self.origin.cluster_id;
             Ok(())
@@ -81,6 +87,13 @@ impl<'r> LinkApplicant<'r> {
             target: &format!("link from {}", self.datacenter),
             outcome: "ok",
         };
-        link_row::change(consensus, self.datacenter, Some(event), edit).await
+        link_row::change(consensus, self.datacenter, Some(event), edit).await?;
+        let Some(Link { datacenter, .. }) = renamed else { return Ok(()) };
+        let event = AuditEvent { event: event::LINK_REMOVE, target: &format!("link from {datacenter}"), ..event };
+        let remove = |link: &mut Link| {
+            link.incoming = None;
+            Ok(())
+        };
+        link_row::change(consensus, &datacenter, Some(event), remove).await
     }
 }

@@ -171,10 +171,12 @@ impl Enroller {
         request: &EnrolRequest,
     ) -> Result<JoinGrant, GrantFailure> {
         let (consensus, from) = (&self.deps.consensus, joiner.address);
-        check_certificate(&joiner.certificate, &request.name)?;
-        // Any server admits a link, because the other datacenter may reach only some of them.
-        if !consensus.leader_contact().is_leader && request.link.0.is_none() {
-            return Err(GrantFailure::NotLeader);
+        // Another datacenter has its own CA, and may reach only some of the servers. Its request never admits a host.
+        if request.link.0.is_none() {
+            check_certificate(&joiner.certificate, &request.name)?;
+            if !consensus.leader_contact().is_leader {
+                return Err(GrantFailure::NotLeader);
+            }
         }
         let Some(ca) = &self.deps.ca else {
             let why = "the leader admits no host with a token, because its tls.mode is not \"required\"";

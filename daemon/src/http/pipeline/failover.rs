@@ -58,7 +58,7 @@ pub(super) async fn respond(
         Some(FailoverOutcome::Found(response) | FailoverOutcome::NoInstances(response)) => response,
         Some(FailoverOutcome::Unknown(datacenter)) => {
             return Err(ApiError::refused_with_500(format!(
-                "Remote DC has no server currently reachable: the query has found no instance, and {datacenter} does not answer"
+                "Remote DC has no server currently reachable: the query has found no instance, and {datacenter} cannot be asked"
             )));
         }
     };

@@ -412,6 +412,7 @@ async fn handle_on_member(
     if let Some(host) = request.client.agent() {
         context.cluster.liveness.record_request_if_alive(&host.name);
     }
+    context.cluster.acl.add_address_in_watch_mode(&mut request.caller, request.client.address());
     if let Some(datacenter) = outgoing_link::requested_datacenter(route, request) {
         return Box::pin(outgoing_link::handle(context, route, request, &datacenter, body)).await;
     }
@@ -423,7 +424,6 @@ async fn handle_on_member(
     }
     outgoing_link::refuse_local_route(context, route, request)?;
     parse_common_parameters(route, request)?;
-    context.cluster.acl.add_address_in_watch_mode(&mut request.caller, request.client.address());
     let response = pin!(authorize_and_run(context, route, request, body));
     if !request.client.is_proxy() {
         return response.await;

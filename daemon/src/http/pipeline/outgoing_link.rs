@@ -22,7 +22,7 @@ use crate::upstream::difference::{Offer, RequestKey};
 use hyper::header::{CACHE_CONTROL, HeaderMap, USER_AGENT};
 use hyper::{Response, Uri};
 use konsul_api::link::LinkState;
-use konsul_state::Index;
+use konsul_state::{Index, Level, Resource};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -86,6 +86,7 @@ pub(super) async fn handle(
     // The permissions are as current as those for the same request to this datacenter.
     let accepts_stale = is_read && linked.accepts_stale(options);
     context.cluster.consensus.permit(if accepts_stale { Consistency::Stale } else { Consistency::Leader }).await?;
+    linked.check_named_object()?;
     let mut response = if is_read {
         linked.read(accepts_stale).await?
     } else {
@@ -104,6 +105,26 @@ impl LinkedRequest<'_> {
         let default = self.context.host.config.default_consistency;
         let default = if self.request.query.has("cached") { Consistency::Stale } else { default };
         options.consistency(default, || self.context.leader_contact()) == Consistency::Stale
+    }
+
+    /// Checks the permission for the key, service or host in the path. The other datacenter does so too, but only this one knows the
+    /// token, and can record what it lacks.
+    fn check_named_object(&self) -> Result<(), ApiError> {
+        let LinkedRequest { context, route, request, datacenter } = *self;
+        let resource = match route.template().rsplit('/').next() {
+            Some("{key}") => Resource::Key,
+            Some("{service}") => Resource::Service,
+            Some("{node}") => Resource::Node,
+            Some(_) | None => return Ok(()),
+        };
+        let view = context.cluster.consensus.state().view()?;
+        let guard = context.cluster.acl.guard_in_datacenter(&request.caller, Some(datacenter), &view)?;
+        let level = if route.method == Method::Get { Level::Read } else { Level::Write };
+        let checked = guard.require(resource, request.path_suffix, level);
+        // Lists are filtered instead.
+        let is_list = route.method == Method::Get
+            && (resource != Resource::Key || request.query.has("recurse") || request.query.has("keys"));
+        if is_list { Ok(()) } else { Ok(checked?) }
     }
 
     fn grant(&self) -> Result<Grant, ApiError> {

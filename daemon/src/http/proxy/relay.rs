@@ -58,6 +58,10 @@ const HOP_BY_HOP_HEADERS: [HeaderName; 17] = [
 /// How many servers may pass on a request that they did not begin, because they are stopping.
 const SERVER_ATTEMPTS_MAX: usize = 3;
 
+/// Marks a response that a server got over a link. The contact to that server says nothing about its age.
+#[derive(Clone, Copy)]
+pub(crate) struct FromOtherDatacenter;
+
 /// Sends requests to servers. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Relay {
@@ -210,6 +214,9 @@ impl Relay {
         };
         let validity = CacheValidity::from_headers(&head.headers);
         let mut response = headers::response(head.status, body);
+        if head.headers.contains_key(name::FROM_OTHER_DATACENTER) {
+            response.extensions_mut().insert(FromOtherDatacenter);
+        }
         *response.headers_mut() = strip_hop_by_hop(head.headers);
         if let Some(validity) = validity {
             response.extensions_mut().insert(validity);

@@ -12,7 +12,7 @@ use crate::http::protocol::error::ApiError;
 use crate::peer::AgentConnection;
 use crate::raft::{Consistency, ReadError};
 use crate::tasks::TaskTracker;
-use crate::tls::AgentProtocol;
+use crate::tls::{AgentProtocol, DATACENTER_ALPN};
 use crate::upstream::limit_unsent_bytes;
 use futures_util::FutureExt as _;
 use hyper::Request;
@@ -69,7 +69,8 @@ pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: 
 }
 
 fn is_http2(stream: &TlsStream<TcpStream>) -> bool {
-    stream.get_ref().1.alpn_protocol() == Some(AgentProtocol::Http2.name())
+    let names = [AgentProtocol::Http2.name(), AgentProtocol::Http2.name_between_datacenters()];
+    stream.get_ref().1.alpn_protocol().is_some_and(|name| names.contains(&name))
 }
 
 /// The quotas of the links that have a connection, by their key.
@@ -84,6 +85,14 @@ impl LinkQuotas {
         quotas.insert(spki, Arc::downgrade(&quota));
         quota
     }
+}
+
+/// What a client says about itself. It has proved only the key.
+#[derive(Clone, Copy)]
+struct Claim<'c> {
+    name: &'c str,
+    spki: &'c [u8; 32],
+    is_link: bool,
 }
 
 /// The owner of the key that a connection has proved.
@@ -103,7 +112,9 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, quotas: Arc<Lin
     let ServedNode::MemberOrWaiting { waiting, context } = &server.backend else { return };
     // After a restart, this node is a member again shortly.
     let Some(context) = waiting.wait_for_membership(context).await else { return };
-    let (client, _link_slot) = match find_owner(context, &name, &spki_sha256).await {
+    let is_link = stream.get_ref().1.alpn_protocol().is_some_and(|name| DATACENTER_ALPN.contains(&name));
+    let claim = Claim { name: &name, spki: &spki_sha256, is_link };
+    let (client, _link_slot) = match find_owner(context, claim).await {
         Ok(Some(KeyOwner::Agent(name))) => {
             (Client::Agent(AgentClient { address, name, has_new_heartbeat: AtomicBool::new(false) }.into()), None)
         }
@@ -131,7 +142,7 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, quotas: Arc<Lin
     };
     tokio::select! {
         () = serving => {}
-        () = until_removed(context, &name, &spki_sha256) => tracing::debug!(host = name, "the host was removed, so its connection ends"),
+        () = until_removed(context, claim) => tracing::debug!(host = name, "the host was removed, so its connection ends"),
     }
 }
 
@@ -143,13 +154,13 @@ fn move_to_current_runtime(stream: &mut TlsStream<TcpStream>) -> io::Result<()> 
     limit_unsent_bytes(socket)
 }
 
-/// Returns the owner of this key, or `None` if the cluster does not know it. `name`: the one that the host claims.
-async fn find_owner(context: &MemberContext, name: &str, spki: &[u8; 32]) -> Result<Option<KeyOwner>, ReadError> {
+/// Returns the owner of this key, or `None` if the cluster does not know it.
+async fn find_owner(context: &MemberContext, claim: Claim<'_>) -> Result<Option<KeyOwner>, ReadError> {
     let consensus = &context.cluster.consensus;
     // This node may not know yet that the host has joined.
     for consistency in [Consistency::Stale, Consistency::Leader] {
         let permit = consensus.permit(consistency).await?;
-        let owner = owner_in_view(&consensus.view(&permit)?, name, spki);
+        let owner = owner_in_view(&consensus.view(&permit)?, claim);
         if let Some(owner) = owner.map_err(|source| ReadError::StateUnreadable { source })? {
             return Ok(Some(owner));
         }
@@ -157,18 +168,19 @@ async fn find_owner(context: &MemberContext, name: &str, spki: &[u8; 32]) -> Res
     Ok(None)
 }
 
-fn owner_in_view(view: &View, name: &str, spki: &[u8; 32]) -> Result<Option<KeyOwner>, StateError> {
-    Ok(match view.agent_host(name)?.filter(|host| host.value.spki_hash == *spki) {
-        Some(host) => Some(KeyOwner::Agent(host.value.name.into())),
-        None => view.link_from_key(spki)?.map(|link| KeyOwner::Datacenter(link.value.datacenter)),
-    })
+fn owner_in_view(view: &View, claim: Claim<'_>) -> Result<Option<KeyOwner>, StateError> {
+    if claim.is_link {
+        return Ok(view.link_from_key(claim.spki)?.map(|link| KeyOwner::Datacenter(link.value.datacenter)));
+    }
+    let host = view.agent_host(claim.name)?.filter(|host| host.value.spki_hash == *claim.spki);
+    Ok(host.map(|host| KeyOwner::Agent(host.value.name.into())))
 }
 
 /// Returns shortly after the host was removed. The removal of a link wakes all watchers.
-async fn until_removed(context: &MemberContext, host: &str, spki: &[u8; 32]) {
+async fn until_removed(context: &MemberContext, claim: Claim<'_>) {
     let consensus = &context.cluster.consensus;
-    let mut changes = subscribe(consensus.watches(), host);
-    while consensus.state().view().and_then(|view| owner_in_view(&view, host, spki)).is_ok_and(|it| it.is_some()) {
+    let mut changes = subscribe(consensus.watches(), claim.name);
+    while consensus.state().view().and_then(|view| owner_in_view(&view, claim)).is_ok_and(|it| it.is_some()) {
         changes.next().await;
     }
     sleep(REMOVAL_GRACE_PERIOD).await;

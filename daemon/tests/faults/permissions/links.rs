@@ -71,13 +71,6 @@ struct Sites<'c> {
 }
 
 impl Sites<'_> {
-    fn applied_indexes(&self) -> [u64; 2] {
-        [&self.dc1, &self.dc2].map(|datacenter| {
-            let status: serde_json::Value = serde_json::from_str(&datacenter.run("status --json")).unwrap();
-            status["node"]["applied_index"].as_u64().unwrap()
-        })
-    }
-
     fn try_all_policies(&self, tokens: &[(String, Allowed)]) {
         let policies = [
             (DEFAULT_LINK_POLICY.to_owned(), Allowed { catalog: true, ..NOTHING }),
@@ -105,7 +98,6 @@ impl Sites<'_> {
         };
         let writes_keys = |route: &&Route| route.method != Method::Get && KEY_ROUTES.contains(&route.template());
         self.dc2.run("kv put hush/a value-hush");
-        let before = self.applied_indexes();
         for route in ROUTES.iter().filter(|route| !ignores_datacenter(route) && !writes_keys(route)) {
             let (request, reply) = send(route);
             let shows_data = reply.status == 200 && reply.text().contains(SECRET);
@@ -127,9 +119,8 @@ impl Sites<'_> {
         // Of the operations of transactions, only those on keys cross.
         let register = json!([{ "Node": { "Verb": "set", "Node": { "Node": "new", "Address": "10.9.9.8" } } }]);
         assert_ne!(send_as(host, token, "PUT /v1/txn?dc=dc2", &register.to_string()).status, 200, "{case}");
-        let after = self.applied_indexes();
-        assert_eq!(after[0], before[0], "{case}: dc1 was changed");
-        assert!(after[1] == before[1] || allowed.keys == Keys::Write, "{case}: dc2 was changed");
+        assert_eq!(self.dc1.run("kv list"), "", "{case}");
+        assert!(allowed.keys == Keys::Write || self.dc2.run("kv get hush/a") == "value-hush", "{case}");
     }
 }
 

@@ -131,8 +131,8 @@ fn parse_ttl(text: &str) -> Result<Duration, ApiError> {
     })
 }
 
-async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let options = JoinTokenOptions::parse(&upload::read(body, REQUEST_LIMIT).await?)?;
+/// Gives a single node or static peers a CA of their own, and returns its pin.
+pub(crate) async fn ensure_own_ca(context: &MemberContext) -> Result<[u8; 32], ApiError> {
     if let Some(setup) = &context.cluster.certificates.join_prerequisites {
         setup.ensure_joinable().await.map_err(|error| match error {
             JoinPrerequisitesError::Stopping => ApiError::stopping(),
@@ -145,7 +145,12 @@ async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload)
         drop(context.view(Consistency::Leader).await?);
         ca.enable_join_tokens().await.map_err(|error| ApiError::conflict(chain(&error)))?;
     }
-    let pin = ca_pin(context).await?;
+    ca_pin(context).await
+}
+
+async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let options = JoinTokenOptions::parse(&upload::read(body, REQUEST_LIMIT).await?)?;
+    let pin = ensure_own_ca(context).await?;
     let purpose = match options.role {
         JoinRole::Voter | JoinRole::Learner => Purpose::Join { ca_pin: pin },
         JoinRole::Agent => Purpose::Agent { ca_pin: pin },

@@ -133,12 +133,10 @@ async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload)
              `konsulctl upgrade finalize`"
         )));
     }
-    let Some(ca) = context.cluster.certificates.ca.clone().filter(|ca| !ca.tls().lacks_join_tokens()) else {
-        return Err(ApiError::conflict(
-            "this cluster has no CA of its own, with whose key it would encrypt that of the link: set tls.mode = \"required\" \
-             on all servers, and run `konsulctl cluster generate-token` once",
-        ));
-    };
+    let lacks_ca = || ApiError::conflict("links need tls.mode = \"required\" on all servers");
+    // The key of a link is encrypted like that of the CA.
+    let ca = context.cluster.certificates.ca.clone().ok_or_else(lacks_ca)?;
+    super::cluster::join_token::ensure_own_ca(context).await?;
     let (operator, own_datacenter) = (Operator::of(context, request), request.datacenter.to_owned());
     // In a task, so that a client that disconnects does not leave the link on one side only.
     let creating = context.tasks.spawn(async move {
