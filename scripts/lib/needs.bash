@@ -51,6 +51,7 @@ declare -A NEEDS=(
   [quiet]="$BUILDS nft $CLIENTS"
   [package]="$PACKS $LINTS_PACKAGES"
   [linted]="$PACKS $LINTS_PACKAGES"
+  [soak]="ip python3"
   [hosts]="$HOSTS_PROGRAMS dig dnsmasq prometheus amtool haproxy nginx openssl faketime runc umoci nft"
   [setup]="$HOSTS_PROGRAMS dig dnsmasq openssl"
   [release]="$PACKS $LINTS_PACKAGES bats jq ip python3 curl gpg zstd apt-ftparchive createrepo_c dnf cmark-gfm mandoc update-ca-certificates umoci"

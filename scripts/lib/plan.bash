@@ -52,6 +52,7 @@ ALL=(
   "clients apps"
   "agents goclient upgrade quiet"
   "counting counts tuned linted"
+  soak
   "hosts install reboots applications tls + typed disaster deploy opentofu tls applications"
   "hosts:hardened tour + lost"
   "holders + holders"

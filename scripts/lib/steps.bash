@@ -248,6 +248,12 @@ step_counting() { scripts/package --tuned --until counting; }
 step_counts() { scripts/package --tuned --until counts; }
 # The time in the packages is kept for the step reproducible, because the same files may be committed before it runs.
 step_tuned() { scripts/package --tuned --out "$(release_packages)" && git log -1 --format=%ct >"$(release_packages).time"; }
+# Debug builds would take many hours, and their memory is not the one that the manual states.
+step_soak() {
+  [[ $EUID -eq 0 ]] || skip "needs root"
+  rm -rf target/tmp/soak && mkdir -p target/tmp && dpkg-deb --extract "$(release_packages)"/konsul_*.deb target/tmp/soak &&
+    scripts/soak --bin target/tmp/soak/usr/bin
+}
 step_linted() { packaging/tests/lint "$(release_packages)"; }
 # Removes only the crates of this workspace. A complete second build would exceed the time limit of a step.
 step_reproducible() {

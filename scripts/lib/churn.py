@@ -1,0 +1,120 @@
+"""The work of clients that never use a name twice, and remove what they create."""
+
+import contextlib
+import http.client
+import json
+import socket
+import struct
+from typing import Any
+
+from hosts import DNS, HTTP, LIMIT_S, Host
+from systems import Konsul
+
+# The counts of one round follow from this number, and from the limits in daemon/docs/sizes.md.
+ROUNDS_TO_FILL = 1000
+# For 100,000 deleted keys, and as many indexes of locks. A transaction has at most 64 operations.
+LOCK_TRANSACTIONS, LOCKS = 2, 60
+# With the other writes, for the 100,000 entries that the log keeps.
+SMALL_WRITES = 80
+# For 10,000 rows of the audit.
+TREE_DELETIONS = 12
+# For 256 MiB of history, and at each host for 32 MiB of responses on a server, and 1,000 on an agent.
+LARGE_READS, LARGE_VALUE = 2, "x" * 72_000
+# At each host, for 32 MiB of DNS answers on a server, and 12,000 on an agent or for a link. Long names need fewer queries.
+LOCAL_NAMES, REMOTE_NAMES, LONG_LABELS = 60, 15, ["t" * 60] * 3
+
+
+class Churn:
+    """The clients of one cluster, which has a link to the other datacenter."""
+
+    def __init__(self, cluster: Konsul[Host], other: str) -> None:
+        self.cluster, self.other = cluster, other
+        self.hosts = [*cluster.servers, *cluster.agents]
+        self.connections = {host: http.client.HTTPConnection(host.address, HTTP, timeout=LIMIT_S) for host in self.hosts}
+
+    def send(self, host: Host, line: str, body: Any = None) -> tuple[Any, str | None]:
+        """Returns the JSON of the response and its index. Repeats a request that fails, as after an election."""
+
+        def attempt() -> tuple[Any, str | None]:
+            connection = self.connections[host]
+            try:
+                method, path = line.split()
+                connection.request(method, path, None if body is None else json.dumps(body))
+                response = connection.getresponse()
+                text = response.read()
+            except (OSError, http.client.HTTPException):
+                connection.close()
+                raise
+            if response.status != 200:
+                raise ValueError(f"{response.status} {text[:200]!r}")
+            return json.loads(text or "null"), response.headers["X-Consul-Index"]
+
+        return self.cluster.until(f"{host.name} answers {line}", attempt)
+
+    def run_round(self, number: int) -> None:
+        """Does the work of one round. The hosts take turns with the writes."""
+        host, name = self.hosts[number % len(self.hosts)], f"{self.cluster.datacenter}-{number}"
+        self.lock(host, name)
+        self.register(host, name)
+        self.send(host, f"PUT /v1/event/fire/{name}", name)
+        for count in range(SMALL_WRITES):
+            self.send(host, f"PUT /v1/kv/{name}/{count % TREE_DELETIONS}/{count}", count)
+        for tree in range(TREE_DELETIONS):
+            self.send(host, f"DELETE /v1/kv/{name}/{tree}/?recurse")
+        for datacenter in (self.cluster.datacenter, self.other):
+            self.read_and_watch(host, f"{name}-read", datacenter)
+        for asked in self.hosts:
+            resolve(asked, [[f"{name}-{n}", *LONG_LABELS, "consul", "service"] for n in range(LOCAL_NAMES)])
+            resolve(asked, [[f"{name}-{n}", *LONG_LABELS, "consul", "service", self.other] for n in range(REMOTE_NAMES)])
+
+    def lock(self, host: Host, name: str) -> None:
+        """Locks keys, which end with their session. Another session is left to expire."""
+        self.send(host, "PUT /v1/session/create", {"TTL": "10s", "NodeChecks": []})
+        session = self.send(host, "PUT /v1/session/create", {"TTL": "60s", "NodeChecks": [], "Behavior": "delete"})[0]["ID"]
+        for part in range(LOCK_TRANSACTIONS):
+            locks = [{"KV": {"Verb": "lock", "Key": f"{name}/lock/{part}/{n}", "Session": session}} for n in range(LOCKS)]
+            self.send(host, "PUT /v1/txn", locks)
+        self.send(host, f"PUT /v1/session/renew/{session}")
+        self.send(host, f"PUT /v1/session/destroy/{session}")
+
+    def register(self, host: Host, name: str) -> None:
+        """Registers a service on this host, and an external host."""
+        self.send(host, "PUT /v1/agent/service/register", {"Name": name, "Port": 80, "Check": {"TTL": "60s"}})
+        self.send(host, f"PUT /v1/agent/check/pass/service:{name}")
+        self.send(host, "PUT /v1/catalog/register", {"Node": f"host-{name}", "Address": "192.0.2.1", "Service": {"Service": name}})
+        for asked in self.hosts:
+            self.send(asked, f"GET /v1/health/service/{name}")
+            resolve(asked, [[name, "service"]] * 2)
+        self.send(host, f"PUT /v1/agent/service/deregister/{name}")
+        self.send(host, "PUT /v1/catalog/deregister", {"Node": f"host-{name}"})
+
+    def read_and_watch(self, writer: Host, name: str, datacenter: str) -> None:
+        """At each host, repeats stale reads, and starts two watches of a list. One ends with a change, and the other one is abandoned."""
+        for key in range(LARGE_READS):
+            self.send(writer, f"PUT /v1/kv/{name}/{key}?dc={datacenter}", LARGE_VALUE)
+        listing = f"/v1/kv/{name}/?recurse&dc={datacenter}"
+        with contextlib.ExitStack() as connections:
+            watches = []
+            for host in self.hosts:
+                index = self.send(host, f"GET {listing}")[1]
+                for key in [*range(LARGE_READS)] * 2:
+                    self.send(host, f"GET /v1/kv/{name}/{key}?stale&dc={datacenter}")
+                watch, abandoned = (http.client.HTTPConnection(host.address, HTTP, timeout=LIMIT_S) for _ in range(2))
+                for connection, path in ((watch, listing), (abandoned, f"/v1/kv/{name}/0?dc={datacenter}")):
+                    connections.enter_context(contextlib.closing(connection)).request("GET", f"{path}&index={index}")
+                watches.append(watch)
+            self.send(writer, f"PUT /v1/kv/{name}/changed?dc={datacenter}", name)
+            for watch in watches:
+                watch.getresponse().read()
+        self.send(writer, f"DELETE {listing}")
+
+
+def resolve(host: Host, names: list[list[str]]) -> None:
+    """Asks for the addresses of names below `consul`, which are given as labels. Like other clients, it gives up on a late reply."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client, contextlib.suppress(TimeoutError):
+        client.settimeout(5)
+        for number, labels in enumerate(names):
+            name = b"".join(bytes([len(label)]) + label.encode() for label in (*labels, "consul", ""))
+            client.sendto(struct.pack(">6H", number, 0x100, 1, 0, 0, 0) + name + struct.pack(">2H", 1, 1), (host.address, DNS))
+        for _ in names:
+            client.recv(4096)
