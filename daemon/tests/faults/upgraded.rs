@@ -173,6 +173,8 @@ fn an_upgrade_a_rollback_and_a_second_upgrade_under_load_lose_no_write() {
         assert!(why.contains("install the newer version there"), "{why}");
     }
     rolling_upgrade(&cluster, "on_again", &own);
+    let why = konsulctl::run_failing(first, "cluster generate-token --role datacenter");
+    assert!(why.contains("upgrade finalize"), "{why}");
     konsulctl::run_ok(first, "upgrade finalize");
     for node in &cluster.nodes {
         wait_until(&format!("{} is at the newest version", node.name), || {
@@ -258,7 +260,11 @@ fn newer_fields_wait_for_the_end_of_the_upgrade_and_do_not_disturb_an_agent_of_t
 #[test]
 #[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
 fn a_restore_into_the_previous_version_warns_of_another_datacenter() {
-    let source = Cluster::with(Options { nodes: 1, http: "datacenter = \"fra1\"\n", ..Options::default() });
+    // The previous version cannot restore an archive of a newer cluster version.
+    let (binary, http) = (Some(previous_binary()), "datacenter = \"fra1\"\n");
+    let source = Cluster::with(Options { nodes: 1, binary, http, ..Options::default() });
+    swap_binary(&source.nodes[0], &own_binary(), false);
+    source.wait_healthy();
     let archive = source.dir.join("fra1.kbs").display().to_string();
     konsulctl::run_ok(&source.nodes[0], &format!("snapshot save {archive}"));
     let target = Cluster::with(Options { nodes: 1, binary: Some(previous_binary()), ..Options::default() });
