@@ -265,6 +265,8 @@ print_time_until() {
 @test "while the other site is lost, local requests work, and known names and consul-template keep the last response" {
   local start
   load_begin 4
+  # The new policy invalidates all cached answers with the next heartbeat, which nothing reports. HAProxy then asks again.
+  sleep 5
   allow_port_8300_of
   start=$(now_ms)
   print_time_until "$start" "all servers know of the cut" link_is unreachable
