@@ -269,6 +269,8 @@ fn every_series_names_its_node_and_cluster_and_no_label_is_unbounded() {
         "service",
         "hosts",
         "severity",
+        // So is the number of links.
+        "to",
     ]);
     for line in series(&busy()) {
         let names = [r#"cluster="c1""#, r#"node="n1""#, r#"cluster_id="11111111-1111-1111-1111-111111111111""#];
