@@ -45,7 +45,7 @@ pub struct OutgoingLinkInfo {
     pub created_at: String,
     /// The addresses of the other cluster.
     pub addresses: Vec<String>,
-    /// What each server of this cluster observes.
+    /// The health of the link on each server of this cluster.
     pub servers: Vec<LinkHealth>,
 }
 

@@ -38,7 +38,7 @@ pub struct Caller {
     principal: Principal,
     /// The client's address. Set only while access control is in watch mode, which records the missing permissions of each client.
     address: Option<IpAddr>,
-    /// What a linked datacenter allows its client; `None`: nothing.
+    /// The permissions that a linked datacenter grants its client; `None`: no permissions.
     delegated: Option<Arc<Permissions>>,
 }
 

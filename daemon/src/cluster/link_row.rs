@@ -26,7 +26,7 @@ pub enum LinkChangeError {
     Propose(#[from] ProposeError),
 }
 
-/// Lets `edit` change the row of a datacenter, which has no direction if there is none yet. Returns when this node has applied the change.
+/// Lets `edit` change the row of a datacenter, or an empty row for a new one. Returns when this node has applied the change.
 pub async fn change(
     consensus: &Consensus,
     datacenter: &str,

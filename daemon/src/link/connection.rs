@@ -63,7 +63,7 @@ impl LinkId {
     }
 }
 
-/// What this server knows of a link. Its receivers are notified when the link goes down, comes back, or has another policy.
+/// The status of a link on this server. Its receivers are notified when the link goes down, comes back, or has another policy.
 pub(super) struct LinkStatus {
     pub(super) state: LinkState,
     pub(super) cause: String,

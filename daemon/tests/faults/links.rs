@@ -1,4 +1,4 @@
-//! What each event in one datacenter does to its links.
+//! Tests how links behave during each event in one datacenter.
 //!
 //! Two datacenters use each other. The events happen in dc1, so each one meets a link on its using side, and the other link on its used
 //! side. The times are printed.

@@ -186,7 +186,7 @@ fn acl_version(link: &LinkRoute) -> u64 {
     hasher.finish()
 }
 
-/// Describes a link for the store. Returns `None` if its answers may not be used any more.
+/// Describes a link for the store. Returns `None` if its answers are no longer valid.
 fn link_status(link: &LinkRoute) -> Option<UpstreamStatus> {
     let upstream = link.upstream_of_last_responses()?;
     Some(UpstreamStatus {

@@ -35,7 +35,7 @@ pub(super) fn requested_datacenter(route: &Route, request: &ApiRequest<'_>) -> O
     (may_cross && is_unambiguous).then(|| String::from_utf8_lossy(named).into_owned())
 }
 
-/// Refuses a linked datacenter on a route that does not cross links, so that nobody looks for a fault of the link.
+/// Refuses a linked datacenter on a route that does not cross links, with an error that does not suggest a broken link.
 pub(super) fn refuse_local_route(
     context: &MemberContext,
     route: &Route,

@@ -113,7 +113,7 @@ async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     Ok(request.respond_json(&report::describe_all(&context.cluster.links, &context.cluster.consensus).await?))
 }
 
-/// Returns the links with one datacenter, or `null` if there are none.
+/// Returns the links with one datacenter, or `null` if it is not linked.
 async fn respond_with_link(context: &MemberContext, request: &ApiRequest<'_>, datacenter: &str) -> ApiResult {
     let links = report::describe_all(&context.cluster.links, &context.cluster.consensus).await?;
     Ok(request.respond_json(&links.iter().find(|link| link.datacenter.eq_ignore_ascii_case(datacenter))))
