@@ -39,7 +39,7 @@ use konsul_state::Index;
 pub use last_responses::LastResponses;
 pub use leader_search::{is_no_leader_error, report_missing_leader};
 pub use nearness::known_server_count;
-pub use request::{Body, RENEW_SESSION_PATH, build_request, clone_if_buffered};
+pub use request::{Body, LEADER_PATH, RENEW_SESSION_PATH, build_request, clone_if_buffered};
 use request::{clone_if_idempotent, leader_address_request};
 use servers::RankedServers;
 use silent_channels::SilentChannels;

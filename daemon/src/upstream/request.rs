@@ -12,6 +12,8 @@ pub type Body = Either<Full<Bytes>, Incoming>;
 
 /// The only write that may be processed twice.
 pub const RENEW_SESSION_PATH: &str = "/v1/session/renew/";
+/// The route by which a host chooses its server.
+pub const LEADER_PATH: &str = "/v1/status/leader";
 
 /// Creates a request of this host itself. `path`: the encoded path, with its query. A client may have chosen a part of it, so it may be too
 /// long.
@@ -26,7 +28,7 @@ pub fn build_request(method: Method, path: &str, body: impl Into<Bytes>) -> Resu
 
 /// Asks for the address of the leader, which may be empty. It needs no token and does not wait.
 pub(super) fn leader_address_request() -> Request<Body> {
-    build_request(Method::GET, "/v1/status/leader", Bytes::new()).expect("the path is valid")
+    build_request(Method::GET, LEADER_PATH, Bytes::new()).expect("the path is valid")
 }
 
 /// Returns a copy of a request that may be processed twice.

@@ -8,6 +8,7 @@ use crate::http::protocol::client::LinkClient;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Method, RequiredPermission, Route};
 use crate::link::HEARTBEAT_PATH;
+use crate::upstream::LEADER_PATH;
 use bytes::Bytes;
 use hyper::Response;
 use hyper::header::CONTENT_LENGTH;
@@ -19,18 +20,23 @@ pub(super) struct Admission<'l> {
     _body: Reservation,
 }
 
-/// Refuses a route that does not cross links, and a request beyond the quota. Heartbeats do not count, because a busy link is not down.
+/// Returns whether a linked server asks this to judge a server. No limit of its clients applies, because a busy link is not down.
+pub(super) fn is_probe(path: &str) -> bool {
+    [HEARTBEAT_PATH, LEADER_PATH].contains(&path)
+}
+
+/// Refuses a route that does not cross links, and a request beyond the quota.
 pub(super) fn admit<'l>(
     host: &HostContext,
     link: &'l LinkClient,
     route: &Route,
     request: &ApiRequest<'_>,
 ) -> Result<Option<Admission<'l>>, ApiError> {
+    if is_probe(route.template()) {
+        return Ok(None);
+    }
     if !route.crosses_links && route.permission != RequiredPermission::LinkConnection {
         return Err(ApiError::forbidden("Permission denied: a linked datacenter cannot use this route"));
-    }
-    if route.template() == HEARTBEAT_PATH {
-        return Ok(None);
     }
     let slot = link.quota.request_slot(request.query.has("index")).map_err(|max| {
         ApiError::too_many_requests(format!("{} already has {max} such requests in progress; retry later", link.label))
@@ -47,7 +53,7 @@ pub(super) fn finish(host: &HostContext, link: &LinkClient, route: &Route, respo
     // The link was removed during the request. Its client must not conclude that its own token was.
     let response =
         response.map_err(|error| if let ApiError::UnknownToken = error { ApiError::UnknownAgent } else { error })?;
-    if route.method != Method::Get || route.template() == HEARTBEAT_PATH {
+    if route.method != Method::Get || is_probe(route.template()) {
         return Ok(response);
     }
     let counted =

@@ -36,7 +36,6 @@ use crate::http::router::{self, ROUTES, RouteMatch};
 use crate::http::routes::cluster::init_or_join;
 use crate::http::routes::issuer;
 use crate::http::workers::Workers;
-use crate::link::HEARTBEAT_PATH;
 use crate::raft::LeaderContact;
 use crate::telemetry::trace;
 use crate::upstream::RENEW_SESSION_PATH;
@@ -123,7 +122,7 @@ fn rate_limit_key(client: &Client, parts: &Parts) -> Option<Arc<str>> {
     let path = parts.uri.path();
     let keeps_alive = path.strip_prefix(INTERNAL_AGENT_PREFIX) == Some("rows")
         || path.starts_with(RENEW_SESSION_PATH)
-        || path == HEARTBEAT_PATH;
+        || matches!(client, Client::Link(_)) && incoming_link::is_probe(path);
     Some(if keeps_alive { format!("{host} keep-alive").into() } else { Arc::clone(host) })
 }
 

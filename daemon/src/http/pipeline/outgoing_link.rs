@@ -173,18 +173,16 @@ impl LinkedRequest<'_> {
 
     /// Adds what an agent needs to cache the response. It compares the index with the revocations of this cluster.
     async fn finish_read(&self, mut response: Response<Body>, grant: &Grant, target: &Uri) -> ApiResult {
-        if self.request.client.agent().is_none() {
+        // An agent before 1.0.0 makes no offer. It would take its contact to this server for that to the other datacenter.
+        let Some(offer) = self.request.client.agent().and_then(|_| Offer::from_headers(self.request.headers)) else {
             return Ok(response);
-        }
+        };
         let validity = CacheValidity { state_index: grant.state_index, token_ttl: self.token_ttl(&grant.link) };
         validity.write_headers(response.headers_mut());
-        if let Some(offer) = Offer::from_headers(self.request.headers) {
-            let key = || {
-                Some(RequestKey::of(&ForwardedRead::from_request(target, &grant.link.headers).non_blocking().digest()))
-            };
-            let digest = response.extensions_mut().remove().unwrap_or_default();
-            difference::encode(self.context, self.request, &mut response, (offer, digest), key).await;
-        }
+        let key =
+            || Some(RequestKey::of(&ForwardedRead::from_request(target, &grant.link.headers).non_blocking().digest()));
+        let digest = response.extensions_mut().remove().unwrap_or_default();
+        difference::encode(self.context, self.request, &mut response, (offer, digest), key).await;
         Ok(response)
     }
 
