@@ -111,6 +111,11 @@ impl SettingsRestore {
             note(is_restored, format!("the exclusion of {} from the history", paths.join(", ")));
             plan.exclusions = if is_restored { missing } else { Vec::new() };
         }
+        for link in archive.links()? {
+            if here.link(&link.value.datacenter)?.is_none() {
+                note(false, format!("the link with {}", link.value.datacenter));
+            }
+        }
         for table in archive.filled_tables()? {
             if let Treatment::LeftBehind(what) = treatment(table) {
                 note(false, what.to_owned());

@@ -32,10 +32,11 @@ const HARMLESS: Event = Event { name: "", begin: |_| (), states: [Some(Up); 2], 
 const CUT: Event = Event { states: [Some(Unreachable); 2], end: |sites| sites.cluster.net().heal(), ..HARMLESS };
 const CRASH: Event = Event { disturbs_dc1: true, end: start_servers, ..HARMLESS };
 
-const EVENTS: [Event; 14] = [
+const EVENTS: [Event; 15] = [
     Event { name: "a cut", begin: cut, ..CUT },
     Event { name: "a cut in one direction", begin: cut_one_direction, ..CUT },
     Event { name: "a new leader", begin: |sites| sites.leader().kill9(), ..CRASH },
+    Event { name: "each server apart from its cluster", begin: split_each_server, disturbs_dc1: true, ..HARMLESS },
     Event { name: "no quorum", begin: lose_quorum, states: [Some(Up), Some(NoLeader)], ..CRASH },
     Event { name: "all servers replaced", begin: replace_servers, disturbs_dc1: true, ..HARMLESS },
     Event { name: "a new CA", begin: |sites| drop(sites.dc1.run("ca rotate")), ..HARMLESS },
@@ -130,6 +131,28 @@ fn cut_one_direction(sites: &mut Sites<'_>) {
     sites.cluster.net().cut(&ways);
 }
 
+/// dc2 still reaches that server, and has to leave it.
+fn split_each_server(sites: &mut Sites<'_>) {
+    let number = |server: &Node| sites.cluster.position(&server.name) + 1;
+    for apart in &sites.dc1.servers {
+        let others = sites.dc1.servers.iter().map(|server| number(server));
+        let ways: Vec<_> = others.flat_map(|other| [(number(apart), other), (other, number(apart))]).collect();
+        sites.cluster.net().cut(&ways);
+        wait_until("the server has no leader", || {
+            let leader = send_as(apart, "", "GET /v1/status/leader", "");
+            ensure(leader.text().trim() == "\"\"", leader.to_string())
+        });
+        for host in &sites.dc2.servers {
+            wait_until("dc2 uses another server", || {
+                let reply = send_as(host, "", &format!("GET {REMOTE_READ}dc1&consistent"), "");
+                ensure(reply.status == 200, reply.to_string())
+            });
+        }
+        sites.cluster.net().heal();
+        sites.cluster.wait_healthy_of(&sites.dc1.servers);
+    }
+}
+
 fn lose_quorum(sites: &mut Sites<'_>) {
     sites.dc1.servers[1..].iter().for_each(|server| server.kill9());
 }
@@ -173,7 +196,8 @@ fn drill(sites: &mut Sites<'_>) {
     let (_, archive) = archives::archive(sites.leader(), "");
     let host = sites.take_host();
     konsulctl::form(host);
-    archives::restore(host, "?allow-cluster-change", &archive);
+    let left_behind = archives::restore(host, "?allow-cluster-change", &archive).coverage.left_behind;
+    assert!(left_behind.iter().any(|what| what == "the link with dc2"), "{left_behind:?}");
     assert_eq!(konsulctl::run_ok(host, "cluster links --json"), "[]");
     assert_eq!(send_as(host, "", "PUT /v1/kv/shared/a?dc=dc2", "").text(), "No path to datacenter");
     host.kill9();
