@@ -1,9 +1,11 @@
 //! Large responses that reach an agent as differences.
 
 use crate::support::agents::{agents, register};
-use crate::support::{Node, Reply, konsulctl, send_as};
+use crate::support::wait::ensure;
+use crate::support::{Node, Reply, konsulctl, send_as, wait_until};
 use serde_json::{Value, json};
 use std::io::Read as _;
+use std::thread;
 
 const GZIP: &str = "Accept-Encoding: gzip\r\n";
 const COMPARED_HEADERS: [&str; 6] = [
@@ -102,4 +104,37 @@ fn an_agent_receives_the_removal_of_its_own_service_as_a_difference() {
     let services: Value = agent.get("/v1/agent/services").unwrap().json();
     assert!(services.as_object().unwrap().len() == 9 && services.get("web-3").is_none(), "{services}");
     assert!(counts(server)[0] > before[0], "{before:?}");
+}
+
+#[test]
+fn the_watchers_of_all_tokens_get_differences_although_their_lists_together_exceed_the_buffer() {
+    const TOKENS: u8 = 40;
+    let cluster = agents(1, 1);
+    let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
+    server.replace_in_config("[http]\n", "[http]\nbuffer_bytes_max = \"16MiB\"\n");
+    server.sighup();
+    server.wait_log(&["buffer_bytes_max"]);
+    let root = konsulctl::run_ok(server, "acl enable --anonymous none");
+    put(server, &root, "/v1/acl/policy", &json!({ "Name": "app", "Rules": r#"key_prefix "" { policy = "read" }"# }));
+    let write = |number: usize| put(server, &root, &format!("/v1/kv/app/{number}"), &json!("x".repeat(30_000)));
+    (0..10).for_each(|number| drop(write(number)));
+    let create_token = |_| {
+        let token: Value = put(server, &root, "/v1/acl/token", &json!({ "Policies": [{ "Name": "app" }] })).json();
+        format!("X-Consul-Token: {}\r\n", token["SecretID"].as_str().unwrap())
+    };
+    let tokens: Vec<String> = (0..TOKENS).map(create_token).collect();
+    let first_reads: Vec<Reply> = tokens.iter().map(|token| get(agent, "/v1/kv/app/?recurse", token)).collect();
+    let watch = format!("/v1/kv/app/?recurse&index={}", first_reads[0].header("X-Consul-Index").unwrap());
+    let before = counts(server)[0];
+    thread::scope(|scope| {
+        for token in &tokens {
+            scope.spawn(|| get(agent, &watch, token));
+        }
+        wait_until("all clients wait", || {
+            let waiting = server.metric("konsul_blocking_queries", "")?;
+            ensure(waiting >= f64::from(TOKENS), waiting.to_string())
+        });
+        write(10);
+    });
+    assert_eq!(counts(server)[0] - before, f64::from(TOKENS));
 }

@@ -5,6 +5,10 @@ use crate::http::protocol::body::Body;
 use crate::upstream::difference::{Offer, ReadKind, RequestKey, SharedDigest, mark_as_difference};
 use hyper::Response;
 
+pub(super) fn read_kind(request: &ApiRequest<'_>) -> ReadKind {
+    if request.query.has("index") { ReadKind::Watch } else { ReadKind::Single }
+}
+
 /// Encodes the body if it fits into the memory of both nodes. `key`: returns that under which the responses to this request are remembered.
 pub(super) async fn encode(
     context: &MemberContext,
@@ -14,9 +18,8 @@ pub(super) async fn encode(
     key: impl FnOnce() -> Option<RequestKey>,
 ) {
     let budget = context.host.limits.difference_budget();
-    let kind = if request.query.has("index") { ReadKind::Watch } else { ReadKind::Single };
     if let Body::Full(body) | Body::FullUnbudgeted(body) = response.body()
-        && offer.applies_to(body.len(), kind, budget)
+        && offer.applies_to(body.len(), read_kind(request), budget)
         && let Some(key) = key()
     {
         let body = body.clone();

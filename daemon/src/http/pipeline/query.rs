@@ -141,14 +141,18 @@ async fn respond_to_offer(
     query: &QueryWithCaller,
     offer: Offer,
 ) -> Result<Response<Body>, ApiError> {
-    let budget = context.host.limits.difference_budget();
-    let large_responses = &context.large_reader.large_responses;
-    if let QueryResponse::Large(view) = &reply
-        && let Some(CollectedList { json, digest }) = large_responses.collect(view, budget.body_bytes_max()).await
-        && json.len() <= offer.body_bytes_max
-    {
-        let whole = QueryResponse::Json(json, SharedCompressedBody::default(), digest);
-        reply = if view.may_be_filtered() { QueryResponse::FilteredByAcls(Box::new(whole)) } else { whole };
+    // Kept until the difference is encoded.
+    let collection;
+    if let QueryResponse::Large(view) = &reply {
+        let bytes_max = context.host.limits.difference_budget().body_bytes_max();
+        collection =
+            context.large_reader.large_responses.collect(view, bytes_max, difference::read_kind(request)).await;
+        if let Some(CollectedList { json, digest, .. }) =
+            collection.list().filter(|list| list.json.len() <= offer.body_bytes_max)
+        {
+            let whole = QueryResponse::Json(json.clone(), SharedCompressedBody::default(), digest.clone());
+            reply = if view.may_be_filtered() { QueryResponse::FilteredByAcls(Box::new(whole)) } else { whole };
+        }
     }
     let digest = reply.shared_digest();
     let mut response = respond(context, request, reply)?;

@@ -14,14 +14,15 @@ use crate::http::limits::MemoryFull;
 use crate::http::protocol::body::Body;
 use crate::http::workers::Workers;
 use crate::tasks::TaskTracker;
-use crate::upstream::difference::SharedDigest;
+use crate::upstream::difference::{ReadKind, SharedDigest};
 use document::DocumentPosition;
 use prometheus_client::metrics::counter::Counter;
+use shared_view::Collection;
 use spill::SpillDir;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use transfer::ResponseTransfer;
 
 #[cfg(test)]
@@ -32,6 +33,9 @@ mod tests;
 const MEMORY_PER_TRANSFER_BYTES: usize = 8 * PIECE_BYTES;
 /// If a client makes its response wait for longer, the rest of the response is written to a file.
 const SPILL_DELAY: Duration = Duration::from_secs(5);
+/// The watched lists that are in memory at the same time. One change ends the queries of all tokens. If all their lists were begun together,
+/// the memory would be full before the first one is complete.
+const COLLECTED_WATCHES_MAX: usize = 8;
 
 /// Sends large responses. Cheap to clone.
 #[derive(Clone)]
@@ -39,6 +43,7 @@ pub(crate) struct LargeResponseSender {
     pub(crate) workers: Workers,
     limits: LiveLimits,
     spill_dir: SpillDir,
+    collection_slots: Arc<Semaphore>,
     /// Owns the tasks that send responses.
     tasks: TaskTracker,
     truncations: Counter,
@@ -47,16 +52,33 @@ pub(crate) struct LargeResponseSender {
 impl LargeResponseSender {
     /// `dir` holds the files for slow clients. `truncations` counts the clients whose response is cut off.
     pub(crate) fn new(limits: LiveLimits, dir: &Path, tasks: TaskTracker, truncations: Counter) -> LargeResponseSender {
-        LargeResponseSender { workers: Workers::start(), limits, spill_dir: SpillDir::in_dir(dir), tasks, truncations }
+        let (spill_dir, collection_slots) = (SpillDir::in_dir(dir), Arc::new(Semaphore::new(COLLECTED_WATCHES_MAX)));
+        LargeResponseSender { workers: Workers::start(), limits, spill_dir, collection_slots, tasks, truncations }
     }
 
-    /// Returns the complete response, which is written once for all clients of the view. Returns `None` if it is longer than `bytes_max`,
+    /// Writes the complete response, once for all clients that need it meanwhile. The result has no list if that is longer than `bytes_max`,
     /// if memory is short, or after an error, which [`LargeResponseSender::stream_body`] then reports.
-    pub(crate) async fn collect(&self, view: &Arc<SharedListView>, bytes_max: usize) -> Option<CollectedList> {
-        view.collected.get_or_init(|| self.write_all_pieces(view, bytes_max)).await.clone()
+    pub(crate) async fn collect(
+        &self,
+        view: &Arc<SharedListView>,
+        bytes_max: usize,
+        kind: ReadKind,
+    ) -> Arc<Collection> {
+        let collection = view.collection();
+        collection.0.get_or_init(|| self.write_all_pieces(view, bytes_max, kind)).await;
+        collection
     }
 
-    async fn write_all_pieces(&self, view: &Arc<SharedListView>, bytes_max: usize) -> Option<CollectedList> {
+    async fn write_all_pieces(
+        &self,
+        view: &Arc<SharedListView>,
+        bytes_max: usize,
+        kind: ReadKind,
+    ) -> Option<CollectedList> {
+        let slot = match kind {
+            ReadKind::Watch => Some(Arc::clone(&self.collection_slots).acquire_owned().await.ok()?),
+            ReadKind::Single => None,
+        };
         let mut job = self.workers.begin_job();
         let mut position = DocumentPosition::default();
         let mut json = Vec::new();
@@ -72,7 +94,7 @@ impl LargeResponseSender {
             (position, json, is_complete) = self.workers.run_step(&mut job, step).await??;
             if is_complete {
                 let json = self.limits.force_reserve_response(json.into());
-                return Some(CollectedList { json, digest: SharedDigest::default() });
+                return Some(CollectedList { json, digest: SharedDigest::default(), _slot: slot });
             }
         }
     }

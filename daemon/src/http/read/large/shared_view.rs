@@ -10,9 +10,9 @@ use konsul_state::{StateError, View};
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
 /// The bytes that are kept for other readers of the same view, for each reader. The oldest job of the workers goes first, so the first of
 /// many readers may be at the end before the last one begins.
@@ -33,15 +33,25 @@ pub(crate) struct SharedListView {
     /// The number of readers that have begun.
     reader_count: AtomicUsize,
     throttle: Arc<QueryThrottle>,
-    /// Set when the first reader has needed the whole document. `None`: it has to be streamed.
-    pub(super) collected: OnceCell<Option<CollectedList>>,
+    /// Does not keep the list, because a view stays open for late readers.
+    collection: Mutex<Weak<Collection>>,
+}
+
+/// The whole document for the readers that need it at present. `None`: it has to be streamed.
+#[derive(Default)]
+pub(crate) struct Collection(pub(super) OnceCell<Option<CollectedList>>);
+
+impl Collection {
+    pub(crate) fn list(&self) -> Option<&CollectedList> {
+        self.0.get()?.as_ref()
+    }
 }
 
 /// A whole document in memory.
-#[derive(Clone)]
 pub(crate) struct CollectedList {
     pub(crate) json: Bytes,
     pub(crate) digest: SharedDigest,
+    pub(super) _slot: Option<OwnedSemaphorePermit>,
 }
 
 /// A written piece.
@@ -127,7 +137,7 @@ impl SharedListView {
             recent_pieces: Mutex::default(),
             reader_count: AtomicUsize::new(0),
             throttle,
-            collected: OnceCell::new(),
+            collection: Mutex::default(),
         }
     }
 
@@ -135,6 +145,14 @@ impl SharedListView {
     /// sending begins before everything is read.
     pub(crate) fn may_be_filtered(&self) -> bool {
         !self.document.is_unfiltered()
+    }
+
+    /// Returns the collection that other readers use, or else an empty one.
+    pub(super) fn collection(&self) -> Arc<Collection> {
+        let mut shared = lock(&self.collection);
+        let collection = shared.upgrade().unwrap_or_default();
+        *shared = Arc::downgrade(&collection);
+        collection
     }
 
     /// Returns how long the view has been open. Meanwhile, LMDB cannot reuse the pages that the view sees.
