@@ -9,6 +9,7 @@
 
 pub mod clock;
 pub mod durable;
+pub mod host_names;
 #[cfg(test)]
 #[path = "../../tests/mangled/mod.rs"]
 mod mangled;

@@ -2,6 +2,7 @@
 
 use super::CONNECT_TIMEOUT;
 use super::connection::{HeartbeatStream, Http1Connection};
+use crate::host_names;
 use crate::tasks::TaskTracker;
 use crate::tls::{AgentProtocol, AgentTls};
 use hyper::client::conn::http1;
@@ -54,8 +55,9 @@ impl Dialer {
     pub(super) async fn handshake(&self, protocol: AgentProtocol, limit: Duration) -> io::Result<TlsStream<TcpStream>> {
         // On the heap, because the state of TLS is large.
         let connected = Box::pin(async {
+            let addresses = host_names::resolve(&self.server).await?;
             // The kernel of the server accepts at once, however busy the server is.
-            let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.server)).await??;
+            let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&addresses[..])).await??;
             set_tcp_options(&stream)?;
             self.tls.connect(stream.peer_addr()?.ip(), stream, self.ca_pin, protocol).await
         });

@@ -18,6 +18,7 @@ use super::protocol::{
     VERSION_MAX, VERSION_MIN, Welcome,
 };
 use super::stream::{Encryption, FramedConnection, TlsConnectError, Transport, set_socket_options};
+use crate::host_names;
 use crate::metrics::{PeerMetrics, PurposeLabel};
 use crate::storage::ElectionGrace;
 use crate::tls::{CertIdentity, MemberId};
@@ -31,7 +32,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -325,7 +326,7 @@ fn needs_rollback_check(purpose: ConnectionPurpose) -> bool {
 
 /// Connects to the first address that answers.
 pub(super) async fn connect(target: &str, silence_max: Duration) -> Result<(TcpStream, SocketAddr), ConnectError> {
-    let addresses = lookup_host(target).await;
+    let addresses = host_names::resolve(target).await;
     let addresses = addresses.map_err(|source| ConnectError::DnsLookup { address: target.to_owned(), source })?;
     let mut failed = ConnectError::NoAddress { address: target.to_owned() };
     for address in addresses {

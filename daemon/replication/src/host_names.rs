@@ -1,0 +1,108 @@
+//! Resolves the host names of servers, and remembers their addresses, so that a cluster keeps working while a name server is down.
+//!
+//! An outdated address does no harm, because each handshake verifies the server.
+
+use konsul_api::sync::lock;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::sync::Mutex;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+/// How long a connection waits for newer addresses than the known ones. The system's resolver waits 5 s for a silent name server.
+const REFRESH_WAIT: Duration = Duration::from_millis(100);
+/// Far more than the servers of all linked clusters.
+const NAMES_MAX: usize = 4_096;
+
+static KNOWN_NAMES: Mutex<BTreeMap<String, KnownName>> = Mutex::new(BTreeMap::new());
+
+#[derive(Clone)]
+struct KnownName {
+    addresses: Vec<SocketAddr>,
+    is_refreshing: bool,
+}
+
+/// Returns the addresses of `host:port`. If this future is dropped, the lookup continues for the next call.
+pub async fn resolve(target: &str) -> io::Result<Vec<SocketAddr>> {
+    match target.parse() {
+        Ok(address) => Ok(vec![address]),
+        Err(_name) => resolve_with(target, |target| Ok(target.to_socket_addrs()?.collect())).await,
+    }
+}
+
+async fn resolve_with(
+    target: &str,
+    look_up: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+) -> io::Result<Vec<SocketAddr>> {
+    let known = lock(&KNOWN_NAMES).get_mut(target).map(|known| {
+        let before = known.clone();
+        known.is_refreshing = true;
+        before
+    });
+    if let Some(KnownName { addresses, is_refreshing: true }) = known {
+        return Ok(addresses);
+    }
+    let target = target.to_owned();
+    let lookup = spawn_blocking(move || {
+        let found = look_up(&target);
+        remember(target, found)
+    });
+    match known {
+        Some(known) => timeout(REFRESH_WAIT, lookup).await.unwrap_or(Ok(Ok(known.addresses)))?,
+        None => lookup.await?,
+    }
+}
+
+/// Ends a lookup. Returns the known addresses if it has failed.
+fn remember(target: String, found: io::Result<Vec<SocketAddr>>) -> io::Result<Vec<SocketAddr>> {
+    let mut names = lock(&KNOWN_NAMES);
+    let known = names.remove(&target);
+    let addresses = found.or_else(|error| known.map(|known| known.addresses).ok_or(error))?;
+    if names.len() >= NAMES_MAX {
+        names.pop_first();
+    }
+    names.insert(target, KnownName { addresses: addresses.clone(), is_refreshing: false });
+    Ok(addresses)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt as _;
+    use std::sync::mpsc;
+
+    fn addresses(port: u16) -> Vec<SocketAddr> {
+        vec![SocketAddr::from(([192, 0, 2, 1], port))]
+    }
+
+    fn fail(_: &str) -> io::Result<Vec<SocketAddr>> {
+        Err(io::Error::other("no name server"))
+    }
+
+    async fn wait_until_resolved_to(target: &str, port: u16) {
+        while resolve_with(target, fail).await.ok() != Some(addresses(port)) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_known_name_waits_for_no_silent_name_server_and_follows_its_late_answer() {
+        assert!(resolve_with("known:1", fail).await.is_err());
+        assert_eq!(resolve_with("known:1", |_| Ok(addresses(1))).await.unwrap(), addresses(1));
+        let (answer, answered) = mpsc::channel();
+        assert_eq!(resolve_with("known:1", move |_| answered.recv().unwrap()).await.unwrap(), addresses(1));
+        assert_eq!(resolve_with("known:1", |_| Ok(addresses(3))).await.unwrap(), addresses(1), "one lookup at a time");
+        answer.send(Ok(addresses(2))).unwrap();
+        wait_until_resolved_to("known:1", 2).await;
+    }
+
+    #[tokio::test]
+    async fn an_abandoned_lookup_serves_the_next_attempt() {
+        let (answer, answered) = mpsc::channel();
+        assert!(resolve_with("slow:1", move |_| answered.recv().unwrap()).now_or_never().is_none());
+        answer.send(Ok(addresses(1))).unwrap();
+        wait_until_resolved_to("slow:1", 1).await;
+    }
+}
