@@ -63,6 +63,8 @@ struct StoredResult {
     index: u64,
     /// When the newest result has to be written; `None`: the catalog has it.
     next_write_at: Option<Instant>,
+    /// Whether a write has ended without a response, so that the catalog may have or get another result.
+    is_uncertain: bool,
 }
 
 fn result_from_row(row: &Row<Check<'_>>) -> CheckResult {
@@ -72,7 +74,12 @@ fn result_from_row(row: &Row<Check<'_>>) -> CheckResult {
 impl CheckState {
     /// Starts with the result in the catalog. `end`: the deadline of a TTL check.
     pub(super) fn new(row: &Row<Check<'_>>, end: Instant, deregister_after: Duration) -> CheckState {
-        let written = StoredResult { result: result_from_row(row), index: row.modify_index.get(), next_write_at: None };
+        let written = StoredResult {
+            result: result_from_row(row),
+            index: row.modify_index.get(),
+            next_write_at: None,
+            is_uncertain: false,
+        };
         let state = CheckState {
             id: row.value.id.to_owned(),
             service_id: row.value.service_id.to_owned(),
@@ -168,7 +175,7 @@ impl CheckState {
         let result = result_from_row(row);
         if result != written.result {
             self.set_newest_result(&result);
-            *written = StoredResult { result, index: row.modify_index.get(), next_write_at: None };
+            (written.result, written.next_write_at) = (result, None);
             self.client_result_signal.notify_one();
         }
     }
@@ -199,7 +206,8 @@ impl CheckState {
         let changes_role = [STANDBY_MARK, DRAIN_MARK]
             .iter()
             .any(|mark| found.output.starts_with(mark) != written.result.output.starts_with(mark));
-        if found.status != written.result.status || is_first || changes_role || self.has_pre_reboot_status() {
+        let may_differ = found.status != written.result.status || written.is_uncertain || self.has_pre_reboot_status();
+        if may_differ || is_first || changes_role {
             // On the heap, because thousands of checks only wait.
             return Box::pin(self.write(home, &mut written, found)).await;
         }
@@ -219,7 +227,7 @@ impl CheckState {
         result: CheckResult,
     ) -> Result<(), CatalogError> {
         // Set until the write succeeds: if the caller gives up, the task of the check writes the result later.
-        written.next_write_at = Some(Instant::now() + RETRY_DELAY);
+        (written.next_write_at, written.is_uncertain) = (Some(Instant::now() + RETRY_DELAY), true);
         let report =
             CheckReport { node: &home.node, check_id: &self.id, status: result.status, output: &result.output };
         let WriteOutcome { index, .. } = home.catalog.write(&CatalogWrite::ReportCheck(report)).await?;
@@ -234,7 +242,7 @@ impl CheckState {
                 "the status of a check changed"
             );
         }
-        *written = StoredResult { result, index: index.get(), next_write_at: None };
+        *written = StoredResult { result, index: index.get(), next_write_at: None, is_uncertain: false };
         self.has_pre_reboot_status.store(false, Ordering::Relaxed);
         Ok(())
     }

@@ -1,8 +1,11 @@
 //! Tests the agent with a real state, but without a cluster.
 
+use super::check_state::{CheckState, HostCatalog};
+use super::probe::CheckResult;
 use super::*;
 use crate::storage::ScratchState;
 use crate::watch::Watches;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use konsul_state::{
     Command, CommandTimes, FormCluster, Index, Proposal, SERF_HEALTH, StateError, VERSION_OF_SESSIONS, View,
@@ -15,6 +18,8 @@ struct TestCatalog {
     scratch: ScratchState,
     watches: Watches,
     index: Mutex<u64>,
+    /// Whether the next write is applied, but never answered.
+    loses_response: Mutex<bool>,
     dir: tempfile::TempDir,
 }
 
@@ -22,7 +27,13 @@ impl TestCatalog {
     fn new() -> Arc<TestCatalog> {
         let dir = tempfile::tempdir().unwrap();
         let scratch = ScratchState::create(dir.path()).unwrap();
-        let state = TestCatalog { scratch, watches: Watches::new(), index: Mutex::default(), dir };
+        let state = TestCatalog {
+            scratch,
+            watches: Watches::new(),
+            index: Mutex::default(),
+            loses_response: Mutex::default(),
+            dir,
+        };
         let mut form = Vec::new();
         Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS }).encode(&mut form);
         state.apply(&form);
@@ -79,6 +90,9 @@ impl Catalog for TestCatalog {
             let mut command = Vec::new();
             write.encode(&mut command);
             let (outcome, index) = self.apply(&command);
+            if std::mem::take(&mut *self.loses_response.lock().unwrap()) {
+                std::future::pending::<()>().await;
+            }
             let row_existed = CatalogWrite::convert_outcome(outcome)?;
             Ok(WriteOutcome { row_existed, index })
         })
@@ -174,6 +188,26 @@ async fn a_check_and_its_status_outlive_a_restart_of_the_agent() {
     running.agent.register_service(&web, true).await.unwrap();
     assert_eq!(state.status("service:web").unwrap().0, CheckStatus::Passing);
     running.stop().await;
+}
+
+#[tokio::test]
+async fn a_status_is_written_again_after_an_abandoned_write_of_another_one() {
+    let state = TestCatalog::with_host();
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
+    running.agent.register_check(&CheckDefinition::parse(br#"{"Name":"a","TTL":"1h"}"#).unwrap()).await.unwrap();
+    running.agent.report_ttl_result("a", CheckStatus::Critical, "down").await.unwrap();
+    running.stop().await;
+    let view = state.scratch.store().view().unwrap();
+    let check = CheckState::new(&view.check("n1", "a").unwrap().unwrap(), Instant::now(), Duration::ZERO);
+    drop(view);
+    let home = HostCatalog { catalog: Arc::clone(&state) as _, node: "n1".into() };
+
+    *state.loses_response.lock().unwrap() = true;
+    let passing = CheckResult { status: CheckStatus::Passing, output: "up".to_owned() };
+    assert!(check.report_result(&home, passing).now_or_never().is_none());
+    assert_eq!(state.status("a").unwrap().0, CheckStatus::Passing);
+    check.report_result(&home, CheckResult::critical("down")).await.unwrap();
+    assert_eq!(state.status("a").unwrap().0, CheckStatus::Critical);
 }
 
 #[tokio::test]
