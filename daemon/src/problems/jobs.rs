@@ -33,16 +33,18 @@ fn is_host_name(text: &str) -> bool {
 }
 
 fn problem_of(entry: &Entry<'_>, guard: &AclGuard, now_ms: u64) -> Option<Problem> {
-    // The key was never locked, or the job is running.
-    if entry.lock_index == 0 || entry.session.is_some() || entry.value.len() > RECORD_BYTES_MAX {
+    if entry.lock_index == 0 || entry.value.len() > RECORD_BYTES_MAX {
         return None;
     }
     let JobRun { host, started, exit_code, next_due_by } = serde_json::from_slice(entry.value).ok()?;
     // Any client that may write the key chooses this text.
     let host = if is_host_name(&host) { host } else { "unknown".to_owned() };
     let overdue_ms = next_due_by.as_deref().and_then(parse_rfc3339).map(|due_ms| due_ms + OVERDUE_GRACE_MS);
+    let overdue_ms = overdue_ms.filter(|at_ms| *at_ms <= now_ms);
+    let is_running = entry.session.is_some();
     let (event, since) = match exit_code {
-        Some(0) => ("has missed a period".to_owned(), Some(overdue_ms.filter(|at_ms| *at_ms <= now_ms)?)),
+        _ if is_running => (format!("is still running on {host}, and has missed a period"), Some(overdue_ms?)),
+        Some(0) => ("has missed a period".to_owned(), Some(overdue_ms?)),
         Some(code) => (format!("has failed on {host} with code {code}"), parse_rfc3339(&started)),
         None => (format!("was killed on {host}"), parse_rfc3339(&started)),
     };
@@ -52,12 +54,16 @@ fn problem_of(entry: &Entry<'_>, guard: &AclGuard, now_ms: u64) -> Option<Proble
     } else {
         (format!("{HIDDEN_ID_PREFIX}{}", entry.create_index.get()), format!("a job {event}"))
     };
-    let cause = "its next run ends this problem, and so does deleting its key".to_owned();
+    let cause = if is_running {
+        "all hosts wait for its lock; if it hangs, stop it there"
+    } else {
+        "its next run ends this problem, and so does deleting its key"
+    };
     Some(Problem {
         hosts: vec![host.clone()],
         name: host,
         since,
-        explanation: Explanation { cause, ..Explanation::default() },
+        explanation: Explanation { cause: cause.to_owned(), ..Explanation::default() },
         ..Problem::new(id, ProblemReason::JobFailed, Severity::Warning, text)
     })
 }
@@ -106,6 +112,9 @@ mod tests {
         let due = |time| text(&format!(r#","exit_code":0,"next_due_by":"2026-01-03T{time}Z""#), 1, None);
         assert_eq!(due("02:00:00").unwrap(), "the job jobs/a has missed a period");
         assert_eq!(due("02:59:00"), None);
+        let running = |time| text(&format!(r#","next_due_by":"2026-01-03T{time}Z""#), 1, Some([1; 16]));
+        assert_eq!(running("02:00:00").unwrap(), "the job jobs/a is still running on n4, and has missed a period");
+        assert_eq!(running("02:59:00"), None);
         assert_eq!(text("", 1, Some([1; 16])), None);
         assert_eq!(text("", 0, None), None);
         assert_eq!(text("not JSON", 1, None), None);

@@ -1,4 +1,4 @@
-//! Finds units of this host that run something without the lock that was meant to guard them.
+//! Finds units of this host that run something without the lock that was meant to guard them, and jobs that cannot run.
 
 use super::finding::{Finding, SUDO_REMEDY, unknown, warning};
 use crate::host::program;
@@ -7,7 +7,7 @@ use std::{fs, path::Path};
 const CHECK_NAME: &str = "units under a lock";
 const PAGE: &str = "/usr/share/doc/konsul/daemon/docs/applications-reference.md";
 const PROPERTIES: &str = "Id,ExecCondition,ExecStartPre,ExecStart,ExecStartPost,ExecReload,ExecStop,ExecStopPost,\
-     Unit,Requires,Wants,BindsTo,DropInPaths";
+     Unit,Requires,Wants,BindsTo,DropInPaths,TimersCalendar,ActiveState";
 /// The beginning of the unit that the drop-in for jobs lets a timer start.
 const JOB_HOLDER: &str = "Unit=konsul-once@";
 
@@ -18,7 +18,8 @@ pub(super) fn check() -> Vec<Finding> {
     }
     match program::run("systemctl", &["show", "--all", "--property", PROPERTIES, "--", "*.service", "*.timer"]) {
         Ok(shown) => {
-            shown.split("\n\n").filter_map(|unit| unguarded_lines(unit).or_else(|| unguarded_timer(unit))).collect()
+            let find = |unit| unguarded_lines(unit).or_else(|| unguarded_timer(unit)).or_else(|| failing_job(unit));
+            shown.split("\n\n").filter_map(find).collect()
         }
         Err(error) => vec![unknown(CHECK_NAME, format!("{error:#}"), SUDO_REMEDY)],
     }
@@ -56,6 +57,21 @@ fn unguarded_timer(unit: &str) -> Option<Finding> {
     })
 }
 
+/// Finds a job whose holder has failed, or will. The cluster cannot report one that has never got its lock.
+fn failing_job(unit: &str) -> Option<Finding> {
+    let id = property(unit, "Id");
+    if id.starts_with("konsul-once@") && property(unit, "ActiveState") == "failed" {
+        return Some(warning(
+            CHECK_NAME,
+            format!("{id} has failed"),
+            format!("`journalctl --unit {id}` has the reason"),
+        ));
+    }
+    let has_no_period =
+        unit.lines().any(|line| line.starts_with(JOB_HOLDER)) && property(unit, "TimersCalendar").is_empty();
+    has_no_period.then(|| warning(CHECK_NAME, format!("{id} has no period for its job"), "give it an OnCalendar="))
+}
+
 /// Returns the setting with which a timer bypasses the holder, and the unit that it starts. A timer's own `Unit=` wins over a drop-in.
 fn direct_start<'u>(timer: &'u str, job: &'u str) -> Option<(&'static str, &'u str)> {
     if !timer.lines().any(|line| line.starts_with(JOB_HOLDER)) {
@@ -86,6 +102,20 @@ mod tests {
         assert_eq!(found(&[before, ("ExecStart", "a")]), None);
         let holder = "/usr/bin/konsulctl lock a/lock --unit a.service";
         assert_eq!(found(&[("ExecStart", holder), ("ExecStopPost", holder)]), None);
+    }
+
+    #[test]
+    fn a_job_is_named_if_its_holder_has_failed_or_its_timer_has_no_calendar() {
+        for (unit, expected) in [
+            ("Id=konsul-once@a.service\nActiveState=failed", Some("konsul-once@a.service has failed")),
+            ("Id=konsul-once@a.service\nActiveState=inactive", None),
+            ("Id=a.service\nActiveState=failed", None),
+            ("Id=a.timer\nUnit=konsul-once@a.service", Some("a.timer has no period for its job")),
+            ("Id=a.timer\nUnit=konsul-once@a.service\nTimersCalendar={ OnCalendar=*-*-* 00:00:00 }", None),
+            ("Id=a.timer\nUnit=a.service", None),
+        ] {
+            assert_eq!(failing_job(unit).map(|finding| finding.found).as_deref(), expected, "{unit}");
+        }
     }
 
     #[test]
