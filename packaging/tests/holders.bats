@@ -282,13 +282,40 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   done
 }
 
+# lock_unit NAME LINE...: runs a further service under a lock, on host 2 only.
+lock_unit() {
+  put_unit 2 "$@"
+  on 2 cp /etc/konsul/slow.token "/etc/konsul/$1.token"
+  on 2 install -D /usr/share/konsul/lock.conf "/etc/systemd/system/$1.service.d/lock.conf"
+  on 2 systemctl daemon-reload
+  on 2 systemctl start "$1"
+  wait_until "$1 runs" 30 runs 2 "$1"
+}
+
+@test "a start right after a stop succeeds" {
+  lock_unit quick 'ExecStart=sleep infinity'
+  for _ in 1 2 3 4 5; do
+    on 2 sh -c 'systemctl stop quick && systemctl start quick'
+    wait_until "it runs again" 30 runs 2 quick
+  done
+  on 2 systemctl stop quick
+}
+
+@test "after a lost lock, a service is killed, but its ExecStopPost= runs to the end" {
+  lock_unit mounter 'ExecStart=/usr/local/bin/stops-in 600' KillMode=mixed TimeoutStopSec=1h 'ExecStopPost=sh -ec "sleep 3; touch /run/released"'
+  on 1 konsulctl sessions end "$(session_of mounter/lock)"
+  wait_until "the line has ended" 30 on 2 test -e /run/released
+  journal_has 2 "is killed" konsul-lock@mounter.service
+  on 2 systemctl stop mounter
+}
+
 @test "doctor names a unit that lock guards only in part, and a timer that ignores its drop-in" {
   put_unit 2 earlier ExecStartPre=true 'ExecStart=konsulctl lock earlier/lock -- true' RemainAfterExit=yes
   printf '%s\n' '[Timer]' OnCalendar=2100-01-01 Unit=report.service | put_file 2 /etc/systemd/system/report.timer
   on 2 systemctl enable earlier
   run on 2 konsulctl doctor
   [[ $output == *"earlier.service runs ExecStartPre= without its lock"* && $output == *"report.timer starts report.service without"* ]]
-  [[ $(grep --count 'without its lock' <<<"$output") == 2 ]]
+  [[ $(grep --count 'without its lock' <<<"$output") == 2 && $output == *"konsul-once@report.service has failed"* ]]
 }
 
 @test "removing Konsul hands over, and lets no unit start, even with a link in place of the drop-in" {

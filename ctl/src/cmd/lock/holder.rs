@@ -10,7 +10,7 @@
 //! | `environment` | the holder's session has the lock | |
 
 use super::{
-    systemctl::{POLL_INTERVAL, Service},
+    systemctl::{POLL_INTERVAL, Service, ServiceState},
     unit_status::serve_watchdog,
 };
 use crate::{
@@ -19,6 +19,7 @@ use crate::{
     output::Output,
 };
 use anyhow::Context as _;
+use rustix::process::Signal;
 use sd_notify::NotifyState;
 use std::{convert::Infallible, env, fs, future::pending, io, path::PathBuf, time::Duration};
 use tokio::{
@@ -28,7 +29,7 @@ use tokio::{
 
 /// How long a service may stop without its lock, before it is killed. The lock delay of 15 s keeps other hosts waiting for that long.
 const STOP_TIME: Duration = Duration::from_secs(12);
-/// Pause between two kills. systemd runs the next line of a stop after each, which may have to drop an address.
+/// Pause between two kills. After each, systemd may run another `ExecStop=` line.
 const KILL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the start of a standby waits for the lock. If it gets the lock by then, `systemctl start` reports how the service has started.
 const FIRST_ATTEMPT_TIME: Duration = Duration::from_secs(2);
@@ -214,19 +215,21 @@ impl HolderUnit {
     /// Has systemd stop the service, and then ends the processes that its unit leaves behind.
     async fn stop_in_order(&self) {
         let service = &self.service;
+        // The condition guards the next start of a standby. A stop would cancel that start, which an operator may have just requested.
+        let may_run = |state: &ServiceState| state.is_running() || !self.is_standby && state.has_job();
         let mut state = service.state().await;
         loop {
-            if let Err(error) = service.stop(&state).await {
+            if let Err(error) = service.stop(&state, may_run(&state)).await {
                 service.output.warn(&format!("{error:#}"));
             }
             state = service.state().await;
-            if !state.is_running() && !state.has_job() {
+            if !may_run(&state) {
                 break;
             }
             sleep(POLL_INTERVAL).await;
         }
         if state.has_processes() {
-            service.signal("SIGTERM").await;
+            service.signal(Signal::TERM).await;
             let ended = async {
                 while state.has_processes() {
                     sleep(POLL_INTERVAL).await;
@@ -243,9 +246,10 @@ impl HolderUnit {
     async fn kill_from(&self, kill_at: Option<Instant>) -> Infallible {
         let Some(kill_at) = kill_at else { return pending().await };
         sleep_until(kill_at).await;
-        self.service.output.warn(&format!("{} has not stopped in time, and is killed", self.service.name));
         loop {
-            self.service.signal("SIGKILL").await;
+            if self.service.signal(Signal::KILL).await {
+                self.service.output.warn(&format!("{} has not stopped in time, and is killed", self.service.name));
+            }
             sleep(KILL_INTERVAL).await;
         }
     }

@@ -6,8 +6,7 @@ use crate::{
     host::{child::Child, program},
     output::Output,
 };
-use anyhow::Context as _;
-use rustix::process::{Pid, test_kill_process};
+use rustix::process::{Pid, Signal, getsid, kill_process, test_kill_process};
 use std::{collections::HashMap, fs, process::Command, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -20,9 +19,11 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The code that is recorded for a command that could not be started, as in a shell.
 pub(super) const NOT_STARTED_CODE: u8 = 127;
+/// The value of `ExecMainCode` for a process that a signal has ended.
+const KILLED_CODE: i32 = 2;
 
-const PROPERTIES: &str = "LoadState,ActiveState,SubState,Job,MainPID,NRestarts,Result,ExecMainStatus,ConditionResult,\
-                          ControlGroup,TriggeredBy";
+const PROPERTIES: &str = "LoadState,ActiveState,SubState,Job,MainPID,NRestarts,Result,ExecMainCode,ExecMainStatus,\
+                          ConditionResult,ControlPID,ControlGroup,TriggeredBy";
 
 /// A service that systemd runs.
 pub(super) struct Service {
@@ -54,22 +55,28 @@ impl Service {
         program::run_async("systemctl", &["reset-failed", "--", &self.name]).await.map(drop)
     }
 
-    /// Stops the service and the sockets that would start it again. The next state shows the result. Cancel safe.
-    pub(super) async fn stop(&self, state: &ServiceState) -> anyhow::Result<()> {
+    /// Stops the sockets that would start the service again, and the service itself if `is_included`. The next state shows the result.
+    /// Cancel safe.
+    pub(super) async fn stop(&self, state: &ServiceState, is_included: bool) -> anyhow::Result<()> {
+        let sockets = state.get("TriggeredBy").split(' ').filter(|unit| unit.ends_with(".socket"));
+        let units: Vec<&str> = is_included.then_some(self.name.as_str()).into_iter().chain(sockets).collect();
+        if units.is_empty() {
+            return Ok(());
+        }
         // With any other mode, the stop would wait for other units, and would end the holder for good, which is part of the service.
-        let mut command = program::command("systemctl", &["stop", "--job-mode=ignore-dependencies", "--", &self.name]);
-        succeeds(command.args(state.get("TriggeredBy").split(' ').filter(|unit| unit.ends_with(".socket"))))
-            .await
-            .map(drop)
+        let mut command = program::command("systemctl", &["stop", "--job-mode=ignore-dependencies", "--"]);
+        succeeds(command.args(units)).await.map(drop)
     }
 
-    /// Sends a signal to every process of the service.
-    pub(super) async fn signal(&self, signal: &str) {
-        let sent = program::run_async("systemctl", &["kill", "--signal", signal, "--", &self.name]).await;
-        // It also fails if the last process has just ended, which the next state shows.
-        if let Err(error) = sent.with_context(|| format!("send {signal} to {}", self.name)) {
-            self.output.warn(&format!("{error:#}"));
-        }
+    /// Sends a signal to the processes of the service, and returns whether there were any. It spares those of `ExecStopPost=`, which may be
+    /// releasing an address or a mount that the next host needs.
+    pub(super) async fn signal(&self, signal: Signal) -> bool {
+        let processes = self.state().await.processes();
+        // In this order, a line that has just begun is either known, or not among the processes.
+        let spared = self.state().await.cleanup_session();
+        let targets = processes.into_iter().filter(|process| spared.is_none() || getsid(Some(*process)).ok() != spared);
+        // A signal fails if its process has just ended.
+        targets.filter(|process| kill_process(*process, signal).is_ok()).count() > 0
     }
 }
 
@@ -118,11 +125,24 @@ impl ServiceState {
 
     /// Returns whether the control group has processes. `KillMode=process` leaves some behind in a service that has stopped.
     pub(super) fn has_processes(&self) -> bool {
+        !self.processes().is_empty()
+    }
+
+    fn processes(&self) -> Vec<Pid> {
         let group = self.get("ControlGroup");
-        let is_member = |process: fs::DirEntry| {
-            fs::read_to_string(process.path().join("cgroup")).is_ok_and(|groups| is_in_group(&groups, group))
+        if group.is_empty() {
+            return Vec::new();
+        }
+        let member = |process: fs::DirEntry| {
+            let id = Pid::from_raw(process.file_name().to_str()?.parse().ok()?)?;
+            is_in_group(&fs::read_to_string(process.path().join("cgroup")).ok()?, group).then_some(id)
         };
-        !group.is_empty() && fs::read_dir("/proc").map_or(true, |processes| processes.flatten().any(is_member))
+        fs::read_dir("/proc").expect("systemd needs /proc").flatten().filter_map(member).collect()
+    }
+
+    /// Returns the session of the `ExecStopPost=` line that is running. systemd starts one for each line.
+    fn cleanup_session(&self) -> Option<Pid> {
+        Pid::from_raw(self.number("ControlPID")).filter(|_| self.get("SubState") == "stop-post")
     }
 
     /// Returns the exit code of a run that has ended. `has_started`: the result of [`Service::start`].
@@ -130,6 +150,8 @@ impl ServiceState {
         let status = u8::try_from(self.number("ExecMainStatus")).unwrap_or(u8::MAX);
         match self.get("Result") {
             "success" if self.get("ConditionResult") == "no" => NOT_STARTED_CODE,
+            // Except for `Type=oneshot`, systemd takes an end by SIGTERM for a success.
+            "success" if self.number("ExecMainCode") == KILLED_CODE => status.saturating_add(128),
             "success" if has_started && !self.has_crashed() => 0,
             "exit-code" if status != 0 => status,
             "signal" | "core-dump" if status != 0 => status.saturating_add(128),
@@ -169,6 +191,7 @@ mod tests {
             ("Result=exit-code\nExecMainStatus=9", false, 9),
             ("Result=exit-code\nExecMainStatus=0", false, 1),
             ("Result=signal\nExecMainStatus=9", true, 137),
+            ("Result=success\nConditionResult=yes\nExecMainCode=2\nExecMainStatus=15", true, 143),
             ("Result=timeout\nExecMainStatus=15", false, 1),
             ("Result=success\nConditionResult=yes", false, 1),
             ("Result=success\nConditionResult=yes\nNRestarts=1", true, 1),
