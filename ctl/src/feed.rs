@@ -72,18 +72,11 @@ impl<'c> ChangeFeed<'c> {
 
     /// Waits until any response differs from the last one that was read. Retries after transient failures.
     pub(crate) async fn changed(&self) -> anyhow::Result<()> {
-        let mut pause = RETRY_DELAY_MIN;
-        loop {
-            let each = self
-                .queries
-                .iter()
-                .map(|source| Box::pin(wait_for_change(source, self.rejects_acl_filtered, self.context)));
-            match select_all(each).await.0 {
-                Ok(()) => return Ok(()),
-                Err(error) if is_transient(&error) => back_off(&mut pause, &error, self.context).await,
-                Err(error) => return Err(error),
-            }
-        }
+        let each = self
+            .queries
+            .iter()
+            .map(|source| Box::pin(wait_for_change(source, self.rejects_acl_filtered, self.context)));
+        select_all(each).await.0
     }
 
     /// Returns the index of the first response, for programs that compare it.
@@ -99,12 +92,19 @@ pub(crate) async fn back_off(pause: &mut Duration, error: &anyhow::Error, contex
     *pause = (*pause * 2).min(RETRY_DELAY_MAX);
 }
 
-/// Waits until the index differs. It can also be lower, if the state was replaced by a restore.
+/// Waits until the index differs. After an outage, it first reads without waiting: a recovery may have discarded the write that it knows, and
+/// a lower index wakes no query.
 async fn wait_for_change(source: &WatchedQuery, rejects_filtered: bool, context: &Context) -> anyhow::Result<()> {
+    let (mut after, mut pause) = (source.index, RETRY_DELAY_MIN);
     loop {
-        let (_, index) = blocking_query(&source.path, source.index, BLOCKING_WAIT, rejects_filtered, context).await?;
-        if index != source.index {
-            return Ok(());
+        match blocking_query(&source.path, after, BLOCKING_WAIT, rejects_filtered, context).await {
+            Ok((_, index)) if index != source.index => return Ok(()),
+            Ok(_) => after = source.index,
+            Err(error) if is_transient(&error) => {
+                after = 0;
+                back_off(&mut pause, &error, context).await;
+            }
+            Err(error) => return Err(error),
         }
     }
 }
