@@ -103,7 +103,7 @@ impl ApplyStep {
     }
 }
 
-fn is_lock(entry: &KvEntry) -> bool {
+pub(crate) fn is_lock(entry: &KvEntry) -> bool {
     entry.session.is_some() || is_lock_key(entry.name(), entry.flags)
 }
 

@@ -77,3 +77,20 @@ fn konsulctl_restores_no_ephemeral_key_without_its_session() {
     let refused = konsulctl::run_failing(node, &get.replace("app/ ", "app/leader "));
     assert!(refused.contains("nothing was restored; 1 key is left out"), "{refused}");
 }
+
+#[test]
+fn konsulctl_restores_no_value_into_a_lock_or_a_semaphore() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let place = tempfile::tempdir().unwrap();
+    let place = place.path().display();
+    let keys = ["app/color", "app/leader", "app/workers/.lock"];
+    keys.iter().for_each(|key| set(node, key));
+    let saved: Value =
+        serde_json::from_str(&konsulctl::run_ok(node, &format!("snapshot save --to {place} --json"))).unwrap();
+    keys.iter().for_each(|key| drop(konsulctl::run_ok(node, &format!("kv put {key} later"))));
+    assert!(lock(node, "app/leader", &session(node, "release")));
+    let get = format!("snapshot get {place} app/ --at-index {} --restore", saved["index"]);
+    assert_eq!(konsulctl::run_ok(node, &get), "restored: 1 key; 2 locks left unchanged");
+    assert_eq!(keys.map(|key| konsulctl::run_ok(node, &format!("kv get {key}"))), ["value", "holder", "later"]);
+}

@@ -3,11 +3,13 @@
 
 use super::{options::DecryptionKeyArgs, restore::omitted_keys_note};
 use crate::{
+    apply::plan::is_lock,
     backup::{
         destination::location::BackupLocation,
         point_in_time::{PointInTime, RestoreSource},
         time_parser,
     },
+    client::path::Path,
     cmd::konsuld::KonsuldArgs,
     context::Context,
     exit::{Exit, precondition_error, usage_error},
@@ -16,7 +18,7 @@ use crate::{
 };
 use anyhow::bail;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use konsul_api::{number::to_u64, text::escape_multiline};
+use konsul_api::{kv::KvEntry, number::to_u64, text::escape_multiline};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,7 +65,7 @@ pub(crate) struct GetArgs {
     /// Print the value's bytes and nothing else, no final newline
     #[arg(long, conflicts_with_all = ["json", "restore"])]
     raw: bool,
-    /// Write the earlier values back into the cluster
+    /// Write the earlier values back into the cluster, except into locks
     #[arg(long)]
     restore: bool,
     /// With --restore: write them even if the archive belongs to another cluster
@@ -148,7 +150,8 @@ impl PastStateArgs {
 pub(super) async fn get(args: &GetArgs, context: &Context) -> anyhow::Result<Exit> {
     let PastKeys { keys: mut found, session_bound_keys, cluster_id } =
         args.past_state.keys_at(&args.past_state.at, &args.key, context).await?;
-    if !args.key.ends_with('/') && !args.key.is_empty() {
+    let is_prefix = args.key.ends_with('/') || args.key.is_empty();
+    if !is_prefix {
         found.retain(|key, _| *key == args.key.as_bytes());
     }
     if found.is_empty() {
@@ -161,7 +164,15 @@ pub(super) async fn get(args: &GetArgs, context: &Context) -> anyhow::Result<Exi
         let all = found.len();
         // Nothing would delete such a key again, and it may have another holder now.
         found.retain(|key, _| !session_bound_keys.contains(key));
-        return restore_keys(&found, to_u64(all - found.len()), context).await;
+        let mut left_out = omitted_keys_note(to_u64(all - found.len()));
+        // The value of a lock names its present holders.
+        let present: Vec<KvEntry> = context.client.list(Path::kv(&args.key).with_flag("recurse", is_prefix)).await?;
+        let locks =
+            present.iter().filter(|entry| is_lock(entry)).filter_map(|entry| found.remove(entry.name())).count();
+        if locks > 0 {
+            left_out += &format!("; {} left unchanged", output::count_with_noun(to_u64(locks), "lock"));
+        }
+        return restore_keys(&found, &left_out, context).await;
     }
     if let (1, Some((value, _)), false) = (found.len(), found.values().next(), context.output.is_json()) {
         let value = STANDARD.decode(value)?;
@@ -195,9 +206,8 @@ async fn check_same_cluster(of: &str, context: &Context) -> anyhow::Result<()> {
     )))
 }
 
-/// Writes these keys into the cluster. `omitted` is the number of keys that existed only while a session held them.
-async fn restore_keys(found: &ValuesByKey, omitted: u64, context: &Context) -> anyhow::Result<Exit> {
-    let left_out = omitted_keys_note(omitted);
+/// Writes these keys into the cluster. `left_out` explains why others are not among them.
+async fn restore_keys(found: &ValuesByKey, left_out: &str, context: &Context) -> anyhow::Result<Exit> {
     if found.is_empty() {
         bail!("nothing was restored{left_out}");
     }
