@@ -196,7 +196,10 @@ impl ClusterBackups {
                 && self.log_after(archive, RestoreTarget::Index(u64::MAX)).last_contiguous_index >= end
         };
         let oldest = self.archives.iter().take_while(is_whole).last()?;
-        let until_ms = self.log_after(oldest, RestoreTarget::Index(u64::MAX)).segments.last()?.until_ms;
+        let segments = self.log_after(oldest, RestoreTarget::Index(u64::MAX)).segments;
+        // A segment with only the first entry of a new leader has no time.
+        let times = segments.iter().map(|segment| segment.until_ms);
+        let until_ms = times.reduce(|known, next| if next == 0 { known } else { next })?.max(oldest.created_ms());
         // The name of the archive contains only whole seconds.
         Some(RestorableSpan {
             from_ms: oldest.created_ms() + 1000,
