@@ -29,6 +29,7 @@ fields!(HealthBaseline { services, check_ids });
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ServiceBaseline {
     name: String,
+    /// Critical for a standby. Versions before 1.0.0 store and read that as passing.
     status: CheckStatus,
     host_count: u64,
     cluster_count: u64,
@@ -118,10 +119,13 @@ impl HealthBaseline {
             let Some(before) = Baseline::of(host, &read_instances(view, name, |_| false)?) else { continue };
             baseline.services.push(ServiceBaseline {
                 name: name.to_owned(),
-                status: if before.state == InstanceState::Warning {
-                    CheckStatus::Warning
-                } else {
-                    CheckStatus::Passing
+                status: match before.state {
+                    InstanceState::Passing => CheckStatus::Passing,
+                    InstanceState::Warning => CheckStatus::Warning,
+                    InstanceState::Standby
+                    | InstanceState::Failing
+                    | InstanceState::ShuttingDown
+                    | InstanceState::Maintenance => CheckStatus::Critical,
                 },
                 host_count: before.host_count,
                 cluster_count: before.cluster_count.unwrap_or(u64::MAX),
@@ -147,9 +151,14 @@ impl HealthBaseline {
             return Ok(found);
         }
         for ServiceBaseline { name, status, host_count, cluster_count } in &self.services {
-            let state = if *status == CheckStatus::Warning { InstanceState::Warning } else { InstanceState::Passing };
+            let state = match status {
+                CheckStatus::Passing => InstanceState::Passing,
+                CheckStatus::Warning => InstanceState::Warning,
+                CheckStatus::Critical => InstanceState::Standby,
+            };
             let before = Baseline { state, host_count: *host_count, cluster_count: Some(*cluster_count) };
-            if !before.is_met(host, &read_instances(view, name, awaits_rare_report)?) {
+            let instances = read_instances(view, name, awaits_rare_report)?;
+            if !before.is_met(host, &instances) || !before.is_served(&instances) {
                 found.push(format!("the service {name}"));
             }
         }

@@ -243,6 +243,12 @@ impl Baseline {
         Some(Baseline { state, host_count, cluster_count: Some(to_u64(counted().count())) })
     }
 
+    /// Returns whether any host serves clients, if this one did. A host that returns as a standby may have left the service to one that is
+    /// still starting it.
+    pub fn is_served(&self, instances: &[InstanceFacts<'_>]) -> bool {
+        self.state == InstanceState::Standby || instances.iter().any(|it| it.state <= InstanceState::Warning)
+    }
+
     /// Returns whether the host has recovered. The caller ensures that the states come from results after the restart.
     pub fn is_met(&self, host: &str, instances: &[InstanceFacts<'_>]) -> bool {
         let counted = || instances.iter().filter(|it| it.state.can_replace(self.state));

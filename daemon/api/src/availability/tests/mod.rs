@@ -108,3 +108,13 @@ fn a_host_has_recovered_when_as_many_instances_work_as_before() {
     assert!(!Baseline { cluster_count: None, ..baseline }.is_met("a", &instances(moved)));
     assert_eq!(Baseline::of("a", &instances(&[("a", Failing), ("b", Passing)])), None);
 }
+
+#[test]
+fn a_service_that_a_host_has_left_to_its_standby_is_served_only_when_that_has_started_it() {
+    let is_served = |before, other| {
+        let baseline = Baseline::of("a", &instances(&[("a", before)])).unwrap();
+        baseline.is_served(&instances(&[("a", Standby), ("b", other)]))
+    };
+    assert_eq!([Failing, Standby, Warning, Passing].map(|other| is_served(Passing, other)), [false, false, true, true]);
+    assert!(is_served(Standby, Failing));
+}
