@@ -16,6 +16,7 @@ mod names;
 mod runbooks;
 mod shape;
 mod steps;
+mod units;
 mod wings;
 
 use shape::paths;
@@ -39,6 +40,7 @@ const FLOORS: [&[&str]; 14] = [
         "text_file",
         "raft_types",
         "open_files",
+        "host_names",
     ],
     &["metrics", "tls", "watch"],
     &["fetch", "upstream"],
