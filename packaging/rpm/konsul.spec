@@ -82,7 +82,8 @@ fi
 # Until 0.7.0, the file for systemd-resolved switched DNSSEC off. A host that uses it now needs the exemption of the domain.
 if [ -L /etc/systemd/resolved.conf.d/konsul.conf ] && grep -qs '^DNSSEC=no' /usr/share/konsul/resolved.conf; then
   mkdir -p /etc/dnssec-trust-anchors.d
-  ln -s /usr/share/konsul/resolved.negative /etc/dnssec-trust-anchors.d/konsul.negative || :
+  [ -L /etc/dnssec-trust-anchors.d/konsul.negative ] ||
+    ln -s /usr/share/konsul/resolved.negative /etc/dnssec-trust-anchors.d/konsul.negative || :
 fi
 exit 0
 
