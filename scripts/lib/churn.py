@@ -12,6 +12,8 @@ from systems import Konsul
 
 # The counts of one round follow from this number, and from the limits in daemon/docs/sizes.md.
 ROUNDS_TO_FILL = 1000
+# The history keeps only 200 changes a second. These keys have none, so that they do not displace the large values that fill it.
+WITHOUT_HISTORY = "small/"
 # For 100,000 deleted keys, and as many indexes of locks. A transaction has at most 64 operations.
 LOCK_TRANSACTIONS, LOCKS = 2, 60
 # With the other writes, for the 100,000 entries that the log keeps.
@@ -31,6 +33,12 @@ class Churn:
         self.cluster, self.other = cluster, other
         self.hosts = [*cluster.servers, *cluster.agents]
         self.connections = {host: http.client.HTTPConnection(host.address, HTTP, timeout=LIMIT_S) for host in self.hosts}
+        cluster.administer("kv", "forget", WITHOUT_HISTORY, "--recurse", "--always")
+        self.send(self.hosts[0], "PUT /v1/kv/first", "is the first change that a full history drops")
+
+    def is_history_full(self) -> bool:
+        """The history fills at a limited rate, so the number of rounds does not tell."""
+        return not self.send(self.hosts[0], "GET /v1/cluster/history/first")[0]["changes"]
 
     def send(self, host: Host, line: str, body: Any = None) -> tuple[Any, str | None]:
         """Returns the JSON of the response and its index. Repeats a request that fails, as after an election."""
@@ -58,9 +66,9 @@ class Churn:
         self.register(host, name)
         self.send(host, f"PUT /v1/event/fire/{name}", name)
         for count in range(SMALL_WRITES):
-            self.send(host, f"PUT /v1/kv/{name}/{count % TREE_DELETIONS}/{count}", count)
+            self.send(host, f"PUT /v1/kv/{WITHOUT_HISTORY}{name}/{count % TREE_DELETIONS}/{count}", count)
         for tree in range(TREE_DELETIONS):
-            self.send(host, f"DELETE /v1/kv/{name}/{tree}/?recurse")
+            self.send(host, f"DELETE /v1/kv/{WITHOUT_HISTORY}{name}/{tree}/?recurse")
         for datacenter in (self.cluster.datacenter, self.other):
             self.read_and_watch(host, f"{name}-read", datacenter)
         for asked in self.hosts:
@@ -72,7 +80,7 @@ class Churn:
         self.send(host, "PUT /v1/session/create", {"TTL": "10s", "NodeChecks": []})
         session = self.send(host, "PUT /v1/session/create", {"TTL": "60s", "NodeChecks": [], "Behavior": "delete"})[0]["ID"]
         for part in range(LOCK_TRANSACTIONS):
-            locks = [{"KV": {"Verb": "lock", "Key": f"{name}/lock/{part}/{n}", "Session": session}} for n in range(LOCKS)]
+            locks = [{"KV": {"Verb": "lock", "Key": f"{WITHOUT_HISTORY}{name}/lock/{part}/{n}", "Session": session}} for n in range(LOCKS)]
             self.send(host, "PUT /v1/txn", locks)
         self.send(host, f"PUT /v1/session/renew/{session}")
         self.send(host, f"PUT /v1/session/destroy/{session}")
