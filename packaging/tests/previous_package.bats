@@ -1,5 +1,5 @@
 #!/usr/bin/env bats
-# Three servers and an agent go from the package of the last release to this one, back, and forward again, under load.
+# Three servers and an agent go from the package of the last release to this one, back, and forward again, and finalize, under load.
 # PREVIOUS_PACKAGES is the directory with that package. `scripts/test deploy` runs it.
 # The tests depend on each other and run in this order.
 
@@ -62,4 +62,14 @@ takes_over() {
 
 @test "an upgrade after a rollback fails no request" {
   takes_over "$PACKAGES"
+}
+
+@test "finalizing fails no request, and enables the newest cluster version" {
+  local n
+  for n in $HOSTS; do load_begin "$n"; done
+  on 1 konsulctl upgrade finalize
+  for n in $HOSTS; do load_end "$n"; done
+  for n in $HOSTS; do load_is_whole "$n"; done
+  on 1 konsulctl upgrade status --json | jq --exit-status '.cluster_version == .newest'
+  on 1 konsulctl cluster compare
 }
