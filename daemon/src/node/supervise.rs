@@ -116,7 +116,9 @@ pub(super) async fn sync_with_leader(consensus: &Consensus, stop: &CancellationT
         let permit = stop.run_until_cancelled(consensus.permit(Consistency::Leader)).await;
         match permit {
             None => return false,
-            Some(Ok(_)) => return true,
+            Some(Ok(_)) if consensus.leader().is_some() => return true,
+            // A new leader may get the permit a moment before its status shows the majority.
+            Some(Ok(_)) => {}
             Some(Err(error)) => tracing::debug!(%error, "not caught up yet"),
         }
         if stop.run_until_cancelled(tokio::time::sleep(CATCH_UP_POLL_INTERVAL)).await.is_none() {
