@@ -37,7 +37,7 @@ class Churn:
         self.send(self.hosts[0], "PUT /v1/kv/first", "is the first change that a full history drops")
 
     def is_history_full(self) -> bool:
-        """The history fills at a limited rate, so the number of rounds does not tell."""
+        """Asks the cluster, because the time to fill the history depends on its rate limit, and not only on the number of rounds."""
         return not self.send(self.hosts[0], "GET /v1/cluster/history/first")[0]["changes"]
 
     def send(self, host: Host, line: str, body: Any = None) -> tuple[Any, str | None]:
