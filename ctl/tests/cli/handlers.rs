@@ -41,6 +41,26 @@ fn watch_runs_its_handler_at_the_start_and_after_each_change_until_sigterm() {
 }
 
 #[test]
+fn after_an_outage_a_watch_does_not_wait_for_a_write_that_a_recovery_has_discarded() {
+    let (server, dir) = (Server::start(), tempdir().expect("directory"));
+    server.put("a", b"discarded");
+    let handler = "echo $KONSUL_INDEX >>seen; until test -e outage; do sleep 0.01; done";
+    let mut command = konsulctl(&server, dir.path());
+    command.args(["watch", "key", "a", "--settle", "0ms", "--", "sh", "-c", handler]);
+    let mut watch = command.spawn().expect("run konsulctl");
+    wait_for_content(&dir.path().join("seen"), "11\n");
+    server.with(|s| s.is_leaderless = true);
+    fs::write(dir.path().join("outage"), "").expect("write");
+    server.wait_until(|s| s.requests.iter().any(|request| request.contains("index=11")));
+    server.with(|s| s.index = 4);
+    server.put("a", b"recovered");
+    server.with(|s| s.is_leaderless = false);
+    wait_for_content(&dir.path().join("seen"), "11\n5\n");
+    watch.kill().expect("kill");
+    watch.wait().expect("wait");
+}
+
+#[test]
 fn a_failed_watch_handler_runs_again_with_the_same_input() {
     let (server, dir) = (Server::start(), tempdir().expect("directory"));
     server.put("p/a", b"1");

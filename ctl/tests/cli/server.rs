@@ -120,6 +120,10 @@ impl Server {
         }
     }
 
+    pub(crate) fn count_requests(&self, part: &str) -> usize {
+        self.with(|s| s.requests.iter().filter(|request| request.contains(part)).count())
+    }
+
     pub(crate) fn put(&self, key: &str, value: &[u8]) {
         self.with(|s| s.set(key, value.to_vec(), 0));
     }
@@ -251,8 +255,7 @@ async fn kv(method: &Method, key: &str, query: &str, body: Bytes, shared: &Share
             let is_tree = param(query, "recurse").is_some();
             let mut index = shared.index.subscribe();
             let woken = async {
-                // An index from before a restore is answered at once, as by a restored server.
-                while current_index(shared, key, is_tree) == after {
+                while current_index(shared, key, is_tree) <= after {
                     index.changed().await.expect("the sender lives");
                 }
             };

@@ -91,13 +91,12 @@ fn a_watch_survives_an_index_reset_and_a_lost_leader() {
     assert_eq!(watch.line(), "set p/b 12 2");
     let reported = watch.stderr_line();
     assert!(reported.contains("No cluster leader (") && reported.contains("; trying again in 100ms"), "{reported}");
-    // The state is restored to an older one.
-    server.with(|s| {
-        s.is_leaderless = false;
-        s.index = 4;
-    });
+    // A recovery discards the last writes.
+    server.with(|s| s.index = 4);
     server.put("p/c", b"3");
+    server.with(|s| s.is_leaderless = false);
     assert_eq!(watch.line(), "set p/c 5 3");
+    assert_eq!(server.count_requests("index=12"), 1, "the watch has waited for the discarded write again");
     server.put("p/c", b"4");
     assert_eq!(watch.line(), "set p/c 6 4");
     watch.child.kill().expect("kill");

@@ -82,6 +82,8 @@ async fn follow(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
             Err(e) if index.is_none() || !is_transient(&e) => return Err(e),
             Err(e) => {
                 feed::back_off(&mut pause, &e.context("watch"), context).await;
+                // A recovery may have discarded the write with this index.
+                index = Some(0);
                 continue;
             }
         };
@@ -99,8 +101,7 @@ async fn follow(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
         if watch.once && changed && !is_first {
             return Ok(Exit::Done);
         }
-        // An index that went backwards belongs to a state that was replaced, for example by a restore: start over.
-        index = Some(if index.is_some_and(|old| next < old) { 0 } else { next });
+        index = Some(next);
     }
 }
 

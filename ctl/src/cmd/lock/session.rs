@@ -311,8 +311,11 @@ impl<'c> Session<'c> {
                 Ok((next, Some(holder))) if holder == self.id => index = next,
                 Ok((_, Some(other))) => return format!("session {other} holds it now"),
                 Ok((_, None)) => return "its key was released or deleted".to_owned(),
-                // Only the renewal detects whether the session still exists.
-                Err(_) => sleep(RETRY_DELAY).await,
+                // Only the renewal detects whether the session still exists. A recovery may have discarded the write with this index.
+                Err(_) => {
+                    index = 0;
+                    sleep(RETRY_DELAY).await;
+                }
             }
         }
     }
