@@ -321,7 +321,8 @@ lock_unit() {
 @test "removing Konsul hands over, and lets no unit start, even with a link in place of the drop-in" {
   find_active
   on $ACTIVE ln --symbolic --force /usr/share/konsul/lock.conf /etc/systemd/system/nginx.service.d/lock.conf
-  on $ACTIVE dpkg --purge konsul
+  output=$(on $ACTIVE dpkg --purge konsul)
+  [[ $output == *"stopping nginx.service, which cannot start"* ]]
   standby_takes_over
   on $ACTIVE systemctl daemon-reload
   on $ACTIVE systemctl restart $UNITS

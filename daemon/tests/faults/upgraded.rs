@@ -2,6 +2,7 @@
 
 use crate::faults::linearizability::{Recording, assert_linearizable_under_faults};
 use crate::faults::{first_release, own_certificates};
+use crate::support::datacenters::{Datacenter, hosts, ok};
 use crate::support::node::own_binary;
 use crate::support::wait::ensure;
 use crate::support::workload::longest_gap;
@@ -255,6 +256,23 @@ fn newer_fields_wait_for_the_end_of_the_upgrade_and_do_not_disturb_an_agent_of_t
         let listed = send_as(agent, root, "GET /v1/agent/service/db", "");
         ensure(listed.status == 200, listed.to_string())
     });
+}
+
+/// It would take the contact to its server for that to the other datacenter, and present old data as fresh.
+#[test]
+#[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
+fn an_agent_of_the_previous_version_caches_no_response_of_another_datacenter() {
+    let cluster = hosts(Options { nodes: 3, ..Options::default() });
+    let agent = &cluster.nodes[2];
+    agent.install(&previous_binary());
+    let dc1 = Datacenter::form("dc1", &cluster.nodes[..1], Some(agent));
+    dc1.link_to(&Datacenter::form("dc2", &cluster.nodes[1..2], None));
+    let forwarded = || dc1.server().metric("konsul_link_requests_total", "").unwrap_or_default();
+    for _ in 0..10 {
+        let before = forwarded();
+        ok(&agent.get("/v1/catalog/nodes?dc=dc2&stale").unwrap());
+        assert!(forwarded() > before);
+    }
 }
 
 #[test]
