@@ -212,7 +212,7 @@ impl JoiningAgent<'_> {
         self.applicant.files = files;
         let mut round = JoinFailures::default();
         for contact in contacts {
-            match enrol::join(self.token, contact, &self.applicant).await {
+            match enrol::join(self.token, contact, &self.applicant, None).await {
                 Ok(JoinOutcome::AgentAdmitted {
                     cluster_id,
                     member_addresses: servers,

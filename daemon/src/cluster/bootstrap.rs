@@ -2,11 +2,11 @@
 //!
 //! A node without data asks its peers. If one of them is in a cluster, the node joins that. Otherwise the one node that may form a
 //! cluster does so, but only after a majority of the configured peers answered that they are in no cluster either and promised
-//! not to form one. A node that lost its data and cannot reach its cluster therefore never forms a second one: any majority of
-//! the peers contains a node that knows the first.
+//! not to form one. A node that lost its data and cannot reach its cluster therefore never forms a second one while a majority has its
+//! data, and neither does a majority without data that reaches a member.
 
 use super::datacenter::ReportedDatacenter;
-use super::founding_promise::FoundingPromise;
+use super::founding_promise::{CLUSTER_EXISTS_MESSAGE, FoundingPromise};
 use super::join::{JoinRequest, JoinResponse};
 use crate::peer::Pool;
 use crate::raft::SupportedVersions;
@@ -46,6 +46,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Number of redirections to a leader that are followed in a row.
 const LEADER_REDIRECTS_MAX: usize = 3;
+const NO_CLUSTER_MESSAGE: &str = "no cluster found yet: waiting for a majority of the peers";
 
 /// Returns the identity of this node, either as a member that an existing cluster admitted or as the first member of a new one, and the
 /// name of the datacenter that it was told. Tries until that succeeds or the future is dropped.
@@ -63,7 +64,7 @@ pub async fn join_or_form(
         let mut promised = 0;
         let mut reached = 0;
         for address in &seat.peer_addresses {
-            match request_join(seat, pool, address).await {
+            match request_join(seat, pool, address, promise).await {
                 Some(JoinResponse::Granted { cluster_id, epoch, node_id, datacenter, .. }) => {
                     tracing::info!(node = node_id, via = %address, "joined the cluster");
                     let identity = Identity { cluster_id, node_id, name: seat.name.clone(), is_founder: false, epoch };
@@ -85,10 +86,11 @@ pub async fn join_or_form(
         if seat.may_form_cluster == MayFormCluster::Yes && agreed && promise.try_grant(&seat.name) {
             return (new_founder_identity(seat), ReportedDatacenter(None));
         }
-        if reported != Some(reached) {
+        let why = if promise.is_withheld() { CLUSTER_EXISTS_MESSAGE } else { NO_CLUSTER_MESSAGE };
+        if reported != Some((reached, why)) {
             let (of, former) = (seat.peer_addresses.len(), seat.may_form_cluster == MayFormCluster::Yes);
-            tracing::info!(reached, of, former, "no cluster found yet: waiting for a majority of the peers");
-            reported = Some(reached);
+            tracing::info!(reached, of, former, "{why}");
+            reported = Some((reached, why));
         }
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
         pause = (pause * 2).min(RETRY_DELAY_MAX);
@@ -102,8 +104,13 @@ fn new_founder_identity(seat: &NewStaticPeer) -> Identity {
     Identity { cluster_id, node_id, name: seat.name.clone(), is_founder: true, epoch: 0 }
 }
 
-/// Asks one peer, and then the leader that it names.
-async fn request_join(node: &NewStaticPeer, pool: &Pool, address: &str) -> Option<JoinResponse> {
+/// Asks one peer, and then the leader that it names. Withholds the promise if a member answers.
+async fn request_join(
+    node: &NewStaticPeer,
+    pool: &Pool,
+    address: &str,
+    promise: &FoundingPromise,
+) -> Option<JoinResponse> {
     let request = JoinRequest {
         name: node.name.clone(),
         preferred_id: node.preferred_id,
@@ -124,7 +131,11 @@ async fn request_join(node: &NewStaticPeer, pool: &Pool, address: &str) -> Optio
                 return last;
             }
         };
-        match JoinResponse::decode(&response) {
+        let response = JoinResponse::decode(&response);
+        if matches!(response, Ok(JoinResponse::NotLeader { .. } | JoinResponse::Refused { .. })) {
+            promise.withhold();
+        }
+        match response {
             Ok(JoinResponse::NotLeader { leader_address })
                 if !leader_address.is_empty() && leader_address != address =>
             {

@@ -2,14 +2,14 @@
 //!
 //! A join token means that the cluster exists, and names its CA. With a bootstrap token there is no cluster yet: the nodes
 //! that hold the token find each other, and the reachable one with the lowest address forms the cluster, once. Before that, a majority
-//! of as many nodes as the token says must answer that they are in no cluster and let this node form one (see `founder`).
+//! of as many nodes as the token says must answer that they are in no cluster and let this node form one (see `founding_promise`).
 
 use super::FoundingPromise;
 use super::ca::{IssueTimeAndLifetime, SealingError, SealingKeys, Subject};
 use super::datacenter::ReportedDatacenter;
 use super::discovery::Discovery;
 use super::enrol::{self, GrantedMembership, JoinOutcome, JoiningNode, RefusalCode};
-use super::founding_promise::{FORM_CLUSTER_WINDOW, NonMemberResponses};
+use super::founding_promise::{CLUSTER_EXISTS_MESSAGE, FORM_CLUSTER_WINDOW, NonMemberResponses};
 use super::identity::{self, IdentityFiles};
 use super::init_or_join_requests::{InitOrJoinError, InitOrJoinHandle};
 use super::local_address::{self, NoAdvertiseAddress};
@@ -167,6 +167,8 @@ struct JoinRoundResults {
     non_members: NonMemberResponses,
     refusal: Option<(RefusalCode, String)>,
     reached_count: usize,
+    /// Whether the bootstrap token has formed a cluster already, as a response of this or an earlier round has shown.
+    has_met_member: bool,
     /// The errors of the nodes that were not reached, in the order of the requests.
     errors: Vec<String>,
     /// The reason why discovery has found nothing.
@@ -293,8 +295,9 @@ impl JoinParameters<'_> {
         me: &JoiningNode,
         round: &mut JoinRoundResults,
     ) -> Option<Box<GrantedMembership>> {
+        let promise = self.expected_node_count().map(|_| self.founding_promise);
         for (name, address) in contacts {
-            match enrol::join(self.token, name, me).await {
+            match enrol::join(self.token, name, me, promise).await {
                 Ok(JoinOutcome::Admitted(admitted)) => return Some(admitted),
                 Ok(JoinOutcome::NotMember { allows_founding }) => {
                     round.reached_count += 1;
@@ -314,6 +317,7 @@ impl JoinParameters<'_> {
                 }
             }
         }
+        round.has_met_member = promise.is_some_and(FoundingPromise::is_withheld);
         None
     }
 
@@ -383,6 +387,7 @@ impl JoinRoundResults {
         // Not the last error, because the order of SRV records is random, and each new summary is logged.
         match (&self.refusal, self.errors.iter().min()) {
             (Some((_, why)), _) => format!("not admitted yet: {why}"),
+            (None, _) if self.has_met_member => CLUSTER_EXISTS_MESSAGE.to_owned(),
             (None, _) if contacts == 0 => no_contact(),
             (None, Some(error)) if reached == 0 => {
                 let discovery = self.discovery_failure.as_ref().map(|why| format!("; {why}")).unwrap_or_default();

@@ -3,6 +3,8 @@
 //! Each node promises to one other node at a time that it will not form a cluster itself. A node with the promises of a majority forms
 //! the cluster. Nodes that start at the same time see different parts of each other, so each may get one promise and lack the next.
 //! All nodes but the one with the lowest address release their promises as soon as they see it.
+//!
+//! A majority that has lost its disks looks like new nodes. So a node that has met a member of its cluster promises nothing any more.
 
 use crate::clock::{Clock, Timestamp};
 use konsul_api::number::majority;
@@ -10,6 +12,7 @@ use konsul_api::sync::lock;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// A node must form the cluster within this time after it asked for the promises. Otherwise it asks again.
@@ -21,6 +24,10 @@ const STATIC_PEER_PROMISE_TTL: Duration = Duration::from_secs(10);
 /// the cluster, the others must not form a second one meanwhile.
 const BOOTSTRAP_PROMISE_TTL: Duration = Duration::from_secs(600);
 
+/// The reason why a node waits while its promise is withheld.
+pub(super) const CLUSTER_EXISTS_MESSAGE: &str = "a server of the cluster has answered, so this node forms no new one until its restart; \
+     if the cluster has lost its quorum, run `konsulctl recover run` on that server";
+
 /// This node's promise to let another node form the cluster. It is given to one node at a time.
 #[derive(Debug)]
 pub struct FoundingPromise {
@@ -28,12 +35,18 @@ pub struct FoundingPromise {
     ttl: Duration,
     /// The node with the promise, and when it asked last.
     granted_to: Mutex<Option<(String, Timestamp)>>,
+    is_withheld: AtomicBool,
 }
 
 impl FoundingPromise {
     /// Creates a promise for static peers.
     pub fn new(clock: Clock) -> FoundingPromise {
-        FoundingPromise { clock, ttl: STATIC_PEER_PROMISE_TTL, granted_to: Mutex::new(None) }
+        FoundingPromise {
+            clock,
+            ttl: STATIC_PEER_PROMISE_TTL,
+            granted_to: Mutex::new(None),
+            is_withheld: AtomicBool::new(false),
+        }
     }
 
     /// Creates a promise for nodes that find each other with a bootstrap token.
@@ -41,9 +54,18 @@ impl FoundingPromise {
         FoundingPromise { ttl: BOOTSTRAP_PROMISE_TTL, ..FoundingPromise::new(clock) }
     }
 
-    /// Promises `name` that it may form the cluster. Returns false if the promise to another node still holds.
+    /// Promises `name` that it may form the cluster. Returns false if the promise is withheld, or that to another node still holds.
     pub fn try_grant(&self, name: &str) -> bool {
-        self.try_grant_at(name, self.clock.now())
+        !self.is_withheld() && self.try_grant_at(name, self.clock.now())
+    }
+
+    /// Records that the cluster exists. That lasts until this process ends, because a surviving member stops for its recovery.
+    pub fn withhold(&self) {
+        self.is_withheld.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_withheld(&self) -> bool {
+        self.is_withheld.load(Ordering::Relaxed)
     }
 
     /// Releases the promise to `name`, which no longer wants to form the cluster.
@@ -104,6 +126,14 @@ mod tests {
         assert!(promise.try_grant("a"));
         assert!(!promise.try_grant("b"));
         assert!(promise.try_grant("a"));
+    }
+
+    #[test]
+    fn a_withheld_promise_is_not_even_renewed() {
+        let promise = FoundingPromise::new(Clock::start());
+        assert!(promise.try_grant("a"));
+        promise.withhold();
+        assert!(!promise.try_grant("a"));
     }
 
     #[test]

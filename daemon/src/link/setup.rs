@@ -140,7 +140,7 @@ fn name_clash(name: &str) -> String {
 async fn enrol_at_any_address(new: &NewLink<'_>, applicant: &JoiningNode) -> Result<OtherCluster, SetupError> {
     let mut failure = "the token names no address".to_owned();
     for address in if new.via.is_empty() { new.token.contacts() } else { new.via } {
-        failure = match enrol::join(new.token, address, applicant).await {
+        failure = match enrol::join(new.token, address, applicant, None).await {
             Ok(JoinOutcome::AgentAdmitted {
                 cluster_id,
                 member_addresses,

@@ -260,10 +260,15 @@ pub(super) fn load_pending_changes(config: &Config, agent: &HostChecks) -> Pendi
 }
 
 /// Returns the promise that this node may give to one other node before it is in a cluster.
-pub(super) fn founding_promise(config: &Config, clock: Clock) -> FoundingPromise {
-    if config.cluster.uses_init_or_join() {
+pub(super) fn founding_promise(config: &Config, is_member: bool, clock: Clock) -> FoundingPromise {
+    let promise = if config.cluster.uses_init_or_join() {
         FoundingPromise::for_bootstrap_token(clock)
     } else {
         FoundingPromise::new(clock)
+    };
+    // Until its consensus has started, a member answers like a node without a cluster.
+    if is_member {
+        promise.withhold();
     }
+    promise
 }

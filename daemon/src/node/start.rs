@@ -152,7 +152,8 @@ impl Node {
         let nobody = build::local_identity(&self.config, None);
         let (agents, from_agents) = mpsc::channel(peer::AGENT_HANDSHAKES_MAX);
         let (init_or_join_handle, init_or_join_requests) = init_or_join_requests::init_or_join_channel();
-        let entry = (build::founding_promise(&self.config, self.clock), init_or_join_handle.clone());
+        let promise = build::founding_promise(&self.config, self.storage.identity.is_some(), self.clock);
+        let entry = (promise, init_or_join_handle.clone());
         let peer_handler =
             Arc::new(PeerRequestHandler::new(nobody, snapshots, entry, agents, work.http_runtime.clone()));
         let join_token = read_join_token(&self.config, self.storage.identity.is_some())?;

@@ -38,7 +38,7 @@ fn serve_records(server: &mut Dnsmasq, records: &[String]) {
     server.restart(1, &records.iter().map(String::as_str).collect::<Vec<_>>());
 }
 
-fn bootstrap_token(nodes: usize) -> String {
+pub(crate) fn bootstrap_token(nodes: usize) -> String {
     let mut make = Command::new(program());
     let made = make.args(["cluster", "generate-token", "--bootstrap", "--nodes", &nodes.to_string()]).output().unwrap();
     assert!(made.status.success(), "{made:?}");

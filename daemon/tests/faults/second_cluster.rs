@@ -1,7 +1,9 @@
 //! A second cluster beside the first one. Forming it is refused while the first one can be reached.
 
+use crate::faults::by_domain::bootstrap_token;
+use crate::support::cluster::Formation;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Reply, wait_until};
+use crate::support::{Cluster, Node, Options, Reply, wait_until};
 
 /// Kills the node at the end of the test.
 struct KillOnDrop<'n>(&'n Node);
@@ -18,12 +20,50 @@ fn init(node: &Node) -> Reply {
     })
 }
 
+fn discovery_of(cluster: &Cluster) -> String {
+    let seeds: Vec<String> = cluster.nodes.iter().map(|node| format!("\"{}:8300\"", node.http.ip())).collect();
+    format!("[discovery]\nseeds = [{}]\n", seeds.join(", "))
+}
+
+/// Starts the first two of three servers with empty disks. They would form a cluster without data and without access control.
+fn assert_empty_majority_waits(cluster: &Cluster) {
+    cluster.wait_healthy();
+    let lost = &cluster.nodes[..2];
+    lost.iter().for_each(Node::kill9);
+    let logged_bytes: Vec<usize> = lost.iter().map(|node| node.log_text().len()).collect();
+    lost.iter().for_each(Node::wipe);
+    lost.iter().for_each(Node::start);
+    for (node, before) in lost.iter().zip(logged_bytes) {
+        wait_until(&format!("{} has met the survivor", node.name), || {
+            let logged = node.log_text().split_off(before);
+            assert!(!logged.contains("forming a new cluster"), "{logged}");
+            ensure(logged.contains("forms no new one"), logged)
+        });
+    }
+}
+
+#[test]
+fn static_peers_that_have_lost_their_disks_form_no_cluster_beside_a_survivor() {
+    assert_empty_majority_waits(&Cluster::start(3));
+}
+
+#[test]
+fn a_bootstrap_token_forms_no_second_cluster_beside_a_survivor_of_the_first() {
+    let formation = Formation::Custom("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes: 3, formation, ..Options::default() });
+    let token = bootstrap_token(3);
+    for node in &cluster.nodes {
+        node.replace_in_config("[cluster]", &format!("{}[cluster]", discovery_of(&cluster)));
+        node.give_credential("join-token", &token);
+        node.start();
+    }
+    assert_empty_majority_waits(&cluster);
+}
+
 #[test]
 fn no_second_cluster_is_formed_while_discovery_finds_the_first() {
     let cluster = Cluster::start(3);
-    let seeds: Vec<String> = cluster.nodes.iter().map(|node| format!("\"{}:8300\"", node.http.ip())).collect();
-    let seeds = format!("seeds = [{}]", seeds.join(", "));
-    let node = cluster.extra_node(4, &format!("[cluster]\nform = \"init\"\n[discovery]\n{seeds}\n"));
+    let node = cluster.extra_node(4, &format!("[cluster]\nform = \"init\"\n{}", discovery_of(&cluster)));
     node.start();
     let _ended = KillOnDrop(&node);
     node.wait_joinable();

@@ -204,7 +204,7 @@ async fn a_join_that_is_retried_after_a_lost_response_counts_once() {
     let me = || applicant("n2", &rpc, &IdentityFiles::in_data_dir(dir.path()));
     let mut ids = Vec::new();
     for _ in 0..3 {
-        match join(&token, &n1.rpc, &me()).await.unwrap() {
+        match join(&token, &n1.rpc, &me(), None).await.unwrap() {
             JoinOutcome::Admitted(admitted) => ids.push(admitted.node_id),
             other => panic!("{}", response_text(&other)),
         }

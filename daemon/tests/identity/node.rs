@@ -338,7 +338,7 @@ impl Node {
         let (dir, port) = (TempDir::new().unwrap(), port().await);
         let files = IdentityFiles::in_data_dir(dir.path());
         let me = applicant(name, &port.1, &files);
-        let admitted = match enrol::join(token, &self.rpc, &me).await.unwrap() {
+        let admitted = match enrol::join(token, &self.rpc, &me, None).await.unwrap() {
             JoinOutcome::Admitted(admitted) => *admitted,
             other => panic!("{}", response_text(&other)),
         };

@@ -3,6 +3,7 @@
 use super::message::{
     EnrolRequest, EnrolResponse, JoinGrant, LinkOrigin, RefusalCode, ReportedLinkOrigin, TokenProofEnvelope,
 };
+use crate::cluster::FoundingPromise;
 use crate::cluster::ca::{self, CaError};
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
@@ -113,20 +114,35 @@ impl JoiningNode {
     }
 }
 
-/// Sends a request to join to the node at `address`, and then to the leader that it names.
-pub async fn join(token: &Token, address: &str, me: &JoiningNode) -> Result<JoinOutcome, JoinCallError> {
+/// Sends a request to join to the node at `address`, and then to the leader that it names. Withholds `promise` if one of them is a member
+/// that has this bootstrap token.
+pub async fn join(
+    token: &Token,
+    address: &str,
+    me: &JoiningNode,
+    promise: Option<&FoundingPromise>,
+) -> Result<JoinOutcome, JoinCallError> {
     let mut address = address.to_owned();
     for _ in 1..LEADER_REDIRECTS_MAX {
-        match request_join(token, &address, me).await? {
+        match send_request(token, &address, me, promise).await? {
             JoinOutcome::NotLeader { leader_address: Some(rpc) } if rpc != address => address = rpc,
             response => return Ok(response),
         }
     }
-    request_join(token, &address, me).await
+    send_request(token, &address, me, promise).await
 }
 
 /// Sends a request to join to the node at `address`.
 pub async fn request_join(token: &Token, address: &str, me: &JoiningNode) -> Result<JoinOutcome, JoinCallError> {
+    send_request(token, address, me, None).await
+}
+
+async fn send_request(
+    token: &Token,
+    address: &str,
+    me: &JoiningNode,
+    promise: Option<&FoundingPromise>,
+) -> Result<JoinOutcome, JoinCallError> {
     let body = me.enrol_request(token)?.encode();
     let trust = match token.purpose() {
         Purpose::Join { ca_pin } | Purpose::Agent { ca_pin } | Purpose::Link { ca_pin } => JoinTrust::Pinned(ca_pin),
@@ -153,6 +169,9 @@ pub async fn request_join(token: &Token, address: &str, me: &JoiningNode) -> Res
             envelope.has_valid_proof(&public_key(token), SignerRole::Responder, &enrolled.tls_exporter)
         }
     };
+    if let Some(promise) = promise.filter(|_| proven && !matches!(response, EnrolResponse::NotMember { .. })) {
+        promise.withhold();
+    }
     match response {
         // A redirection is only a hint: the next node has to prove itself as well. A refusal grants nothing.
         EnrolResponse::NotLeader { leader_address } => Ok(JoinOutcome::NotLeader {
