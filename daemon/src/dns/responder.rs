@@ -199,7 +199,7 @@ impl Responder {
     /// Returns the reply to a query that [`Responder::respond`] has deferred.
     pub(super) async fn complete(&self, deferred: DeferredQuery, query: &[u8], client: Client) -> Vec<u8> {
         let consensus = self.consensus.get().expect("the state has deferred the query");
-        let reply = self.links.complete(consensus, &deferred, query, client == Client::Tcp).await;
+        let reply = self.links.complete(consensus, &deferred, query, client == Client::Tcp).await.message;
         self.admission.count_query(&deferred.request, exchange::result_for_metrics(&reply));
         reply
     }

@@ -16,8 +16,8 @@ use crate::http::protocol::query::ReadOptions;
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::proxy::coalesce::ResponseReceiver;
 use crate::http::proxy::forwarded_read::{ForwardedRead, ReadDigest};
-use crate::http::proxy::relay::{BUFFERED_BYTES_MAX, CoalescedResponse, FromOtherDatacenter, Relay, RelayError};
-use crate::http::proxy::response_cache::{CacheHit, RESPONSE_BYTES_MAX};
+use crate::http::proxy::relay::{BUFFERED_BYTES_MAX, CoalescedResponse, Relay, RelayError};
+use crate::http::proxy::response_cache::{CacheHit, FromOtherDatacenter, RESPONSE_BYTES_MAX, response_index};
 use crate::http::route::{ErrorFormat, Method, ReadParamSupport, Route};
 use crate::http::waiter::WaiterGaugeGuard;
 use crate::raft::{Consistency, LeaderContact, NotCommitted, ReadError};
@@ -26,6 +26,7 @@ use crate::upstream::{self, Connectivity};
 use hyper::header::HeaderValue;
 use hyper::{Request, Response, Uri};
 use konsul_api::time::millis;
+use konsul_state::Index;
 use std::time::{Duration, Instant};
 
 /// The size up to which this host receives a whole body before it sends the request.
@@ -94,7 +95,8 @@ pub(crate) async fn forward(via: Forwarding<'_>, route: &Route, request: &ApiReq
             let request = if reach == Connectivity::NoLeader {
                 read.forwarded.request()
             } else {
-                upstream_request(route.method, request, body)
+                // A request whose body is a stream could neither be repeated nor offer differences.
+                upstream_request(route.method, request, Upload::empty())
             };
             let response = via.relay.send(request, RESPONSE_BYTES_MAX, read.cache_key).await;
             let is_local = response.as_ref().is_ok_and(|it| it.extensions().get::<FromOtherDatacenter>().is_none());
@@ -223,12 +225,13 @@ impl<'r> BlockingOrCachedRead<'r> {
         })
     }
 
-    /// Returns the last response of a server, if the client accepts its age.
+    /// Returns the last response of a server, if the client accepts its age, and has not seen a later one through another host.
     fn cached_response(&self, via: Forwarding<'_>) -> Option<Response<Body>> {
-        self.response_if_age_accepted(
-            via,
-            via.relay.shared.cache.find(&self.cache_key?, via.relay.upstream.revocation_index(), Instant::now())?,
-        )
+        let cached =
+            via.relay.shared.cache.find(&self.cache_key?, via.relay.upstream.revocation_index(), Instant::now())?;
+        let is_current_enough =
+            |response: &Response<Body>| response_index(response.headers()) >= self.options.seen_index.map(Index::new);
+        self.response_if_age_accepted(via, cached).filter(is_current_enough)
     }
 
     /// Returns the same, unless the client knows this response. If it waits for a change, it would ask again at once.

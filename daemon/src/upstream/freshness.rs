@@ -9,7 +9,7 @@ const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(10);
 /// The origin of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Freshness {
-    /// The index of a state that has this response; `None`: the server does not report it.
+    /// The index of a state that has this response; `None`: the server does not report it, or has cached it from another datacenter.
     pub state_index: Option<Index>,
     /// Whether the server had a leader.
     pub has_leader: bool,
@@ -37,10 +37,12 @@ impl Freshness {
 
     /// Returns whether this response comes from an earlier state than one that was received before it.
     pub fn is_behind(&self, known: &Freshness) -> bool {
-        let is_lower = self.state_index.zip(known.state_index).is_some_and(|(own, known)| own < known);
+        let Some((own_index, known_index)) = self.state_index.zip(known.state_index) else {
+            return !self.has_leader && self.age(self.received_at) > known.age(self.received_at);
+        };
         let is_recovered =
             self.has_leader && self.received_at.saturating_duration_since(known.received_at) > CATCH_UP_TIME_MAX;
-        is_lower && !is_recovered
+        own_index < known_index && !is_recovered
     }
 }
 
@@ -61,6 +63,16 @@ mod tests {
                 response.renewed_by_leader_contact(now, silence.map(Duration::from_secs)).age(now),
                 expected * SECOND
             );
+        }
+    }
+
+    #[test]
+    fn a_response_without_an_index_and_a_leader_is_outdated_if_it_is_older() {
+        let received_at = Instant::now();
+        let known = Freshness { state_index: None, has_leader: true, leader_contact_age: 5 * SECOND, received_at };
+        for (has_leader, age_s, expected) in [(false, 6, true), (false, 4, false), (true, 6, false)] {
+            let response = Freshness { has_leader, leader_contact_age: age_s * SECOND, ..known };
+            assert_eq!(response.is_behind(&known), expected, "{response:?}");
         }
     }
 

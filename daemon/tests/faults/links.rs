@@ -7,6 +7,7 @@ mod clients;
 mod limits;
 mod setups;
 
+use crate::support::agents::addresses;
 use crate::support::datacenters::{Datacenter, SHARED_KEYS_RULE, create_token, hosts, ok, start_in};
 use crate::support::members::wait_members;
 use crate::support::wait::ensure;
@@ -105,6 +106,10 @@ impl<'c> Sites<'c> {
                     ensure(reply.text().contains(response_text(state)), reply.to_string()).map(|()| sent.elapsed())
                 });
                 slowest = slowest.max(Some(took));
+                if state == Some(NoLeader) {
+                    let found = addresses(host, &format!("{}.query.consul.", other.name));
+                    assert!(found.is_err(), "{what}: a query fails over to a datacenter without a leader: {found:?}");
+                }
             }
         }
         println!(", all requests fit after {:.1?}, the slowest takes {:.1?}", began.elapsed(), slowest.unwrap());

@@ -227,17 +227,25 @@ impl Worker {
     ) -> Result<Option<Vec<u8>>, StateUnavailable> {
         let permit = resolver.permit(&self.consensus).await?;
         let resolve = || resolver.resolve(query, protocol, &host.name, &self.consensus.view(&permit)?);
-        let (message, state) = match self.host_turns.run(&host.name, resolve).await? {
+        let (message, source) = match self.host_turns.run(&host.name, resolve).await? {
             None => return Ok(None),
-            Some(Resolved::Message(message, state)) => (message, state),
+            Some(Resolved::Message(message, state)) => (message, self.source(resolver, state)),
             Some(Resolved::Deferred(deferred)) => {
-                let message =
+                let reply =
                     Box::pin(links.complete(&self.consensus, &deferred, query, protocol == Protocol::Tcp)).await;
-                (message, self.consensus.watches().applied_index())
+                let own = self.source(resolver, self.consensus.watches().applied_index());
+                // The agent may have a newer answer from another server.
+                let cached = |age| ServerFreshness {
+                    state_index: Index::ZERO,
+                    has_leader: false,
+                    since_leader_ms: millis(age),
+                    ..own
+                };
+                (reply.message, reply.cached_age.map_or(own, cached))
             }
         };
         Ok(Some(match host.overrides {
-            Some(_) => subscription::with_freshness(self.source(resolver, state), &message),
+            Some(_) => subscription::with_freshness(source, &message),
             None => message,
         }))
     }

@@ -42,6 +42,18 @@ pub(in crate::dns) struct LinkForwarder {
     slots: Semaphore,
 }
 
+pub(in crate::dns) struct LinkReply {
+    pub(in crate::dns) message: Vec<u8>,
+    /// Set if this is the last answer of a datacenter that no longer responds.
+    pub(in crate::dns) cached_age: Option<Duration>,
+}
+
+impl From<Vec<u8>> for LinkReply {
+    fn from(message: Vec<u8>) -> LinkReply {
+        LinkReply { message, cached_age: None }
+    }
+}
+
 /// A query as it is sent to another datacenter.
 #[derive(Clone, Copy)]
 struct ForwardedQuery<'q> {
@@ -70,7 +82,7 @@ impl LinkForwarder {
         deferred: &DeferredQuery,
         bytes: &[u8],
         is_tcp: bool,
-    ) -> Vec<u8> {
+    ) -> LinkReply {
         let DeferredQuery { request, reply } = deferred;
         let query = ForwardedQuery { request, bytes, is_tcp };
         let completed = match reply.link_question.as_deref() {
@@ -78,7 +90,7 @@ impl LinkForwarder {
             Some(of_alias) => self.complete_alias(consensus, query, reply.clone(), of_alias).await,
             None => None,
         };
-        completed.unwrap_or_else(|| server_failure(request))
+        completed.unwrap_or_else(|| server_failure(request).into())
     }
 
     /// Adds the addresses of an alias, because stub resolvers do not ask for them.
@@ -88,7 +100,7 @@ impl LinkForwarder {
         query: ForwardedQuery<'_>,
         mut reply: Reply,
         LinkQuestion { question, target }: &LinkQuestion,
-    ) -> Option<Vec<u8>> {
+    ) -> Option<LinkReply> {
         let mut own = Message::new(0, MessageType::Query, OpCode::Query);
         own.add_query(question.clone());
         let bytes = own.to_vec().ok()?;
@@ -96,40 +108,44 @@ impl LinkForwarder {
         let answer =
             self.ask(consensus, ForwardedQuery { request: &request, bytes: &bytes, is_tcp: false }, target).await?;
         // With the client's question, the records keep their own name.
-        let found = parse_reply(&answer, &query.request.question)?.entries.into_iter();
+        let found = parse_reply(&answer.message, &query.request.question)?.entries.into_iter();
         let records = found.flat_map(|entry| std::iter::once(entry.record).chain(entry.alias_records));
         reply.entries.first_mut()?.alias_records.extend(records);
         let transport = if query.is_tcp { self.udp_limits.over_tcp() } else { self.udp_limits };
         let (mut out, mut order) = (Vec::new(), initial_entry_order(&reply));
         message::write_reply(&mut out, query.request, &reply, &mut order, transport, &mut rand::rng());
-        Some(out)
+        Some(LinkReply { message: out, ..answer })
     }
 
-    async fn ask(&self, consensus: &Consensus, query: ForwardedQuery<'_>, target: &LinkTarget) -> Option<Vec<u8>> {
+    async fn ask(&self, consensus: &Consensus, query: ForwardedQuery<'_>, target: &LinkTarget) -> Option<LinkReply> {
         match target {
             LinkTarget::Datacenter(name) => {
                 let route =
                     || self.links.route(&consensus.state().view().ok()?, name, &dns_caller(), Access::ReadCatalog).ok();
                 self.ask_datacenter(query, &route()?).await
             }
-            LinkTarget::Failover(prepared) => self.fail_over(consensus, query, prepared).await,
+            LinkTarget::Failover(prepared) => self.fail_over(consensus, query, prepared).await.map(LinkReply::from),
         }
     }
 
     /// Returns the reply of a datacenter, or else its last one.
-    async fn ask_datacenter(&self, query: ForwardedQuery<'_>, link: &LinkRoute) -> Option<Vec<u8>> {
+    async fn ask_datacenter(&self, query: ForwardedQuery<'_>, link: &LinkRoute) -> Option<LinkReply> {
         let ForwardedQuery { request, bytes, is_tcp } = query;
         let before = link_status(link)?;
         self.store.borrow_mut().record_query(request, bytes, &before);
         let forward = async {
-            let forwarded = self.exchange(query, link, "").await?;
+            let forwarded = self.exchange(query, link, None).await?;
             self.store.borrow_mut().newer_of_stored_and_forwarded(request, is_tcp, forwarded, &link_status(link)?)
         };
         let reply = match self.slots.try_acquire() {
             Ok(_slot) => self.coalescer.reply(bytes, is_tcp, before.acl_version, forward).await,
             Err(_none_free) => None,
         };
-        reply.or_else(|| self.store.borrow_mut().reply_from_stored_answer(request, is_tcp, &link_status(link)?))
+        reply.map(LinkReply::from).or_else(|| {
+            let (mut store, status) = (self.store.borrow_mut(), link_status(link)?);
+            let message = store.reply_from_stored_answer(request, is_tcp, &status)?;
+            Some(LinkReply { message, cached_age: store.age_of_answer(&request.question, &status) })
+        })
     }
 
     async fn fail_over(
@@ -143,7 +159,7 @@ impl LinkForwarder {
         let routes =
             self.links.failover_routes(&consensus.state().view().ok()?, &prepared.service.failover, &caller).ok()?;
         let definition = &failover_parameter(prepared);
-        let attempts = routes.iter().map(async |link| match self.exchange(query, link, definition).await {
+        let attempts = routes.iter().map(async |link| match self.exchange(query, link, Some(definition)).await {
             Some(reply) if is_name_error(&reply.message) => FailoverOutcome::NoInstances(reply.message),
             Some(reply) => FailoverOutcome::Found(reply.message),
             None => FailoverOutcome::Unknown(link.datacenter().to_owned()),
@@ -154,14 +170,21 @@ impl LinkForwarder {
         }
     }
 
-    /// Returns the reply of a datacenter, unless that is an error.
-    async fn exchange(&self, query: ForwardedQuery<'_>, link: &LinkRoute, parameter: &str) -> Option<UpstreamReply> {
+    /// Returns the reply of a datacenter, unless that is an error. `failover`: the parameter with a prepared query. That needs a leader there,
+    /// because the last server of a lost site would keep naming its instances.
+    async fn exchange(
+        &self,
+        query: ForwardedQuery<'_>,
+        link: &LinkRoute,
+        failover: Option<&str>,
+    ) -> Option<UpstreamReply> {
+        let parameter = failover.unwrap_or_default();
         let transport = if query.is_tcp { "tcp" } else { "udp" };
         let path = format!("/v1/internal/link/dns?transport={transport}&{}&{parameter}", self.settings);
         let mut request = upstream::build_request(Method::POST, &path, query.bytes.to_vec()).ok()?;
         request.headers_mut().clone_from(&link.headers);
         let exchange = Exchange {
-            upstream: link.upstream_for_request(true).ok()?,
+            upstream: link.upstream_for_request(failover.is_none()).ok()?,
             request,
             may_cross_link: true,
             acl_version: acl_version(link),

@@ -29,7 +29,7 @@ pub(in crate::dns) const QUESTIONS_MAX: usize = 1_000;
 /// The origin of an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::dns) struct ServerFreshness {
-    /// The index of a state that has the answer.
+    /// The index of a state that has the answer; zero: it is the last answer of another datacenter, and only its age is known.
     pub(in crate::dns) state_index: Index,
     pub(in crate::dns) has_leader: bool,
     /// The time since the server has heard a leader.

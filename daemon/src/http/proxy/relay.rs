@@ -7,7 +7,7 @@ use crate::http::proxy::client_queues::{ClientQueues, IN_FLIGHT_PER_CLIENT_MAX};
 use crate::http::proxy::coalesce::Coalescer;
 use crate::http::proxy::forwarded_read::{ForwardedRead, ReadDigest};
 use crate::http::proxy::rebuild::Rebuilder;
-use crate::http::proxy::response_cache::{RESPONSE_BYTES_MAX, Refresher, ResponseCache};
+use crate::http::proxy::response_cache::{FromOtherDatacenter, RESPONSE_BYTES_MAX, Refresher, ResponseCache};
 use crate::http::validity::CacheValidity;
 use crate::tasks::TaskTracker;
 use crate::upstream::difference::{self, is_difference};
@@ -57,10 +57,6 @@ const HOP_BY_HOP_HEADERS: [HeaderName; 17] = [
 ];
 /// How many servers may pass on a request that they did not begin, because they are stopping.
 const SERVER_ATTEMPTS_MAX: usize = 3;
-
-/// Marks a response that a server got over a link. The contact to that server says nothing about its age.
-#[derive(Clone, Copy)]
-pub(crate) struct FromOtherDatacenter;
 
 /// Sends requests to servers. Cheap to clone.
 #[derive(Clone)]

@@ -2,7 +2,8 @@
 
 use crate::support::agents::{addresses, token_of};
 use crate::support::datacenters::{Datacenter, create_token, hosts, ok};
-use crate::support::{Cluster, Options, konsulctl, send_as};
+use crate::support::wait::ensure;
+use crate::support::{Cluster, Options, konsulctl, net, send_as, skip, wait_until};
 use bytes::Bytes;
 use hyper::Method;
 use konsul_api::link::LinkState;
@@ -123,4 +124,42 @@ fn an_agent_does_not_take_the_contact_to_its_server_for_that_to_another_datacent
         ok(&agent.get("/v1/catalog/nodes?dc=dc2&stale&max_stale=2s").unwrap());
         assert!(forwarded() > before);
     }
+}
+
+#[test]
+fn during_an_outage_another_server_takes_no_client_of_an_agent_back_to_older_data() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = hosts(Options { nodes: 4, net: true, ..Options::default() });
+    let agent = &cluster.nodes[2];
+    let dc1 = Datacenter::form("dc1", &cluster.nodes[..2], Some(agent));
+    let dc2 = Datacenter::form("dc2", &cluster.nodes[3..], None);
+    // With the default policy, because a server drops its cached answers when it learns of another one.
+    dc1.run(&format!("cluster link {}", dc2.link_token()));
+    dc1.wait_link("dc2", Some(LinkState::Up));
+    let leave_server = |number: usize| {
+        cluster.net().heal();
+        cluster.net().cut(&[(3, number), (number, 3)]);
+        wait_until("the agent uses the other server", || {
+            let reply = agent.get("/v1/catalog/nodes?consistent").map_err(|error| error.to_string())?;
+            ensure(reply.status == 200, reply.to_string())
+        });
+    };
+    let read = "GET /v1/catalog/service/web?dc=dc2&stale";
+    let assert_address = |address: &str| {
+        assert_eq!(ok(&send_as(agent, "", read, ""))[0]["Address"], address);
+        assert_eq!(addresses(agent, "web.service.dc2.consul.").unwrap(), [address]);
+    };
+    for (server, address) in [(2, "192.0.2.1"), (1, "192.0.2.2")] {
+        leave_server(server);
+        dc2.register("web", address, "passing");
+        assert_address(address);
+    }
+    let seen = send_as(agent, "", read, "").header("x-consul-index").unwrap().to_owned();
+    dc2.server().kill9();
+    dc1.wait_link("dc2", Some(LinkState::Unreachable));
+    leave_server(2);
+    assert_address("192.0.2.2");
+    assert_eq!(send_as(&cluster.nodes[0], "", &format!("{read}&index={seen}"), "").status, 500);
 }

@@ -13,6 +13,7 @@ use crate::dns::message::{self, Request, TransportLimits};
 use crate::dns::records::Reply;
 use crate::upstream::{Connectivity, Freshness};
 use hickory_proto::op::Query;
+use konsul_state::Index;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use reply_parser::{is_name_error, is_truncated, parse_reply};
@@ -297,6 +298,10 @@ impl AnswerStore {
         (is_followed || !is_name_error(&reply)).then_some(reply)
     }
 
+    pub(in crate::dns) fn age_of_answer(&self, question: &Query, status: &UpstreamStatus) -> Option<Duration> {
+        self.entries.get(question)?.age(status)
+    }
+
     /// Compares the reply of a server with the stored answer, and returns the newer one. Returns `None` if that is not known.
     pub(in crate::dns) fn newer_of_stored_and_forwarded(
         &mut self,
@@ -340,7 +345,7 @@ impl AnswerStore {
         };
         self.max_stale = max_stale_ms.map(Duration::from_millis);
         Freshness {
-            state_index: Some(state_index),
+            state_index: Some(state_index).filter(|index| *index != Index::ZERO),
             has_leader,
             leader_contact_age: Duration::from_millis(since_leader_ms),
             received_at,

@@ -12,7 +12,7 @@ use crate::http::validity::CacheValidity;
 use crate::raft::LeaderContact;
 use crate::upstream::{Freshness, LastResponses};
 use bytes::Bytes;
-use hyper::header::{AGE, HeaderValue};
+use hyper::header::{AGE, HeaderMap, HeaderValue};
 use hyper::{Response, StatusCode};
 use konsul_api::sync::lock;
 use konsul_state::Index;
@@ -35,6 +35,10 @@ const REPEATED_READ_WINDOW: Duration = Duration::from_secs(10);
 const REFRESHERS_MAX: usize = 32;
 /// A longer response is not refreshed, because the server encodes all of it after each change, also if no client reads it.
 const REFRESHABLE_BYTES_MAX: usize = 64 << 10;
+
+/// Marks a response that a server got over a link. The contact to that server says nothing about its age.
+#[derive(Clone, Copy)]
+pub(crate) struct FromOtherDatacenter;
 
 /// The last response to each read. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -242,10 +246,19 @@ fn was_read_from_state(response: &Response<Body>) -> bool {
     matches!(response.status(), StatusCode::OK | StatusCode::NOT_FOUND)
 }
 
+pub(crate) fn response_index(headers: &HeaderMap) -> Option<Index> {
+    headers.get(name::INDEX)?.to_str().ok()?.parse().ok().map(Index::new)
+}
+
 fn response_freshness(response: &Response<Body>, received_at: Instant) -> Freshness {
     let lag_ms = response.headers().get(name::LAST_CONTACT).and_then(|value| value.to_str().ok()?.parse().ok());
+    let state_index = match response.extensions().get::<FromOtherDatacenter>() {
+        // Its validity has the index of this datacenter, which says nothing about the data.
+        Some(FromOtherDatacenter) => response_index(response.headers()),
+        None => response.extensions().get::<CacheValidity>().map(|validity| validity.state_index),
+    };
     Freshness {
-        state_index: response.extensions().get::<CacheValidity>().map(|validity| validity.state_index),
+        state_index,
         has_leader: !headers::has_value(response.headers(), name::KNOWN_LEADER, "false"),
         leader_contact_age: Duration::from_millis(lag_ms.unwrap_or_default()),
         received_at,
