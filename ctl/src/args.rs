@@ -39,8 +39,8 @@ const DATACENTER_COMMANDS: [&str; 19] = [
     "watch nodes",
     "watch checks",
 ];
-/// Their options that need the history or a lock, which do not cross links.
-const LOCAL_OPTIONS: [&str; 2] = ["forget", "one_at_a_time"];
+/// Their options that need the history, which does not cross links.
+const LOCAL_OPTIONS: [&str; 1] = ["forget"];
 const DATACENTER_OPTION: &str = "datacenter_of_requests";
 
 const EXAMPLES_HELP: &str = "\

@@ -3,8 +3,9 @@
 
 use super::reboot::{HOUR_MS, take_turn};
 use crate::support::agents::{NAME, addresses, agents, register, wait_addresses, wait_ready};
+use crate::support::datacenters::{Datacenter, hosts};
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, ctl, konsulctl, own_address, send_as, wait_until};
+use crate::support::{Cluster, Node, Options, ctl, konsulctl, own_address, send_as, wait_until};
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -135,6 +136,21 @@ fn a_change_stops_at_the_first_host_whose_instance_does_not_work_again() {
 
     send_ok(hosts[first], "", "PUT /v1/agent/check/pass/web", &Value::Null);
     watches[1 - first].wait_file("password", "second");
+}
+
+#[test]
+fn a_change_from_another_datacenter_takes_the_rollout_lock_of_this_one() {
+    let cluster = hosts(Options { nodes: 2, ..Options::default() });
+    let dc1 = Datacenter::form("dc1", &cluster.nodes[..1], None);
+    let dc2 = Datacenter::form("dc2", &cluster.nodes[1..], None);
+    dc1.link_to(&dc2);
+    dc2.set_link_policy("dc1", r#"key_prefix "web/" { policy = "read" }"#);
+    dc2.run("kv put web/password first");
+    register(dc1.server(), &json!({ "Name": "web" }));
+    let options = ["--datacenter", "dc2", "--one-at-a-time", "web", "--", "false"];
+    let watch = Watch::start(dc1.server(), &cluster.dir, "", &options);
+    watch.wait_file("password", "first");
+    assert_eq!(dc1.server().get("/v1/kv/konsul/restarts/web").unwrap().status, 200);
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 use super::unit_status;
 use crate::{
-    client::{ApiRequest, is_transient, path::Path},
+    client::{ApiRequest, Client, is_transient, path::Path},
     cluster::availability::{fetch_host_name, fetch_rebooting_host, is_critical_on_host},
     context::Context,
     feed::{RETRY_DELAY_MIN, back_off},
@@ -50,6 +50,8 @@ pub(super) struct RolloutLock<'c> {
     service: &'c str,
     key: String,
     host: String,
+    /// For this datacenter, which has the instances, also if the settings come from another one.
+    client: Client,
     context: &'c Context,
 }
 
@@ -62,8 +64,9 @@ pub(super) struct HeldLock {
 
 impl<'c> RolloutLock<'c> {
     pub(super) async fn new(service: &'c str, context: &'c Context) -> anyhow::Result<RolloutLock<'c>> {
-        let host = fetch_host_name(&context.client).await?;
-        Ok(RolloutLock { service, key: format!("{RESTART_TURN_PREFIX}{service}"), host, context })
+        let client = context.client.recreate().with_datacenter(None);
+        let host = fetch_host_name(&client).await?;
+        Ok(RolloutLock { service, key: format!("{RESTART_TURN_PREFIX}{service}"), host, client, context })
     }
 
     /// Repeats a step through outages.
@@ -78,7 +81,7 @@ impl<'c> RolloutLock<'c> {
     }
 
     async fn read(&self) -> anyhow::Result<Option<(RolloutRecord, u64)>> {
-        let Some(entry) = self.context.client.list::<KvEntry>(Path::kv(&self.key)).await?.pop() else {
+        let Some(entry) = self.client.list::<KvEntry>(Path::kv(&self.key)).await?.pop() else {
             return Ok(None);
         };
         let record = serde_json::from_slice(&entry.value).with_context(|| format!("read the key {}", self.key))?;
@@ -87,7 +90,7 @@ impl<'c> RolloutLock<'c> {
 
     async fn instances(&self) -> anyhow::Result<Vec<Instance>> {
         let request = ApiRequest::get(Path::of_object("/v1/health/service/", self.service));
-        Ok(self.context.client.send_expecting_success(&request).await?.require_unfiltered()?.json().await?)
+        Ok(self.client.send_expecting_success(&request).await?.require_unfiltered()?.json().await?)
     }
 
     /// Returns whether an earlier process of this host has not released the lock.
@@ -119,7 +122,7 @@ impl<'c> RolloutLock<'c> {
 
     /// Returns the lock, or the obstacle. `was_held`: an earlier change has not recovered, and this one may correct it.
     async fn try_take(&self, has_files: bool, was_held: bool) -> anyhow::Result<Result<HeldLock, Wait>> {
-        let RolloutLock { service, key, host, context } = self;
+        let RolloutLock { service, key, host, client, .. } = self;
         loop {
             let held = match self.read().await? {
                 Some((record, index)) if record.host == *host => {
@@ -134,7 +137,7 @@ impl<'c> RolloutLock<'c> {
                 return Ok(Ok(held));
             }
             // This runs before and after the lock is taken, because another host may have taken the reboot lock meanwhile.
-            let rebooting_host = fetch_rebooting_host(&context.client).await?;
+            let rebooting_host = fetch_rebooting_host(client).await?;
             let instances = self.instances().await?;
             let mut instances: Vec<_> = instances.iter().map(InstanceFacts::from).collect();
             // A warning may last for weeks, and must not keep a new password from the other hosts.
@@ -160,7 +163,7 @@ impl<'c> RolloutLock<'c> {
     }
 
     async fn request_lock(&self, instances: &[InstanceFacts<'_>]) -> anyhow::Result<()> {
-        let RolloutLock { service, key, host, context } = self;
+        let RolloutLock { service, key, host, client, context } = self;
         let own = || instances.iter().filter(|instance| instance.is_on(host));
         if own().next().is_none() {
             let text = format!("this host has no instance of {service}, so nothing shows whether the change works");
@@ -169,7 +172,7 @@ impl<'c> RolloutLock<'c> {
         let working = to_u64(own().filter(|instance| instance.state.works()).count());
         let record = RolloutRecord { host: host.clone(), working };
         let request = ApiRequest::put(Path::kv(key).with_param("cas", &0)).json(&record)?;
-        Ok(context.client.send_for_json::<bool>(&request).await.map(drop)?)
+        Ok(client.send_for_json::<bool>(&request).await.map(drop)?)
     }
 
     /// Waits until as many instances work on this host as before the restart, which has just ended, and have done so for a while.
@@ -198,7 +201,7 @@ impl<'c> RolloutLock<'c> {
                 for (instance, facts) in own.iter().zip(&mut facts).filter(|(_, it)| it.state != InstanceState::Standby)
                 {
                     let id = &instance.service.id;
-                    let ask = async || is_critical_on_host(&self.context.client, id, Some(restarted.elapsed())).await;
+                    let ask = async || is_critical_on_host(&self.client, id, Some(restarted.elapsed())).await;
                     if self.with_retry(ask).await? == Some(true) {
                         facts.state = InstanceState::Failing;
                     }
@@ -217,6 +220,6 @@ impl<'c> RolloutLock<'c> {
     /// Releases the lock, unless an operator has done so, and another host holds it now.
     pub(super) async fn release(&self, held: HeldLock) -> anyhow::Result<()> {
         let request = ApiRequest::delete(Path::kv(&self.key).with_param("cas", &held.index));
-        self.with_retry(async || Ok(self.context.client.send_for_json::<bool>(&request).await.map(drop)?)).await
+        self.with_retry(async || Ok(self.client.send_for_json::<bool>(&request).await.map(drop)?)).await
     }
 }
