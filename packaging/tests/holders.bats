@@ -301,12 +301,33 @@ lock_unit() {
   on 2 systemctl stop quick
 }
 
+@test "a restart leaves no process behind, because the next holder may fail" {
+  lock_unit parent KillMode=process 'ExecStart=sh -c "sleep 603 & exec sleep infinity"'
+  wait_until "its child runs" 30 on 2 pgrep --exact --full "sleep 603"
+  on 2 rm /etc/konsul/parent.token
+  on 2 systemctl restart parent || true
+  ! on 2 pgrep --exact --full "sleep 603" || false
+  on 2 systemctl stop parent
+}
+
 @test "after a lost lock, a service is killed, but its ExecStopPost= runs to the end" {
   lock_unit mounter 'ExecStart=/usr/local/bin/stops-in 600' KillMode=mixed TimeoutStopSec=1h 'ExecStopPost=sh -ec "sleep 3; touch /run/released"'
   on 1 konsulctl sessions end "$(session_of mounter/lock)"
   wait_until "the line has ended" 30 on 2 test -e /run/released
   journal_has 2 "is killed" konsul-lock@mounter.service
   on 2 systemctl stop mounter
+}
+
+@test "after a lost lock, a process that keeps starting its successor is killed" {
+  printf '%s\n' '#!/bin/sh' 'sleep 0.01; /usr/local/bin/step &' | put_file 2 /usr/local/bin/step 0755
+  lock_unit chain "ExecStart=sh -c \"trap '' TERM; step; exec sleep infinity\"" TimeoutStopSec=1h
+  # The holder ends only after the last process of its service.
+  before=$(property 2 InvocationID konsul-lock@chain)
+  on 1 konsulctl sessions end "$(session_of chain/lock)"
+  wait_until "the holder has ended" 30 eval '[[ $(property 2 InvocationID konsul-lock@chain) != "$before" ]]'
+  on 2 rm /usr/local/bin/step
+  on 2 systemctl kill --signal=KILL chain || true
+  on 2 systemctl stop chain
 }
 
 @test "doctor names a unit that lock guards only in part, and a timer that ignores its drop-in" {

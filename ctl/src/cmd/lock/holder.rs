@@ -148,6 +148,8 @@ impl HolderUnit {
             };
             if matches!(outcome, Ok(UnitOutcome::Restarting)) {
                 self.remove(HELD_FILE);
+                // The next holder may fail before it has the lock.
+                self.end_leftovers(self.service.state().await).await;
             } else {
                 self.stop(None).await;
             }
@@ -228,8 +230,13 @@ impl HolderUnit {
             }
             sleep(POLL_INTERVAL).await;
         }
+        self.end_leftovers(state).await;
+    }
+
+    /// Ends the processes that a stopped service has left behind.
+    async fn end_leftovers(&self, state: ServiceState) {
         if state.has_processes() {
-            service.signal(Signal::TERM).await;
+            self.service.signal(Signal::TERM).await;
             let ended = async {
                 while state.has_processes() {
                     sleep(POLL_INTERVAL).await;

@@ -6,8 +6,13 @@ use crate::{
     host::{child::Child, program},
     output::Output,
 };
-use rustix::process::{Pid, Signal, getsid, kill_process, test_kill_process};
-use std::{collections::HashMap, fs, process::Command, time::Duration};
+use rustix::process::{Pid, Signal, kill_process_group, test_kill_process};
+use std::{
+    collections::{HashMap, HashSet},
+    fs,
+    process::Command,
+    time::Duration,
+};
 use tokio::time::{Instant, sleep};
 
 /// Interval between two questions to systemd. It runs its jobs only while it has no question to answer, so on a busy host a short
@@ -71,12 +76,31 @@ impl Service {
     /// Sends a signal to the processes of the service, and returns whether there were any. It spares those of `ExecStopPost=`, which may be
     /// releasing an address or a mount that the next host needs.
     pub(super) async fn signal(&self, signal: Signal) -> bool {
-        let processes = self.state().await.processes();
-        // In this order, a line that has just begun is either known, or not among the processes.
+        // A signal to a group also reaches the processes that its members have started meanwhile.
+        let read_group = |process: Pid| ProcessGroup::parse(&fs::read_to_string(format!("/proc/{process}/stat")).ok()?);
+        let groups: HashSet<ProcessGroup> = self.state().await.processes().into_iter().filter_map(read_group).collect();
+        // In this order, a line that has just begun is either known, or not among the groups.
         let spared = self.state().await.cleanup_session();
-        let targets = processes.into_iter().filter(|process| spared.is_none() || getsid(Some(*process)).ok() != spared);
-        // A signal fails if its process has just ended.
-        targets.filter(|process| kill_process(*process, signal).is_ok()).count() > 0
+        let targets = groups.into_iter().filter(|group| Some(group.session) != spared);
+        // A signal fails if its group has just ended.
+        targets.filter(|group| kill_process_group(group.id, signal).is_ok()).count() > 0
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct ProcessGroup {
+    id: Pid,
+    session: Pid,
+}
+
+impl ProcessGroup {
+    /// Reads `/proc/PID/stat`. Returns `None` for a process that is still in the group of systemd, because a signal to the group 1 would
+    /// reach all processes of the host.
+    fn parse(stat: &str) -> Option<ProcessGroup> {
+        // The state and the parent follow the name, which may contain anything.
+        let fields = stat.rsplit_once(')')?.1.split_whitespace().skip(2);
+        let mut ids = fields.map(|field| Pid::from_raw(field.parse().ok()?).filter(|id| !id.is_init()));
+        Some(ProcessGroup { id: ids.next()??, session: ids.next()?? })
     }
 }
 
@@ -199,6 +223,14 @@ mod tests {
         ] {
             assert_eq!(ServiceState::parse(shown).exit_code(has_started), expected, "{shown}");
         }
+    }
+
+    #[test]
+    fn the_process_group_of_systemd_is_never_a_target() {
+        let ids = |stat| ProcessGroup::parse(stat).map(|group| [group.id, group.session].map(Pid::as_raw_pid));
+        assert_eq!(ids("9 (a) S 1 2) S 1 8 7 0 -1"), Some([8, 7]));
+        assert_eq!(ids("9 (sh) R 1 1 1 0 -1"), None);
+        assert_eq!(ids("9 (sh) R 1 0 0 0 -1"), None);
     }
 
     #[test]
