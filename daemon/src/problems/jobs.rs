@@ -42,7 +42,9 @@ fn problem_of(entry: &Entry<'_>, guard: &AclGuard, now_ms: u64) -> Option<Proble
     let overdue_ms = next_due_by.as_deref().and_then(parse_rfc3339).map(|due_ms| due_ms + OVERDUE_GRACE_MS);
     let overdue_ms = overdue_ms.filter(|at_ms| *at_ms <= now_ms);
     let is_running = entry.session.is_some();
+    let is_in_future = parse_rfc3339(&started).is_some_and(|started_ms| started_ms > now_ms + OVERDUE_GRACE_MS);
     let (event, since) = match exit_code {
+        _ if is_in_future && !is_running => (format!("has run on {host} with a clock that was ahead"), None),
         _ if is_running => (format!("is still running on {host}, and has missed a period"), Some(overdue_ms?)),
         Some(0) => ("has missed a period".to_owned(), Some(overdue_ms?)),
         Some(code) => (format!("has failed on {host} with code {code}"), parse_rfc3339(&started)),
@@ -56,6 +58,8 @@ fn problem_of(entry: &Entry<'_>, guard: &AclGuard, now_ms: u64) -> Option<Proble
     };
     let cause = if is_running {
         "all hosts wait for its lock; if it hangs, stop it there"
+    } else if is_in_future {
+        "no host runs it before that time; correct the clock, and delete its key"
     } else {
         "its next run ends this problem, and so does deleting its key"
     };
@@ -98,6 +102,16 @@ mod tests {
             assert_eq!(text.unwrap(), "the job jobs/a was killed on unknown");
         }
         assert_eq!(problem_text(&record(&"x".repeat(500_000)), 1, None, &AclGuard::ALLOW_ALL), None);
+    }
+
+    #[test]
+    fn a_run_in_the_future_is_a_problem() {
+        let text = |time| {
+            let record = format!(r#"{{"host":"n4","started":"2026-01-03T{time}Z","exit_code":0}}"#);
+            problem_text(&record, 1, None, &AclGuard::ALLOW_ALL)
+        };
+        assert_eq!(text("03:01:00"), None);
+        assert_eq!(text("04:00:00").unwrap(), "the job jobs/a has run on n4 with a clock that was ahead");
     }
 
     #[test]
