@@ -47,6 +47,14 @@ reboot() {
   [[ $(sort --unique <<<"$output") == inactive ]]
 }
 
+@test "doctor names a disabled Konsul, unless Consul is enabled" {
+  [[ $(on 1 konsulctl doctor) != *"konsul.service is disabled"* ]]
+  on 1 systemctl disable consul
+  run on 1 konsulctl doctor
+  on 1 systemctl enable consul
+  [[ $output == *"konsul.service is disabled"*"enable --now konsul konsul-backup.timer"* ]]
+}
+
 @test "with Consul's ports, Konsul stops with the reason, and is not started again and again" {
   run on 1 systemctl start konsul
   wait_until "it has stopped" 30 is_stopped 1

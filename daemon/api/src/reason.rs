@@ -189,7 +189,7 @@ impl ProblemReason {
             Self::DiskStalled => on_its_host(Member, "slow-disk.md", "sudo journalctl --dmesg"),
             Self::HostSilent => on_any_server(Host, "agent-silent.md", "konsulctl nodes NAME"),
             Self::HostCheckFailing => on_any_server(Host, "services-failing.md", "konsulctl nodes NAME"),
-            Self::DefinitionsIgnored => on_its_host(Host, "services-failing.md", "sudo konsuld --check-config"),
+            Self::DefinitionsIgnored => on_its_host(Host, "services-failing.md", "sudo konsulctl doctor"),
             Self::DatacenterDiffers => on_its_host(Host, "dns-failing.md", "sudo systemctl restart konsul")
                 .advice("set http.datacenter as on the other servers, then run"),
             Self::CertificateExpiring => on_its_host(Certificate, "certificates.md", "sudo journalctl --unit konsul"),

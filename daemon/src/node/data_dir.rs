@@ -65,7 +65,13 @@ pub(super) fn open_error_advice(dir: &Path, error: &(dyn Error + 'static)) -> St
             " (it belongs to user {owner}, but this process runs as {own}: run konsuld as {owner}, or use another \
              directory with --data-dir)"
         ),
-        (Some(io::ErrorKind::PermissionDenied), Ok(_) | Err(_)) => {
+        (Some(io::ErrorKind::PermissionDenied), Ok(_)) => {
+            format!(
+                " (if konsuld has run there as root, give the files back: chown --recursive {own} {})",
+                dir.display()
+            )
+        }
+        (Some(io::ErrorKind::PermissionDenied), Err(_)) => {
             format!(" (user {own} may not write there: use another directory with --data-dir)")
         }
         (Some(io::ErrorKind::ReadOnlyFilesystem), _) => " (use a writable directory with --data-dir)".to_owned(),
@@ -83,13 +89,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let advice = |kind: io::ErrorKind, dir: &Path| open_error_advice(dir, &io::Error::from(kind));
         let table = [
-            (io::ErrorKind::PermissionDenied, "may not write there: use another directory with --data-dir"),
+            (io::ErrorKind::PermissionDenied, "give the files back: chown --recursive"),
             (io::ErrorKind::ReadOnlyFilesystem, "use a writable directory"),
             (io::ErrorKind::NotADirectory, "it is a file"),
         ];
         for (kind, expected) in table {
             assert!(advice(kind, dir.path()).contains(expected), "{kind:?}");
         }
+        assert!(advice(io::ErrorKind::PermissionDenied, &dir.path().join("new")).contains("use another directory"));
         assert_eq!(advice(io::ErrorKind::OutOfMemory, dir.path()), "");
     }
 

@@ -101,7 +101,7 @@ fn an_ignored_definition_file_is_reported_as_a_problem_until_it_is_corrected() {
     };
     let problem = listed().unwrap();
     assert_eq!(problem["cause"], format!("{}:1: the definition is not valid", file.display()));
-    assert_eq!(problem["next"], "on n1: sudo konsuld --check-config");
+    assert_eq!(problem["next"], "on n1: sudo konsulctl doctor");
     std::fs::write(&file, r#"{"service": {"name": "shop", "port": 80}}"#).unwrap();
     node.sighup();
     wait_until("the problem has ended", || ensure(listed().is_none(), "it is listed"));

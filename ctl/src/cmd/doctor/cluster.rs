@@ -225,7 +225,12 @@ async fn check_versions_and_clocks(reported: &NodeReport, is_agent: bool, contex
             check_clocks(reported, &all.members),
         ],
         Err(error) => {
-            ["versions", "clocks"].map(|check| unknown(check, error.to_string(), "run this again in a moment")).into()
+            let remedy = match error.status() {
+                Some(403) if is_agent => AGENT_PERMISSION_REMEDY,
+                Some(403) => SUDO_REMEDY,
+                _ => "run this again in a moment",
+            };
+            ["versions", "clocks"].map(|check| unknown(check, error.to_string(), remedy)).into()
         }
     }
 }

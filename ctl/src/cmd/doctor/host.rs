@@ -4,6 +4,7 @@ use super::cluster::SystemdUnitProperties;
 use super::finding::{Finding, SUDO_REMEDY, ok, problem, unknown, warning};
 use super::net;
 use super::settings::DaemonSettings;
+use crate::host::program;
 use std::fs;
 use std::process::Command;
 
@@ -45,6 +46,7 @@ impl DaemonProcess {
 
 pub(super) fn check(settings: &DaemonSettings, process: Option<&DaemonProcess>) -> Vec<Finding> {
     let mut findings = vec![check_clock(), check_listen_backlog()];
+    findings.extend(check_enabled());
     match process {
         Some(process) => findings.extend([check_open_files_limit(settings, process), check_sandbox(process)]),
         None => {
@@ -53,6 +55,15 @@ pub(super) fn check(settings: &DaemonSettings, process: Option<&DaemonProcess>) 
         }
     }
     findings
+}
+
+/// Finds a service that would not start at boot. The package enables no unit if a port is taken, which is right only beside Consul.
+fn check_enabled() -> Option<Finding> {
+    let has_state = |unit, wanted| program::unit_property(unit, "UnitFileState").is_ok_and(|state| state == wanted);
+    (has_state("konsul.service", "disabled") && !has_state("consul.service", "enabled")).then(|| {
+        let found = "konsul.service is disabled, so it does not start at boot";
+        warning("boot", found, "sudo systemctl enable --now konsul konsul-backup.timer konsul-verify.timer")
+    })
 }
 
 /// Checks the clock. The cluster does not depend on wall clocks, but certificates, tokens and the audit do.

@@ -38,18 +38,21 @@ impl Store {
     /// Opens or creates the store at `path`, which is an entry of `base`, and locks it.
     pub(super) fn open(base: DirHandle, path: &Path) -> anyhow::Result<Store> {
         let name = path.file_name().unwrap_or_default().to_owned();
-        let not_own = || usage_error(format!("{} is not a directory of this user", path.display()));
+        let shown = path.display();
         let dir = match base.create_dirs(&name) {
-            Err(error) if error.kind() == io::ErrorKind::NotADirectory => return Err(not_own()),
-            opened => opened.with_context(|| format!("create {}", path.display()))?,
+            Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
+                return Err(usage_error(format!("{shown} is not a directory")));
+            }
+            opened => opened.with_context(|| format!("create {shown}"))?,
         };
         // Another user could list files that the watch has not written, and so have them deleted.
-        if dir.metadata()?.uid() != rustix::process::geteuid().as_raw() {
-            return Err(not_own());
+        let (owner, own) = (dir.metadata()?.uid(), rustix::process::geteuid().as_raw());
+        if owner != own {
+            let remedy = format!("if chown has changed that, run `chown {own} {shown}`, and start the watch again");
+            return Err(usage_error(format!("{shown} belongs to user {owner}, and not to this one; {remedy}")));
         }
-        let lock = dir.as_file().with_context(|| format!("open {}", path.display()))?;
-        lock.try_lock()
-            .with_context(|| format!("lock {}; does another watch write this directory?", path.display()))?;
+        let lock = dir.as_file().with_context(|| format!("open {shown}"))?;
+        lock.try_lock().with_context(|| format!("lock {shown}; does another watch write this directory?"))?;
         Ok(Store { base, dir: Arc::new(dir), name, _lock: LockedFile(lock) })
     }
 
