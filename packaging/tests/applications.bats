@@ -191,6 +191,25 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   no_request_has_failed
 }
 
+@test "HAProxy keeps its servers while konsuld is down on its host" {
+  on 1 systemctl stop konsul.service 'konsul-*.socket'
+  # By default, it would drop them after 30 s.
+  sleep 35
+  run on 1 curl --fail http://localhost:8081/
+  on 1 systemctl start konsul
+  [[ $status == 0 ]]
+  wait_until "everything works" 60 headline_is "Everything works"
+}
+
+@test "a watch whose files were given to the application names the remedy" {
+  on 4 chown --recursive redis: /etc/redis
+  on 4 systemctl restart konsul-watch@redis || true
+  wait_until "the watch has ended" 30 journal_has 4 "chown 0 /etc/redis/.settings.konsul" konsul-watch@redis.service
+  on 4 chown 0 /etc/redis/.settings.konsul
+  on 4 systemctl restart konsul-watch@redis
+  wait_until "all instances pass" 60 all_pass
+}
+
 @test "a good change reaches both hosts, and fails no request" {
   local round
   start_load

@@ -21,12 +21,13 @@ port_of() {
 
 # Prints the sed script with the changes that the tables of the page ask of this application.
 changes_of() {
-  local without_url='/^ExecStartPost=/d; s|http = "[^"]*"|tcp = "localhost:8080"|'
+  local wait_for_port without_url='s|http = "[^"]*"|tcp = "localhost:8080"|'
+  wait_for_port=$(grep --only-matching 'ExecStartPost=+bash[^`]*' "${PAGE_OF_RECIPES%.md}-reference.md")
   case $1 in
     web) echo '/^ExecStartPost=/d; s/ --owner web//; s|^Restart=|LoadCredential=settings:/etc/web/settings\n&|' ;;
     nginx) echo 's/--owner web/--owner www-data/; s/try-restart/try-reload-or-restart/' ;;
-    redis) echo "$without_url" ;;
-    dnsmasq) echo "$without_url; s/--owner web --one-at-a-time web/--in-place --mode 644/; /^COMMAND=/d" ;;
+    redis) echo "$without_url; /^ExecStartPost=/d" ;;
+    dnsmasq) echo "$without_url; s|^ExecStartPost=.*|$wait_for_port|; s/--owner web --one-at-a-time web/--in-place --mode 644/; /^COMMAND=/d" ;;
     script) echo '/^Restart/d; s/try-restart/restart/' ;;
     ttl) echo "/^service {\$/,/^}\$/c $(grep --only-matching 'check { name = "unit"[^`]*' "$PAGE_OF_RECIPES")" ;;
   esac
