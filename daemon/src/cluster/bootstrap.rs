@@ -2,8 +2,8 @@
 //!
 //! A node without data asks its peers. If one of them is in a cluster, the node joins that. Otherwise the one node that may form a
 //! cluster does so, but only after a majority of the configured peers answered that they are in no cluster either and promised
-//! not to form one. A node that lost its data and cannot reach its cluster therefore never forms a second one while a majority has its
-//! data, and neither does a majority without data that reaches a member.
+//! not to form one. A minority that has lost its data therefore never forms a second cluster. A majority that has lost its data does
+//! so only if it reaches no member.
 
 use super::datacenter::ReportedDatacenter;
 use super::founding_promise::{CLUSTER_EXISTS_MESSAGE, FoundingPromise};

@@ -4,7 +4,7 @@
 //! the cluster. Nodes that start at the same time see different parts of each other, so each may get one promise and lack the next.
 //! All nodes but the one with the lowest address release their promises as soon as they see it.
 //!
-//! A majority that has lost its disks looks like new nodes. So a node that has met a member of its cluster promises nothing any more.
+//! A majority that has lost its disks looks like new nodes. So a node withholds its promise once it has met a member of its cluster.
 
 use crate::clock::{Clock, Timestamp};
 use konsul_api::number::majority;
