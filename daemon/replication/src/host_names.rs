@@ -8,6 +8,7 @@ use std::io;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::Mutex;
 use std::time::Duration;
+use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -30,6 +31,21 @@ pub async fn resolve(target: &str) -> io::Result<Vec<SocketAddr>> {
         Ok(address) => Ok(vec![address]),
         Err(_name) => resolve_with(target, |target| Ok(target.to_socket_addrs()?.collect())).await,
     }
+}
+
+/// Connects to `host:port`. The time limit begins after the lookup, because a silent name server says nothing about that host.
+pub async fn connect(target: &str, limit: Duration) -> io::Result<TcpStream> {
+    connect_after(resolve(target), limit).await
+}
+
+async fn connect_after(
+    lookup: impl Future<Output = io::Result<Vec<SocketAddr>>>,
+    limit: Duration,
+) -> io::Result<TcpStream> {
+    let addresses = lookup.await?;
+    let silent =
+        |_elapsed| io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", limit.as_secs()));
+    timeout(limit, TcpStream::connect(&addresses[..])).await.map_err(silent)?
 }
 
 async fn resolve_with(
@@ -96,6 +112,20 @@ mod tests {
         assert_eq!(resolve_with("known:1", |_| Ok(addresses(3))).await.unwrap(), addresses(1), "one lookup at a time");
         answer.send(Ok(addresses(2))).unwrap();
         wait_until_resolved_to("known:1", 2).await;
+    }
+
+    #[tokio::test]
+    async fn a_slow_lookup_does_not_count_for_the_time_limit_of_a_connection() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let limit = Duration::from_secs(60);
+        let lookup = async {
+            tokio::time::pause();
+            tokio::time::sleep(limit * 2).await;
+            tokio::time::resume();
+            Ok(vec![listener.local_addr()?])
+        };
+        let stream = connect_after(lookup, limit).await.unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
     }
 
     #[tokio::test]

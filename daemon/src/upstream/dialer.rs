@@ -55,9 +55,8 @@ impl Dialer {
     pub(super) async fn handshake(&self, protocol: AgentProtocol, limit: Duration) -> io::Result<TlsStream<TcpStream>> {
         // On the heap, because the state of TLS is large.
         let connected = Box::pin(async {
-            let addresses = host_names::resolve(&self.server).await?;
             // The kernel of the server accepts at once, however busy the server is.
-            let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&addresses[..])).await??;
+            let stream = host_names::connect(&self.server, CONNECT_TIMEOUT).await?;
             set_tcp_options(&stream)?;
             self.tls.connect(stream.peer_addr()?.ip(), stream, self.ca_pin, protocol).await
         });

@@ -18,6 +18,7 @@ use crate::cluster::link_row::LinkChangeError;
 use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, TokenId, public_key, sign_proof};
+use crate::host_names;
 use crate::peer::Joiner;
 use crate::raft::{AdmitError, Consensus, Consistency, MemberStatus, ReportedClusterVersion};
 use crate::raft_types::NodeInfo;
@@ -27,8 +28,6 @@ use bytes::Bytes;
 use konsul_state::{CatalogWrite, Deregistration, JoinRole, JoinToken, JoinTokenRefusal, UseJoinToken};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 /// A member that answered within this time is considered alive, and no other node may take its name.
 const LIVENESS_WINDOW: Duration = Duration::from_secs(2);
@@ -411,11 +410,7 @@ fn check_certificate(certificate: &JoinerCertificate, name: &str) -> Result<(), 
 
 /// Checks that this leader can connect to a new node, which would receive no data otherwise.
 async fn check_peer_reachable(rpc: &str) -> Result<(), JoinDenial> {
-    let cause = match timeout(CONNECT_TIMEOUT, TcpStream::connect(rpc)).await {
-        Ok(Ok(_connected)) => return Ok(()),
-        Ok(Err(error)) => error.to_string(),
-        Err(_elapsed) => format!("no response within {} s", CONNECT_TIMEOUT.as_secs()),
-    };
+    let Err(cause) = host_names::connect(rpc, CONNECT_TIMEOUT).await else { return Ok(()) };
     let why = format!(
         "the leader cannot connect to {rpc}, the address of this node for the other members ({cause}); open this port in \
          the firewalls, or set peer.advertise to an address that the members reach"

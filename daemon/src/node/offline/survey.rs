@@ -7,6 +7,7 @@ use crate::cluster::entry::sealing_keys;
 use crate::cluster::identity::IdentityFiles;
 use crate::cluster::quorum_loss_recovery::{ExcludedMember, QuorumLossRecovery};
 use crate::config::Config;
+use crate::host_names;
 use crate::metrics::PeerMetrics;
 use crate::node::build::{self, TransportError};
 use crate::node::member_probe::probe;
@@ -20,8 +21,6 @@ use konsul_api::recover::{PreRecoverySurvey, SurveyReply, SurveyedMember};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 /// The places of a sealing key that systemd passes to the service, but not to this process.
 const SEALING_CREDENTIAL_PATHS: [&str; 3] = [
@@ -88,7 +87,7 @@ pub(super) fn require_lost_majority(config: &Config, archive: &Header) -> Comman
                 !matches!(probe(pool, &member.rpc).await, SurveyReply::Silent(_) | SurveyReply::Unreachable(_))
             }
             // This host may get its certificates only after the restore. Until then, an open port counts as a member.
-            None => matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(&member.rpc)).await, Ok(Ok(_))),
+            None => host_names::connect(&member.rpc, CONNECT_TIMEOUT).await.is_ok(),
         };
         is_running.then(|| member.name.clone())
     };
