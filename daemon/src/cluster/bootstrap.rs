@@ -6,7 +6,8 @@
 //! so only if it reaches no member.
 
 use super::datacenter::ReportedDatacenter;
-use super::founding_promise::{CLUSTER_EXISTS_MESSAGE, FoundingPromise};
+use super::founding_promise::{FoundingPromise, MetMember};
+use super::init_or_join_requests::InitOrJoinHandle;
 use super::join::{JoinRequest, JoinResponse};
 use crate::peer::Pool;
 use crate::raft::SupportedVersions;
@@ -54,6 +55,7 @@ pub async fn join_or_form(
     seat: &NewStaticPeer,
     pool: &Pool,
     promise: &FoundingPromise,
+    lobby: &InitOrJoinHandle,
 ) -> (Identity, ReportedDatacenter) {
     if seat.may_form_cluster == MayFormCluster::AsOnlyNode {
         return (new_founder_identity(seat), ReportedDatacenter(None));
@@ -86,7 +88,8 @@ pub async fn join_or_form(
         if seat.may_form_cluster == MayFormCluster::Yes && agreed && promise.try_grant(&seat.name) {
             return (new_founder_identity(seat), ReportedDatacenter(None));
         }
-        let why = if promise.is_withheld() { CLUSTER_EXISTS_MESSAGE } else { NO_CLUSTER_MESSAGE };
+        let why = promise.describe_met_member().unwrap_or(NO_CLUSTER_MESSAGE);
+        lobby.set_activity(why, false);
         if reported != Some((reached, why)) {
             let (of, former) = (seat.peer_addresses.len(), seat.may_form_cluster == MayFormCluster::Yes);
             tracing::info!(reached, of, former, "{why}");
@@ -133,7 +136,7 @@ async fn request_join(
         };
         let response = JoinResponse::decode(&response);
         if matches!(response, Ok(JoinResponse::NotLeader { .. } | JoinResponse::Refused { .. })) {
-            promise.withhold();
+            promise.record_member(MetMember::OfOwnCluster);
         }
         match response {
             Ok(JoinResponse::NotLeader { leader_address })

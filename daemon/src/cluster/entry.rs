@@ -9,7 +9,7 @@ use super::ca::{IssueTimeAndLifetime, SealingError, SealingKeys, Subject};
 use super::datacenter::ReportedDatacenter;
 use super::discovery::Discovery;
 use super::enrol::{self, GrantedMembership, JoinOutcome, JoiningNode, RefusalCode};
-use super::founding_promise::{CLUSTER_EXISTS_MESSAGE, FORM_CLUSTER_WINDOW, NonMemberResponses};
+use super::founding_promise::{FORM_CLUSTER_WINDOW, NonMemberResponses};
 use super::identity::{self, IdentityFiles};
 use super::init_or_join_requests::{InitOrJoinError, InitOrJoinHandle};
 use super::local_address::{self, NoAdvertiseAddress};
@@ -167,8 +167,8 @@ struct JoinRoundResults {
     non_members: NonMemberResponses,
     refusal: Option<(RefusalCode, String)>,
     reached_count: usize,
-    /// Whether the bootstrap token has formed a cluster already, as a response of this or an earlier round has shown.
-    has_met_member: bool,
+    /// Describes a member that a node with a bootstrap token has met in this or an earlier round.
+    met_member: Option<&'static str>,
     /// The errors of the nodes that were not reached, in the order of the requests.
     errors: Vec<String>,
     /// The reason why discovery has found nothing.
@@ -208,10 +208,15 @@ pub async fn join_with_token(
     };
     let started = Instant::now();
     let (mut pause, mut reported) = (RETRY_DELAY_MIN, None);
+    let mut late_promises: Option<NonMemberResponses> = None;
     loop {
-        let began = Instant::now();
         applicant.files = me.files();
-        let Contacts { others: contacts, self_contact } = parameters.contacts(me.peer_listen).await;
+        let Contacts { others: mut contacts, self_contact } = parameters.contacts(me.peer_listen).await;
+        // Silent nodes can delay a round until its promises are too old. The next round renews them, and asks no other node.
+        if let Some(late) = &late_promises {
+            contacts.retain(|(_, address)| late.has_promised(*address));
+        }
+        let began = Instant::now();
         let rpc = local_address::advertised_address(
             me.advertised_rpc.as_deref(),
             me.peer_listen,
@@ -229,10 +234,9 @@ pub async fn join_with_token(
             Err(error) if parameters.is_interactive => return Err(failed(&error)),
             Err(error) => round.errors.push(error.to_string()),
         }
-        if parameters.has_founding_majority(&applicant, &round)
-            && began.elapsed() < FORM_CLUSTER_WINDOW
-            && parameters.founding_promise.try_grant(&me.name)
-        {
+        let has_promises = parameters.has_enough_promises(&applicant, &round);
+        let is_late = began.elapsed() >= FORM_CLUSTER_WINDOW;
+        if has_promises && !is_late && parameters.founding_promise.try_grant(&me.name) {
             return me.form_cluster(now_ms()).map_err(|error| failed(&error));
         }
         applicant.wants_to_form_cluster = parameters.should_ask_to_form_cluster(me, &applicant, &round).await;
@@ -246,6 +250,7 @@ pub async fn join_with_token(
             reported = Some(text);
             pause = RETRY_DELAY_MIN;
         }
+        late_promises = (has_promises && is_late).then_some(round.non_members);
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
         pause = (pause * 2).min(RETRY_DELAY_MAX);
     }
@@ -317,7 +322,7 @@ impl JoinParameters<'_> {
                 }
             }
         }
-        round.has_met_member = promise.is_some_and(FoundingPromise::is_withheld);
+        round.met_member = promise.and_then(FoundingPromise::describe_met_member);
         None
     }
 
@@ -342,10 +347,10 @@ impl JoinParameters<'_> {
         own.is_some_and(|own| round.non_members.is_lowest_of_majority(own, nodes))
     }
 
-    /// Returns whether a majority promised in this round to let this node form the cluster.
-    fn has_founding_majority(&self, applicant: &JoiningNode, round: &JoinRoundResults) -> bool {
-        applicant.wants_to_form_cluster
-            && self.expected_node_count().is_some_and(|nodes| round.non_members.majority_allows_founding(nodes))
+    /// Returns whether enough nodes promised in this round to let this node form the cluster.
+    fn has_enough_promises(&self, applicant: &JoiningNode, round: &JoinRoundResults) -> bool {
+        let needed = self.expected_node_count().map(|nodes| self.founding_promise.promises_needed(nodes));
+        applicant.wants_to_form_cluster && needed.is_some_and(|needed| round.non_members.promise_count() >= needed)
     }
 
     fn check_may_retry(&self, round: &JoinRoundResults, started: Instant) -> Result<(), InitOrJoinError> {
@@ -385,18 +390,18 @@ impl JoinRoundResults {
         let reached = self.reached_count;
         let no_contact = || self.why_no_contact().unwrap_or_else(|| NO_CONTACT_YET_MESSAGE.to_owned());
         // Not the last error, because the order of SRV records is random, and each new summary is logged.
-        match (&self.refusal, self.errors.iter().min()) {
-            (Some((_, why)), _) => format!("not admitted yet: {why}"),
-            (None, _) if self.has_met_member => CLUSTER_EXISTS_MESSAGE.to_owned(),
-            (None, _) if contacts == 0 => no_contact(),
-            (None, Some(error)) if reached == 0 => {
+        match (&self.refusal, self.met_member, self.errors.iter().min()) {
+            (Some((_, why)), ..) => format!("not admitted yet: {why}"),
+            (None, Some(why), _) => why.to_owned(),
+            (None, None, _) if contacts == 0 => no_contact(),
+            (None, None, Some(error)) if reached == 0 => {
                 let discovery = self.discovery_failure.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
                 format!(
                     "0 of {contacts} contact points answer ({error}){discovery}; check that these nodes run, and that this \
                      is their peer port (8300 by default)"
                 )
             }
-            (None, _) => format!("{reached} of {contacts} contact points answer, but none belongs to a cluster"),
+            (None, None, _) => format!("{reached} of {contacts} contact points answer, but none belongs to a cluster"),
         }
     }
 

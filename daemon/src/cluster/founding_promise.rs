@@ -4,7 +4,8 @@
 //! the cluster. Nodes that start at the same time see different parts of each other, so each may get one promise and lack the next.
 //! All nodes but the one with the lowest address release their promises as soon as they see it.
 //!
-//! A majority that has lost its disks looks like new nodes. So a node withholds its promise once it has met a member of its cluster.
+//! A majority that has lost its disks looks like new nodes. So a node withholds its promise once it has met a member of its cluster. A member
+//! that cannot prove the bootstrap token may belong to another cluster, or may have deleted the token. Beside it, all nodes have to promise.
 
 use crate::clock::{Clock, Timestamp};
 use konsul_api::number::majority;
@@ -12,7 +13,6 @@ use konsul_api::sync::lock;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// A node must form the cluster within this time after it asked for the promises. Otherwise it asks again.
@@ -25,8 +25,18 @@ const STATIC_PEER_PROMISE_TTL: Duration = Duration::from_secs(10);
 const BOOTSTRAP_PROMISE_TTL: Duration = Duration::from_secs(600);
 
 /// The reason why a node waits while its promise is withheld.
-pub(super) const CLUSTER_EXISTS_MESSAGE: &str = "a server of the cluster has answered, so this node forms no new one until its restart; \
+const CLUSTER_EXISTS_MESSAGE: &str = "a server of the cluster has answered, so this node forms no new one until its restart; \
      if the cluster has lost its quorum, run `konsulctl recover run` on that server";
+const UNKNOWN_CLUSTER_MESSAGE: &str = "a server of an existing cluster has answered, so this node forms no new one without all nodes \
+     of its token; if that cluster has lost its quorum, run `konsulctl recover run` on that server";
+
+/// A member that a node without a cluster has met. Later variants are stronger evidence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MetMember {
+    /// It has not proved the bootstrap token.
+    OfUnknownCluster,
+    OfOwnCluster,
+}
 
 /// This node's promise to let another node form the cluster. It is given to one node at a time.
 #[derive(Debug)]
@@ -35,7 +45,7 @@ pub struct FoundingPromise {
     ttl: Duration,
     /// The node with the promise, and when it asked last.
     granted_to: Mutex<Option<(String, Timestamp)>>,
-    is_withheld: AtomicBool,
+    met_member: Mutex<Option<MetMember>>,
 }
 
 impl FoundingPromise {
@@ -45,7 +55,7 @@ impl FoundingPromise {
             clock,
             ttl: STATIC_PEER_PROMISE_TTL,
             granted_to: Mutex::new(None),
-            is_withheld: AtomicBool::new(false),
+            met_member: Mutex::new(None),
         }
     }
 
@@ -56,16 +66,26 @@ impl FoundingPromise {
 
     /// Promises `name` that it may form the cluster. Returns false if the promise is withheld, or that to another node still holds.
     pub fn try_grant(&self, name: &str) -> bool {
-        !self.is_withheld() && self.try_grant_at(name, self.clock.now())
+        *lock(&self.met_member) != Some(MetMember::OfOwnCluster) && self.try_grant_at(name, self.clock.now())
     }
 
-    /// Records that the cluster exists. That lasts until this process ends, because a surviving member stops for its recovery.
-    pub fn withhold(&self) {
-        self.is_withheld.store(true, Ordering::Relaxed);
+    /// Records that a cluster exists. That lasts until this process ends, because a surviving member stops for its recovery.
+    pub fn record_member(&self, member: MetMember) {
+        let mut met = lock(&self.met_member);
+        *met = Some(member).max(*met);
     }
 
-    pub(super) fn is_withheld(&self) -> bool {
-        self.is_withheld.load(Ordering::Relaxed)
+    /// Returns how many of this number of nodes have to promise, including this one.
+    pub(super) fn promises_needed(&self, nodes: usize) -> usize {
+        if lock(&self.met_member).is_some() { nodes } else { majority(nodes) }
+    }
+
+    /// Returns the reason why a majority does not suffice to form the cluster.
+    pub(super) fn describe_met_member(&self) -> Option<&'static str> {
+        lock(&self.met_member).map(|member| match member {
+            MetMember::OfUnknownCluster => UNKNOWN_CLUSTER_MESSAGE,
+            MetMember::OfOwnCluster => CLUSTER_EXISTS_MESSAGE,
+        })
     }
 
     /// Releases the promise to `name`, which no longer wants to form the cluster.
@@ -105,9 +125,13 @@ impl NonMemberResponses {
         self.0.len() + 1 >= majority(nodes) && self.0.keys().all(|other| own < *other)
     }
 
-    /// Returns whether a majority, including the node that asked, lets that node form the cluster.
-    pub(super) fn majority_allows_founding(&self, nodes: usize) -> bool {
-        self.0.values().filter(|promised| **promised).count() + 1 >= majority(nodes)
+    /// Returns the number of nodes that let the asking node form the cluster, including itself.
+    pub(super) fn promise_count(&self) -> usize {
+        self.0.values().filter(|promised| **promised).count() + 1
+    }
+
+    pub(super) fn has_promised(&self, address: SocketAddr) -> bool {
+        self.0.get(&address) == Some(&true)
     }
 }
 
@@ -132,7 +156,8 @@ mod tests {
     fn a_withheld_promise_is_not_even_renewed() {
         let promise = FoundingPromise::new(Clock::start());
         assert!(promise.try_grant("a"));
-        promise.withhold();
+        promise.record_member(MetMember::OfOwnCluster);
+        promise.record_member(MetMember::OfUnknownCluster);
         assert!(!promise.try_grant("a"));
     }
 
@@ -157,9 +182,9 @@ mod tests {
         assert!(!seen.is_lowest_of_majority(low, 3));
         seen.add(high, false);
         assert!(seen.is_lowest_of_majority(low, 3) && !seen.is_lowest_of_majority(low, 4));
-        assert!(!seen.majority_allows_founding(3));
+        assert_eq!(seen.promise_count(), 1);
         seen.add(high, true);
-        assert!(seen.majority_allows_founding(3));
+        assert_eq!(seen.promise_count(), 2);
         seen.add(low, true);
         assert!(!seen.is_lowest_of_majority(high, 3));
     }
@@ -220,7 +245,7 @@ mod tests {
         let fresh = at(now).since(at(me.round_started_ms)) < FORM_CLUSTER_WINDOW;
         if former
             && fresh
-            && me.responses.majority_allows_founding(count)
+            && me.responses.promise_count() >= me.founding_promise.promises_needed(count)
             && me.founding_promise.try_grant_at(&name, at(now))
         {
             me.in_cluster = true;

@@ -26,5 +26,5 @@ pub mod refusals;
 pub mod token;
 
 pub use bootstrap::{MayFormCluster, NewStaticPeer, join_or_form};
-pub use founding_promise::FoundingPromise;
+pub use founding_promise::{FoundingPromise, MetMember};
 pub use join::{JoinRequest, JoinResponse};

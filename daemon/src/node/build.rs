@@ -12,7 +12,7 @@ use crate::cluster::enrol::EnrollerDeps;
 use crate::cluster::entry::NewNodeConfig;
 use crate::cluster::identity::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVICE};
 use crate::cluster::liveness::AgentLiveness;
-use crate::cluster::{FoundingPromise, MayFormCluster, NewStaticPeer};
+use crate::cluster::{FoundingPromise, MayFormCluster, MetMember, NewStaticPeer};
 use crate::config::{Config, FounderPolicy, TlsMode};
 use crate::http::{DefaultTokenError, HostContext, ListenSocket, LiveLimits, PendingChanges};
 use crate::issuer::Issuer;
@@ -268,7 +268,7 @@ pub(super) fn founding_promise(config: &Config, is_member: bool, clock: Clock) -
     };
     // Until its consensus has started, a member answers like a node without a cluster.
     if is_member {
-        promise.withhold();
+        promise.record_member(MetMember::OfOwnCluster);
     }
     promise
 }

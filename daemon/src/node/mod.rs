@@ -308,7 +308,7 @@ impl Node {
             tracing::warn!("this node forms a cluster of its own{}", enter::DISCOVERY_LACKS_TOKEN);
         }
         lobby.set_activity("joining the cluster of its static peers, or forming it with them", false);
-        let joined = Box::pin(cluster::join_or_form(&seat, pool, handler.founding_promise()));
+        let joined = Box::pin(cluster::join_or_form(&seat, pool, handler.founding_promise(), lobby));
         let (identity, reported) = tokio::select! {
             joined = self.report_ready_if_slow(joined, supervise::LEADER_TIMEOUT) => joined,
             () = stop.cancelled() => return Err(NodeError::StoppedBeforeJoin),

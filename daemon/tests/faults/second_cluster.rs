@@ -4,6 +4,7 @@ use crate::faults::by_domain::bootstrap_token;
 use crate::support::cluster::Formation;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, Reply, wait_until};
+use std::net::TcpListener;
 
 /// Kills the node at the end of the test.
 struct KillOnDrop<'n>(&'n Node);
@@ -37,7 +38,8 @@ fn assert_empty_majority_waits(cluster: &Cluster) {
         wait_until(&format!("{} has met the survivor", node.name), || {
             let logged = node.log_text().split_off(before);
             assert!(!logged.contains("forming a new cluster"), "{logged}");
-            ensure(logged.contains("forms no new one"), logged)
+            let status = node.get("/v1/cluster/status").map_err(|error| error.to_string())?.text();
+            ensure(status.contains("forms no new one"), status)
         });
     }
 }
@@ -47,17 +49,61 @@ fn static_peers_that_have_lost_their_disks_form_no_cluster_beside_a_survivor() {
     assert_empty_majority_waits(&Cluster::start(3));
 }
 
-#[test]
-fn a_bootstrap_token_forms_no_second_cluster_beside_a_survivor_of_the_first() {
+/// Prepares three nodes that share a bootstrap token for this number of nodes.
+fn prepare_with_bootstrap_token(node_count: usize) -> Cluster {
     let formation = Formation::Custom("form = \"init\"".to_owned());
     let cluster = Cluster::prepare(Options { nodes: 3, formation, ..Options::default() });
-    let token = bootstrap_token(3);
+    let token = bootstrap_token(node_count);
     for node in &cluster.nodes {
         node.replace_in_config("[cluster]", &format!("{}[cluster]", discovery_of(&cluster)));
         node.give_credential("join-token", &token);
-        node.start();
     }
+    cluster
+}
+
+fn wait_for_quorum_of(node: &Node, members: usize) {
+    wait_until(&format!("{} is in a cluster of {members}", node.name), || {
+        let status = node.status()?;
+        ensure(status.has_quorum && status.members.len() == members, format!("{status:?}"))
+    });
+}
+
+#[test]
+fn a_bootstrap_token_forms_no_second_cluster_beside_a_survivor_of_the_first() {
+    let cluster = prepare_with_bootstrap_token(3);
+    cluster.nodes.iter().for_each(Node::start);
     assert_empty_majority_waits(&cluster);
+}
+
+#[test]
+fn a_bootstrap_token_forms_no_second_cluster_beside_a_survivor_that_has_deleted_it() {
+    let cluster = prepare_with_bootstrap_token(3);
+    cluster.nodes.iter().for_each(Node::start);
+    cluster.wait_healthy();
+    let survivor = &cluster.nodes[2];
+    survivor.terminate();
+    survivor.remove_credential("join-token");
+    survivor.start();
+    assert_empty_majority_waits(&cluster);
+}
+
+#[test]
+fn all_nodes_of_a_bootstrap_token_form_their_cluster_beside_another_one() {
+    let cluster = prepare_with_bootstrap_token(2);
+    let other = &cluster.nodes[2];
+    other.give_credential("join-token", &bootstrap_token(1));
+    other.start();
+    wait_for_quorum_of(other, 1);
+    cluster.nodes[..2].iter().for_each(Node::start);
+    wait_for_quorum_of(&cluster.nodes[0], 2);
+}
+
+#[test]
+fn a_majority_forms_the_cluster_although_the_third_node_accepts_connections_and_is_silent() {
+    let cluster = prepare_with_bootstrap_token(3);
+    let _silent = TcpListener::bind((cluster.nodes[2].http.ip(), 8300)).unwrap();
+    cluster.nodes[..2].iter().for_each(Node::start);
+    wait_for_quorum_of(&cluster.nodes[0], 2);
 }
 
 #[test]
@@ -83,8 +129,5 @@ fn no_second_cluster_is_formed_while_discovery_finds_the_first() {
     cluster.nodes[2].kill9();
     let formed = init(&node);
     assert_eq!(formed.status, 200, "{formed}");
-    wait_until("the new cluster serves", || {
-        let status = node.status()?;
-        ensure(status.has_quorum && status.members.len() == 1, format!("{status:?}"))
-    });
+    wait_for_quorum_of(&node, 1);
 }

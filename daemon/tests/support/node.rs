@@ -182,18 +182,22 @@ impl Node {
         fs::write(self.credentials.join(name), text).unwrap();
     }
 
+    pub(crate) fn remove_credential(&self, name: &str) {
+        fs::remove_file(self.credentials.join(name)).unwrap();
+    }
+
     /// Replaces a text in this node's configuration.
     pub(crate) fn replace_in_config(&self, from: &str, to: &str) {
         let text = fs::read_to_string(&self.config).unwrap();
         fs::write(&self.config, text.replace(from, to)).unwrap();
     }
 
-    /// Returns an HTTP client for this node.
     /// Returns the path that stands for `RuntimeDirectory=` of the unit.
     pub(crate) fn runtime_dir(&self) -> PathBuf {
         self.config.with_extension("run")
     }
 
+    /// Returns an HTTP client for this node.
     pub(crate) fn client(&self) -> Http {
         Http::new(self.http)
     }

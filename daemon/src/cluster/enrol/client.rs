@@ -3,12 +3,12 @@
 use super::message::{
     EnrolRequest, EnrolResponse, JoinGrant, LinkOrigin, RefusalCode, ReportedLinkOrigin, TokenProofEnvelope,
 };
-use crate::cluster::FoundingPromise;
 use crate::cluster::ca::{self, CaError};
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
 use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, public_key, sign_proof};
+use crate::cluster::{FoundingPromise, MetMember};
 use crate::peer::{self, EnrolError, EnrolParties};
 use crate::raft::SupportedVersions;
 use crate::tls::{CertIdentity, CertInfo, JoinTrust, MemberId, TlsCredentials, verify_chain};
@@ -114,8 +114,7 @@ impl JoiningNode {
     }
 }
 
-/// Sends a request to join to the node at `address`, and then to the leader that it names. Withholds `promise` if one of them is a member
-/// that has this bootstrap token.
+/// Sends a request to join to the node at `address`, and then to the leader that it names. Records in `promise` if one of them is a member.
 pub async fn join(
     token: &Token,
     address: &str,
@@ -169,8 +168,12 @@ async fn send_request(
             envelope.has_valid_proof(&public_key(token), SignerRole::Responder, &enrolled.tls_exporter)
         }
     };
-    if let Some(promise) = promise.filter(|_| proven && !matches!(response, EnrolResponse::NotMember { .. })) {
-        promise.withhold();
+    if let Some(promise) = promise.filter(|_| !matches!(response, EnrolResponse::NotMember { .. })) {
+        if proven {
+            promise.record_member(MetMember::OfOwnCluster);
+        } else if enrolled.server_identity.is_some_and(|identity| identity.member.is_some()) {
+            promise.record_member(MetMember::OfUnknownCluster);
+        }
     }
     match response {
         // A redirection is only a hint: the next node has to prove itself as well. A refusal grants nothing.
