@@ -127,3 +127,14 @@ fn a_port_for_signed_tokens_serves_nothing_else() {
     }
     assert!(fetch(&format!("https://{}/v1/status/leader", served.https), &served.ca, "").starts_with("200"));
 }
+
+#[test]
+fn openssl_accepts_the_exported_ca_after_several_rotations() {
+    let served = serve("");
+    let url = format!("https://{}/v1/status/leader", served.https);
+    for _ in 0..3 {
+        // This option waits for the end of the rotation.
+        konsulctl::run_ok(&served.cluster.nodes[0], "ca rotate --compromised");
+        assert!(fetch(&url, &served.ca, "").starts_with("200 "));
+    }
+}

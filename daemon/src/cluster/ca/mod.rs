@@ -102,7 +102,7 @@ impl Ca {
     pub fn create(cluster_id: [u8; 16], now_ms: u64) -> Result<Ca, CaError> {
         let key = new_key()?;
         let lifetime = Duration::from_millis(NO_EXPIRY_MS.saturating_sub(now_ms));
-        let params = ca_params(cluster_id, IssueTimeAndLifetime { now_ms, lifetime }, 1)?;
+        let params = ca_params(cluster_id, IssueTimeAndLifetime { now_ms, lifetime })?;
         let certificate = params.self_signed(&key).map_err(crypto_error("sign the CA certificate"))?;
         Ca::of(certificate.into(), key)
     }
@@ -145,9 +145,7 @@ impl Ca {
         let validity = successor.cert_info.validity;
         let until_ms = validity.not_after_ms.min(self.cert_info.validity.not_after_ms);
         let lifetime = Duration::from_millis(until_ms.saturating_sub(validity.not_before_ms));
-        // The successor may sign a cross-certificate itself, and so on.
-        let mut params =
-            ca_params(cluster_id, IssueTimeAndLifetime { now_ms: validity.not_before_ms, lifetime }, CROSS_CERTS_MAX)?;
+        let mut params = ca_params(cluster_id, IssueTimeAndLifetime { now_ms: validity.not_before_ms, lifetime })?;
         params.use_authority_key_identifier_extension = true;
         let crossed = params.signed_by(successor.issuer.key(), &self.issuer);
         let crossed = crossed.map_err(crypto_error("sign the certificate of the next CA"))?;
@@ -238,9 +236,10 @@ fn associated_data(cluster_id: [u8; 16], certificate: &CertificateDer<'_>) -> Ve
     [b"konsul ca key v1".as_slice(), &cluster_id, &tls::fingerprint(certificate)].concat()
 }
 
-fn ca_params(cluster_id: [u8; 16], term: IssueTimeAndLifetime, path_len: u8) -> Result<CertificateParams, CaError> {
+fn ca_params(cluster_id: [u8; 16], term: IssueTimeAndLifetime) -> Result<CertificateParams, CaError> {
     let mut params = base_cert_params(&format!("Konsul CA {}", uuid::Uuid::from_bytes(cluster_id)), term)?;
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_len));
+    // Each CA cross-signs its successor, which may do the same.
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(CROSS_CERTS_MAX));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
 }

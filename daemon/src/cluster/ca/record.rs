@@ -98,7 +98,9 @@ impl CaRecord {
 
     /// Returns the certificates that lead a joining node, or an agent that was off, from an older CA to the one that signs.
     pub fn cross_cert_chain(&self) -> Vec<CertificateDer<'static>> {
-        self.all_cross_certs().flat_map(|bridge| [bridge.cross_signed.clone(), bridge.predecessor.clone()]).collect()
+        // OpenSSL follows the first issuer that matches, and a self-signed one would end its path.
+        let predecessors = self.all_cross_certs().map(|bridge| &bridge.predecessor);
+        self.all_cross_certs().map(|bridge| &bridge.cross_signed).chain(predecessors).cloned().collect()
     }
 
     /// Returns the cross-certificates for the active CA and for earlier ones, newest first.
@@ -288,7 +290,7 @@ mod tests {
             let again = record.clone().with_cross_certs(&record.encode_cross_certs()).unwrap();
             assert_eq!(again.cross_cert_chain(), record.cross_cert_chain());
         }
-        let predecessors: Vec<u8> = record.cross_cert_chain().iter().skip(1).step_by(2).map(|bytes| bytes[0]).collect();
+        let predecessors: Vec<u8> = record.cross_cert_chain().iter().skip(5).map(|bytes| bytes[0]).collect();
         assert_eq!(predecessors, [8, 7, 6, 5, 4]);
         fuzz(&[record.encode_cross_certs()], |bytes| drop(record.clone().with_cross_certs(bytes)));
     }

@@ -20,7 +20,7 @@ fn term(lifetime: Duration) -> IssueTimeAndLifetime {
 /// Creates a CA as 0.7.0 does.
 fn ca_of_ten_years() -> Ca {
     let key = new_key().unwrap();
-    let certificate = ca_params(CLUSTER, term(3_650 * DAY), 1).unwrap().self_signed(&key).unwrap();
+    let certificate = ca_params(CLUSTER, term(3_650 * DAY)).unwrap().self_signed(&key).unwrap();
     Ca::of(certificate.into(), key).unwrap()
 }
 
