@@ -158,6 +158,12 @@ impl AclGuard {
         }
     }
 
+    /// Returns a guard with the same decisions that records nothing in watch mode, for data that a client gets without needing it.
+    #[must_use]
+    pub fn without_recording(&self) -> AclGuard {
+        AclGuard(self.0.clone().filter(|judging| judging.watch_mode.is_none()))
+    }
+
     /// Returns whether this guard allows everything without a check.
     pub fn allows_all(&self) -> bool {
         self.0.is_none()

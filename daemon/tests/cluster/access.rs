@@ -48,8 +48,11 @@ fn three_commands_enable_access_control() {
     assert_eq!(send_as(node, "", "POST /v1/cluster/join-token", "").status, 403, "it would be a right for later");
     let (_, refusals, _) = with(&root, "acl refusals", "");
     assert!(refusals.contains("key:read app/color") && refusals.contains("no token at 127."), "{refusals}");
+    assert_eq!(with(&root, "kv put of-others/password x", "").0, 0);
+    assert_eq!(send_as(node, "", "GET /v1/cluster/problems", "").status, 200);
     let (_, rules, _) = with(&root, "acl refusals --as-policy", "");
     assert!(rules.contains(r#"key_prefix "app/" { policy = "read" }"#), "{rules}");
+    assert!(!rules.contains("of-others") && !rules.contains("operator"), "the status needs neither: {rules}");
 
     assert_eq!(with(&root, "acl policy write app -", &rules).1, "written: app");
     assert!(with(&root, "acl policy write app -", "\n").2.contains("the file is empty"));

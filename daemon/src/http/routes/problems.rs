@@ -154,8 +154,10 @@ fn find_visible_problems(
     facts: &ProblemInputs,
     omits_locks: bool,
 ) -> Result<VisibleProblems, StateError> {
-    let mut problems = visible_problems(view, guard, facts, &LastBackupRuns::read(view)?)?;
-    problems.changes = changes::newest_visible_changes(view, guard, omits_locks)?;
+    // Otherwise the rules of `acl refusals --as-policy` would give each client the keys that others have changed.
+    let unrecorded = guard.without_recording();
+    let mut problems = visible_problems(view, &unrecorded, facts, &LastBackupRuns::read(view)?)?;
+    problems.changes = changes::newest_visible_changes(view, &unrecorded, omits_locks)?;
     let cache_validity =
         CacheValidity { state_index: view.applied_index()?, token_ttl: guard.remaining_validity(facts.now_ms) };
     Ok(VisibleProblems {
