@@ -21,7 +21,7 @@ pub const RESTART_TURN_PREFIX: &str = "konsul/restarts/";
 pub struct RolloutRecord {
     /// The name of the holder.
     pub host: String,
-    /// The number of instances that worked on that host before the change.
+    /// The number of instances that have to work on that host after the change.
     pub working: u64,
 }
 

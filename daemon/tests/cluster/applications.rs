@@ -139,7 +139,28 @@ fn a_change_stops_at_the_first_host_whose_instance_does_not_work_again() {
 }
 
 #[test]
-fn a_change_from_another_datacenter_takes_the_rollout_lock_of_this_one() {
+fn a_change_of_a_service_without_instances_reaches_one_host_and_the_next_when_it_works_there() {
+    let cluster = agents(1, 1);
+    let hosts = [&cluster.nodes[0], &cluster.spare[0]];
+    konsulctl::run_ok(hosts[0], "kv put web/password first");
+    let watches = hosts.map(|host| Watch::start(host, &cluster.dir, "", &["--one-at-a-time", "web", "--", "true"]));
+    watches.iter().for_each(|watch| watch.wait_file("password", "first"));
+    let lock = || hosts[0].get("/v1/kv/konsul/restarts/web?raw").unwrap();
+    wait_until("no host has the lock", || ensure(lock().status == 404, lock().to_string()));
+
+    konsulctl::run_ok(hosts[0], "kv put web/password second");
+    let first = wait_until("one host has the change", || {
+        watches.iter().position(|watch| watch.read("password") == "second").ok_or_else(String::new)
+    });
+    watches[1 - first].wait_log("holds the rollout lock");
+    assert_eq!(lock().json::<Value>(), json!({ "host": hosts[first].name, "working": 1 }));
+    assert_eq!(watches[1 - first].read("password"), "first");
+    register(hosts[first], &json!({ "Name": "web" }));
+    watches[1 - first].wait_file("password", "second");
+}
+
+#[test]
+fn a_change_from_another_datacenter_takes_the_rollout_lock_of_this_one_but_not_while_the_link_is_down() {
     let cluster = hosts(Options { nodes: 2, ..Options::default() });
     let dc1 = Datacenter::form("dc1", &cluster.nodes[..1], None);
     let dc2 = Datacenter::form("dc2", &cluster.nodes[1..], None);
@@ -148,9 +169,18 @@ fn a_change_from_another_datacenter_takes_the_rollout_lock_of_this_one() {
     dc2.run("kv put web/password first");
     register(dc1.server(), &json!({ "Name": "web" }));
     let options = ["--datacenter", "dc2", "--one-at-a-time", "web", "--", "false"];
+    let lock_status = || dc1.server().get("/v1/kv/konsul/restarts/web").unwrap().status;
+    dc1.run(r#"kv put konsul/restarts/web {"host":"other","working":1}"#);
     let watch = Watch::start(dc1.server(), &cluster.dir, "", &options);
+    watch.wait_log("other holds the rollout lock");
+    cluster.nodes[1].terminate();
+    dc1.run("kv delete konsul/restarts/web");
+    watch.wait_log("trying again");
+    assert_eq!(lock_status(), 404);
+
+    cluster.nodes[1].start();
     watch.wait_file("password", "first");
-    assert_eq!(dc1.server().get("/v1/kv/konsul/restarts/web").unwrap().status, 200);
+    assert_eq!(lock_status(), 200);
 }
 
 #[test]

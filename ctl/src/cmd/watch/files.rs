@@ -154,17 +154,40 @@ impl<'c> FileUpdater<'c> {
         outcome
     }
 
+    /// Returns whether an instance that has worked may be broken now, so that this host has to keep the lock.
+    fn may_have_broken_instance(&self, held: HeldLock) -> bool {
+        self.is_command_due && held.working_before > 0
+    }
+
+    /// Takes the lock, and reads the keys. They may have changed while this host waited, also back to what it has.
+    async fn take_and_read(
+        &mut self,
+        lock: &RolloutLock<'_>,
+        feed: &mut ChangeFeed<'_>,
+    ) -> anyhow::Result<(HeldLock, OptionalBody)> {
+        loop {
+            let held = lock.take(self.directory.exists()).await?;
+            if let Ok(mut bodies) = feed.read().await {
+                return Ok((held, bodies.swap_remove(0)));
+            }
+            // Keys of another datacenter can be unavailable for long, and the lock would block this one's reboots meanwhile.
+            if !self.may_have_broken_instance(held) {
+                lock.release(held).await?;
+            }
+            feed.read_with_retry().await?;
+        }
+    }
+
     async fn update_under_lock(
         &mut self,
         lock: &RolloutLock<'_>,
         feed: &mut ChangeFeed<'_>,
         handler: &mut Handler<'_>,
     ) -> anyhow::Result<Outcome> {
-        let has_files = self.directory.exists();
-        // The keys may have changed while this host waited, also back to what it has.
-        let taken = async { anyhow::Ok((lock.take(has_files).await?, feed.read_with_retry().await?.swap_remove(0))) };
-        let Some(taken) = handler.unless_stopped(taken).await else { return Ok(Outcome::Stopped) };
-        let (held, body): (HeldLock, _) = taken?;
+        let Some(taken) = handler.unless_stopped(self.take_and_read(lock, feed)).await else {
+            return Ok(Outcome::Stopped);
+        };
+        let (held, body) = taken?;
         let was_due = self.is_command_due;
         let has_changed = self.files(&body).is_ok_and(|files| !self.has_settings(&files));
         let outcome = self.write_and_run(body, feed.index(), handler).await?;
@@ -176,10 +199,7 @@ impl<'c> FileUpdater<'c> {
                     changed = Box::pin(self.changed(feed)) => return changed.map(|()| Outcome::Superseded),
                 },
                 Outcome::Stopped => return Ok(outcome),
-                // An instance that has worked may be broken now.
-                Outcome::Failed(_) | Outcome::Refused(_) if self.is_command_due && held.working_before > 0 => {
-                    return Ok(outcome);
-                }
+                Outcome::Failed(_) | Outcome::Refused(_) if self.may_have_broken_instance(held) => return Ok(outcome),
                 Outcome::Handled | Outcome::Failed(_) | Outcome::Refused(_) | Outcome::Superseded => {}
             }
             lock.release(held).await.map(|()| outcome)

@@ -145,31 +145,28 @@ impl<'c> RolloutLock<'c> {
                 instance.state = InstanceState::Passing;
             }
             let stop = Stop { host, is_automatic: false, rebooting_host: rebooting_host.as_deref() };
-            let obstacle = if has_files && instances.is_empty() {
-                let text =
-                    format!("the cluster has no service {service}, whose health would show whether the change works");
-                Some(Wait { text, normal_duration: RECOVERY_TIME })
-            } else {
-                stop.obstacle(&instances, None).map(|obstacle| Wait::of(&obstacle, service))
-            };
+            let obstacle = stop.obstacle(&instances, None).map(|obstacle| Wait::of(&obstacle, service));
             match (held, obstacle) {
                 (Some(held), None) => return Ok(Ok(held)),
                 (Some(held), Some(obstacle)) => return self.release(held).await.map(|()| Err(obstacle)),
                 (None, Some(obstacle)) => return Ok(Err(obstacle)),
                 // The next read shows which host has won.
-                (None, None) => self.request_lock(&instances).await?,
+                (None, None) => self.request_lock(&instances, has_files).await?,
             }
         }
     }
 
-    async fn request_lock(&self, instances: &[InstanceFacts<'_>]) -> anyhow::Result<()> {
+    async fn request_lock(&self, instances: &[InstanceFacts<'_>], has_files: bool) -> anyhow::Result<()> {
         let RolloutLock { service, key, host, client, context } = self;
         let own = || instances.iter().filter(|instance| instance.is_on(host));
         if own().next().is_none() {
             let text = format!("this host has no instance of {service}, so nothing shows whether the change works");
             context.output.warn(&text);
         }
-        let working = to_u64(own().filter(|instance| instance.state.works()).count());
+        // The name is wrong, or all instances have deregistered and may need this change. It stays on this host until one works here.
+        let is_service_missing = has_files && instances.is_empty();
+        let working =
+            if is_service_missing { 1 } else { to_u64(own().filter(|instance| instance.state.works()).count()) };
         let record = RolloutRecord { host: host.clone(), working };
         let request = ApiRequest::put(Path::kv(key).with_param("cas", &0)).json(&record)?;
         Ok(client.send_for_json::<bool>(&request).await.map(drop)?)
@@ -191,7 +188,8 @@ impl<'c> RolloutLock<'c> {
             let is_working = before.is_met(&self.host, &facts);
             working_since = is_working.then(|| working_since.unwrap_or_else(Instant::now));
             if !is_working && restarted.elapsed() >= RECOVERY_TIME {
-                unit_status::report_unapplied(&format!("{} does not work with it", self.service), self.context);
+                let state = if own.is_empty() { "has no instance on this host" } else { "does not work with it" };
+                unit_status::report_unapplied(&format!("{} {state}", self.service), self.context);
             }
             // A reload may take effect only after the next probe, so each check gets to run once more.
             let checks = own.iter().flat_map(|instance| &instance.checks).filter(|check| !check.service_id.is_empty());
