@@ -229,7 +229,7 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   [[ $output == *"Stopped konsul-lock@slow"* && ! $output =~ "is lost"|"when the session expires"|"is killed" ]]
 }
 
-@test "an upgrade of Konsul restarts no unit and kills no job, also with needrestart" {
+@test "an upgrade of Konsul or systemd restarts no unit and kills no job, also with needrestart" {
   local before n
   find_active
   start_job 'until [ -e /run/finish ]; do sleep 0.2; done'
@@ -237,6 +237,7 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   for n in 2 3; do
     install_konsul $n
     on $n needrestart -r a
+    on $n systemctl daemon-reexec
   done
   on 2 touch /run/finish
   wait_until "the job has ended" 30 job_has_ended

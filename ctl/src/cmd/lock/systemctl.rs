@@ -48,11 +48,13 @@ impl Service {
         }
     }
 
-    /// Starts the service, and returns whether that has succeeded. Without `waits`, it only requests the start. Cancel safe.
+    /// Starts the service, and returns false if that has failed. Without `waits`, it only requests the start. Cancel safe.
     pub(super) async fn start(&self, waits: bool) -> anyhow::Result<bool> {
         // With this mode, the start does not cancel a stop that an operator has just requested.
         let mut command = program::command("systemctl", &["start", "--job-mode=fail"]);
-        succeeds(command.args((!waits).then_some("--no-block")).args(["--", &self.name])).await
+        let has_succeeded = succeeds(command.args((!waits).then_some("--no-block")).args(["--", &self.name])).await?;
+        // An upgrade of systemd or of the C library disconnects `systemctl`, while the start continues.
+        Ok(has_succeeded || self.state().await.get("ActiveState") == "activating")
     }
 
     /// Clears the result of the last run, its count of automatic restarts, and its start limit.
