@@ -260,6 +260,12 @@ fn after_a_change_of_the_recipient_the_new_key_alone_restores_the_newest_state()
     assert_eq!(host.files().iter().filter(|file| file.contains(".kbs")).count(), 2, "one for each key");
     let plan = host.run_ok("snapshot restore TO --dry-run --identity new");
     assert!(plan.contains("with 2 keys from the backup; nothing was changed"), "{plan}");
+
+    // A pipe can be read only once, and this restore decrypts an archive and a segment.
+    let mut writer = Command::new("cat").arg(host.dir.join("new")).stdout(Stdio::piped()).spawn().unwrap();
+    let mut restore = host.command("snapshot restore TO --dry-run --identity /dev/stdin");
+    let output = restore.stdin(writer.stdout.take().unwrap()).output().unwrap();
+    assert!(writer.wait().unwrap().success() && output.status.success(), "{output:?}");
 }
 
 #[test]

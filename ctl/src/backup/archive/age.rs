@@ -16,7 +16,7 @@ use crate::{
     precondition,
 };
 use anyhow::{Context as _, bail};
-use konsul_api::text;
+use konsul_api::{sync::lock, text};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::{
     ffi::OsString,
@@ -25,11 +25,14 @@ use std::{
     os::fd::{AsFd as _, AsRawFd as _},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    sync::{Arc, Mutex},
 };
 
 const AGE_BINARY: &str = "age";
 /// The first bytes of every file that `age` encrypted.
 const MAGIC: &[u8] = b"age-encryption.org/";
+/// The same with `age --armor`.
+const ARMORED_MAGIC: &[u8] = b"-----BEGIN AGE ENCRYPTED FILE-----";
 /// Suffix of the name of an encrypted archive.
 pub(crate) const ENCRYPTED_SUFFIX: &str = ".age";
 
@@ -44,7 +47,30 @@ pub(crate) struct Recipients {
 /// The key that decrypts an archive.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DecryptionKey {
-    pub(crate) key_file: Option<PathBuf>,
+    pub(crate) key_file: Option<IdentityFile>,
+}
+
+/// A file with private keys. It is read once for all segments of a log, because it may be a pipe or ask for a passphrase. Clones share the
+/// result.
+#[derive(Debug, Clone)]
+pub(crate) struct IdentityFile {
+    path: PathBuf,
+    opened: Arc<Mutex<Option<Arc<KeyFile>>>>,
+}
+
+impl IdentityFile {
+    pub(crate) fn new(path: PathBuf) -> Self {
+        Self { path, opened: Arc::default() }
+    }
+
+    fn open(&self) -> anyhow::Result<Arc<KeyFile>> {
+        let mut opened = lock(&self.opened);
+        let file = match opened.take() {
+            Some(file) => file,
+            None => Arc::new(KeyFile::open(&self.path)?.without_passphrase()?),
+        };
+        Ok(Arc::clone(opened.insert(file)))
+    }
 }
 
 impl DecryptionKey {
@@ -54,7 +80,7 @@ impl DecryptionKey {
 
     /// Checks that the identity file can be read, if one is named. `remedy` is the alternative to running this program as the file's owner.
     pub(crate) fn check_readable(&self, remedy: &str) -> anyhow::Result<()> {
-        self.key_file.as_deref().map_or(Ok(()), |file| precondition::require_readable(file, remedy))
+        self.key_file.as_ref().map_or(Ok(()), |file| precondition::require_readable(&file.path, remedy))
     }
 }
 
@@ -78,6 +104,7 @@ fn wait_for_exit(mut child: Child) -> anyhow::Result<(bool, String)> {
 }
 
 /// A key file that `age` reads. `age` supports no byte order marks, UTF-16 or spaces around a key, so the text is converted if necessary.
+#[derive(Debug)]
 struct KeyFile {
     path: PathBuf,
     /// The converted text. It is only in memory, because it may be secret, and exists as long as this value.
@@ -98,9 +125,30 @@ impl KeyFile {
         if text == bytes && file.metadata().with_context(read)?.is_file() {
             return Ok(Self { path: path.to_owned(), _utf8_copy: None });
         }
+        Self::in_memory(&text)
+    }
+
+    /// Decrypts the file if a passphrase protects it. `age` asks for that on the terminal.
+    fn without_passphrase(self) -> anyhow::Result<Self> {
+        let text = fs::read(&self.path).context("read the file of --identity")?;
+        if !text.starts_with(MAGIC) && !text.starts_with(ARMORED_MAGIC) {
+            return Ok(self);
+        }
+        let plain = Self::in_memory(b"")?;
+        let mut command = Command::new(AGE_BINARY);
+        command.arg("--decrypt").arg("--output").arg(&plain.path).arg(&self.path).stderr(Stdio::piped());
+        match wait_for_exit(spawn(&mut command)?)? {
+            (true, _) => Ok(plain),
+            (false, message) => {
+                Err(precondition_error(format!("the file of --identity cannot be decrypted: {message}")))
+            }
+        }
+    }
+
+    fn in_memory(text: &[u8]) -> anyhow::Result<Self> {
         let decoded = memfd_create("konsulctl", MemfdFlags::CLOEXEC).context("create a file in memory")?;
         let mut decoded = fs::File::from(decoded);
-        decoded.write_all(&text).context("write a file in memory")?;
+        decoded.write_all(text).context("write a file in memory")?;
         let path = format!("/proc/{}/fd/{}", std::process::id(), decoded.as_raw_fd()).into();
         Ok(Self { path, _utf8_copy: Some(decoded) })
     }
@@ -319,11 +367,12 @@ impl ArchiveFile {
                 return Err(precondition_error(text));
             };
             // That key only opens extra copies, so its failure says nothing about the file.
-            return self.decrypted(&DecryptionKey { key_file: Some(key) }).map_err(|_| precondition_error(text));
+            let key_file = Some(IdentityFile::new(key));
+            return self.decrypted(&DecryptionKey { key_file }).map_err(|_| precondition_error(text));
         };
         let plain = ScratchFile::create()?;
         let mut command = Command::new(AGE_BINARY);
-        let identity = KeyFile::open(identity)?;
+        let identity = identity.open()?;
         command.arg("--decrypt").arg("--identity").arg(&identity.path);
         command
             .stdin(fs::File::open(self.path()).with_context(read)?)

@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Clone, clap::Args)]
 #[group(id = "moment", required = true, multiple = false)]
 struct TimeOrIndexArgs {
-    /// Time of the state: "2026-12-20 14:02", "14:02", "10m ago"
+    /// Time of the state: "2026-12-20 14:02 UTC", "14:02" in local time, "10m ago"
     #[arg(long, value_name = "TIME", alias = "to-time", value_parser = time_parser::parse)]
     at: Option<u64>,
     /// State after this log entry

@@ -86,7 +86,7 @@ pub(crate) enum SnapshotCommand {
                       Examples:\n  konsulctl snapshot restore backup.kbs --dry-run\n  \
                       konsulctl snapshot restore backup.kbs --yes\n  \
                       sudo konsulctl snapshot restore backup.kbs --only policy:app    # a deleted policy, and no key\n  \
-                      konsulctl snapshot restore /var/lib/konsul-backup --at \"2026-12-20 14:02\" --dry-run\n  \
+                      konsulctl snapshot restore /var/lib/konsul-backup --at \"2026-12-20 14:02 UTC\" --dry-run\n  \
                       konsulctl snapshot restore s3://backups/konsul --allow-cluster-change   # the newest state, into \
                       another cluster\n  \
                       konsulctl snapshot restore backup.kbs --empty-host    # all nodes are lost: start again on this \
@@ -117,7 +117,7 @@ pub(crate) enum SnapshotCommand {
     Get(history::GetArgs),
     /// List the keys that changed between two times
     #[command(
-        after_help = "Examples:\n  konsulctl snapshot diff /var/lib/konsul-backup app/ --at \"2026-12-20 14:02\"\n  \
+        after_help = "Examples:\n  konsulctl snapshot diff /var/lib/konsul-backup app/ --at \"2026-12-20 14:02 UTC\"\n  \
                       konsulctl snapshot diff /var/lib/konsul-backup --at 14:02 --and 14:05"
     )]
     Diff(history::DiffArgs),

@@ -1,12 +1,13 @@
 //! Options that several subcommands of `konsulctl snapshot` share.
 
 use crate::backup::{
-    archive::age::{DecryptionKey, Recipients},
+    archive::age::{DecryptionKey, IdentityFile, Recipients},
     destination::{log_retention::LogRetention, retention::RetentionPolicy},
     point_in_time::PointInTime,
     restore::RestoreOptions,
     time_parser,
 };
+use clap::builder::{PathBufValueParser, TypedValueParser as _};
 use std::path::PathBuf;
 
 /// The recipients who can decrypt an archive.
@@ -33,8 +34,8 @@ impl RecipientsArgs {
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct DecryptionKeyArgs {
     /// The identity file of `age` that decrypts the archive. After a change of the recipient, it has both keys, one on each line
-    #[arg(long, value_name = "FILE")]
-    identity: Option<PathBuf>,
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::AnyPath, value_parser = PathBufValueParser::new().map(IdentityFile::new))]
+    identity: Option<IdentityFile>,
 }
 
 impl DecryptionKeyArgs {
@@ -91,7 +92,7 @@ impl LogRetentionArgs {
 /// The point in time to restore.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct PointInTimeArgs {
-    /// The state at this time, from an archive and the log after it: "2026-12-20 14:02", "14:02", "10m ago"
+    /// The state at this time, from an archive and the log after it: "2026-12-20 14:02 UTC", "14:02" in local time, "10m ago"
     #[arg(long = "at", alias = "to-time", value_name = "TIME", conflicts_with = "to_index", value_parser = time_parser::parse)]
     to_time: Option<u64>,
     /// The state after this log entry
