@@ -87,7 +87,10 @@ async fn follow(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
                 continue;
             }
         };
-        pause = RETRY_DELAY_MIN;
+        // An agent may serve the read after an error from its cache, while the outage continues.
+        if index != Some(0) {
+            pause = RETRY_DELAY_MIN;
+        }
         let is_first = index.is_none();
         if is_first && entries.is_empty() {
             watch.key.iter().chain(&watch.prefix).for_each(|key| note_if_not_normalized(key, context));
