@@ -178,7 +178,8 @@ keys! {
 
     RAFT_TIMING: Timing = key("raft.timing", Kind::RaftTiming, "\"lan\"",
         &["\"lan\": heartbeat every 75 ms, election after 250 to 350 ms. \"wan\": five times that.",
-          "Or { heartbeat_ms = 75, election_ms_min = 250, election_ms_max = 350 }. Use the same on all nodes."]),
+          "Or { heartbeat_ms = 75, election_ms_min = 250, election_ms_max = 350 }. Use the same on all nodes:",
+          "a leader with longer times than the others can return old values to default reads after they have replaced it."]),
     RAFT_SNAPSHOT_ENTRIES: u64 = key("raft.snapshot_entries", count_range(10, 100_000_000), "50_000",
         &["A snapshot is built after this many log entries, or earlier if they are large."]),
     RAFT_KEEP_ENTRIES: u64 = key("raft.keep_entries", count_range(0, 1_000_000_000), "100_000",
