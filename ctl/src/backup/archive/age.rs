@@ -31,7 +31,7 @@ use std::{
 const AGE_BINARY: &str = "age";
 /// The first bytes of every file that `age` encrypted.
 const MAGIC: &[u8] = b"age-encryption.org/";
-/// The same with `age --armor`.
+/// The first bytes of a file that `age --armor` encrypted.
 const ARMORED_MAGIC: &[u8] = b"-----BEGIN AGE ENCRYPTED FILE-----";
 /// Suffix of the name of an encrypted archive.
 pub(crate) const ENCRYPTED_SUFFIX: &str = ".age";
