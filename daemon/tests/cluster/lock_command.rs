@@ -80,6 +80,25 @@ fn a_command_runs_only_while_it_holds_the_lock() {
 }
 
 #[test]
+fn a_waiting_client_lets_the_holder_of_a_deleted_key_stop() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let first = hold(node, "worker/lock");
+    holder(node, "worker/lock");
+    // In a unit, the command says when it has seen the holder.
+    let socket = cluster.dir.join("notify");
+    let _systemd = UnixDatagram::bind(&socket).unwrap();
+    let mut waiting = lock(node, "worker/lock", "true").env("NOTIFY_SOCKET", &socket).spawn().unwrap();
+    let mut notes = BufReader::new(waiting.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(notes.any(|note| note.contains("worker/lock")));
+
+    konsulctl::run_ok(node, "kv delete worker/ --recurse");
+    assert!(notes.any(|note| note.contains("its holder gets 15s to stop")));
+    assert!(!first.wait_with_output().unwrap().status.success());
+    assert!(waiting.wait().unwrap().success());
+}
+
+#[test]
 fn a_lock_can_have_several_holders() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];

@@ -27,6 +27,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const BLOCKING_WAIT: Duration = Duration::from_secs(60);
 /// Interval between attempts during a lock delay, because the end of the delay wakes no blocking query.
 const LOCK_DELAY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The default lock delay of a session. The cluster applies none after a deletion, so a waiting client does.
+const LOCK_DELAY: Duration = Duration::from_secs(15);
 /// Time that the command waits for an election, if the cluster has not answered about the lock yet.
 const ELECTION_WAIT: Duration = Duration::from_secs(30);
 /// Timeout of the cleanup at the end. If it fails, the server cleans up when the session expires.
@@ -52,6 +54,8 @@ enum LockAttemptResult {
     HeldByOther,
     /// The last holder ended a moment ago, and the lock delay has not passed.
     InLockDelay,
+    /// The key was deleted since this client has seen it held, so its holder may still be stopping.
+    Deleted,
 }
 
 pub(super) struct Session<'c> {
@@ -163,6 +167,7 @@ impl<'c> Session<'c> {
         let begun = Instant::now();
         let end = timeout.map(|timeout| begun + timeout);
         let mut has_waited = false;
+        let mut was_held = false;
         let mut shown_status = String::new();
         loop {
             // The index is read first, so that any later change wakes the query below.
@@ -170,15 +175,22 @@ impl<'c> Session<'c> {
             let tried = match self.index(slots, 0, Duration::ZERO).await {
                 Ok(index) => {
                     seen = Some(index);
-                    self.try_lock_any(slots).await
+                    self.try_lock_any(slots, was_held).await
                 }
                 Err(error) => Err(error),
             };
-            let is_delayed = match tried {
+            was_held = tried.as_ref().map_or(was_held, |tried| matches!(tried, LockAttemptResult::HeldByOther));
+            let delay = match tried {
                 Ok(LockAttemptResult::Decided(acquisition)) => return Ok(Some(acquisition)),
-                Ok(LockAttemptResult::HeldByOther) => false,
-                Ok(LockAttemptResult::InLockDelay) => true,
-                Err(error) if has_waited && is_transient(&error) => true,
+                Ok(LockAttemptResult::HeldByOther) => None,
+                Ok(LockAttemptResult::InLockDelay) => Some(LOCK_DELAY_POLL_INTERVAL),
+                Ok(LockAttemptResult::Deleted) => {
+                    self.context
+                        .output
+                        .note(&format!("the key was deleted, so its holder gets {LOCK_DELAY:?} to stop"));
+                    Some(LOCK_DELAY)
+                }
+                Err(error) if has_waited && is_transient(&error) => Some(LOCK_DELAY_POLL_INTERVAL),
                 // It is not known yet whether the lock is free.
                 Err(error) if may_elect_leader_soon(&error, begun) => {
                     sleep(RETRY_DELAY).await;
@@ -197,10 +209,9 @@ impl<'c> Session<'c> {
             if own_unit::is_supervised() {
                 self.report_waiting(&slots[0], &mut shown_status).await?;
             }
-            let pause =
-                if is_delayed { LOCK_DELAY_POLL_INTERVAL } else { BLOCKING_WAIT }.min(left.unwrap_or(BLOCKING_WAIT));
+            let pause = delay.unwrap_or(BLOCKING_WAIT).min(left.unwrap_or(BLOCKING_WAIT));
             match seen {
-                Some(seen) if !is_delayed => drop(self.index(slots, seen, pause).await),
+                Some(seen) if delay.is_none() => drop(self.index(slots, seen, pause).await),
                 _ => sleep(pause).await,
             }
         }
@@ -227,13 +238,13 @@ impl<'c> Session<'c> {
         Ok(feed::blocking_query(&path, after, wait, false, self.context).await?.1)
     }
 
-    async fn try_lock_any(&self, slots: &[String]) -> anyhow::Result<LockAttemptResult> {
+    async fn try_lock_any(&self, slots: &[String], was_held: bool) -> anyhow::Result<LockAttemptResult> {
         let mut tried = LockAttemptResult::HeldByOther;
         // Clients start with different slots, to avoid conflicts on the first one.
         let first = usize::try_from(std::process::id()).unwrap_or(0) % slots.len();
         for slot in slots[first..].iter().chain(&slots[..first]) {
-            match self.try_lock_key(slot).await? {
-                decided @ LockAttemptResult::Decided(_) => return Ok(decided),
+            match self.try_lock_key(slot, was_held).await? {
+                decided @ (LockAttemptResult::Decided(_) | LockAttemptResult::Deleted) => return Ok(decided),
                 LockAttemptResult::InLockDelay => tried = LockAttemptResult::InLockDelay,
                 LockAttemptResult::HeldByOther => {}
             }
@@ -253,10 +264,13 @@ impl<'c> Session<'c> {
     }
 
     /// Tries to lock a key. Uses a transaction, because its response contains the lock index of exactly this lock.
-    async fn try_lock_key(&self, key: &str) -> anyhow::Result<LockAttemptResult> {
+    async fn try_lock_key(&self, key: &str, was_held: bool) -> anyhow::Result<LockAttemptResult> {
         let op = |verb: &str| KvOp { verb: verb.to_owned(), key: key.to_owned(), ..KvOp::default() };
         loop {
             let entry = self.read_lock_key(key).await?;
+            if was_held && entry.is_none() {
+                return Ok(LockAttemptResult::Deleted);
+            }
             // After a lost response, this session may have recorded the run itself.
             if let (Some(schedule), Some(entry)) = (self.schedule, &entry)
                 && entry.session.as_ref() != Some(&self.id)
