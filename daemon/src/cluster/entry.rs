@@ -95,9 +95,9 @@ impl NewNodeConfig {
         self.tls.as_ref().and_then(PeerTls::file_credentials)
     }
 
-    /// Creates a cluster with its CA, and this node's certificate. Everything is on disk when this returns.
-    pub fn form_cluster(&self, now_ms: u64) -> Result<NewMembership, FormClusterError> {
-        let rpc_address = local_address::advertised_address(self.advertised_rpc.as_deref(), self.peer_listen, None)?;
+    /// Creates a cluster with its CA, and this node's certificate. Everything is on disk when this returns. `toward`: a node that will join.
+    pub fn form_cluster(&self, toward: Option<SocketAddr>, now_ms: u64) -> Result<NewMembership, FormClusterError> {
+        let rpc_address = local_address::advertised_address(self.advertised_rpc.as_deref(), self.peer_listen, toward)?;
         let cluster_id = uuid::Uuid::new_v4().into_bytes();
         let mut keys = sealing_keys(&self.data_dir, self.sealing_key_file.as_deref())?;
         let member = MemberId { cluster_id, node_id: FIRST_NODE_ID };
@@ -217,11 +217,8 @@ pub async fn join_with_token(
             contacts.retain(|(_, address)| late.has_promised(*address));
         }
         let began = Instant::now();
-        let rpc = local_address::advertised_address(
-            me.advertised_rpc.as_deref(),
-            me.peer_listen,
-            contacts.first().map(|(_, at)| *at),
-        );
+        let toward = contacts.first().map(|(_, at)| *at);
+        let rpc = local_address::advertised_address(me.advertised_rpc.as_deref(), me.peer_listen, toward);
         let discovery_failure = parameters.discovery.why_nothing_found();
         let mut round = JoinRoundResults { discovery_failure, self_contact, ..JoinRoundResults::default() };
         match rpc {
@@ -237,7 +234,7 @@ pub async fn join_with_token(
         let has_promises = parameters.has_enough_promises(&applicant, &round);
         let is_late = began.elapsed() >= FORM_CLUSTER_WINDOW;
         if has_promises && !is_late && parameters.founding_promise.try_grant(&me.name) {
-            return me.form_cluster(now_ms()).map_err(|error| failed(&error));
+            return me.form_cluster(toward, now_ms()).map_err(|error| failed(&error));
         }
         applicant.wants_to_form_cluster = parameters.should_ask_to_form_cluster(me, &applicant, &round).await;
         if parameters.is_interactive {
@@ -408,7 +405,9 @@ impl JoinRoundResults {
     fn failure_reason(&self) -> String {
         let waited = JOIN_TIMEOUT.as_secs();
         match self.errors.last() {
-            Some(why) => format!("no member was reached for {waited} s: {why}"),
+            Some(why) => {
+                format!("no member was reached for {waited} s: {why}. If it runs, {}", enrol::UNREACHABLE_SERVER_ADVICE)
+            }
             None if self.reached_count > 0 => format!("no reachable node has been in a cluster for {waited} s"),
             None => self.why_no_contact().unwrap_or_else(|| NO_CONTACT_MESSAGE.to_owned()),
         }

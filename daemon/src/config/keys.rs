@@ -140,8 +140,8 @@ macro_rules! keys {
 #[rustfmt::skip]
 keys! {
     NODE_NAME: Option<String> = key("node.name", Kind::NODE_NAME, "\"n1\"",
-        &["Name of the node, unique in the cluster. Default: the host name at the time when the node joins; it keeps that",
-          "name."]),
+        &["Name of the node, unique in the cluster. Default: the host name at the last start before the node joins; it",
+          "keeps that name."]),
     NODE_ADDRESS: Option<AddressSelector> = key("node.address", Kind::HOST_ADDRESS, "\"10.0.0.7\"",
         &["IP address of this host in the catalog and in DNS, also for its services without an address. The name of an",
           "interface or a network, such as `eth1` or `10.0.0.0/8`, selects the first such address of the host, IPv4 before",

@@ -166,7 +166,7 @@ impl Node {
         if let Some(why) = describe_existing_member(&found, me.files().is_some()).await {
             return Err(InitOrJoinError::Refused { why });
         }
-        let founded = me.form_cluster(self.clock.wall().as_millis());
+        let founded = me.form_cluster(None, self.clock.wall().as_millis());
         founded.map(JoinedAs::Member).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })
     }
 

@@ -270,7 +270,14 @@ impl Node {
         if let Some(dir) = storage.state_dir_for_fd_store() {
             supervisor.store_fd(listen::STATE_DIR_FD_NAME, dir.map_err(|source| NodeError::OpenStateDir { source })?);
         }
-        ensure_same_name(&config, storage.identity.as_ref().map(|identity| identity.name.as_str()))?;
+        let member_name = storage.identity.as_ref().map(|identity| identity.name.as_str());
+        if let Err(mismatch) = ensure_same_name(&config, member_name) {
+            // `data rename` needs the state, which is only kept after a clean stop.
+            if let Err(error) = storage.close().await {
+                tracing::warn!(error = chain(&error), "the storage was not closed");
+            }
+            return Err(mismatch);
+        }
         let config = member_config(config, storage.identity.is_some())?;
         let mut config =
             if rejoin::load_token(&wanted.data_dir)?.is_some() { config.for_joined_node() } else { config };

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const HANDSHAKE_FAULT: &str = "handshakes";
+const SEALING_KEY_FAULT: &str = "sealing-key";
 /// A subject of its own, so that the warning about a missed renewal does not end when the certificate expires.
 const VALIDITY_FAULT: &str = "certificate-validity";
 /// A refused connection or blocking query is a fault for this time.
@@ -59,6 +60,16 @@ pub(super) async fn watch_certificate(faults: LocalFaults, certificates: Certifi
             sleep(CHECK_INTERVAL).await;
         }
     };
+    let watch_sealing_key = async {
+        loop {
+            // A new member needs a moment to fetch it.
+            let was_missing = certificates.missing_sealing_key().is_some();
+            sleep(CHECK_INTERVAL).await;
+            let cause = certificates.missing_sealing_key().filter(|_| was_missing);
+            let text = "lacks the sealing key".to_owned();
+            faults.set(SEALING_KEY_FAULT, cause.map(|cause| LocalFault { text, cause, prevents_serving: false }));
+        }
+    };
     let watch_handshakes = async {
         let Some(tls) = certificates.tls.as_ref().filter(|tls| tls.file_config().is_some()) else { return };
         loop {
@@ -71,7 +82,7 @@ pub(super) async fn watch_certificate(faults: LocalFaults, certificates: Certifi
             }
         }
     };
-    tokio::join!(watch_own, watch_handshakes);
+    tokio::join!(watch_own, watch_sealing_key, watch_handshakes);
 }
 
 /// Makes a new handshake with each member. Open connections outlast a change of the CA, so a forgotten server looks healthy until the next

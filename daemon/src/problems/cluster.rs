@@ -73,7 +73,8 @@ pub(super) fn awaits_state(status: &ClusterStatus, member: &Member) -> bool {
 pub(super) fn blame_own_host(found: &mut [Problem], status: &ClusterStatus, leader: &str) {
     for problem in found.iter_mut().filter(|problem| problem.id == QUORUM_PROBLEM_ID) {
         problem.text = format!("{} has no contact with the leader {leader}: writes fail there", status.node.name);
-        problem.explanation.cause = format!("check that {leader} can connect to its port for other nodes");
+        problem.explanation.cause =
+            format!("check that {leader} can connect to its port for other nodes, or set peer.advertise");
     }
 }
 

@@ -1,5 +1,6 @@
 //! Clusters whose nodes joined with a token: a slow node, a node that lost its data, and a node whose address changed.
 
+use crate::faults::by_domain::bootstrap_token;
 use crate::support::agents::servers;
 use crate::support::cluster::Formation;
 use crate::support::joined_cluster;
@@ -10,7 +11,9 @@ use crate::support::wait::ensure;
 use crate::support::workload::longest_gap;
 use crate::support::{Cluster, Node, Options, Outcome, Writers, check_writes, own_address, skip, wait_until};
 use konsul_api::cluster::{ClusterStatus, Member};
+use rustix::process::geteuid;
 use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::os::unix::fs::chown;
 use std::process::Command;
 use std::time::Instant;
 
@@ -81,6 +84,47 @@ fn single_node_and_spare() -> Cluster {
     cluster.nodes[0].start();
     cluster.wait_healthy();
     cluster
+}
+
+#[test]
+fn a_host_does_not_become_a_voter_while_it_reaches_no_server_at_its_advertised_address() {
+    let cluster = single_node_and_spare();
+    let [first, joiner] = [&cluster.nodes[0], &cluster.spare[0]];
+    let advertise = format!("[peer]\nadvertise = \"{}\"\n", own_address());
+    first.terminate();
+    first.replace_in_config("[peer]\n", &advertise);
+    first.start();
+    cluster.wait_healthy_of(&[first]);
+    joiner.start();
+    joiner.wait_joinable();
+    let token = konsulctl::run_ok(first, "cluster generate-token");
+    let join = format!("cluster join {token} --via {}:8300", first.http.ip());
+    let why = konsulctl::run_failing(joiner, &join);
+    assert!(why.contains("set peer.advertise on that server"), "{why}");
+    assert!(first.client().put("a", "", b"kept").unwrap().is_true());
+
+    first.terminate();
+    first.replace_in_config(&advertise, "[peer]\n");
+    first.start();
+    wait_until("the host joins with the same token", || {
+        let joined = konsulctl::run(joiner, &join);
+        ensure(joined.status.success(), format!("{joined:?}"))
+    });
+    cluster.wait_healthy_of(&[first, joiner]);
+}
+
+#[test]
+fn the_status_reports_a_server_without_the_sealing_key() {
+    let cluster = joined_cluster(Options { nodes: 1, ..Options::default() });
+    let node = &cluster.nodes[0];
+    konsulctl::run_ok(node, "cluster generate-token");
+    node.terminate();
+    std::fs::remove_file(node.data_dir.join("secrets/sealing.key")).unwrap();
+    node.start();
+    wait_until("the status names the server", || {
+        let status = String::from_utf8(konsulctl::run(node, "status").stdout).unwrap();
+        ensure(status.contains("n1 lacks the sealing key"), status)
+    });
 }
 
 #[test]
@@ -283,15 +327,23 @@ fn a_member_that_is_renamed_while_it_is_stopped_keeps_its_id_and_can_lead() {
     let key = node.data_dir.join("secrets/sealing.key");
     wait_until("it can sign", || ensure(key.exists(), "no sealing key".to_owned()));
     node.terminate();
-    let rename = |name: &str| {
-        let mut konsuld = Command::new(env!("CARGO_BIN_EXE_konsuld"));
-        konsuld.arg("--config").arg(&node.config).args(["data", "rename", name]).output().unwrap()
+    let konsuld = |args: &[&str]| {
+        Command::new(env!("CARGO_BIN_EXE_konsuld")).arg("--config").arg(&node.config).args(args).output().unwrap()
     };
+    let rename = |name: &str| konsuld(&["data", "rename", name]);
+    node.replace_in_config(&format!("name = \"{}\"", node.name), "name = \"web\"");
+    if geteuid().is_root() {
+        // The files of a service belong to another user.
+        chown(node.data_dir.join("raft/data.mdb"), Some(65534), None).unwrap();
+    }
+    for args in [&["--check-config"][..], &[]] {
+        let failed = konsuld(args);
+        assert!(String::from_utf8_lossy(&failed.stderr).contains("konsuld data rename web"), "{failed:?}");
+    }
     let refused = rename(taken);
     assert_eq!(refused.status.code(), Some(3), "{refused:?}");
     let renamed = rename("web");
     assert!(renamed.status.success(), "{renamed:?}");
-    node.replace_in_config(&format!("name = \"{}\"", node.name), "name = \"web\"");
     node.start();
     wait_until("the others know its new name", || {
         let leader = &cluster.nodes[cluster.leader()];
@@ -332,4 +384,28 @@ fn wildcard_cluster(nodes: usize) -> Cluster {
     konsulctl::form_and_join(&cluster.nodes);
     cluster.wait_healthy();
     cluster
+}
+
+#[test]
+fn the_founder_of_a_cluster_advertises_the_network_of_its_contact_points() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    let formation = Formation::Custom("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes: 2, net: true, formation, ..Options::default() });
+    let seeds = format!("[discovery]\nseeds = [\"{}:8300\", \"{}:8300\"]\n[cluster]", net::address(1), net::address(2));
+    let token = bootstrap_token(2);
+    for (node, number) in cluster.nodes.iter().zip(1..) {
+        // The default route leads to a network on which the hosts cannot reach each other.
+        for args in ["link add public type veth peer name uplink", "link set public up", "link set uplink up"] {
+            cluster.net().ip(number, args);
+        }
+        cluster.net().ip(number, &format!("addr add 198.51.100.{number}/24 dev public"));
+        cluster.net().ip(number, "route replace default via 198.51.100.254");
+        node.replace_in_config(&format!("listen = \"{}:8300\"", net::address(number)), "listen = \"0.0.0.0:8300\"");
+        node.replace_in_config("[cluster]", &seeds);
+        node.give_credential("join-token", &token);
+        node.start();
+    }
+    wait_published(&cluster);
 }

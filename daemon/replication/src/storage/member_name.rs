@@ -2,7 +2,6 @@
 
 use super::identity::Identity;
 use super::log;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// Returns `None` if the node is not a member yet, or if this process cannot read its name. Another process may run a daemon with this
@@ -13,11 +12,5 @@ pub fn member_name(data_dir: &Path) -> Option<String> {
 
 /// Like [`member_name`], but returns the whole identity.
 pub fn member_identity(data_dir: &Path) -> Option<Identity> {
-    let dir = data_dir.join("raft");
-    let data = std::fs::metadata(dir.join("data.mdb")).ok()?;
-    // Opening the environment creates a missing lock file. If that file belonged to another user, the daemon could not open it.
-    if !dir.join("lock.mdb").exists() && data.uid() != rustix::process::geteuid().as_raw() {
-        return None;
-    }
-    log::peek_identity(&dir)
+    log::peek_identity(&data_dir.join("raft"))
 }

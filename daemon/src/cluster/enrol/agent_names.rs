@@ -1,5 +1,6 @@
 //! Decides whether an agent may have the name that it requests.
 
+use super::server::RENAME_ADVICE;
 use crate::clock::{Clock, Timestamp};
 use crate::cluster::cluster_host::ClusterHost;
 use crate::cluster::liveness::AgentLiveness;
@@ -63,9 +64,9 @@ impl AgentNameArbiter {
     pub(super) fn decide(&self, consensus: &Consensus, host: NameRequest<'_>) -> Result<NameDecision, StateError> {
         let (view, name) = (consensus.state().view()?, host.name);
         match ClusterHost::find(consensus, &view, name)? {
-            Some(ClusterHost::Member) => Ok(NameDecision::Refused(format!(
-                "a member of the cluster is named {name:?}; give this host another name"
-            ))),
+            Some(ClusterHost::Member) => {
+                Ok(NameDecision::Refused(format!("a member of the cluster is named {name:?}; {RENAME_ADVICE}")))
+            }
             Some(ClusterHost::Agent) => self.decide_agent_takeover(&view, host),
             None => decide_external_takeover(&view, host),
         }

@@ -3,15 +3,18 @@
 use super::message::{
     EnrolRequest, EnrolResponse, JoinGrant, LinkOrigin, RefusalCode, ReportedLinkOrigin, TokenProofEnvelope,
 };
+use super::server::CONNECT_TIMEOUT;
 use crate::cluster::ca::{self, CaError};
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
 use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, public_key, sign_proof};
 use crate::cluster::{FoundingPromise, MetMember};
+use crate::host_names;
 use crate::peer::{self, EnrolError, EnrolParties};
 use crate::raft::SupportedVersions;
 use crate::tls::{CertIdentity, CertInfo, JoinTrust, MemberId, TlsCredentials, verify_chain};
+use futures_util::future::join_all;
 use konsul_state::{DecodeError, JoinRole};
 use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
@@ -22,6 +25,9 @@ use std::time::Duration;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of redirections to a leader that are followed in a row.
 const LEADER_REDIRECTS_MAX: usize = 3;
+
+pub const UNREACHABLE_SERVER_ADVICE: &str = "open that port in the firewalls, or set peer.advertise on that server to an address \
+                                             that this host reaches, and restart it";
 
 /// The node that wants to join.
 pub struct JoiningNode {
@@ -158,6 +164,7 @@ async fn send_request(
         }
         enrolled => enrolled.map_err(|source| JoinCallError::RpcFailed { address: address.to_owned(), source })?,
     };
+    let reached = [address.to_owned(), enrolled.address.to_string()];
     let address = enrolled.address;
     let malformed = |source| JoinCallError::Malformed { address, source };
     let envelope = TokenProofEnvelope::decode(&enrolled.payload).map_err(malformed)?;
@@ -190,8 +197,24 @@ async fn send_request(
             let JoinGrant { cluster_id, member_addresses, datacenter, .. } = granted;
             Ok(JoinOutcome::AgentAdmitted { cluster_id, member_addresses, datacenter })
         }
-        EnrolResponse::Granted(granted) => verify_grant(granted, &trust, me, address),
+        EnrolResponse::Granted(granted) => match why_members_unreachable(&granted, me, &reached).await {
+            Some(why) => Ok(JoinOutcome::Refused { code: RefusalCode::PeerPortUnreachable, why }),
+            None => verify_grant(granted, &trust, me, address),
+        },
     }
+}
+
+/// Returns an error message if this node can connect to no member at the address that it advertises. The node would vote, but could neither
+/// forward a write nor fetch the sealing key. `reached`: addresses that have just answered.
+async fn why_members_unreachable(granted: &JoinGrant, me: &JoiningNode, reached: &[String]) -> Option<String> {
+    let others: Vec<&String> = granted.member_addresses.iter().filter(|address| **address != me.rpc_address).collect();
+    if others.iter().any(|address| reached.contains(address)) {
+        return None;
+    }
+    let attempts = join_all(others.iter().map(|address| host_names::connect(address, CONNECT_TIMEOUT))).await;
+    let errors: Vec<_> = attempts.into_iter().map(Result::err).collect::<Option<_>>()?;
+    let (address, cause) = others.first().zip(errors.first())?;
+    Some(format!("it cannot connect to {address}, which a server advertises ({cause}); {UNREACHABLE_SERVER_ADVICE}"))
 }
 
 /// Checks the granted membership and certificate against the request and the token.

@@ -8,7 +8,9 @@ mod message;
 mod server;
 mod without_token;
 
-pub use client::{GrantedMembership, JoinCallError, JoinOutcome, JoiningNode, join, request_join};
+pub use client::{
+    GrantedMembership, JoinCallError, JoinOutcome, JoiningNode, UNREACHABLE_SERVER_ADVICE, join, request_join,
+};
 pub use invitation::{invite, respond_to_invitation};
 pub use message::{
     EnrolRequest, EnrolResponse, JoinGrant, LinkOrigin, RefusalCode, ReportedLinkOrigin, TokenProofEnvelope,

@@ -32,7 +32,9 @@ use std::time::Duration;
 /// A member that answered within this time is considered alive, and no other node may take its name.
 const LIVENESS_WINDOW: Duration = Duration::from_secs(2);
 /// Time limit for a connection to a new node. The first packet may be lost.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The daemon reads the host name at its start, and its unit hides later changes.
+pub(super) const RENAME_ADVICE: &str = "give this host another host name or node.name, and restart konsul";
 
 /// Components that a member needs to admit nodes.
 pub struct EnrollerDeps {
@@ -279,7 +281,7 @@ impl Enroller {
         if let Some(running) = named.find(|member| alive(member)) {
             let name = &running.peer.info.name;
             return refused(format!(
-                "a member named {name:?} is running; give the node another name, or, if it is the same host, wait \
+                "a member named {name:?} is running; {RENAME_ADVICE}, or, if it is the same host, wait \
                  until the old process has stopped"
             ));
         }
@@ -290,7 +292,7 @@ impl Enroller {
         let agent = self.deps.consensus.state().view().and_then(|view| Ok(view.agent_host(name)?.is_some()));
         if agent.map_err(|error| try_later(chain(&error)))? {
             let why = format!(
-                "an agent is named {name:?}; give the node another name, or, if it is the same host, remove \
+                "an agent is named {name:?}; {RENAME_ADVICE}, or, if it is the same host, remove \
                  the agent with `konsulctl cluster remove {name}`"
             );
             return Err(denied(RefusalCode::NameInvalidOrTaken, JoinRefusalReason::NodeIdNotAllowed, why));

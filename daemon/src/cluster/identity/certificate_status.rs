@@ -92,6 +92,13 @@ impl CertificateStatus {
         is_overdue(expiry, self.clock.wall().as_millis()).then_some(expiry.not_after_ms)
     }
 
+    /// Returns why this node could not sign a certificate, if it lacks the sealing key of the active CA.
+    pub fn missing_sealing_key(&self) -> Option<String> {
+        let ca = self.ca.as_ref()?;
+        let stored = ca.read_record().ok()??;
+        ca.sealing_key(stored.record.active().sealing_key_id).err().map(|error| error.to_string())
+    }
+
     /// Returns why this node needs other certificate files.
     pub fn renewal_reason(&self) -> Option<String> {
         self.cert_files.as_ref()?.renewal_reason(self.clock.wall().as_millis())

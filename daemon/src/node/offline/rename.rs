@@ -80,7 +80,8 @@ fn reissue_certificate(
     let view = storage.state.store().view().map_err(|e| chain(&e))?;
     let Some((record, _)) = view.cluster_record(CA_RECORD_KEY.as_bytes()).map_err(|e| chain(&e))? else {
         return Err(
-            "the state of this node is missing, as after a power failure: start the node, stop it, and try again"
+            "the state of this node is missing, as after a power failure: start the node with its old name, stop it, and \
+             try again"
                 .to_owned(),
         );
     };

@@ -17,6 +17,7 @@ use konsul_api::number::to_u64;
 use konsul_state::DecodeError;
 use std::io;
 use std::ops::{Bound, ControlFlow};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 /// The file of the environment.
@@ -135,6 +136,11 @@ fn read_meta<T>(
 
 /// Reads the identity of the node while another process may write the log. Damage is not reported here, but when the storage is opened.
 pub(super) fn peek_identity(path: &Path) -> Option<Identity> {
+    let data = std::fs::metadata(path.join(DATA_FILE)).ok()?;
+    // Opening the environment creates a missing lock file. If that file belonged to another user, the daemon could not open it.
+    if !path.join(LOCK_FILE).exists() && data.uid() != rustix::process::geteuid().as_raw() {
+        return None;
+    }
     let options = EnvOptions { map_bytes_max: MAP_BYTES, readers_max: 256, syncs_each_commit: true };
     let env = env::open(path, &options).ok()?;
     let tables = open_tables(&env).ok()??;
