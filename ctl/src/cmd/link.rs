@@ -208,8 +208,13 @@ async fn remove(datacenter: &str, only: Option<Direction>, context: &Context) ->
     if let Some(incoming) = incoming.filter(|incoming| incoming.policy != DEFAULT_LINK_POLICY) {
         context.output.note(&format!("Its policy was:\n{}", incoming.policy.trim_end()));
     }
+    let option = match only {
+        Some(Direction::Outgoing) => " --only incoming",
+        Some(Direction::Incoming) => " --only outgoing",
+        None => "",
+    };
     context.output.note(&format!(
-        "If {name} still has its side, remove that with `konsulctl cluster unlink` on one of its servers."
+        "If {name} still has its side, remove that with `konsulctl cluster unlink{option}` on one of its servers."
     ));
     Ok(Exit::Done)
 }

@@ -224,8 +224,15 @@ impl AclGuard {
         self.authorize(|permissions| permissions.allows_deleting_tree(prefix), missing)
     }
 
-    /// Checks whether the client may list the keys with this prefix.
+    /// Checks whether the client may list the keys with this prefix. If a link shares none of them, as a new one does, an empty list would
+    /// tell its watchers that all were deleted.
     pub fn require_list(&self, prefix: &[u8]) -> Result<(), Denied> {
+        if let Some(Enforcement { link_policy: Some(policy), .. }) = &self.0
+            && !policy.permissions.may_read_any_under(Resource::Key, prefix)
+        {
+            let missing = MissingPermission::of(Resource::Key, prefix, true, Level::Read);
+            return Err(Denied { accessor: policy.accessor, missing });
+        }
         let missing = || MissingPermission::of(Resource::Key, prefix, true, Level::List);
         self.authorize(|permissions| permissions.allows_listing(prefix), missing)
     }

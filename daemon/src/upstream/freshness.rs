@@ -9,7 +9,7 @@ const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(10);
 /// The origin of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Freshness {
-    /// The index of a state that has this response; `None`: the server does not report it, or has cached it from another datacenter.
+    /// The index of a state that has this response; `None`: the server does not report it, or has it from another datacenter.
     pub state_index: Option<Index>,
     /// Whether the server had a leader.
     pub has_leader: bool,

@@ -109,6 +109,8 @@ impl<'c> Sites<'c> {
                 if state == Some(NoLeader) {
                     let found = addresses(host, &format!("{}.query.consul.", other.name));
                     assert!(found.is_err(), "{what}: a query fails over to a datacenter without a leader: {found:?}");
+                    let found = send_as(host, &self.root, &format!("GET /v1/query/{}/execute?stale", other.name), "");
+                    assert_eq!(found.status, 500, "{what}: {found}");
                 }
             }
         }

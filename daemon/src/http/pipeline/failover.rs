@@ -12,7 +12,6 @@ use crate::http::proxy::relay::BUFFERED_BYTES_MAX;
 use crate::http::read::QueryResponse;
 use crate::link::{FailoverOutcome, LinkRoute, first_with_instances};
 use crate::prepared_query::{caller_of_stored_token, failover_parameter, find_and_render};
-use crate::raft::Consistency;
 use crate::upstream;
 use bytes::Bytes;
 use hyper::{Method, Response};
@@ -48,10 +47,9 @@ pub(super) async fn respond(
     };
     let forwarded = filter_params(request.uri, |name| FORWARDED_PARAMS.contains(&name));
     let parameters = &format!("{}&{forwarded}", failover_parameter(&query));
-    let consistency = request.options.consistency(context.host.config.default_consistency, || context.leader_contact());
     let attempts = routes.iter().zip(1..).map(|(link, failovers)| {
         let path = format!("/v1/internal/link/query?failovers={failovers}&{parameters}");
-        execute_in(context, link, path, consistency == Consistency::Stale)
+        execute_in(context, link, path)
     });
     let mut response = match first_with_instances(attempts.collect()).await {
         None => return Ok(None),
@@ -66,14 +64,10 @@ pub(super) async fn respond(
     Ok(Some(response))
 }
 
-async fn execute_in(
-    context: &MemberContext,
-    link: &LinkRoute,
-    path: String,
-    accepts_stale: bool,
-) -> FailoverOutcome<Response<Body>> {
+/// Needs a leader there even for a stale read, because the last server of a lost site would keep naming its instances.
+async fn execute_in(context: &MemberContext, link: &LinkRoute, path: String) -> FailoverOutcome<Response<Body>> {
     let send = async {
-        let relay = link_relay(context, link.upstream_for_request(accepts_stale).ok()?);
+        let relay = link_relay(context, link.upstream_for_request(false).ok()?);
         let mut request = upstream::build_request(Method::GET, &path, Bytes::new()).ok()?;
         request.headers_mut().clone_from(&link.headers);
         relay.send(request, BUFFERED_BYTES_MAX, None).await.ok().filter(|response| response.status() == status::OK)

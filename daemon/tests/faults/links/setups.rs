@@ -163,3 +163,19 @@ fn during_an_outage_another_server_takes_no_client_of_an_agent_back_to_older_dat
     assert_address("192.0.2.2");
     assert_eq!(send_as(&cluster.nodes[0], "", &format!("{read}&index={seen}"), "").status, 500);
 }
+
+#[test]
+fn a_stale_list_on_an_agent_grows_with_the_policy_of_the_link() {
+    let cluster = hosts(Options { nodes: 3, ..Options::default() });
+    let agent = &cluster.nodes[1];
+    let dc1 = Datacenter::form("dc1", &cluster.nodes[..1], Some(agent));
+    let dc2 = Datacenter::form("dc2", &cluster.nodes[2..], None);
+    dc1.link_to(&dc2);
+    dc2.run("kv put shared/a 1");
+    dc2.run("kv put shared/b 2");
+    for (rule, expected) in [(r#"key "shared/a""#, 1), (r#"key_prefix "shared/""#, 2)] {
+        dc2.set_link_policy("dc1", &format!(r#"{rule} {{ policy = "read" }}"#));
+        let keys = ok(&send_as(agent, "", "GET /v1/kv/shared/?recurse&dc=dc2&stale", ""));
+        assert_eq!(keys.as_array().unwrap().len(), expected);
+    }
+}

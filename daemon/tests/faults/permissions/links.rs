@@ -79,6 +79,8 @@ impl Sites<'_> {
         ];
         for (policy, of_link) in policies {
             self.dc2.set_link_policy("dc1", &policy);
+            let list = send_as(self.dc1.server(), &tokens[0].0, "GET /v1/kv/hush/?recurse&dc=dc2", "");
+            assert_eq!(list.status == 403, of_link.keys == Keys::Hidden, "a list that the link does not share: {list}");
             for (number, (token, of_token)) in tokens.iter().enumerate() {
                 let allowed =
                     Allowed { catalog: of_link.catalog && of_token.catalog, keys: of_link.keys.min(of_token.keys) };

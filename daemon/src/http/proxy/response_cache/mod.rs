@@ -252,11 +252,9 @@ pub(crate) fn response_index(headers: &HeaderMap) -> Option<Index> {
 
 fn response_freshness(response: &Response<Body>, received_at: Instant) -> Freshness {
     let lag_ms = response.headers().get(name::LAST_CONTACT).and_then(|value| value.to_str().ok()?.parse().ok());
-    let state_index = match response.extensions().get::<FromOtherDatacenter>() {
-        // Its validity has the index of this datacenter, which says nothing about the data.
-        Some(FromOtherDatacenter) => response_index(response.headers()),
-        None => response.extensions().get::<CacheValidity>().map(|validity| validity.state_index),
-    };
+    // For another datacenter, the validity has the index of this one. That of the response falls if the client is allowed to see more.
+    let is_local = response.extensions().get::<FromOtherDatacenter>().is_none();
+    let state_index = response.extensions().get::<CacheValidity>().filter(|_| is_local).map(|it| it.state_index);
     Freshness {
         state_index,
         has_leader: !headers::has_value(response.headers(), name::KNOWN_LEADER, "false"),
