@@ -330,9 +330,9 @@ OPERATIONS = {
         ),
         graph(
             "LMDB readers",
-            "Peak number of concurrent reads since the state was opened. Above 1,024, reads fail.",
+            "Peak number of concurrent reads since the state was opened. Above 131,072, reads fail.",
             query(f"konsul_store_readers{{{N}}}"),
-            steps=[(None, "green"), (1000, "red")],
+            steps=[(None, "green"), (130_000, "red")],
         ),
         graph(
             "Bytes left to recover",

@@ -123,7 +123,12 @@ fn the_watchers_of_all_tokens_get_differences_although_their_lists_together_exce
         format!("X-Consul-Token: {}\r\n", token["SecretID"].as_str().unwrap())
     };
     let tokens: Vec<String> = (0..TOKENS).map(create_token).collect();
-    let first_reads: Vec<Reply> = tokens.iter().map(|token| get(agent, "/v1/kv/app/?recurse", token)).collect();
+    // All at once, as when the agent has lost its server.
+    let first_reads: Vec<Reply> = thread::scope(|scope| {
+        let reads: Vec<_> =
+            tokens.iter().map(|token| scope.spawn(|| get(agent, "/v1/kv/app/?recurse", token))).collect();
+        reads.into_iter().map(|read| read.join().unwrap()).collect()
+    });
     let watch = format!("/v1/kv/app/?recurse&index={}", first_reads[0].header("X-Consul-Index").unwrap());
     let before = counts(server)[0];
     thread::scope(|scope| {

@@ -129,7 +129,7 @@ impl StorageMetrics {
             map_used_bytes: register_default(registry, "store_map_used_bytes", "Bytes that the state uses; shortly before the limit the cluster refuses new data: raise storage.map_size"),
             log_free_pages: free_pages.get_or_create_owned(&[("env", "log")]),
             state_free_pages: free_pages.get_or_create_owned(&[("env", "state")]),
-            peak_readers: register_default(registry, "store_readers", "Highest number of simultaneous reads of the state; above 1,024, reads fail"),
+            peak_readers: register_default(registry, "store_readers", "Highest number of simultaneous reads of the state; above 131,072, reads fail"),
             free_bytes: register_default(registry, "store_free_bytes", "Free bytes on the file system of the data directory; below storage.free_reserve the node refuses new data"),
             read_only: register_default(registry, "store_read_only", "1 while the node refuses new data because its disk or its state is full; deletes still work"),
             kv_keys: register_default(registry, "kv_keys", "Keys in the store"),

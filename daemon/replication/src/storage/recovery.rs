@@ -25,6 +25,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+/// A change can end all blocking queries at once, and each large list keeps a view until it is sent. A slot takes 64 bytes once it is used.
+const READERS_MAX: u32 = 128 << 10;
+
 /// The locations and limits of the storage.
 #[derive(Debug, Clone)]
 pub struct StorageConfig {
@@ -80,7 +83,8 @@ impl Storage {
 
         let snapshots = SnapshotDir::open(config.data_dir.join("snap"));
         let snapshots = snapshots.map_err(|source| OpenError::Snapshots { source })?;
-        let options = EnvOptions { map_bytes_max: config.map_bytes_max, readers_max: 1024, syncs_each_commit: false };
+        let options =
+            EnvOptions { map_bytes_max: config.map_bytes_max, readers_max: READERS_MAX, syncs_each_commit: false };
         let state_failed = |source| OpenError::State { source };
         let generations = GenerationManager::new(config.state_dir.clone(), options).map_err(state_failed)?;
         let state_lock = lock_state_dir(&config.state_dir)?;

@@ -54,3 +54,12 @@ async fn other_users_can_neither_read_the_data_nor_lock_it() {
     }
     storage.close().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_state_has_a_view_for_the_token_of_each_host() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = open(dir.path());
+    let views: Result<Vec<_>, _> = (0..10_000).map(|_| storage.state.store().view()).collect();
+    assert_eq!(views.unwrap().len(), 10_000);
+    storage.close().await.unwrap();
+}

@@ -33,9 +33,9 @@ mod tests;
 const MEMORY_PER_TRANSFER_BYTES: usize = 8 * PIECE_BYTES;
 /// If a client makes its response wait for longer, the rest of the response is written to a file.
 const SPILL_DELAY: Duration = Duration::from_secs(5);
-/// The watched lists that are in memory at the same time. One change ends the queries of all tokens. If all their lists were begun together,
-/// the memory would be full before the first one is complete.
-const COLLECTED_WATCHES_MAX: usize = 8;
+/// The lists of each [`ReadKind`] that are in memory at the same time. One change, or the loss of a server, ends the queries of all tokens. If
+/// all their lists were begun together, the memory would be full before the first one is complete.
+const COLLECTED_LISTS_MAX: usize = 8;
 
 /// Sends large responses. Cheap to clone.
 #[derive(Clone)]
@@ -43,7 +43,8 @@ pub(crate) struct LargeResponseSender {
     pub(crate) workers: Workers,
     limits: LiveLimits,
     spill_dir: SpillDir,
-    collection_slots: Arc<Semaphore>,
+    /// By [`ReadKind`], so that a single read does not wait for the watchers of a change.
+    collection_slots: [Arc<Semaphore>; 2],
     /// Owns the tasks that send responses.
     tasks: TaskTracker,
     truncations: Counter,
@@ -52,7 +53,8 @@ pub(crate) struct LargeResponseSender {
 impl LargeResponseSender {
     /// `dir` holds the files for slow clients. `truncations` counts the clients whose response is cut off.
     pub(crate) fn new(limits: LiveLimits, dir: &Path, tasks: TaskTracker, truncations: Counter) -> LargeResponseSender {
-        let (spill_dir, collection_slots) = (SpillDir::in_dir(dir), Arc::new(Semaphore::new(COLLECTED_WATCHES_MAX)));
+        let spill_dir = SpillDir::in_dir(dir);
+        let collection_slots = std::array::from_fn(|_| Arc::new(Semaphore::new(COLLECTED_LISTS_MAX)));
         LargeResponseSender { workers: Workers::start(), limits, spill_dir, collection_slots, tasks, truncations }
     }
 
@@ -75,10 +77,7 @@ impl LargeResponseSender {
         bytes_max: usize,
         kind: ReadKind,
     ) -> Option<CollectedList> {
-        let slot = match kind {
-            ReadKind::Watch => Some(Arc::clone(&self.collection_slots).acquire_owned().await.ok()?),
-            ReadKind::Single => None,
-        };
+        let slot = Arc::clone(&self.collection_slots[kind as usize]).acquire_owned().await.ok()?;
         let mut job = self.workers.begin_job();
         let mut position = DocumentPosition::default();
         let mut json = Vec::new();

@@ -51,7 +51,7 @@ impl Collection {
 pub(crate) struct CollectedList {
     pub(crate) json: Bytes,
     pub(crate) digest: SharedDigest,
-    pub(super) _slot: Option<OwnedSemaphorePermit>,
+    pub(super) _slot: OwnedSemaphorePermit,
 }
 
 /// A written piece.
