@@ -137,4 +137,14 @@ fn openssl_accepts_the_exported_ca_after_several_rotations() {
         konsulctl::run_ok(&served.cluster.nodes[0], "ca rotate --compromised");
         assert!(fetch(&url, &served.ca, "").starts_with("200 "));
     }
+    // The first client after a restart gets the node's certificate, and only the cross-certificates.
+    served.cluster.nodes[0].terminate();
+    served.cluster.nodes[0].start();
+    let shown = wait_until("the node accepts a connection", || {
+        let args = ["s_client", "-showcerts", "-connect", &served.https.to_string()];
+        let output = Command::new("openssl").args(args).stdin(Stdio::null()).output().unwrap();
+        let shown = String::from_utf8_lossy(&output.stdout).into_owned();
+        ensure(shown.contains("BEGIN CERTIFICATE"), shown.clone()).map(|()| shown)
+    });
+    assert_eq!(shown.matches("BEGIN CERTIFICATE").count(), 1 + 3);
 }

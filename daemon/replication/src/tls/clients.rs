@@ -5,7 +5,7 @@
 
 use super::files::{read_certs, read_private_key, read_roots, read_valid_certs};
 use super::verify::root_store_of;
-use super::{PeerTls, TlsError, warn_if_exposed};
+use super::{CertInfo, PeerTls, TlsError, warn_if_exposed};
 use arc_swap::ArcSwap;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
@@ -95,11 +95,16 @@ impl ApiServerTls {
         let material = self.node_tls.as_ref().and_then(PeerTls::presented_credentials).ok_or_else(|| {
             io::Error::other("this node has no certificate yet: join a cluster, or set https.cert_file")
         })?;
-        if let Some(server) = loaded.server_config.as_ref().filter(|_| loaded.chain.first() == material.chain.first()) {
+        // A client that was given an older CA finds the way to the newest by the cross-certificates. The older CAs themselves would mislead
+        // Java, which also accepts only ten certificates.
+        let is_signed_by_other_ca = |certificate: &CertificateDer<'_>| {
+            CertInfo::parse(certificate).is_ok_and(|it| it.issuer_key_id.is_some() && !it.is_signed_by(&it))
+        };
+        let cross_signed = material.cross_signed.into_iter().filter(is_signed_by_other_ca);
+        let chain: Vec<_> = material.chain.into_iter().chain(cross_signed).collect();
+        if let Some(server) = loaded.server_config.as_ref().filter(|_| loaded.chain == chain) {
             return Ok(Arc::clone(server));
         }
-        // A client that was given an older CA finds the way to the newest by the cross-certificates.
-        let chain: Vec<_> = material.chain.into_iter().chain(material.cross_signed).collect();
         let client_cas = loaded.client_cas.clone();
         let server =
             self.build_server_config(chain.clone(), material.key, client_cas.as_ref()).map_err(io::Error::other)?;

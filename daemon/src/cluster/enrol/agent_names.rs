@@ -1,6 +1,5 @@
 //! Decides whether an agent may have the name that it requests.
 
-use super::server::RENAME_ADVICE;
 use crate::clock::{Clock, Timestamp};
 use crate::cluster::cluster_host::ClusterHost;
 use crate::cluster::liveness::AgentLiveness;
@@ -12,6 +11,8 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::Duration;
 
+/// The daemon reads the host name at its start, and its unit hides later changes.
+pub(super) const RENAME_ADVICE: &str = "give this host another host name or node.name, and restart konsul";
 /// The leader hears a host for at most this time after the host has stopped.
 const HEARTBEAT_LAG_MAX: Duration = Duration::from_secs(4);
 /// A host that was refused replaces the silent one after this time, unless both were alive at the same time. Restarts usually take less.

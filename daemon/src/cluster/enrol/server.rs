@@ -4,7 +4,7 @@
 //! Before the proof, a client learns nothing: the refusal is the same for an unknown token and a wrong secret. After it, every
 //! refusal contains the reason.
 
-use super::agent_names::{self, AgentNameArbiter, NameDecision};
+use super::agent_names::{self, AgentNameArbiter, NameDecision, RENAME_ADVICE};
 use super::link::LinkApplicant;
 use super::message::{EnrolRequest, EnrolResponse, JoinGrant, RefusalCode, TokenProofEnvelope};
 use crate::audit::{Audit, JoinRefusalReason, describe_token, format_origin};
@@ -33,8 +33,6 @@ use std::time::Duration;
 const LIVENESS_WINDOW: Duration = Duration::from_secs(2);
 /// Time limit for a connection to a new node. The first packet may be lost.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The daemon reads the host name at its start, and its unit hides later changes.
-pub(super) const RENAME_ADVICE: &str = "give this host another host name or node.name, and restart konsul";
 
 /// Components that a member needs to admit nodes.
 pub struct EnrollerDeps {

@@ -70,8 +70,9 @@ pub struct CertificateRenewer {
 }
 
 impl CertificateRenewer {
+    /// Loads the cross-certificates from the state at once, because clients may already be waiting at the ports.
     pub fn new(ca: ClusterCa, files: IdentityFiles, metrics: IdentityMetrics) -> CertificateRenewer {
-        CertificateRenewer {
+        let mut renewer = CertificateRenewer {
             ca,
             files,
             metrics,
@@ -79,7 +80,12 @@ impl CertificateRenewer {
             retry_at: Instant::now(),
             last_logged: None,
             last_requested_host_names: Vec::new(),
+        };
+        // The first poll reports an error.
+        if let Ok(Some(stored)) = renewer.ca.read_record() {
+            renewer.update_roots(&stored.record);
         }
+        renewer
     }
 
     /// Checks the identity at intervals, and renews what is due, until `stop`.
