@@ -191,6 +191,8 @@ pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
 async fn run_through_outages(job: &Job<'_>, stop: &mut StopSignals, context: &Context) -> anyhow::Result<Exit> {
     let args = job.args;
     loop {
+        // The admin socket may have been missing at the start.
+        let context = &Context::new(context.client.recreate(), context.output);
         match run_with_session(job, stop, context).await {
             Err(error) if args.waits_through_outages() && (is_transient(&error) || error.is::<SessionLost>()) => {
                 context.output.warn(&format!("{error:#}; trying again"));
