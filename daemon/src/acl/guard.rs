@@ -224,8 +224,8 @@ impl AclGuard {
         self.authorize(|permissions| permissions.allows_deleting_tree(prefix), missing)
     }
 
-    /// Checks whether the client may list the keys with this prefix. If a link shares none of them, as a new one does, an empty list would
-    /// tell its watchers that all were deleted.
+    /// Checks whether the client may list the keys with this prefix. If a link shares none of them, as a new one does, its watchers would
+    /// take an empty list for a deletion.
     pub fn require_list(&self, prefix: &[u8]) -> Result<(), Denied> {
         if let Some(Enforcement { link_policy: Some(policy), .. }) = &self.0
             && !policy.permissions.may_read_any_under(Resource::Key, prefix)
