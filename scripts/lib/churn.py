@@ -35,6 +35,8 @@ class Churn:
         self.connections = {host: http.client.HTTPConnection(host.address, HTTP, timeout=LIMIT_S) for host in self.hosts}
         cluster.administer("kv", "forget", WITHOUT_HISTORY, "--recurse", "--always")
         self.send(self.hosts[0], "PUT /v1/kv/first", "is the first change that a full history drops")
+        # The history always shows the change of a key that exists.
+        self.send(self.hosts[0], "DELETE /v1/kv/first?recurse")
 
     def is_history_full(self) -> bool:
         """Asks the cluster, because the time to fill the history depends on its rate limit, and not only on the number of rounds."""
