@@ -32,7 +32,6 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
         address_poller: MemberAddressPoller::default(),
         has_caught_up: false,
         names_at_last_cleanup: None,
-        former_members: Vec::new(),
         last_error: None,
     };
     while let Some(pause) = stop.run_until_cancelled(duty.run_round()).await {
@@ -47,8 +46,6 @@ struct MemberRegistrar {
     has_caught_up: bool,
     /// The names of the members when the catalog was last cleaned up.
     names_at_last_cleanup: Option<BTreeSet<String>>,
-    /// The hosts of former members that are still in the catalog.
-    former_members: Vec<String>,
     /// The error of the last round. A repeated error is not logged again.
     last_error: Option<String>,
 }
@@ -139,37 +136,22 @@ impl MemberRegistrar {
         }
         let members: BTreeSet<String> = report.servers.iter().map(|server| server.name.to_ascii_lowercase()).collect();
         if self.names_at_last_cleanup.as_ref() != Some(&members) {
-            self.former_members = read_state(&consensus, |view| former_members(view, &members))?;
+            self.deregister_former_members(&members).await?;
             self.names_at_last_cleanup = Some(members);
         }
-        let mut remaining = Vec::new();
-        for name in &self.former_members {
-            if !deregister_former_member(&consensus, name).await? {
-                remaining.push(name.clone());
-            }
-        }
-        self.former_members = remaining;
         Ok(())
     }
-}
 
-/// Deregisters the host of a former member, and returns whether it is done. The clients on that host cannot learn that their sessions have
-/// ended, and rely on their locks until the TTL has passed. So until such sessions have expired, the host only turns critical.
-async fn deregister_former_member(consensus: &Consensus, node: &str) -> Result<bool, String> {
-    let (status, has_sessions) = read_state(consensus, |view| {
-        let has_sessions = view.sessions_of_node(node)?.iter().any(|session| session.value.ttl_ms > 0);
-        Ok((health_of_non_agent(view, node)?, has_sessions))
-    })?;
-    let Some(status) = status else { return Ok(true) };
-    if !has_sessions {
-        tracing::info!(member = node, "a removed member was deregistered from the catalog");
-        propose(consensus, &CatalogWrite::Deregister(Deregistration { node, service_id: "", check_id: "" })).await?;
-    } else if status != CheckStatus::Critical {
-        let output = "the host was removed from the cluster";
-        let report = CheckReport { node, check_id: SERF_HEALTH, status: CheckStatus::Critical, output };
-        propose(consensus, &CatalogWrite::ReportCheck(report)).await?;
+    /// Deregisters the hosts of former members.
+    async fn deregister_former_members(&self, members: &BTreeSet<String>) -> Result<(), String> {
+        let consensus = &self.deps.consensus;
+        for name in read_state(consensus, |view| former_members(view, members))? {
+            tracing::info!(member = name, "a removed member was deregistered from the catalog");
+            propose(consensus, &CatalogWrite::Deregister(Deregistration { node: &name, service_id: "", check_id: "" }))
+                .await?;
+        }
+        Ok(())
     }
-    Ok(!has_sessions)
 }
 
 /// Returns whether a newer member has the same name: the same host joined again, or there is a copy of it. The catalog can have
@@ -191,20 +173,14 @@ fn former_members(view: &View, members: &BTreeSet<String>) -> Result<Vec<String>
     let mut former = Vec::new();
     for node in view.nodes()? {
         let name = node.value.name;
-        if !members.contains(&name.to_ascii_lowercase()) && health_of_non_agent(view, name)?.is_some() {
+        let belongs = members.contains(&name.to_ascii_lowercase()) || view.agent_host(name)?.is_some();
+        if !belongs
+            && view.check(name, SERF_HEALTH)?.is_some_and(|check| check.value.origin == RegistrationOrigin::Cluster)
+        {
             former.push(name.to_owned());
         }
     }
     Ok(former)
-}
-
-/// Returns the status of a host that the cluster has registered, unless that is an agent.
-fn health_of_non_agent(view: &View, name: &str) -> Result<Option<CheckStatus>, StateError> {
-    if view.agent_host(name)?.is_some() {
-        return Ok(None);
-    }
-    let check = view.check(name, SERF_HEALTH)?.map(|row| row.value);
-    Ok(check.filter(|check| check.origin == RegistrationOrigin::Cluster).map(|check| check.status))
 }
 
 impl<'v> CatalogRows<'v> {

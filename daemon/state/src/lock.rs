@@ -8,7 +8,7 @@ use crate::fields::{Decode, encoded, fields};
 use crate::kv::{self, EntryHead, tombstone};
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_written};
 use crate::schema::{KEYS_BY_SESSION, KV, LOCK_DELAYS, LOCK_DELAYS_BY_END, LOCK_INDEXES, SESSIONS, SM, sm};
-use crate::version::VERSION_OF_SESSIONS;
+use crate::version::{self, VERSION_OF_LINKS, VERSION_OF_SESSIONS};
 use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal, StateError};
 use std::fmt;
@@ -164,11 +164,38 @@ impl fmt::Display for SessionId {
     }
 }
 
+/// The longest lock delay: the time after the end of a session for which its keys cannot be locked.
+const LOCK_DELAY_MS_MAX: u64 = 60_000;
+
+/// Returns the factor for the lock delay of a session that the removal of its host or a restore ends. A client that cannot reach the
+/// cluster then relies on its lock until its TTL has passed, and only afterwards begins to stop.
+pub(crate) fn forced_end_delay_factor(w: &Writes<'_>) -> Result<u64, StateError> {
+    Ok(if version::current(w)? >= VERSION_OF_LINKS { 2 } else { 1 })
+}
+
+/// Applies [`forced_end_delay_factor`] to the rest of each running lock delay.
+pub(crate) fn extend_lock_delays(w: &mut Writes<'_>) -> Result<(), StateError> {
+    let factor = forced_end_delay_factor(w)?;
+    if factor == 1 {
+        return Ok(());
+    }
+    let mut running = Vec::new();
+    for record in w.tables.at(LOCK_DELAYS).scan_prefix(&w.txn, &[])? {
+        let (key, end) = record?;
+        let end =
+            u64::from_be_bytes(Reader::new(end).array("end of a lock delay").map_err(|e| LOCK_DELAYS.damaged(e))?);
+        if end > w.times.cluster_ms {
+            running.push((key.to_vec(), end - w.times.cluster_ms));
+        }
+    }
+    running.into_iter().try_for_each(|(key, left_ms)| start_lock_delay(w, &key, left_ms * factor))
+}
+
 /// Prevents every session from locking this key for `ms` milliseconds of the cluster clock.
 pub(crate) fn start_lock_delay(w: &mut Writes<'_>, key: &[u8], ms: u64) -> Result<(), StateError> {
     let now = w.times.cluster_ms;
     prune_delays(w, now)?;
-    let end = now.saturating_add(ms).to_be_bytes();
+    let end = now.saturating_add(ms.min(LOCK_DELAY_MS_MAX)).to_be_bytes();
     if let Some(old) = w.tables.at(LOCK_DELAYS).get(&w.txn, key)?.map(<[u8]>::to_vec) {
         w.delete(LOCK_DELAYS_BY_END, &[&old, key].concat())?;
     }

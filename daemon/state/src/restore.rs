@@ -207,6 +207,7 @@ fn commit(w: &mut Writes<'_>, index: Index, entries: u64) -> Result<Outcome, Sta
     w.tables.at(KV).clear(&mut w.txn)?;
     // No session holds a key after the restore.
     w.tables.at(KEYS_BY_SESSION).clear(&mut w.txn)?;
+    lock::extend_lock_delays(w)?;
     tombstone::clear(w)?;
     copy_staged(w, index)?;
     clear_staging(w)?;

@@ -12,7 +12,7 @@
 //! Since version 3 a node may keep its log in segment files, which no older binary can read. Messages between members follow the cluster
 //! version as well: since version 2 a leader may report that it is cut off. Since version 5 the state machine keeps the index of a
 //! prefix when it reaps tombstones, the limit of tokens does not apply to administrators, a read-only policy is built in, and the
-//! history keeps the first value of a key.
+//! history keeps the first value of a key. Since version 6 a restore or the removal of a host doubles lock delays.
 //!
 //! A binary supports a range of cluster versions. At each version it writes only formats that the oldest binary of this version can
 //! read. Only an operator raises the version, and only when every member supports the next one. The version is never lowered, because

@@ -1,7 +1,7 @@
 //! `konsulctl lock` runs a command under a lock, and `konsulctl sessions` shows the holder.
 
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, ctl, joined_cluster, konsulctl, wait_until};
+use crate::support::{Cluster, Node, ctl, konsulctl, wait_until};
 use konsul_api::session::SessionStatus;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead as _, BufReader};
@@ -96,26 +96,6 @@ fn a_waiting_client_lets_the_holder_of_a_deleted_key_stop() {
     assert!(notes.any(|note| note.contains("its holder gets 15s to stop")));
     assert!(!first.wait_with_output().unwrap().status.success());
     assert!(waiting.wait().unwrap().success());
-}
-
-#[test]
-fn the_lock_of_a_server_that_has_left_outlasts_its_command() {
-    let cluster = joined_cluster(Options { nodes: 2, ..Options::default() });
-    let (staying, leaving) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
-    let active = hold(leaving, "worker --ttl 10s");
-    let session = holder(staying, "worker");
-    konsulctl::run_ok(leaving, "cluster leave --force");
-    wait_until("the host is critical", || {
-        let checks = staying.get(&format!("/v1/health/node/{}", leaving.name)).map_err(|error| error.to_string())?;
-        ensure(checks.text().contains("the host was removed from the cluster"), checks.to_string())
-    });
-    assert_eq!(holder(staying, "worker"), session);
-    assert!(!active.wait_with_output().unwrap().status.success());
-    wait_until("the host is deregistered", || {
-        let nodes = konsulctl::run_ok(staying, "nodes");
-        ensure(!nodes.contains(&leaving.name), nodes)
-    });
-    assert!(sessions(staying).is_empty());
 }
 
 #[test]

@@ -10,14 +10,12 @@ use crate::writes::Writes;
 use crate::{Index, KvWrite, StateError, lock, rows};
 use heed::RoTxn;
 
-/// The longest lock delay: the time after the end of a session for which its keys cannot be locked.
-const LOCK_DELAY_MS_MAX: u64 = 60_000;
-
 /// Ends a session. Returns whether it existed.
 pub(crate) fn end(w: &mut Writes<'_>, index: Index, id: [u8; 16], why: SessionEndReason) -> Result<bool, StateError> {
     let Some(record) = w.tables.at(SESSIONS).get(&w.txn, &id)?.map(<[u8]>::to_vec) else { return Ok(false) };
     let session = rows::decode::<Session<'_>>(&record).map_err(|e| SESSIONS.damaged(e))?.value;
-    let delay_ms = (session.lock_delay_ns / 1_000_000).min(LOCK_DELAY_MS_MAX);
+    let factor = if why == SessionEndReason::NodeRemoved { lock::forced_end_delay_factor(w)? } else { 1 };
+    let delay_ms = session.lock_delay_ns / 1_000_000 * factor;
     for key in held_keys(w, id)? {
         let Some((head, value)) = kv::get(&w.tables, &w.txn, &key)? else { continue };
         if head.session != Some(id) {

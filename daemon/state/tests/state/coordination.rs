@@ -6,8 +6,8 @@ use konsul_state::{
     CommandTimes, Deregistration, EVENTS_MAX, EndSessionsAndRestore, Event, ExpireSessions, FormCluster, HostRows,
     Index, KvWrite, LockWrite, Node, Outcome, PreparedQuery, PreparedQueryWrite, Proposal, Record, RecordLoader,
     Registration, Restore, Service, Session, SessionBehavior, SessionChange, SessionEndReason, SessionWrite,
-    StagedEntry, StateError, TxnFailure, TxnOp, TxnResult, VERSION_OF_SESSIONS, View, WatchKind, divide_group,
-    lacks_acl_check, prepend_times,
+    StagedEntry, StateError, TxnFailure, TxnOp, TxnResult, VERSION_OF_LINKS, VERSION_OF_SESSIONS, View, WatchKind,
+    divide_group, lacks_acl_check, prepend_times,
 };
 use std::cell::Cell;
 
@@ -23,8 +23,12 @@ struct Log {
 
 impl Log {
     fn new() -> Log {
+        Log::at_version(VERSION_OF_SESSIONS)
+    }
+
+    fn at_version(version: u32) -> Log {
         let log = Log { store: TestStore::new(), index: Cell::new(0), now_ms: Cell::new(1_000) };
-        log.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS }));
+        log.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version }));
         log
     }
 
@@ -394,6 +398,41 @@ fn a_restore_ends_lock_holding_sessions_in_the_same_entry_and_keeps_their_lock_d
     assert_eq!(log.lock("k", B), Outcome::Written(false));
     log.now_ms.set(6_000);
     assert_eq!(log.lock("k", B), Outcome::Written(true));
+}
+
+#[test]
+fn a_restore_or_the_removal_of_a_host_doubles_the_lock_delay_since_version_6() {
+    let remove_host = |log: &Log| {
+        log.apply(&Command::Catalog(CatalogWrite::Deregister(Deregistration {
+            node: "n2",
+            service_id: "",
+            check_id: "",
+        })));
+    };
+    let restore = |log: &Log| {
+        let (id, mut command) = ([1; 16], Vec::new());
+        log.apply(&Command::Restore(Restore::Begin { id }));
+        EndSessionsAndRestore { session_ids: &[A], step: &Restore::Commit { id, entries: 0 } }.encode(&mut command);
+        log.apply(&Command::decode(&command).unwrap());
+    };
+    for end in [remove_host, restore] {
+        for (version, asked_s, delay_s) in
+            [(VERSION_OF_LINKS - 1, 15, 15), (VERSION_OF_LINKS, 15, 30), (VERSION_OF_LINKS, 45, 60)]
+        {
+            let log = Log::at_version(version);
+            for (id, node) in [(A, "n2"), (B, "n1")] {
+                log.register(web_on(node));
+                log.session(Session { id, node, lock_delay_ns: asked_s * 1_000_000_000, ..Session::default() });
+            }
+            log.lock("k", A);
+            end(&log);
+            let free_at_ms = log.now_ms.get() + delay_s * 1_000;
+            for now_ms in [free_at_ms - 1, free_at_ms] {
+                log.now_ms.set(now_ms);
+                assert_eq!(log.lock("k", B), Outcome::Written(now_ms == free_at_ms), "{version}, {asked_s} s");
+            }
+        }
+    }
 }
 
 fn records(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
