@@ -61,6 +61,8 @@ find_active() {
 
 standby_takes_over() { wait_until "host $STANDBY runs all units" 90 runs $STANDBY $UNITS; }
 
+check_says() { [[ $(on 1 konsulctl services slow) == *"$1"* ]]; }
+
 # Gives PostgreSQL a client, for which a stop with SIGTERM would wait.
 connect_client() {
   wait_until "PostgreSQL accepts clients" 30 on $ACTIVE pg_isready
@@ -153,14 +155,20 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   on $ACTIVE systemctl start script address
 }
 
-@test "a failure to start hands over" {
+@test "a failure to start hands over, and the host counts as a standby only after a restart" {
   local unit
   find_active
   for unit in $UNITS; do printf '%s\n' '[Service]' ExecStartPre=false | put_file $ACTIVE "/run/systemd/system/$unit.service.d/broken.conf"; done
   on $ACTIVE systemctl daemon-reload
   on $ACTIVE systemctl restart --no-block $UNITS
   standby_takes_over
+  on $ACTIVE konsulctl services register --name slow --unit konsul-lock@slow.service
+  wait_until "its check says why" 30 check_says "the service has failed to start"
   on $ACTIVE sh -c 'rm /run/systemd/system/*.d/broken.conf && systemctl daemon-reload'
+  wait_until "its holders wait" 30 stands_by $ACTIVE $UNITS
+  on $ACTIVE systemctl restart $UNITS
+  wait_until "it is a standby again" 30 check_says standby
+  on $ACTIVE konsulctl services deregister slow
 }
 
 @test "after ended sessions, each unit stops within the lock delay, and PostgreSQL needs no crash recovery" {
@@ -182,6 +190,17 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   standby_takes_over
   needs_no_crash_recovery
   ip -n "$SWITCH" link set "p$ACTIVE" master br0
+}
+
+@test "a holder that starts without the admin socket finds it later" {
+  find_active
+  on $STANDBY systemctl stop konsul.service 'konsul-*.socket'
+  # Like a host without plain HTTP.
+  printf '%s\n' '[Service]' PrivateNetwork=yes | put_file $STANDBY /run/systemd/system/konsul-lock@slow.service.d/closed.conf
+  on $STANDBY sh -c 'systemctl daemon-reload && systemctl restart slow'
+  wait_until "the holder tries the port" 30 journal_has $STANDBY 127.0.0.1:8500 konsul-lock@slow.service
+  on $STANDBY systemctl start konsul
+  wait_until "it has reached Konsul" 30 stands_by $STANDBY slow
 }
 
 @test "after SIGKILL of the holder, each unit stops in its own way, and runs again under the next holder" {

@@ -6,7 +6,7 @@
 use super::catalog::{Catalog, CatalogError, WriteOutcome};
 use super::critical_time::{CriticalTimer, LeaderPeriod};
 use super::probe::CheckResult;
-use konsul_api::catalog::{DRAIN_MARK, STANDBY_MARK};
+use konsul_api::catalog::{DRAIN_MARK, FAILED_START_MARK, STANDBY_MARK};
 use konsul_api::sync::lock;
 use konsul_state::{CatalogWrite, Check, CheckReport, CheckStatus, Row};
 use rand::RngExt as _;
@@ -203,7 +203,7 @@ impl CheckState {
         // The first output is written at once as well, because it explains why a new check fails.
         let is_first = ["", OUTPUT_AFTER_REBOOT].contains(&written.result.output.as_str())
             && found.output != written.result.output;
-        let changes_role = [STANDBY_MARK, DRAIN_MARK]
+        let changes_role = [STANDBY_MARK, FAILED_START_MARK, DRAIN_MARK]
             .iter()
             .any(|mark| found.output.starts_with(mark) != written.result.output.starts_with(mark));
         let may_differ = found.status != written.result.status || written.is_uncertain || self.has_pre_reboot_status();

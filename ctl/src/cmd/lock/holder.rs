@@ -8,6 +8,7 @@
 //! | `held` | the service may start | stops the service |
 //! | `stopping` | the holder stops the service | kills it, because its time to stop may have passed |
 //! | `environment` | the holder's session has the lock | |
+//! | `failed` | the last start has failed, and nobody has restarted the service since | |
 
 use super::{
     systemctl::{POLL_INTERVAL, Service, ServiceState},
@@ -33,10 +34,13 @@ const STOP_TIME: Duration = Duration::from_secs(12);
 const KILL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the start of a standby waits for the lock. If it gets the lock by then, `systemctl start` reports how the service has started.
 const FIRST_ATTEMPT_TIME: Duration = Duration::from_secs(2);
+/// A service that ends sooner after it became active has failed to start. With `Type=simple`, systemd reports no failed start.
+const START_TIME: Duration = Duration::from_secs(10);
 
 const HELD_FILE: &str = "held";
 const STOPPING_FILE: &str = "stopping";
 const ENVIRONMENT_FILE: &str = "environment";
+const FAILED_FILE: &str = "failed";
 
 /// The way in which the holder's time with the lock has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,6 +103,15 @@ impl HolderUnit {
     pub(super) fn previous_session(&self) -> Option<String> {
         let environment = fs::read_to_string(self.directory.join(ENVIRONMENT_FILE)).ok()?;
         environment.lines().find_map(|line| line.strip_prefix("KONSUL_LOCK_SESSION=")).map(str::to_owned)
+    }
+
+    /// Returns whether this host has had its turn, and could not run the service. systemd's state `failed` also follows a lost lock.
+    pub(super) fn has_failed_to_start(&self) -> bool {
+        self.directory.join(FAILED_FILE).exists()
+    }
+
+    pub(super) fn forget_failed_start(&self) {
+        self.remove(FAILED_FILE);
     }
 
     /// Runs beside the work of the holder, in the same task, so that systemd notices if that task is frozen.
@@ -173,6 +186,7 @@ impl HolderUnit {
     async fn start_and_wait(&self, key: &str, environment: &[(&str, String)]) -> anyhow::Result<u8> {
         let name = &self.service.name;
         self.service.reset().await?;
+        self.forget_failed_start();
         let lines: String = environment.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
         self.write(ENVIRONMENT_FILE, &lines)?;
         self.write(HELD_FILE, "")?;
@@ -183,13 +197,18 @@ impl HolderUnit {
         // skipped its socket.
         let has_started = self.service.start(!self.is_standby).await?;
         own_unit::report(&status, true)?;
+        let mut active_since = None;
         loop {
             let state = self.service.state().await;
             if state.has_crashed() || !state.is_running() && !state.has_job() {
                 let code = state.exit_code(has_started);
                 self.service.output.note(&format!("{name} has ended with code {code}"));
+                if self.is_standby && active_since.is_none_or(|since: Instant| since.elapsed() < START_TIME) {
+                    self.write(FAILED_FILE, "")?;
+                }
                 return Ok(code);
             }
+            active_since = active_since.or_else(|| state.is_active().then(Instant::now));
             state.wait_for_change().await;
         }
     }

@@ -152,6 +152,10 @@ impl Work {
             Work::Unit(holder) => Box::pin(holder.attend()).await,
         }
     }
+
+    fn has_failed_to_start(&self) -> bool {
+        matches!(self, Work::Unit(holder) if holder.has_failed_to_start())
+    }
 }
 
 /// The work with all that was learned about it at the start.
@@ -180,12 +184,21 @@ pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
         Work::Command(Unit::new(args.standby, context))
     };
     // A holder tries the lock before it is ready.
-    own_unit::report(&unit_status::waiting_status(&args.key, ""), args.standby && args.unit.is_none())?;
+    let status = unit_status::waiting_status(&args.key, "", work.has_failed_to_start());
+    own_unit::report(&status, args.standby && args.unit.is_none())?;
     let job = Job { args, schedule, work };
-    tokio::select! {
-        ended = Box::pin(run_through_outages(&job, &mut stop, context)) => ended,
+    let ended = tokio::select! {
+        ended = Box::pin(run_through_outages(&job, &mut stop, context)) => ended?,
         never = job.work.attend(context) => match never {},
+    };
+    // With these codes, systemd would count a stop as a failure.
+    if !args.standby || !matches!(ended, Exit::Interrupted | Exit::ChildCode(TERMINATED_CODE)) {
+        return Ok(ended);
     }
+    if let Work::Unit(holder) = &job.work {
+        holder.forget_failed_start();
+    }
+    Ok(Exit::Done)
 }
 
 async fn run_through_outages(job: &Job<'_>, stop: &mut StopSignals, context: &Context) -> anyhow::Result<Exit> {
@@ -197,11 +210,9 @@ async fn run_through_outages(job: &Job<'_>, stop: &mut StopSignals, context: &Co
             Err(error) if args.waits_through_outages() && (is_transient(&error) || error.is::<SessionLost>()) => {
                 context.output.warn(&format!("{error:#}; trying again"));
                 if tokio::time::timeout(OUTAGE_RETRY_DELAY, stop.recv()).await.is_ok() {
-                    return Ok(if args.standby { Exit::Done } else { Exit::Interrupted });
+                    return Ok(Exit::Interrupted);
                 }
             }
-            // With these codes, systemd would count a stop as a failure.
-            Ok(Exit::Interrupted | Exit::ChildCode(TERMINATED_CODE)) if args.standby => return Ok(Exit::Done),
             ended => return ended,
         }
     }
@@ -232,7 +243,7 @@ async fn acquire_and_run(
     let slots = args.candidate_keys();
     let acquisition = tokio::select! {
         why = session.keep_alive() => return Err(SessionLost(why).into()),
-        acquisition = session.acquire(&slots, args.acquire_timeout) => acquisition?,
+        acquisition = session.acquire(&slots, args.acquire_timeout, job.work.has_failed_to_start()) => acquisition?,
         () = stop.recv() => return Ok(Exit::Interrupted),
     };
     let taken = match acquisition {

@@ -163,6 +163,7 @@ impl<'c> Session<'c> {
         &self,
         slots: &[String],
         timeout: Option<Duration>,
+        has_failed_to_start: bool,
     ) -> anyhow::Result<Option<Acquisition>> {
         let begun = Instant::now();
         let end = timeout.map(|timeout| begun + timeout);
@@ -207,7 +208,8 @@ impl<'c> Session<'c> {
                 has_waited = true;
             }
             if own_unit::is_supervised() {
-                self.report_waiting(&slots[0], &mut shown_status).await?;
+                let holder = self.describe_holder(&slots[0]).await;
+                self.report(unit_status::waiting_status(&slots[0], &holder, has_failed_to_start), &mut shown_status)?;
             }
             let pause = delay.unwrap_or(BLOCKING_WAIT).min(left.unwrap_or(BLOCKING_WAIT));
             match seen {
@@ -217,9 +219,8 @@ impl<'c> Session<'c> {
         }
     }
 
-    /// Names the holder in the status of the unit and in its journal, unless `shown` already does.
-    async fn report_waiting(&self, key: &str, shown: &mut String) -> anyhow::Result<()> {
-        let status = unit_status::waiting_status(key, &self.describe_holder(key).await);
+    /// Sets the status of the unit and writes it to the journal, unless it is already `shown`.
+    fn report(&self, status: String, shown: &mut String) -> anyhow::Result<()> {
         if status != *shown {
             own_unit::report(&status, false)?;
             self.context.output.note(&status);

@@ -139,6 +139,11 @@ impl ServiceState {
         !matches!(self.get("ActiveState"), "inactive" | "failed")
     }
 
+    /// Returns whether the service has started, and is not stopping.
+    pub(super) fn is_active(&self) -> bool {
+        self.get("ActiveState") == "active"
+    }
+
     /// Returns whether systemd is about to change the state, as between the two halves of a restart.
     pub(super) fn has_job(&self) -> bool {
         self.number("Job") != 0
@@ -189,7 +194,7 @@ impl ServiceState {
     /// Waits until the state may have changed.
     pub(super) async fn wait_for_change(&self) {
         let Some(main) = Pid::from_raw(self.number("MainPID")) else {
-            return sleep(if self.get("ActiveState") == "active" { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+            return sleep(if self.is_active() { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         };
         let end = Instant::now() + IDLE_POLL_INTERVAL;
         sleep(PROCESS_POLL_INTERVAL).await;

@@ -12,7 +12,7 @@ use crate::{
     output::Output,
 };
 use anyhow::Context as _;
-use konsul_api::catalog::STANDBY_MARK;
+use konsul_api::catalog::{FAILED_START_MARK, STANDBY_MARK};
 use sd_notify::NotifyState;
 use std::{cell::Cell, convert::Infallible, env};
 
@@ -70,6 +70,7 @@ pub(super) async fn serve_watchdog(is_done: impl Fn() -> bool, output: Output) -
 }
 
 /// Returns the status of a process that waits. `holder`: the result of `describe_holder`.
-pub(super) fn waiting_status(key: &str, holder: &str) -> String {
-    format!("{STANDBY_MARK} on {key}{}{holder}", if holder.is_empty() { "" } else { ", held" })
+pub(super) fn waiting_status(key: &str, holder: &str, has_failed_to_start: bool) -> String {
+    let status = format!("{STANDBY_MARK} on {key}{}{holder}", if holder.is_empty() { "" } else { ", held" });
+    if has_failed_to_start { format!("{status}; {FAILED_START_MARK}") } else { status }
 }

@@ -2,7 +2,7 @@
 
 use super::CheckResult;
 use futures_util::StreamExt;
-use konsul_api::catalog::{DRAIN_MARK, STANDBY_MARK, UNAPPLIED_CHANGE_MARK};
+use konsul_api::catalog::{DRAIN_MARK, FAILED_START_MARK, STANDBY_MARK, UNAPPLIED_CHANGE_MARK};
 use konsul_state::CheckStatus;
 use serde::de::DeserializeOwned;
 use std::num::NonZeroUsize;
@@ -119,7 +119,8 @@ impl Unit {
         let text = self.status_text().await?;
         let is_standby = [&earlier_text, &text].iter().any(|text| text.starts_with(STANDBY_MARK));
         if is_standby && matches!(active.as_str(), "active" | "activating") && !sub.starts_with("auto-restart") {
-            return Ok(CheckResult::critical(format!("{STANDBY_MARK} ({})", self.name)));
+            let mark = if text.ends_with(FAILED_START_MARK) { FAILED_START_MARK } else { STANDBY_MARK };
+            return Ok(CheckResult::critical(format!("{mark} ({})", self.name)));
         }
         if sub == "stop" && !is_standby && self.runs_drain().await? {
             return Ok(CheckResult::critical(format!("{DRAIN_MARK} ({})", self.name)));
