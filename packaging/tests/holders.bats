@@ -61,7 +61,7 @@ find_active() {
 
 standby_takes_over() { wait_until "host $STANDBY runs all units" 90 runs $STANDBY $UNITS; }
 
-check_says() { [[ $(on 1 konsulctl services slow) == *"$1"* ]]; }
+reports_failed_start() { [[ $(on 1 konsulctl status) == *"the last start of the service"* ]]; }
 
 # Gives PostgreSQL a client, for which a stop with SIGTERM would wait.
 connect_client() {
@@ -155,7 +155,7 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   on $ACTIVE systemctl start script address
 }
 
-@test "a failure to start hands over, and the host counts as a standby only after a restart" {
+@test "a failure to start hands over, and is a problem until a restart" {
   local unit
   find_active
   for unit in $UNITS; do printf '%s\n' '[Service]' ExecStartPre=false | put_file $ACTIVE "/run/systemd/system/$unit.service.d/broken.conf"; done
@@ -163,11 +163,11 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   on $ACTIVE systemctl restart --no-block $UNITS
   standby_takes_over
   on $ACTIVE konsulctl services register --name slow --unit konsul-lock@slow.service
-  wait_until "its check says why" 30 check_says "the service has failed to start"
+  wait_until "the status reports it" 30 reports_failed_start
   on $ACTIVE sh -c 'rm /run/systemd/system/*.d/broken.conf && systemctl daemon-reload'
   wait_until "its holders wait" 30 stands_by $ACTIVE $UNITS
   on $ACTIVE systemctl restart $UNITS
-  wait_until "it is a standby again" 30 check_says standby
+  wait_until "it is a standby again" 30 eval '[[ $(on 1 konsulctl status) == *"slow is down"* ]] && ! reports_failed_start'
   on $ACTIVE konsulctl services deregister slow
 }
 

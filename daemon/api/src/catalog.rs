@@ -51,8 +51,10 @@ pub fn is_maintenance_check(id: &str) -> bool {
 /// The beginning of the status of a unit whose `konsulctl lock` waits, and of the output of that unit's check.
 pub const STANDBY_MARK: &str = "standby: waiting for the lock";
 
-/// The end of the status of a waiting holder unit that could not take over, and the beginning of the output of its check.
-pub const FAILED_START_MARK: &str = "the service has failed to start on this host; correct that, and restart it";
+/// The end of the status of a waiting holder unit that could not take over, and of the output of its check. The instance remains a standby,
+/// because the cause may have passed, and reboots would wait for an operator.
+pub const FAILED_START_MARK: &str =
+    "; the last start of the service on this host has failed, and `systemctl restart` clears this";
 
 /// The beginning of the output of a unit's check while `konsulctl drain` delays its stop.
 pub const DRAIN_MARK: &str = "draining before its stop";

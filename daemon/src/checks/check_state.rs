@@ -205,7 +205,7 @@ impl CheckState {
             && found.output != written.result.output;
         let changes_role = [STANDBY_MARK, FAILED_START_MARK, DRAIN_MARK]
             .iter()
-            .any(|mark| found.output.starts_with(mark) != written.result.output.starts_with(mark));
+            .any(|mark| found.output.contains(mark) != written.result.output.contains(mark));
         let may_differ = found.status != written.result.status || written.is_uncertain || self.has_pre_reboot_status();
         if may_differ || is_first || changes_role {
             // On the heap, because thousands of checks only wait.

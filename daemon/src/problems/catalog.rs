@@ -3,7 +3,7 @@
 use super::cluster::member_problem_id;
 use crate::checks::{instance_state, is_maintenance};
 use konsul_api::availability::InstanceState;
-use konsul_api::catalog::SHUTDOWN_CHECK_ID;
+use konsul_api::catalog::{FAILED_START_MARK, SHUTDOWN_CHECK_ID};
 use konsul_api::cluster::Member;
 use konsul_api::number::to_u64;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
@@ -32,6 +32,8 @@ enum FailureCause<'v> {
     HostCheck(&'v str),
     /// Its own check, with its output.
     InstanceCheck(&'v str),
+    /// It waits for a lock, but its last start has failed. This is the output of its holder's check.
+    FailedStart(&'v str),
     /// It waits for a lock, which is only a problem if no instance works.
     Standby,
     /// An operator has put it or its host into maintenance.
@@ -53,7 +55,9 @@ impl<'v> FailingInstance<'v> {
     /// Returns the output of the check that fails.
     fn check_output(&self) -> Option<&'v str> {
         match self.cause {
-            FailureCause::InstanceCheck(output) | FailureCause::HostCheck(output) => Some(output),
+            FailureCause::InstanceCheck(output)
+            | FailureCause::HostCheck(output)
+            | FailureCause::FailedStart(output) => Some(output),
             FailureCause::Standby | FailureCause::Maintenance => None,
         }
     }
@@ -101,6 +105,7 @@ pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, S
             is_maintenance(check).then(|| Problem { since: critical_since_ms, ..maintenance_problem(check) });
         let cause = match maintenance {
             Some(_) => FailureCause::Maintenance,
+            None if check.output.ends_with(FAILED_START_MARK) => FailureCause::FailedStart(check.output),
             None if instance_state([check]) == InstanceState::Standby => FailureCause::Standby,
             None => FailureCause::InstanceCheck(check.output),
         };
@@ -198,7 +203,9 @@ fn service_problem(service: &FailingService<'_>, total: u64) -> Option<Problem> 
     let is_standby = |instance: &&FailingInstance<'_>| instance.cause == FailureCause::Standby;
     let standbys = instances.values().filter(is_standby).count();
     let count = to_u64(instances.len() - if is_down { 0 } else { standbys });
-    let fails_itself = |instance: &&FailingInstance<'_>| matches!(instance.cause, FailureCause::InstanceCheck(_));
+    let fails_itself = |instance: &&FailingInstance<'_>| {
+        matches!(instance.cause, FailureCause::InstanceCheck(_) | FailureCause::FailedStart(_))
+    };
     let first = instances.values().find(fails_itself);
     let other =
         || instances.values().find(|instance| instance.check_output().is_some()).or_else(|| instances.values().next());
@@ -270,8 +277,10 @@ pub(super) mod tests {
         let standby =
             |host| CriticalCheck { host, service: "web", id: "unit", output: konsul_api::catalog::STANDBY_MARK };
         let closed = |host| CriticalCheck { host, service: "web", id: "port", output: "refused" };
+        let failure = format!("{}{FAILED_START_MARK}", standby("b").output);
         for (critical, expected) in [
             (vec![standby("b"), closed("b"), standby("c")], vec![]),
+            (vec![CriticalCheck { output: &failure, ..standby("b") }], vec!["1 of 3 instances of web do not work"]),
             (vec![standby("b"), closed("c")], vec!["1 of 3 instances of web do not work"]),
             (vec![standby("a"), standby("b"), closed("c")], vec!["web has no active instance"]),
             (vec![standby("a"), standby("b"), standby("c")], vec!["web has no active instance"]),

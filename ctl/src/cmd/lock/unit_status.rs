@@ -71,6 +71,6 @@ pub(super) async fn serve_watchdog(is_done: impl Fn() -> bool, output: Output) -
 
 /// Returns the status of a process that waits. `holder`: the result of `describe_holder`.
 pub(super) fn waiting_status(key: &str, holder: &str, has_failed_to_start: bool) -> String {
-    let status = format!("{STANDBY_MARK} on {key}{}{holder}", if holder.is_empty() { "" } else { ", held" });
-    if has_failed_to_start { format!("{status}; {FAILED_START_MARK}") } else { status }
+    let failure = if has_failed_to_start { FAILED_START_MARK } else { "" };
+    format!("{STANDBY_MARK} on {key}{}{holder}{failure}", if holder.is_empty() { "" } else { ", held" })
 }

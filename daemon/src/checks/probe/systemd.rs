@@ -119,8 +119,8 @@ impl Unit {
         let text = self.status_text().await?;
         let is_standby = [&earlier_text, &text].iter().any(|text| text.starts_with(STANDBY_MARK));
         if is_standby && matches!(active.as_str(), "active" | "activating") && !sub.starts_with("auto-restart") {
-            let mark = if text.ends_with(FAILED_START_MARK) { FAILED_START_MARK } else { STANDBY_MARK };
-            return Ok(CheckResult::critical(format!("{mark} ({})", self.name)));
+            let failure = if text.ends_with(FAILED_START_MARK) { FAILED_START_MARK } else { "" };
+            return Ok(CheckResult::critical(format!("{STANDBY_MARK} ({}){failure}", self.name)));
         }
         if sub == "stop" && !is_standby && self.runs_drain().await? {
             return Ok(CheckResult::critical(format!("{DRAIN_MARK} ({})", self.name)));
