@@ -125,6 +125,7 @@ impl Bucket {
         let retry = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: RETRY_TIME_MAX };
         let variables = BucketEnvironment::for_bucket(&address.bucket);
         let builder = variables.builder();
+        variables::check_endpoint(&builder)?;
         let progress = Arc::new(TransferProgress::new(output));
         let connector =
             http::Connector { progress: progress.clone(), metadata_url: region::metadata_url(&builder, &variables) };

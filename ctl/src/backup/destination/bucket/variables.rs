@@ -1,7 +1,11 @@
 //! The variables that configure the access to a bucket.
 
-use crate::backup_conf::{BackupConf, ENV_BACKUP_TO, s3_config_key};
-use object_store::aws::AmazonS3Builder;
+use crate::{
+    backup_conf::{BackupConf, ENV_BACKUP_TO, s3_config_key},
+    exit::precondition_error,
+};
+use hyper::Uri;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use rustix::fs::{Access, access};
 use std::{env, path::Path};
 
@@ -60,9 +64,31 @@ impl BucketEnvironment {
     }
 }
 
+/// Fails unless the endpoint is a URL. The library accepts any text, and panics at its first request.
+pub(super) fn check_endpoint(builder: &AmazonS3Builder) -> anyhow::Result<()> {
+    let named = |name, key| Some((name, builder.get_config_value(&key)?));
+    let used = named("AWS_ENDPOINT_URL_S3", AmazonS3ConfigKey::S3Endpoint)
+        .or_else(|| named("AWS_ENDPOINT_URL", AmazonS3ConfigKey::Endpoint));
+    match used {
+        Some((name, url)) if !url.parse::<Uri>().is_ok_and(|url| url.scheme().is_some()) => Err(precondition_error(
+            format!("{name} is not a URL; write it like https://s3.example.net, without a comment"),
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_endpoint_has_to_be_a_url() {
+        let check = |url| check_endpoint(&AmazonS3Builder::new().with_endpoint(url));
+        assert!(check("https://s3.example.net/").is_ok() && check("http://[::1]:9000").is_ok());
+        for url in ["s3.example.net", "127.0.0.1:9000", "http://127.0.0.1:9000 # MinIO", ""] {
+            assert!(check(url).unwrap_err().to_string().starts_with("AWS_ENDPOINT_URL is not a URL"), "{url}");
+        }
+    }
 
     #[test]
     fn the_keys_of_the_services_go_only_to_the_endpoint_of_the_services() {
