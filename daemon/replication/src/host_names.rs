@@ -33,7 +33,8 @@ pub async fn resolve(target: &str) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
-/// Connects to `host:port`. The time limit begins after the lookup, because a silent name server says nothing about that host.
+/// Connects to `host:port`. The time limit holds for each of its addresses, and begins after the lookup, because a silent name server says
+/// nothing about that host.
 pub async fn connect(target: &str, limit: Duration) -> io::Result<TcpStream> {
     connect_after(resolve(target), limit).await
 }
@@ -42,10 +43,17 @@ async fn connect_after(
     lookup: impl Future<Output = io::Result<Vec<SocketAddr>>>,
     limit: Duration,
 ) -> io::Result<TcpStream> {
-    let addresses = lookup.await?;
-    let silent =
-        |_elapsed| io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", limit.as_secs()));
-    timeout(limit, TcpStream::connect(&addresses[..])).await.map_err(silent)?
+    let mut failed = io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
+    for address in lookup.await? {
+        failed = match timeout(limit, TcpStream::connect(address)).await {
+            Ok(Ok(stream)) => return Ok(stream),
+            Ok(Err(error)) => error,
+            Err(_elapsed) => {
+                io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", limit.as_secs()))
+            }
+        };
+    }
+    Err(failed)
 }
 
 async fn resolve_with(
@@ -125,6 +133,19 @@ mod tests {
             Ok(vec![listener.local_addr()?])
         };
         let stream = connect_after(lookup, limit).await.unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_silent_address_does_not_hide_the_next_one() {
+        // A listener with a full queue drops packets, like a firewall.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let silent = socket.listen(0).unwrap();
+        let _queued = TcpStream::connect(silent.local_addr().unwrap()).await.unwrap();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let lookup = async { Ok(vec![silent.local_addr()?, listener.local_addr()?]) };
+        let stream = connect_after(lookup, Duration::from_secs(1)).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
     }
 
