@@ -11,7 +11,7 @@ use crate::cluster::entry::sealing_keys;
 use crate::cluster::identity::IdentityFiles;
 use crate::config::Config;
 use crate::storage::{Identity, Storage};
-use crate::telemetry::chain;
+use crate::telemetry::{self, chain};
 use crate::tls::{MemberId, TlsCredentials, is_node_name};
 use serde::Serialize;
 
@@ -46,28 +46,41 @@ pub(super) fn rename(config: &Config, name: &str) -> CommandResult<RenameOutcome
     if let Some((id, other)) = others.find(|(_, other)| other.name.eq_ignore_ascii_case(name)) {
         return Err(refused(format!("node {id} of this cluster is called {:?}", other.name)));
     }
+    let storage = open_storage(config).map_err(|e| (EXIT_FAILED, chain(&e)))?;
+    let is_agent = storage.state.store().view().and_then(|view| Ok(view.agent_host(name)?.is_some()));
+    if is_agent.map_err(|e| (EXIT_FAILED, chain(&e)))? {
+        // The state is only kept after a clean stop.
+        block_on(storage.close()).map_err(|why| (EXIT_FAILED, why))?;
+        return Err(refused(format!("an agent of this cluster is called {name:?}")));
+    }
     let (node_id, before) = (identity.node_id, identity.name.clone());
-    write_new_name(config, Identity { name: name.to_owned(), ..identity }).map_err(|why| (EXIT_FAILED, why))?;
+    write_new_name(config, storage, Identity { name: name.to_owned(), ..identity })
+        .map_err(|why| (EXIT_FAILED, why))?;
+    telemetry::print_before_logging(&format!(
+        "after the next start, the sessions of {before} end, and applications have to register their services again, unless \
+         these are defined in files"
+    ));
     Ok(RenameOutcome { node_id, before, name: name.to_owned() })
 }
 
 /// Writes the new name. If it is interrupted between its two writes, running the command again completes it.
-fn write_new_name(config: &Config, identity: Identity) -> Result<(), String> {
-    let mut storage = open_storage(config).map_err(|e| chain(&e))?;
+fn write_new_name(config: &Config, mut storage: Storage, identity: Identity) -> Result<(), String> {
     let files = IdentityFiles::in_data_dir(&config.storage.data_dir);
     let material = match files.load().map_err(|e| chain(&e))? {
         Some(material) => Some(reissue_certificate(config, &storage, &identity, material)?),
         // This is a cluster of one without certificates.
         None => None,
     };
+    block_on(storage.become_member(identity))?;
+    if let Some(material) = material {
+        files.store(&material).map_err(|e| chain(&e))?;
+    }
+    block_on(storage.close())
+}
+
+fn block_on<E: std::error::Error + 'static>(work: impl Future<Output = Result<(), E>>) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(|e| chain(&e))?;
-    runtime.block_on(async {
-        storage.become_member(identity).await.map_err(|e| chain(&e))?;
-        if let Some(material) = material {
-            files.store(&material).map_err(|e| chain(&e))?;
-        }
-        storage.close().await.map_err(|e| chain(&e))
-    })
+    runtime.block_on(work).map_err(|e| chain(&e))
 }
 
 /// Returns a certificate of this member with its new name.
