@@ -9,7 +9,7 @@ use super::ca::{IssueTimeAndLifetime, SealingError, SealingKeys, Subject};
 use super::datacenter::ReportedDatacenter;
 use super::discovery::Discovery;
 use super::enrol::{self, GrantedMembership, JoinOutcome, JoiningNode, RefusalCode};
-use super::founding_promise::{FORM_CLUSTER_WINDOW, NonMemberResponses};
+use super::founding_promise::{FORM_CLUSTER_WINDOW, NonMember, NonMemberResponses};
 use super::identity::{self, IdentityFiles};
 use super::init_or_join_requests::{InitOrJoinError, InitOrJoinHandle};
 use super::local_address::{self, NoAdvertiseAddress};
@@ -165,6 +165,8 @@ pub struct JoinParameters<'w> {
 #[derive(Debug, Default)]
 struct JoinRoundResults {
     non_members: NonMemberResponses,
+    /// The contact point at which this node has answered itself, as it does behind NAT.
+    translated_address: Option<SocketAddr>,
     refusal: Option<(RefusalCode, String)>,
     reached_count: usize,
     /// Describes a member that a node with a bootstrap token has met in this or an earlier round.
@@ -301,9 +303,9 @@ impl JoinParameters<'_> {
         for (name, address) in contacts {
             match enrol::join(self.token, name, me, promise).await {
                 Ok(JoinOutcome::Admitted(admitted)) => return Some(admitted),
-                Ok(JoinOutcome::NotMember { allows_founding }) => {
+                Ok(JoinOutcome::NotMember { allows_founding, process_id }) => {
                     round.reached_count += 1;
-                    round.non_members.add(*address, allows_founding);
+                    round.non_members.add(*address, NonMember { process_id, has_promised: allows_founding });
                 }
                 // A token for agents makes no members, and is not used here.
                 Ok(JoinOutcome::NotLeader { .. } | JoinOutcome::AgentAdmitted { .. }) => round.reached_count += 1,
@@ -319,6 +321,7 @@ impl JoinParameters<'_> {
                 }
             }
         }
+        round.translated_address = round.non_members.take(self.founding_promise.process_id);
         round.met_member = promise.and_then(FoundingPromise::describe_met_member);
         None
     }
@@ -341,6 +344,7 @@ impl JoinParameters<'_> {
         // The other nodes are known by their addresses, but the published address of this node may contain a name.
         let own = tokio::net::lookup_host(&applicant.rpc_address).await.ok();
         let own = own.and_then(|addresses| local_address::canonical_address(addresses, me.peer_listen));
+        let own = round.translated_address.filter(|_| round.self_contact.is_none()).or(own);
         own.is_some_and(|own| round.non_members.is_lowest_of_majority(own, nodes))
     }
 

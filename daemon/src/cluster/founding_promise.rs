@@ -41,6 +41,8 @@ pub enum MetMember {
 /// This node's promise to let another node form the cluster. It is given to one node at a time.
 #[derive(Debug)]
 pub struct FoundingPromise {
+    /// Identifies this process in its responses. Behind NAT, an address does not show which node it leads to.
+    pub(super) process_id: [u8; 16],
     clock: Clock,
     ttl: Duration,
     /// The node with the promise, and when it asked last.
@@ -52,6 +54,7 @@ impl FoundingPromise {
     /// Creates a promise for static peers.
     pub fn new(clock: Clock) -> FoundingPromise {
         FoundingPromise {
+            process_id: rand::random(),
             clock,
             ttl: STATIC_PEER_PROMISE_TTL,
             granted_to: Mutex::new(None),
@@ -110,13 +113,27 @@ impl FoundingPromise {
 }
 
 /// The nodes that answered in one round that they are in no cluster, and whether they promised to let the asking node
-/// form one.
+/// form one. Each is listed once, under its lowest address.
 #[derive(Debug, Default)]
-pub(super) struct NonMemberResponses(BTreeMap<SocketAddr, bool>);
+pub(super) struct NonMemberResponses(BTreeMap<SocketAddr, NonMember>);
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NonMember {
+    /// `None`: it runs an earlier version.
+    pub(super) process_id: Option<[u8; 16]>,
+    pub(super) has_promised: bool,
+}
 
 impl NonMemberResponses {
-    pub(super) fn add(&mut self, address: SocketAddr, promised: bool) {
-        self.0.insert(address, promised);
+    pub(super) fn add(&mut self, address: SocketAddr, node: NonMember) {
+        let earlier = node.process_id.and_then(|id| self.take(id));
+        self.0.insert(earlier.map_or(address, |earlier| earlier.min(address)), node);
+    }
+
+    /// Removes the response of this process, and returns its address.
+    pub(super) fn take(&mut self, process_id: [u8; 16]) -> Option<SocketAddr> {
+        let (&address, _) = self.0.iter().find(|(_, node)| node.process_id == Some(process_id))?;
+        self.0.remove(&address).map(|_| address)
     }
 
     /// Returns whether the node at `own` should ask for promises: it has the lowest address of a majority. A node that sees fewer
@@ -127,11 +144,11 @@ impl NonMemberResponses {
 
     /// Returns the number of nodes that let the asking node form the cluster, including itself.
     pub(super) fn promise_count(&self) -> usize {
-        self.0.values().filter(|promised| **promised).count() + 1
+        self.0.values().filter(|node| node.has_promised).count() + 1
     }
 
     pub(super) fn has_promised(&self, address: SocketAddr) -> bool {
-        self.0.get(&address) == Some(&true)
+        self.0.get(&address).is_some_and(|node| node.has_promised)
     }
 }
 
@@ -142,6 +159,22 @@ mod tests {
 
     fn at(millis: u64) -> Timestamp {
         Timestamp::from_start(Duration::from_millis(millis))
+    }
+
+    fn anonymous(has_promised: bool) -> NonMember {
+        NonMember { process_id: None, has_promised }
+    }
+
+    #[test]
+    fn a_node_counts_once_under_its_lowest_address() {
+        let address = |last| SocketAddr::from(([10, 0, 0, last], 8300));
+        let mut seen = NonMemberResponses::default();
+        for last in [5, 2, 7] {
+            seen.add(address(last), NonMember { process_id: Some([1; 16]), has_promised: true });
+        }
+        assert_eq!(seen.promise_count(), 2);
+        assert_eq!(seen.take([1; 16]), Some(address(2)));
+        assert_eq!(seen.promise_count(), 1);
     }
 
     #[test]
@@ -180,12 +213,12 @@ mod tests {
         let mut seen = NonMemberResponses::default();
         assert!(seen.is_lowest_of_majority(low, 1));
         assert!(!seen.is_lowest_of_majority(low, 3));
-        seen.add(high, false);
+        seen.add(high, anonymous(false));
         assert!(seen.is_lowest_of_majority(low, 3) && !seen.is_lowest_of_majority(low, 4));
         assert_eq!(seen.promise_count(), 1);
-        seen.add(high, true);
+        seen.add(high, anonymous(true));
         assert_eq!(seen.promise_count(), 2);
-        seen.add(low, true);
+        seen.add(low, anonymous(true));
         assert!(!seen.is_lowest_of_majority(high, 3));
     }
 
@@ -238,7 +271,7 @@ mod tests {
                 nodes[other].founding_promise.release_at(&name, at(now));
             }
             let address = nodes[other].address;
-            nodes[n].responses.add(address, promised);
+            nodes[n].responses.add(address, anonymous(promised));
             return false;
         }
         let me = &mut nodes[n];

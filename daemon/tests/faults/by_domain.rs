@@ -6,7 +6,7 @@ use crate::support::dnsmasq::{self, Dnsmasq};
 use crate::support::konsulctl;
 use crate::support::net::{self, Net};
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, skip, wait_until};
+use crate::support::{Cluster, Node, Options, own_address, skip, wait_until};
 use std::net::SocketAddr;
 use std::process::Command;
 
@@ -55,6 +55,37 @@ fn a_node_that_is_known_by_host_name_can_form_a_cluster() {
     node.start();
     let status = cluster.wait_healthy();
     assert_eq!(status.members[0].rpc, "localhost:8300");
+}
+
+/// Returns another address of a node's port for other nodes, as NAT provides it. It works until `runtime` is dropped.
+fn translated_address(node: &Node, runtime: &tokio::runtime::Runtime) -> SocketAddr {
+    let listener = runtime.block_on(tokio::net::TcpListener::bind(own_address())).unwrap();
+    let (address, target) = (listener.local_addr().unwrap(), (node.http.ip(), 8300));
+    runtime.spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            if let Ok(mut server) = tokio::net::TcpStream::connect(target).await {
+                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+            }
+        }
+    });
+    address
+}
+
+#[test]
+fn nodes_behind_nat_do_not_count_themselves_twice() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let cluster =
+        Cluster::prepare(Options { nodes: 2, formation: Formation::Custom(String::new()), ..Options::default() });
+    let seeds: Vec<String> = cluster.nodes.iter().map(|node| translated_address(node, &runtime).to_string()).collect();
+    let token = bootstrap_token(2);
+    for node in &cluster.nodes {
+        node.replace_in_config("[cluster]", &format!("[discovery]\nseeds = {seeds:?}\n[cluster]"));
+        node.give_credential("join-token", &token);
+    }
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_log(&["1 of 2 contact points answer"]);
+    cluster.nodes[1].start();
+    assert_eq!(cluster.wait_healthy().members.len(), 2);
 }
 
 /// Starts a node that forms a cluster with this token.

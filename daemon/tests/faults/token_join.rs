@@ -1,7 +1,7 @@
 //! Clusters whose nodes joined with a token: a slow node, a node that lost its data, and a node whose address changed.
 
 use crate::faults::by_domain::bootstrap_token;
-use crate::support::agents::servers;
+use crate::support::agents::{servers, with_agent};
 use crate::support::cluster::Formation;
 use crate::support::joined_cluster;
 use crate::support::konsulctl;
@@ -90,7 +90,9 @@ fn single_node_and_spare() -> Cluster {
 fn a_host_does_not_become_a_voter_while_it_reaches_no_server_at_its_advertised_address() {
     let cluster = single_node_and_spare();
     let [first, joiner] = [&cluster.nodes[0], &cluster.spare[0]];
-    let advertise = format!("[peer]\nadvertise = \"{}\"\n", own_address());
+    // On the joining host, this address leads to another listener.
+    let dead_end = TcpListener::bind(own_address()).unwrap();
+    let advertise = format!("[peer]\nadvertise = \"{}\"\n", dead_end.local_addr().unwrap());
     first.terminate();
     first.replace_in_config("[peer]\n", &advertise);
     first.start();
@@ -320,7 +322,7 @@ fn a_new_member_address_is_refused_if_the_member_does_not_respond_there() {
 
 #[test]
 fn a_member_that_is_renamed_while_it_is_stopped_keeps_its_id_and_can_lead() {
-    let cluster = joined_cluster(Options { nodes: 3, ..Options::default() });
+    let cluster = with_agent(Options { nodes: 3, ..Options::default() });
     let at = cluster.followers()[0];
     let (node, taken) = (&cluster.nodes[at], &cluster.nodes[(at + 1) % 3].name);
     let before = node.status().unwrap().node.id;
@@ -340,10 +342,13 @@ fn a_member_that_is_renamed_while_it_is_stopped_keeps_its_id_and_can_lead() {
         let failed = konsuld(args);
         assert!(String::from_utf8_lossy(&failed.stderr).contains("konsuld data rename web"), "{failed:?}");
     }
-    let refused = rename(taken);
-    assert_eq!(refused.status.code(), Some(3), "{refused:?}");
+    for taken in [taken, &cluster.spare[0].name] {
+        let refused = rename(taken);
+        assert_eq!(refused.status.code(), Some(3), "{refused:?}");
+    }
     let renamed = rename("web");
     assert!(renamed.status.success(), "{renamed:?}");
+    assert!(String::from_utf8_lossy(&renamed.stderr).contains("register their services again"), "{renamed:?}");
     node.start();
     wait_until("the others know its new name", || {
         let leader = &cluster.nodes[cluster.leader()];

@@ -294,10 +294,8 @@ fn nodes_form_a_cluster_only_if_both_prove_the_same_bootstrap_token() {
         TokenProofEnvelope { body: &body, proof: Some(proof) }.encode()
     };
     let good = request(&ours, &tls_keying_material);
-    assert_eq!(
-        enrol_response(Some(&ours), &tls_keying_material, &good),
-        (EnrolResponse::NotMember { allows_founding: true }, true)
-    );
+    let response = enrol_response(Some(&ours), &tls_keying_material, &good);
+    assert!(matches!(response, (EnrolResponse::NotMember { allows_founding: true, .. }, true)), "{response:?}");
     let strangers = [
         (Some(&ours), request(&theirs, &tls_keying_material)),
         (Some(&ours), request(&ours, &[2; 32])),

@@ -396,7 +396,7 @@ pub(crate) fn response_text(response: &JoinOutcome) -> String {
     match response {
         JoinOutcome::Admitted(admitted) => format!("admitted as {}", admitted.node_id),
         JoinOutcome::AgentAdmitted { .. } => "admitted as an agent".to_owned(),
-        JoinOutcome::NotMember { allows_founding } => format!("not a member, promised: {allows_founding}"),
+        JoinOutcome::NotMember { allows_founding, .. } => format!("not a member, promised: {allows_founding}"),
         JoinOutcome::NotLeader { leader_address } => format!("not the leader, which is at {leader_address:?}"),
         JoinOutcome::Refused { code, why } => format!("refused, {code:?}: {why}"),
     }

@@ -3,18 +3,16 @@
 use super::message::{
     EnrolRequest, EnrolResponse, JoinGrant, LinkOrigin, RefusalCode, ReportedLinkOrigin, TokenProofEnvelope,
 };
-use super::server::CONNECT_TIMEOUT;
 use crate::cluster::ca::{self, CaError};
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
 use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, public_key, sign_proof};
 use crate::cluster::{FoundingPromise, MetMember};
-use crate::host_names;
 use crate::peer::{self, EnrolError, EnrolParties};
 use crate::raft::SupportedVersions;
 use crate::tls::{CertIdentity, CertInfo, JoinTrust, MemberId, TlsCredentials, verify_chain};
-use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use konsul_state::{DecodeError, JoinRole};
 use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
@@ -23,6 +21,8 @@ use std::time::Duration;
 
 /// Time limit for one request. The leader writes log entries and changes the membership for it.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time limit for a member to show its certificate. The first packet may be lost.
+const IDENTITY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of redirections to a leader that are followed in a row.
 const LEADER_REDIRECTS_MAX: usize = 3;
 
@@ -62,7 +62,7 @@ pub enum JoinOutcome {
         datacenter: ReportedDatacenter,
     },
     /// The node is in no cluster itself. `allows_founding`: it lets the applicant form one.
-    NotMember { allows_founding: bool },
+    NotMember { allows_founding: bool, process_id: Option<[u8; 16]> },
     /// The node is a member, but not the leader. `leader_address` is the leader's address, if it is known.
     NotLeader { leader_address: Option<String> },
     /// This node or host is not admitted, for this reason.
@@ -178,7 +178,7 @@ async fn send_request(
     if let Some(promise) = promise.filter(|_| !matches!(response, EnrolResponse::NotMember { .. })) {
         if proven {
             promise.record_member(MetMember::OfOwnCluster);
-        } else if enrolled.server_identity.is_some_and(|identity| identity.member.is_some()) {
+        } else if enrolled.server_identity.as_ref().is_some_and(|identity| identity.member.is_some()) {
             promise.record_member(MetMember::OfUnknownCluster);
         }
     }
@@ -192,29 +192,48 @@ async fn send_request(
         EnrolResponse::Granted(_) | EnrolResponse::NotMember { .. } if !proven => {
             Err(JoinCallError::TokenNotProven { address })
         }
-        EnrolResponse::NotMember { allows_founding } => Ok(JoinOutcome::NotMember { allows_founding }),
+        EnrolResponse::NotMember { allows_founding, process_id } => {
+            Ok(JoinOutcome::NotMember { allows_founding, process_id: process_id.0 })
+        }
         EnrolResponse::Granted(granted) if matches!(granted.role, JoinRole::Agent | JoinRole::Datacenter) => {
             let JoinGrant { cluster_id, member_addresses, datacenter, .. } = granted;
             Ok(JoinOutcome::AgentAdmitted { cluster_id, member_addresses, datacenter })
         }
-        EnrolResponse::Granted(granted) => match why_members_unreachable(&granted, me, &reached).await {
-            Some(why) => Ok(JoinOutcome::Refused { code: RefusalCode::PeerPortUnreachable, why }),
-            None => verify_grant(granted, &trust, me, address),
-        },
+        EnrolResponse::Granted(granted) => {
+            match why_leader_unreachable(&granted, enrolled.server_identity.as_ref(), me, &reached).await {
+                Some(why) => Ok(JoinOutcome::Refused { code: RefusalCode::PeerPortUnreachable, why }),
+                None => verify_grant(granted, &trust, me, address),
+            }
+        }
     }
 }
 
-/// Returns an error message if this node can connect to no member at the address that it advertises. The node would vote, but could neither
-/// forward a write nor fetch the sealing key. `reached`: addresses that have just answered.
-async fn why_members_unreachable(granted: &JoinGrant, me: &JoiningNode, reached: &[String]) -> Option<String> {
-    let others: Vec<&String> = granted.member_addresses.iter().filter(|address| **address != me.rpc_address).collect();
-    if others.iter().any(|address| reached.contains(address)) {
+/// Returns an error message if the `leader` answers at no address that a member advertises. The node would vote, but could neither forward a
+/// write nor fetch the sealing key. `reached`: addresses at which the leader has just answered.
+async fn why_leader_unreachable(
+    granted: &JoinGrant,
+    leader: Option<&CertIdentity>,
+    me: &JoiningNode,
+    reached: &[String],
+) -> Option<String> {
+    let others: Vec<&str> =
+        granted.member_addresses.iter().map(String::as_str).filter(|address| *address != me.rpc_address).collect();
+    if reached.iter().any(|address| others.contains(&address.as_str())) {
         return None;
     }
-    let attempts = join_all(others.iter().map(|address| host_names::connect(address, CONNECT_TIMEOUT))).await;
-    let errors: Vec<_> = attempts.into_iter().map(Result::err).collect::<Option<_>>()?;
-    let (address, cause) = others.first().zip(errors.first())?;
-    Some(format!("it cannot connect to {address}, which a server advertises ({cause}); {UNREACHABLE_SERVER_ADVICE}"))
+    // An open port proves nothing: it may belong to this host, or to another one that waits to join.
+    let mut attempts: FuturesUnordered<_> =
+        others.iter().map(|address| peer::fetch_server_identity(address, IDENTITY_TIMEOUT)).collect();
+    while let Some(shown) = attempts.next().await {
+        if shown.is_ok_and(|shown| shown.as_ref() == leader) {
+            return None;
+        }
+    }
+    let (name, addresses) = (leader.map_or("the leader", |leader| &leader.name), others.join(", "));
+    Some(format!(
+        "it does not reach {name} at an advertised address ({addresses}); {UNREACHABLE_SERVER_ADVICE}. \
+         The cluster lists this node as a learner until it joins again, or until `konsulctl cluster remove`"
+    ))
 }
 
 /// Checks the granted membership and certificate against the request and the token.

@@ -130,13 +130,29 @@ pub enum EnrolResponse {
     /// The node is a member, or the host is served by the cluster.
     Granted(JoinGrant),
     /// The node is in no cluster itself. `allows_founding`: it lets the client form one.
-    NotMember { allows_founding: bool },
+    NotMember { allows_founding: bool, process_id: ReportedProcessId },
     /// The node is a member, but not the leader. `leader_address` is the leader's address; empty: it is unknown.
     NotLeader { leader_address: String },
     /// The node is not admitted, for this reason.
     Refused { code: RefusalCode, why: String },
     /// The node has accepted an invitation, and is a member with this id.
     Joined { node_id: u64 },
+}
+
+/// The random id of the process that responds; `None`: it is of an earlier version, which encodes nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReportedProcessId(pub Option<[u8; 16]>);
+
+impl Encode for ReportedProcessId {
+    fn put(&self, to: &mut Writer) {
+        self.0.iter().for_each(|id| id.put(to));
+    }
+}
+
+impl Decode<'_> for ReportedProcessId {
+    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ReportedProcessId, DecodeError> {
+        Ok(ReportedProcessId(if from.rest().is_empty() { None } else { Some(from.array(name)?) }))
+    }
 }
 
 /// The reason why a node is not admitted, as a code for programs. The text beside it is for operators.
@@ -222,7 +238,7 @@ impl Decode<'_> for RefusalCode {
 
 variants!(EnrolResponse {
     1 => Granted(granted),
-    2 => NotMember { allows_founding },
+    2 => NotMember { allows_founding, process_id },
     3 => NotLeader { leader_address },
     4 => Refused { code, why },
     5 => Joined { node_id },
@@ -295,7 +311,8 @@ mod tests {
             (1..=13).map(|byte| EnrolResponse::Refused { code: RefusalCode::from_byte(byte), why: "no".to_owned() });
         let others = [
             EnrolResponse::Granted(granted),
-            EnrolResponse::NotMember { allows_founding: true },
+            EnrolResponse::NotMember { allows_founding: true, process_id: ReportedProcessId(None) },
+            EnrolResponse::NotMember { allows_founding: true, process_id: ReportedProcessId(Some([6; 16])) },
             EnrolResponse::NotLeader { leader_address: String::new() },
             EnrolResponse::NotLeader { leader_address: "h:1".to_owned() },
         ];

@@ -13,7 +13,8 @@ pub use client::{
 };
 pub use invitation::{invite, respond_to_invitation};
 pub use message::{
-    EnrolRequest, EnrolResponse, JoinGrant, LinkOrigin, RefusalCode, ReportedLinkOrigin, TokenProofEnvelope,
+    EnrolRequest, EnrolResponse, JoinGrant, LinkOrigin, RefusalCode, ReportedLinkOrigin, ReportedProcessId,
+    TokenProofEnvelope,
 };
 pub use server::{Enroller, EnrollerDeps, respond_as_non_member};
 pub use without_token::has_issued_join_tokens;

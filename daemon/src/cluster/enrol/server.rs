@@ -6,7 +6,7 @@
 
 use super::agent_names::{self, AgentNameArbiter, NameDecision, RENAME_ADVICE};
 use super::link::LinkApplicant;
-use super::message::{EnrolRequest, EnrolResponse, JoinGrant, RefusalCode, TokenProofEnvelope};
+use super::message::{EnrolRequest, EnrolResponse, JoinGrant, RefusalCode, ReportedProcessId, TokenProofEnvelope};
 use crate::audit::{Audit, JoinRefusalReason, describe_token, format_origin};
 use crate::clock::Clock;
 use crate::clock::rate::{RateConfig, RateLimit};
@@ -32,7 +32,7 @@ use std::time::Duration;
 /// A member that answered within this time is considered alive, and no other node may take its name.
 const LIVENESS_WINDOW: Duration = Duration::from_secs(2);
 /// Time limit for a connection to a new node. The first packet may be lost.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Components that a member needs to admit nodes.
 pub struct EnrollerDeps {
@@ -461,13 +461,14 @@ pub fn respond_as_non_member(
     }
     let own = token.filter(|token| token.id().bytes() == request.token_id);
     let proven = own.is_some_and(|token| envelope.has_valid_proof(&public_key(token), SignerRole::Requester, exporter));
+    let process_id = ReportedProcessId(Some(promise.process_id));
     let response = match proven {
         true if request.wants_to_form_cluster => {
-            EnrolResponse::NotMember { allows_founding: promise.try_grant(&request.name) }
+            EnrolResponse::NotMember { allows_founding: promise.try_grant(&request.name), process_id }
         }
         true => {
             promise.release(&request.name);
-            EnrolResponse::NotMember { allows_founding: false }
+            EnrolResponse::NotMember { allows_founding: false, process_id }
         }
         // Without a cluster there is nothing to join. A client with another token continues with other nodes.
         false => refused(RefusalCode::TryLater, "this node is not in a cluster yet, and does not know the token"),
