@@ -1,38 +1,37 @@
-//! Hosts, services, checks, sessions and locks: the effects of a command, including those on dependent rows.
+//! Hosts, services, checks and sessions: the effects of a command, including those on dependent rows.
 
 use crate::common::{TestStore, encoded};
 use konsul_state::{
     CatalogOp, CatalogRow, CatalogTable, CatalogVerb, CatalogWrite, Changes, Check, CheckReport, CheckStatus, Command,
-    CommandTimes, Deregistration, EVENTS_MAX, EndSessionsAndRestore, Event, ExpireSessions, FormCluster, HostRows,
-    Index, KvWrite, LockWrite, Node, Outcome, PreparedQuery, PreparedQueryWrite, Proposal, Record, RecordLoader,
-    Registration, Restore, Service, Session, SessionBehavior, SessionChange, SessionEndReason, SessionWrite,
-    StagedEntry, StateError, TxnFailure, TxnOp, TxnResult, VERSION_OF_LINKS, VERSION_OF_SESSIONS, View, WatchKind,
-    divide_group, lacks_acl_check, prepend_times,
+    CommandTimes, Deregistration, EVENTS_MAX, Event, ExpireSessions, FormCluster, HostRows, Index, KvWrite, LockWrite,
+    Node, Outcome, PreparedQuery, PreparedQueryWrite, Proposal, Registration, Service, Session, SessionBehavior,
+    SessionChange, SessionEndReason, SessionWrite, TxnFailure, TxnOp, TxnResult, VERSION_OF_SESSIONS, View, WatchKind,
+    prepend_times,
 };
 use std::cell::Cell;
 
-const A: [u8; 16] = [0xa; 16];
-const B: [u8; 16] = [0xb; 16];
+pub(crate) const A: [u8; 16] = [0xa; 16];
+pub(crate) const B: [u8; 16] = [0xb; 16];
 
 /// A store that applies one command after the other, at times that the test sets.
-struct Log {
-    store: TestStore,
-    index: Cell<u64>,
-    now_ms: Cell<u64>,
+pub(crate) struct Log {
+    pub(crate) store: TestStore,
+    pub(crate) index: Cell<u64>,
+    pub(crate) now_ms: Cell<u64>,
 }
 
 impl Log {
-    fn new() -> Log {
+    pub(crate) fn new() -> Log {
         Log::at_version(VERSION_OF_SESSIONS)
     }
 
-    fn at_version(version: u32) -> Log {
+    pub(crate) fn at_version(version: u32) -> Log {
         let log = Log { store: TestStore::new(), index: Cell::new(0), now_ms: Cell::new(1_000) };
         log.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version }));
         log
     }
 
-    fn apply(&self, command: &Command<'_>) -> (Outcome, Changes) {
+    pub(crate) fn apply(&self, command: &Command<'_>) -> (Outcome, Changes) {
         self.index.set(self.index.get() + 1);
         let times = CommandTimes { wall_ms: 0, cluster_ms: self.now_ms.get() };
         let mut batch = self.store.store.batch().unwrap();
@@ -40,11 +39,11 @@ impl Log {
         (outcome, batch.commit().unwrap())
     }
 
-    fn view(&self) -> View {
+    pub(crate) fn view(&self) -> View {
         self.store.store.view().unwrap()
     }
 
-    fn register(&self, registration: Registration<'_>) -> Changes {
+    pub(crate) fn register(&self, registration: Registration<'_>) -> Changes {
         let (outcome, changes) = self.apply(&Command::Catalog(CatalogWrite::Register(registration)));
         assert_eq!(outcome, Outcome::None);
         changes
@@ -57,16 +56,16 @@ impl Log {
         changes
     }
 
-    fn session(&self, session: Session<'_>) -> Outcome {
+    pub(crate) fn session(&self, session: Session<'_>) -> Outcome {
         self.apply(&Command::Session(SessionWrite::Create(session))).0
     }
 
-    fn lock(&self, key: &str, session: [u8; 16]) -> Outcome {
+    pub(crate) fn lock(&self, key: &str, session: [u8; 16]) -> Outcome {
         self.apply(&Command::Lock(LockWrite { acquire: true, key: key.as_bytes(), value: b"v", flags: 0, session })).0
     }
 
     /// Returns the session that holds the key, and the lock index of the key.
-    fn holder(&self, key: &str) -> Option<(Option<[u8; 16]>, u64)> {
+    pub(crate) fn holder(&self, key: &str) -> Option<(Option<[u8; 16]>, u64)> {
         self.view().kv_get(key.as_bytes()).unwrap().0.map(|entry| (entry.session, entry.lock_index))
     }
 }
@@ -84,7 +83,7 @@ fn check<'a>(id: &'a str, service_id: &'a str, status: CheckStatus) -> Check<'a>
 }
 
 /// Returns a registration of a host with a service, and a passing check of each.
-fn web_on(name: &str) -> Registration<'_> {
+pub(crate) fn web_on(name: &str) -> Registration<'_> {
     Registration {
         node: node(name),
         service: Some(service("web", "web")),
@@ -312,165 +311,11 @@ fn every_created_or_ended_session_is_reported_with_the_reason() {
     assert_eq!(changes.sessions, ended(&ids[3..], SessionEndReason::NodeRemoved));
 }
 
-fn two_sessions(log: &Log, lock_delay_ns: u64) {
+pub(crate) fn two_sessions(log: &Log, lock_delay_ns: u64) {
     log.register(web_on("n1"));
     for id in [A, B] {
         let session = Session { id, node: "n1", lock_delay_ns, ..Session::default() };
         assert_eq!(log.session(session), Outcome::None);
-    }
-}
-
-#[test]
-fn one_session_holds_a_key_and_its_lock_index_grows_with_each_lock() {
-    let log = Log::new();
-    two_sessions(&log, 0);
-    assert_eq!(log.lock("k", A), Outcome::Written(true));
-    assert_eq!(log.lock("k", B), Outcome::Written(false));
-    assert_eq!(log.lock("k", A), Outcome::Written(true), "it has it already");
-    assert_eq!(log.holder("k"), Some((Some(A), 1)));
-    let unlock =
-        |session| log.apply(&Command::Lock(LockWrite { acquire: false, key: b"k", value: b"w", flags: 0, session })).0;
-    assert_eq!(
-        (unlock(B), unlock(A), unlock(A)),
-        (Outcome::Written(false), Outcome::Written(true), Outcome::Written(false))
-    );
-    assert_eq!(log.lock("k", B), Outcome::Written(true));
-    assert_eq!(log.holder("k"), Some((Some(B), 2)));
-    // The lock index also survives the deletion of the key or of its tree.
-    for delete in [KvWrite::Delete { key: b"k" }, KvWrite::DeleteTree { prefix: b"" }] {
-        let (_, before) = log.holder("k").unwrap();
-        log.apply(&Command::Kv(delete));
-        assert_eq!(log.lock("k", A), Outcome::Written(true));
-        assert_eq!(log.holder("k"), Some((Some(A), before + 1)));
-    }
-    let unknown = log.lock("k", [1; 16]);
-    assert_eq!(unknown, Outcome::Refused("invalid session \"01010101-0101-0101-0101-010101010101\"".to_owned()));
-}
-
-#[test]
-fn the_keys_of_an_ended_session_cannot_be_locked_during_its_lock_delay() {
-    let log = Log::new();
-    two_sessions(&log, 5_000_000_000);
-    log.lock("k", A);
-    log.apply(&Command::Session(SessionWrite::End { id: A, is_expired: false }));
-    assert_eq!(log.lock("k", B), Outcome::Written(false));
-    // A clock that goes back does not extend the delay.
-    log.now_ms.set(500);
-    assert_eq!(log.lock("k", B), Outcome::Written(false));
-    log.now_ms.set(6_000);
-    assert_eq!(log.lock("k", B), Outcome::Written(true));
-}
-
-#[test]
-fn a_restore_releases_every_lock_and_lowers_no_lock_index() {
-    let log = Log::new();
-    two_sessions(&log, 0);
-    log.lock("k", A);
-    log.lock("gone", A);
-    log.apply(&Command::Kv(KvWrite::Delete { key: b"gone" }));
-    let entry = |key: &'static [u8]| StagedEntry { key, value: b"", flags: 0, create_index: 1, lock_index: 0 };
-    let id = [1; 16];
-    log.apply(&Command::Restore(Restore::Begin { id }));
-    log.apply(&Command::Restore(Restore::Stage { id, entries: vec![entry(b"gone"), entry(b"k")] }));
-    log.apply(&Command::Restore(Restore::Commit { id, entries: 2 }));
-    for key in ["k", "gone"] {
-        let (holder, lock_index) = log.holder(key).unwrap();
-        assert!(holder.is_none() && lock_index > 1, "{key}: {lock_index}");
-    }
-    assert_eq!(log.lock("k", B), Outcome::Written(true));
-}
-
-#[test]
-fn a_restore_ends_lock_holding_sessions_in_the_same_entry_and_keeps_their_lock_delay() {
-    let log = Log::new();
-    two_sessions(&log, 5_000_000_000);
-    log.lock("k", A);
-    let id = [1; 16];
-    log.apply(&Command::Restore(Restore::Begin { id }));
-    let mut command = Vec::new();
-    EndSessionsAndRestore { session_ids: &[A], step: &Restore::Commit { id, entries: 0 } }.encode(&mut command);
-    assert!(divide_group(&command).is_none(), "no other command may come between");
-    assert!(!lacks_acl_check(&command), "a leader with access control accepts it");
-    let (outcome, changes) = log.apply(&Command::decode(&command).unwrap());
-    assert_eq!(EndSessionsAndRestore::convert_outcome(outcome), Ok(0));
-    assert_eq!(changes.sessions, [SessionChange::Ended { id: A, why: SessionEndReason::DestroyedByClient }]);
-    assert_eq!(log.holder("k"), None);
-    assert_eq!(log.lock("k", B), Outcome::Written(false));
-    log.now_ms.set(6_000);
-    assert_eq!(log.lock("k", B), Outcome::Written(true));
-}
-
-#[test]
-fn a_restore_or_the_removal_of_a_host_doubles_the_lock_delay_since_version_6() {
-    let remove_host = |log: &Log| {
-        log.apply(&Command::Catalog(CatalogWrite::Deregister(Deregistration {
-            node: "n2",
-            service_id: "",
-            check_id: "",
-        })));
-    };
-    let restore = |log: &Log| {
-        let (id, mut command) = ([1; 16], Vec::new());
-        log.apply(&Command::Restore(Restore::Begin { id }));
-        EndSessionsAndRestore { session_ids: &[A], step: &Restore::Commit { id, entries: 0 } }.encode(&mut command);
-        log.apply(&Command::decode(&command).unwrap());
-    };
-    for end in [remove_host, restore] {
-        for (version, asked_s, delay_s) in
-            [(VERSION_OF_LINKS - 1, 15, 15), (VERSION_OF_LINKS, 15, 30), (VERSION_OF_LINKS, 45, 60)]
-        {
-            let log = Log::at_version(version);
-            for (id, node) in [(A, "n2"), (B, "n1")] {
-                log.register(web_on(node));
-                log.session(Session { id, node, lock_delay_ns: asked_s * 1_000_000_000, ..Session::default() });
-            }
-            log.lock("k", A);
-            end(&log);
-            let free_at_ms = log.now_ms.get() + delay_s * 1_000;
-            for now_ms in [free_at_ms - 1, free_at_ms] {
-                log.now_ms.set(now_ms);
-                assert_eq!(log.lock("k", B), Outcome::Written(now_ms == free_at_ms), "{version}, {asked_s} s");
-            }
-        }
-    }
-}
-
-fn records(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
-    let mut records = Vec::new();
-    let each = |record: Record<'_>| {
-        records.push((record.table, record.key.to_vec(), record.value.to_vec()));
-        Ok::<(), StateError>(())
-    };
-    view.each_record(each).unwrap();
-    records
-}
-
-#[test]
-fn no_lock_index_is_reused_after_an_index_jump() {
-    let log = Log::new();
-    two_sessions(&log, 0);
-    for key in ["held", "gone"] {
-        log.lock(key, A);
-    }
-    log.apply(&Command::Kv(KvWrite::Delete { key: b"gone" }));
-    let next = Log::new();
-    let store = TestStore::new();
-    let mut loader = RecordLoader::new(&store.store).unwrap();
-    log.view().records_after_index_jump(Index::new(1_000), |record| loader.put(record)).unwrap();
-    loader.finish().unwrap();
-    // The state itself is changed in the same way.
-    let mut batch = log.store.store.batch().unwrap();
-    batch.raise_lock_indexes(Index::new(1_000)).unwrap();
-    batch.commit().unwrap();
-    assert_eq!(records(&log.view()), records(&store.store.view().unwrap()));
-    let next = Log { store, index: Cell::new(1_000), ..next };
-    assert_eq!(next.holder("held"), Some((Some(A), 1)), "the holder keeps what it has");
-    next.apply(&Command::Session(SessionWrite::End { id: A, is_expired: false }));
-    // This includes a key that was locked only in the lost log.
-    for key in ["held", "gone", "unknown"] {
-        assert_eq!(next.lock(key, B), Outcome::Written(true));
-        let (_, lock_index) = next.holder(key).unwrap();
-        assert!(lock_index > 1_000 && lock_index <= next.index.get(), "{key}: {lock_index}");
     }
 }
 

@@ -12,6 +12,7 @@ mod golden;
 mod history;
 mod limits;
 mod links;
+mod locks;
 #[path = "../../../tests/mangled/mod.rs"]
 mod mangled;
 mod model;
