@@ -312,11 +312,12 @@ mod tests {
         let others = [
             EnrolResponse::Granted(granted),
             EnrolResponse::NotMember { allows_founding: true, process_id: ReportedProcessId(None) },
-            EnrolResponse::NotMember { allows_founding: true, process_id: ReportedProcessId(Some([6; 16])) },
             EnrolResponse::NotLeader { leader_address: String::new() },
             EnrolResponse::NotLeader { leader_address: "h:1".to_owned() },
         ];
-        others.into_iter().chain(codes).chain([EnrolResponse::Joined { node_id: 4 }]).collect()
+        let identified =
+            EnrolResponse::NotMember { allows_founding: true, process_id: ReportedProcessId(Some([6; 16])) };
+        others.into_iter().chain(codes).chain([EnrolResponse::Joined { node_id: 4 }, identified]).collect()
     }
 
     #[test]
