@@ -118,7 +118,8 @@ pub enum OfflineDataCommand {
         file: PathBuf,
     },
     /// Rename the configured node. The cluster learns the name when the node starts; its sessions end, and only the services
-    /// in its files stay registered. Every member must run this version or a newer one, and certificates must come from the cluster's own CA: 0 done, 3 not possible now
+    /// in its files stay registered. Every member must run this version or a newer one, and certificates must come from the
+    /// cluster's own CA: 0 done, 3 not possible now
     Rename {
         /// The new name
         name: String,
