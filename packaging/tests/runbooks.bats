@@ -236,7 +236,7 @@ has_archived() {
   outage_end "$safe" "$last"
   typed "1 2 3" "systemctl restart"
   typed 1 "snapshot backup"
-  grep "no server and no agent is silent" "$TYPED"
+  ! grep serfHealth "$TYPED" || false
   page_end
   run as_alice 5 "konsulctl kv put app/color red"
   [[ $status -ne 0 ]]
