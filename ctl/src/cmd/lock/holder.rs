@@ -8,7 +8,7 @@
 //! | `held` | the service may start | stops the service |
 //! | `stopping` | the holder stops the service | kills it, because its time to stop may have passed |
 //! | `environment` | the holder's session has the lock | |
-//! | `failed` | the last start has failed, and nobody has restarted the service since | |
+//! | `failed` | the last start has failed, until the next restart of the service | |
 
 use super::{
     systemctl::{POLL_INTERVAL, Service, ServiceState},
