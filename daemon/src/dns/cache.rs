@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 /// Size of the cache. When it is full, all answers are removed: frequent questions soon bring theirs back.
 const BYTES_MAX: usize = 32 << 20;
+/// The memory that an answer takes in addition to its reply: its question, its place in the table, and its watch.
+const ENTRY_OVERHEAD_BYTES: usize = 1024;
 /// An answer that took longer than this to compute is expensive.
 const SLOW_ANSWER_THRESHOLD: Duration = Duration::from_millis(1);
 /// An expensive answer stays valid for this multiple of the time that it took to compute, even after a change. So a large service
@@ -55,14 +57,14 @@ impl AnswerCache {
         let is_good = self.answers.get(question)?.is_valid();
         if !is_good {
             let gone = self.answers.remove(question)?;
-            self.used_bytes -= gone.reply.memory_bytes();
+            self.used_bytes -= entry_bytes(&gone.reply);
             return None;
         }
         self.answers.get_mut(question).map(CachedAnswer::as_cache_hit)
     }
 
     pub(super) fn insert(&mut self, question: Query, reply: Reply, made: AnswerComputation) -> CacheHit<'_> {
-        let bytes = reply.memory_bytes();
+        let bytes = entry_bytes(&reply);
         if self.used_bytes + bytes > BYTES_MAX {
             self.answers.clear();
             self.used_bytes = 0;
@@ -79,7 +81,7 @@ impl AnswerCache {
             _watch: made.watch,
         };
         if let Some(before) = self.answers.remove(&question) {
-            self.used_bytes -= before.reply.memory_bytes();
+            self.used_bytes -= entry_bytes(&before.reply);
         }
         self.used_bytes += bytes;
         self.answers.entry(question).or_insert(answer).as_cache_hit()
@@ -96,7 +98,34 @@ impl CachedAnswer {
     }
 }
 
+fn entry_bytes(reply: &Reply) -> usize {
+    reply.memory_bytes() + ENTRY_OVERHEAD_BYTES
+}
+
 /// Returns the numbers of the entries in their order.
 pub(super) fn initial_entry_order(reply: &Reply) -> Vec<u32> {
     (0..).take(reply.entries.len()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::watch::Watches;
+    use hickory_proto::op::ResponseCode;
+    use hickory_proto::rr::{Name, RecordType};
+
+    #[test]
+    fn many_small_answers_stay_within_the_size_of_the_cache() {
+        let (mut cache, watches) = (AnswerCache::default(), Watches::new());
+        let mut answers_max = 0;
+        for number in 0..40_000 {
+            let question = Query::query(Name::from_ascii(format!("n{number}.node.consul.")).unwrap(), RecordType::A);
+            let (watch, read_at_index) = (watches.subscribe(Vec::new()), Index::new(1));
+            let made = AnswerComputation { watch, read_at_index, compute_started_at: Instant::now() };
+            cache.insert(question, Reply::empty(ResponseCode::NoError), made);
+            answers_max = answers_max.max(cache.answers.len());
+        }
+        // Each takes about 1 KiB. The A and SRV answers of 10,000 services should fit.
+        assert!((20_000..32 << 10).contains(&answers_max), "{answers_max}");
+    }
 }
