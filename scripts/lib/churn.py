@@ -20,10 +20,18 @@ LOCK_TRANSACTIONS, LOCKS = 2, 60
 SMALL_WRITES = 80
 # For 10,000 rows of the audit.
 TREE_DELETIONS = 12
-# For 256 MiB of history, and at each host for 32 MiB of responses on a server, and 1,000 on an agent.
+# For 256 MiB of history, and at each host for the watched lists and the responses of a link or an agent.
 LARGE_READS, LARGE_VALUE = 2, "x" * 72_000
-# At each host, for 32 MiB of DNS answers on a server, and 12,000 on an agent or for a link. Long names need fewer queries.
-LOCAL_NAMES, REMOTE_NAMES, LONG_LABELS = 60, 15, ["t" * 60] * 3
+# A server empties the following caches when they are full. That has to happen several times in each quarter of a run, or it looks like growth.
+# For 32 MiB of responses, which are those of the catalog.
+SERVICE_META = {f"m{n}": "x" * 500 for n in range(60)}
+CATALOG_READS = [f"{route}/service/{{}}{options}" for route in ("health", "catalog") for options in ("", "?pretty", "?tag=t0", "?tag=t1")]
+# For 32 MiB of DNS answers, which must have records, and as much for an agent, which subscribes to a name when it is asked again.
+LOCAL_NAMES = 230
+# For 12,000 DNS answers of a link.
+REMOTE_NAMES, LONG_LABELS = 15, ["t" * 60] * 3
+# More replies might overflow the client's socket.
+QUERIES_AT_ONCE = 60
 
 
 class Churn:
@@ -74,8 +82,9 @@ class Churn:
         for datacenter in (self.cluster.datacenter, self.other):
             self.read_and_watch(host, f"{name}-read", datacenter)
         for asked in self.hosts:
-            resolve(asked, [[f"{name}-{n}", *LONG_LABELS, "consul", "service"] for n in range(LOCAL_NAMES)])
             resolve(asked, [[f"{name}-{n}", *LONG_LABELS, "consul", "service", self.other] for n in range(REMOTE_NAMES)])
+        for agent in self.cluster.agents:
+            resolve(agent, [[f"{name}-{n}", "service"] for n in range(LOCAL_NAMES)] * 2)
 
     def lock(self, host: Host, name: str) -> None:
         """Locks keys, which end with their session. Another session is left to expire."""
@@ -91,10 +100,16 @@ class Churn:
         """Registers a service on this host, and an external host."""
         self.send(host, "PUT /v1/agent/service/register", {"Name": name, "Port": 80, "Check": {"TTL": "60s"}})
         self.send(host, f"PUT /v1/agent/check/pass/service:{name}")
-        self.send(host, "PUT /v1/catalog/register", {"Node": f"host-{name}", "Address": "192.0.2.1", "Service": {"Service": name}})
+        tags = [f"t{n}" for n in range(LOCAL_NAMES)]
+        service = {"Service": name, "Tags": tags, "Meta": SERVICE_META}
+        self.send(host, "PUT /v1/catalog/register", {"Node": f"host-{name}", "Address": "192.0.2.1", "Service": service})
         for asked in self.hosts:
             self.send(asked, f"GET /v1/health/service/{name}")
             resolve(asked, [[name, "service"]] * 2)
+        for server in self.cluster.servers:
+            for path in CATALOG_READS:
+                self.send(server, f"GET /v1/{path.format(name)}")
+            resolve(server, [[tag, name, "service"] for tag in tags])
         self.send(host, f"PUT /v1/agent/service/deregister/{name}")
         self.send(host, "PUT /v1/catalog/deregister", {"Node": f"host-{name}"})
 
@@ -123,8 +138,10 @@ def resolve(host: Host, names: list[list[str]]) -> None:
     """Asks for the addresses of names below `consul`, which are given as labels. Like other clients, it gives up on a late reply."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client, contextlib.suppress(TimeoutError):
         client.settimeout(5)
-        for number, labels in enumerate(names):
-            name = b"".join(bytes([len(label)]) + label.encode() for label in (*labels, "consul", ""))
-            client.sendto(struct.pack(">6H", number, 0x100, 1, 0, 0, 0) + name + struct.pack(">2H", 1, 1), (host.address, DNS))
-        for _ in names:
-            client.recv(4096)
+        for first in range(0, len(names), QUERIES_AT_ONCE):
+            batch = names[first : first + QUERIES_AT_ONCE]
+            for number, labels in enumerate(batch):
+                name = b"".join(bytes([len(label)]) + label.encode() for label in (*labels, "consul", ""))
+                client.sendto(struct.pack(">6H", number, 0x100, 1, 0, 0, 0) + name + struct.pack(">2H", 1, 1), (host.address, DNS))
+            for _ in batch:
+                client.recv(4096)
