@@ -26,7 +26,7 @@ LARGE_READS, LARGE_VALUE = 2, "x" * 72_000
 # For 32 MiB of responses, which are those of the catalog.
 SERVICE_META = {f"m{n}": "x" * 500 for n in range(60)}
 CATALOG_READS = [f"{route}/service/{{}}{options}" for route in ("health", "catalog") for options in ("", "?pretty", "?tag=t0", "?tag=t1")]
-# For 32 MiB of DNS answers, which must have records, and as much for an agent, which subscribes to a name when it is asked again.
+# For 32 MiB of DNS answers, which must have records, and for the subscription of an agent, which takes the names that are asked again.
 LOCAL_NAMES = 230
 # For 12,000 DNS answers of a link.
 REMOTE_NAMES, LONG_LABELS = 15, ["t" * 60] * 3
@@ -83,8 +83,9 @@ class Churn:
             self.read_and_watch(host, f"{name}-read", datacenter)
         for asked in self.hosts:
             resolve(asked, [[f"{name}-{n}", *LONG_LABELS, "consul", "service", self.other] for n in range(REMOTE_NAMES)])
+        # With names of services, the agent's server would fill another cache for the whole run, which would look like growth.
         for agent in self.cluster.agents:
-            resolve(agent, [[f"{name}-{n}", "service"] for n in range(LOCAL_NAMES)] * 2)
+            resolve(agent, [[f"{name}-{n}", "node"] for n in range(LOCAL_NAMES)] * 2)
 
     def lock(self, host: Host, name: str) -> None:
         """Locks keys, which end with their session. Another session is left to expire."""
