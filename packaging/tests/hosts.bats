@@ -95,9 +95,9 @@ make_upgrade() {
   dpkg-deb -Zgzip -z1 --root-owner-group --build "$tree" "$HOSTS_DIR/upgrade.deb" >/dev/null
 }
 
-# Creates a package of version $1 whose daemon never becomes ready. It passes the start check, or no host would restart with it. The unit's
-# sandbox would not run a script.
-make_broken_upgrade() { make_upgrade "$1" /bin/true; }
+# Creates a package of version $1 whose daemon never becomes ready. It passes the start check, which wants any output and no error, or no host
+# would restart with it. The unit's sandbox would not run a script.
+make_broken_upgrade() { make_upgrade "$1" /bin/uname; }
 
 # Runs scripts/rolling-upgrade from konsul.deb to upgrade.deb on a machine to which no node serves HTTP.
 roll() {
