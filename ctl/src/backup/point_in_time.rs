@@ -14,7 +14,8 @@ use super::{
     },
     log::{FetchOutcome, LogCursor},
     predecessor::PredecessorCluster,
-    recognition, report, time_parser,
+    recognition, report,
+    time_parser::{self, GivenTime},
 };
 use crate::{
     context::Context,
@@ -35,7 +36,7 @@ use std::{cell::RefCell, fs, path::Path, time::Duration};
 /// The point in time to restore.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PointInTime {
-    pub(crate) to_time: Option<u64>,
+    pub(crate) to_time: Option<GivenTime>,
     pub(crate) to_index: Option<u64>,
     pub(crate) cluster_id: Option<String>,
     pub(crate) epoch: Option<u32>,
@@ -82,6 +83,8 @@ pub(crate) struct RestoredState {
     pub(crate) segment_count: usize,
     /// `None` also if the user has chosen the cluster.
     pub(crate) predecessor: Option<PredecessorCluster>,
+    /// The options that choose exactly this state again, in addition to the cluster and the epoch that the user has named.
+    pub(crate) selection: Vec<String>,
 }
 
 impl PointInTime {
@@ -91,7 +94,7 @@ impl PointInTime {
 
     fn target(&self) -> RestoreTarget {
         match (self.to_time, self.to_index) {
-            (Some(ms), _) => RestoreTarget::Time(ms),
+            (Some(time), _) => RestoreTarget::Time(time.ms),
             (None, Some(index)) => RestoreTarget::Index(index),
             (None, None) => RestoreTarget::Latest,
         }
@@ -104,6 +107,7 @@ impl PointInTime {
         context: &Context,
     ) -> anyhow::Result<RestoredState> {
         let target = self.target();
+        self.to_time.and_then(GivenTime::describe_if_local).into_iter().for_each(|text| context.output.note(&text));
         if let RestoreTarget::Time(ms) = target
             && ms > now_ms()
         {
@@ -129,7 +133,9 @@ impl PointInTime {
         let cluster = Box::pin(self.choose_cluster_id(&all.0, present.as_ref(), source, context)).await?;
         let is_chosen = self.cluster_id.is_some() || source.is_cross_cluster;
         let predecessor = PredecessorCluster::find(&cluster, &all.0, source.destination).filter(|_| !is_chosen);
+        let has_other_clusters = cluster_backups::cluster_ids(&all.0).len() > 1;
         let mut backups = ClusterBackups::for_cluster(all, &cluster, now_ms());
+        let has_other_epochs = backups.has_several_epochs();
         if let Some(epoch) = self.epoch
             && !backups.retain_epoch(epoch)
         {
@@ -152,15 +158,15 @@ impl PointInTime {
             recognition::warn_unless_recognized(source.destination, context).await;
         }
         let search = PointInTimeSearch { source, target, backups: &backups, live_cluster: present.as_ref(), context };
-        let state = search.run().await?;
-        let newer = present.as_ref().and_then(|present| present.last_backup.as_ref());
-        if let Some(newer) = newer.filter(|it| target == RestoreTarget::Latest && it.index > state.replay.archive.index)
-        {
-            let (destination, elsewhere) =
-                (source.destination, other_destinations_hint(source.destination, present.as_ref()));
-            context
-                .output
-                .note(&format!("Note: the newer backup of {} is not in {destination}{elsewhere}", newer.time));
+        let mut state = search.run().await?;
+        if has_other_clusters && self.cluster_id.is_none() {
+            state.selection.extend(["--of-cluster".to_owned(), cluster]);
+        }
+        if has_other_epochs && self.epoch.is_none() {
+            state.selection.extend(["--of-epoch".to_owned(), state.replay.archive.epoch.to_string()]);
+        }
+        if target == RestoreTarget::Latest {
+            note_newer_backup(&state, source.destination, present.as_ref(), context);
         }
         Ok(RestoredState { predecessor, ..state })
     }
@@ -198,6 +204,20 @@ impl PointInTime {
             choices.push(format!("  {} (until {}), {content}", archive.cluster_id, rfc3339(archive.created_ms())));
         }
         unmet(format!("there are archives of several clusters; choose one with --of-cluster:\n{}", choices.join("\n")))
+    }
+}
+
+/// Says if the cluster has a newer backup than the newest state of this destination.
+fn note_newer_backup(
+    state: &RestoredState,
+    destination: &BackupLocation,
+    present: Option<&LiveClusterInfo>,
+    context: &Context,
+) {
+    let newest = present.and_then(|present| present.last_backup.as_ref());
+    if let Some(newer) = newest.filter(|backup| backup.index > state.replay.archive.index) {
+        let elsewhere = other_destinations_hint(destination, present);
+        context.output.note(&format!("Note: the newer backup of {} is not in {destination}{elsewhere}", newer.time));
     }
 }
 
@@ -378,7 +398,8 @@ impl PointInTimeSearch<'_> {
         let file = fs::File::open(&out).with_context(|| format!("open {}", out.display()))?;
         let archive = ArchiveFile::from_scratch_file(name, ScratchFile::from_file(file));
         let (base_archive, segment_count) = (base_archive.file.clone(), log.segments.len());
-        Ok(RestoredState { replay: reply, archive, base_archive, segment_count, predecessor: None })
+        let selection = vec!["--at-index".to_owned(), index.to_string()];
+        Ok(RestoredState { replay: reply, archive, base_archive, segment_count, predecessor: None, selection })
     }
 
     /// Lets the daemon's binary decide whether the point in time is certain, and restore it.

@@ -9,13 +9,20 @@ use crate::{
     client::{ApiRequest, ApiResponse, ClientError, path},
     context::Context,
     exit::{Exit, ExitError, precondition_error},
+    host::interrupt::StopSignals,
 };
 use anyhow::Context as _;
 use konsul_api::archive::RestoreResponse;
-use serde::{Serialize, de::DeserializeOwned};
-use std::path::Path;
+use serde::{
+    Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
+use std::{path::Path, time::Duration};
 
 const ARCHIVE_PATH: &str = "/v1/cluster/archive";
+const ABORT_PATH: &str = "/v1/cluster/restore";
+/// The request to abort is repeated, because it may overtake the restore.
+const ABORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The confirmation and safety options of a restore.
 #[derive(Debug, Clone, Copy)]
@@ -81,7 +88,10 @@ pub(crate) async fn send<T: DeserializeOwned>(
         .with_flag("allow-datacenter-change", how.allow_datacenter_change);
     let file = archive.path();
     let length = std::fs::metadata(&file).with_context(|| format!("read {}", file.display()))?.len();
-    let response = upload(path, &file, length, how, context).await.map_err(|error| explain_failure(error, how))?;
+    let response = upload(path, &file, length, how, context).await.map_err(|error| match error.downcast() {
+        Ok(error) => explain_failure(error, how),
+        Err(other) => other,
+    })?;
     Ok(response.json().await?)
 }
 
@@ -92,21 +102,67 @@ async fn upload<'a>(
     length: u64,
     how: RestoreOptions,
     context: &'a Context,
-) -> Result<ApiResponse<'a>, ClientError> {
-    if !how.dry_run {
-        context.output.print_wait_notice("uploading the archive; after that, Ctrl-C no longer stops the restore");
-    }
+) -> anyhow::Result<ApiResponse<'a>> {
+    // Any other request stages nothing, and its abort could only hit the restore of another client.
+    let stages_keys = !how.dry_run && !path.has_param("only");
     let bar = context.output.progress_bar(Some(length));
     let request = ApiRequest::put(path).file(file.to_owned(), length, bar.clone()).extend_timeout(ARCHIVE_TIMEOUT);
-    let response = context.client.send_expecting_success(&request).await;
+    let mut restore = Box::pin(async {
+        let response = context.client.send_expecting_success(&request).await;
+        bar.finish_and_clear();
+        response
+    });
+    if !stages_keys {
+        return Ok(restore.await?);
+    }
+    let mut signals = StopSignals::listen()?;
+    tokio::select! {
+        response = &mut restore => return Ok(response?),
+        () = signals.recv() => {}
+    }
+    let is_uploaded = bar.position() >= length;
     bar.finish_and_clear();
-    response
+    if !is_uploaded {
+        return Err(ExitError::with_code(Exit::Interrupted, "interrupted during the upload; nothing was changed"));
+    }
+    abort_and_wait(restore, signals, context).await
+}
+
+/// Asks the server to abort a restore, and waits for its outcome. It may already be too late for that.
+async fn abort_and_wait<'a>(
+    restore: impl Future<Output = Result<ApiResponse<'a>, ClientError>>,
+    mut signals: StopSignals,
+    context: &Context,
+) -> anyhow::Result<ApiResponse<'a>> {
+    context.output.note("Aborting the restore, unless it has begun to change data; waiting for its outcome");
+    let abort = async {
+        loop {
+            if let Err(error) = context.client.send_for_json::<IgnoredAny>(&ApiRequest::delete(ABORT_PATH)).await {
+                // Versions up to 1.0.0 do not have the route.
+                context.output.warn(&format!("The restore cannot be aborted, and continues: {error}"));
+                break;
+            }
+            tokio::time::sleep(ABORT_INTERVAL).await;
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        response = restore => response.map_err(|error| match error.status() {
+            Some(409) => ExitError::with_code(Exit::Interrupted, error.to_string()),
+            Some(_) | None => error.into(),
+        }),
+        never = abort => never,
+        () = signals.recv() => {
+            let text = "interrupted again, so the outcome of the restore is unknown; `konsulctl audit` will show it";
+            Err(ExitError::with_code(Exit::Interrupted, text))
+        }
+    }
 }
 
 fn explain_failure(error: ClientError, how: RestoreOptions) -> anyhow::Error {
     if !how.dry_run && matches!(error, ClientError::Timeout { .. } | ClientError::ConnectionLost { .. }) {
-        let advice = "the restore may have stopped halfway. Unless the server's journal says that it has ended, repeat \
-                      the command to complete it";
+        let advice = "the outcome of the restore is unknown. Repeat the command only if `konsulctl kv history KEY` does \
+                      not show this restore";
         return anyhow::Error::from(error).context(advice);
     }
     match error.status() {

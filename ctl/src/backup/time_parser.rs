@@ -13,13 +13,39 @@ const TIME_ONLY_FORMATS: [&str; 2] = ["%H:%M:%S", "%H:%M"];
 const TIME_FORMAT_HINT: &str =
     "write it like \"2026-12-20 14:02\", \"2026-12-20T14:02:30+01:00\", \"14:02\" or \"10m ago\"";
 
-/// Returns the time in milliseconds since 1970. Without a time zone, the zone of this host is used.
+/// A time that a user has written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct GivenTime {
+    /// Milliseconds since 1970.
+    pub(crate) ms: u64,
+    /// Whether it was read in the zone of this host.
+    is_local: bool,
+}
+
+impl GivenTime {
+    /// Says what a local time is in UTC, because the audit log and the history print that.
+    pub(crate) fn describe_if_local(self) -> Option<String> {
+        if !self.is_local {
+            return None;
+        }
+        let utc = DateTime::from_timestamp_millis(i64::try_from(self.ms).ok()?)?;
+        let local = utc.with_timezone(&Local).format("%Y-%m-%d %H:%M:%S local time (%:z)");
+        Some(format!("{local} is {}", utc.format("%Y-%m-%d %H:%M:%S UTC")))
+    }
+}
+
+/// Returns the time in milliseconds since 1970.
 pub(crate) fn parse(text: &str) -> Result<u64, String> {
+    parse_given(text).map(|time| time.ms)
+}
+
+/// Parses a time. Without a time zone, the zone of this host is used.
+pub(crate) fn parse_given(text: &str) -> Result<GivenTime, String> {
     let text = text.trim();
     let unknown = || format!("{text:?} is not a time; {TIME_FORMAT_HINT}");
     if let Some(ago) = text.strip_suffix(" ago") {
         let ago = duration::parse(ago.trim()).map_err(|_| unknown())?;
-        return Ok(now_ms().saturating_sub(millis(ago)));
+        return Ok(GivenTime { ms: now_ms().saturating_sub(millis(ago)), is_local: false });
     }
     let spaced = text
         .split_once('T')
@@ -34,7 +60,7 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
         Some(zoned) => zoned.timestamp_millis(),
         None => parse_local(&spaced).ok_or_else(unknown)??,
     };
-    u64::try_from(ms).map_err(|_| unknown())
+    Ok(GivenTime { ms: u64::try_from(ms).map_err(|_| unknown())?, is_local: zoned.is_none() })
 }
 
 /// Parses a time without a zone, in the local time of this host.

@@ -27,6 +27,8 @@ mod report;
 mod restore;
 mod restore_changes;
 pub mod restore_check;
+mod restore_memory;
+mod restore_outcome;
 mod segment;
 mod server_settings;
 mod status;
@@ -54,7 +56,7 @@ pub use replay::{ReplayError, create_archive_at_point, find_restore_point, repla
 pub use report::{BackupRun, LastBackupRuns, ReportError, update_metrics};
 pub use restore::{
     ArchiveOrigin, ChunkReceiver, ChunkSender, OwnedKvEntry, ReceiverDropped, RestoreError, RestoreFailure,
-    RestoreOutcome, StagedKeys, first_index_after_jump, replace_all_keys, send_entries,
+    RestoreOutcome, RestoreSignals, StagedKeys, first_index_after_jump, replace_all_keys, send_entries,
 };
 pub use restore_changes::{RestoreChanges, RestorePart};
 pub use segment::{Lineage, create_segment};

@@ -13,6 +13,7 @@ use konsul_state::{
     PreparedQueryWrite, Proposal, Registration, RegistrationOrigin, Row, SERF_HEALTH, Service, StateError, Store,
     VERSION_OF_SESSIONS, View,
 };
+use std::collections::{HashMap, HashSet};
 
 /// Hosts written concurrently, so that their log entries share flushes.
 const CONCURRENT_HOSTS: usize = 32;
@@ -156,8 +157,14 @@ fn is_restorable(origin: RegistrationOrigin) -> bool {
     origin != RegistrationOrigin::Cluster
 }
 
+/// Returns these ids in the form in which the catalog compares them.
+fn lowercase_ids<'i>(ids: impl Iterator<Item = &'i str>) -> HashSet<String> {
+    ids.map(str::to_ascii_lowercase).collect()
+}
+
 fn missing_services<'h>(archived: Vec<Row<Service<'h>>>, present: &[Row<Service<'_>>]) -> Vec<Service<'h>> {
-    let is_missing = |id: &str| !present.iter().any(|row| row.value.id.eq_ignore_ascii_case(id));
+    let present = lowercase_ids(present.iter().map(|row| row.value.id));
+    let is_missing = |id: &str| !present.contains(&id.to_ascii_lowercase());
     let services = archived.into_iter().map(|row| row.value);
     services.filter(|service| is_restorable(service.origin) && is_missing(service.id)).collect()
 }
@@ -170,16 +177,17 @@ fn missing_registrations<'h>(
 ) -> Result<Vec<Registration<'h>>, DecodeError> {
     let Some(node) = archived.node()?.map(|row| row.value) else { return Ok(Vec::new()) };
     let is_host_present = now.node()?.is_some();
-    let checks_now = now.checks()?;
-    let lacks_check = |id: &str| !checks_now.iter().any(|row| row.value.id.eq_ignore_ascii_case(id));
+    let checks_now = lowercase_ids(now.checks()?.iter().map(|row| row.value.id));
+    let lacks_check = |id: &str| !checks_now.contains(&id.to_ascii_lowercase());
     let services = missing_services(archived.services()?, &now.services()?);
+    let service_ids = lowercase_ids(services.iter().map(|service| service.id));
     // An instance that still exists has lost its checks on purpose, and a host has ended its maintenance. One that is itself restored
     // returns with both.
     let is_obsolete = |check: &Check<'_>| {
         !is_of_other
             && is_host_present
             && (is_maintenance(check) || !check.service_id.is_empty())
-            && !services.iter().any(|service| service.id.eq_ignore_ascii_case(check.service_id))
+            && !service_ids.contains(&check.service_id.to_ascii_lowercase())
     };
     let checks: Vec<Check<'_>> = archived.checks()?.into_iter().map(|row| row.value).collect();
     let was_member = checks.iter().any(|check| check.id == SERF_HEALTH && !is_restorable(check.origin));
@@ -191,9 +199,19 @@ fn missing_registrations<'h>(
     // The id is left out: it may belong to a host that has another name now, and that host would lose it.
     let nameless = Node { id: "", ..node };
     // An instance gets its checks in the same write, because the repetition of an interrupted restore would not add them.
+    let mut checks_by_service: HashMap<String, Vec<Check<'_>>> = HashMap::new();
+    checks.retain(|check| {
+        let service_id = check.service_id.to_ascii_lowercase();
+        if !service_ids.contains(&service_id) {
+            return true;
+        }
+        let own = checks_by_service.entry(service_id).or_default();
+        let is_full = own.len() == CHECKS_PER_WRITE;
+        own.extend((!is_full).then(|| check.clone()));
+        is_full
+    });
     let with_checks = |service: Service<'h>| {
-        let own = checks.extract_if(.., |check| check.service_id.eq_ignore_ascii_case(service.id));
-        let checks = own.take(CHECKS_PER_WRITE).collect();
+        let checks = checks_by_service.remove(&service.id.to_ascii_lowercase()).unwrap_or_default();
         Registration { node: nameless.clone(), service: Some(service), checks, ..Registration::default() }
     };
     let mut missing: Vec<Registration<'_>> = services.into_iter().map(with_checks).collect();

@@ -9,7 +9,7 @@ use super::registrations::{absent_host_registration, member_hosts};
 use super::restore::OwnedKvEntry;
 use konsul_state::{
     AdmitMember, AuditEvent, CatalogWrite, Command, DecodeError, ExpireSessions, Index, Outcome, Proposal as _,
-    Restore, StateError, Store,
+    Restore, StateError, Store, VERSION_OF_KEY_SWITCH,
 };
 
 /// Bytes of keys and values that are staged in one transaction.
@@ -47,7 +47,7 @@ pub fn reindex_restored_state(
     let id = *uuid::Uuid::new_v4().as_bytes();
     let mut log = CommandApplier { store, next_index: first };
     log.end_sessions()?;
-    log.apply(&Command::Restore(Restore::Begin { id }))?;
+    log.repeat_until_swept(Restore::Begin { id })?;
     let view = store.view()?;
     let entries = view.key_count()?;
     let (mut chunk, mut bytes) = (Vec::new(), 0);
@@ -62,8 +62,12 @@ pub fn reindex_restored_state(
     })?;
     log.stage_keys(id, &chunk)?;
     let members = member_hosts(&view)?;
+    let is_switched = view.cluster_version()? >= VERSION_OF_KEY_SWITCH;
     drop(view);
     log.apply(&Command::Restore(Restore::Commit { id, entries }))?;
+    if is_switched {
+        log.repeat_until_swept(Restore::Sweep)?;
+    }
     for member in &members {
         if let Some(registration) = absent_host_registration(member)? {
             log.apply(&Command::Catalog(CatalogWrite::Register(registration)))?;
@@ -84,6 +88,13 @@ struct CommandApplier<'s> {
 }
 
 impl CommandApplier<'_> {
+    /// Repeats a step until no key of an earlier restore is left.
+    fn repeat_until_swept(&mut self, step: Restore<'_>) -> Result<(), ReindexError> {
+        let command = Command::Restore(step);
+        while matches!(self.apply(&command)?, Outcome::Restored { entries: 1.. }) {}
+        Ok(())
+    }
+
     fn stage_keys(&mut self, id: [u8; 16], chunk: &[OwnedKvEntry]) -> Result<(), ReindexError> {
         let entries = chunk.iter().map(OwnedKvEntry::as_staged).collect();
         self.apply(&Command::Restore(Restore::Stage { id, entries })).map(drop)

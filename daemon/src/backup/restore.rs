@@ -6,15 +6,19 @@
 
 use super::held_keys::{EphemeralKeys, read_lock_holders};
 use super::restore_changes::{RestoreChanges, RestorePart};
+use super::restore_memory::CopyMemory;
+use super::restore_outcome::{CommitOutcome, UnconfirmedCommit};
 use crate::raft::{self, Consensus, NotCommitted, ProposeError, ReadError};
 use crate::telemetry::{chain, events};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use konsul_state::{
     EndSessionsAndRestore, Entry, Index, NotApplied, Proposal, Restore, StagedEntry, StateError, Store,
+    VERSION_OF_KEY_SWITCH,
 };
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 /// The distance by which the log jumps ahead: more entries than any cluster writes between two archives that operators still restore.
 const INDEX_JUMP_DISTANCE: u64 = 1_000_000;
@@ -30,6 +34,8 @@ const CHUNKS_IN_FLIGHT_MAX: usize = 2;
 const ENDED_SESSIONS_PER_ENTRY: usize = 1_000;
 /// A step is repeated for this long while the cluster rejects it as overload. The client could only repeat the whole restore.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(60);
+/// While a restore writes other things than keys, it takes an empty step this often, so that the leader does not abort it.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns the first index of a log that continues after an archive with this index. No client can have seen it.
 pub fn first_index_after_jump(archived: u64) -> Index {
@@ -108,6 +114,10 @@ pub enum RestoreError {
     AdvanceLogIndex { why: String },
     #[error("too few servers have space for the restore; {advice}")]
     TooLittleSpace { advice: String },
+    #[error("until the upgrade is finalized, this restore needs {shortage}; run `konsulctl upgrade finalize` first")]
+    TooLittleMemory { shortage: String },
+    #[error("the restore was aborted on request")]
+    Aborted,
     #[error("write a step of the restore")]
     Propose { source: ProposeError },
     #[error("{why}")]
@@ -215,22 +225,47 @@ pub fn send_entries(store: &Store, mut to: ChunkSender) {
     }
 }
 
+/// What a restore hears from outside.
+#[derive(Debug)]
+pub struct RestoreSignals {
+    /// Changes when a client asks to abort. The restore obeys until its keys are staged, because until then it has changed nothing.
+    pub abort: watch::Receiver<()>,
+    /// Cancelled when the node stops. The restore continues, but no longer waits for an outcome that it does not know.
+    pub stop: CancellationToken,
+}
+
+impl RestoreSignals {
+    fn check_not_aborted(&self) -> Result<(), RestoreError> {
+        if self.abort.has_changed().unwrap_or(false) { Err(RestoreError::Aborted) } else { Ok(()) }
+    }
+}
+
+/// Whether the last step of a restore that begins now may copy the keys. If not, it switches tables, and needs neither space nor memory.
+pub(super) fn may_copy_keys(consensus: &Consensus) -> bool {
+    consensus.require_cluster_version(VERSION_OF_KEY_SWITCH).is_err()
+}
+
 /// Replaces all keys of the cluster with these entries, and changes nothing else. `entries` is their number.
 pub async fn replace_all_keys(
     consensus: &Consensus,
     origin: ArchiveOrigin,
     entries: u64,
     chunks: ChunkReceiver,
+    signals: RestoreSignals,
 ) -> Result<RestoreOutcome, RestoreFailure> {
-    StagedKeys::stage(consensus, origin, entries, chunks).await?.commit(RestoreChanges::default()).await
+    StagedKeys::stage(consensus, origin, entries, chunks, signals).await?.commit(RestoreChanges::default()).await
 }
 
-/// The keys of a restore, staged beside the current ones. A majority has the space to put them in place.
+/// The keys of a restore, staged beside the current ones. A majority is able to put them in place.
 #[must_use = "the keys stay staged until they are committed or abandoned"]
 pub struct StagedKeys<'c> {
     consensus: &'c Consensus,
     id: [u8; 16],
     entries: u64,
+    may_copy: bool,
+    /// The log index of the last step of the staging.
+    staged_index: Index,
+    signals: RestoreSignals,
 }
 
 impl<'c> StagedKeys<'c> {
@@ -241,20 +276,45 @@ impl<'c> StagedKeys<'c> {
         origin: ArchiveOrigin,
         entries: u64,
         chunks: ChunkReceiver,
+        signals: RestoreSignals,
     ) -> Result<StagedKeys<'c>, RestoreFailure> {
-        let keys = StagedKeys { consensus, id: *uuid::Uuid::new_v4().as_bytes(), entries };
-        let reached = keys.begin(origin).await.map_err(RestoreFailure::before_any_change)?;
-        match keys.stage_and_check(reached, chunks).await {
-            Ok(()) => Ok(keys),
+        let id = *uuid::Uuid::new_v4().as_bytes();
+        let may_copy = may_copy_keys(consensus);
+        let keys = StagedKeys { consensus, id, entries, may_copy, staged_index: Index::ZERO, signals };
+        keys.continue_log_after(origin).await.map_err(RestoreFailure::before_any_change)?;
+        let mut abort = keys.signals.abort.clone();
+        let staged = tokio::select! {
+            biased;
+            Ok(()) = abort.changed() => Err(RestoreError::Aborted),
+            staged = keys.stage_and_check(chunks) => staged,
+        };
+        match staged {
+            Ok(staged_index) => Ok(StagedKeys { staged_index, ..keys }),
             Err(cause) => Err(keys.abandon(cause, RestoreChanges::default()).await),
+        }
+    }
+
+    /// Does other work of the restore, and shows the leader meanwhile that the restore is alive.
+    pub async fn keep_alive_during<T>(&self, work: impl Future<Output = T>) -> T {
+        let keep_alive = async {
+            loop {
+                sleep(KEEP_ALIVE_INTERVAL).await;
+                // The work or the commit reports the cause of a failure.
+                drop(self.propose_empty_step().await);
+            }
+        };
+        tokio::select! {
+            done = work => done,
+            never = keep_alive => never,
         }
     }
 
     /// Puts the staged entries in place. `changes`: what the restore has changed since they were staged.
     pub async fn commit(self, mut changes: RestoreChanges) -> Result<RestoreOutcome, RestoreFailure> {
         match self.end_lock_holders_and_commit(&mut changes).await {
-            Ok((entries, index)) => {
+            Ok(index) => {
                 let message_id = events::RESTORED;
+                let entries = self.entries;
                 tracing::info!(
                     message_id,
                     entries,
@@ -267,61 +327,88 @@ impl<'c> StagedKeys<'c> {
         }
     }
 
-    /// Deletes the staged entries after a failure.
+    /// Gives up the staged entries after a failure.
     pub async fn abandon(self, cause: RestoreError, mut changes: RestoreChanges) -> RestoreFailure {
         match propose_step(self.consensus, &Restore::Abort { id: self.id }).await {
             // The entries were still staged, so a commit without a response has had no effect, and will have none.
             Ok(_) => changes.end(RestorePart::Keys, false),
-            Err(error) => {
-                tracing::warn!(error = chain(&error), "staged entries may stay until the next restore begins")
-            }
+            // The restore has not begun, or has already ended.
+            Err(RestoreError::Refused { .. }) => {}
+            Err(error) => tracing::warn!(error = chain(&error), "the staged keys stay until the leader deletes them"),
         }
-        tracing::warn!(error = chain(&cause), %changes, "the restore failed");
+        if changes.may_have_replaced_keys() {
+            tracing::warn!(error = chain(&cause), %changes, "the outcome of the restore is unknown");
+        } else {
+            tracing::warn!(error = chain(&cause), %changes, "the restore failed");
+        }
         RestoreFailure { cause, changes }
     }
 
-    /// Continues the log beyond the archive's, and begins to stage. Returns the index that the log has reached.
-    async fn begin(&self, origin: ArchiveOrigin) -> Result<Index, RestoreError> {
+    /// Continues the log beyond the archive's. This changes the voters, so an abort does not interrupt it.
+    async fn continue_log_after(&self, origin: ArchiveOrigin) -> Result<(), RestoreError> {
+        self.signals.check_not_aborted()?;
         let least = origin.required_log_index(self.consensus.identity().cluster_id)?;
+        if self.consensus.watches().applied_index() < least {
+            // This step is refused, but its entry has a time. So the archived log proves the state of every time before the restore.
+            drop(self.propose_empty_step().await);
+        }
         // The log jumps twice as far as needed, so that the next archive from the same cluster needs no jump if it is not much newer.
         let leapt = raft::ensure_log_beyond(self.consensus, least, first_index_after_jump(least.get())).await;
-        leapt.map_err(|error| RestoreError::AdvanceLogIndex { why: chain(&error) })?;
-        let (_, reached) = propose_step(self.consensus, &Restore::Begin { id: self.id }).await?;
-        tracing::info!(entries = self.entries, "the restore stages the keys");
-        Ok(reached)
+        leapt.map_err(|error| RestoreError::AdvanceLogIndex { why: chain(&error) })
     }
 
-    /// Stages all entries, and checks that their commit is possible.
-    async fn stage_and_check(&self, reached: Index, mut chunks: ChunkReceiver) -> Result<(), RestoreError> {
-        let StagedKeys { consensus, id, entries } = *self;
-        let stage = move |chunk: Result<Vec<OwnedKvEntry>, String>| async move {
-            let chunk = chunk.map_err(|why| RestoreError::ReadArchive { why })?;
-            let chunk: Vec<OwnedKvEntry> = chunk.into_iter().map(|entry| entry.raise_lock_index(reached)).collect();
-            let entries = chunk.iter().map(OwnedKvEntry::as_staged).collect();
-            propose_step(consensus, &Restore::Stage { id, entries }).await
-        };
-        let mut steps =
-            std::pin::pin!(stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(stage).buffered(CHUNKS_IN_FLIGHT_MAX));
-        let mut staged = 0;
-        while let Some((total, _)) = steps.try_next().await? {
-            // Chunks may overtake each other.
-            staged = total.max(staged);
+    /// Begins to stage, as soon as no key of an earlier restore is left. Returns the index that the log has reached.
+    async fn begin(&self) -> Result<Index, RestoreError> {
+        loop {
+            if let (0, reached) = propose_step(self.consensus, &Restore::Begin { id: self.id }).await? {
+                tracing::info!(entries = self.entries, "the restore stages the keys");
+                return Ok(reached);
+            }
         }
+    }
+
+    /// Stages all entries, and checks that their commit is possible. Returns the index of the last step.
+    async fn stage_and_check(&self, mut chunks: ChunkReceiver) -> Result<Index, RestoreError> {
+        let StagedKeys { consensus, id, entries, .. } = *self;
+        let reached = self.begin().await?;
+        let mut memory = CopyMemory::default();
+        let stage = |chunk: Result<Vec<OwnedKvEntry>, String>| {
+            chunk.iter().flatten().for_each(|entry| memory.add(&entry.key, &entry.value));
+            async move {
+                let chunk = chunk.map_err(|why| RestoreError::ReadArchive { why })?;
+                let chunk: Vec<OwnedKvEntry> = chunk.into_iter().map(|entry| entry.raise_lock_index(reached)).collect();
+                let entries = chunk.iter().map(OwnedKvEntry::as_staged).collect();
+                propose_step(consensus, &Restore::Stage { id, entries }).await
+            }
+        };
+        let steps = stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(stage).buffered(CHUNKS_IN_FLIGHT_MAX);
+        // Chunks may overtake each other.
+        let staged = steps.try_fold(0, |staged, (total, _)| std::future::ready(Ok(total.max(staged)))).await?;
         if staged != entries {
             return Err(RestoreError::Refused { why: format!("{staged} entries are staged instead of {entries}") });
         }
-        if let Some(advice) = Box::pin(consensus.member_disks().shortage_for_restore(entries)).await {
-            return Err(RestoreError::TooLittleSpace { advice });
+        if self.may_copy {
+            if let Some(shortage) = memory.shortage(consensus).await {
+                return Err(RestoreError::TooLittleMemory { shortage });
+            }
+            if let Some(advice) = Box::pin(consensus.member_disks().shortage_for_restore(entries)).await {
+                return Err(RestoreError::TooLittleSpace { advice });
+            }
         }
-        // This empty step is refused whenever the commit would be: the leader has lost its reserve, or another restore has begun.
-        propose_step(consensus, &Restore::Stage { id, entries: Vec::new() }).await.map(drop)
+        self.propose_empty_step().await
+    }
+
+    /// This step is refused whenever the commit would be: the leader has lost its reserve, or another restore has begun.
+    async fn propose_empty_step(&self) -> Result<Index, RestoreError> {
+        let (_, index) = propose_step(self.consensus, &Restore::Stage { id: self.id, entries: Vec::new() }).await?;
+        Ok(index)
     }
 
     /// No session holds a key after the commit, so those that hold one now end. Their clients notice that, and no other session gets these
     /// keys within the lock delay. Only a lock that is acquired while this entry is on its way is lost without the end of its session, and
     /// the next holder has a higher fencing token.
-    async fn end_lock_holders_and_commit(&self, changes: &mut RestoreChanges) -> Result<(u64, Index), RestoreError> {
-        let StagedKeys { consensus, id, entries } = *self;
+    async fn end_lock_holders_and_commit(&self, changes: &mut RestoreChanges) -> Result<Index, RestoreError> {
+        let StagedKeys { consensus, id, entries, may_copy, staged_index, .. } = *self;
         let mut ending = read_lock_holders(consensus).await?;
         if !ending.is_empty() {
             changes.begin(RestorePart::LockHolders);
@@ -341,16 +428,32 @@ impl<'c> StagedKeys<'c> {
         } else {
             propose_step(consensus, &EndSessionsAndRestore { session_ids: &ending, step: &commit }).await
         };
-        match &done {
-            Ok(_) if ending.is_empty() => {}
-            Ok(_) => tracing::info!(
+        let index = match done {
+            Ok((_, index)) => index,
+            Err(error) => {
+                let outcome = if is_outcome_unknown(&error) {
+                    let commit = UnconfirmedCommit { id, confirmed_index: staged_index, may_copy };
+                    Box::pin(commit.settle(consensus, &self.signals.stop)).await
+                } else {
+                    CommitOutcome::Discarded
+                };
+                match outcome {
+                    CommitOutcome::Committed(index) => index,
+                    CommitOutcome::Discarded => {
+                        changes.end(RestorePart::Keys, false);
+                        return Err(error);
+                    }
+                    CommitOutcome::Unknown => return Err(error),
+                }
+            }
+        };
+        if !ending.is_empty() {
+            tracing::info!(
                 sessions = ending.len(),
                 "the sessions that held keys ended, because the keys were replaced"
-            ),
-            Err(error) if is_outcome_unknown(error) => {}
-            Err(_) => changes.end(RestorePart::Keys, false),
+            );
         }
-        done
+        Ok(index)
     }
 }
 

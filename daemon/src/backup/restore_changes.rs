@@ -41,6 +41,11 @@ impl RestoreChanges {
             self.0.remove(&part);
         }
     }
+
+    /// Whether the restore may have succeeded after all.
+    pub fn may_have_replaced_keys(&self) -> bool {
+        self.0.contains_key(&RestorePart::Keys)
+    }
 }
 
 fn describe(part: RestorePart, extent: Extent) -> &'static str {
@@ -64,7 +69,11 @@ impl fmt::Display for RestoreChanges {
             return f.write_str("nothing was changed");
         }
         let mut parts: Vec<&str> = self.0.iter().map(|(part, extent)| describe(*part, *extent)).collect();
-        parts.extend((!self.0.contains_key(&RestorePart::Keys)).then_some("no key was replaced"));
+        if self.may_have_replaced_keys() {
+            let advice = "Repeat the command only if `konsulctl kv history KEY` does not show this restore";
+            return write!(f, "the outcome of the restore is unknown: {}. {advice}", parts.join(", "));
+        }
+        parts.push("no key was replaced");
         write!(f, "the restore stopped halfway: {}. Repeat the command to complete it", parts.join(", "))
     }
 }
@@ -83,6 +92,6 @@ mod tests {
         assert!(changes.to_string().contains(": registrations may be partly restored, no key was replaced. Repeat"));
         changes.end(RestorePart::Registrations, true);
         changes.begin(RestorePart::Keys);
-        assert!(changes.to_string().contains(": registrations were restored, all keys may have been replaced. Repeat"));
+        assert!(changes.to_string().contains("unknown: registrations were restored, all keys may have been replaced."));
     }
 }

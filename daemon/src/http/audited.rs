@@ -56,6 +56,12 @@ impl AuditedOperation {
         self.unrecorded_event = self.unrecorded_event.take().map(|event| Event { outcome, ..event });
     }
 
+    /// Records that the outcome is unknown, for this reason.
+    pub(crate) fn record_unknown(mut self, why: String) {
+        self.unrecorded_event =
+            self.unrecorded_event.take().map(|event| Event { outcome: Outcome::Unknown(why), ..event });
+    }
+
     /// Records a successful operation that programs repeat all day. `topic` tells the operations of one client apart.
     fn record_success_once_per_day(mut self, topic: String) {
         if let Some(event) = self.take_event() {

@@ -31,7 +31,7 @@ use hyper::{Response, Uri};
 use konsul_state::View;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
-use tokio::sync::SetOnce;
+use tokio::sync::{SetOnce, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -81,6 +81,8 @@ pub(crate) struct MemberContext {
     pub(crate) login_rate_limiter: Mutex<FailureRateLimiter<[u8; 32]>>,
     /// The agents that use this node.
     pub(crate) cluster_info: ClusterInfoCache,
+    /// Each restore on this node subscribes to it. A message asks them to abort.
+    pub(crate) restore_abort: watch::Sender<()>,
     /// Owns tasks that outlive their request.
     pub(crate) tasks: TaskTracker,
     /// Cancelled when the node stops.
@@ -240,6 +242,7 @@ impl MemberContext {
             link_relays,
             login_rate_limiter,
             cluster_info,
+            restore_abort: watch::Sender::new(()),
             tasks,
             stop,
         }

@@ -15,6 +15,7 @@ mod history;
 mod member_addresses;
 mod members;
 mod reboot;
+mod restores;
 mod services;
 mod sessions;
 mod signing_keys;
@@ -95,6 +96,7 @@ impl LeaderTerm {
         term.tasks.spawn(services::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(external_checks::run(term.deps.clone(), term.clock.clone(), term.stop.clone()));
         term.tasks.spawn(history::run(term.deps.consensus.clone(), term.stop.clone()));
+        term.tasks.spawn(restores::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(expiry::run(term.deps.clone(), term.stop.clone()));
         if let Some(ca) = term.deps.ca.clone() {
             term.tasks.spawn(ca::run(ca, term.stop.clone()));

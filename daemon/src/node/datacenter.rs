@@ -5,14 +5,20 @@ use crate::cluster::datacenter::ReportedDatacenter;
 use crate::config::Config;
 use crate::durable::{self, DurableError};
 use std::io::ErrorKind;
+use std::path::Path;
 
 /// The file with the name in the data directory.
 const DATACENTER_FILE: &str = "datacenter";
 
 /// Stores the name. A leader with a version before 0.4.0 names none.
 pub(super) fn store_name(config: &Config, reported: &ReportedDatacenter) -> Result<(), DurableError> {
+    store_name_in(&config.storage.data_dir, reported)
+}
+
+/// Stores the name in this data directory.
+pub(super) fn store_name_in(data_dir: &Path, reported: &ReportedDatacenter) -> Result<(), DurableError> {
     let Some(name) = &reported.0 else { return Ok(()) };
-    durable::write(&config.storage.data_dir.join(DATACENTER_FILE), name.as_bytes())
+    durable::write(&data_dir.join(DATACENTER_FILE), name.as_bytes())
 }
 
 /// Returns the stored name, unless the configuration has one.

@@ -247,6 +247,8 @@ impl Node {
         let started = supervise::start();
         let (supervisor, conditions) = started.map_err(|source| NodeError::StartSupervisor { source })?;
         let mut config = loaded_config.config().clone();
+        let data_dir = config.storage.data_dir.clone();
+        storage::settle_interrupted_draft(&data_dir).map_err(|source| NodeError::OpenStorage { data_dir, source })?;
         config.learn_datacenter(datacenter::load_unless_configured(&config)?);
         let (clock, status_sources) = (Clock::start(), StatusSources::default());
         let metrics = Metrics::new(&config.node.name, &config.http.datacenter);

@@ -5,9 +5,9 @@
 
 use crate::codec::{DecodeError, Reader};
 use crate::fields::{Decode, encoded, fields};
-use crate::kv::{self, EntryHead, tombstone};
+use crate::kv::{self, EntryHead, RestoredHead, tombstone};
 use crate::proposal::{ChangeScope, ChangedRows, LogCommand, expect_written};
-use crate::schema::{KEYS_BY_SESSION, KV, LOCK_DELAYS, LOCK_DELAYS_BY_END, LOCK_INDEXES, SESSIONS, SM, sm};
+use crate::schema::{KEYS_BY_SESSION, KV, LOCK_DELAYS, LOCK_DELAYS_BY_END, LOCK_INDEXES, SESSIONS, SM, STAGED, sm};
 use crate::version::{self, VERSION_OF_LINKS, VERSION_OF_SESSIONS};
 use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal, StateError};
@@ -273,7 +273,32 @@ fn next_lock_index(w: &mut Writes<'_>, key: &[u8], of_entry: u64) -> Result<u64,
     };
     let next = last.max(of_entry).saturating_add(1);
     store_lock_index(w, key, next)?;
+    raise_staged_lock_index(w, key)?;
     Ok(next)
+}
+
+/// Returns the lock index for a key that a restore stages: 0 if it was never locked, else one above those of the archive and this cluster.
+/// It is stored at once, because the commit has no time for each key. If the restore fails, the next lock only skips some numbers.
+pub(crate) fn reserve_restored_lock_index(w: &mut Writes<'_>, key: &[u8], archived: u64) -> Result<u64, StateError> {
+    let stored = w.tables.at(LOCK_INDEXES).get(&w.txn, key)?.map(decode_lock_index).transpose();
+    let last = stored.map_err(|e| LOCK_INDEXES.damaged(e))?.unwrap_or(0).max(archived);
+    if last == 0 {
+        return Ok(0);
+    }
+    let reserved = last.saturating_add(1);
+    store_lock_index(w, key, reserved)?;
+    Ok(reserved)
+}
+
+/// Keeps the lock index of a staged key above that of a lock that was just acquired.
+fn raise_staged_lock_index(w: &mut Writes<'_>, key: &[u8]) -> Result<(), StateError> {
+    if w.tables.at(SM).get(&w.txn, sm::RESTORE_STEP_INDEX_KEY)?.is_none() {
+        return Ok(());
+    }
+    let Some(record) = w.tables.at(STAGED).get(&w.txn, key)?.map(<[u8]>::to_vec) else { return Ok(()) };
+    let (head, value) = RestoredHead::decode(&record).map_err(|e| STAGED.damaged(e))?;
+    let lock_index = reserve_restored_lock_index(w, key, head.lock_index)?;
+    w.put(STAGED, key, &[&RestoredHead { lock_index, ..head }.encode(), value])
 }
 
 /// Stores the lock index of a key separately from the key.

@@ -57,7 +57,7 @@ fn create_tables(env: &Env<WithoutTls>) -> Result<(RootDatabase, Tables), StateE
         Ok::<_, OpenTableError>(CommitOrAbort::<_, Infallible>::Commit((root, handles)))
     });
     match opened {
-        Ok(CommitOrAbort::Commit((root, handles))) => Ok((root, Tables(handles))),
+        Ok(CommitOrAbort::Commit((root, handles))) => Ok((root, Tables::new(handles))),
         Ok(CommitOrAbort::Abort(never)) => match never {},
         Err(OpenTableError(error)) => Err(error),
     }

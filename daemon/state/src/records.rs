@@ -5,8 +5,8 @@ use crate::codec::DecodeError;
 use crate::scan::Record;
 use crate::schema::{
     ACL_BINDINGS, ACL_METHODS, ACL_POLICIES, ACL_ROLES, ACL_TOKENS, AGENTS, AUDIT, CHECKS, EVENTS, FORMAT, JOIN_TOKENS,
-    KV, KV_CHANGES, LINKS, LOCK_INDEXES, MEMBERS, NODES, PREPARED_QUERIES, RECORDS, SERVICES, SESSIONS, SM, TABLES,
-    check_format, sm, table_of_number,
+    KV, KV_CHANGES, LINKS, LOCK_INDEXES, MEMBERS, NODES, PREPARED_QUERIES, RECORDS, SERVICES, SESSIONS, SM, STAGED,
+    TABLES, check_format, sm, table_of_number,
 };
 use crate::store::Store;
 use crate::table::TableId;
@@ -102,7 +102,7 @@ impl<'s> RecordLoader<'s> {
             Some(txn) => txn,
             None => self.store.write_txn()?,
         };
-        self.store.tables.at(id).append(&mut txn, record.key, record.value)?;
+        self.store.tables.stored(id).append(&mut txn, record.key, record.value)?;
         self.record_count += 1;
         self.uncommitted_records += 1;
         self.uncommitted_bytes += record.key.len() + record.value.len();
@@ -160,7 +160,9 @@ impl<'s> RecordLoader<'s> {
 /// Checks that this version of the binary can read the record.
 fn check_value_readable(id: TableId, record: &Record<'_>) -> Result<(), DecodeError> {
     match id {
-        KV => kv::history::check_record_readable(record.value),
+        // A restore before cluster version 7 stages records of its own, which begin like the oldest ones of keys.
+        STAGED if record.value.first() == Some(&1) => Ok(()),
+        KV | STAGED => kv::history::check_record_readable(record.value),
         KV_CHANGES => kv::history::check_change_readable(record.value),
         MEMBERS => members::decode(record.key, record.value).map(drop),
         JOIN_TOKENS => join_token::decode(record.key, record.value).map(drop),
@@ -189,11 +191,10 @@ mod tests {
     use super::*;
 
     /// Tables whose values have only one format, or are checked when they are read.
-    const UNCHECKED_TABLES: [&str; 20] = [
+    const UNCHECKED_TABLES: [&str; 19] = [
         "sm",
         "tombstones",
         "tombstones_by_index",
-        "staged",
         "services_by_name",
         "service_indexes",
         "checks_by_service",

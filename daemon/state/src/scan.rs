@@ -48,7 +48,7 @@ impl View {
         let damaged = |error| self.store.record_damage(error);
         let mut checksum = Checksum::default();
         for id in TABLES {
-            let table = self.store.tables.at(id);
+            let table = self.store.tables.stored(id);
             let mut before = None;
             for record in table.scan_prefix(&self.txn, &[]).map_err(damaged)? {
                 let (key, value) = record.map_err(damaged)?;

@@ -5,9 +5,10 @@
 
 use crate::StateError;
 use crate::codec::Reader;
+use crate::fields::{Decode, fields};
 use crate::table::{Table, TableId};
-use heed::Database;
 use heed::types::Bytes;
+use heed::{Database, RoTxn};
 
 /// The largest length of a key in bytes. LMDB allows 1,982; the rest is reserved for keys with an additional prefix.
 pub const KEY_BYTES_MAX: usize = 1024;
@@ -36,7 +37,7 @@ macro_rules! tables {
 tables! {
     /// The store's own records, see [`sm`].
     SM = 1, "sm";
-    /// Keys and values.
+    /// Keys and values. Since cluster version 7, each restore exchanges the roles of this table and `STAGED`.
     KV = 2, "kv";
     /// Deleted keys, with the index of the deletion.
     TOMBSTONES = 3, "tombstones";
@@ -44,7 +45,7 @@ tables! {
     TOMBSTONES_BY_INDEX = 4, "tombstones_by_index";
     /// Every node id that was ever granted.
     MEMBERS = 5, "nodes";
-    /// The staged entries of an unfinished restore.
+    /// The staged entries of an unfinished restore, or the entries that a restore has replaced or abandoned.
     STAGED = 6, "staged";
     /// Join tokens.
     JOIN_TOKENS = 7, "tokens";
@@ -133,6 +134,8 @@ pub(crate) mod sm {
     pub(crate) const LOG_ID_KEY: &[u8] = b"log_id";
     pub(crate) const MEMBERSHIP_KEY: &[u8] = b"membership";
     pub(crate) const ACTIVE_RESTORE_ID_KEY: &[u8] = b"restore";
+    pub(crate) const RESTORE_STEP_INDEX_KEY: &[u8] = b"restore_step";
+    pub(crate) const KEY_SWITCH_KEY: &[u8] = b"switch";
     pub(crate) const COMMAND_TIMES_KEY: &[u8] = b"times";
 }
 
@@ -146,13 +149,53 @@ pub(crate) const fn table_position(table: TableId) -> usize {
     table.number as usize - 1
 }
 
+/// The last commit of a restore that exchanged the two tables of keys. The default stands for none.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct KeySwitch {
+    /// Whether the current keys are stored in [`STAGED`].
+    pub(crate) is_swapped: bool,
+    /// The log index and the times of the commit. They apply to every restored key that was not written since.
+    pub(crate) index: u64,
+    pub(crate) wall_ms: u64,
+    pub(crate) cluster_ms: u64,
+    pub(crate) restore_id: [u8; 16],
+}
+
+fields!(KeySwitch { is_swapped, index, wall_ms, cluster_ms, restore_id });
+
 /// All tables, opened.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Tables(pub(crate) [Database<'static, Bytes, Bytes>; TABLES.len()]);
+pub(crate) struct Tables {
+    databases: [Database<'static, Bytes, Bytes>; TABLES.len()],
+    /// As one transaction sees it, after [`Tables::load_switch`].
+    pub(crate) switch: KeySwitch,
+}
 
 impl Tables {
+    pub(crate) fn new(databases: [Database<'static, Bytes, Bytes>; TABLES.len()]) -> Tables {
+        Tables { databases, switch: KeySwitch::default() }
+    }
+
+    /// Reads which table has the current keys in this transaction.
+    pub(crate) fn load_switch(&mut self, txn: &RoTxn<'_>) -> Result<(), StateError> {
+        let record = self.stored(SM).get(txn, sm::KEY_SWITCH_KEY)?;
+        let switch = record.map(|record| KeySwitch::get(&mut Reader::new(record), "switch of the keys"));
+        self.switch = switch.transpose().map_err(|e| SM.damaged(e))?.unwrap_or_default();
+        Ok(())
+    }
+
+    /// Returns the table that has this role now.
     pub(crate) fn at(&self, id: TableId) -> Table {
-        Table { id, db: self.0[table_position(id)] }
+        match id.number {
+            number if self.switch.is_swapped && number == KV.number => self.stored(STAGED),
+            number if self.switch.is_swapped && number == STAGED.number => self.stored(KV),
+            _ => self.stored(id),
+        }
+    }
+
+    /// Returns the table with this number and name, whatever its role is. Snapshots, digests and checksums use these numbers.
+    pub(crate) fn stored(&self, id: TableId) -> Table {
+        Table { id, db: self.databases[table_position(id)] }
     }
 }
 

@@ -107,6 +107,29 @@ impl Table {
         self.delete_prefix(txn, &[])
     }
 
+    /// Deletes records from the first one on, until their number or their size has reached a limit.
+    pub(crate) fn delete_first(
+        self,
+        txn: &mut WriteTxn<'_>,
+        count_max: u64,
+        bytes_max: usize,
+    ) -> Result<(), StateError> {
+        let mut bytes = 0;
+        let mut first_kept = None;
+        for (count, record) in (0..).zip(self.scan_prefix(&txn.raw, &[])?) {
+            let (key, value) = record?;
+            if count >= count_max || bytes >= bytes_max {
+                first_kept = Some(key.to_vec());
+                break;
+            }
+            bytes += key.len() + value.len();
+            txn.checksum.subtract(self.id.number, key, value);
+        }
+        let to = first_kept.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let range: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, to);
+        self.db.delete_range(&mut txn.raw, &range).map_err(self.map_lmdb_error("delete range")).map(|_count| ())
+    }
+
     /// Returns the number of records. LMDB stores this number, so the table is not scanned.
     pub(crate) fn len(self, txn: &RoTxn<'_>) -> Result<u64, StateError> {
         self.db.len(txn).map_err(self.map_lmdb_error("count"))

@@ -8,11 +8,13 @@
 //! | 4 | agents ([`crate::JoinRole::Agent`], [`crate::RemoveAgent`]), and the authors of changes ([`crate::Attribution`]) |
 //! | 5 | what the permissions of a change depend on ([`crate::PermissionBasis`]), persons as authors, and fields with a mark, such as [`crate::Locality`] |
 //! | 6 | links between datacenters ([`crate::JoinRole::Datacenter`], [`crate::WriteLink`]) |
+//! | 7 | the deletion of replaced keys in steps ([`crate::Restore::Sweep`]) |
 //!
 //! Since version 3 a node may keep its log in segment files, which no older binary can read. Messages between members follow the cluster
 //! version as well: since version 2 a leader may report that it is cut off. Since version 5 the state machine keeps the index of a
 //! prefix when it reaps tombstones, the limit of tokens does not apply to administrators, a read-only policy is built in, and the
-//! history keeps the first value of a key. Since version 6 a restore or the removal of a host doubles lock delays.
+//! history keeps the first value of a key. Since version 6 a restore or the removal of a host doubles lock delays. Since
+//! version 7 a restore switches two tables of keys instead of copying one.
 //!
 //! A binary supports a range of cluster versions. At each version it writes only formats that the oldest binary of this version can
 //! read. Only an operator raises the version, and only when every member supports the next one. The version is never lowered, because
@@ -28,7 +30,7 @@ use crate::{Index, Outcome, StateError, View};
 /// The oldest cluster version that this binary supports.
 pub const VERSION_MIN: u32 = 1;
 /// The newest cluster version that this binary supports. A new cluster begins with it.
-pub const VERSION_MAX: u32 = 6;
+pub const VERSION_MAX: u32 = 7;
 
 /// The first cluster version whose log may contain check points.
 pub const VERSION_OF_CHECK_POINTS: u32 = 2;
@@ -51,6 +53,9 @@ pub const VERSION_OF_CLIENT_ISOLATION: u32 = 5;
 /// The first cluster version with links between datacenters.
 pub const VERSION_OF_LINKS: u32 = 6;
 
+/// The first cluster version in which the last step of a restore takes constant time and memory.
+pub const VERSION_OF_KEY_SWITCH: u32 = 7;
+
 /// Returns a description of the features that this version enables; `None`: it is the first version, or this binary does not know it.
 pub fn version_features(version: u32) -> Option<&'static str> {
     match version {
@@ -70,6 +75,7 @@ pub fn version_features(version: u32) -> Option<&'static str> {
              Locality and SocketPath in the catalog; the policy builtin/global-read-only; and the names of persons in the history of keys",
         ),
         VERSION_OF_LINKS => Some("links between datacenters"),
+        VERSION_OF_KEY_SWITCH => Some("restores of any size without a pause, and without more memory"),
         _ => None,
     }
 }

@@ -18,7 +18,9 @@ impl Store {
     pub fn view(&self) -> Result<View, StateError> {
         let begun = self.env.clone().static_read_txn();
         let txn = begun.map_err(|source| StateError::BeginTxn { kind: "read", source })?;
-        Ok(View { store: self.clone(), txn })
+        let mut store = self.clone();
+        store.tables.load_switch(&txn)?;
+        Ok(View { store, txn })
     }
 }
 
@@ -50,7 +52,7 @@ impl View {
         Ok(Some((log_id, membership)))
     }
 
-    /// Returns the size of the entries that an unfinished restore has staged.
+    /// Returns the size of the entries that a restore has staged, or has replaced and not deleted yet.
     pub fn staged_bytes(&self) -> Result<u64, StateError> {
         Ok(self.store.tables.at(STAGED).page_count(&self.txn)?
             * u64::from(self.store.env.unnamed_database_stat().page_size))

@@ -43,7 +43,8 @@ struct ValuesAtTxnStart {
 impl<'s> Writes<'s> {
     pub(crate) fn begin(store: &'s Store) -> Result<Writes<'s>, StateError> {
         let txn = store.write_txn()?;
-        let tables = store.tables;
+        let mut tables = store.tables;
+        tables.load_switch(&txn)?;
         let indexes = TableIndexes::load(&tables, &txn)?;
         let times = CommandTimes::decode(tables.at(SM).get(&txn, sm::COMMAND_TIMES_KEY)?)?;
         let history = HistoryState::load(&tables, &txn)?;

@@ -4,14 +4,13 @@ use crate::support::cluster::Disk;
 use crate::support::wait::ensure;
 use crate::support::workload::read_all;
 use crate::support::{
-    Cluster, Http, Node, Options, Writers, agents, check_writes, konsulctl, mount, send_as, skip, wait_until,
+    Cluster, Node, Options, Writers, agents, check_writes, konsulctl, mount, send_as, skip, wait_until,
 };
 use konsul_api::cluster::ClusterStatus;
 use serde_json::Value;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::path::Path;
-use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 
@@ -521,7 +520,7 @@ fn a_full_state_refuses_writes_while_reads_and_deletes_work() {
 }
 
 #[test]
-fn a_restore_whose_last_step_would_not_fit_changes_no_key_and_stops_no_node() {
+fn a_restore_needs_space_for_one_more_copy_of_the_keys_and_is_refused_without_it() {
     if let Some(why) = mount::skip_reason() {
         return skip(&why);
     }
@@ -532,7 +531,7 @@ fn a_restore_whose_last_step_would_not_fit_changes_no_key_and_stops_no_node() {
         mount::small_tmpfs(&home.join("state"));
     });
     let cluster = Cluster::with(Options { nodes: 3, disk, ..Options::default() });
-    let [node, lagging] = [0, 1].map(|at| &cluster.nodes[cluster.followers()[at]]);
+    let node = &cluster.nodes[cluster.followers()[0]];
     mount::grow_tmpfs(&node.state_dir);
     // The others' disk of the state has room for two copies of these and the reserve, but not for three copies.
     for n in 0..68 {
@@ -540,18 +539,17 @@ fn a_restore_whose_last_step_would_not_fit_changes_no_key_and_stops_no_node() {
     }
     let archive = cluster.dir.join("big.kbs");
     konsulctl::run_ok(node, &format!("snapshot save {}", archive.display()));
-    let assert_refused = |options: &str| {
-        let refusal = konsulctl::run_failing(node, &format!("snapshot restore {} {options}", archive.display()));
-        assert!(refusal.contains("too few servers have space") && refusal.contains("nothing was changed"), "{refusal}");
-    };
-    assert_refused("--dry-run");
-    // The space for an archive in Consul's format is checked only when its keys are staged.
-    let saved = Http::with_timeout(node.http, Duration::from_secs(120)).get("/v1/snapshot").unwrap();
-    fs::write(&archive, saved.body).unwrap();
+    let restore = |options: &str| format!("snapshot restore {} {options}", archive.display());
+    konsulctl::run_ok(node, &restore("--yes"));
+    cluster.nodes[cluster.leader()].wait_log(&["had replaced or abandoned were deleted"]);
+    for n in 0..68 {
+        assert!(node.client().put(&format!("more/{n}"), "", &VALUE).unwrap().is_true());
+    }
     wait_written(&cluster, "later");
-    let frozen = mount::freeze(&lagging.data_dir);
-    assert_refused("--yes");
-    drop(frozen);
+    for options in ["--dry-run", "--yes"] {
+        let refusal = konsulctl::run_failing(node, &restore(options));
+        assert!(refusal.contains("too few servers have space") && refusal.contains("nothing was changed"), "{refusal}");
+    }
     wait_written(&cluster, "after");
     assert_eq!(node.get("/v1/kv/later").unwrap().status, 200);
 }

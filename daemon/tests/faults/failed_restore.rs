@@ -2,6 +2,8 @@
 //!
 //! The servers are far apart, and the archive needs many round trips for each step. So the test can act while a step runs.
 
+mod switch;
+
 use super::distance::relay;
 use crate::support::archives::put;
 use crate::support::cluster::Formation;
@@ -101,6 +103,21 @@ fn save_lost_cluster(file: &str) -> String {
     root
 }
 
+/// Starts the servers and forms their cluster. Returns the round-trip time between them, which is zero at first.
+fn start_behind_relays(cluster: &Cluster, relays: &Runtime) -> watch::Sender<Duration> {
+    let round_trip = watch::Sender::new(Duration::ZERO);
+    for node in cluster.nodes.iter().chain(&cluster.spare) {
+        let listener = relays.block_on(TcpListener::bind((node.http.ip(), 8301))).unwrap();
+        node.replace_in_config("[peer]\n", &format!("[peer]\nadvertise = \"{}\"\n", listener.local_addr().unwrap()));
+        relays.spawn(relay(listener, SocketAddr::new(node.http.ip(), 8300), round_trip.subscribe()));
+        node.start();
+        node.wait_joinable();
+    }
+    konsulctl::form_and_join(&cluster.nodes);
+    cluster.wait_healthy();
+    round_trip
+}
+
 impl Scene {
     fn new(relays: &Runtime) -> Scene {
         let formation = Formation::Custom("form = \"init\"".to_owned());
@@ -108,19 +125,7 @@ impl Scene {
         let cluster = Cluster::prepare(Options { nodes: 3, spare: 1, formation, raft, ..Options::default() });
         let file = cluster.dir.join("lost.kbs").display().to_string();
         let root = save_lost_cluster(&file);
-        let round_trip = watch::Sender::new(Duration::ZERO);
-        for node in cluster.nodes.iter().chain(&cluster.spare) {
-            let listener = relays.block_on(TcpListener::bind((node.http.ip(), 8301))).unwrap();
-            node.replace_in_config(
-                "[peer]\n",
-                &format!("[peer]\nadvertise = \"{}\"\n", listener.local_addr().unwrap()),
-            );
-            relays.spawn(relay(listener, SocketAddr::new(node.http.ip(), 8300), round_trip.subscribe()));
-            node.start();
-            node.wait_joinable();
-        }
-        konsulctl::form_and_join(&cluster.nodes);
-        cluster.wait_healthy();
+        let round_trip = start_behind_relays(&cluster, relays);
         let token = konsulctl::run_ok(&cluster.nodes[0], "cluster generate-token --role learner");
         konsulctl::run_ok(&cluster.spare[0], &format!("cluster join {token}"));
         put(&cluster.nodes[0], "color", "old");

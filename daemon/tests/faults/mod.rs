@@ -27,6 +27,7 @@ mod diverged;
 mod doctor;
 mod documented_commands;
 mod encryption;
+mod exact_restore;
 mod examples;
 mod external_checks;
 mod failed_restore;

@@ -293,3 +293,35 @@ fn a_restore_into_the_previous_version_warns_of_another_datacenter() {
         assert!(printed.contains("was fra1, and is dc1"), "{printed}");
     }
 }
+
+#[test]
+#[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
+fn restores_before_and_after_the_upgrade_is_finalized_replay_from_one_archived_log() {
+    let (before, own) = (previous_binary(), own_binary());
+    let cluster = Cluster::with(Options { nodes: 3, binary: Some(before), ..Options::default() });
+    let node = &cluster.nodes[0];
+    let [file, place] = ["own.kbs", "backups"].map(|name| cluster.dir.join(name).display().to_string());
+    konsulctl::run_ok(node, "kv put color archived");
+    konsulctl::run_ok(node, &format!("snapshot save {file}"));
+    konsulctl::run_ok(node, &format!("snapshot follow --to {place} --once"));
+    let mut indexes = Vec::new();
+    let mut restore = || {
+        konsulctl::run_ok(node, "kv put color later");
+        konsulctl::run_ok(node, &format!("snapshot restore {file} --yes"));
+        cluster.assert_digests_equal();
+        indexes.push(node.status().unwrap().node.applied_index);
+        konsulctl::run_ok(node, &format!("snapshot follow --to {place} --once"));
+    };
+    for next in &cluster.nodes {
+        restore();
+        swap_binary(next, &own, true);
+        cluster.wait_healthy();
+    }
+    restore();
+    konsulctl::run_ok(node, "upgrade finalize");
+    restore();
+    restore();
+    for index in indexes {
+        assert_eq!(konsulctl::run_ok(node, &format!("snapshot get {place} color --at-index {index}")), "archived");
+    }
+}

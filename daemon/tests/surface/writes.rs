@@ -178,8 +178,8 @@ fn check_processed(response: &RawResponse, status: u16, what: &str) {
     let body = String::from_utf8_lossy(&response.body);
     assert_eq!(response.status, status, "{what}: {body}");
     assert!(!was_sent_elsewhere(response), "{what}");
-    // The response to a restore also has `dry_run`, and that of access control has `bootstrapped` and `key_list`, all false.
-    let reported = ["dry_run", "bootstrapped", "key_list"].map(|name| format!("\"{name}\":false"));
+    // The response to a restore also has `dry_run`, its abort `running`, and access control has `bootstrapped` and `key_list`, all false.
+    let reported = ["dry_run", "running", "bootstrapped", "key_list"].map(|name| format!("\"{name}\":false"));
     let others = reported.iter().fold(body.to_string(), |rest, reported| rest.replace(reported, ""));
     assert!(!others.contains("false"), "{what}: {body}");
 }

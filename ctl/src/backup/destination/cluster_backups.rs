@@ -74,6 +74,11 @@ impl ClusterBackups {
         Self { archives, segments, now_ms }
     }
 
+    /// Whether the archives are of more than one epoch.
+    pub(crate) fn has_several_epochs(&self) -> bool {
+        self.archives.windows(2).any(|pair| pair[0].epoch != pair[1].epoch)
+    }
+
     /// Keeps only the files of this epoch. Returns whether it has an archive.
     pub(crate) fn retain_epoch(&mut self, epoch: u32) -> bool {
         self.archives.retain(|archive| archive.epoch == epoch);

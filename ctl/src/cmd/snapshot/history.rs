@@ -1,13 +1,13 @@
 //! `konsulctl snapshot get` and `diff`: print keys of an earlier time, and what has changed since. Only `--restore` writes to the cluster,
 //! and it uses normal writes.
 
-use super::{options::DecryptionKeyArgs, restore::omitted_keys_note};
+use super::{exact_command::ExactCommand, options::DecryptionKeyArgs, restore::omitted_keys_note};
 use crate::{
     apply::plan::is_lock,
     backup::{
         destination::location::BackupLocation,
         point_in_time::{PointInTime, RestoreSource},
-        time_parser,
+        time_parser::{self, GivenTime},
     },
     client::path::Path,
     cmd::konsuld::KonsuldArgs,
@@ -23,13 +23,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
+const WRITE_BACK: &str = "To write exactly these earlier values back";
+const LOCKS_NOTE: &str = "Note: the value of a lock names its holder, and an earlier one would name a former holder. To \
+                          write it anyway, pass the output of `konsulctl snapshot get --raw` to `konsulctl kv put KEY -`";
+
 /// The point in time to look at.
 #[derive(Debug, Clone, clap::Args)]
 #[group(id = "moment", required = true, multiple = false)]
 struct TimeOrIndexArgs {
     /// Time of the state: "2026-12-20 14:02 UTC", "14:02" in local time, "10m ago"
-    #[arg(long, value_name = "TIME", alias = "to-time", value_parser = time_parser::parse)]
-    at: Option<u64>,
+    #[arg(long, value_name = "TIME", alias = "to-time", value_parser = time_parser::parse_given)]
+    at: Option<GivenTime>,
     /// State after this log entry
     #[arg(long, value_name = "INDEX", alias = "to-index")]
     at_index: Option<u64>,
@@ -82,8 +86,8 @@ pub(crate) struct DiffArgs {
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
     /// The later time
-    #[arg(long, value_name = "TIME", default_value = "0s ago", value_parser = time_parser::parse)]
-    and: u64,
+    #[arg(long, value_name = "TIME", default_value = "0s ago", value_parser = time_parser::parse_given)]
+    and: GivenTime,
 }
 
 /// Maps each key to its value in base64 and its flags.
@@ -95,11 +99,14 @@ struct PastKeys {
     /// The keys that existed only while a session held them.
     session_bound_keys: BTreeSet<Vec<u8>>,
     cluster_id: String,
+    /// The user's command, for exactly this point in time.
+    exact_command: ExactCommand,
 }
 
 impl PastKeys {
-    fn from_entries(entries: Vec<Value>, cluster_id: String) -> anyhow::Result<Self> {
-        let mut then = Self { keys: ValuesByKey::new(), session_bound_keys: BTreeSet::new(), cluster_id };
+    fn from_entries(entries: Vec<Value>, cluster_id: String, exact_command: ExactCommand) -> anyhow::Result<Self> {
+        let mut then =
+            Self { keys: ValuesByKey::new(), session_bound_keys: BTreeSet::new(), cluster_id, exact_command };
         for entry in entries {
             let is_ephemeral = entry["ephemeral"] == true;
             let entry = ExportedEntry::deserialize(&entry)?;
@@ -143,12 +150,17 @@ impl PastStateArgs {
             )
             .await?;
         context.output.note(&then.describe());
-        PastKeys::from_entries(then.keys(prefix, &self.konsuld.runner())?, then.replay.archive.cluster_id)
+        let exact_command = ExactCommand::for_state(&then);
+        PastKeys::from_entries(
+            then.keys(prefix, &self.konsuld.runner())?,
+            then.replay.archive.cluster_id,
+            exact_command,
+        )
     }
 }
 
 pub(super) async fn get(args: &GetArgs, context: &Context) -> anyhow::Result<Exit> {
-    let PastKeys { keys: mut found, session_bound_keys, cluster_id } =
+    let PastKeys { keys: mut found, session_bound_keys, cluster_id, exact_command } =
         args.past_state.keys_at(&args.past_state.at, &args.key, context).await?;
     let is_prefix = args.key.ends_with('/') || args.key.is_empty();
     if !is_prefix {
@@ -171,8 +183,17 @@ pub(super) async fn get(args: &GetArgs, context: &Context) -> anyhow::Result<Exi
             present.iter().filter(|entry| is_lock(entry)).filter_map(|entry| found.remove(entry.name())).count();
         if locks > 0 {
             left_out += &format!("; {} left unchanged", output::count_with_noun(to_u64(locks), "lock"));
+            context.output.note(LOCKS_NOTE);
         }
-        return restore_keys(&found, &left_out, context).await;
+        if found.is_empty() {
+            bail!("nothing was restored{left_out}");
+        }
+        let restored = restore_keys(&found, &left_out, context).await;
+        exact_command.suggest_if_failed(&restored, context);
+        return restored;
+    }
+    if !args.raw {
+        exact_command.with("--restore").suggest(WRITE_BACK, context);
     }
     if let (1, Some((value, _)), false) = (found.len(), found.values().next(), context.output.is_json()) {
         let value = STANDARD.decode(value)?;
@@ -208,9 +229,6 @@ async fn check_same_cluster(of: &str, context: &Context) -> anyhow::Result<()> {
 
 /// Writes these keys into the cluster. `left_out` explains why others are not among them.
 async fn restore_keys(found: &ValuesByKey, left_out: &str, context: &Context) -> anyhow::Result<Exit> {
-    if found.is_empty() {
-        bail!("nothing was restored{left_out}");
-    }
     let write = |(key, (value, flags)): (&Vec<u8>, &(String, u64))| {
         Ok(writes::KeyWrite { key: key.clone(), value_and_flags: Some((STANDARD.decode(value)?, *flags)), index: None })
     };
@@ -231,7 +249,8 @@ struct ChangedKey {
 }
 
 pub(super) async fn diff(args: &DiffArgs, context: &Context) -> anyhow::Result<Exit> {
-    let before = args.past_state.keys_at(&args.past_state.at, &args.prefix, context).await?.keys;
+    let PastKeys { keys: before, exact_command, .. } =
+        args.past_state.keys_at(&args.past_state.at, &args.prefix, context).await?;
     let later = TimeOrIndexArgs { at: Some(args.and), at_index: None };
     let after = args.past_state.keys_at(&later, &args.prefix, context).await?.keys;
     let gone = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key, "deleted"));
@@ -242,6 +261,12 @@ pub(super) async fn diff(args: &DiffArgs, context: &Context) -> anyhow::Result<E
     });
     let mut changes: Vec<(&Vec<u8>, &str)> = gone.chain(rest).collect();
     changes.sort_unstable();
+    // `get` takes any other prefix for one key.
+    if args.prefix.is_empty() || args.prefix.ends_with('/') || before.keys().eq([args.prefix.as_bytes()]) {
+        exact_command.diff_as_get(&args.prefix).with("--restore").suggest(WRITE_BACK, context);
+    } else {
+        exact_command.suggest("To compare exactly this earlier state again", context);
+    }
     let changes: Vec<ChangedKey> =
         changes.into_iter().map(|(key, change)| ChangedKey { key: display_key(key), change }).collect();
     let row = |change: &ChangedKey| output::row(&[&change.change, &change.key]);

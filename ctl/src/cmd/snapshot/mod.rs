@@ -1,6 +1,7 @@
 //! `konsulctl snapshot`: saves, verifies, inspects and restores backups.
 
 mod backup;
+mod exact_command;
 mod follow;
 mod history;
 mod options;
@@ -94,7 +95,7 @@ pub(crate) enum SnapshotCommand {
                       Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the archive belongs to another cluster or \
                       datacenter, this host \
                       already has data, or the state of that time is not known for certain: nothing was changed, 4 \
-                      damaged, 5 made by a newer version, 10 no leader"
+                      damaged, 5 made by a newer version, 10 no leader, 130 interrupted"
     )]
     Restore(RestoreArgs),
     /// Archive the log continuously, for point-in-time recovery

@@ -93,8 +93,8 @@ impl LogRetentionArgs {
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct PointInTimeArgs {
     /// The state at this time, from an archive and the log after it: "2026-12-20 14:02 UTC", "14:02" in local time, "10m ago"
-    #[arg(long = "at", alias = "to-time", value_name = "TIME", conflicts_with = "to_index", value_parser = time_parser::parse)]
-    to_time: Option<u64>,
+    #[arg(long = "at", alias = "to-time", value_name = "TIME", conflicts_with = "to_index", value_parser = time_parser::parse_given)]
+    to_time: Option<time_parser::GivenTime>,
     /// The state after this log entry
     #[arg(long = "at-index", alias = "to-index", value_name = "INDEX")]
     to_index: Option<u64>,

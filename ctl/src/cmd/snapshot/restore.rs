@@ -1,6 +1,7 @@
 //! `konsulctl snapshot restore`: asks for confirmation before it replaces anything.
 
 use super::{
+    exact_command::ExactCommand,
     options::{DecryptionKeyArgs, PointInTimeArgs, RestoreSafetyArgs},
     restore_summary::{self as summary, revoked_tokens_warning},
     show::describe_archive,
@@ -88,6 +89,7 @@ pub(crate) async fn run(restore: RestoreArgs, context: &Context) -> anyhow::Resu
     let safety = safety.options();
     let konsuld = konsuld.runner();
     let mut then = None;
+    let mut exact = None;
     let fetched;
     let readable = if point_in_time.is_given() || file.is_directory(context).await? {
         let (decryption_key, konsuld) = (&decryption_key, &konsuld);
@@ -106,17 +108,30 @@ pub(crate) async fn run(restore: RestoreArgs, context: &Context) -> anyhow::Resu
         if let Some(earlier) = made.predecessor.as_ref().filter(|_| only.is_empty()) {
             earlier.require_user_keys(&made.archive, options_for_hints, konsuld, context)?;
         }
+        exact = Some(ExactCommand::for_state(made));
         &made.archive
     } else {
         fetched = file.fetch(context).await?.decrypted(&decryption_key)?;
         &fetched
     };
-    if empty_host {
-        return restore_empty_host(readable, config.as_deref(), &konsuld, context);
+    let done = if empty_host {
+        restore_empty_host(readable, config.as_deref(), &konsuld, context)
+    } else if only.is_empty() {
+        Box::pin(restore_all(readable, safety, context)).await
+    } else {
+        Box::pin(restore_acl(readable, &only, safety, context)).await
+    };
+    if let Some(exact) = exact {
+        exact.suggest_if_failed(&done, context);
+        if safety.dry_run && done.is_ok() {
+            exact.without("--dry-run").suggest("To restore exactly this state", context);
+        }
     }
-    if !only.is_empty() {
-        return Box::pin(restore_acl(readable, &only, safety, context)).await;
-    }
+    done
+}
+
+/// Replaces the state of a running cluster.
+async fn restore_all(readable: &ArchiveFile, safety: RestoreOptions, context: &Context) -> anyhow::Result<Exit> {
     if safety.dry_run || !safety.yes {
         let Some(question) = verify_and_preview(readable, safety, context).await? else { return Ok(Exit::Done) };
         confirm(&question, "restoring replaces all keys in the cluster; use --yes to confirm it", context)?;

@@ -1,6 +1,7 @@
 //! `konsulctl snapshot rollback`: replaces the state of a running cluster by a backup, after a backup of the current state.
 
 use super::{
+    exact_command::ExactCommand,
     options::{DecryptionKeyArgs, PointInTimeArgs, RecipientsArgs},
     restore, settings,
 };
@@ -24,6 +25,7 @@ use crate::{
     context::Context,
     exit::{Exit, ExitError, precondition_error, usage_error},
     format::duration::now_ms,
+    host::interrupt::fail_on_ctrl_c,
     precondition,
 };
 use anyhow::anyhow;
@@ -91,7 +93,10 @@ pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Re
             &fetched
         }
     };
+    let exact = state.as_ref().map(ExactCommand::for_state);
     if dry_run {
+        let confirmed = exact.map(|exact| exact.without("--dry-run").without("--yes").with("--yes"));
+        confirmed.iter().for_each(|command| command.suggest("To restore exactly this state", context));
         return Ok(Exit::Done);
     }
     let backup = if rollback.no_backup { "without a backup of it" } else { "after a backup of it" };
@@ -100,6 +105,7 @@ pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Re
         rollback.save_current_state(context).await?;
     }
     let restored = replace_state(readable, how, context).await;
+    exact.iter().for_each(|command| command.suggest_if_failed(&restored, context));
     if restored.is_err() && rollback.archive.is_none() && !rollback.no_backup {
         let text = format!(
             "to try again, specify the archive {archive}, because the newest one is now the backup of the current state"
@@ -108,8 +114,12 @@ pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Re
     }
     let restored = restored?;
     context.output.print_step_result("restore", &restored, || restored.describe(readable.name()))?;
-    report_silent_agents(context).await?;
-    compare_nodes(context).await
+    // Since the restore, Ctrl-C no longer ends the process by itself.
+    fail_on_ctrl_c(Box::pin(async {
+        report_silent_agents(context).await?;
+        compare_nodes(context).await
+    }))
+    .await
 }
 
 impl RollbackArgs {
@@ -154,8 +164,9 @@ impl RollbackArgs {
         if let Some(earlier) = &state.predecessor {
             earlier.require_user_keys(&state.archive, options_for_hints, &konsuld, context)?;
         }
-        restore::verify_and_preview(&state.archive, how, context).await?;
-        Ok(Some(state))
+        let verified = restore::verify_and_preview(&state.archive, how, context).await;
+        ExactCommand::for_state(&state).suggest_if_failed(&verified, context);
+        verified.map(|_| Some(state))
     }
 
     /// Returns the archive after the cluster has accepted it in a dry run.

@@ -17,6 +17,7 @@ use crate::http::route::{
     Handler, Method, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
 use crate::http::routes::snapshot::consul::spool_upload;
+use crate::http::routes::snapshot::restore_steps::{restore_signals, run_audited};
 use crate::http::routes::{acl, agent, prepared_query, session};
 use crate::raft::Consistency;
 use konsul_api::acl::rollback_token_description;
@@ -188,13 +189,9 @@ async fn replace_keys(context: &MemberContext, request: &ApiRequest<'_>, body: U
     }));
     let attempt = AuditedOperation::begin(context, request, event::KV_RESTORE, format!("{count} keys of Consul"));
     let consensus = context.cluster.consensus.clone();
-    // Runs in its own task, so that a client that disconnects leaves no staged entries behind.
-    let replacing = context.tasks.spawn(async move {
-        let replaced = backup::replace_all_keys(&consensus, origin, count, chunks).await.map_err(ApiError::from);
-        attempt.record_result(&replaced);
-        replaced
-    });
-    Ok(request.respond_json(&replacing.await??.index.get()))
+    let signals = restore_signals(context);
+    let replacing = async move { backup::replace_all_keys(&consensus, origin, count, chunks, signals).await };
+    Ok(request.respond_json(&run_audited(context, attempt, replacing).await?.index.get()))
 }
 
 fn read_entries(mut lines: File, value_bytes_max: u64, to: &mut ChunkSender) -> Result<(), String> {

@@ -18,7 +18,7 @@ mod units;
 
 use crate::config::{Args, Config, OfflineCommand};
 use crate::metrics::Metrics;
-use crate::storage::{self, InspectError, OfflineNodeSummary, OpenError, Storage};
+use crate::storage::{self, InspectError, OfflineNodeSummary, OpenError, Storage, StorageConfig};
 use crate::telemetry::{self, chain};
 use crate::watch::Watches;
 use konsul_api::epoch;
@@ -88,8 +88,12 @@ fn epoch_after(before: u32) -> CommandResult<u32> {
 
 /// Opens the storage of the configured node, to change it.
 fn open_storage(config: &Config) -> Result<Storage, OpenError> {
+    open_storage_at(config, &config.storage())
+}
+
+fn open_storage_at(config: &Config, storage: &StorageConfig) -> Result<Storage, OpenError> {
     let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
-    Storage::open(&config.storage(), Watches::new(), &metrics.storage)
+    Storage::open(storage, Watches::new(), &metrics.storage)
 }
 
 /// Returns a runtime for requests to other hosts. It starts no thread before the first request, so the user can still be switched.

@@ -1,11 +1,12 @@
 //! Restores an archive on a host without a node. The result is a new cluster that continues from the state in the archive.
 //!
 //! The cluster keeps its identity and gets a new recovery epoch, so that it refuses nodes of the lost cluster if they return.
+//! All files are written to a draft, so an interrupted restore leaves either nothing or the whole node.
 
 use super::archive::{archive_failure, open};
 use super::owner::switch_to_dir_owner;
 use super::survey::require_lost_majority;
-use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, command_failure, epoch_after, open_storage};
+use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, command_failure, epoch_after, open_storage_at};
 use crate::audit::{event, format_origin};
 use crate::backup::{
     EphemeralKeys, Header, ReindexError, ReindexOutcome, first_index_after_jump, reindex_restored_state,
@@ -17,7 +18,7 @@ use crate::config::Config;
 use crate::durable;
 use crate::node::datacenter;
 use crate::raft_types::NodeInfo;
-use crate::storage::{Identity, OpenError};
+use crate::storage::{DraftNode, Identity, OpenError};
 use crate::telemetry::chain;
 use konsul_api::archive::OfflineRestoreResponse;
 use konsul_api::number::to_u64;
@@ -39,9 +40,7 @@ enum InstallError {
 pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRestoreResponse> {
     let data_dir = &config.storage.data_dir;
     let refused = |why: String| (EXIT_PRECONDITION, format!("{why}; nothing was changed"));
-    if data_dir.join("raft").exists() || data_dir.join("snap").exists() {
-        return Err(refused(format!("{} already contains the data of a node: move it away first", data_dir.display())));
-    }
+    require_no_node(data_dir)?;
     if config.cluster.uses_init_or_join() {
         let why = "the certificate authority of this cluster was lost with its hosts: form a new cluster with \
                    `konsulctl cluster init`, then run `konsulctl snapshot restore --allow-cluster-change`";
@@ -53,6 +52,9 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
     switch_to_dir_owner(data_dir, Some(&config.storage.state_dir))?;
     durable::create_dir_all(data_dir)
         .map_err(|error| command_failure(format!("make {}", data_dir.display()), &error))?;
+    let draft = DraftNode::begin(data_dir).map_err(|error| refused(chain(&error)))?;
+    // An earlier restore may have been interrupted when its draft was complete.
+    require_no_node(data_dir)?;
     let restored = archive.test_restore(data_dir, u64::MAX).map_err(|error| archive_failure(path, &error))?;
     let header = &archive.header;
     let first = first_index_after_jump(header.last_log_id.index);
@@ -60,8 +62,8 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
         count_tokens(restored.store()).map_err(|error| command_failure("count access tokens".to_owned(), &error))?;
     let keys = count_keys(restored.store()).map_err(|error| command_failure("count keys".to_owned(), &error))?;
     let name = config.node.name.clone();
-    let epoch = begin_epoch(data_dir, header, &name)?;
-    let datacenter = adopt_datacenter(config, ReportedDatacenter(archive.datacenter.clone()))?;
+    let epoch = begin_epoch(&draft.dir(), header, &name)?;
+    let datacenter = adopt_datacenter(config, &draft.dir(), ReportedDatacenter(archive.datacenter.clone()))?;
     let (what, from) =
         (format!("{keys} keys of archive {}, into an empty host", archive.info().id), format_origin("", &name));
     let row = AuditEvent {
@@ -83,7 +85,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
             let identity =
                 Identity { cluster_id: header.cluster_id, node_id, name: name.clone(), is_founder: false, epoch };
             let term = header.last_log_id.committed_leader_id().term + 1;
-            let mut storage = open_storage(config)?;
+            let mut storage = open_storage_at(config, &draft.storage_config(config.storage()))?;
             let runtime = tokio::runtime::Builder::new_current_thread().build()?;
             runtime.block_on(async {
                 storage.bootstrap_from(restored.store(), identity, info, (term, forwarded.last_index.get())).await?;
@@ -91,18 +93,28 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
             })?;
             Ok(forwarded)
         });
-    let ReindexOutcome { node_id, last_index } = kept.map_err(|error| {
-        let text = format!("{}; remove what is in {} and try again", chain(&error), data_dir.display());
-        (EXIT_FAILED, text)
-    })?;
+    let ReindexOutcome { node_id, last_index } =
+        kept.map_err(|error| (EXIT_FAILED, format!("{}; nothing was changed", chain(&error))))?;
+    draft.publish().map_err(|error| (EXIT_FAILED, chain(&error)))?;
     let cluster_id = uuid::Uuid::from_bytes(header.cluster_id).to_string();
     let index = last_index.get();
     Ok(OfflineRestoreResponse { archive: archive.info(), cluster_id, epoch, name, node_id, index, tokens, datacenter })
 }
 
+fn require_no_node(data_dir: &Path) -> CommandResult<()> {
+    if !data_dir.join("raft").exists() && !data_dir.join("snap").exists() {
+        return Ok(());
+    }
+    let dir = data_dir.display();
+    Err((
+        EXIT_PRECONDITION,
+        format!("{dir} already contains the data of a node: move it away first; nothing was changed"),
+    ))
+}
+
 /// Stores the name in the archive, as a joining server stores that of its cluster. Returns the name that the node will use.
-fn adopt_datacenter(config: &Config, archived: ReportedDatacenter) -> CommandResult<String> {
-    datacenter::store_name(config, &archived).map_err(|error| (EXIT_FAILED, chain(&error)))?;
+fn adopt_datacenter(config: &Config, data_dir: &Path, archived: ReportedDatacenter) -> CommandResult<String> {
+    datacenter::store_name_in(data_dir, &archived).map_err(|error| (EXIT_FAILED, chain(&error)))?;
     let adopted = archived.0.filter(|_| config.cluster.datacenter.is_none());
     Ok(adopted.unwrap_or_else(|| config.http.datacenter.clone()))
 }

@@ -133,7 +133,8 @@ impl View {
         after: Option<&[u8]>,
     ) -> Result<impl Iterator<Item = Result<Entry<'v>, StateError>> + use<'v, 'p>, StateError> {
         let records = self.store.tables.at(KV).scan_prefix_after(&self.txn, prefix, after)?;
-        Ok(records.map(|record| record.and_then(|(key, value)| decode_entry(key, value))))
+        let switch_index = self.store.tables.switch.index;
+        Ok(records.map(move |record| record.and_then(|(key, value)| decode_entry(key, value, switch_index))))
     }
 
     /// Calls `each` for the keys under a prefix until it breaks. The keys are cut as in [`View::kv_keys`], and records with the same cut

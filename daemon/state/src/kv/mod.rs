@@ -17,5 +17,5 @@ pub use tree_deletion::{DeletionTarget, STEP_KEYS_MAX};
 pub use write::KvWrite;
 
 pub(crate) use dry_run::DryRun;
-pub(crate) use record::{EntryHead, decode, entries_under, get, invalid_key_reason};
+pub(crate) use record::{EntryHead, RestoredHead, decode, entries_under, get, invalid_key_reason};
 pub(crate) use write::{WriteEffect, invalid_write_reason, put_with_lock_change, write};

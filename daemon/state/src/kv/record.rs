@@ -28,6 +28,8 @@ pub struct Entry<'v> {
 const RECORD_VERSION: u8 = 1;
 /// The version of a record with a stamp between head and value. It is written since cluster version 4.
 const STAMPED_RECORD_VERSION: u8 = 2;
+/// The version of a record that a restore has staged since cluster version 7, see [`RestoredHead`].
+const RESTORED_RECORD_VERSION: u8 = 3;
 /// The size of the version, four u64 and the session flag.
 const HEAD_BYTES: usize = 34;
 const SESSION_BYTES: usize = 16;
@@ -48,9 +50,9 @@ impl EntryHead {
         EntryHead { flags, create_index: index.get(), modify_index: index.get(), lock_index: 0, session: None }
     }
 
-    /// Decodes a record, and returns its head and its value.
-    pub(crate) fn decode(record: &[u8]) -> Result<(EntryHead, &[u8]), DecodeError> {
-        let RecordParts { head, value, .. } = RecordParts::decode(record)?;
+    /// Decodes a record, and returns its head and its value. See [`RecordParts::decode`].
+    pub(crate) fn decode(record: &[u8], switch_index: u64) -> Result<(EntryHead, &[u8]), DecodeError> {
+        let RecordParts { head, value, .. } = RecordParts::decode(record, switch_index)?;
         Ok((head, value))
     }
 
@@ -71,23 +73,68 @@ impl EntryHead {
     }
 }
 
+/// The head of a restored entry. It is written before the commit of the restore, so it has neither a modify index nor a stamp.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RestoredHead {
+    pub(crate) flags: u64,
+    pub(crate) create_index: u64,
+    pub(crate) lock_index: u64,
+}
+
+impl RestoredHead {
+    const BYTES: usize = 25;
+
+    /// Encodes the head, which precedes the value.
+    pub(crate) fn encode(&self) -> [u8; RestoredHead::BYTES] {
+        let mut bytes = [RESTORED_RECORD_VERSION; RestoredHead::BYTES];
+        let numbers = [self.flags, self.create_index, self.lock_index].map(u64::to_le_bytes);
+        bytes[1..].copy_from_slice(numbers.as_flattened());
+        bytes
+    }
+
+    /// Decodes a restored record, and returns its head and its value.
+    pub(crate) fn decode(record: &[u8]) -> Result<(RestoredHead, &[u8]), DecodeError> {
+        let mut from = Reader::new(record);
+        from.expect_version("kv record version", RESTORED_RECORD_VERSION)?;
+        let head = RestoredHead {
+            flags: u64::from_le_bytes(from.array("flags")?),
+            create_index: u64::from_le_bytes(from.array("create index")?),
+            lock_index: u64::from_le_bytes(from.array("lock index")?),
+        };
+        Ok((head, from.rest()))
+    }
+
+    /// Returns the head after the commit. An archive of another cluster may have create indexes that this log has not reached, or none.
+    fn committed_at(self, index: u64) -> EntryHead {
+        let RestoredHead { flags, create_index, lock_index } = self;
+        let create_index = if create_index == 0 { index } else { create_index.min(index) };
+        EntryHead { flags, create_index, modify_index: index, lock_index, session: None }
+    }
+}
+
 /// A decoded record.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RecordParts<'t> {
     /// The whole record.
     pub(crate) record: &'t [u8],
     pub(crate) head: EntryHead,
-    /// The encoded stamp of the value with its length, see [`super::history`]; empty if the value was written before cluster version 4.
+    /// The encoded stamp of the value with its length, see [`super::history`]; empty if the value was written before cluster version 4,
+    /// or if the record is a restored one.
     pub(crate) stamp: &'t [u8],
     pub(crate) value: &'t [u8],
 }
 
 impl<'t> RecordParts<'t> {
-    pub(crate) fn decode(record: &'t [u8]) -> Result<RecordParts<'t>, DecodeError> {
+    /// Decodes a record. `switch_index` is that of the last restore; 0 will do where no current key of a restore is read.
+    pub(crate) fn decode(record: &'t [u8], switch_index: u64) -> Result<RecordParts<'t>, DecodeError> {
         let mut from = Reader::new(record);
         let version = from.u8("kv record version")?;
+        if version == RESTORED_RECORD_VERSION {
+            let (head, value) = RestoredHead::decode(record)?;
+            return Ok(RecordParts { record, head: head.committed_at(switch_index), stamp: &[], value });
+        }
         if ![RECORD_VERSION, STAMPED_RECORD_VERSION].contains(&version) {
-            return Err(DecodeError::unknown("kv record version", version, STAMPED_RECORD_VERSION));
+            return Err(DecodeError::unknown("kv record version", version, RESTORED_RECORD_VERSION));
         }
         let head = EntryHead {
             flags: u64::from_le_bytes(from.array("flags")?),
@@ -104,6 +151,11 @@ impl<'t> RecordParts<'t> {
         let stamp = &stamp_and_value[..stamp_and_value.len() - value.len()];
         Ok(RecordParts { record, head, stamp, value })
     }
+
+    /// Whether the record has a [`RestoredHead`], whose meaning ends with the next restore.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.record.first() == Some(&RESTORED_RECORD_VERSION)
+    }
 }
 
 /// The encoded head on the stack, so that a write allocates no memory for its record.
@@ -118,12 +170,17 @@ impl EncodedHead {
     }
 }
 
-pub(crate) fn decode(record: &[u8]) -> Result<(EntryHead, &[u8]), StateError> {
-    EntryHead::decode(record).map_err(|e| KV.damaged(e))
+/// Decodes the record of a current key.
+pub(super) fn decode_parts<'t>(tables: &Tables, record: &'t [u8]) -> Result<RecordParts<'t>, StateError> {
+    RecordParts::decode(record, tables.switch.index).map_err(|e| KV.damaged(e))
 }
 
-pub(crate) fn decode_entry<'t>(key: &'t [u8], record: &'t [u8]) -> Result<Entry<'t>, StateError> {
-    let (head, value) = decode(record)?;
+pub(crate) fn decode<'t>(tables: &Tables, record: &'t [u8]) -> Result<(EntryHead, &'t [u8]), StateError> {
+    decode_parts(tables, record).map(|parts| (parts.head, parts.value))
+}
+
+pub(crate) fn decode_entry<'t>(key: &'t [u8], record: &'t [u8], switch_index: u64) -> Result<Entry<'t>, StateError> {
+    let (head, value) = EntryHead::decode(record, switch_index).map_err(|e| KV.damaged(e))?;
     Ok(Entry {
         key,
         value,
@@ -141,7 +198,7 @@ pub(crate) fn get<'t>(
     txn: &'t RoTxn<'_>,
     key: &[u8],
 ) -> Result<Option<(EntryHead, &'t [u8])>, StateError> {
-    tables.at(KV).get(txn, key)?.map(decode).transpose()
+    tables.at(KV).get(txn, key)?.map(|record| decode(tables, record)).transpose()
 }
 
 /// Returns every entry under `prefix`, in key order.
@@ -150,7 +207,9 @@ pub(crate) fn entries_under<'t, 'p>(
     txn: &'t RoTxn<'_>,
     prefix: &'p [u8],
 ) -> Result<impl Iterator<Item = Result<Entry<'t>, StateError>> + use<'t, 'p>, StateError> {
-    Ok(tables.at(KV).scan_prefix(txn, prefix)?.map(|record| record.and_then(|(key, value)| decode_entry(key, value))))
+    let switch_index = tables.switch.index;
+    let records = tables.at(KV).scan_prefix(txn, prefix)?;
+    Ok(records.map(move |record| record.and_then(|(key, value)| decode_entry(key, value, switch_index))))
 }
 
 /// Returns the index of the newest write or deletion of any key.
@@ -191,7 +250,7 @@ impl View {
     /// of the whole table; at least 1.
     pub fn kv_get(&self, key: &[u8]) -> Result<(Option<Entry<'_>>, Index), StateError> {
         if let Some((key, record)) = self.store.tables.at(KV).get_pair(&self.txn, key)? {
-            let entry = decode_entry(key, record)?;
+            let entry = decode_entry(key, record, self.store.tables.switch.index)?;
             return Ok((Some(entry), entry.modify_index));
         }
         let table = newest_kv_index(&TableIndexes::load(&self.store.tables, &self.txn)?);
@@ -218,8 +277,8 @@ mod tests {
             let head = EntryHead { flags: u64::MAX, create_index: 3, modify_index: 9, lock_index: 2, session };
             for stamp in [&b""[..], b"\x02st"] {
                 let record = [head.encode(stamp).bytes(), stamp, b"value"].concat();
-                assert_eq!(EntryHead::decode(&record), Ok((head, &b"value"[..])));
-                assert_eq!(RecordParts::decode(&record).unwrap().stamp, stamp);
+                assert_eq!(EntryHead::decode(&record, 0), Ok((head, &b"value"[..])));
+                assert_eq!(RecordParts::decode(&record, 0).unwrap().stamp, stamp);
             }
         }
     }
@@ -227,9 +286,9 @@ mod tests {
     #[test]
     fn a_record_of_a_newer_version_is_refused() {
         let mut record = EntryHead::new(Index::new(1), 0).encode(b"").bytes().to_vec();
-        record[0] = 3;
-        let unknown = DecodeError::Unknown { what: "kv record version", found: 3, known_max: 2 };
-        assert_eq!(EntryHead::decode(&record), Err(unknown));
+        record[0] = 4;
+        let unknown = DecodeError::Unknown { what: "kv record version", found: 4, known_max: 3 };
+        assert_eq!(EntryHead::decode(&record, 0), Err(unknown));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The write of a key: five kinds, alone or as part of a transaction or a batch.
 
 use super::history::{self, ChangeKind};
-use super::record::{EntryHead, RecordParts, invalid_key_reason};
+use super::record::{EntryHead, RecordParts, decode_parts, invalid_key_reason};
 use super::tombstone;
 use crate::checksum::Checksum;
 use crate::fields::variants;
@@ -155,7 +155,7 @@ pub(crate) fn head_after_write(old: Option<EntryHead>, set: &EntryContent<'_>, i
 }
 
 fn read_record_parts<'w>(w: &'w Writes<'_>, key: &[u8]) -> Result<Option<RecordParts<'w>>, StateError> {
-    w.tables.at(KV).get(&w.txn, key)?.map(RecordParts::decode).transpose().map_err(|e| KV.damaged(e))
+    w.tables.at(KV).get(&w.txn, key)?.map(|record| decode_parts(&w.tables, record)).transpose()
 }
 
 /// Writes an entry for a command that also changes its lock. A value that stays the same keeps its position in the history.
@@ -168,7 +168,7 @@ pub(crate) fn put_with_lock_change(
 ) -> Result<(), StateError> {
     let old = read_record_parts(w, key)?;
     if let Some(old) = old.filter(|old| old.head.flags == head.flags && old.value == value) {
-        let stamp = old.stamp.to_vec();
+        let stamp = history::stamp_of(&w.tables, &old);
         return w.put(KV, key, &[head.encode(&stamp).bytes(), &stamp, value]);
     }
     let change = history::effect_of_write(w, index, old.as_ref())?;
@@ -184,8 +184,7 @@ fn set(
     expected: Option<u64>,
 ) -> Result<WriteEffect, StateError> {
     let EntryContent { key, value, flags } = set;
-    let record = w.tables.at(KV).get(&w.txn, key)?;
-    let old = record.map(RecordParts::decode).transpose().map_err(|e| KV.damaged(e))?;
+    let old = read_record_parts(w, key)?;
     // The expected index 0 means that the key must be absent.
     if expected.is_some_and(|e| e != old.map_or(0, |old| old.head.modify_index)) {
         return Ok(WriteEffect::ConditionFailed);
@@ -196,7 +195,7 @@ fn set(
     let is_new = old.is_none();
     let head = head_after_write(old.map(|old| old.head), &set, index);
     let change = history::effect_of_write(w, index, old.as_ref())?;
-    let replaced = record.map(|record| Checksum::of_record(KV.number, key, record)).unwrap_or_default();
+    let replaced = old.map(|old| Checksum::of_record(w.tables.at(KV).id.number, key, old.record)).unwrap_or_default();
     w.replace(KV, key, replaced, &[head.encode(&change.stamp).bytes(), &change.stamp, value])?;
     history::record_change(w, index, key, change.previous, ChangeKind::Changed)?;
     w.indexes.set(KV, index.get());

@@ -79,7 +79,7 @@ impl ResultCollector {
             TxnOp::GetTree { prefix } => {
                 for record in tables.at(KV).scan_prefix(txn, prefix)? {
                     let (key, record) = record?;
-                    let (head, value) = kv::decode(record)?;
+                    let (head, value) = kv::decode(tables, record)?;
                     self.add(key, &head, Some(value));
                     if !self.is_complete {
                         break;

@@ -55,6 +55,7 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         ),
         ("restore-commit", Command::Restore(Restore::Commit { id: ID, entries: 1_000_000 })),
         ("restore-abort", Command::Restore(Restore::Abort { id: ID })),
+        ("restore-sweep", Command::Restore(Restore::Sweep)),
         ("token-create-voter", token_create(JoinRole::Voter)),
         ("token-create-learner", token_create(JoinRole::Learner)),
         ("token-create-agent", token_create(JoinRole::Agent)),

@@ -16,4 +16,5 @@ mod locks;
 #[path = "../../../tests/mangled/mod.rs"]
 mod mangled;
 mod model;
+mod restore;
 mod store;

@@ -3,7 +3,8 @@
 use crate::common::{TestStore, encoded, list};
 use konsul_state::{
     AdmitMember, Changes, Command, EntryList, Index, KvBatch, KvWrite, ListIndexScan, ListLimit, Outcome, RecordLoader,
-    Restore, StagedEntry, StateError, TxnEntry, TxnFailure, TxnOp, TxnOutcome, TxnResult, View,
+    Restore, StagedEntry, StateError, TxnEntry, TxnFailure, TxnOp, TxnOutcome, TxnResult, UpgradeCluster,
+    VERSION_OF_KEY_SWITCH, View,
 };
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -42,7 +43,10 @@ enum Step {
     Kv(Write),
     Txn(Vec<Op>),
     Batch(bool, Vec<Write>),
-    Restore(Vec<(&'static str, u8, u64)>),
+    /// Stages these keys, makes these writes, and commits (`true`) or aborts.
+    Restore(Vec<(&'static str, u8, u64)>, Vec<Write>, bool),
+    Sweep,
+    Finalize,
     Admit(u64),
 }
 
@@ -83,7 +87,10 @@ fn step() -> impl Strategy<Value = Step> {
         8 => write().prop_map(Step::Kv),
         5 => prop::collection::vec(op(), 0..5).prop_map(Step::Txn),
         3 => (any::<bool>(), prop::collection::vec(write(), 0..5)).prop_map(|(a, w)| Step::Batch(a, w)),
-        1 => prop::collection::vec((key(), 0..3u8, 0..20u64), 0..5).prop_map(Step::Restore),
+        2 => (prop::collection::vec((key(), 0..3u8, 0..20u64), 0..5), prop::collection::vec(write(), 0..3), prop::bool::weighted(0.8))
+            .prop_map(|(entries, writes, commits)| Step::Restore(entries, writes, commits)),
+        1 => Just(Step::Sweep),
+        2 => Just(Step::Finalize),
         1 => (0..4u64).prop_map(Step::Admit),
     ]
 }
@@ -100,6 +107,7 @@ struct Entry {
 struct Model {
     entries: BTreeMap<Vec<u8>, Entry>,
     nodes: Vec<u64>,
+    is_finalized: bool,
     /// The index of the newest change of any entry.
     table_index: u64,
 }
@@ -354,8 +362,11 @@ fn check_tombstones(view: &View) {
         Ok::<(), StateError>(())
     };
     view.each_record(collect).unwrap();
-    let [kv, tombstones, by_index] = [2, 3, 4].map(|table| tables.remove(&table).unwrap_or_default());
-    assert!(tombstones.keys().all(|key| !kv.contains_key(key)), "a tombstone outlived its key's return");
+    let [tombstones, by_index] = [3, 4].map(|table| tables.remove(&table).unwrap_or_default());
+    assert!(
+        tombstones.keys().all(|key| view.kv_get(key).unwrap().0.is_none()),
+        "a tombstone outlived its key's return"
+    );
     let expected: Vec<_> = tombstones.iter().map(|(key, index)| [&index[..], key].concat()).collect();
     assert_eq!(by_index.len(), expected.len());
     assert!(expected.iter().all(|order| by_index.contains_key(order)));
@@ -452,7 +463,12 @@ impl Run {
                 let command = Command::Batch(KvBatch { atomic: *atomic, ops: ops.clone() });
                 self.apply(&command, |m, i| m.batch(i, *atomic, &ops));
             }
-            Step::Restore(entries) => self.restore(entries),
+            Step::Restore(entries, writes, commits) => self.restore(entries, writes, *commits),
+            Step::Sweep => self.apply(&Command::Restore(Restore::Sweep), |_, _| Outcome::Restored { entries: 0 }),
+            Step::Finalize => {
+                let command = Command::Upgrade(UpgradeCluster { target_version: VERSION_OF_KEY_SWITCH });
+                self.apply(&command, |m, _| Outcome::Written(!std::mem::replace(&mut m.is_finalized, true)));
+            }
             Step::Admit(wished) => {
                 let command = Command::Admit(AdmitMember { requested_id: *wished, name: "node" });
                 self.apply(&command, |m, i| Outcome::Admitted { node_id: m.admit(i, *wished) });
@@ -460,7 +476,7 @@ impl Run {
         }
     }
 
-    fn restore(&mut self, entries: &[(&'static str, u8, u64)]) {
+    fn restore(&mut self, entries: &[(&'static str, u8, u64)], writes: &[Write], commits: bool) {
         let id = [9; 16];
         let staged: BTreeMap<&[u8], _> =
             entries.iter().map(|(k, v, create)| (k.as_bytes(), (value(*v), u64::from(*v), *create))).collect();
@@ -476,6 +492,10 @@ impl Run {
         let list = staged.iter().map(entry).collect();
         let stage = Command::Restore(Restore::Stage { id, entries: list });
         self.apply(&stage, |_, _| Outcome::Restored { entries: count });
+        writes.iter().for_each(|write| self.step(&Step::Kv(write.clone())));
+        if !commits {
+            return self.apply(&Command::Restore(Restore::Abort { id }), |_, _| Outcome::Restored { entries: 0 });
+        }
         self.apply(&Command::Restore(Restore::Commit { id, entries: count }), |m, i| {
             m.restore(i, &staged);
             Outcome::Restored { entries: count }
@@ -501,6 +521,7 @@ impl Run {
         loader.finish().unwrap();
         let loaded = loaded.store.view().unwrap();
         assert_eq!(loaded.digest().unwrap(), digest, "from the log or from a snapshot");
+        check_content(&self.model, &observe(&loaded));
         assert_eq!(loaded.applied_index().unwrap(), view.applied_index().unwrap());
         assert_eq!(view.applied_index().unwrap().get(), self.index);
     }

@@ -410,7 +410,7 @@ fn the_loader_refuses_invalid_records() {
         after_format(Record { table: 1, key: b"applied", value: b"" }),
         StateError::RecordOutOfOrder { .. }
     ));
-    let newer = after_format(Record { table: 2, key: b"k", value: &[3; 50] });
+    let newer = after_format(Record { table: 2, key: b"k", value: &[4; 50] });
     assert!(matches!(newer, StateError::DamagedRecord { table: "kv", source: DecodeError::Unknown { .. } }));
 
     let node = TestStore::new();

@@ -1,7 +1,7 @@
 //! The commands of konsulctl that use the operations of the API.
 
 /// Method, path and command of every operation, except those that only Consul's clients need.
-pub(super) const COVERAGE: [(&str, &str, &str); 109] = [
+pub(super) const COVERAGE: [(&str, &str, &str); 110] = [
     ("GET", "/v1/kv/{key}", "kv get"),
     ("PUT", "/v1/kv/{key}", "kv put"),
     ("DELETE", "/v1/kv/{key}", "kv delete"),
@@ -15,6 +15,7 @@ pub(super) const COVERAGE: [(&str, &str, &str); 109] = [
     ("GET", "/v1/cluster/log", "snapshot follow"),
     ("PUT", "/v1/cluster/archive", "snapshot restore"),
     ("PUT", "/v1/cluster/archive/acl", "snapshot restore"),
+    ("DELETE", "/v1/cluster/restore", "snapshot restore"),
     ("GET", "/v1/cluster/backup", "snapshot status"),
     ("PUT", "/v1/cluster/backup", "snapshot save"),
     ("GET", "/v1/status/leader", "status leader"),

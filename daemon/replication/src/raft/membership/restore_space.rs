@@ -1,6 +1,7 @@
 //! Asks the voters whether they have space for the last step of a restore.
 //!
-//! That step is one log entry that copies all staged keys. If a majority could not apply it, the cluster would stop until space is freed.
+//! Before cluster version 7, that step is one log entry that copies all staged keys. If a majority could not apply it, the cluster would
+//! stop until space is freed.
 
 use super::super::messages::{Request, RestoreSpace};
 use super::super::replica::{CallFailed, Peer, Replica};

@@ -97,6 +97,9 @@ impl Housekeeper {
         let is_short = self.replica.space.is_short_of_space();
         let bytes_due = if is_short {
             LOW_SPACE_SNAPSHOT_AFTER_BYTES
+        } else if self.replica.state().view().and_then(|view| view.has_keys_to_sweep()).unwrap_or(false) {
+            // The leader deletes them within seconds.
+            u64::MAX
         } else {
             // A snapshot in the middle of a restore would have the old and the new keys, and would delay its last step.
             let staged = self.replica.state().view().and_then(|view| view.staged_bytes()).unwrap_or(0);

@@ -41,6 +41,10 @@ pub(super) struct InMemoryLog {
     pub(super) last: Option<LogId>,
     pub(super) durable_index: u64,
     pub(super) tail: TailCache,
+    /// The last commit index that was that of an entry of this log, and not of a snapshot.
+    pub(super) last_committed_entry: u64,
+    /// The committed end of a log that a snapshot has replaced, until the next purge. It may not be archived yet.
+    pub(super) replaced_tail: Option<TailCache>,
     pub(super) sizes: LogSizes,
     pub(super) failure_reason: Option<String>,
     /// The last index of each uncommitted append that this node made as the leader, with the time of the append.
@@ -62,6 +66,8 @@ impl SharedLog {
                 last,
                 durable_index,
                 tail: TailCache::new(tail_bytes_max),
+                last_committed_entry: 0,
+                replaced_tail: None,
                 sizes: opened.sizes,
                 failure_reason: None,
                 append_times: VecDeque::new(),
@@ -80,6 +86,9 @@ impl SharedLog {
         let index = committed.map_or(0, |id| id.index);
         let mut inner = self.lock();
         inner.committed_and_is_dirty = (committed, true);
+        if inner.last.is_some_and(|last| index <= last.index) {
+            inner.last_committed_entry = index;
+        }
         while inner.append_times.front().is_some_and(|(last, _)| *last <= index)
             && let Some((_, since)) = inner.append_times.pop_front()
         {

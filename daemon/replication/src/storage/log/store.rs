@@ -46,8 +46,12 @@ impl LogStore {
     }
 
     /// Returns the entries `[start, end)`: at least one, and at most `bytes_max` bytes. Returns `None` if the first entry is no longer in
-    /// the log.
+    /// the log, nor among the last ones before a snapshot replaced it.
     pub fn entries(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Option<Vec<Entry>>> {
+        let replaced = self.shared.lock().replaced_tail.as_ref().map(|tail| tail.range(start, end, bytes_max));
+        if replaced.iter().flatten().next().is_some_and(|entry| entry.log_id.index == start) {
+            return Ok(replaced);
+        }
         let reader = LogReader { shared: Arc::clone(&self.shared), payload_bytes_max: bytes_max };
         let entries = reader.read(start, end, bytes_max)?;
         let is_whole = start >= end || entries.first().is_some_and(|entry| entry.log_id.index == start);
@@ -220,6 +224,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         {
             let mut inner = self.shared.lock();
+            if inner.last.is_some_and(|last| last.index < log_id.index) {
+                let mut tail = inner.tail.take();
+                tail.truncate_after(Some(inner.last_committed_entry));
+                inner.replaced_tail = Some(tail);
+            } else if inner.last_purged < Some(log_id) {
+                inner.replaced_tail = None;
+            }
             inner.last_purged = inner.last_purged.max(Some(log_id));
             inner.last = inner.last.max(inner.last_purged);
             inner.tail.purge(log_id.index);

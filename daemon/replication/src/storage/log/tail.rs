@@ -60,6 +60,11 @@ impl TailCache {
         }
     }
 
+    /// Removes all entries, and returns them.
+    pub(super) fn take(&mut self) -> TailCache {
+        std::mem::replace(self, TailCache::new(self.bytes_max))
+    }
+
     /// Removes the entries after `index`; `None` removes all.
     pub(super) fn truncate_after(&mut self, index: Option<u64>) {
         while let Some(last) = self.entries.back() {

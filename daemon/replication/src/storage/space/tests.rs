@@ -189,9 +189,12 @@ fn a_restore_needs_space_for_the_log_the_staged_keys_and_either_their_copy_or_th
     ];
     for (is_leader, data_mib, state_mib, files, [data, state]) in table {
         let disks = FreeSpaceByDisk { data: disk_of(data_mib, 99), state: state_mib.map(|free| disk_of(free, 99)) };
-        let missing = restore_demand(is_leader).missing_bytes(&disks, &files, 256 * MIB);
+        let missing = restore_demand(is_leader).missing_bytes(&disks, &files, 256 * MIB, true);
         assert_eq!(missing, MissingBytes { data: data * MIB, state: state * MIB }, "{is_leader} {disks:?} {files:?}");
     }
+    let disks = FreeSpaceByDisk { data: disk_of(200, 99), state: None };
+    let without_copy = restore_demand(false).missing_bytes(&disks, &storage_usage(0, 0, 0), 256 * MIB, false);
+    assert_eq!(without_copy, MissingBytes { data: 20 * MIB, state: 0 });
 }
 
 #[test]
@@ -199,8 +202,8 @@ fn the_old_and_the_staged_keys_have_to_fit_the_leaders_limit_of_the_state() {
     let dir = tempfile::tempdir().unwrap();
     let space = space(dir.path(), 0);
     space.measure(storage_usage(100, 240, 900)).unwrap();
-    let advice = space.shortage_for_restore(&restore_demand(true), 0);
+    let advice = space.shortage_for_restore(&restore_demand(true), 0, true);
     assert_eq!(advice.as_deref(), Some("raise `storage.map_size` well above 1020 MiB"));
-    assert_eq!(space.shortage_for_restore(&restore_demand(true), 120 * MIB), None);
-    assert_eq!(space.shortage_for_restore(&restore_demand(false), 0), None);
+    assert_eq!(space.shortage_for_restore(&restore_demand(true), 120 * MIB, true), None);
+    assert_eq!(space.shortage_for_restore(&restore_demand(false), 0, true), None);
 }

@@ -25,11 +25,10 @@ use crate::http::route::{
     Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
 use crate::http::routes::snapshot::consul::{spool_upload, streaming_body};
-use crate::http::routes::snapshot::restore_steps::{PreparedRestore, RestoredCounts};
+use crate::http::routes::snapshot::restore_steps::{PreparedRestore, RestoredCounts, restore_signals, run_audited};
 use crate::http::routes::snapshot::work_file::io_error_mapper;
 use crate::metrics;
 use crate::raft::{Consistency, NotCommitted, ProposeError};
-use crate::storage::RestoreDemand;
 use crate::telemetry::chain;
 use konsul_api::archive::{
     AclRestoreResponse, ArchiveInfo, BackupDestination, BackupOperation, BackupReport, BackupSettings, BackupStatus,
@@ -60,6 +59,13 @@ pub(crate) const ROUTES: &[Route] = &[
     .params(&[ONLY_ACL_OBJECTS, DRY_RUN, ALLOW_CLUSTER_CHANGE, PRETTY])
     .body(RequestBody::ARCHIVE)
     .handler(Handler::OnMember(|context, request, body| Box::pin(restore_acl(context, request, body)))),
+    RouteBuilder::cluster_api_write(
+        Method::Delete,
+        "/v1/cluster/restore",
+        "Abort the restores on this server that have not staged their keys yet",
+    )
+    .permission(RequiredPermission::Management)
+    .handler(Handler::OnMember(|context, request, _| Box::pin(abort_restores(context, request)))),
     RouteBuilder::cluster_api(
         Method::Get,
         "/v1/cluster/backup",
@@ -157,7 +163,9 @@ impl From<RestoreError> for ApiError {
             RestoreError::Propose { source } => source.into(),
             RestoreError::ReadLockHolders(source) => source.into(),
             RestoreError::Refused { why } => ApiError::refused_with_500(why),
+            RestoreError::Aborted => ApiError::conflict(error.to_string()),
             RestoreError::ReadArchive { .. }
+            | RestoreError::TooLittleMemory { .. }
             | RestoreError::AdvanceLogIndex { .. }
             | RestoreError::TooLittleSpace { .. } => ApiError::refused_with_500(error.to_string()),
         }
@@ -217,7 +225,7 @@ struct TrialRestore {
     restored: RestoredState,
     /// The number of its keys that are not restored.
     skipped_key_count: u64,
-    demand: RestoreDemand,
+    demand: restore_check::RestoreNeeds,
 }
 
 impl TrialRestore {
@@ -312,6 +320,7 @@ fn check_datacenter(facts: &ArchiveInfo, request: &ApiRequest<'_>) -> Result<(),
 /// `PUT`: restores an archive.
 async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let dry_run = request.query.has("dry-run");
+    let signals = restore_signals(context);
     let trial = trial_restore(context, request, body).await?;
     let RestorePlan { response: before, acl_plan, settings } =
         plan_restore(context, &trial, request.datacenter).await?;
@@ -344,16 +353,15 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
         acl_plan,
         settings,
     };
-    let tasks = context.tasks.clone();
-    // Runs in its own task, so that a client that disconnects does not leave a partial restore behind.
-    let restoring = context.tasks.spawn(async move {
-        let done = Box::pin(prepared.run(&tasks)).await.map_err(ApiError::from);
-        audited_operation.record_result(&done);
-        done
-    });
-    let (replaced, RestoredCounts { services, tenants }) = restoring.await??;
+    let restoring = prepared.run(context.tasks.clone(), signals);
+    let (replaced, RestoredCounts { services, tenants }) = run_audited(context, audited_operation, restoring).await?;
     let (key_count, index) = (replaced.key_count, replaced.index.get());
     Ok(request.respond_json(&RestoreResponse { keys: key_count, index, services, tenants, ..before }))
+}
+
+/// `DELETE /v1/cluster/restore`: returns whether a restore has got the request. Only the response of that restore has its outcome.
+async fn abort_restores(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    Ok(request.respond_json(&serde_json::json!({ "running": context.restore_abort.send(()).is_ok() })))
 }
 
 /// A report only names an archive.

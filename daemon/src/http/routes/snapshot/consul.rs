@@ -8,7 +8,7 @@ use crate::backup::consul::container::{
     self, ArchiveError, Configuration, Meta, Server, UnpackLimits, VerifiedStateFile,
 };
 use crate::backup::consul::state_file;
-use crate::backup::{self, ChunkSender};
+use crate::backup::{self, ChunkSender, RestoreFailure, RestoreOutcome, RestoreSignals};
 use crate::durable::create_unnamed_file;
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
@@ -17,6 +17,7 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, value};
 use crate::http::protocol::upload::{BodyLimit, Upload};
 use crate::http::route::{DC, Handler, Method, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder};
+use crate::http::routes::snapshot::restore_steps::{restore_signals, run_audited};
 use crate::http::routes::snapshot::work_file::io_error_mapper;
 use crate::raft::{Consensus, Status};
 use crate::tasks::TaskTracker;
@@ -134,6 +135,7 @@ impl Write for ChunkWriter {
 
 /// `PUT`: restores a snapshot.
 async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let signals = restore_signals(context);
     let limits = context.host.limits.current_owned();
     let dir = context.host.work_dir.clone();
     let archive = spool_upload(body, &dir, limits.restore_bytes_max).await?;
@@ -143,13 +145,7 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
     let what = format!("{} keys of a snapshot in the form of Consul, in place of all keys", verified.record_count);
     let attempt = AuditedOperation::begin(context, request, event::KV_RESTORE, what);
     let (consensus, tasks) = (context.cluster.consensus.clone(), context.tasks.clone());
-    // Runs in its own task, so that a client that disconnects does not leave a partial restore behind.
-    let restoring = context.tasks.spawn(async move {
-        let replaced = replace_state(consensus, tasks, verified).await;
-        attempt.record_result(&replaced);
-        replaced
-    });
-    restoring.await??;
+    run_audited(context, attempt, replace_state(consensus, tasks, verified, signals)).await?;
     Ok(headers::empty_ok())
 }
 
@@ -177,7 +173,12 @@ pub(crate) async fn spool_upload(mut body: Upload, dir: &Path, bytes_max: u64) -
 }
 
 /// Replaces all data by the verified entries.
-async fn replace_state(consensus: Consensus, tasks: TaskTracker, verified: VerifiedStateFile) -> Result<(), ApiError> {
+async fn replace_state(
+    consensus: Consensus,
+    tasks: TaskTracker,
+    verified: VerifiedStateFile,
+    signals: RestoreSignals,
+) -> Result<RestoreOutcome, RestoreFailure> {
     let (entries, origin) = (verified.record_count, verified.origin);
     let (mut chunker, chunks) = ChunkSender::channel();
     let reading = tasks.spawn_blocking(move || {
@@ -186,6 +187,5 @@ async fn replace_state(consensus: Consensus, tasks: TaskTracker, verified: Verif
     });
     // The task ends when its entries are no longer received.
     drop(reading);
-    backup::replace_all_keys(&consensus, origin, entries, chunks).await?;
-    Ok(())
+    backup::replace_all_keys(&consensus, origin, entries, chunks, signals).await
 }

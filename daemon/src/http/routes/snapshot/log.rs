@@ -95,8 +95,12 @@ async fn collect_segment_entries(context: &MemberContext, after: u64, every: Dur
     loop {
         // Entries that were read are kept, because the log is busy enough with the writes of clients.
         let last = entries.last().map_or(after, |entry| entry.log_id.index);
-        let gone = || ApiError::not_found(format!("log entry {} was removed; save an archive", last + 1));
-        let more = read_entries(context, last, SEGMENT_BYTES).await?.ok_or_else(gone)?;
+        let more = match read_entries(context, last, SEGMENT_BYTES).await? {
+            Some(more) => more,
+            // A restore may have continued the log at a higher index. The next request reports that.
+            None if !entries.is_empty() => return Ok(entries),
+            None => return Err(ApiError::not_found(format!("log entry {} was removed; save an archive", last + 1))),
+        };
         bytes += more.iter().map(entry_bytes).sum::<usize>();
         entries.extend(more);
         let is_large = bytes >= SEGMENT_BYTES / 2;

@@ -3,5 +3,5 @@
 pub(crate) mod archive;
 pub(crate) mod consul;
 pub(crate) mod log;
-mod restore_steps;
+pub(crate) mod restore_steps;
 mod work_file;

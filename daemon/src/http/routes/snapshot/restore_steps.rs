@@ -5,13 +5,42 @@
 
 use crate::backup::{
     self, AclRestorePlan, ArchiveOrigin, ChunkSender, RestoreChanges, RestoreError, RestoreFailure, RestoreOutcome,
-    RestorePart, RestoredState, SettingsRestore, StagedKeys,
+    RestorePart, RestoreSignals, RestoredState, SettingsRestore, StagedKeys,
 };
 use crate::cluster::identity::JoinPrerequisites;
+use crate::http::audited::AuditedOperation;
+use crate::http::context::MemberContext;
+use crate::http::protocol::error::ApiError;
 use crate::issuer::Issuer;
 use crate::raft::Consensus;
 use crate::tasks::TaskTracker;
 use crate::telemetry::chain;
+
+/// Returns the signals for a restore. It misses an abort that was requested before this call.
+pub(crate) fn restore_signals(context: &MemberContext) -> RestoreSignals {
+    RestoreSignals { abort: context.restore_abort.subscribe(), stop: context.stop.clone() }
+}
+
+/// Runs a restore, and records its outcome in the audit. It has its own task, so that a client that disconnects does not leave a partial
+/// restore behind.
+pub(crate) async fn run_audited<T: Send + 'static>(
+    context: &MemberContext,
+    operation: AuditedOperation,
+    restore: impl Future<Output = Result<T, RestoreFailure>> + Send + 'static,
+) -> Result<T, ApiError> {
+    let restore = Box::pin(restore);
+    let restoring = context.tasks.spawn(async move {
+        let done = restore.await;
+        let is_unknown = done.as_ref().is_err_and(|failure| failure.changes.may_have_replaced_keys());
+        let done = done.map_err(ApiError::from);
+        match &done {
+            Err(error) if is_unknown => operation.record_unknown(error.to_string()),
+            Ok(_) | Err(_) => operation.record_result(&done),
+        }
+        done
+    });
+    restoring.await?
+}
 
 /// A restore, with the parts of the node that it uses.
 pub(super) struct PreparedRestore {
@@ -33,14 +62,18 @@ pub(super) struct RestoredCounts {
 }
 
 impl PreparedRestore {
-    pub(super) async fn run(self, tasks: &TaskTracker) -> Result<(RestoreOutcome, RestoredCounts), RestoreFailure> {
+    pub(super) async fn run(
+        self,
+        tasks: TaskTracker,
+        signals: RestoreSignals,
+    ) -> Result<(RestoreOutcome, RestoredCounts), RestoreFailure> {
         let (chunker, chunks) = ChunkSender::channel();
         let archive = self.restored.store().clone();
         // The task ends when its entries are no longer received.
         drop(tasks.spawn_blocking(move || backup::send_entries(&archive, chunker)));
-        let keys = StagedKeys::stage(&self.consensus, self.origin, self.key_count, chunks).await?;
+        let keys = StagedKeys::stage(&self.consensus, self.origin, self.key_count, chunks, signals).await?;
         let mut changes = RestoreChanges::default();
-        let added = self.add_missing(&mut changes).await;
+        let added = keys.keep_alive_during(Box::pin(self.add_missing(&mut changes))).await;
         // The copy of the archive may be on the disk that the commit needs.
         drop(self.restored);
         match added {

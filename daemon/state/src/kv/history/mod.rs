@@ -15,9 +15,9 @@ mod stamp;
 pub use forget::ForgetHistory;
 pub(crate) use read::check_change_readable;
 pub use read::{ChangeKind, KeyChange, OldValue, WriteInfo};
-pub(crate) use stamp::{check_record_readable, stamp_for_restored_value};
+pub(crate) use stamp::{check_record_readable, stamp_for_restored_value, stamp_of};
 
-use super::record::RecordParts;
+use super::record::{RecordParts, decode_parts};
 use crate::author::KeepHistory;
 use crate::codec::DecodeError;
 use crate::history_state::{HISTORY_BYTES_MAX, HistoryBudget};
@@ -26,7 +26,7 @@ use crate::version::{self, VERSION_OF_CLIENT_ISOLATION};
 use crate::writes::Writes;
 use crate::{Index, StateError, View};
 use heed::RoTxn;
-use stamp::WriteStamp;
+use stamp::{WriteStamp, record_to_keep};
 
 /// Larger values are not kept.
 const VALUE_BYTES_MAX: usize = 1 << 20;
@@ -79,7 +79,7 @@ pub(super) fn effect_of_write(
     let previous = match old {
         Some(_) if continued.is_some() => PreviousKeyState::NotRecorded,
         Some(old) if value_retention_refusal(old, 0, available_budget_units(w)).is_none() => {
-            PreviousKeyState::Value(old.record.to_vec())
+            PreviousKeyState::Value(record_to_keep(&w.tables, old))
         }
         None if available_budget_units(w) > 0 => PreviousKeyState::KeyAbsent,
         Some(_) | None => PreviousKeyState::NotRecorded,
@@ -114,7 +114,7 @@ pub(super) fn state_before_deletion(w: &Writes<'_>, old: &RecordParts<'_>) -> Re
     Ok(match recent_same_author_stamp(w, old)?.filter(|stamp| stamp.change_index == old.head.create_index) {
         Some(stamp) => PreviousKeyState::JustCreatedAtIndex(stamp.change_index),
         None if value_retention_refusal(old, 0, available_budget_units(w)).is_none() => {
-            PreviousKeyState::Value(old.record.to_vec())
+            PreviousKeyState::Value(record_to_keep(&w.tables, old))
         }
         None => PreviousKeyState::NotRecorded,
     })
@@ -156,7 +156,7 @@ pub(super) fn record_tree_deletion(w: &mut Writes<'_>, index: Index, prefix: &[u
         let (mut chunk, mut bytes) = (Vec::new(), 0);
         for record in w.tables.at(KV).scan_prefix_after(&w.txn, prefix, after.as_deref())? {
             let (key, record) = record?;
-            chunk.push((key.to_vec(), record.to_vec()));
+            chunk.push((key.to_vec(), record_to_keep(&w.tables, &decode_parts(&w.tables, record)?)));
             bytes += record.len();
             if chunk.len() == COPY_CHUNK_KEYS || bytes >= COPY_CHUNK_BYTES {
                 break;
@@ -182,7 +182,7 @@ pub(super) fn retention_refusal(w: &Writes<'_>, path: &[u8], is_tree: bool) -> R
     if is_tree {
         return Ok(tree_retention_refusal(w, path)?.map(refusal_message));
     }
-    let old = w.tables.at(KV).get(&w.txn, path)?.map(RecordParts::decode).transpose().map_err(|e| KV.damaged(e))?;
+    let old = w.tables.at(KV).get(&w.txn, path)?.map(|record| decode_parts(&w.tables, record)).transpose()?;
     Ok(old.and_then(|old| value_retention_refusal(&old, 0, available_budget_units(w))).map(refusal_message))
 }
 
@@ -203,7 +203,7 @@ fn values_retention_refusal<'t>(
 ) -> Result<Option<&'static str>, StateError> {
     let mut units = 0;
     for record in records {
-        let old = RecordParts::decode(record?).map_err(|e| KV.damaged(e))?;
+        let old = RecordParts::decode(record?, 0).map_err(|e| KV.damaged(e))?;
         if let Some(why) = value_retention_refusal(&old, units, available) {
             return Ok(Some(why));
         }

@@ -103,7 +103,7 @@ fn decode_write_info<'v>(index: u64, stamp: Option<&WriteStamp<'v>>) -> Result<W
 
 fn decode<'v>(index: u64, key: &'v [u8], record: &'v [u8]) -> Result<KeyChange<'v>, DecodeError> {
     let row = decode_change_row(record)?;
-    let old = if row.old_record.is_empty() { None } else { Some(RecordParts::decode(row.old_record)?) };
+    let old = if row.old_record.is_empty() { None } else { Some(RecordParts::decode(row.old_record, 0)?) };
     let old = old.map(|old| {
         let write_info = decode_write_info(old.head.modify_index, WriteStamp::decode(old.stamp)?.as_ref())?;
         Ok::<_, DecodeError>(OldValue { write_info, flags: old.head.flags, value: old.value })
@@ -132,7 +132,12 @@ impl View {
     pub fn kv_write_info(&self, key: &[u8]) -> Result<Option<WriteInfo<'_>>, StateError> {
         let Some(record) = self.store.tables.at(KV).get(&self.txn, key)? else { return Ok(None) };
         let decode = || {
-            let parts = RecordParts::decode(record)?;
+            let switch = &self.store.tables.switch;
+            let parts = RecordParts::decode(record, switch.index)?;
+            if parts.is_restored() {
+                let index = Index::new(switch.index);
+                return Ok(WriteInfo { index, time_ms: Some(switch.wall_ms), author: Author::Restore });
+            }
             let stamp = WriteStamp::decode(parts.stamp)?;
             decode_write_info(stamp.map_or(parts.head.modify_index, |stamp| stamp.change_index), stamp.as_ref())
         };

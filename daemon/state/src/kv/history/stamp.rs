@@ -3,6 +3,7 @@
 use super::super::record::RecordParts;
 use crate::codec::{DecodeError, Reader, Writer};
 use crate::fields::{Decode, Encode, encoded};
+use crate::schema::Tables;
 use crate::writes::Writes;
 use crate::{Author, CommandTimes, Index};
 
@@ -54,7 +55,7 @@ impl<'a> WriteStamp<'a> {
 
 /// Checks that this binary can read the record of a key with its stamp.
 pub(crate) fn check_record_readable(record: &[u8]) -> Result<(), DecodeError> {
-    let stamp = WriteStamp::decode(RecordParts::decode(record)?.stamp)?;
+    let stamp = WriteStamp::decode(RecordParts::decode(record, 0)?.stamp)?;
     stamp.map_or(Ok(()), |stamp| stamp.author().map(drop))
 }
 
@@ -63,5 +64,27 @@ pub(crate) fn stamp_for_restored_value(w: &Writes<'_>, index: Index) -> Vec<u8> 
     if !w.history.is_on {
         return Vec::new();
     }
-    WriteStamp { change_index: index.get(), times: w.times, author: &encoded(&Author::Restore) }.encode()
+    restore_stamp(index.get(), w.times)
+}
+
+fn restore_stamp(change_index: u64, times: CommandTimes) -> Vec<u8> {
+    WriteStamp { change_index, times, author: &encoded(&Author::Restore) }.encode()
+}
+
+/// Returns the encoded stamp of a current key.
+pub(crate) fn stamp_of(tables: &Tables, current: &RecordParts<'_>) -> Vec<u8> {
+    if !current.is_restored() {
+        return current.stamp.to_vec();
+    }
+    let switch = &tables.switch;
+    restore_stamp(switch.index, CommandTimes { wall_ms: switch.wall_ms, cluster_ms: switch.cluster_ms })
+}
+
+/// Returns the record of a current key in a form that a later restore does not affect.
+pub(super) fn record_to_keep(tables: &Tables, current: &RecordParts<'_>) -> Vec<u8> {
+    if !current.is_restored() {
+        return current.record.to_vec();
+    }
+    let stamp = stamp_of(tables, current);
+    [current.head.encode(&stamp).bytes(), &stamp, current.value].concat()
 }

@@ -8,8 +8,8 @@ use crate::common::{TestStore, encoded, list};
 use konsul_state::{
     AclMode, AclWrite, AdmitMember, Attribution, AuditEvent, Author, CatalogWrite, Check, Command, CommandTimes, Event,
     FormCluster, Index, JoinRole, KeepHistory, KvWrite, LockWrite, Outcome, PreparedQueryWrite, Record, RecordLoader,
-    Registration, Restore, RetireMember, Session, SessionWrite, StagedEntry, VERSION_OF_AGENTS, VERSION_OF_LINKS,
-    VERSION_OF_SESSIONS, WriteClusterRecord, prepend_times,
+    Registration, Restore, RetireMember, Session, SessionWrite, StagedEntry, VERSION_OF_AGENTS, VERSION_OF_KEY_SWITCH,
+    VERSION_OF_LINKS, VERSION_OF_SESSIONS, WriteClusterRecord, prepend_times,
 };
 
 /// Returns a store with a record of every table and kind.
@@ -227,5 +227,25 @@ fn records_of_links_load_and_read_as_they_were_written() {
     let (loaded, written) = (loaded.store.view().unwrap(), written.store.view().unwrap());
     assert_eq!(loaded.linked_datacenters().unwrap(), ["Dc2"]);
     assert_eq!(loaded.link_from_key(&[6; 32]).unwrap(), written.link("dc2").unwrap());
+    assert_eq!(loaded.digest().unwrap(), written.digest().unwrap());
+}
+
+#[test]
+fn records_of_a_restore_that_switches_tables_load_and_read_as_they_were_written() {
+    let entry = StagedEntry { key: b"a/b", value: b"value", flags: 9, create_index: 2, lock_index: 3 };
+    let written = applied_in_turn(&[
+        Command::Form(FormCluster { cluster_id: ID, version: VERSION_OF_KEY_SWITCH }),
+        Command::Restore(Restore::Begin { id: ID }),
+        Command::Restore(Restore::Stage { id: ID, entries: vec![entry] }),
+        Command::Restore(Restore::Commit { id: ID, entries: 1 }),
+        Command::Restore(Restore::Begin { id: [2; 16] }),
+        Command::Restore(Restore::Stage { id: [2; 16], entries: vec![StagedEntry { key: b"staged", ..entry }] }),
+    ]);
+    let loaded = loaded_from("v7-restore-records.txt", &written);
+    let (loaded, written) = (loaded.store.view().unwrap(), written.store.view().unwrap());
+    let [found] = list(&loaded, b"").entries[..] else { panic!("one key is current") };
+    assert_eq!((found.key, found.value, found.modify_index.get(), found.lock_index), (entry.key, entry.value, 4, 4));
+    assert_eq!(loaded.last_key_switch(), Some((ID, Index::new(4))));
+    assert_eq!(loaded.active_restore().unwrap(), written.active_restore().unwrap());
     assert_eq!(loaded.digest().unwrap(), written.digest().unwrap());
 }
