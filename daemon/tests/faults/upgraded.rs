@@ -17,9 +17,9 @@ use std::time::Instant;
 /// Requests without a response time out early, and snapshots are built frequently.
 const RAFT_CONFIG: &str = "hold = \"1s\"\npropose_timeout = \"1s\"\nsnapshot_entries = 500\nkeep_entries = 100";
 /// The newest cluster version that the previous binary supports.
-const PREVIOUS_VERSION: u32 = 5;
+const PREVIOUS_VERSION: u32 = 6;
 
-fn previous_binary() -> PathBuf {
+pub(crate) fn previous_binary() -> PathBuf {
     std::env::var_os("PREVIOUS_KONSULD").expect("PREVIOUS_KONSULD names the konsuld of the version before").into()
 }
 
