@@ -59,10 +59,11 @@ pub enum InspectError {
 /// Reads every record of the log, and the snapshots. The node must not run.
 pub fn inspect_node(data_dir: &Path) -> Result<OfflineNodeSummary, InspectError> {
     let path = data_dir.join("raft");
+    let failed = |source| InspectError::Open { path: data_dir.to_owned(), source };
+    log::check_readable(&path).map_err(failed)?;
     if !log::exists(&path) {
         return Err(InspectError::NoNodeData { path: data_dir.to_owned() });
     }
-    let failed = |source| InspectError::Open { path: data_dir.to_owned(), source };
     let _lock = recovery::lock_data_dir(data_dir).map_err(failed)?;
     // Both read large files completely.
     let (found, sound) = std::thread::scope(|scope| {

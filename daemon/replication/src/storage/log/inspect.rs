@@ -4,9 +4,22 @@ use super::lmdb;
 use super::segments;
 use super::summary::LogSummary;
 use crate::storage::identity::Identity;
-use crate::storage::open_error::OpenError;
+use crate::storage::open_error::{OpenError, file_error};
 use konsul_log::Directory;
+use std::fs::File;
+use std::io::ErrorKind;
 use std::path::Path;
+
+/// Returns an error if this directory may hold a log that this process cannot read. Such a log must not be taken for none.
+pub(in crate::storage) fn check_readable(path: &Path) -> Result<(), OpenError> {
+    for part in [path.to_owned(), segments::segments_dir(path), path.join(lmdb::DATA_FILE)] {
+        match File::open(&part) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(file_error("open", &part)(error)),
+            Ok(_) | Err(_) => {}
+        }
+    }
+    Ok(())
+}
 
 /// Whether this directory holds a log.
 pub(in crate::storage) fn exists(path: &Path) -> bool {

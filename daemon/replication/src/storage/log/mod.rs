@@ -24,7 +24,7 @@ mod writer;
 pub(super) use config::LogConfig;
 pub use election_grace::ElectionGrace;
 pub(crate) use election_grace::NETWORK_TIME_MAX;
-pub(super) use inspect::{exists, inspect, peek_identity};
+pub(super) use inspect::{check_readable, exists, inspect, peek_identity};
 pub(super) use open::open;
 pub use store::{LogReader, LogStore};
 pub(super) use tail::memory_bytes;

@@ -2,6 +2,7 @@
 
 use super::config::LogConfig;
 use super::disk;
+use super::inspect::check_readable;
 use super::shared::SharedLog;
 use super::store::{LogReader, LogStore};
 use super::writer::LogWriter;
@@ -28,6 +29,7 @@ pub(in crate::storage) struct OpenedLog {
 pub(in crate::storage) fn open(config: LogConfig, metrics: StorageMetrics) -> Result<OpenedLog, OpenError> {
     let path = config.path.clone();
     durable::ensure_private_dir(&path).map_err(file_error("make directory", &path))?;
+    check_readable(&path)?;
     let (tail_bytes_max, payload_bytes_max) = (config.tail_bytes_max, config.payload_bytes_max);
     let (log, reader, opened) = disk::open(config, &metrics)?;
     let (identity, verified_entries) = (opened.identity.clone(), opened.entry_count);
