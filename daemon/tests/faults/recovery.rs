@@ -251,6 +251,8 @@ fn a_recovered_cluster_with_its_own_ca_serves_and_refuses_its_old_certificates()
     cluster.assert_digests_equal();
     cluster.nodes.iter().for_each(Node::kill9);
     recover(&cluster, survivor);
+    // The old servers stop although their CA is no longer trusted.
+    crate::support::konsulctl::run_ok(survivor, "ca rotate --compromised");
     others.iter().for_each(Node::start);
     others.iter().for_each(assert_left_behind);
     others.iter().for_each(Node::wipe);

@@ -5,11 +5,14 @@
 //! A missing field means that the other program does not know it, or has no value for it.
 
 use super::disk_state::DiskState;
+use konsul_api::time::millis;
 use konsul_state::{DecodeError, Reader, Writer};
+use std::time::Duration;
 
 const TAG_SENDER_DISK: u64 = 1;
 const TAG_SEEN_RECEIVER_DISK: u64 = 2;
 const TAG_PURGED_INDEX: u64 = 3;
+const TAG_LEASE: u64 = 4;
 
 /// The extensible fields that a node sends on each new connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -20,6 +23,8 @@ pub struct Greeting {
     pub seen_receiver_disk: Option<DiskState>,
     /// Index of the last log entry that the sender can no longer send. A follower without this entry needs a snapshot.
     pub purged_index: Option<u64>,
+    /// How long the sender refuses its vote to other nodes after it has heard a leader. It follows from its `raft.timing`.
+    pub lease: Option<Duration>,
 }
 
 impl Greeting {
@@ -33,6 +38,9 @@ impl Greeting {
         if let Some(purged) = self.purged_index {
             put_field(out, TAG_PURGED_INDEX, |out| out.u64(purged));
         }
+        if let Some(lease) = self.lease {
+            put_field(out, TAG_LEASE, |out| out.u64(millis(lease)));
+        }
     }
 
     /// Decodes all fields up to the end of the message.
@@ -45,6 +53,7 @@ impl Greeting {
                 TAG_SENDER_DISK => greeting.sender_disk = Some(DiskState::decode(&mut field)?),
                 TAG_SEEN_RECEIVER_DISK => greeting.seen_receiver_disk = Some(DiskState::decode(&mut field)?),
                 TAG_PURGED_INDEX => greeting.purged_index = Some(field.u64("purged index")?),
+                TAG_LEASE => greeting.lease = Some(Duration::from_millis(field.u64("lease")?)),
                 _of_a_newer_program => {}
             }
         }
@@ -73,11 +82,12 @@ mod tests {
             sender_disk: Some(DiskState { vote, last_log_id }),
             seen_receiver_disk,
             purged_index: Some(300),
+            lease: Some(Duration::from_millis(100)),
         };
         let mut out = Writer::new();
         greeting.encode(&mut out);
         let bytes = out.into_vec();
-        assert_eq!(bytes, [1, 8, 1, 0xac, 2, 2, 1, 3, 1, 7, 2, 4, 1, 4, 1, 0, 3, 2, 0xac, 2]);
+        assert_eq!(bytes, [1, 8, 1, 0xac, 2, 2, 1, 3, 1, 7, 2, 4, 1, 4, 1, 0, 3, 2, 0xac, 2, 4, 1, 100]);
         let newer = [&[99, 2, 0, 0][..], &bytes, &[100, 0]].concat();
         assert_eq!(Greeting::decode(&mut Reader::new(&newer)), Ok(greeting));
         assert_eq!(Greeting::decode(&mut Reader::new(&[])), Ok(Greeting::default()));

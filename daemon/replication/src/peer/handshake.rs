@@ -6,7 +6,7 @@
 
 mod accept;
 
-pub(super) use accept::server_handshake;
+pub(super) use accept::{refuse_former_member, server_handshake};
 
 use super::disk_state::DiskState;
 use super::disk_state_tracker::DiskStateTracker;
@@ -189,8 +189,7 @@ pub(super) struct Dialer {
     pub(super) transport: Transport,
     pub(super) local_identity: Arc<ArcSwap<LocalIdentity>>,
     pub(super) metrics: PeerMetrics,
-    /// Encryption of the newest connection to each node.
-    pub(super) encryption_by_node: Arc<Mutex<HashMap<u64, Encryption>>>,
+    pub(super) newest_connections: Arc<Mutex<HashMap<u64, ConnectionFacts>>>,
     /// Set when a member reports that the cluster was recovered without this node; contains its message.
     pub(super) outdated_epoch_reason: watch::Sender<Option<String>>,
     /// Limits the log lines about nodes that were not reached.
@@ -198,6 +197,14 @@ pub(super) struct Dialer {
     pub(super) disk_states: DiskStateTracker,
     /// The election grace period of this node; empty until it is a member.
     pub(super) election_grace: Arc<OnceLock<ElectionGrace>>,
+}
+
+/// What the newest connection to a node has shown.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ConnectionFacts {
+    pub(super) encryption: Encryption,
+    /// `None`: the node runs 1.0.0 or earlier.
+    pub(super) lease: Option<Duration>,
 }
 
 impl HandshakeError {
@@ -231,8 +238,8 @@ impl Dialer {
         }
         match &dialed {
             Ok((wire, peer)) => {
-                let mut encryption = lock(&self.encryption_by_node);
-                encryption.insert(peer.node_id, wire.encryption);
+                let facts = ConnectionFacts { encryption: wire.encryption, lease: peer.greeting.lease };
+                lock(&self.newest_connections).insert(peer.node_id, facts);
             }
             Err(_) => {
                 self.metrics.connect_failures.get_or_create(&PurposeLabel { purpose: purpose.as_str() }).inc();

@@ -88,7 +88,7 @@ impl Pool {
             sent_commit_index,
             is_leader_cut_off,
             pending_purge_index,
-            encryption_by_node,
+            newest_connections,
             addresses,
             election_grace,
         ) = Default::default();
@@ -99,7 +99,7 @@ impl Pool {
             transport,
             local_identity,
             metrics,
-            encryption_by_node,
+            newest_connections,
             outdated_epoch_reason,
             log_throttle,
             disk_states,
@@ -164,8 +164,13 @@ impl Pool {
 
     /// Returns the encryption of the newest connection to that node; `None`: there was no connection.
     pub fn encryption(&self, node_id: u64) -> Option<Encryption> {
-        let encryption = lock(&self.shared.dialer.encryption_by_node);
-        encryption.get(&node_id).copied()
+        lock(&self.shared.dialer.newest_connections).get(&node_id).map(|facts| facts.encryption)
+    }
+
+    /// Returns the shortest lease that one of these nodes has reported. A node reports it before it acknowledges anything.
+    pub fn shortest_lease(&self, node_ids: impl Iterator<Item = u64>) -> Option<Duration> {
+        let connections = lock(&self.shared.dialer.newest_connections);
+        node_ids.filter_map(|id| connections.get(&id)?.lease).min()
     }
 
     /// Sends a request to a member over the connection that all such requests share.
@@ -268,7 +273,7 @@ impl Pool {
             members.into_iter().map(|(id, info)| (id, self.target(id, info))).collect();
         self.lock_muxes().retain(|id, mux| targets.get(id).is_some_and(|target| mux.is_usable_for(target)));
         self.lock_vote_links().retain(|id, link| targets.get(id) == Some(link.target()));
-        let mut encryption = lock(&self.shared.dialer.encryption_by_node);
+        let mut encryption = lock(&self.shared.dialer.newest_connections);
         encryption.retain(|id, _| targets.contains_key(id));
         drop(encryption);
         self.disk_states().retain(|id| targets.contains_key(&id));

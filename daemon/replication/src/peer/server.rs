@@ -8,7 +8,9 @@ use super::codec;
 use super::deferred_accept::defer_accept;
 use super::enrol::REQUEST_FRAME_BYTES_MAX;
 use super::frame::{self, Frame, FrameError};
-use super::handshake::{HandshakeError, NodeIdStatus, PeerIdentity, SERVER_TCP_TIMEOUT, server_handshake};
+use super::handshake::{
+    HandshakeError, NodeIdStatus, PeerIdentity, SERVER_TCP_TIMEOUT, refuse_former_member, server_handshake,
+};
 use super::log_throttle::LogThrottle;
 use super::protocol::{ConnectionPurpose, FrameKind, HANDSHAKE_TIMEOUT};
 use super::served_connections::ServedConnections;
@@ -297,6 +299,10 @@ impl<H: PeerHandler> ConnectionServer<H> {
         let incoming = self.transport.accept(stream, takes_joiner, takes_agent).await.map_err(ConnectionError::Tls)?;
         let mut wire = match incoming {
             IncomingConnection::Peer(wire) => wire,
+            IncomingConnection::FormerMember(mut wire) => {
+                let refusal = refuse_former_member(&mut wire, &self.handler.local_identity()).await;
+                return Err(ConnectionError::Handshake(refusal));
+            }
             IncomingConnection::Joiner(wire, joiner) => {
                 return Ok(AdmittedClient::Joiner(wire, joiner, permit.expect("taken before the handshake went on")));
             }

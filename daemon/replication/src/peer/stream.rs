@@ -63,6 +63,8 @@ impl Encryption {
 pub(super) enum IncomingConnection {
     /// A member, or a client without encryption that claims to be one.
     Peer(FramedConnection),
+    /// A node with a certificate of a CA that the cluster has replaced.
+    FormerMember(FramedConnection),
     /// A host that wants to join.
     Joiner(FramedConnection, Joiner),
     /// An agent.
@@ -118,6 +120,11 @@ impl Transport {
                 let encryption = Encryption::from_tls_state(stream.get_ref().1);
                 let stream = MaybeTlsStream::Tls(Box::new(TlsStream::Server(stream)));
                 IncomingConnection::Peer(FramedConnection::new(stream, address, encryption, Some(identity)))
+            }
+            AcceptedConnection::FormerMember { stream } => {
+                let encryption = Encryption::from_tls_state(stream.get_ref().1);
+                let stream = MaybeTlsStream::Tls(Box::new(TlsStream::Server(stream)));
+                IncomingConnection::FormerMember(FramedConnection::new(stream, address, encryption, None))
             }
             AcceptedConnection::Joiner { stream, channel_binding, certificate } => {
                 let encryption = Encryption::from_tls_state(stream.get_ref().1);

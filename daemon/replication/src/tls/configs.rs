@@ -99,9 +99,7 @@ impl Sources {
         let identity = self.identity_in(own)?;
         let roots = root_store_of(own.roots.iter().cloned());
         let roots = Arc::new(roots.map_err(|source| TlsError::UnusableCa { path: config.ca_file.clone(), source })?);
-        let client_verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider))
-            .build()
-            .map_err(|source| TlsError::BuildClientVerifier { path: config.ca_file.clone(), source })?;
+        let client_verifier = self.client_verifier(own.roots.iter())?;
         let mut chain = self.chain_for_members(own, &identity.name)?;
         // A peer may know only an earlier CA: from its token, or from a copy in its `tls.ca_file`.
         chain.extend(self.issued.iter().flat_map(|issued| &issued.cross_signed).cloned());
@@ -122,7 +120,11 @@ impl Sources {
         };
         let (members, servers) = match self.files {
             Some(_) => (Arc::clone(&client_verifier), Trust::Roots(roots)),
-            None => (requiring(RequiredOfClient::Membership(Arc::clone(&client_verifier))), Trust::Membership(roots)),
+            None => {
+                // A certificate of an earlier CA passes TLS only to be refused with a reason: see `AcceptedConnection::FormerMember`.
+                let any_ca = self.client_verifier(own.roots.iter().chain(&own.cross_signed))?;
+                (requiring(RequiredOfClient::Membership(any_ca)), Trust::Membership(roots))
+            }
         };
         let member = MemberConfigs {
             identity,
@@ -137,6 +139,16 @@ impl Sources {
             client_verifier,
         };
         Ok((to_joiners.server_config(TlsVersion::V1_3, joiners, &[JOIN_ALPN])?, member))
+    }
+
+    fn client_verifier<'c>(
+        &self,
+        cas: impl Iterator<Item = &'c CertificateDer<'static>>,
+    ) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+        let path = || self.config.ca_file.clone();
+        let roots = root_store_of(cas.cloned()).map_err(|source| TlsError::UnusableCa { path: path(), source })?;
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crypto_provider()).build();
+        verifier.map_err(|source| TlsError::BuildClientVerifier { path: path(), source })
     }
 
     fn identity_in(&self, own: &TlsCredentials) -> Result<CertIdentity, TlsError> {

@@ -17,6 +17,7 @@ mod configs;
 mod files;
 mod link;
 mod outgoing;
+mod peer_certificate;
 mod secret_file;
 mod verify;
 
@@ -31,8 +32,9 @@ pub use secret_file::{ExposedSecret, exposed_secret, warn_if_exposed};
 pub use verify::{JoinTrust, verify_chain};
 
 use arc_swap::ArcSwap;
-use configs::{LoadedConfigs, MemberConfigs, Sources};
+use configs::{LoadedConfigs, Sources};
 use konsul_api::sync::lock;
+use peer_certificate::missing_proof_error;
 use rustls::CertificateError::{
     BadSignature, InvalidPurpose, InvalidPurposeContext, UnknownIssuer, UnsupportedSignatureAlgorithmContext,
     UnsupportedSignatureAlgorithmForPublicKeyContext,
@@ -179,6 +181,8 @@ pub enum JoinerCertificate {
 pub enum AcceptedConnection {
     /// It has a certificate of one of our CAs.
     Peer { stream: tokio_rustls::server::TlsStream<TcpStream>, identity: CertIdentity },
+    /// Its certificate is from a CA that the cluster has replaced, and that may be stolen. It may only learn why it is refused.
+    FormerMember { stream: tokio_rustls::server::TlsStream<TcpStream> },
     /// It may ask to join and nothing else.
     Joiner {
         stream: tokio_rustls::server::TlsStream<TcpStream>,
@@ -370,6 +374,9 @@ impl PeerTls {
             // rustls reports its own errors and the peer's alerts with this kind.
             self.is_trust_in_doubt.fetch_or(error.kind() == io::ErrorKind::InvalidData, Ordering::Relaxed);
         })?;
+        if loaded.has_retired_ca(ends, stream.get_ref().1) {
+            return Ok(AcceptedConnection::FormerMember { stream });
+        }
         let identity = loaded.peer_identity(stream.get_ref().1)?;
         Ok(AcceptedConnection::Peer { stream, identity })
     }
@@ -393,13 +400,6 @@ impl PeerTls {
         }
         Ok((stream, certified))
     }
-}
-
-/// The kind `PermissionDenied` shows that the peer has presented a proof of membership, which this node cannot verify.
-fn missing_proof_error(connection: &CommonState, text: String) -> io::Error {
-    let presented = connection.peer_certificates().and_then(<[_]>::split_first);
-    let proof = presented.and_then(|(leaf, others)| link::member_certificate(leaf, others));
-    io::Error::new(if proof.is_some() { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other }, text)
 }
 
 /// Describes a peer that has only a certificate of the operator's CA.
@@ -441,46 +441,6 @@ impl StagedTls {
         match name.filter(|own| *own != found) {
             Some(own) => Err(TlsError::WrongNodeName { path: config.cert_file, found, expected: own.to_owned() }),
             None => Ok(StagedTls(config, files)),
-        }
-    }
-}
-
-impl LoadedConfigs {
-    /// Returns the owner of a certificate that TLS has verified. Once the cluster has its own CA, only that can name a member.
-    fn peer_identity(&self, connection: &CommonState) -> io::Result<CertIdentity> {
-        let identity = connection.peer_certificates().and_then(<[_]>::split_first).and_then(|(leaf, others)| {
-            let proof = link::proof_of_membership(leaf, others);
-            let identity_in = |certificate| CertInfo::parse(certificate).ok()?.identity;
-            // Without files, TLS has verified the proof instead of the leaf.
-            if self.sources.files.is_none() {
-                return identity_in(proof);
-            }
-            let issuer = self.sources.issued.as_ref().filter(|issued| verify_chain(proof, &[], &issued.roots).is_ok());
-            let proven = issuer.and_then(|_| identity_in(proof));
-            let CertInfo { identity, hosts, .. } = CertInfo::parse(leaf).ok()?;
-            match identity {
-                Some(named) if self.sources.issued.is_none() => Some(named),
-                Some(named) => Some(CertIdentity { member: proven.and_then(|proven| proven.member), ..named }),
-                // Every host of a company has a DNS name, so it counts only together with the proof.
-                None => proven.filter(|proven| hosts.contains(&proven.name)),
-            }
-        });
-        identity.ok_or_else(|| missing_proof_error(connection, nameless_message()))
-    }
-
-    fn joiner_certificate(&self, connection: &CommonState) -> JoinerCertificate {
-        let (Some(_), Some(MemberConfigs { client_verifier, .. })) = (&self.sources.files, &self.member) else {
-            return JoinerCertificate::NotRequired;
-        };
-        let Some((leaf, others)) = connection.peer_certificates().and_then(<[_]>::split_first) else {
-            return JoinerCertificate::Missing;
-        };
-        match (client_verifier.verify_client_cert(leaf, others, UnixTime::now()), peer_identity_of(connection)) {
-            (Ok(_), Some(CertIdentity { name, .. })) => JoinerCertificate::Valid { name },
-            (Ok(_), None) => {
-                JoinerCertificate::ValidForHosts { names: CertInfo::parse(leaf).map(|it| it.hosts).unwrap_or_default() }
-            }
-            (Err(error), _) => JoinerCertificate::Invalid { why: error.to_string() },
         }
     }
 }
@@ -572,11 +532,4 @@ fn offers_only(hello: &ClientHello<'_>, protocol: &[u8]) -> bool {
 
 fn export_channel_binding(export: impl FnOnce([u8; 32]) -> Result<[u8; 32], rustls::Error>) -> io::Result<[u8; 32]> {
     export([0; 32]).map_err(io::Error::other)
-}
-
-fn nameless_message() -> String {
-    format!(
-        "the peer's certificate contains no node name; it needs one URI SAN {NODE_URI_PREFIX}NAME, or \
-         its name as a DNS name and a valid proof that it is a server of this cluster"
-    )
 }

@@ -51,6 +51,25 @@ pub(in crate::peer) async fn server_handshake(
     Ok((purpose, peer_identity(wire, (node_id, name, cluster_id), greeting)))
 }
 
+/// Refuses a node whose certificate is from a CA that the cluster has replaced. If a recovery has excluded that node, the refusal says so, and
+/// the node stops. Otherwise a majority of such nodes would continue as a second cluster.
+pub(in crate::peer) async fn refuse_former_member(
+    wire: &mut FramedConnection,
+    local: &LocalIdentity,
+) -> HandshakeError {
+    let checked = read_hello(wire).await.and_then(|hello| {
+        check_same_cluster(local.cluster_id, hello.cluster_id)?;
+        // The client is not trusted, so its claim of a newer epoch means nothing.
+        check_epoch(local.epoch, hello.epoch.min(local.epoch))
+    });
+    let refusal = checked.err().unwrap_or_else(|| {
+        let text = "the certificate of the connecting node is from a CA that the cluster has replaced; to join again, it \
+                    has to start with an empty data directory";
+        local_refusal(RefusedCode::WrongNodeId, text.to_owned())
+    });
+    send_refusal(wire, &refusal).await.err().unwrap_or(refusal)
+}
+
 async fn read_hello(wire: &mut FramedConnection) -> Result<Hello, HandshakeError> {
     let frame = wire.next().await.map_err(HandshakeError::Receive)?;
     if frame.kind != FrameKind::Hello {

@@ -2,10 +2,11 @@
 //! raft core.
 //!
 //! `state == Leader` proves nothing, because an isolated leader stays in that state. A leader may answer if a quorum acknowledged it less
-//! than a lease ago, since no other node can be elected before the lease ends. Four events void that guarantee, and each has its rule here:
+//! than a lease ago, since no other node can be elected before the lease ends. Five events void that guarantee, and each has its rule here:
 //! - the machine was suspended: an earlier acknowledgement is at least as old as the suspension was long (see `clock`);
 //! - a transfer lets another node be elected at once: once a transfer was started, there is no lease for the rest of the term;
 //! - a new leader has not yet applied what the old one acknowledged: there is no lease before openraft confirmed a read index;
+//! - a voter has a shorter `raft.timing`, and votes for another node earlier: the shortest lease of any voter counts;
 //! - a restarted voter has forgotten its promise to a leader: openraft lets it neither vote nor campaign for one lease.
 
 use super::super::quorum_contact::QuorumContact;
@@ -56,6 +57,8 @@ struct QuorumAcks {
     contact: Mutex<QuorumContact>,
     /// The time by which the contact with the quorum outlasts the lease, in nanoseconds.
     contact_grace_ns: AtomicU64,
+    /// For how long an acknowledgement permits reads, in nanoseconds.
+    read_lease_ns: AtomicU64,
 }
 
 /// No node has this id: ids begin at 1.
@@ -73,6 +76,7 @@ impl Leadership {
                 acked_at_ns: AtomicU64::new(TIME_NEVER),
                 contact: Mutex::new(QuorumContact::new(lease)),
                 contact_grace_ns: AtomicU64::new(0),
+                read_lease_ns: AtomicU64::new(0),
             },
             confirmed_term: AtomicU64::new(0),
             last_transfer_term: AtomicU64::new(0),
@@ -130,8 +134,8 @@ impl Leadership {
 
     /// Whether this node may answer a read now, based on the lease alone.
     pub(in crate::raft) fn has_lease(&self) -> bool {
-        // An eighth of the lease is reserved for clocks that run at different rates.
-        let fresh = self.age(&self.quorum_acks.acked_at_ns).is_some_and(|age| age < self.lease - self.lease / 8);
+        let age = self.age(&self.quorum_acks.acked_at_ns);
+        let fresh = age.is_some_and(|age| nanos(age) < self.quorum_acks.read_lease_ns.load(Ordering::Acquire));
         let term = self.term.load(Ordering::Acquire);
         fresh
             && self.confirmed_term.load(Ordering::Acquire) == term
@@ -200,8 +204,11 @@ impl Leadership {
         self.confirmed_term.load(Ordering::Acquire) == term
     }
 
-    /// Takes over the metrics of openraft.
-    pub(in crate::raft) fn update(&self, metrics: &RaftMetrics<TypeConfig>) {
+    /// Takes over the metrics of openraft. `voter_lease`: the shortest lease that another voter has reported.
+    pub(in crate::raft) fn update(&self, metrics: &RaftMetrics<TypeConfig>, voter_lease: Option<Duration>) {
+        let lease = voter_lease.map_or(self.lease, |voter_lease| voter_lease.min(self.lease));
+        // An eighth of the lease is reserved for clocks that run at different rates.
+        self.quorum_acks.read_lease_ns.store(nanos(lease - lease / 8), Ordering::Release);
         let leads = metrics.state == ServerState::Leader;
         if !leads {
             // The acknowledgement is cleared first, because a reader that sees the new term must not see the old acknowledgement.

@@ -49,7 +49,8 @@ impl CoreObserver {
         loop {
             // The guard is dropped at once, because the core waits for it.
             let now = metrics.borrow_watched().clone();
-            self.replica.leadership.update(&now);
+            let voter_lease = self.replica.pool.shortest_lease(now.membership_config.membership().voter_ids());
+            self.replica.leadership.update(&now, voter_lease);
             self.switch_heartbeats(now.state);
             self.measure_progress(&now);
             if !self.replica.leads_without_quorum() {

@@ -1,0 +1,78 @@
+//! Reads what the certificate of a peer proves, after TLS has accepted it.
+
+use super::certificate::{CertIdentity, CertInfo, NODE_URI_PREFIX, peer_identity_of};
+use super::configs::{LoadedConfigs, MemberConfigs};
+use super::verify::verify_chain;
+use super::{JoinerCertificate, link};
+use rustls::CommonState;
+use rustls::pki_types::UnixTime;
+use std::io;
+
+impl LoadedConfigs {
+    /// Returns the owner of a certificate that TLS has verified. Once the cluster has its own CA, only that can name a member.
+    pub(super) fn peer_identity(&self, connection: &CommonState) -> io::Result<CertIdentity> {
+        let identity = connection.peer_certificates().and_then(<[_]>::split_first).and_then(|(leaf, others)| {
+            let proof = link::proof_of_membership(leaf, others);
+            let identity_in = |certificate| CertInfo::parse(certificate).ok()?.identity;
+            // Without files, TLS has verified the proof instead of the leaf.
+            if self.sources.files.is_none() {
+                return identity_in(proof);
+            }
+            let issuer =
+                self.sources.issued.as_ref().filter(|issued| verify_chain(proof, others, &issued.roots).is_ok());
+            let proven = issuer.and_then(|_| identity_in(proof));
+            let CertInfo { identity, hosts, .. } = CertInfo::parse(leaf).ok()?;
+            match identity {
+                Some(named) if self.sources.issued.is_none() => Some(named),
+                Some(named) => Some(CertIdentity { member: proven.and_then(|proven| proven.member), ..named }),
+                // Every host of a company has a DNS name, so it counts only together with the proof.
+                None => proven.filter(|proven| hosts.contains(&proven.name)),
+            }
+        });
+        identity.ok_or_else(|| missing_proof_error(connection, nameless_message()))
+    }
+
+    /// Returns whether a client that has passed TLS proves its membership only by an earlier CA.
+    pub(super) fn has_retired_ca(&self, ends: &MemberConfigs, connection: &CommonState) -> bool {
+        let Some((leaf, others)) = connection.peer_certificates().and_then(<[_]>::split_first) else { return false };
+        let proof = link::proof_of_membership(leaf, others);
+        match (&self.sources.files, &self.sources.issued) {
+            (None, _) => ends.client_verifier.verify_client_cert(proof, others, UnixTime::now()).is_err(),
+            (Some(_), Some(issued)) if !self.sources.has_static_peers => {
+                verify_chain(proof, others, &issued.roots).is_err()
+                    && verify_chain(proof, others, &issued.cross_signed).is_ok()
+            }
+            (Some(_), Some(_) | None) => false,
+        }
+    }
+
+    pub(super) fn joiner_certificate(&self, connection: &CommonState) -> JoinerCertificate {
+        let (Some(_), Some(MemberConfigs { client_verifier, .. })) = (&self.sources.files, &self.member) else {
+            return JoinerCertificate::NotRequired;
+        };
+        let Some((leaf, others)) = connection.peer_certificates().and_then(<[_]>::split_first) else {
+            return JoinerCertificate::Missing;
+        };
+        match (client_verifier.verify_client_cert(leaf, others, UnixTime::now()), peer_identity_of(connection)) {
+            (Ok(_), Some(CertIdentity { name, .. })) => JoinerCertificate::Valid { name },
+            (Ok(_), None) => {
+                JoinerCertificate::ValidForHosts { names: CertInfo::parse(leaf).map(|it| it.hosts).unwrap_or_default() }
+            }
+            (Err(error), _) => JoinerCertificate::Invalid { why: error.to_string() },
+        }
+    }
+}
+
+/// The kind `PermissionDenied` shows that the peer has presented a proof of membership, which this node cannot verify.
+pub(super) fn missing_proof_error(connection: &CommonState, text: String) -> io::Error {
+    let presented = connection.peer_certificates().and_then(<[_]>::split_first);
+    let proof = presented.and_then(|(leaf, others)| link::member_certificate(leaf, others));
+    io::Error::new(if proof.is_some() { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other }, text)
+}
+
+fn nameless_message() -> String {
+    format!(
+        "the peer's certificate contains no node name; it needs one URI SAN {NODE_URI_PREFIX}NAME, or \
+         its name as a DNS name and a valid proof that it is a server of this cluster"
+    )
+}
