@@ -1,6 +1,7 @@
 //! The leader deletes expired data: access tokens and old rows of the audit.
 
 use super::LeaderDeps;
+use crate::cluster::clock_skew;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
 use konsul_api::time::millis;
@@ -27,7 +28,8 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
 }
 
 async fn delete_expired(deps: &LeaderDeps) -> Result<(), String> {
-    let now_ms = deps.clock.wall().as_millis();
+    let now_ms = clock_skew::majority_time_ms(&deps.consensus, deps.clock).await;
+    let now_ms = now_ms.ok_or("no majority of the voters has reported its time")?;
     let forget_ms = deps.config.audit_retention.map_or(0, |keep| now_ms.saturating_sub(millis(keep)));
     let permit = deps.consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
     let view = deps.consensus.view(&permit).map_err(|error| chain(&error))?;
