@@ -6,7 +6,7 @@
 //!    `PeerTls::from_credentials(&material, min_version)`. Without one: `PeerTls::without_certificate(min_version)`, whose port only
 //!    accepts requests about joining. This single `PeerTls` (in one `Transport`) serves the port, the pool and everything below, for the
 //!    life of the process. If `tls.cert_file` is set, it also has those files, and this identity is the proof of membership.
-//! 2. **Forming a cluster** (`cluster init`, or the former among several nodes): [`create_ca`] with `SealingKeys`,
+//! 2. **Forming a cluster** (`cluster init`, or the elected founder): [`create_ca`] with `SealingKeys`,
 //!    `tls.replace_credentials(&material)`, and the storage's `become_member`. The [`CertificateRenewer`] writes the CA's record once this
 //!    node leads.
 //! 3. **Joining**: an `enrol::JoiningNode` with the key of [`IdentityFiles::load_or_create_joining_key`], and `enrol::join` at each contact
@@ -14,7 +14,7 @@
 //!    [`IdentityFiles::remove_joining_key`]. After a crash in between, the same key with the same token gets the same id.
 //! 4. **Member**: one [`ClusterCa`] (for the peer handler, which passes it to `PeerServer::respond`, for the leader's
 //!    duties, and for HTTP), one [`CertificateRenewer`] task, and one `enrol::Enroller` (for the peer handler's `handle_enrol` and
-//!    `may_enrol`). A node that is not a member answers `handle_enrol` with `enrol::respond_as_non_member`.
+//!    `may_enrol`). Until then, `forming::bootstrap_token` answers `handle_enrol`.
 //! 5. **Single node** (`konsuld --data-dir DIR`): has no certificate until the first join token is created: [`JoinPrerequisites`].
 //! 6. **Damaged storage set aside**: the identity is lost with it; [`IdentityFiles::remove`], then joining as in 3.
 //! 7. **Static peers** have only their files until the first join token is created: [`ClusterCa::enable_join_tokens`].
@@ -44,5 +44,6 @@ pub use join_setup::{JoinPrerequisites, JoinPrerequisitesDeps, JoinPrerequisites
 pub use message::{CaRequest, CaResponse, RotationBlocker, SignedChain, TrustState};
 pub use new_ca::{CreateCaError, create_ca};
 pub use renewer::CertificateRenewer;
+pub use rotation::needs_sealing_key_of;
 pub use secret_sealer::SecretSealer;
 pub use validity::CA_WARNING_PERIOD_MS;

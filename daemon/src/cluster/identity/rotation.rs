@@ -79,6 +79,19 @@ impl ClusterCa {
     }
 }
 
+/// Returns whether the cluster would lack the key of its CA without this member, as far as the others answer.
+pub async fn needs_sealing_key_of(ca: &ClusterCa, node_id: u64) -> bool {
+    let Ok(Some(stored)) = ca.read_record() else { return false };
+    let active = stored.record.active();
+    if ca.consensus().identity().node_id != node_id && ca.sealing_key(active.sealing_key_id).is_ok() {
+        return false;
+    }
+    let (leaving, others): (Vec<_>, Vec<_>) =
+        ca.poll_members().await.into_iter().partition(|member| member.node_id == node_id);
+    let may_have_key = leaving.iter().any(|member| member.state.is_err() || member.has_key_of(active));
+    may_have_key && !others.is_empty() && !others.iter().any(|member| member.has_key_of(active))
+}
+
 fn next_step(record: &CaRecord, members: &[MemberTrustReport]) -> Step {
     if let Some(next) = record.in_stage(RotationStage::Next) {
         let heard = members.iter().all(|seen| seen.state.is_ok());

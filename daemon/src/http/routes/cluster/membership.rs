@@ -3,6 +3,7 @@
 
 use crate::acl::without_secrets;
 use crate::audit::{self, event};
+use crate::cluster::identity::needs_sealing_key_of;
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited::{self, AuditedOperation};
 use crate::http::context::{ApiRequest, MemberContext};
@@ -12,6 +13,9 @@ use crate::http::route::{Handler, Method, RequestBody, Route, RouteBuilder};
 use crate::raft::{Completion, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest};
 use konsul_api::cluster as api;
 use konsul_state::RemoveAgent;
+use std::time::Duration;
+
+const SEALING_KEY_WAIT: Duration = Duration::from_secs(2);
 
 pub(crate) const ROUTES: &[Route] = &[
     route("/v1/cluster/leave", "Remove a running node from the cluster: the named one, or the answering one").handler(
@@ -71,9 +75,17 @@ async fn handle_change(
         remove_agent(context, api_request, &node_id_or_name).await?;
         return Ok(api_request.respond_json(&removed_agent_response(node_id_or_name)));
     }
-    let done =
-        apply_change(context, api_request, MembershipRequest { op, node_id_or_name, force: request.force }).await?;
-    Ok(api_request.respond_json(&to_api(done)))
+    let is_in_catalog = context.cluster.consensus.state().view()?.node(&node_id_or_name)?.is_some();
+    match apply_change(context, api_request, MembershipRequest { op, node_id_or_name, force: request.force }).await {
+        Ok(done) => Ok(api_request.respond_json(&to_api(done))),
+        // A recovery or a restore leaves the lost servers in the catalog.
+        Err(MembershipError::NoSuchMember { node, members }) if is_in_catalog && op == MembershipOp::Remove => {
+            let members =
+                format!("{members}. The catalog still lists that host; `konsulctl nodes remove {node}` removes it");
+            Err(MembershipError::NoSuchMember { node, members }.into())
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Removes an agent. The state machine writes the row of the audit.
@@ -113,12 +125,39 @@ pub(crate) async fn apply_change(
         attempt(format!("node {myself} asked{forced}")).record_result(&Ok::<(), MembershipError>(()));
     }
     let mut attempt = attempt(format!("node {}{forced}", request.node_id_or_name));
-    let done = consensus.membership().change_membership(request).await;
+    let done = match check_sealing_key(context, &request).await {
+        Ok(()) => consensus.membership().change_membership(request).await,
+        Err(refusal) => Err(refusal),
+    };
     if let Ok(done) = &done {
         attempt.set_description(format!("{} (node {}){forced}", done.name, done.id));
     }
     attempt.record_result(&done);
     done
+}
+
+/// Refuses to remove the only member that has the sealing key, unless that is forced.
+async fn check_sealing_key(context: &MemberContext, request: &MembershipRequest) -> Result<(), MembershipError> {
+    let removes = matches!(request.op, MembershipOp::Leave | MembershipOp::Remove);
+    let Some(ca) = &context.cluster.certificates.ca else { return Ok(()) };
+    let named = &request.node_id_or_name;
+    let mut members = context.cluster.consensus.status().members.into_iter().map(|member| member.peer);
+    let leaving = members.find(|peer| peer.id.to_string() == *named || peer.info.name.eq_ignore_ascii_case(named));
+    let Some(leaving) = leaving else { return Ok(()) };
+    if !removes || request.force || !needs_sealing_key_of(ca, leaving.id).await {
+        return Ok(());
+    }
+    // A member that has just joined is about to fetch the key.
+    tokio::time::sleep(SEALING_KEY_WAIT).await;
+    if !needs_sealing_key_of(ca, leaving.id).await {
+        return Ok(());
+    }
+    let why = format!(
+        "no member other than {} has shown the sealing key, without which the cluster can neither admit hosts nor renew \
+         certificates. Copy secrets/sealing.key from its data directory to another server and restart that one, or use --force",
+        leaving.info.name
+    );
+    Err(MembershipError::Refused { why, force_helps: true })
 }
 
 fn audit_event_name(op: MembershipOp) -> &'static str {
