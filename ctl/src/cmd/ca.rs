@@ -6,6 +6,7 @@ use crate::{
     context::Context,
     exit::{Exit, ExitError},
     output::{self, ApiNameCell, yes_no},
+    terminal::prompt,
 };
 use konsul_api::ca::{CaInfo, CaRotation, CaStatus};
 use konsul_api::join_token::{JoinTokenInfo, JoinTokenRevoked};
@@ -41,15 +42,22 @@ pub(crate) enum CaCommand {
         /// Also revoke all join tokens, and wait until the old CA is no longer trusted
         #[arg(long)]
         compromised: bool,
+        /// Do not ask for confirmation on a terminal
+        #[arg(long)]
+        yes: bool,
     },
 }
 
 pub(crate) async fn run(ca: &CaCommand, context: &Context) -> anyhow::Result<Exit> {
+    if let CaCommand::Rotate { yes: false, .. } = ca {
+        let question = "Replace the CA of the cluster? The old one cannot be brought back.";
+        prompt::confirm_at_terminal(question, context.output)?;
+    }
     match ca {
         CaCommand::Status => context.send_and_print(&ApiRequest::get("/v1/cluster/ca"), describe).await,
         CaCommand::Export => export(context).await,
-        CaCommand::Rotate { compromised: true } => replace_compromised(context).await,
-        CaCommand::Rotate { compromised: false } => {
+        CaCommand::Rotate { compromised: true, .. } => replace_compromised(context).await,
+        CaCommand::Rotate { compromised: false, .. } => {
             let begun = |begun: &CaRotation| {
                 format!("the replacement by CA {} has started; see `konsulctl ca status`", begun.number)
             };

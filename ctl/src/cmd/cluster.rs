@@ -1,7 +1,7 @@
 //! `konsulctl cluster`: operations that Consul's API does not have.
 
 use super::{
-    check, compare,
+    check, compare, init_or_join,
     konsuld::KonsuldArgs,
     link,
     membership::{self, ForceFlag, MembershipAction},
@@ -10,10 +10,10 @@ use super::{
     token,
 };
 use crate::{
-    client::{ApiRequest, ClientError, path::Path, server},
+    client::{ApiRequest, ClientError, path::Path},
     cluster::{self, leaderless, problems},
     context::Context,
-    exit::{Exit, usage_error},
+    exit::Exit,
     format::duration::now_ms,
     output::{self, ApiNameCell, Cell, problem_cell, with_age, yes_no},
     terminal::prompt::read_token,
@@ -21,19 +21,14 @@ use crate::{
 use hyper::Uri;
 use konsul_api::{
     cluster::{
-        ClusterStatus, DigestResponse, JoinClusterRequest, JoinedResponse, Leader, LeaderTransferRequest,
-        LeaderTransferResponse, Member, MemberState, NodeStatus, Role, SnapshotResponse,
+        ClusterStatus, DigestResponse, Leader, LeaderTransferRequest, LeaderTransferResponse, Member, MemberState,
+        NodeStatus, Role, SnapshotResponse,
     },
-    join_token::{JoinTokenRequest, JoinTokenResponse, JoinTokenRevoked},
     number::majority,
     problems::{ClusterSummary, Problems},
-    token::Token,
-    token::is_contact_address,
 };
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
-/// Timeout of forming and joining a cluster, which take a few elections, or a copy of the data.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a snapshot, which takes minutes if the state is large.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -203,12 +198,12 @@ pub(crate) enum SnapshotAction {
 
 pub(crate) async fn run(cluster: ClusterCommand, context: &Context) -> anyhow::Result<Exit> {
     match cluster {
-        ClusterCommand::Init => init(context).await,
+        ClusterCommand::Init => init_or_join::init(context).await,
         ClusterCommand::Join { node_id: Some(name), address: Some(address), .. } => {
-            add_node(name, address, context).await
+            init_or_join::add_node(name, address, context).await
         }
         ClusterCommand::Join { token, token_file, via, .. } => {
-            join(&read_token(token, token_file, context)?, via, context).await
+            init_or_join::join(&read_token(token, token_file, context)?, via, context).await
         }
         ClusterCommand::Status => show_status(context).await,
         ClusterCommand::Check(args) => check::run(&args, context).await,
@@ -258,71 +253,6 @@ pub(crate) async fn run(cluster: ClusterCommand, context: &Context) -> anyhow::R
         ClusterCommand::RevokeToken { id } => token::revoke(&id, context).await,
         ClusterCommand::Links(command) => link::run(command, context).await,
     }
-}
-
-async fn init(context: &Context) -> anyhow::Result<Exit> {
-    let request = ApiRequest::post("/v1/cluster/init").extend_timeout(JOIN_TIMEOUT);
-    let text = |entered: &JoinedResponse| {
-        let sudo = server::sudo_prefix();
-        format!(
-            "Cluster {} is formed; {} is its first member.\n\nTo add a node, here:       {sudo}konsulctl cluster generate-token\n\
-             then on the new node:    {sudo}konsulctl cluster join -    # and paste the token",
-            entered.cluster_id, entered.name
-        )
-    };
-    context.send_and_print(&request, text).await
-}
-
-async fn join(token: &str, via: Vec<String>, context: &Context) -> anyhow::Result<Exit> {
-    // A malformed token is rejected here, without a request.
-    let token = Token::parse(token)?.render();
-    let request = ApiRequest::post("/v1/cluster/join")
-        .json(&JoinClusterRequest::with_token(token, via))?
-        .extend_timeout(JOIN_TIMEOUT);
-    let text = |entered: &JoinedResponse| {
-        if entered.restarts {
-            return format!(
-                "{} leaves its present cluster, starts again and joins with the token; `konsulctl cluster status` shows its \
-                 progress",
-                entered.name
-            );
-        }
-        if entered.node_id == 0 {
-            return format!("{} joined cluster {} as an agent", entered.name, entered.cluster_id);
-        }
-        describe_new_member(entered)
-    };
-    let entered: JoinedResponse = context.client.send_for_json(&request).await?;
-    if entered.node_id == 0 && !entered.restarts && !cluster::wait_for_agent(&context.client).await {
-        context.output.warn("this host has joined, but its agent does not answer yet; see `systemctl status konsul`");
-    }
-    context.output.print_result(&entered, || text(&entered))
-}
-
-/// Creates a token for one node, and has the answering member hand it over.
-async fn add_node(node_id: String, address: String, context: &Context) -> anyhow::Result<Exit> {
-    if !is_contact_address(&address) {
-        return Err(usage_error(format!("--address {address} is not a host:port, as in 10.0.0.4:8300")));
-    }
-    let wanted = JoinTokenRequest { ttl: Some("2m".to_owned()), ..JoinTokenRequest::default() };
-    let token: JoinTokenResponse =
-        context.client.send_for_json(&ApiRequest::post("/v1/cluster/join-token").json(&wanted)?).await?;
-    let body = JoinClusterRequest { node_id, address, join_token: token.token, ..JoinClusterRequest::default() };
-    let request = ApiRequest::post("/v1/cluster/join").json(&body)?.extend_timeout(JOIN_TIMEOUT);
-    let added = context.send_and_print(&request, describe_new_member).await;
-    if added.is_err() {
-        // If this fails too, the token expires.
-        let revoke = ApiRequest::delete(format!("/v1/cluster/join-token/{}", token.id));
-        drop(context.client.send_for_json::<JoinTokenRevoked>(&revoke).await);
-    }
-    added
-}
-
-fn describe_new_member(entered: &JoinedResponse) -> String {
-    format!(
-        "{} is node {} of cluster {} and is catching up; `konsulctl cluster status` shows its progress and its role",
-        entered.name, entered.node_id, entered.cluster_id
-    )
 }
 
 async fn show_status(context: &Context) -> anyhow::Result<Exit> {

@@ -14,6 +14,7 @@ pub(crate) mod docs;
 pub(crate) mod doctor;
 pub(crate) mod drain;
 pub(crate) mod identity;
+mod init_or_join;
 mod konsuld;
 pub(crate) mod kv;
 pub(crate) mod link;

@@ -22,6 +22,15 @@ pub(crate) fn ask_confirmation(question: &str, refusal: &str, output: Output) ->
     Ok(matches!(reply.trim(), "y" | "Y" | "yes"))
 }
 
+/// Asks before an irreversible step that scripts take without an option. Returns an error if the user declines.
+pub(crate) fn confirm_at_terminal(question: &str, output: Output) -> anyhow::Result<()> {
+    // A script that was started from a terminal inherits its input, but usually captures or logs the output.
+    if is_interactive(output) && io::stdout().is_terminal() && !ask_confirmation(question, "", output)? {
+        anyhow::bail!("not confirmed; nothing was changed");
+    }
+    Ok(())
+}
+
 /// Reads one line from the terminal.
 pub(crate) fn read_line(question: &str, output: Output) -> anyhow::Result<String> {
     output.prompt(question)?;

@@ -164,7 +164,7 @@ fn on_its_host(kind: ProblemKind, runbook: &'static str, command: &'static str) 
 impl ProblemReason {
     fn remedy(self) -> Remedy {
         match self {
-            Self::NoLeader => on_any_server(Quorum, "no-leader.md", "sudo konsulctl cluster status")
+            Self::NoLeader => on_any_server(Quorum, "no-leader.md", "sudo konsulctl cluster leader")
                 .advice("start the nodes that are down, or repair the network; to find them"),
             Self::ToleranceReduced => on_any_server(Quorum, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
             Self::TwoVoters => on_any_server(Quorum, "add-node.md", "sudo konsulctl cluster generate-token")

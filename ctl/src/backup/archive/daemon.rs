@@ -75,6 +75,13 @@ impl KonsuldRunner {
         ["data_dir", "state_dir"].into_iter().filter_map(directory).collect()
     }
 
+    /// Returns `node.name` of this host's service, if it is set and can be read.
+    pub(crate) fn configured_node_name(&self) -> Option<String> {
+        let printed = self.service_command(None).arg("--print-config").output().ok()?;
+        let config = String::from_utf8_lossy(&printed.stdout).parse::<toml::Table>().ok()?;
+        Some(config.get("node")?.get("name")?.as_str()?.to_owned())
+    }
+
     /// Returns the command `konsuld archive WHAT FILE`.
     pub(crate) fn archive_command(&self, what: &str, archive: &ArchiveFile) -> anyhow::Result<Command> {
         let mut command = self.command(None);

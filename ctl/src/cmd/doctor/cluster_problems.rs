@@ -50,7 +50,13 @@ fn finding(problem: &Problem, now_ms: u64) -> Finding {
 
 /// Returns the first sentence of the doctor: what fails in the cluster or why that is unknown, else the worst problem of this host.
 pub(super) fn headline(response: Option<&Problems>, findings: &[Finding]) -> String {
-    if let Some(response) = response.filter(|response| response.count > 0) {
+    // An agent that is cut off has only the response from before that.
+    let is_cut_off =
+        findings.iter().any(|finding| finding.check == "server" && finding.verdict == FindingLevel::Problem);
+    if let Some(response) = response
+        && response.count > 0
+        && !is_cut_off
+    {
         return response.headline.clone();
     }
     let first_line = |finding: &Finding| finding.found.lines().next().unwrap_or_default().to_owned();

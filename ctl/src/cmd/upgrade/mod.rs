@@ -31,7 +31,11 @@ pub(crate) enum UpgradeCommand {
                       node can return to its previous version.\n\n\
                       Examples:\n  konsulctl upgrade finalize"
     )]
-    Finalize,
+    Finalize {
+        /// Do not ask for confirmation on a terminal
+        #[arg(long)]
+        yes: bool,
+    },
     /// Upgrade the servers one at a time, and roll back if one becomes unhealthy
     #[command(
         after_help = "The command begins with a follower, which it watches for the longest time, and ends with the \
@@ -43,9 +47,9 @@ pub(crate) enum UpgradeCommand {
                       old version.\n\n\
                       Examples:\n  \
                       konsulctl upgrade run --dry-run --via n1.example.net --user admin --package \
-                      konsul_0.3.0-1_amd64.deb --old-package konsul_0.2.0-1_amd64.deb\n  \
-                      konsulctl upgrade run --upgrade 'ssh $HOST sudo dnf -y upgrade /srv/konsul-0.3.0-1.x86_64.rpm' \
-                      --rollback 'ssh $HOST sudo dnf -y downgrade /srv/konsul-0.2.0-1.x86_64.rpm'\n\n\
+                      konsul_1.1.0-1_amd64.deb --old-package konsul_1.0.0-1_amd64.deb\n  \
+                      konsulctl upgrade run --upgrade 'ssh $HOST sudo dnf -y upgrade /srv/konsul-1.1.0-1.x86_64.rpm' \
+                      --rollback 'ssh $HOST sudo dnf -y downgrade /srv/konsul-1.0.0-1.x86_64.rpm'\n\n\
                       Exit codes: 0 every server runs the new version, 1 failed before a node was changed, 2 wrong \
                       usage, 3 a precondition is not met: no node was changed, 6 a node was not healthy with the new \
                       version and runs the old one again, 7 that node is not healthy with the old version either: see \
@@ -57,7 +61,11 @@ pub(crate) enum UpgradeCommand {
 pub(crate) async fn run(upgrade: UpgradeCommand, context: &Context) -> anyhow::Result<Exit> {
     match upgrade {
         UpgradeCommand::Status => show_status(context).await,
-        UpgradeCommand::Finalize => {
+        UpgradeCommand::Finalize { yes } => {
+            if !yes {
+                let question = "Finalize the upgrade? No server can return to its previous version afterwards.";
+                crate::terminal::prompt::confirm_at_terminal(question, context.output)?;
+            }
             context.send_and_print(&ApiRequest::post("/v1/cluster/upgrade"), describe_finalize).await
         }
         UpgradeCommand::Run(args) => run::run(*args, context).await,
@@ -97,7 +105,11 @@ fn status_summary(status: &UpgradeStatus) -> String {
     pairs.push(("To finalize", format!("version {}", status.newest)));
     pairs.extend(status.brings.iter().map(|what| ("Enables", what.clone())));
     match status.blocked.as_slice() {
-        [] => pairs.push(("Next", "konsulctl upgrade finalize; older binaries cannot run afterwards".to_owned())),
+        [] => pairs.push((
+            "Next",
+            "konsulctl upgrade finalize, once the new version has proved itself; older binaries cannot run afterwards"
+                .to_owned(),
+        )),
         blocked => pairs.extend(blocked.iter().map(|why| ("Blocked", why.clone()))),
     }
     output::format_fields(&pairs)

@@ -105,7 +105,9 @@ pub(super) async fn run(run: UpgradeRunArgs, context: &Context) -> anyhow::Resul
 fn next_step(status: Option<&UpgradeStatus>) -> &'static str {
     match status {
         Some(status) if status.newest <= status.cluster_version => "There is nothing to finalize",
-        Some(_) => "To complete the upgrade, run konsulctl upgrade finalize. Older binaries cannot run afterwards",
+        Some(_) => {
+            "When the new version has proved itself for some days, run konsulctl upgrade finalize. Older binaries cannot run afterwards"
+        }
         None => "konsulctl upgrade status shows whether the upgrade has to be finalized",
     }
 }
