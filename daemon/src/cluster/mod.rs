@@ -23,6 +23,7 @@ pub mod liveness;
 pub mod local_address;
 pub mod quorum_loss_recovery;
 pub mod refusals;
+pub mod replaced_servers;
 pub mod token;
 
 pub use bootstrap::{MayFormCluster, NewStaticPeer, join_or_form};

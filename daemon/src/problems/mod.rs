@@ -25,6 +25,7 @@ mod two_voters;
 use crate::acl::{AclGuard, Visibility, api_mode};
 use crate::backup::{BackupRun, LastBackupRuns, read_failures};
 use crate::cluster::datacenter::MemberDatacenter;
+use crate::cluster::replaced_servers::ReplacedServers;
 use crate::raft::MemberFault;
 use crate::restart::reboot;
 use cluster::NowAndClusterAge;
@@ -87,6 +88,7 @@ pub(crate) fn visible_problems(
     problems.truncate(facts.problems_max);
     let time = |done: Option<BackupRun>| done.filter(|_| is_operator).map(|done| done.reported_at_ms);
     let is_working = |member: &&Member| member.state == Some(MemberState::Alive);
+    let status = &without_replaced_servers(status, view)?;
     let cluster = ClusterSummary {
         id: is_operator.then(|| status.cluster_id.clone()),
         name: datacenter.clone(),
@@ -143,7 +145,7 @@ fn all_problems(
     let (notifications, _) = view.kv_get(NOTIFICATIONS_KEY.as_bytes())?;
     let mut found = catalog.problems;
     found.extend(cluster::member_problems(
-        status,
+        &without_replaced_servers(status, view)?,
         &catalog.hosts_in_maintenance,
         &facts.permanent_learner_ids,
         *now_ms,
@@ -157,7 +159,7 @@ fn all_problems(
     found.extend(settings::ignored_file_problems(view)?);
     found.extend(settings::agent_fault_problems(view)?);
     found.extend(jobs::find_problems(view, guard, *now_ms)?);
-    found.extend(two_voters::find_problem(two_voters::read_since_ms_and_index(view)?.0, status));
+    found.extend(two_voters::find_problem(view, status)?);
     found.extend(split_brain::find_problem(view)?);
     found.extend(settings::datacenter_mismatches(&facts.member_datacenters));
     found.extend(facts.links.iter().filter_map(links::problem));
@@ -171,6 +173,16 @@ fn all_problems(
         reboots::add_turn(&mut found, view, turn, *now_ms)?;
     }
     Ok(found)
+}
+
+/// Returns the status without the silent servers that new ones have replaced.
+fn without_replaced_servers(status: &ClusterStatus, view: &View) -> Result<ClusterStatus, StateError> {
+    let (record, _) = ReplacedServers::read(view)?;
+    let mut status = status.clone();
+    status
+        .members
+        .retain(|member| member.voter || member.state != Some(MemberState::Down) || !record.is_replaced(member.id));
+    Ok(status)
 }
 
 /// Returns the part of a problem that a client may see without the permission to read everything about the cluster.

@@ -1,6 +1,6 @@
 //! A cluster that stays at two voters, and therefore stops if either one fails.
 //!
-//! A cluster passes through two voters when it is formed, and when a server is replaced. So the leader records them only after a while.
+//! A cluster passes through two voters when it is formed, so the leader records them only after a while. After a removal, they count at once.
 //! The record gives all nodes the same response, also after a restart.
 
 use crate::clock::Clock;
@@ -28,15 +28,21 @@ enum UpdateRecordError {
 }
 
 /// Returns the recorded time, and the index of the record.
-pub(super) fn read_since_ms_and_index(view: &View) -> Result<(Option<u64>, u64), StateError> {
+fn read_since_ms_and_index(view: &View) -> Result<(Option<u64>, u64), StateError> {
     let Some((record, index)) = view.cluster_record(RECORD_KEY)? else { return Ok((None, 0)) };
     let since_ms = (!record.is_empty()).then(|| decode_versioned(RECORD_VERSION, "two voters", record)).transpose();
     Ok((since_ms.map_err(|source| StateError::DamagedRecord { table: "records", source })?, index.get()))
 }
 
+pub(super) fn find_problem(view: &View, status: &ClusterStatus) -> Result<Option<Problem>, StateError> {
+    let has_shrunk = view.members()?.iter().any(|member| member.retired);
+    Ok(describe(read_since_ms_and_index(view)?.0, has_shrunk, status))
+}
+
 /// `since`: the recorded time. The voters are counted again, because a leader of an older version does not clear the record.
-pub(super) fn find_problem(since: Option<u64>, status: &ClusterStatus) -> Option<Problem> {
-    let is_lasting = since.is_some() && status.members.iter().filter(|member| member.voter).count() == 2;
+fn describe(since: Option<u64>, has_shrunk: bool, status: &ClusterStatus) -> Option<Problem> {
+    let is_lasting =
+        (since.is_some() || has_shrunk) && status.members.iter().filter(|member| member.voter).count() == 2;
     let text = "the cluster has only two voters: the next failure stops it".to_owned();
     is_lasting.then(|| Problem {
         since,
@@ -94,8 +100,9 @@ mod tests {
         assert_eq!(after(Some(7), Some(0)), Some(7), "a restart does not end it");
         assert_eq!(after(Some(7), None), None);
         let reason =
-            |since, states: &[&str]| find_problem(since, &status(states, 0, true)).and_then(|found| found.reason);
+            |since, states: &[&str]| describe(since, false, &status(states, 0, true)).and_then(|found| found.reason);
         assert_eq!(reason(Some(7), &["alive"; 2]), Some(ProblemReason::TwoVoters));
         assert_eq!([reason(None, &["alive"; 2]), reason(Some(7), &["alive"; 3])], [None, None]);
+        assert!(describe(None, true, &status(&["alive"; 2], 0, true)).is_some(), "one of three was removed");
     }
 }

@@ -3,8 +3,18 @@
 use super::super::LeaderDeps;
 use super::plan::{RemovalReason, Step};
 use crate::audit::{Event, Outcome, event};
-use crate::raft::{Change, ChangeError, ObservedMembership};
-use crate::telemetry::events;
+use crate::cluster::replaced_servers::{Promotion, ReplacedServers};
+use crate::raft::{Change, ChangeError, Consensus, ObservedMembership, ProposeError};
+use crate::telemetry::{chain, events};
+use konsul_state::StateError;
+
+#[derive(Debug, thiserror::Error)]
+enum RecordError {
+    #[error("read the record")]
+    Read(#[from] StateError),
+    #[error("write the record")]
+    Write(#[from] ProposeError),
+}
 
 /// Applies the change, and reports the result to the log and the metrics.
 pub(super) async fn apply(deps: &LeaderDeps, seen: &ObservedMembership, step: &Step) {
@@ -23,6 +33,10 @@ pub(super) async fn apply(deps: &LeaderDeps, seen: &ObservedMembership, step: &S
         Step::Demote { id } => Change::Demote { id: *id },
         Step::Remove { id, .. } => Change::Remove { id: *id },
     };
+    // The change is needed even if the record cannot be written, as on a full disk.
+    if let Err(error) = record_replacement(&deps.consensus, seen, step).await {
+        tracing::warn!(%change, error = chain(&error), "cannot record whether this change replaces a server");
+    }
     match deps.consensus.membership().apply_change(seen, &change).await {
         Ok(()) => count_step(deps, seen, step),
         Err(ChangeError::NotLeader | ChangeError::ConcurrentChange) => {
@@ -33,6 +47,27 @@ pub(super) async fn apply(deps: &LeaderDeps, seen: &ObservedMembership, step: &S
             tracing::warn!(%change, %error, cause, "autopilot did not change the membership; it tries again");
         }
     }
+}
+
+async fn record_replacement(consensus: &Consensus, seen: &ObservedMembership, step: &Step) -> Result<(), RecordError> {
+    let (before, index) = ReplacedServers::read(&consensus.state().view()?)?;
+    let now_ms = consensus.state().cluster_clock().now().cluster_ms;
+    let mut after = before.clone();
+    after.retain_members(|id| seen.member(id).is_some());
+    match step {
+        Step::Demote { id } => after.record_demotion(*id, now_ms),
+        // A server with the name of a voter takes the place of that one.
+        Step::Promote { id, replaces, demotes } if replaces.is_empty() => {
+            let voters_before = seen.members.iter().filter(|member| member.is_voter).count();
+            let voter_count = voters_before + usize::from(demotes.is_none());
+            after.record_promotion(Promotion { id: *id, demotes: *demotes, voter_count }, now_ms);
+        }
+        Step::Promote { .. } | Step::Flatten | Step::HandOver { .. } | Step::Remove { .. } => {}
+    }
+    if after != before {
+        after.write_if_unchanged(consensus, index).await?;
+    }
+    Ok(())
 }
 
 fn record_in_audit(deps: &LeaderDeps, kind: &'static str, target: String) {

@@ -7,6 +7,7 @@ use super::HealthLimits;
 use super::plan::{Inputs, Server};
 use super::report::{Report, ServerReport};
 use crate::clock::Timestamp;
+use crate::cluster::replaced_servers::ReplacedServers;
 use crate::raft::{ObservedMember, ObservedMembership};
 use konsul_api::time::millis;
 use std::collections::{BTreeMap, VecDeque};
@@ -70,7 +71,7 @@ impl HealthTracker {
     }
 
     /// Returns the inputs of the plan.
-    pub(super) fn inputs(&self, seen: &ObservedMembership, seats: usize) -> Inputs {
+    pub(super) fn inputs(&self, seen: &ObservedMembership, seats: usize, record: &ReplacedServers) -> Inputs {
         let server = |member: &ObservedMember| {
             let HealthHistory { healthy, stable_since, heard_at } = self.history(member);
             Server {
@@ -80,6 +81,7 @@ impl HealthTracker {
                 leader: member.is_leader,
                 stays_learner: member.stays_learner,
                 retired: member.is_id_retired,
+                replaced: !member.is_voter && record.is_replaced(member.peer.id),
                 healthy,
                 stable_since: stable_since.as_millis(),
                 heard_at: heard_at.as_millis(),
@@ -154,7 +156,7 @@ mod tests {
     }
 
     fn server(tracker: &HealthTracker, seen: &ObservedMembership, id: u64) -> Server {
-        tracker.inputs(seen, 3).servers.into_iter().find(|server| server.id == id).unwrap()
+        tracker.inputs(seen, 3, &ReplacedServers::default()).servers.into_iter().find(|server| server.id == id).unwrap()
     }
 
     #[test]

@@ -10,6 +10,7 @@ pub use report::{Report, ServerReport};
 
 use super::LeaderDeps;
 use crate::clock::leader::LeaderClock;
+use crate::cluster::replaced_servers::ReplacedServers;
 use crate::raft::AutopilotConfig;
 use inputs::HealthTracker;
 use konsul_state::StateError;
@@ -59,9 +60,10 @@ impl Autopilot {
         };
         let now = self.clock.now();
         self.tracker.observe(&seen, &HealthLimits::from_config(&policy, &self.deps), now);
-        let inputs = self.tracker.inputs(&seen, self.deps.config.configured_voters);
+        let (replaced, _) = ReplacedServers::read(&consensus.state().view()?)?;
+        let inputs = self.tracker.inputs(&seen, self.deps.config.configured_voters, &replaced);
         let plan = plan::plan(&policy, &inputs, now.as_millis());
-        self.publish_report(&seen, &plan);
+        self.publish_report(&seen, &plan, &replaced);
         self.log_plan(&plan);
         if let Some(step) = &plan.step {
             apply::apply(&self.deps, &seen, step).await;
@@ -70,10 +72,12 @@ impl Autopilot {
         Ok(())
     }
 
-    fn publish_report(&self, seen: &crate::raft::ObservedMembership, plan: &Plan) {
+    fn publish_report(&self, seen: &crate::raft::ObservedMembership, plan: &Plan, replaced: &ReplacedServers) {
         let wall = self.deps.clock.wall().as_millis();
         let report = self.tracker.report(seen, self.clock.now(), wall, &plan.notes);
-        let servers = report.servers.iter().map(|server| (server.id, server.healthy)).collect();
+        // An alert about a server that was replaced would be false.
+        let is_expected = |server: &&ServerReport| server.voter || server.alive || !replaced.is_replaced(server.id);
+        let servers = report.servers.iter().filter(is_expected).map(|server| (server.id, server.healthy)).collect();
         self.deps.metrics.autopilot.publish(
             report.failure_tolerance(),
             report.intended_tolerance(self.deps.config.configured_voters),

@@ -10,7 +10,7 @@
 //! - Silent voters keep their votes if fewer than [`voters_min`] voters would remain. A cluster that shrank to the reachable members
 //!   could no longer distinguish a failed node from a partition.
 //! - A silent voter loses its vote, but not its identity. When it returns it is a learner, and becomes a voter again as soon as it
-//!   is stable. Only a member that stays away for days is removed.
+//!   is stable. It is removed only if it stays away for days, or for an hour after a new server has replaced it.
 
 use crate::raft::AutopilotConfig;
 use konsul_api::number::majority;
@@ -46,6 +46,9 @@ pub(super) struct Server {
     /// Whether its removal is recorded, but not yet carried out.
     #[cfg_attr(test, serde(default))]
     pub(super) retired: bool,
+    /// Whether a new server has taken its place: see `cluster::replaced_servers`.
+    #[cfg_attr(test, serde(default))]
+    pub(super) replaced: bool,
     /// Whether it answers and has caught up.
     pub(super) healthy: bool,
     /// The time since which `healthy` has its value.
@@ -75,7 +78,7 @@ pub(super) enum Step {
 pub(super) enum RemovalReason {
     /// The member was retired earlier, and its removal was interrupted.
     Retired,
-    /// A newer node has the same name.
+    /// A newer node has the same name, or has taken its place.
     Replaced,
     /// The member was silent for [`SILENT_MEMBER_REMOVAL_DELAY`].
     Dead,
@@ -126,6 +129,13 @@ pub(super) fn voters_min(policy: &AutopilotConfig, inputs: &Inputs) -> usize {
 /// A member that was silent for this long is removed. The time is long enough to repair a host over a weekend. A new leader starts
 /// to count again.
 const SILENT_MEMBER_REMOVAL_DELAY: Duration = Duration::from_secs(72 * 3_600);
+
+/// The delay for a server that was replaced. It would hold up upgrades and CA rotations, but may also just have been rebooting.
+const REPLACED_MEMBER_REMOVAL_DELAY: Duration = Duration::from_secs(3_600);
+
+/// A new voter takes the vote of one that has been silent for this long. The time can be short, because the cluster keeps its number of
+/// voters, and the silent one gets a vote again when it returns.
+const VOTE_HANDOVER_DELAY: Duration = Duration::from_secs(1);
 
 /// With fewer voters, no voter may fail.
 const FAULT_TOLERANT_VOTERS_MIN: usize = 3;
@@ -244,9 +254,9 @@ impl<'i> Planner<'i> {
         }
         let learner = ready.into_iter().min_by_key(|learner| (learner.stable_since, learner.id))?;
         let replaces: BTreeSet<u64> = self.inputs.voters_with_same_name(learner).map(|voter| voter.id).collect();
-        // Both happen in one change. Otherwise the cluster would briefly have an additional voter while one does not answer.
+        // Both happen in one change. With an additional voter beside a silent one, the stop of the next server would end the quorum.
         let may_demote = replaces.is_empty() && self.policy.cleanup_dead_servers;
-        let demotes = self.dead_voters().first().filter(|_| may_demote).map(|dead| dead.id);
+        let demotes = self.silent_voters(VOTE_HANDOVER_DELAY).first().filter(|_| may_demote).map(|silent| silent.id);
         Some(Step::Promote { id: learner.id, replaces, demotes })
     }
 
@@ -278,9 +288,9 @@ impl<'i> Planner<'i> {
         !server.leader && !server.healthy && self.age(server.heard_at) >= after
     }
 
-    /// Returns the voters whose silence exceeds the limit of the policy, the longest silence first.
-    fn dead_voters(&self) -> Vec<&'i Server> {
-        let silent = |voter: &&Server| self.is_silent_for(voter, self.policy.dead_server_after);
+    /// Returns the voters that have been silent for this long, the longest silence first.
+    fn silent_voters(&self, after: Duration) -> Vec<&'i Server> {
+        let silent = |voter: &&Server| self.is_silent_for(voter, after);
         let mut dead: Vec<&Server> = self.inputs.voters().filter(silent).collect();
         dead.sort_by_key(|voter| (voter.heard_at, voter.id));
         dead
@@ -295,7 +305,7 @@ impl<'i> Planner<'i> {
     /// Takes the votes of silent voters, and removes members that stay away.
     fn demote_or_remove_silent(&mut self) -> Option<Step> {
         let (voters, fewest) = (self.inputs.voters().count(), voters_min(self.policy, self.inputs));
-        for dead in self.dead_voters() {
+        for dead in self.silent_voters(self.policy.dead_server_after) {
             let silent_s = self.age(dead.heard_at).as_secs();
             if !self.policy.cleanup_dead_servers {
                 self.add_note(format!(
@@ -316,10 +326,15 @@ impl<'i> Planner<'i> {
             }
         }
         // A learner on request may be the standby of a second site, and be cut off for days.
-        let is_forgotten =
-            |learner: &&Server| !learner.stays_learner && self.is_silent_for(learner, SILENT_MEMBER_REMOVAL_DELAY);
+        let is_forgotten = |learner: &&Server| {
+            let delay = if learner.replaced { REPLACED_MEMBER_REMOVAL_DELAY } else { SILENT_MEMBER_REMOVAL_DELAY };
+            !learner.stays_learner && self.is_silent_for(learner, delay)
+        };
         let gone = self.inputs.learners().find(is_forgotten).filter(|_| self.policy.cleanup_dead_servers)?;
-        Some(Step::Remove { id: gone.id, why: RemovalReason::Dead })
+        Some(Step::Remove {
+            id: gone.id,
+            why: if gone.replaced { RemovalReason::Replaced } else { RemovalReason::Dead },
+        })
     }
 }
 

@@ -307,7 +307,11 @@ impl Membership {
             return Err(AttemptError::Failed(MembershipError::Refused { why, force_helps: false }));
         }
         let replaces = former.iter().map(|other| other.peer.id).collect();
-        self.apply_change(seen, &Change::Promote { id: member.peer.id, replaces, demotes: None }).await?;
+        // As with autopilot, the new voter takes the vote of a silent one.
+        let may_demote = former.is_empty() && self.autopilot_config()?.config.cleanup_dead_servers;
+        let silent = seen.members.iter().find(|other| may_demote && other.is_voter && !other.is_responsive);
+        let demotes = silent.map(|silent| silent.peer.id);
+        self.apply_change(seen, &Change::Promote { id: member.peer.id, replaces, demotes }).await?;
         Ok(Completion::Now)
     }
 

@@ -61,6 +61,7 @@ impl LeaderContact {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
     pub peer: Peer,
+    /// During a change, this describes the old voters: operators stop an old server as soon as they see that the new one votes.
     pub is_voter: bool,
     pub is_leader: bool,
     /// The number of entries behind the leader. Only the leader knows it.
@@ -159,7 +160,7 @@ impl Replica {
             let heard = now.heartbeat.as_ref().and_then(|h| h.get(id)).copied().flatten();
             MemberStatus {
                 peer: Peer { id: *id, info: info.clone() },
-                is_voter: membership.voter_ids().any(|voter| voter == *id),
+                is_voter: membership.get_joint_config().first().is_some_and(|voters| voters.contains(id)),
                 is_leader: leader.as_ref().is_some_and(|l| l.id == *id),
                 lag_entries: if myself { Some(0) } else { matched.map(|m| last.saturating_sub(m.unwrap_or(0))) },
                 last_contact: if myself { Some(Duration::ZERO) } else { heard.map(|at| at.elapsed()) },

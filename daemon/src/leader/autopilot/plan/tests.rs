@@ -87,7 +87,7 @@ fn servers() -> impl Strategy<Value = Vec<Server>> {
             let [stays_learner, retired, ill, _] = flags;
             let (name, leader) = (name.to_owned(), id == 1);
             let (voter, healthy) = (voter || leader, !ill || leader);
-            Server { id, name, voter, leader, stays_learner, retired, healthy, stable_since, heard_at }
+            Server { id, name, voter, leader, stays_learner, retired, replaced: false, healthy, stable_since, heard_at }
         });
         made.collect()
     })

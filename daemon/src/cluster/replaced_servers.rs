@@ -1,0 +1,173 @@
+//! Remembers which silent servers have a successor. A server that has lost its vote is a problem until a new server has taken its place.
+//!
+//! Each new voter replaces one silent server. If there is none, and the number of voters becomes even, the new voter is a spare for an hour:
+//! operators and autoscaling groups often add a server before they stop the old one.
+
+use crate::raft::{Consensus, ProposeError};
+use konsul_state::{StateError, View, WriteClusterRecord, decode_versioned, encode_versioned, fields};
+
+const RECORD_KEY: &[u8] = b"replaced-servers";
+const FORMAT_VERSION: u8 = 1;
+/// After this time, an even number of voters counts as intended.
+const SPARE_LIFETIME_MS: u64 = 3_600_000;
+
+/// The record. Autopilot writes it before each change, because an operator may stop the leader as soon as the change is visible.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReplacedServers {
+    /// The ids of the servers whose vote the cluster misses, the longest silence first.
+    missing: Vec<u64>,
+    replaced: Vec<Replacement>,
+    spare: Option<Spare>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Replacement {
+    old: u64,
+    new: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Spare {
+    id: u64,
+    /// By the cluster clock.
+    until_ms: u64,
+}
+
+fields!(ReplacedServers { missing, replaced, spare });
+fields!(Replacement { old, new });
+fields!(Spare { id, until_ms });
+
+/// A learner that gets a vote.
+#[derive(Debug, Clone, Copy)]
+pub struct Promotion {
+    pub id: u64,
+    /// The silent voter that loses its vote in the same change.
+    pub demotes: Option<u64>,
+    /// The number of voters after the change.
+    pub voter_count: usize,
+}
+
+impl ReplacedServers {
+    /// Reads the record, with the index of its last change.
+    pub fn read(view: &View) -> Result<(ReplacedServers, u64), StateError> {
+        let Some((record, index)) = view.cluster_record(RECORD_KEY)? else {
+            return Ok((ReplacedServers::default(), 0));
+        };
+        let record = decode_versioned(FORMAT_VERSION, "replaced servers", record);
+        Ok((record.map_err(|source| StateError::DamagedRecord { table: "records", source })?, index.get()))
+    }
+
+    /// Writes the record, unless it has changed since `index`.
+    pub async fn write_if_unchanged(&self, consensus: &Consensus, index: u64) -> Result<(), ProposeError> {
+        let value = encode_versioned(FORMAT_VERSION, self);
+        consensus.propose(&WriteClusterRecord { key: RECORD_KEY, value: &value, index }).await.map(drop)
+    }
+
+    /// Returns whether another server has taken the place of this one. That only counts while this one is a silent learner.
+    pub fn is_replaced(&self, id: u64) -> bool {
+        self.replaced.iter().any(|replacement| replacement.old == id)
+    }
+
+    /// Forgets the servers that are no members any more.
+    pub fn retain_members(&mut self, is_member: impl Fn(u64) -> bool) {
+        self.missing.retain(|id| is_member(*id));
+        self.replaced.retain(|replacement| is_member(replacement.old));
+        self.spare.take_if(|spare| !is_member(spare.id));
+    }
+
+    /// Records that a silent voter loses its vote, without another server getting one.
+    pub fn record_demotion(&mut self, id: u64, now_ms: u64) {
+        if self.is_replaced(id) || self.missing.contains(&id) {
+            return;
+        }
+        match self.spare.take() {
+            Some(spare) if spare.id != id && now_ms < spare.until_ms => {
+                self.replaced.push(Replacement { old: id, new: spare.id });
+            }
+            Some(_) | None => self.missing.push(id),
+        }
+    }
+
+    pub fn record_promotion(&mut self, promotion: Promotion, now_ms: u64) {
+        let Promotion { id, demotes, voter_count } = promotion;
+        // A missing server that returns only takes its own place.
+        let is_new = !self.missing.contains(&id) && self.replaced.iter().all(|replacement| replacement.new != id);
+        self.forget(id);
+        if !is_new {
+            if let Some(silent) = demotes {
+                self.record_demotion(silent, now_ms);
+            }
+            return;
+        }
+        let old = demotes.or_else(|| self.missing.first().copied());
+        if let Some(old) = old {
+            self.forget(old);
+            self.replaced.push(Replacement { old, new: id });
+        }
+        // While the servers are replaced one after the other, the cluster keeps the one that it has too many.
+        let has_spare = old.is_none() || self.spare.is_some_and(|spare| now_ms < spare.until_ms);
+        let is_even = voter_count > 3 && voter_count.is_multiple_of(2);
+        self.spare = (has_spare && is_even).then_some(Spare { id, until_ms: now_ms + SPARE_LIFETIME_MS });
+    }
+
+    fn forget(&mut self, id: u64) {
+        self.missing.retain(|missing| *missing != id);
+        self.replaced.retain(|replacement| replacement.old != id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Applies changes to a cluster with this many voters, and returns the ids that count as replaced. `+4` promotes, `-1` demotes, `+4-1`
+    /// does both at once, and `later` lets an hour pass.
+    fn replaced_after(mut voter_count: usize, changes: &str) -> Vec<u64> {
+        let mut record = ReplacedServers::default();
+        let mut now_ms = 0;
+        for change in changes.split(' ') {
+            if change == "later" {
+                now_ms += SPARE_LIFETIME_MS;
+                continue;
+            }
+            let (promoted, demoted) = change.split_once('-').unwrap_or((change, ""));
+            let demotes = demoted.parse().ok();
+            voter_count = voter_count + usize::from(!promoted.is_empty()) - usize::from(demotes.is_some());
+            match promoted.parse() {
+                Ok(id) => record.record_promotion(Promotion { id, demotes, voter_count }, now_ms),
+                Err(_) => record.record_demotion(demotes.unwrap(), now_ms),
+            }
+        }
+        (1..10).filter(|id| record.is_replaced(*id)).collect()
+    }
+
+    #[test]
+    fn a_silent_server_counts_as_replaced_only_if_a_new_one_has_come_for_it() {
+        let table: [(&str, usize, &str, &[u64]); 12] = [
+            ("each is stopped first", 3, "+4-1 +5-2 +6-3", &[1, 2, 3]),
+            ("each is added first", 3, "+4 +5-1 +6-2 -3", &[1, 2, 3]),
+            ("the same, slowly", 3, "+4 -1 +5 -2 +6 -3", &[1, 2, 3]),
+            ("one of five fails", 5, "-1", &[]),
+            ("two of five fail, and one new server comes", 5, "-1 -2 +6", &[1]),
+            ("two of five fail, and one returns", 5, "-1 -2 +2", &[]),
+            ("one returns when another one has failed", 5, "-1 +1-2", &[]),
+            ("a cluster grows to five, and then one fails", 3, "+4 +5 -1", &[]),
+            ("four are intended", 3, "+4 later -1", &[]),
+            ("four are intended, and one was replaced", 3, "+4 later +5-1 -2", &[1]),
+            ("the new server fails", 3, "+4 -4", &[]),
+            ("the old server was only rebooting", 3, "+4-1 +1", &[]),
+        ];
+        for (case, voter_count, changes, expected) in table {
+            assert_eq!(replaced_after(voter_count, changes), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_repeated_promotion_replaces_no_second_server() {
+        let mut record = ReplacedServers { missing: vec![1, 2], ..ReplacedServers::default() };
+        for _ in 0..2 {
+            record.record_promotion(Promotion { id: 6, demotes: None, voter_count: 4 }, 0);
+        }
+        assert_eq!(encode_versioned(FORMAT_VERSION, &record), [1, 1, 2, 1, 1, 6, 0]);
+    }
+}
