@@ -35,5 +35,8 @@ has_records() {
   type_section "Form the cluster" generate-token
   for n in 2 3; do cp --preserve=all "$HOSTS_DIR"/{1,"$n"}/root/home/alice/join.token; done
   type_section "Form the cluster"
+  type_section "Replace servers automatically"
+  wait_until "the timer has created a token" 60 on 1 test -s /run/konsul-join-token/join.token
+  on 1 grep --quiet '^konsul-join-v1' /run/konsul-join-token/join.token
   guide_end
 }

@@ -226,7 +226,7 @@ step_previous() {
 }
 # The test that fills a disk runs afterwards, because its writes would slow down the flushes of all other clusters.
 step_upgrade() {
-  step_previous && PREVIOUS_KONSULD=$PWD/target/previous/debug/konsuld ignored_tests upgraded traced && ignored_tests one_gibibyte
+  step_previous && PREVIOUS_KONSULD=$PWD/target/previous/debug/konsuld ignored_tests upgraded traced forming && ignored_tests one_gibibyte
 }
 step_agents() { RUST_TEST_THREADS=$(nproc) ignored_tests many_agents agent_upgrade; }
 

@@ -3,12 +3,12 @@
 
 use super::datacenter::ReportedDatacenter;
 use super::enrol::{self, JoinOutcome, JoiningNode, RefusalCode};
-use super::entry::{
-    JOIN_TIMEOUT, JoinParameters, NO_CONTACT_MESSAGE, NewNodeConfig, RETRY_DELAY_MAX, RETRY_DELAY_MIN,
-    describe_failed_discovery,
-};
 use super::identity::IdentityFiles;
 use super::init_or_join_requests::InitOrJoinError;
+use super::new_node::NewNodeConfig;
+use super::server_entry::{
+    JOIN_TIMEOUT, JoinParameters, NO_CONTACT_MESSAGE, RETRY_DELAY_MAX, RETRY_DELAY_MIN, describe_failed_discovery,
+};
 use super::token::{Purpose, Token};
 use crate::durable::{self, DurableError};
 use crate::raft::SupportedVersions;
@@ -69,15 +69,9 @@ impl AgentIdentity {
         let path = data_dir.join(IDENTITY_FILE);
         let text = match std::fs::read(&path) {
             Ok(text) => text,
-            // A directory that this process cannot use is reported, with advice, when the storage is opened there.
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied
-                ) =>
-            {
-                return Ok(None);
-            }
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(None),
+            // A directory that this process cannot enter is reported, with advice, when the storage is opened there.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied && path.try_exists().is_err() => return Ok(None),
             Err(source) => return Err(AgentIdentityError::Read { path, source }),
         };
         warn_if_exposed("this host's private key", &path);
@@ -193,7 +187,6 @@ impl JoiningAgent<'_> {
             name,
             rpc_address,
             http_url,
-            wants_to_form_cluster: false,
             versions: SupportedVersions::THIS_BINARY,
             datacenter,
             link: None,
@@ -212,7 +205,7 @@ impl JoiningAgent<'_> {
         self.applicant.files = files;
         let mut round = JoinFailures::default();
         for contact in contacts {
-            match enrol::join(self.token, contact, &self.applicant, None).await {
+            match enrol::join(self.token, contact, &self.applicant).await {
                 Ok(JoinOutcome::AgentAdmitted {
                     cluster_id,
                     member_addresses: servers,
@@ -235,7 +228,7 @@ impl JoiningAgent<'_> {
                 Ok(JoinOutcome::NotLeader { .. }) => {
                     round.last_error = Some("the cluster has no leader at present".to_owned())
                 }
-                Ok(JoinOutcome::NotMember { .. } | JoinOutcome::Admitted(_)) => {
+                Ok(JoinOutcome::NotMember | JoinOutcome::Admitted(_)) => {
                     round.last_error = Some(format!("{contact} does not belong to the cluster of the token"));
                 }
                 Err(error) => round.last_error = Some(chain(&error)),

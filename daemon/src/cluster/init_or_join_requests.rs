@@ -143,6 +143,12 @@ impl InitOrJoinHandle {
         lock(&self.activity).has_joined = true;
     }
 
+    /// Reports that the node has the state of its cluster, and why that cluster is not complete.
+    pub fn set_incomplete(&self, why: String) {
+        self.set_activity(why, false);
+        lock(&self.activity).has_joined = false;
+    }
+
     /// Sets the addresses that may belong to members.
     pub fn set_contacts(&self, contacts: Vec<String>) {
         lock(&self.activity).contacts = contacts;

@@ -14,6 +14,7 @@ mod handover;
 mod history;
 mod member_addresses;
 mod members;
+mod origin;
 mod reboot;
 mod restores;
 mod services;
@@ -98,6 +99,7 @@ impl LeaderTerm {
         term.tasks.spawn(history::run(term.deps.consensus.clone(), term.stop.clone()));
         term.tasks.spawn(restores::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(expiry::run(term.deps.clone(), term.stop.clone()));
+        term.tasks.spawn(origin::run(term.deps.consensus.clone(), term.stop.clone()));
         if let Some(ca) = term.deps.ca.clone() {
             term.tasks.spawn(ca::run(ca, term.stop.clone()));
             term.tasks.spawn(signing_keys::run(term.deps.issuer.clone(), term.stop.clone()));

@@ -110,7 +110,6 @@ fn applicant(ca: &ClusterCa, own_datacenter: &str, key: KeyPair) -> JoiningNode 
         name: identity.name.clone(),
         rpc_address: String::new(),
         http_url: String::new(),
-        wants_to_form_cluster: false,
         versions: SupportedVersions::THIS_BINARY,
         datacenter: ReportedDatacenter(Some(own_datacenter.to_owned())),
         link: Some(LinkOrigin { cluster_id: identity.cluster_id, is_dry_run: true }),
@@ -140,7 +139,7 @@ fn name_clash(name: &str) -> String {
 async fn enrol_at_any_address(new: &NewLink<'_>, applicant: &JoiningNode) -> Result<OtherCluster, SetupError> {
     let mut failure = "the token names no address".to_owned();
     for address in if new.via.is_empty() { new.token.contacts() } else { new.via } {
-        failure = match enrol::join(new.token, address, applicant, None).await {
+        failure = match enrol::join(new.token, address, applicant).await {
             Ok(JoinOutcome::AgentAdmitted {
                 cluster_id,
                 member_addresses,
@@ -151,7 +150,7 @@ async fn enrol_at_any_address(new: &NewLink<'_>, applicant: &JoiningNode) -> Res
             Ok(JoinOutcome::Refused { code: RefusalCode::TryLater, why }) => format!("{address}: {why}"),
             Ok(JoinOutcome::Refused { why, .. }) => return Err(SetupError::Refused(why)),
             Ok(JoinOutcome::NotLeader { .. }) => format!("{address} has no leader"),
-            Ok(JoinOutcome::AgentAdmitted { .. } | JoinOutcome::NotMember { .. } | JoinOutcome::Admitted(_)) => {
+            Ok(JoinOutcome::AgentAdmitted { .. } | JoinOutcome::NotMember | JoinOutcome::Admitted(_)) => {
                 format!("{address} does not belong to the cluster of the token")
             }
             Err(error) => chain(&error),

@@ -9,10 +9,10 @@ use crate::cluster::agent_entry::AgentIdentity;
 use crate::cluster::catalog_address::CatalogAddressResolver;
 use crate::cluster::datacenter::{Datacenter, ReportedDatacenter};
 use crate::cluster::enrol::EnrollerDeps;
-use crate::cluster::entry::NewNodeConfig;
+use crate::cluster::forming::static_peers::{MayFormCluster, NewStaticPeer};
 use crate::cluster::identity::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVICE};
 use crate::cluster::liveness::AgentLiveness;
-use crate::cluster::{FoundingPromise, MayFormCluster, MetMember, NewStaticPeer};
+use crate::cluster::new_node::NewNodeConfig;
 use crate::config::{Config, FounderPolicy, TlsMode};
 use crate::http::{DefaultTokenError, HostContext, ListenSocket, LiveLimits, PendingChanges};
 use crate::issuer::Issuer;
@@ -257,18 +257,4 @@ pub(super) fn load_pending_changes(config: &Config, agent: &HostChecks) -> Pendi
         pending.discard_old_check_updates();
     }
     pending
-}
-
-/// Returns the promise that this node may give to one other node before it is in a cluster.
-pub(super) fn founding_promise(config: &Config, is_member: bool, clock: Clock) -> FoundingPromise {
-    let promise = if config.cluster.uses_init_or_join() {
-        FoundingPromise::for_bootstrap_token(clock)
-    } else {
-        FoundingPromise::new(clock)
-    };
-    // Until its consensus has started, a member answers like a node without a cluster.
-    if is_member {
-        promise.record_member(MetMember::OfOwnCluster);
-    }
-    promise
 }

@@ -4,9 +4,8 @@ use super::build::TransportError;
 use super::{NodeError, build};
 use crate::clock::Clock;
 use crate::cluster::ca::SealingKeys;
-use crate::cluster::entry;
 use crate::cluster::identity::{ClusterCa, IdentityFiles, JoinPrerequisites, JoinPrerequisitesDeps, PeerPort};
-use crate::cluster::token::Token;
+use crate::cluster::new_node;
 use crate::config::Config;
 use crate::peer::Transport;
 use crate::raft::Consensus;
@@ -32,7 +31,7 @@ pub(super) fn cluster_ca(
 
 /// Reads the sealing keys. A node that has not entered its cluster by `init` or a token also starts without them.
 pub(super) fn sealing_keys(config: &Config) -> Result<Option<SealingKeys>, NodeError> {
-    match entry::sealing_keys(&config.storage.data_dir, config.cluster.sealing_key_file.as_deref()) {
+    match new_node::sealing_keys(&config.storage.data_dir, config.cluster.sealing_key_file.as_deref()) {
         Ok(keys) => Ok(Some(keys)),
         Err(source) if config.cluster.uses_init_or_join() => Err(source.into()),
         Err(error) => {
@@ -42,33 +41,19 @@ pub(super) fn sealing_keys(config: &Config) -> Result<Option<SealingKeys>, NodeE
     }
 }
 
-/// Waits, on the node that formed the cluster, until the CA is in the state. The token that other nodes hold is then stored
-/// as well.
-pub(super) async fn wait_for_ca(
-    consensus: &Consensus,
-    ca: &ClusterCa,
-    token: Option<&Token>,
-    clock: Clock,
-    stop: &CancellationToken,
-) {
+/// Waits, on the node that formed the cluster, until the CA is in the state.
+pub(super) async fn wait_for_ca(consensus: &Consensus, ca: &ClusterCa, stop: &CancellationToken) {
     // A cluster of one has no CA yet.
     if !consensus.identity().is_founder || ca.tls().own_cert().is_none() {
         return;
     }
     while !stop.is_cancelled() {
         match ca.read_record() {
-            // A stolen host has the token, and the cluster forgets its revocation when it expires.
-            Ok(Some(stored)) if stored.record.active().number > 1 => return,
-            Ok(Some(_)) if !consensus.status().members.is_empty() => break,
+            Ok(Some(_)) if !consensus.status().members.is_empty() => return,
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "cannot read the cluster's CA"),
         }
         stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
-    }
-    if let Some(token) = token
-        && let Err(error) = entry::register_bootstrap_token(consensus, token, clock.wall().as_millis()).await
-    {
-        tracing::warn!(%error, "the other nodes cannot join with the bootstrap token; create a join token for them");
     }
 }
 

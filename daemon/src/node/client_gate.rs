@@ -2,10 +2,11 @@
 //!
 //! A restarted member answers at once, from the state that it has. A node that has just joined has no state yet: it would report
 //! that existing services do not exist, and it would not enforce access control. Therefore it first applies everything that its
-//! leader has. Until then it answers like a node without a cluster.
+//! leader has. Until then it answers like a node without a cluster. So do the nodes of a bootstrap token until a majority has joined.
 
 use super::{enter, supervise};
 use crate::checks::{ChecksTask, HostChecks};
+use crate::cluster::forming::bootstrap_token::{self, BootstrapState};
 use crate::cluster::init_or_join_requests::{InitOrJoinHandle, InitOrJoinRequest};
 use crate::http::{BecomeMemberRequest, ClusterHandles};
 use crate::raft::Consensus;
@@ -41,6 +42,7 @@ pub(super) struct ClientGate {
     pub(super) join_request: Option<InitOrJoinRequest>,
     /// The condition that is met when the node has caught up with its leader.
     pub(super) caught_up: ReadyCondition,
+    pub(super) bootstrap: BootstrapState,
 }
 
 /// The HTTP runtime.
@@ -69,10 +71,15 @@ impl ClientGate {
         });
     }
 
-    /// Waits until this node has applied everything that its leader has. Returns `None` if the node stops before.
+    /// Waits until this node has applied everything that its leader has, and its cluster is complete. Returns `None` if the node stops before.
     async fn wait_for_state(mut self, stop: &CancellationToken) -> Option<ClientGate> {
         let consensus = self.consensus.clone();
-        let mut received = pin!(supervise::sync_with_leader(&consensus, stop));
+        let bootstrap = self.bootstrap.clone();
+        let handle = self.init_or_join_handle.clone();
+        let mut received = pin!(async {
+            let complete = bootstrap_token::until_complete(&consensus, &bootstrap, |why| handle.set_incomplete(why));
+            supervise::sync_with_leader(&consensus, stop).await && stop.run_until_cancelled(complete).await.is_some()
+        });
         let is_received = match tokio::time::timeout(JOIN_REPLY_DELAY_MAX, &mut received).await {
             Ok(is_received) => is_received,
             Err(_) => {
@@ -84,8 +91,9 @@ impl ClientGate {
     }
 
     async fn open(self, tasks: &TaskTracker, stop: &CancellationToken) {
-        let ClientGate { consensus, http, dns_state_sender, checks, init_or_join_handle, join_request, caught_up } =
-            self;
+        let ClientGate {
+            consensus, http, dns_state_sender, checks, init_or_join_handle, join_request, caught_up, ..
+        } = self;
         // The receiver is closed if DNS is off.
         dns_state_sender.into_iter().for_each(|dns_state_sender| drop(dns_state_sender.send(consensus.clone())));
         // Checks run on the HTTP runtime, so that many of them cannot delay a heartbeat.

@@ -4,12 +4,13 @@ use super::handler::PeerRequestHandler;
 use super::{Node, NodeError, build, datacenter, rejoin};
 use crate::cluster::agent_entry::{self, AgentIdentity};
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry::{self, JoinParameters, NewMembership, NewNodeConfig};
-use crate::cluster::existing_cluster::describe_existing_member;
+use crate::cluster::forming::{bootstrap_token, init};
 use crate::cluster::identity::IdentityFiles;
 use crate::cluster::init_or_join_requests::{
     InitOrJoin, InitOrJoinError, InitOrJoinHandle, InitOrJoinOutcome, InitOrJoinReceiver, InitOrJoinRequest,
 };
+use crate::cluster::new_node::{NewMembership, NewNodeConfig};
+use crate::cluster::server_entry::{self, JoinParameters};
 use crate::cluster::token::{Purpose, Token};
 use crate::durable;
 use crate::storage::Identity;
@@ -78,6 +79,7 @@ impl Node {
                 }
                 (Err(error), None) => {
                     tracing::error!(%error, "this node is not in a cluster; it tries again");
+                    entry_handle.set_activity(format!("joining with a token; {error}"), true);
                     stop.run_until_cancelled(tokio::time::sleep(RETRY_DELAY)).await;
                 }
             }
@@ -97,7 +99,6 @@ impl Node {
             preferred_contacts,
             discovery,
             init_or_join_handle,
-            founding_promise: handler.founding_promise(),
             is_interactive,
         };
         let requested = match token {
@@ -106,7 +107,7 @@ impl Node {
                 // A host that becomes an agent starts again, which must not look like a start that has failed.
                 let is_agent = matches!(token.purpose(), Purpose::Agent { .. });
                 let limit = if is_agent { Duration::ZERO } else { READY_TIMEOUT };
-                let joined = self.join(me, parameters(token, &[], false));
+                let joined = self.join(me, handler, parameters(token, &[], false));
                 tokio::select! {
                     biased;
                     requested = requests.next() => requested,
@@ -139,10 +140,10 @@ impl Node {
                 let why = "this node cannot form a cluster, because `cluster.form` is \"never\"".to_owned();
                 Err(InitOrJoinError::Refused { why })
             }
-            InitOrJoin::Init => self.form(me, discovery).await,
+            InitOrJoin::Init => init::form(me, discovery, self.clock.wall().as_millis()).await.map(JoinedAs::Member),
             InitOrJoin::Join { token, preferred_contacts } => {
                 handler.set_join_token(Arc::new(Token::clone(token)));
-                self.join(me, parameters(token, preferred_contacts, true)).await
+                self.join(me, handler, parameters(token, preferred_contacts, true)).await
             }
         };
         (entered, Some(requested))
@@ -160,23 +161,25 @@ impl Node {
         }
     }
 
-    /// Forms a cluster, unless discovery finds one.
-    async fn form(&self, me: &NewNodeConfig, discovery: &Discovery) -> Result<JoinedAs, InitOrJoinError> {
-        let found = discovery.find_contact_points().await;
-        if let Some(why) = describe_existing_member(&found, me.files().is_some()).await {
-            return Err(InitOrJoinError::Refused { why });
-        }
-        let founded = me.form_cluster(None, self.clock.wall().as_millis());
-        founded.map(JoinedAs::Member).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })
-    }
-
     /// Joins with a token, which determines the role of this host.
-    async fn join(&self, me: &NewNodeConfig, parameters: JoinParameters<'_>) -> Result<JoinedAs, InitOrJoinError> {
+    async fn join(
+        &self,
+        me: &NewNodeConfig,
+        handler: &PeerRequestHandler,
+        parameters: JoinParameters<'_>,
+    ) -> Result<JoinedAs, InitOrJoinError> {
         parameters.check_contacts()?;
-        if let Purpose::Agent { .. } = parameters.token.purpose() {
-            return agent_entry::join(&parameters, me).await.map(JoinedAs::Agent);
+        match parameters.token.purpose() {
+            Purpose::Agent { .. } => agent_entry::join(&parameters, me).await.map(JoinedAs::Agent),
+            Purpose::Join { .. } | Purpose::Link { .. } => {
+                server_entry::join(me, parameters).await.map(JoinedAs::Member)
+            }
+            Purpose::Bootstrap { node_count } => {
+                let entering =
+                    bootstrap_token::form_or_join(me, parameters, node_count, &handler.forming.bootstrap, self.clock);
+                Box::pin(entering).await.map(JoinedAs::Member)
+            }
         }
-        entry::join_with_token(me, parameters, || self.clock.wall().as_millis()).await.map(JoinedAs::Member)
     }
 
     /// Stores everything that a member must not forget, before this node acts as one.

@@ -6,17 +6,18 @@ use crate::clock::Clock;
 use crate::cluster::catalog_address::{self, CatalogAddressResolver};
 use crate::cluster::clock_skew;
 use crate::cluster::datacenter;
-use crate::cluster::enrol::{Enroller, has_issued_join_tokens, respond_as_non_member, respond_to_invitation};
+use crate::cluster::enrol::{Enroller, JoinRequest, JoinResponse, has_issued_join_tokens, respond_to_invitation};
+use crate::cluster::forming::bootstrap_token::{BootstrapState, Member};
+use crate::cluster::forming::static_peers::FoundingPromise;
 use crate::cluster::identity::ClusterCa;
 use crate::cluster::init_or_join_requests::InitOrJoinHandle;
 use crate::cluster::liveness::{self, AgentLiveness};
 use crate::cluster::refusals::{self, RecordedRefusals};
 use crate::cluster::token::Token;
-use crate::cluster::{FoundingPromise, JoinRequest, JoinResponse};
 use crate::issuer::{Issuer, MESSAGE_TAG};
 use crate::link::{self, Links};
 use crate::peer::{
-    AgentConnection, DiskStateTracker, Joiner, LeaderQuorumStatus, LocalIdentity, NodeIdStatus, PeerHandler,
+    AgentConnection, DiskStateTracker, Greeting, Joiner, LeaderQuorumStatus, LocalIdentity, NodeIdStatus, PeerHandler,
     PeerIdentity,
 };
 use crate::raft::{Consensus, MemberRequestHandler, RequestingMember, is_outpaced};
@@ -30,6 +31,7 @@ use bytes::Bytes;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -83,13 +85,39 @@ impl MemberRequestHandler for PeerServices {
     }
 }
 
+/// What this node needs to answer other nodes until it can admit them.
+pub(super) struct FormingState {
+    pub(super) bootstrap: BootstrapState,
+    pub(super) static_peer_promise: FoundingPromise,
+    /// Receives the token of an invitation.
+    init_or_join: InitOrJoinHandle,
+    /// Whether this node had a cluster when its process started.
+    was_member: bool,
+}
+
+impl FormingState {
+    pub(super) fn new(
+        bootstrap: BootstrapState,
+        init_or_join: InitOrJoinHandle,
+        was_member: bool,
+        clock: Clock,
+    ) -> FormingState {
+        let static_peer_promise = FoundingPromise::new(clock);
+        // Until its consensus has started, a member answers static peers like a node without a cluster.
+        if was_member {
+            static_peer_promise.withhold();
+        }
+        FormingState { bootstrap, static_peer_promise, init_or_join, was_member }
+    }
+}
+
 /// Serves peers before and after this node becomes a member.
 pub(super) struct PeerRequestHandler {
     local_identity: ArcSwap<LocalIdentity>,
     snapshot_dir: PathBuf,
-    founding_promise: FoundingPromise,
-    /// Receives the token of an invitation.
-    init_or_join: InitOrJoinHandle,
+    /// How long this node refuses its vote to other nodes after it has heard a leader.
+    lease: Duration,
+    pub(super) forming: FormingState,
     consensus: OnceLock<Consensus>,
     services: OnceLock<PeerServices>,
     enroller: OnceLock<Enroller>,
@@ -103,8 +131,9 @@ pub(super) struct PeerRequestHandler {
 impl PeerRequestHandler {
     pub(super) fn new(
         local: LocalIdentity,
+        lease: Duration,
         snapshot_dir: PathBuf,
-        (founding_promise, init_or_join): (FoundingPromise, InitOrJoinHandle),
+        forming: FormingState,
         agent_connections: mpsc::Sender<AgentConnection>,
         http_runtime: Handle,
     ) -> PeerRequestHandler {
@@ -112,8 +141,8 @@ impl PeerRequestHandler {
         PeerRequestHandler {
             local_identity: ArcSwap::from_pointee(local),
             snapshot_dir,
-            founding_promise,
-            init_or_join,
+            lease,
+            forming,
             consensus,
             services,
             enroller,
@@ -123,23 +152,22 @@ impl PeerRequestHandler {
         }
     }
 
-    pub(super) fn founding_promise(&self) -> &FoundingPromise {
-        &self.founding_promise
-    }
-
     /// Marks this node as a member.
     pub(super) fn mark_as_member(&self, local: LocalIdentity, consensus: Consensus) {
         self.local_identity.store(Arc::new(local));
         assert!(self.consensus.set(consensus).is_ok(), "a node becomes a member once");
     }
 
-    /// Provides the services for other members, and starts to admit new nodes.
-    pub(super) fn start_admitting_nodes(&self, services: PeerServices, enroller: Enroller) {
+    /// Provides the services for other members.
+    pub(super) fn start_services(&self, services: PeerServices) {
         assert!(self.services.set(services).is_ok(), "a node becomes a member once");
+    }
+
+    pub(super) fn start_admitting_nodes(&self, enroller: Enroller) {
         assert!(self.enroller.set(enroller).is_ok(), "a node becomes a member once");
     }
 
-    /// Sets the token with which this node joins. Other holders of the same token may ask this node for its promise.
+    /// Sets the token with which this node joins. Other holders of a bootstrap token demand its proof.
     pub(super) fn set_join_token(&self, token: Arc<Token>) {
         self.join_token.store(Some(token));
     }
@@ -159,7 +187,8 @@ impl PeerRequestHandler {
             return JoinResponse::Refused { why };
         }
         if self.consensus.get().is_none() {
-            let allows_founding = request.wants_to_form_cluster && self.founding_promise.try_grant(&request.name);
+            let allows_founding =
+                request.wants_to_form_cluster && self.forming.static_peer_promise.try_grant(&request.name);
             return JoinResponse::NotMember { allows_founding };
         }
         match self.enroller.get() {
@@ -173,6 +202,10 @@ impl PeerRequestHandler {
 impl PeerHandler for PeerRequestHandler {
     fn local_identity(&self) -> LocalIdentity {
         LocalIdentity::clone(&self.local_identity.load())
+    }
+
+    fn greeting(&self) -> Greeting {
+        Greeting { lease: Some(self.lease), ..Greeting::default() }
     }
 
     fn disk_states(&self) -> Option<&DiskStateTracker> {
@@ -278,12 +311,21 @@ impl PeerHandler for PeerRequestHandler {
 
     async fn handle_enrol(&self, joiner: Joiner, request: Bytes) -> Bytes {
         let joiner = Joiner { address: unmap_ipv4(joiner.address), ..joiner };
+        let FormingState { bootstrap, init_or_join, was_member, .. } = &self.forming;
+        let token = self.join_token();
+        let member = Member { consensus: self.consensus.get(), token: token.as_deref() };
+        if (*was_member || member.consensus.is_some())
+            && let Some(response) = bootstrap.respond_as_member(member, &joiner, &request)
+        {
+            return response;
+        }
         if let Some(enroller) = self.enroller.get() {
             return enroller.respond(&joiner, &request).await;
         }
-        respond_to_invitation(&self.init_or_join, &joiner, &request).await.unwrap_or_else(|| {
-            respond_as_non_member(self.join_token.load().as_deref(), &self.founding_promise, &joiner, &request)
-        })
+        match respond_to_invitation(init_or_join, &joiner, &request).await {
+            Some(response) => response,
+            None => bootstrap.respond_without_cluster(token.as_deref(), &joiner, &request),
+        }
     }
 }
 

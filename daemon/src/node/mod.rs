@@ -13,6 +13,7 @@ mod data_dir;
 mod datacenter;
 mod ended_processes;
 mod enter;
+mod formation;
 mod former_members;
 mod handler;
 mod host_address;
@@ -41,10 +42,11 @@ pub use trace_collector::{TraceCollector, TraceCollectorError};
 
 use crate::clock::Clock;
 use crate::cluster::ca::SealingError;
+use crate::cluster::forming::{bootstrap_token, static_peers};
 use crate::cluster::identity::{IdentityFiles, watch_https_files};
 use crate::cluster::init_or_join_requests::{InitOrJoinError, InitOrJoinHandle};
+use crate::cluster::local_address;
 use crate::cluster::token::{BadToken, Purpose, Token};
-use crate::cluster::{self, local_address};
 use crate::config::{Config, LoadedConfig};
 use crate::http::{AdminSocketError, HostContext, PortKind, TlsPort};
 use crate::metrics::Metrics;
@@ -201,6 +203,8 @@ pub enum NodeError {
     StartConsensus(#[from] StartError),
     #[error("read the join token {path}")]
     ReadJoinToken { path: PathBuf, source: TokenFileError },
+    #[error(transparent)]
+    BootstrapTokens(#[from] bootstrap_token::TokenFileError),
     #[error("read the sealing keys")]
     ReadSealingKeys(#[from] SealingError),
     #[error("read or write the identity of this host")]
@@ -309,15 +313,16 @@ impl Node {
         &mut self,
         pool: &Pool,
         handler: &PeerRequestHandler,
-        lobby: &InitOrJoinHandle,
+        init_or_join_handle: &InitOrJoinHandle,
         stop: &CancellationToken,
     ) -> Result<Identity, NodeError> {
-        let seat = build::static_peer_node(&self.config);
+        let me = build::static_peer_node(&self.config);
         if self.config.cluster.peers.is_empty() && !self.config.discovery.is_off() {
             tracing::warn!("this node forms a cluster of its own{}", enter::DISCOVERY_LACKS_TOKEN);
         }
-        lobby.set_activity("joining the cluster of its static peers, or forming it with them", false);
-        let joined = Box::pin(cluster::join_or_form(&seat, pool, handler.founding_promise(), lobby));
+        init_or_join_handle.set_activity("joining the cluster of its static peers, or forming it with them", false);
+        let joined =
+            Box::pin(static_peers::join_or_form(&me, pool, &handler.forming.static_peer_promise, init_or_join_handle));
         let (identity, reported) = tokio::select! {
             joined = self.report_ready_if_slow(joined, supervise::LEADER_TIMEOUT) => joined,
             () = stop.cancelled() => return Err(NodeError::StoppedBeforeJoin),
@@ -527,13 +532,4 @@ async fn open_storage(
     }
     tracing::info!(log_entries = storage.startup_report.verified_log_entries, "storage verified");
     Ok(storage)
-}
-
-/// Completes a formation that was interrupted between the first log entry and the command that names the cluster.
-async fn complete_formation(consensus: &Consensus, stop: &CancellationToken) {
-    while consensus.identity().is_founder && !consensus.membership().is_cluster_formed() && !stop.is_cancelled() {
-        if let Err(error) = consensus.membership().write_cluster_id().await {
-            tracing::warn!(%error, "cannot record the formation of the cluster yet");
-        }
-    }
 }

@@ -4,26 +4,28 @@
 use super::build;
 use super::catalog::LocalCatalog;
 use super::client_gate::{self, ClientGate};
+use super::formation::Formation;
 use super::former_members::FormerMemberMonitor;
-use super::handler::{PeerRequestHandler, PeerServices};
+use super::handler::{FormingState, PeerRequestHandler, PeerServices};
 use super::listen::{BoundSockets, SocketFileGuard};
 use super::rejoin::{self, RejoinMonitor};
 use super::reload::{ReloadHandle, Reloader};
 use super::{
-    ExitReason, HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, RunningNode, ca_setup, complete_formation,
-    datacenter, enter, member_tasks, read_join_token, recovered, self_check, supervise, tls_ports,
+    ExitReason, HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, RunningNode, ca_setup, datacenter, enter,
+    member_tasks, read_join_token, recovered, self_check, supervise, tls_ports,
 };
 use crate::acl::AclResolver;
-use crate::audit::{Audit, Requester};
+use crate::audit::Audit;
 use crate::clock::Clock;
 use crate::cluster::enrol::{Enroller, EnrollerDeps};
+use crate::cluster::forming::bootstrap_token::BootstrapState;
 use crate::cluster::identity::{
     CertificateFiles, CertificateRenewer, CertificateStatus, ClusterCa, IdentityFiles, PeerPort,
 };
 use crate::cluster::init_or_join_requests::{self, InitOrJoinHandle, InitOrJoinReceiver, InitOrJoinRequest};
 use crate::cluster::liveness::AgentLiveness;
-use crate::cluster::local_address;
 use crate::cluster::token::Token;
+use crate::cluster::{local_address, origin};
 use crate::config::Config;
 use crate::dns::{self, DnsForAgents};
 use crate::http::{self, BecomeMemberRequest, ClusterHandles, HostContext, Listeners, WaitingNode};
@@ -36,9 +38,7 @@ use crate::shutdown::ReloadSignals;
 use crate::storage::{Identity, SpaceMonitor};
 use crate::systemd::{ReadyCondition, Supervisor};
 use crate::tasks::TaskTracker;
-use crate::telemetry;
 use konsul_api::epoch::recovery_count;
-use konsul_state::AclWrite;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -152,11 +152,16 @@ impl Node {
         let nobody = build::local_identity(&self.config, None);
         let (agents, from_agents) = mpsc::channel(peer::AGENT_HANDSHAKES_MAX);
         let (init_or_join_handle, init_or_join_requests) = init_or_join_requests::init_or_join_channel();
-        let promise = build::founding_promise(&self.config, self.storage.identity.is_some(), self.clock);
-        let entry = (promise, init_or_join_handle.clone());
+        let bootstrap = BootstrapState::load(&self.config.storage.data_dir)?;
+        let identity = self.storage.identity.as_ref();
+        let join_token = match identity.and_then(|identity| bootstrap.founding(identity.cluster_id)) {
+            Some(founding) => Some(Arc::new(founding.token)),
+            None => read_join_token(&self.config, identity.is_some())?,
+        };
+        let forming = FormingState::new(bootstrap, init_or_join_handle.clone(), identity.is_some(), self.clock);
+        let lease = self.config.raft.timing.election_max;
         let peer_handler =
-            Arc::new(PeerRequestHandler::new(nobody, snapshots, entry, agents, work.http_runtime.clone()));
-        let join_token = read_join_token(&self.config, self.storage.identity.is_some())?;
+            Arc::new(PeerRequestHandler::new(nobody, lease, snapshots, forming, agents, work.http_runtime.clone()));
         if let Some(join_token) = &join_token {
             peer_handler.set_join_token(Arc::clone(join_token));
         }
@@ -310,17 +315,19 @@ impl Node {
         status_sources.set_consensus(&consensus);
         consensus.watched_threads().into_iter().for_each(|watched| supervisor.watch(watched));
         open.peer_handler.mark_as_member(known, consensus.clone());
-        if form || client_gate::has_applied_own_join(&consensus) {
+        let founding = open.peer_handler.forming.bootstrap.founding(consensus.identity().cluster_id);
+        let is_complete = founding.is_none() && !origin::is_incomplete(&consensus);
+        if is_complete && (form || client_gate::has_applied_own_join(&consensus)) {
             // Sending fails if DNS is off.
             open.dns_state_sender.take().into_iter().for_each(|dns| drop(dns.send(consensus.clone())));
         }
-        complete_formation(&consensus, stop).await;
+        let requester = open.init_or_join_handle.requester();
+        let formation = Formation { is_first_start: form, founding, requester, host: &open.host, clock };
+        Box::pin(formation.complete(&consensus, stop)).await?;
         recovered::skip_lost_indexes(&consensus, &config.storage.data_dir, stop).await;
         let audit = Audit::new(clock, metrics.cluster.clone());
         if form {
-            let by = open.init_or_join_handle.requester();
-            apply_local_admin_only(&consensus, open.wants_local_admin_only(by.as_ref())).await;
-            audit.cluster_formed(consensus.identity().cluster_id, by);
+            audit.cluster_formed(consensus.identity().cluster_id, formation.requester);
         }
         let ca = ca_setup::cluster_ca(&config, &transport, &consensus, clock)?;
         let issuer = Issuer::new(consensus.clone(), ca.as_ref(), audit.clone(), clock, metrics.issuer.clone());
@@ -338,28 +345,6 @@ impl Node {
             issuer,
             liveness,
         })
-    }
-}
-
-impl ListeningNode {
-    /// Returns whether the cluster that this node forms is administered only on its hosts. That needs an admin socket. `by`: the client that
-    /// has requested the cluster.
-    fn wants_local_admin_only(&self, by: Option<&Requester>) -> bool {
-        match by {
-            Some(by) => by.used_admin_socket,
-            None => {
-                self.join_token.as_deref().is_some_and(Token::is_local_admin_only)
-                    && self.host.admin_sockets().next().is_some()
-            }
-        }
-    }
-}
-
-/// Restricts the administration of a new cluster to its hosts, until access control is enabled.
-async fn apply_local_admin_only(consensus: &Consensus, is_hosts_only: bool) {
-    if is_hosts_only && let Err(error) = consensus.propose(&AclWrite::LocalAdminOnly(true)).await {
-        let error = telemetry::chain(&error);
-        tracing::error!(error, "every client may administer this cluster; run `konsulctl acl administration hosts`");
     }
 }
 
@@ -405,13 +390,14 @@ impl StartingMember {
             clock: *clock,
             datacenter: config.http.datacenter.clone(),
         };
-        open.peer_handler.start_admitting_nodes(services, Enroller::new(parts));
+        open.peer_handler.start_services(services);
         if let Some(ca) = ca {
             let files = IdentityFiles::in_data_dir(&config.storage.data_dir);
             let keeper = CertificateRenewer::new(ca.clone(), files, metrics.identity.clone());
             work.tasks.spawn(keeper.run(work.stop_peers.clone()));
-            ca_setup::wait_for_ca(consensus, ca, open.peer_handler.join_token().as_deref(), *clock, stop).await;
+            ca_setup::wait_for_ca(consensus, ca, stop).await;
         }
+        open.peer_handler.start_admitting_nodes(Enroller::new(parts));
     }
 
     /// Starts to answer requests. If this node has just joined, it answers them when it has received the state of its cluster.
@@ -480,8 +466,8 @@ impl StartingMember {
             init_or_join_handle,
             join_request,
             caught_up,
+            bootstrap: open.peer_handler.forming.bootstrap.clone(),
         };
-        // Boxed for the same reason as above.
         Box::pin(opening.open_when_ready(&tasks, &stop_peers)).await;
         Ok(RunningNode { consensus, peer_pool, tasks, http, stop_peers, supervisor, admin_socket, rejoin })
     }

@@ -1,6 +1,7 @@
 //! Reports the state of this node to the service manager, and determines when the node is ready.
 
 use crate::cluster::init_or_join_requests::InitOrJoinHandle;
+use crate::cluster::origin;
 use crate::metrics::{Metrics, SecondsGauge, StorageMetrics, SupervisionMetrics};
 use crate::raft::{Consensus, Consistency};
 use crate::restart::restart_lock;
@@ -85,8 +86,8 @@ impl StatusSources {
         });
     }
 
-    pub(super) fn set_init_or_join_handle(&self, lobby: &InitOrJoinHandle) {
-        self.init_or_join_handle.get_or_init(|| lobby.clone());
+    pub(super) fn set_init_or_join_handle(&self, handle: &InitOrJoinHandle) {
+        self.init_or_join_handle.get_or_init(|| handle.clone());
     }
 
     pub(super) fn set_consensus(&self, consensus: &Consensus) {
@@ -143,12 +144,12 @@ pub(super) async fn report_when_caught_up(consensus: Consensus, latch: ReadyCond
     }
 }
 
-/// Reports the start as complete if this node stays without a leader, or fenced. That can last for ever, and the boot of the host waits
+/// Reports the start as complete if this node stays without a leader, fenced, or in an incomplete cluster. That can last for ever, and the boot of the host waits
 /// for the start. `/health/ready` continues to fail.
 pub(super) async fn report_started_if_leaderless(consensus: Consensus, supervisor: Supervisor) {
     let mut last_contact = Instant::now();
     while !supervisor.is_ready() {
-        if consensus.leader().is_some() && consensus.fence_reason().is_none() {
+        if consensus.leader().is_some() && consensus.fence_reason().is_none() && !origin::is_incomplete(&consensus) {
             last_contact = Instant::now();
         } else if last_contact.elapsed() >= LEADER_TIMEOUT {
             tracing::warn!(

@@ -262,7 +262,6 @@ fn a_token_for_agents_admits_no_member() {
         name: "n9".to_owned(),
         rpc_address: "127.0.0.1:9".to_owned(),
         http_url: String::new(),
-        wants_to_form_cluster: false,
         versions: SupportedVersions::THIS_BINARY,
         datacenter: ReportedDatacenter(None),
         key: KeyPair::generate().unwrap(),

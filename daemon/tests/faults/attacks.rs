@@ -58,7 +58,6 @@ impl Attacker {
             name: "evil".to_owned(),
             rpc_address: "10.77.0.254:8300".to_owned(),
             http_url: String::new(),
-            wants_to_form_cluster: false,
             versions: konsuld::raft::SupportedVersions::THIS_BINARY,
             datacenter: ReportedDatacenter(None),
             key,
@@ -71,7 +70,7 @@ impl Attacker {
             match self.runtime.block_on(request_join(token, &self.rpc, &self.applicant())) {
                 Ok(JoinOutcome::Refused { code, .. }) => Ok(code),
                 Ok(JoinOutcome::Admitted(_) | JoinOutcome::AgentAdmitted { .. }) => panic!("let in"),
-                Ok(JoinOutcome::NotLeader { .. } | JoinOutcome::NotMember { .. }) => Err("it does not lead".to_owned()),
+                Ok(JoinOutcome::NotLeader { .. } | JoinOutcome::NotMember) => Err("it does not lead".to_owned()),
                 Err(error) => panic!("{error:?}"),
             }
         })

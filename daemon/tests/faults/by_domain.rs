@@ -109,10 +109,9 @@ fn only_a_bootstrap_token_of_an_earlier_release_lets_every_client_administer() {
 }
 
 #[test]
-fn a_restart_does_not_revive_a_bootstrap_token_after_the_ca_was_replaced() {
+fn a_restart_does_not_revive_a_bootstrap_token() {
     let cluster = formed_with(&bootstrap_token(1));
     let node = &cluster.nodes[0];
-    konsulctl::run_ok(node, "ca rotate --compromised");
     node.terminate();
     // The cluster does not know this token, like one that it has deleted after its expiry.
     node.give_credential("join-token", &bootstrap_token(3));
@@ -155,8 +154,6 @@ fn three_fresh_nodes_with_a_domain_and_a_token_form_one_cluster_by_themselves_on
         let once = node.log_text().lines().filter(|line| line.contains("\"discovery failed\"")).count();
         assert!(once <= 1, "{} says {once} times that DNS fails", node.name);
     }
-    // One of them formed the cluster: the node with the lowest address among those that a majority reached, which need not be the lowest of
-    // all.
     let formed = cluster.nodes.iter().filter(|node| node.log_text().contains("forming a new cluster"));
     assert_eq!(formed.count(), 1);
     // The other nodes have used up the bootstrap token.
@@ -170,7 +167,7 @@ fn three_fresh_nodes_with_a_domain_and_a_token_form_one_cluster_by_themselves_on
     fourth.start();
     wait_until("n4 says why it is not admitted", || {
         let (_, reasons) = fourth.ready()?;
-        ensure(reasons.iter().any(|reason| reason.contains("by the maximum number of nodes")), format!("{reasons:?}"))
+        ensure(reasons.iter().any(|reason| reason.contains("it needs a join token")), format!("{reasons:?}"))
     });
     fourth.kill9();
     fourth.give_credential("join-token", &konsulctl::run_ok(&cluster.nodes[2], "cluster generate-token"));

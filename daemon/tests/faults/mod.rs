@@ -34,6 +34,7 @@ mod failed_restore;
 mod first_release;
 #[path = "../identity/forged.rs"]
 mod forged;
+mod forming;
 mod host_checks;
 mod host_names;
 mod https;
@@ -63,6 +64,7 @@ mod recovery;
 mod recovery_mistakes;
 mod refusals;
 mod reload;
+mod replacing;
 mod request_path;
 mod restore_mistakes;
 mod restored_locks;

@@ -1,18 +1,18 @@
 //! Joining with a token, and the reasons for which it is refused.
 
 use crate::identity::forged::{unknown_token, with_wrong_secret};
-use crate::identity::node::{Node, applicant, can_write, now_ms, port, promise, response_text, wait_for};
+use crate::identity::node::{Node, applicant, can_write, now_ms, port, response_text, wait_for};
 use konsul_state::RevokeJoinToken;
 use konsuld::cluster::datacenter::ReportedDatacenter;
 use konsuld::cluster::enrol::{
     EnrolRequest, EnrolResponse, JoinCallError, JoinOutcome, JoiningNode, RefusalCode, TokenProofEnvelope, join,
-    request_join, respond_as_non_member,
+    request_join,
 };
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::cluster::token::{self, ProofBinding, Purpose, SignerRole, Token};
-use konsuld::peer::{EnrolError, Joiner, enrol};
+use konsuld::peer::{EnrolError, enrol};
 use konsuld::raft::SupportedVersions;
-use konsuld::tls::{JoinTrust, JoinerCertificate};
+use konsuld::tls::JoinTrust;
 use std::collections::HashMap;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -204,7 +204,7 @@ async fn a_join_that_is_retried_after_a_lost_response_counts_once() {
     let me = || applicant("n2", &rpc, &IdentityFiles::in_data_dir(dir.path()));
     let mut ids = Vec::new();
     for _ in 0..3 {
-        match join(&token, &n1.rpc, &me(), None).await.unwrap() {
+        match join(&token, &n1.rpc, &me()).await.unwrap() {
             JoinOutcome::Admitted(admitted) => ids.push(admitted.node_id),
             other => panic!("{}", response_text(&other)),
         }
@@ -256,54 +256,4 @@ async fn a_thousand_guessed_join_tokens_fail_and_disturb_no_other_client() {
     assert!(rows < 200, "{rows} rows of the audit for a thousand guesses");
     n2.end().await;
     n1.end().await;
-}
-
-/// Returns the response of a node that is in no cluster to an enrolment request.
-fn enrol_response(token: Option<&Token>, tls_keying_material: &[u8; 32], request: &[u8]) -> (EnrolResponse, bool) {
-    let (address, certificate) = (([127, 0, 0, 1], 1).into(), JoinerCertificate::NotRequired);
-    let joiner = Joiner { address, tls_exporter: *tls_keying_material, certificate };
-    let bytes = respond_as_non_member(token, &promise(), &joiner, request);
-    let envelope = TokenProofEnvelope::decode(&bytes).unwrap();
-    let bound = ProofBinding { tls_keying_material, request: envelope.body };
-    let proven = token.zip(envelope.proof).is_some_and(|(token, proof)| {
-        token::verify_proof(&token::public_key(token), SignerRole::Responder, bound, &proof).is_ok()
-    });
-    (EnrolResponse::decode(envelope.body).unwrap(), proven)
-}
-
-#[test]
-fn nodes_form_a_cluster_only_if_both_prove_the_same_bootstrap_token() {
-    let (ours, theirs) =
-        (unknown_token(Purpose::Bootstrap { node_count: 3 }), unknown_token(Purpose::Bootstrap { node_count: 3 }));
-    let tls_keying_material = [1; 32];
-    let request = |token: &Token, tls_keying_material: &[u8; 32]| {
-        let request = EnrolRequest {
-            link: konsuld::cluster::enrol::ReportedLinkOrigin(None),
-            token_id: token.id().bytes(),
-            name: "n2".to_owned(),
-            rpc_address: "127.0.0.1:1".to_owned(),
-            http_url: String::new(),
-            wants_to_form_cluster: true,
-            csr: Vec::new(),
-            versions: SupportedVersions::THIS_BINARY,
-            datacenter: ReportedDatacenter(None),
-        };
-        let body = request.encode();
-        let proof =
-            token::sign_proof(token, SignerRole::Requester, ProofBinding { tls_keying_material, request: &body });
-        TokenProofEnvelope { body: &body, proof: Some(proof) }.encode()
-    };
-    let good = request(&ours, &tls_keying_material);
-    let response = enrol_response(Some(&ours), &tls_keying_material, &good);
-    assert!(matches!(response, (EnrolResponse::NotMember { allows_founding: true, .. }, true)), "{response:?}");
-    let strangers = [
-        (Some(&ours), request(&theirs, &tls_keying_material)),
-        (Some(&ours), request(&ours, &[2; 32])),
-        (None, good),
-        (Some(&ours), b"nonsense".to_vec()),
-    ];
-    for (token, request) in strangers {
-        let (response, proven) = enrol_response(token, &tls_keying_material, &request);
-        assert!(matches!(response, EnrolResponse::Refused { .. }) && !proven, "{response:?}");
-    }
 }

@@ -6,7 +6,6 @@ use konsuld::audit::Audit;
 use konsuld::checks::ExternalChecks;
 use konsuld::clock::Clock;
 use konsuld::clock::rate::RateConfig;
-use konsuld::cluster::FoundingPromise;
 use konsuld::cluster::ca::{IssueTimeAndLifetime, SealingKeys, Subject};
 use konsuld::cluster::catalog_address::CatalogAddressResolver;
 use konsuld::cluster::datacenter::ReportedDatacenter;
@@ -219,7 +218,7 @@ impl Node {
             port,
         })
         .await;
-        node.consensus.membership().write_cluster_id().await.unwrap();
+        node.consensus.membership().write_cluster_id(konsul_state::VERSION_MAX).await.unwrap();
         let ca = node.authority.clone();
         // A new member becomes a voter without having been healthy for ten seconds.
         let before = node.consensus.membership().autopilot_config().unwrap();
@@ -338,7 +337,7 @@ impl Node {
         let (dir, port) = (TempDir::new().unwrap(), port().await);
         let files = IdentityFiles::in_data_dir(dir.path());
         let me = applicant(name, &port.1, &files);
-        let admitted = match enrol::join(token, &self.rpc, &me, None).await.unwrap() {
+        let admitted = match enrol::join(token, &self.rpc, &me).await.unwrap() {
             JoinOutcome::Admitted(admitted) => *admitted,
             other => panic!("{}", response_text(&other)),
         };
@@ -385,7 +384,6 @@ pub(crate) fn applicant(name: &str, rpc_address: &str, files: &IdentityFiles) ->
         name,
         rpc_address,
         http_url,
-        wants_to_form_cluster: false,
         versions: SupportedVersions::THIS_BINARY,
         datacenter: ReportedDatacenter(None),
         key: files.load_or_create_joining_key().unwrap(),
@@ -396,7 +394,7 @@ pub(crate) fn response_text(response: &JoinOutcome) -> String {
     match response {
         JoinOutcome::Admitted(admitted) => format!("admitted as {}", admitted.node_id),
         JoinOutcome::AgentAdmitted { .. } => "admitted as an agent".to_owned(),
-        JoinOutcome::NotMember { allows_founding, .. } => format!("not a member, promised: {allows_founding}"),
+        JoinOutcome::NotMember => "not a member".to_owned(),
         JoinOutcome::NotLeader { leader_address } => format!("not the leader, which is at {leader_address:?}"),
         JoinOutcome::Refused { code, why } => format!("refused, {code:?}: {why}"),
     }
@@ -407,8 +405,4 @@ pub(crate) async fn can_write(node: &Node, value: &[u8]) -> bool {
     use konsul_state::KvWrite;
     let write = KvWrite::Set { key: b"k", value, flags: 0 };
     node.consensus.propose(&write).await.is_ok()
-}
-
-pub(crate) fn promise() -> FoundingPromise {
-    FoundingPromise::new(Clock::start())
 }

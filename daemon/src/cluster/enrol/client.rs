@@ -8,7 +8,6 @@ use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::SignedChain;
 use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, public_key, sign_proof};
-use crate::cluster::{FoundingPromise, MetMember};
 use crate::peer::{self, EnrolError, EnrolParties};
 use crate::raft::SupportedVersions;
 use crate::tls::{CertIdentity, CertInfo, JoinTrust, MemberId, TlsCredentials, verify_chain};
@@ -36,8 +35,6 @@ pub struct JoiningNode {
     pub rpc_address: String,
     /// URL of its HTTP API.
     pub http_url: String,
-    /// Whether it forms a cluster if a majority of the nodes that it asks is in none and promises not to form one.
-    pub wants_to_form_cluster: bool,
     /// The cluster versions that its binary supports.
     pub versions: SupportedVersions,
     /// The name of the datacenter in its configuration.
@@ -61,8 +58,8 @@ pub enum JoinOutcome {
         member_addresses: Vec<String>,
         datacenter: ReportedDatacenter,
     },
-    /// The node is in no cluster itself. `allows_founding`: it lets the applicant form one.
-    NotMember { allows_founding: bool, process_id: Option<[u8; 16]> },
+    /// The node is in no cluster itself.
+    NotMember,
     /// The node is a member, but not the leader. `leader_address` is the leader's address, if it is known.
     NotLeader { leader_address: Option<String> },
     /// This node or host is not admitted, for this reason.
@@ -104,105 +101,107 @@ impl JoiningNode {
     fn enrol_request(&self, token: &Token) -> Result<EnrolRequest, JoinCallError> {
         let csr = ca::csr_for(&self.key).map_err(JoinCallError::CreateCsr)?;
         let (name, rpc_address, http_url) = (self.name.clone(), self.rpc_address.clone(), self.http_url.clone());
-        let (wants_to_form_cluster, versions) = (self.wants_to_form_cluster, self.versions);
         let datacenter = self.datacenter.clone();
         Ok(EnrolRequest {
             token_id: token.id().bytes(),
             name,
             rpc_address,
             http_url,
-            wants_to_form_cluster,
+            wants_to_form_cluster: false,
             csr,
-            versions,
+            versions: self.versions,
             datacenter,
             link: ReportedLinkOrigin(self.link),
         })
     }
 }
 
-/// Sends a request to join to the node at `address`, and then to the leader that it names. Records in `promise` if one of them is a member.
-pub async fn join(
-    token: &Token,
-    address: &str,
-    me: &JoiningNode,
-    promise: Option<&FoundingPromise>,
-) -> Result<JoinOutcome, JoinCallError> {
+/// Sends a request to join to the node at `address`, and then to the leader that it names.
+pub async fn join(token: &Token, address: &str, me: &JoiningNode) -> Result<JoinOutcome, JoinCallError> {
     let mut address = address.to_owned();
     for _ in 1..LEADER_REDIRECTS_MAX {
-        match send_request(token, &address, me, promise).await? {
+        match request_join(token, &address, me).await? {
             JoinOutcome::NotLeader { leader_address: Some(rpc) } if rpc != address => address = rpc,
             response => return Ok(response),
         }
     }
-    send_request(token, &address, me, promise).await
+    request_join(token, &address, me).await
 }
 
-/// Sends a request to join to the node at `address`.
-pub async fn request_join(token: &Token, address: &str, me: &JoiningNode) -> Result<JoinOutcome, JoinCallError> {
-    send_request(token, address, me, None).await
+/// A response that is not decoded yet.
+pub struct Response {
+    pub body: Vec<u8>,
+    /// Whether the server has the CA that the token pins, or has proved the secret of a bootstrap token.
+    pub is_proven: bool,
+    /// The owner of the server's certificate. With a bootstrap token, that is only a claim.
+    pub server_identity: Option<CertIdentity>,
+    pub address: SocketAddr,
 }
 
-async fn send_request(
-    token: &Token,
-    address: &str,
-    me: &JoiningNode,
-    promise: Option<&FoundingPromise>,
-) -> Result<JoinOutcome, JoinCallError> {
-    let body = me.enrol_request(token)?.encode();
-    let trust = match token.purpose() {
+fn trust_of(token: &Token) -> JoinTrust {
+    match token.purpose() {
         Purpose::Join { ca_pin } | Purpose::Agent { ca_pin } | Purpose::Link { ca_pin } => JoinTrust::Pinned(ca_pin),
         Purpose::Bootstrap { .. } => JoinTrust::BootstrapSecret,
-    };
+    }
+}
+
+/// Sends an encoded [`EnrolRequest`] with a proof of the token. `files`: the certificate of this host, if it brings one.
+pub async fn send(
+    token: &Token,
+    address: &str,
+    body: &[u8],
+    files: Option<&TlsCredentials>,
+    limit: Duration,
+) -> Result<Response, JoinCallError> {
+    let trust = trust_of(token);
     let request = |tls_keying_material: &[u8; 32]| {
-        let proof = sign_proof(token, SignerRole::Requester, ProofBinding { tls_keying_material, request: &body });
-        TokenProofEnvelope { body: &body, proof: Some(proof) }.encode()
+        let proof = sign_proof(token, SignerRole::Requester, ProofBinding { tls_keying_material, request: body });
+        TokenProofEnvelope { body, proof: Some(proof) }.encode()
     };
-    let parties = EnrolParties { trust: &trust, files: me.files.as_ref(), server_name: None };
-    let enrolled = match peer::enrol(address, parties, request, JOIN_TIMEOUT).await {
-        Err(error @ EnrolError::WrongServer { .. }) => {
-            return Ok(JoinOutcome::Refused { code: RefusalCode::InvalidCertificate, why: error.to_string() });
-        }
-        enrolled => enrolled.map_err(|source| JoinCallError::RpcFailed { address: address.to_owned(), source })?,
-    };
-    let reached = [address.to_owned(), enrolled.address.to_string()];
+    let enrolled = peer::enrol(address, EnrolParties { trust: &trust, files, server_name: None }, request, limit).await;
+    let enrolled = enrolled.map_err(|source| JoinCallError::RpcFailed { address: address.to_owned(), source })?;
     let address = enrolled.address;
-    let malformed = |source| JoinCallError::Malformed { address, source };
-    let envelope = TokenProofEnvelope::decode(&enrolled.payload).map_err(malformed)?;
-    let response = EnrolResponse::decode(envelope.body).map_err(malformed)?;
-    let proven = match trust {
+    let envelope = TokenProofEnvelope::decode(&enrolled.payload);
+    let envelope = envelope.map_err(|source| JoinCallError::Malformed { address, source })?;
+    let is_proven = match trust {
         JoinTrust::Pinned(_) => true,
         JoinTrust::BootstrapSecret => {
             envelope.has_valid_proof(&public_key(token), SignerRole::Responder, &enrolled.tls_exporter)
         }
     };
-    if let Some(promise) = promise.filter(|_| !matches!(response, EnrolResponse::NotMember { .. })) {
-        if proven {
-            promise.record_member(MetMember::OfOwnCluster);
-        } else if enrolled.server_identity.as_ref().is_some_and(|identity| identity.member.is_some()) {
-            promise.record_member(MetMember::OfUnknownCluster);
+    Ok(Response { body: envelope.body.to_vec(), is_proven, server_identity: enrolled.server_identity, address })
+}
+
+/// Sends a request to join to the node at `address`.
+pub async fn request_join(token: &Token, address: &str, me: &JoiningNode) -> Result<JoinOutcome, JoinCallError> {
+    let body = me.enrol_request(token)?.encode();
+    let response = match send(token, address, &body, me.files.as_ref(), JOIN_TIMEOUT).await {
+        Err(JoinCallError::RpcFailed { source: error @ EnrolError::WrongServer { .. }, .. }) => {
+            return Ok(JoinOutcome::Refused { code: RefusalCode::InvalidCertificate, why: error.to_string() });
         }
-    }
-    match response {
+        response => response?,
+    };
+    let reached = [address.to_owned(), response.address.to_string()];
+    let Response { body, is_proven, server_identity, address } = response;
+    match EnrolResponse::decode(&body).map_err(|source| JoinCallError::Malformed { address, source })? {
         // A redirection is only a hint: the next node has to prove itself as well. A refusal grants nothing.
         EnrolResponse::NotLeader { leader_address } => Ok(JoinOutcome::NotLeader {
             leader_address: Some(leader_address).filter(|leader_address| !leader_address.is_empty()),
         }),
         EnrolResponse::Refused { code, why } => Ok(JoinOutcome::Refused { code, why }),
         EnrolResponse::Joined { .. } => Err(JoinCallError::BadGrant { address, what: "the response to an invitation" }),
-        EnrolResponse::Granted(_) | EnrolResponse::NotMember { .. } if !proven => {
+        EnrolResponse::Granted(_) | EnrolResponse::NotMember { .. } if !is_proven => {
             Err(JoinCallError::TokenNotProven { address })
         }
-        EnrolResponse::NotMember { allows_founding, process_id } => {
-            Ok(JoinOutcome::NotMember { allows_founding, process_id: process_id.0 })
-        }
+        EnrolResponse::NotMember { .. } => Ok(JoinOutcome::NotMember),
         EnrolResponse::Granted(granted) if matches!(granted.role, JoinRole::Agent | JoinRole::Datacenter) => {
             let JoinGrant { cluster_id, member_addresses, datacenter, .. } = granted;
             Ok(JoinOutcome::AgentAdmitted { cluster_id, member_addresses, datacenter })
         }
         EnrolResponse::Granted(granted) => {
-            match why_leader_unreachable(&granted, enrolled.server_identity.as_ref(), me, &reached).await {
+            match why_leader_unreachable(&granted, server_identity.as_ref(), me, &reached).await {
                 Some(why) => Ok(JoinOutcome::Refused { code: RefusalCode::PeerPortUnreachable, why }),
-                None => verify_grant(granted, &trust, me, address),
+                None => verify_grant(granted, &trust_of(token), me, address),
             }
         }
     }

@@ -45,7 +45,7 @@ impl<'a> TokenProofEnvelope<'a> {
     }
 }
 
-/// A request for membership. If the node wants to form the cluster, it also asks the receiver to promise not to form one.
+/// A request for membership. Without a certificate signing request, it is an inquiry about a bootstrap token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EnrolRequest {
     /// Id of the token, in the form that users see.
@@ -55,7 +55,7 @@ pub struct EnrolRequest {
     pub rpc_address: String,
     /// URL of its HTTP API.
     pub http_url: String,
-    /// Whether it forms the cluster if a majority of the nodes that it asks is in none and promises not to form one.
+    /// Whether it asks a node of 1.0.0 or earlier for the promise not to form a cluster itself.
     pub wants_to_form_cluster: bool,
     /// The certificate signing request (DER).
     pub csr: Vec<u8>,
@@ -129,7 +129,7 @@ pub struct JoinGrant {
 pub enum EnrolResponse {
     /// The node is a member, or the host is served by the cluster.
     Granted(JoinGrant),
-    /// The node is in no cluster itself. `allows_founding`: it lets the client form one.
+    /// The node runs 1.0.0 or earlier, and is in no cluster itself. `allows_founding`: it lets the client form one.
     NotMember { allows_founding: bool, process_id: ReportedProcessId },
     /// The node is a member, but not the leader. `leader_address` is the leader's address; empty: it is unknown.
     NotLeader { leader_address: String },

@@ -6,16 +6,16 @@
 
 use super::agent_names::{self, AgentNameArbiter, NameDecision, RENAME_ADVICE};
 use super::link::LinkApplicant;
-use super::message::{EnrolRequest, EnrolResponse, JoinGrant, RefusalCode, ReportedProcessId, TokenProofEnvelope};
+use super::message::{EnrolRequest, EnrolResponse, JoinGrant, RefusalCode, TokenProofEnvelope};
 use crate::audit::{Audit, JoinRefusalReason, describe_token, format_origin};
 use crate::clock::Clock;
 use crate::clock::rate::{RateConfig, RateLimit};
-use crate::cluster::FoundingPromise;
 use crate::cluster::ca::VerifiedCsrKey;
 use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::identity::{ClusterCa, ClusterCaError, SignedChain};
 use crate::cluster::link_row::LinkChangeError;
 use crate::cluster::liveness::AgentLiveness;
+use crate::cluster::origin;
 use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, TokenId, public_key, sign_proof};
 use crate::host_names;
@@ -25,7 +25,7 @@ use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
 use crate::tls::{JoinerCertificate, is_node_name};
 use bytes::Bytes;
-use konsul_state::{CatalogWrite, Deregistration, JoinRole, JoinToken, JoinTokenRefusal, UseJoinToken};
+use konsul_state::{CatalogWrite, DecodeError, Deregistration, JoinRole, JoinToken, JoinTokenRefusal, UseJoinToken};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -119,19 +119,16 @@ impl Enroller {
 
     /// Answers the request of a host that wants to join.
     pub async fn respond(&self, joiner: &Joiner, request: &[u8]) -> Bytes {
-        let Joiner { address: from, tls_exporter: exporter, .. } = joiner;
-        let (response, token) = match decode_request(request) {
-            Ok((envelope, request)) => {
-                let token = token_id(&request);
-                (self.decide(joiner, &envelope, &request).await, token)
-            }
-            Err(why) => {
-                self.deps.audit.join_refused(&from.ip().to_string(), "", None, JoinRefusalReason::Malformed);
-                (EnrolResponse::Refused { code: RefusalCode::Malformed, why }, None)
+        let received = match ReceivedRequest::decode(joiner, request) {
+            Ok(received) => received,
+            Err(refusal) => {
+                self.deps.audit.join_refused(&joiner.address.ip().to_string(), "", None, JoinRefusalReason::Malformed);
+                return refusal;
             }
         };
-        let own = self.deps.bootstrap_token.as_ref().filter(|own| Some(own.id()) == token);
-        Bytes::from(encode_response(&response, own, exporter))
+        let response = self.decide(joiner, &received.envelope, &received.request).await;
+        let own = self.deps.bootstrap_token.as_ref().filter(|own| Some(own.id()) == received.token_id());
+        received.respond(&response.encode(), own)
     }
 
     async fn decide(
@@ -191,18 +188,18 @@ impl Enroller {
         }
         let has_joined = token.uses.iter().any(|used| used.spki_hash == spki);
         // A host with an old token tries again and again, which must not fill the log. The state machine knows which agents have joined.
-        let now_ms = self.deps.clock.wall().as_millis();
+        let now_ms = self.time_of_use_ms(&token);
         token.authorize_join(now_ms, has_joined || token.role == JoinRole::Agent).map_err(unusable_token_denial)?;
         self.check_name(request)?;
         if token.role == JoinRole::Agent {
-            return self.admit_agent(from, request, spki).await;
+            return self.admit_agent(from, request, spki, now_ms).await;
         }
         self.check_member_name_free(&request.name)?;
         self.check_versions(request)?;
         if let Some(why) = request.datacenter.describe_mismatch(&self.deps.datacenter) {
             return Err(denied(RefusalCode::DatacenterMismatch, JoinRefusalReason::NodeIdNotAllowed, why).into());
         }
-        let role = self.use_token(from, request, spki).await?;
+        let role = self.use_token(from, request, spki, now_ms).await?;
         let node_id = match self.previously_admitted_id(request).filter(|_| has_joined) {
             Some(node_id) => node_id,
             None => self.admit(request, role).await?,
@@ -210,6 +207,13 @@ impl Enroller {
         let signed = ca.sign(&request.csr, node_id, &request.name);
         let signed = signed.map_err(|error: ClusterCaError| try_later(chain(&error)))?;
         Ok(self.build_grant(node_id, role, signed)?)
+    }
+
+    /// Returns the present time, except that the bootstrap token of an incomplete cluster does not expire. Such a cluster serves no client, so
+    /// an operator could not create another token.
+    fn time_of_use_ms(&self, token: &JoinToken) -> u64 {
+        let now_ms = self.deps.clock.wall().as_millis();
+        if origin::is_incomplete(&self.deps.consensus) { now_ms.min(token.expires_ms - 1) } else { now_ms }
     }
 
     /// Returns the response for an admitted node.
@@ -304,6 +308,7 @@ impl Enroller {
         from: SocketAddr,
         request: &EnrolRequest,
         spki: [u8; 32],
+        now_ms: u64,
     ) -> Result<JoinGrant, GrantFailure> {
         let (consensus, name) = (&self.deps.consensus, request.name.as_str());
         let host = agent_names::NameRequest { name, spki_sha256: &spki, address: from.ip() };
@@ -311,7 +316,7 @@ impl Enroller {
         if let NameDecision::Refused(why) = decision {
             return Err(denied(RefusalCode::NameInvalidOrTaken, JoinRefusalReason::NodeIdNotAllowed, why).into());
         }
-        let role = self.use_token(from, request, spki).await?;
+        let role = self.use_token(from, request, spki, now_ms).await?;
         if decision == NameDecision::ReplacesExternalHost {
             let former = CatalogWrite::Deregister(Deregistration { node: name, service_id: "", check_id: "" });
             consensus.propose(&former).await.map_err(|error| try_later(error.to_string()))?;
@@ -338,7 +343,7 @@ impl Enroller {
         let applicant = LinkApplicant::new(request, token.role).map_err(refused)?;
         applicant.check(consensus, datacenter).map_err(failed)?;
         if !applicant.origin.is_dry_run {
-            self.use_token(from, request, spki).await?;
+            self.use_token(from, request, spki, now_ms).await?;
             applicant.store(consensus, spki, from, now_ms).await.map_err(failed)?;
         }
         Ok(self.build_grant(0, JoinRole::Datacenter, SignedChain::default())?)
@@ -358,10 +363,10 @@ impl Enroller {
         from: SocketAddr,
         request: &EnrolRequest,
         spki_hash: [u8; 32],
+        now_ms: u64,
     ) -> Result<JoinRole, GrantFailure> {
         let (id, name) = (request.token_id, request.name.as_str());
         let address = format_origin(&from.ip().to_string(), &self.deps.consensus.identity().name);
-        let now_ms = self.deps.clock.wall().as_millis();
         let used = UseJoinToken { id, now_ms, name, spki_hash, node_address: &address };
         let committed = self.deps.consensus.propose(&used).await.map_err(|error| try_later(error.to_string()))?;
         Ok(committed.outcome.map_err(unusable_token_denial)?)
@@ -427,51 +432,50 @@ fn token_id(request: &EnrolRequest) -> Option<TokenId> {
     TokenId::parse(std::str::from_utf8(&request.token_id).ok()?)
 }
 
-fn decode_request(request: &[u8]) -> Result<(TokenProofEnvelope<'_>, EnrolRequest), String> {
-    let envelope = TokenProofEnvelope::decode(request).map_err(|error| error.to_string())?;
-    let request = EnrolRequest::decode(envelope.body).map_err(|error| error.to_string())?;
-    Ok((envelope, request))
+/// A decoded request, and the connection on which it has arrived.
+pub struct ReceivedRequest<'a> {
+    pub request: EnrolRequest,
+    envelope: TokenProofEnvelope<'a>,
+    joiner: &'a Joiner,
 }
 
-/// Encodes a response. It contains a proof if the client needs one because it could not verify a certificate.
-fn encode_response(response: &EnrolResponse, token: Option<&Token>, tls_keying_material: &[u8; 32]) -> Vec<u8> {
-    let body = response.encode();
-    let proof = token.filter(|token| matches!(token.purpose(), Purpose::Bootstrap { .. }));
-    let proof = proof
-        .map(|token| sign_proof(token, SignerRole::Responder, ProofBinding { tls_keying_material, request: &body }));
-    TokenProofEnvelope { body: &body, proof }.encode()
-}
-
-/// Answers a request while this node is not a member itself. Nodes with the same bootstrap token agree in this way on which of them forms
-/// the cluster.
-pub fn respond_as_non_member(
-    token: Option<&Token>,
-    promise: &FoundingPromise,
-    joiner: &Joiner,
-    request: &[u8],
-) -> Bytes {
-    let exporter = &joiner.tls_exporter;
-    let refused = |code, why: &str| EnrolResponse::Refused { code, why: why.to_owned() };
-    let (envelope, request) = match decode_request(request) {
-        Ok(read) => read,
-        Err(why) => return Bytes::from(encode_response(&refused(RefusalCode::Malformed, &why), None, exporter)),
-    };
-    if let Err(JoinDenial { code, why, .. }) = check_certificate(&joiner.certificate, &request.name) {
-        return Bytes::from(encode_response(&refused(code, &why), None, exporter));
+impl<'a> ReceivedRequest<'a> {
+    /// Decodes a request. The error is the response to a malformed one.
+    pub fn decode(joiner: &'a Joiner, bytes: &'a [u8]) -> Result<ReceivedRequest<'a>, Bytes> {
+        let malformed = |error: DecodeError| encode_refusal(RefusalCode::Malformed, error.to_string());
+        let envelope = TokenProofEnvelope::decode(bytes).map_err(malformed)?;
+        let request = EnrolRequest::decode(envelope.body).map_err(malformed)?;
+        Ok(ReceivedRequest { request, envelope, joiner })
     }
-    let own = token.filter(|token| token.id().bytes() == request.token_id);
-    let proven = own.is_some_and(|token| envelope.has_valid_proof(&public_key(token), SignerRole::Requester, exporter));
-    let process_id = ReportedProcessId(Some(promise.process_id));
-    let response = match proven {
-        true if request.wants_to_form_cluster => {
-            EnrolResponse::NotMember { allows_founding: promise.try_grant(&request.name), process_id }
+
+    /// Like [`ReceivedRequest::decode`], but also refuses a client that lacks the certificate which this host demands.
+    pub fn decode_and_check_certificate(joiner: &'a Joiner, bytes: &'a [u8]) -> Result<ReceivedRequest<'a>, Bytes> {
+        let received = ReceivedRequest::decode(joiner, bytes)?;
+        match check_certificate(&joiner.certificate, &received.request.name) {
+            Ok(()) => Ok(received),
+            Err(JoinDenial { code, why, .. }) => Err(encode_refusal(code, why)),
         }
-        true => {
-            promise.release(&request.name);
-            EnrolResponse::NotMember { allows_founding: false, process_id }
-        }
-        // Without a cluster there is nothing to join. A client with another token continues with other nodes.
-        false => refused(RefusalCode::TryLater, "this node is not in a cluster yet, and does not know the token"),
-    };
-    Bytes::from(encode_response(&response, own.filter(|_| proven), exporter))
+    }
+
+    pub fn token_id(&self) -> Option<TokenId> {
+        token_id(&self.request)
+    }
+
+    /// Returns whether the client holds the secret of this token.
+    pub fn proves(&self, token: &Token) -> bool {
+        self.token_id() == Some(token.id())
+            && self.envelope.has_valid_proof(&public_key(token), SignerRole::Requester, &self.joiner.tls_exporter)
+    }
+
+    /// Encodes a response. With a bootstrap token it contains a proof, because the client cannot verify a certificate.
+    pub fn respond(&self, body: &[u8], token: Option<&Token>) -> Bytes {
+        let bound = ProofBinding { tls_keying_material: &self.joiner.tls_exporter, request: body };
+        let token = token.filter(|token| matches!(token.purpose(), Purpose::Bootstrap { .. }));
+        let proof = token.map(|token| sign_proof(token, SignerRole::Responder, bound));
+        Bytes::from(TokenProofEnvelope { body, proof }.encode())
+    }
+}
+
+fn encode_refusal(code: RefusalCode, why: String) -> Bytes {
+    Bytes::from(TokenProofEnvelope { body: &EnrolResponse::Refused { code, why }.encode(), proof: None }.encode())
 }

@@ -6,10 +6,10 @@
 //! replicated state decides that, because a restore on an empty host loses the files of the cluster's CA.
 
 use super::server::Enroller;
+use super::static_peer_message::{JoinRequest, JoinResponse};
 use crate::audit::JoinRefusalReason;
 use crate::cluster::ca::CA_RECORD_KEY;
 use crate::cluster::datacenter::ReportedDatacenter;
-use crate::cluster::{JoinRequest, JoinResponse};
 use crate::peer::{Encryption, PeerIdentity};
 use crate::raft::{AdmitError, Consensus, ReportedClusterVersion};
 use crate::raft_types::NodeInfo;

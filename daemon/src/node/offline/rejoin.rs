@@ -6,11 +6,11 @@
 use super::owner::switch_to_dir_owner;
 use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, discarded_writes, inspect_node, network_runtime};
 use crate::clock::Clock;
-use crate::cluster::FoundingPromise;
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry::{self, JoinParameters, NewMembership, NewNodeConfig};
 use crate::cluster::init_or_join_requests::{self, InitOrJoinError};
 use crate::cluster::local_address;
+use crate::cluster::new_node::{NewMembership, NewNodeConfig};
+use crate::cluster::server_entry::{self, JoinParameters};
 use crate::cluster::token::{Purpose, Token};
 use crate::config::Config;
 use crate::metrics::Metrics;
@@ -134,17 +134,15 @@ fn request_admission(config: &Config, me: &NewNodeConfig, token: &Token) -> Comm
     let clock = Clock::start();
     let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
     let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
-    let (lobby, _requests) = init_or_join_requests::init_or_join_channel();
-    let promise = FoundingPromise::new(clock);
+    let (handle, _requests) = init_or_join_requests::init_or_join_channel();
     let way = JoinParameters {
         token,
         preferred_contacts: &[],
         discovery: &discovery,
-        init_or_join_handle: &lobby,
-        founding_promise: &promise,
+        init_or_join_handle: &handle,
         is_interactive: true,
     };
-    match network_runtime()?.block_on(Box::pin(entry::join_with_token(me, way, || clock.wall().as_millis()))) {
+    match network_runtime()?.block_on(Box::pin(server_entry::join(me, way))) {
         Ok(entry) => Ok(entry),
         Err(InitOrJoinError::Refused { why } | InitOrJoinError::Unreachable { why }) => Err(refusal_error(&why)),
         Err(error @ (InitOrJoinError::Failed { .. } | InitOrJoinError::Busy { .. } | InitOrJoinError::Stopping)) => {

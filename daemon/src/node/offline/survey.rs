@@ -3,8 +3,8 @@
 use super::owner::switch_to_dir_owner;
 use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, command_failure, network_runtime, safety_copy};
 use crate::backup::Header;
-use crate::cluster::entry::sealing_keys;
 use crate::cluster::identity::IdentityFiles;
+use crate::cluster::new_node::sealing_keys;
 use crate::cluster::quorum_loss_recovery::{ExcludedMember, QuorumLossRecovery};
 use crate::config::Config;
 use crate::host_names;

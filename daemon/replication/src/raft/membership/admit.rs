@@ -9,7 +9,7 @@ use crate::raft_types::{NodeInfo, TypeConfig};
 use crate::storage::Identity;
 use crate::telemetry::events;
 use konsul_api::time::millis;
-use konsul_state::{AdmitMember, FormCluster, JoinRole, VERSION_MAX};
+use konsul_state::{AdmitMember, FormCluster, JoinRole};
 use openraft::error::{ClientWriteError, RaftError};
 
 /// The reason why a node was not admitted.
@@ -38,15 +38,15 @@ pub enum AdmitError {
 
 impl Membership {
     /// Writes the id of the new cluster into the log, and marks the id of this node as used. Only the first member calls this.
-    pub async fn write_cluster_id(&self) -> Result<(), ProposeError> {
+    pub async fn write_cluster_id(&self, version: u32) -> Result<(), ProposeError> {
         let Identity { cluster_id, node_id, name, .. } = &self.replica.identity;
-        self.proposer.propose(&FormCluster { cluster_id: *cluster_id, version: VERSION_MAX }).await?;
+        self.proposer.propose(&FormCluster { cluster_id: *cluster_id, version }).await?;
         self.proposer.propose(&AdmitMember { requested_id: *node_id, name }).await.map(drop)
     }
 
-    /// Whether the state names the cluster that it belongs to.
+    /// Whether the state has both entries of [`Membership::write_cluster_id`].
     pub fn is_cluster_formed(&self) -> bool {
-        self.replica.state().view().and_then(|view| view.cluster_id()).is_ok_and(|id| id.is_some())
+        self.replica.state().view().and_then(|view| Ok(!view.members()?.is_empty())).unwrap_or(false)
     }
 
     /// Grants a node id to a new node and makes it a learner, as the leader. The node is promoted when it has caught up, unless it is meant

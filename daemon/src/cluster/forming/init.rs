@@ -1,6 +1,8 @@
-//! Finds an existing cluster that a node should join instead of forming a second one.
+//! Forms a cluster of one at the request of an operator: `konsulctl cluster init`.
 
-use super::discovery::ContactPoint;
+use crate::cluster::discovery::{ContactPoint, Discovery};
+use crate::cluster::init_or_join_requests::InitOrJoinError;
+use crate::cluster::new_node::{NewMembership, NewNodeConfig};
 use crate::peer;
 use crate::telemetry::chain;
 use futures_util::future::join_all;
@@ -9,9 +11,20 @@ use std::time::Duration;
 /// Time limit for a contact point. One that does not answer is considered absent.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Forms the cluster, unless discovery finds an existing one.
+pub async fn form(me: &NewNodeConfig, discovery: &Discovery, now_ms: u64) -> Result<NewMembership, InitOrJoinError> {
+    let found = discovery.find_contact_points().await;
+    if let Some(why) = describe_existing_member(&found, me.files().is_some()).await {
+        return Err(InitOrJoinError::Refused { why });
+    }
+    let rpc_address = me.advertised_address(None).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })?;
+    let formed = me.form_cluster(uuid::Uuid::new_v4().into_bytes(), rpc_address, now_ms);
+    formed.map_err(|error| InitOrJoinError::Failed { why: chain(&error) })
+}
+
 /// Describes a member that answers at one of these contact points, and what to do. A node without a cluster has no certificate that names
 /// it. If the hosts bring their certificates, it has one, but no proof of membership.
-pub async fn describe_existing_member(points: &[ContactPoint], has_cert_files: bool) -> Option<String> {
+async fn describe_existing_member(points: &[ContactPoint], has_cert_files: bool) -> Option<String> {
     let requested = points.iter().map(|point| async move {
         match peer::fetch_server_identity(&point.address, PROBE_TIMEOUT).await {
             Ok(shown) => shown.filter(|certified| !has_cert_files || certified.member.is_some()).map(|certified| {

@@ -1,19 +1,21 @@
-//! Decides whether a node without data joins a cluster or forms one. The same command line serves the first start, a restart and growth.
+//! Forms or joins the cluster of the nodes in `cluster.peers`. The same command line serves the first start, a restart and growth.
 //!
 //! A node without data asks its peers. If one of them is in a cluster, the node joins that. Otherwise the one node that may form a
 //! cluster does so, but only after a majority of the configured peers answered that they are in no cluster either and promised
 //! not to form one. A minority that has lost its data therefore never forms a second cluster. A majority that has lost its data does
 //! so only if it reaches no member.
 
-use super::datacenter::ReportedDatacenter;
-use super::founding_promise::{FoundingPromise, MetMember};
-use super::init_or_join_requests::InitOrJoinHandle;
-use super::join::{JoinRequest, JoinResponse};
+use crate::clock::{Clock, Timestamp};
+use crate::cluster::datacenter::ReportedDatacenter;
+use crate::cluster::enrol::{JoinRequest, JoinResponse};
+use crate::cluster::init_or_join_requests::InitOrJoinHandle;
 use crate::peer::Pool;
 use crate::raft::SupportedVersions;
 use crate::storage::Identity;
 use bytes::Bytes;
 use konsul_api::number::majority;
+use konsul_api::sync::lock;
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// Whether this node may form a cluster.
@@ -48,28 +50,79 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Number of redirections to a leader that are followed in a row.
 const LEADER_REDIRECTS_MAX: usize = 3;
 const NO_CLUSTER_MESSAGE: &str = "no cluster found yet: waiting for a majority of the peers";
+const CLUSTER_EXISTS_MESSAGE: &str = "a server of the cluster has answered, so this node forms no new one until its restart; \
+     if the cluster has lost its quorum, run `konsulctl recover run` on that server";
+/// How long a promise holds: far longer than a node needs from its first promise to its first entry.
+const PROMISE_TTL: Duration = Duration::from_secs(10);
+
+/// This node's promise to let another peer form the cluster. Only one peer asks for it, unless several are configured as "preferred".
+#[derive(Debug)]
+pub struct FoundingPromise {
+    clock: Clock,
+    state: Mutex<PromiseState>,
+}
+
+#[derive(Debug)]
+enum PromiseState {
+    Free,
+    Granted {
+        to: String,
+        until: Timestamp,
+    },
+    /// A cluster exists. That lasts until this process ends, because a surviving member stops for its recovery.
+    Withheld,
+}
+
+impl FoundingPromise {
+    pub fn new(clock: Clock) -> FoundingPromise {
+        FoundingPromise { clock, state: Mutex::new(PromiseState::Free) }
+    }
+
+    /// Promises `name` that it may form the cluster. Returns false if the promise is withheld, or that to another node still holds.
+    pub fn try_grant(&self, name: &str) -> bool {
+        let now = self.clock.now();
+        let mut state = lock(&self.state);
+        let is_free = match &*state {
+            PromiseState::Free => true,
+            PromiseState::Granted { to, until } => to == name || now >= *until,
+            PromiseState::Withheld => false,
+        };
+        if is_free {
+            *state = PromiseState::Granted { to: name.to_owned(), until: now.plus(PROMISE_TTL) };
+        }
+        is_free
+    }
+
+    pub fn withhold(&self) {
+        *lock(&self.state) = PromiseState::Withheld;
+    }
+
+    fn is_withheld(&self) -> bool {
+        matches!(*lock(&self.state), PromiseState::Withheld)
+    }
+}
 
 /// Returns the identity of this node, either as a member that an existing cluster admitted or as the first member of a new one, and the
 /// name of the datacenter that it was told. Tries until that succeeds or the future is dropped.
 pub async fn join_or_form(
-    seat: &NewStaticPeer,
+    node: &NewStaticPeer,
     pool: &Pool,
     promise: &FoundingPromise,
-    lobby: &InitOrJoinHandle,
+    init_or_join_handle: &InitOrJoinHandle,
 ) -> (Identity, ReportedDatacenter) {
-    if seat.may_form_cluster == MayFormCluster::AsOnlyNode {
-        return (new_founder_identity(seat), ReportedDatacenter(None));
+    if node.may_form_cluster == MayFormCluster::AsOnlyNode {
+        return (new_founder_identity(node), ReportedDatacenter(None));
     }
     let mut pause = RETRY_DELAY_MIN;
     let mut reported = None;
     loop {
         let mut promised = 0;
         let mut reached = 0;
-        for address in &seat.peer_addresses {
-            match request_join(seat, pool, address, promise).await {
+        for address in &node.peer_addresses {
+            match request_join(node, pool, address, promise).await {
                 Some(JoinResponse::Granted { cluster_id, epoch, node_id, datacenter, .. }) => {
                     tracing::info!(node = node_id, via = %address, "joined the cluster");
-                    let identity = Identity { cluster_id, node_id, name: seat.name.clone(), is_founder: false, epoch };
+                    let identity = Identity { cluster_id, node_id, name: node.name.clone(), is_founder: false, epoch };
                     return (identity, datacenter);
                 }
                 Some(JoinResponse::NotMember { allows_founding: given }) => {
@@ -84,14 +137,14 @@ pub async fn join_or_form(
                 None => {}
             }
         }
-        let agreed = promised + 1 >= majority(seat.peer_addresses.len() + 1);
-        if seat.may_form_cluster == MayFormCluster::Yes && agreed && promise.try_grant(&seat.name) {
-            return (new_founder_identity(seat), ReportedDatacenter(None));
+        let agreed = promised + 1 >= majority(node.peer_addresses.len() + 1);
+        if node.may_form_cluster == MayFormCluster::Yes && agreed && promise.try_grant(&node.name) {
+            return (new_founder_identity(node), ReportedDatacenter(None));
         }
-        let why = promise.describe_met_member().unwrap_or(NO_CLUSTER_MESSAGE);
-        lobby.set_activity(why, false);
+        let why = if promise.is_withheld() { CLUSTER_EXISTS_MESSAGE } else { NO_CLUSTER_MESSAGE };
+        init_or_join_handle.set_activity(why, false);
         if reported != Some((reached, why)) {
-            let (of, former) = (seat.peer_addresses.len(), seat.may_form_cluster == MayFormCluster::Yes);
+            let (of, former) = (node.peer_addresses.len(), node.may_form_cluster == MayFormCluster::Yes);
             tracing::info!(reached, of, former, "{why}");
             reported = Some((reached, why));
         }
@@ -100,11 +153,11 @@ pub async fn join_or_form(
     }
 }
 
-fn new_founder_identity(seat: &NewStaticPeer) -> Identity {
+fn new_founder_identity(node: &NewStaticPeer) -> Identity {
     let cluster_id = uuid::Uuid::new_v4().into_bytes();
-    let node_id = if seat.preferred_id == 0 { 1 } else { seat.preferred_id };
+    let node_id = if node.preferred_id == 0 { 1 } else { node.preferred_id };
     tracing::info!(node = node_id, cluster = %uuid::Uuid::from_bytes(cluster_id), "forming a new cluster");
-    Identity { cluster_id, node_id, name: seat.name.clone(), is_founder: true, epoch: 0 }
+    Identity { cluster_id, node_id, name: node.name.clone(), is_founder: true, epoch: 0 }
 }
 
 /// Asks one peer, and then the leader that it names. Withholds the promise if a member answers.
@@ -136,7 +189,7 @@ async fn request_join(
         };
         let response = JoinResponse::decode(&response);
         if matches!(response, Ok(JoinResponse::NotLeader { .. } | JoinResponse::Refused { .. })) {
-            promise.record_member(MetMember::OfOwnCluster);
+            promise.withhold();
         }
         match response {
             Ok(JoinResponse::NotLeader { leader_address })
@@ -150,4 +203,17 @@ async fn request_join(
         }
     }
     last
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_promise_is_given_to_one_peer_at_a_time_and_to_none_once_a_cluster_exists() {
+        let promise = FoundingPromise::new(Clock::start());
+        assert_eq!(["a", "b", "a"].map(|name| promise.try_grant(name)), [true, false, true]);
+        promise.withhold();
+        assert!(!promise.try_grant("a"));
+    }
 }

@@ -1,6 +1,6 @@
-//! The request of a node that wants to become a member without a token, and the response.
+//! The request of a static peer that wants to become a member without a token, and the response.
 
-use super::datacenter::ReportedDatacenter;
+use crate::cluster::datacenter::ReportedDatacenter;
 use crate::raft::{ReportedClusterVersion, SupportedVersions};
 use konsul_state::{Decode, DecodeError, Reader, encode_versioned, fields, variants};
 

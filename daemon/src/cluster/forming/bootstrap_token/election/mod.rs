@@ -1,0 +1,354 @@
+//! Elects the founder among the nodes that hold one bootstrap token. Does no I/O.
+//!
+//! Each node asks all others for their [`NodeReport`], again and again, and changes only its own [`Vote`]. Two rules keep a second founder out:
+//!
+//! - A candidate becomes the founder when a majority supports its present term.
+//! - A supporter stays with its candidate until that candidate itself reports that it has withdrawn. The vote is on disk before it is reported,
+//!   so neither time nor a restart ends it.
+//!
+//! The other rules in [`Election::decide`] only make sure that some candidate wins.
+
+#[cfg(test)]
+mod simulation;
+#[cfg(test)]
+mod tests;
+
+use konsul_api::number::majority;
+use konsul_state::{VERSION_MAX, VERSION_OF_LINKS, fields, variants};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// The most addresses that a node learns from other nodes: twice the nodes of the largest token.
+const LEARNED_ADDRESSES_MAX: usize = 30;
+/// The newest cluster version of 1.0.0, whose nodes do not report theirs.
+const OLD_NODE_VERSION_MAX: u32 = VERSION_OF_LINKS;
+
+/// Identifies a node, at whichever address it answers. It is random, and stays the same until the node loses its disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct NodeKey(pub(super) [u8; 16]);
+
+/// What a node has decided so far.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Vote {
+    /// How often this node has become a candidate. It tells a withdrawal from an older report that arrives late.
+    pub(super) term: u64,
+    pub(super) stance: Stance,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Stance {
+    #[default]
+    Undecided,
+    Candidate,
+    Supports {
+        candidate: NodeKey,
+        term: u64,
+    },
+}
+
+/// What a node without a cluster reports to the other holders of its token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct NodeReport {
+    pub(super) key: NodeKey,
+    pub(super) name: String,
+    /// The address that it advertises.
+    pub(super) address: String,
+    pub(super) vote: Vote,
+    /// The nodes that it reaches at their advertised addresses.
+    pub(super) reached: Vec<NodeKey>,
+    /// The newest cluster version that its binary supports.
+    pub(super) version_max: u32,
+}
+
+fields!(NodeKey(..));
+fields!(Vote { term, stance });
+variants!(Stance { 0 => Undecided, 1 => Candidate, 2 => Supports { candidate, term } });
+fields!(NodeReport { key, name, address, vote, reached, version_max });
+
+/// What a node knows about one address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Contact {
+    /// The first request has not ended yet.
+    Pending,
+    /// The last request has failed, for this reason.
+    Silent(String),
+    /// The node there has no cluster, and refuses this node for this reason.
+    Refuses(String),
+    Waiting(NodeReport),
+    /// A node of 1.0.0 without a cluster. It keeps a promise in memory instead of a vote.
+    OldNode(OldNode),
+    /// The node there knows that the token has formed a cluster.
+    TokenUsed,
+    /// A member of a cluster that was formed without this token.
+    OtherCluster,
+    /// A member of a cluster that does not know how it was formed.
+    UnknownCluster,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct OldNode {
+    pub(super) key: NodeKey,
+    /// The term in which this node asked for its promise; `None`: it did not ask.
+    pub(super) asked_in_term: Option<u64>,
+    pub(super) has_promised: bool,
+}
+
+/// The next step of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Decision {
+    /// Continue with this vote. A changed one has to be on disk before [`Election::set_vote`].
+    Vote(Vote),
+    /// Form the cluster, with the newest version that all nodes support.
+    Found { cluster_version: u32 },
+    /// Join the cluster that the token has formed.
+    Join,
+}
+
+/// The node that takes part.
+#[derive(Debug, Clone)]
+pub(super) struct Participant {
+    pub(super) key: NodeKey,
+    pub(super) name: String,
+    /// The number of nodes in the token.
+    pub(super) node_count: usize,
+    pub(super) may_found: bool,
+}
+
+/// The election as one node sees it.
+#[derive(Debug, Clone)]
+pub(super) struct Election {
+    me: Participant,
+    own_address: String,
+    vote: Vote,
+    contacts: BTreeMap<String, Contact>,
+    /// The advertised addresses of other nodes, the newest last. With them, nodes find each other although a DNS record is wrong.
+    learned_addresses: VecDeque<String>,
+    /// The advertised addresses of the nodes of 1.0.0 that reach this one, and whether they want to form the cluster.
+    old_requesters: BTreeMap<String, bool>,
+    /// Stays set, because the survivor of a cluster stops for its recovery.
+    has_met_unknown_cluster: bool,
+}
+
+impl Vote {
+    /// Returns the vote after a restart or an interruption, which withdraw a candidacy.
+    pub(super) fn resumed(self) -> Vote {
+        match self.stance {
+            Stance::Candidate => Vote { stance: Stance::Undecided, ..self },
+            Stance::Undecided | Stance::Supports { .. } => self,
+        }
+    }
+
+    /// Returns whether the node with this vote has withdrawn its candidacy of that term.
+    fn has_withdrawn(self, term: u64) -> bool {
+        self.term > term || (self.term == term && self.stance != Stance::Candidate)
+    }
+}
+
+impl NodeReport {
+    /// Returns the candidate that this node wants, which may be itself.
+    fn favourite(&self) -> Option<NodeKey> {
+        match self.vote.stance {
+            Stance::Undecided => None,
+            Stance::Candidate => Some(self.key),
+            Stance::Supports { candidate, .. } => Some(candidate),
+        }
+    }
+}
+
+impl Election {
+    /// Begins with the vote and the addresses that are on disk.
+    pub(super) fn resume(me: Participant, vote: Vote, learned_addresses: Vec<String>) -> Election {
+        Election {
+            me,
+            own_address: String::new(),
+            vote: vote.resumed(),
+            contacts: BTreeMap::new(),
+            learned_addresses: learned_addresses.into(),
+            old_requesters: BTreeMap::new(),
+            has_met_unknown_cluster: false,
+        }
+    }
+
+    /// Ends the participation. The reports that follow release the supporters of this node, and make no candidate count on it.
+    pub(super) fn suspend(&mut self) {
+        self.vote = self.vote.resumed();
+        self.contacts.clear();
+    }
+
+    pub(super) fn vote(&self) -> Vote {
+        self.vote
+    }
+
+    pub(super) fn set_vote(&mut self, vote: Vote) {
+        self.vote = vote;
+    }
+
+    pub(super) fn contacts(&self) -> &BTreeMap<String, Contact> {
+        &self.contacts
+    }
+
+    pub(super) fn learned_addresses(&self) -> Vec<String> {
+        self.learned_addresses.iter().cloned().collect()
+    }
+
+    pub(super) fn has_met_unknown_cluster(&self) -> bool {
+        self.has_met_unknown_cluster
+    }
+
+    /// Sets the address that this node advertises, and the addresses to ask besides the learned ones.
+    pub(super) fn set_addresses(&mut self, own_address: String, discovered: Vec<String>) {
+        self.own_address = own_address;
+        let wanted: BTreeSet<String> = discovered.into_iter().chain(self.learned_addresses()).collect();
+        self.contacts.retain(|address, _| wanted.contains(address));
+        for address in wanted {
+            self.contacts.entry(address).or_insert(Contact::Pending);
+        }
+    }
+
+    /// Records the advertised address of a node that has proved the token.
+    pub(super) fn learn_address(&mut self, address: &str) {
+        if address == self.own_address || self.learned_addresses.iter().any(|known| known == address) {
+            return;
+        }
+        self.learned_addresses.push_back(address.to_owned());
+        if self.learned_addresses.len() > LEARNED_ADDRESSES_MAX
+            && let Some(oldest) = self.learned_addresses.pop_front()
+        {
+            self.old_requesters.remove(&oldest);
+        }
+    }
+
+    /// Records the request of a node of 1.0.0.
+    pub(super) fn record_old_request(&mut self, address: &str, wants_to_form_cluster: bool) {
+        self.learn_address(address);
+        self.old_requesters.insert(address.to_owned(), wants_to_form_cluster);
+    }
+
+    /// Records the result of a request.
+    pub(super) fn record_contact(&mut self, address: &str, contact: Contact) {
+        if let Contact::Waiting(report) = &contact {
+            self.learn_address(&report.address);
+        }
+        self.has_met_unknown_cluster |= contact == Contact::UnknownCluster;
+        if let Some(known) = self.contacts.get_mut(address) {
+            *known = contact;
+        }
+    }
+
+    pub(super) fn report(&self) -> NodeReport {
+        NodeReport {
+            key: self.me.key,
+            name: self.me.name.clone(),
+            address: self.own_address.clone(),
+            vote: self.vote,
+            reached: self.reached_nodes().into_keys().collect(),
+            version_max: VERSION_MAX,
+        }
+    }
+
+    /// Returns the next step.
+    pub(super) fn decide(&self) -> Decision {
+        if self.contacts.values().any(|contact| *contact == Contact::TokenUsed) {
+            return Decision::Join;
+        }
+        // The node that has not answered yet may be the one that knows the token.
+        let has_asked_all =
+            !self.own_address.is_empty() && self.contacts.values().all(|contact| *contact != Contact::Pending);
+        if !has_asked_all || self.is_bound() {
+            return Decision::Vote(self.vote);
+        }
+        let is_candidate = self.vote.stance == Stance::Candidate;
+        if is_candidate && self.supporter_count() + 1 >= self.votes_needed() {
+            return Decision::Found { cluster_version: self.common_version() };
+        }
+        let best = self.partners().find(|partner| partner.vote.stance == Stance::Candidate);
+        let stance = match best {
+            Some(best) if !is_candidate || best.key < self.me.key => {
+                Stance::Supports { candidate: best.key, term: best.vote.term }
+            }
+            Some(_) | None if self.could_win() => Stance::Candidate,
+            Some(_) | None => Stance::Undecided,
+        };
+        let begins_term = stance == Stance::Candidate && !is_candidate;
+        Decision::Vote(Vote { term: self.vote.term + u64::from(begins_term), stance })
+    }
+
+    /// Returns how many nodes have to agree, including this one.
+    pub(super) fn votes_needed(&self) -> usize {
+        // An autoscaling group may start more nodes than the token is for, and two majorities of the token would then be disjoint.
+        let keys = self.reports().map(|report| report.key).chain(self.old_nodes().map(|(_, node)| node.key));
+        let node_count = self.me.node_count.max(keys.collect::<BTreeSet<NodeKey>>().len() + 1);
+        // That cluster may have been formed with this token, and a majority of its nodes may have lost their disks.
+        if self.has_met_unknown_cluster { self.me.node_count.max(majority(node_count)) } else { majority(node_count) }
+    }
+
+    /// Returns the number of other nodes with which this one could form a cluster.
+    pub(super) fn partner_count(&self) -> usize {
+        self.partners().count() + self.old_partners().len()
+    }
+
+    /// Returns the reports of the other nodes. A node that answers at several addresses has several.
+    pub(super) fn reports(&self) -> impl Iterator<Item = &NodeReport> {
+        self.contacts.values().filter_map(|contact| match contact {
+            Contact::Waiting(report) if report.key != self.me.key => Some(report),
+            _ => None,
+        })
+    }
+
+    /// Returns the nodes that answer at their advertised addresses, which are the ones that a cluster uses.
+    pub(super) fn reached_nodes(&self) -> BTreeMap<NodeKey, &NodeReport> {
+        let reached = self.contacts.iter().filter_map(|(address, contact)| match contact {
+            Contact::Waiting(report) if report.key != self.me.key && report.address == *address => Some(report),
+            _ => None,
+        });
+        reached.map(|report| (report.key, report)).collect()
+    }
+
+    /// Returns the nodes that this one reaches and that reach this one, the lowest key first.
+    fn partners(&self) -> impl Iterator<Item = &NodeReport> {
+        self.reached_nodes().into_values().filter(|report| report.reached.contains(&self.me.key))
+    }
+
+    fn old_nodes(&self) -> impl Iterator<Item = (&String, OldNode)> {
+        self.contacts.iter().filter_map(|(address, contact)| match contact {
+            Contact::OldNode(node) => Some((address, *node)),
+            _ => None,
+        })
+    }
+
+    /// Returns the nodes of 1.0.0 that this one reaches at their advertised addresses, and that reach this one.
+    fn old_partners(&self) -> Vec<OldNode> {
+        let partners = self.old_nodes().filter(|(address, _)| self.old_requesters.contains_key(*address));
+        partners.map(|(_, node)| (node.key, node)).collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+
+    /// Returns whether this node supports a candidate that may still win, or has won.
+    fn is_bound(&self) -> bool {
+        let Stance::Supports { candidate, term } = self.vote.stance else { return false };
+        !self.reports().any(|report| report.key == candidate && report.vote.has_withdrawn(term))
+    }
+
+    fn supporter_count(&self) -> usize {
+        let support = Stance::Supports { candidate: self.me.key, term: self.vote.term };
+        let has_promised = |node: &OldNode| node.has_promised && node.asked_in_term == Some(self.vote.term);
+        self.partners().filter(|partner| partner.vote.stance == support).count()
+            + self.old_partners().into_iter().filter(has_promised).count()
+    }
+
+    /// Returns whether enough partners are left that do not want a candidate with a lower key. Otherwise this node would split the votes.
+    fn could_win(&self) -> bool {
+        // A node of 1.0.0 asks only if it reaches a majority of its kind, and never withdraws for a node of this version.
+        let has_old_rival = self.old_nodes().any(|(address, _)| self.old_requesters.get(address) == Some(&true));
+        let is_free = |partner: &&NodeReport| partner.favourite().is_none_or(|favourite| favourite >= self.me.key);
+        let is_old_free = |node: &OldNode| node.has_promised || node.asked_in_term.is_none();
+        let free_count =
+            self.partners().filter(is_free).count() + self.old_partners().into_iter().filter(is_old_free).count();
+        self.me.may_found && !has_old_rival && free_count + 1 >= self.votes_needed()
+    }
+
+    fn common_version(&self) -> u32 {
+        let of_old_nodes = self.old_nodes().map(|_| OLD_NODE_VERSION_MAX);
+        self.reports().map(|report| report.version_max).chain(of_old_nodes).fold(VERSION_MAX, u32::min)
+    }
+}

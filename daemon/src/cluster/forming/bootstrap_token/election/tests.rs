@@ -1,0 +1,84 @@
+//! The rules for nodes of 1.0.0 and for other clusters, which the simulation does not have.
+
+use super::*;
+
+const OWN_KEY: NodeKey = NodeKey([5; 16]);
+
+fn election(node_count: usize, contacts: Vec<(&str, Contact)>) -> Election {
+    let me = Participant { key: OWN_KEY, name: "me".to_owned(), node_count, may_found: true };
+    let mut election = Election::resume(me, Vote::default(), Vec::new());
+    election.set_addresses("me:1".to_owned(), contacts.iter().map(|(address, _)| (*address).to_owned()).collect());
+    contacts.into_iter().for_each(|(address, contact)| election.record_contact(address, contact));
+    election
+}
+
+fn old_node(asked_in_term: Option<u64>, has_promised: bool) -> Contact {
+    Contact::OldNode(OldNode { key: NodeKey([1; 16]), asked_in_term, has_promised })
+}
+
+fn partner(address: &str, stance: Stance) -> Contact {
+    Contact::Waiting(NodeReport {
+        key: NodeKey([address.as_bytes()[0]; 16]),
+        name: address.to_owned(),
+        address: address.to_owned(),
+        vote: Vote { term: 0, stance },
+        reached: vec![OWN_KEY],
+        version_max: VERSION_MAX,
+    })
+}
+
+const CANDIDATE: Vote = Vote { term: 1, stance: Stance::Candidate };
+const SUPPORT: Stance = Stance::Supports { candidate: OWN_KEY, term: 1 };
+
+#[test]
+fn a_node_of_1_0_counts_only_if_it_reaches_this_one_and_has_promised_in_this_term() {
+    let mut election = election(3, vec![("old:1", old_node(None, false))]);
+    assert_eq!(election.decide(), Decision::Vote(Vote::default()), "a firewall may keep it from joining");
+    election.record_old_request("old:1", false);
+    assert_eq!(election.decide(), Decision::Vote(CANDIDATE));
+    election.set_vote(CANDIDATE);
+    election.record_contact("old:1", old_node(Some(0), true));
+    assert_eq!(election.decide(), Decision::Vote(CANDIDATE));
+    election.record_contact("old:1", old_node(Some(1), true));
+    assert_eq!(election.decide(), Decision::Found { cluster_version: 6 });
+}
+
+#[test]
+fn a_node_of_1_0_that_wants_to_form_the_cluster_has_precedence() {
+    let mut election = election(3, vec![("old:1", old_node(None, false))]);
+    election.record_old_request("old:1", true);
+    assert_eq!(election.decide(), Decision::Vote(Vote::default()));
+    election.record_contact("old:1", Contact::Silent(String::new()));
+    election.set_addresses("me:1".to_owned(), vec!["a:1".to_owned()]);
+    election.record_contact("a:1", partner("a:1", Stance::Undecided));
+    assert_eq!(election.decide(), Decision::Vote(CANDIDATE), "it is gone");
+}
+
+#[test]
+fn only_a_cluster_of_unknown_origin_makes_all_nodes_necessary() {
+    let found = Decision::Found { cluster_version: VERSION_MAX };
+    for (member, forms) in [(Contact::OtherCluster, true), (Contact::UnknownCluster, false)] {
+        let mut election = election(3, vec![("a:1", partner("a:1", SUPPORT)), ("member:1", member)]);
+        election.set_vote(CANDIDATE);
+        election.record_contact("member:1", Contact::Silent(String::new()));
+        assert_eq!(election.decide() == found, forms);
+    }
+}
+
+#[test]
+fn a_node_that_may_not_form_a_cluster_only_votes() {
+    let mut election = election(2, vec![("a:1", partner("a:1", Stance::Undecided))]);
+    election.me.may_found = false;
+    assert_eq!(election.decide(), Decision::Vote(Vote::default()));
+    election.record_contact("a:1", partner("a:1", Stance::Candidate));
+    assert!(matches!(election.decide(), Decision::Vote(Vote { stance: Stance::Supports { .. }, .. })));
+}
+
+#[test]
+fn a_suspended_candidate_releases_its_supporters_and_is_no_partner() {
+    let mut election = election(3, vec![("a:1", partner("a:1", Stance::Undecided))]);
+    election.set_vote(CANDIDATE);
+    election.suspend();
+    let report = election.report();
+    assert!(report.vote.has_withdrawn(1) && report.reached.is_empty(), "{report:?}");
+}

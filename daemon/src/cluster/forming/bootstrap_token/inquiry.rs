@@ -1,0 +1,133 @@
+//! The request with which a node asks a contact point what it knows about a bootstrap token.
+//!
+//! An inquiry is a request to join without a certificate signing request. So it admits no node, all contact points can be asked at once, and
+//! nodes of 1.0.0 understand it.
+
+use super::election::{Contact, NodeKey, NodeReport, OldNode};
+use crate::cluster::datacenter::ReportedDatacenter;
+use crate::cluster::enrol::{self, EnrolRequest, EnrolResponse, RefusalCode, ReportedLinkOrigin, Response};
+use crate::cluster::new_node::NewNodeConfig;
+use crate::cluster::token::Token;
+use crate::raft::SupportedVersions;
+use crate::telemetry::chain;
+use crate::tls::TlsCredentials;
+use konsul_state::{Decode as _, Reader, variants};
+use std::time::Duration;
+
+/// A node answers from memory, so this is mostly the time for the connection.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The response of a node of this version. Its numbers continue those of [`EnrolResponse`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum InquiryResponse {
+    Waiting(NodeReport),
+    TokenUsed,
+    OtherCluster,
+    UnknownCluster,
+}
+
+variants!(InquiryResponse { 6 => Waiting(report), 7 => TokenUsed, 8 => OtherCluster, 9 => UnknownCluster });
+
+/// An inquiry that is ready to be sent.
+#[derive(Clone)]
+pub(super) struct Inquiry {
+    token: Token,
+    body: Vec<u8>,
+    files: Option<TlsCredentials>,
+    /// The term of this node, if it is a candidate. It then asks nodes of 1.0.0 for their promise.
+    candidate_term: Option<u64>,
+}
+
+pub(super) fn is_inquiry(request: &EnrolRequest) -> bool {
+    request.csr.is_empty()
+}
+
+impl Inquiry {
+    pub(super) fn new(token: &Token, me: &NewNodeConfig, rpc_address: &str, candidate_term: Option<u64>) -> Inquiry {
+        let request = EnrolRequest {
+            token_id: token.id().bytes(),
+            name: me.name.clone(),
+            rpc_address: rpc_address.to_owned(),
+            http_url: me.http_url.clone(),
+            wants_to_form_cluster: candidate_term.is_some(),
+            csr: Vec::new(),
+            versions: SupportedVersions::THIS_BINARY,
+            datacenter: ReportedDatacenter(None),
+            link: ReportedLinkOrigin(None),
+        };
+        Inquiry { token: token.clone(), body: request.encode(), files: me.files(), candidate_term }
+    }
+
+    pub(super) async fn send(&self, address: &str) -> Contact {
+        match enrol::send(&self.token, address, &self.body, self.files.as_ref(), RESPONSE_TIMEOUT).await {
+            Ok(response) => self.interpret(&response),
+            Err(error) => Contact::Silent(chain(&error)),
+        }
+    }
+
+    /// Only a node with the secret takes part in the election. A member needs no proof, because it may have deleted the token, and a false
+    /// claim can only keep a cluster from forming.
+    fn interpret(&self, response: &Response) -> Contact {
+        match InquiryResponse::get(&mut Reader::new(&response.body), "response to an inquiry") {
+            Ok(InquiryResponse::Waiting(report)) if response.is_proven => Contact::Waiting(report),
+            Ok(InquiryResponse::Waiting(_)) => {
+                Contact::Silent(format!("{} does not prove the token", response.address))
+            }
+            Ok(InquiryResponse::TokenUsed) => Contact::TokenUsed,
+            Ok(InquiryResponse::OtherCluster) => Contact::OtherCluster,
+            Ok(InquiryResponse::UnknownCluster) => Contact::UnknownCluster,
+            Err(_) => match EnrolResponse::decode(&response.body) {
+                Ok(decoded) => self.interpret_enrol_response(decoded, response),
+                Err(error) => Contact::Silent(format!("the response from {} is malformed: {error}", response.address)),
+            },
+        }
+    }
+
+    /// Interprets a refusal, or any response of a node of 1.0.0.
+    fn interpret_enrol_response(&self, decoded: EnrolResponse, response: &Response) -> Contact {
+        let is_member = response.server_identity.as_ref().is_some_and(|identity| identity.member.is_some());
+        match decoded {
+            EnrolResponse::NotMember { allows_founding, process_id } => match process_id.0 {
+                Some(id) if response.is_proven => Contact::OldNode(OldNode {
+                    key: NodeKey(id),
+                    asked_in_term: self.candidate_term,
+                    has_promised: allows_founding,
+                }),
+                Some(_) | None => Contact::Refuses(format!("{} runs a version before 1.0.0", response.address)),
+            },
+            // Apart from the above, only a member proves the token. Only a leader that lists the token gets as far as these refusals.
+            _ if response.is_proven => Contact::TokenUsed,
+            EnrolResponse::Refused { code: RefusalCode::InvalidCsr | RefusalCode::TokenNoLongerValid, .. } => {
+                Contact::TokenUsed
+            }
+            _ if is_member => Contact::UnknownCluster,
+            EnrolResponse::Refused { why, .. } => Contact::Refuses(why),
+            // Static peers have no certificate of a member before their first join token.
+            EnrolResponse::NotLeader { .. } | EnrolResponse::Granted(_) | EnrolResponse::Joined { .. } => {
+                Contact::OtherCluster
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::election::{Stance, Vote};
+    use super::*;
+    use konsul_state::encoded;
+
+    #[test]
+    fn the_bytes_of_a_report_do_not_change_and_mangled_ones_cause_no_panic() {
+        let report = NodeReport {
+            key: NodeKey([1; 16]),
+            name: "n1".to_owned(),
+            address: "h:1".to_owned(),
+            vote: Vote { term: 4, stance: Stance::Supports { candidate: NodeKey([2; 16]), term: 5 } },
+            reached: vec![NodeKey([2; 16])],
+            version_max: 7,
+        };
+        let bytes = encoded(&InquiryResponse::Waiting(report));
+        assert_eq!(bytes, [&[6][..], &[1; 16], b"\x02n1\x03h:1\x04\x02", &[2; 16], &[5, 1], &[2; 16], &[7]].concat());
+        crate::mangled::fuzz(&[bytes], |bytes| drop(InquiryResponse::get(&mut Reader::new(bytes), "response")));
+    }
+}

@@ -1,0 +1,66 @@
+//! Explains to an operator why the nodes of a bootstrap token have no founder yet.
+
+use super::election::{Contact, Election, Stance};
+use crate::cluster::enrol::RefusalCode;
+use crate::cluster::server_entry::RoundResults;
+
+const UNKNOWN_CLUSTER_MESSAGE: &str = "a server of an existing cluster has answered, so this node forms no new one without all nodes \
+     of its token; if that cluster has lost its quorum, run `konsulctl recover run` on that server";
+const LOST_CANDIDATE_MESSAGE: &str = "this node has voted for a founder that no longer answers, and that may have formed the cluster; \
+     start that node, or, if it is lost for good, give all nodes a new bootstrap token";
+
+/// `round`: the results of discovery.
+pub(super) fn describe(election: &Election, mut round: RoundResults) -> String {
+    if election.has_met_unknown_cluster() {
+        return UNKNOWN_CLUSTER_MESSAGE.to_owned();
+    }
+    if let Stance::Supports { candidate, .. } = election.vote().stance {
+        return match election.reports().find(|report| report.key == candidate) {
+            Some(report) => format!("this node has voted for {} as the founder of the cluster", report.name),
+            None => LOST_CANDIDATE_MESSAGE.to_owned(),
+        };
+    }
+    round.contact_count = election.contacts().len();
+    for contact in election.contacts().values() {
+        match contact {
+            Contact::Pending => {}
+            Contact::Silent(why) => round.errors.push(why.clone()),
+            Contact::Refuses(why) => {
+                round.reached_count += 1;
+                round.refusal = Some((RefusalCode::TryLater, why.clone()));
+            }
+            Contact::Waiting(_)
+            | Contact::OldNode(_)
+            | Contact::TokenUsed
+            | Contact::OtherCluster
+            | Contact::UnknownCluster => round.reached_count += 1,
+        }
+    }
+    if round.reached_count == 0 || round.refusal.is_some() {
+        return round.summary();
+    }
+    let RoundResults { contact_count, reached_count, .. } = round;
+    format!(
+        "{reached_count} of {contact_count} contact points answer; {} nodes with the token have to reach each other, and this \
+         one has {} of the others{}",
+        election.votes_needed(),
+        election.partner_count(),
+        describe_one_way_contact(election).unwrap_or_default()
+    )
+}
+
+/// Names a node that answers, but cannot be in a cluster with this one.
+fn describe_one_way_contact(election: &Election) -> Option<String> {
+    let own = election.report();
+    let reached = election.reached_nodes();
+    election.reports().find_map(|report| {
+        let name = &report.name;
+        if !reached.contains_key(&report.key) {
+            Some(format!("; {name} does not answer at its advertised address {}", report.address))
+        } else if !report.reached.contains(&own.key) {
+            Some(format!("; {name} does not reach this node at {}: check firewalls and peer.advertise", own.address))
+        } else {
+            None
+        }
+    })
+}
