@@ -48,6 +48,19 @@ fn a_waiting_command_names_its_reason_at_a_terminal() {
     assert!(shown.contains("did not answer PUT") && shown.contains("no leader: 1 of 3"), "{shown}");
 }
 
+#[test]
+fn rotating_the_ca_and_finalizing_ask_at_a_terminal_but_not_in_a_script() {
+    for (command, route) in [("ca rotate", "/v1/cluster/ca/rotate"), ("upgrade finalize", "/v1/cluster/upgrade")] {
+        let server = Server::start();
+        let shown = run_at_terminal(&server, 80, &[], &format!("konsulctl {command}"));
+        assert!(shown.contains("not confirmed; nothing was changed"), "{shown}");
+        assert_eq!(server.count_requests(route), 0);
+        run_at_terminal(&server, 80, &[], &format!("konsulctl {command} --yes"));
+        run_at_terminal(&server, 80, &[], &format!("konsulctl {command} | cat"));
+        assert_eq!(server.count_requests(route), 2, "{command}");
+    }
+}
+
 /// Returns bash's completions of the last word.
 fn completions(server: &Server, dir: &Path, words: &[&str]) -> Vec<String> {
     let script = "source <(\"$KONSULCTL\" completion bash)

@@ -1,6 +1,6 @@
 //! Remembers which silent servers have a successor. A server that has lost its vote is a problem until a new server has taken its place.
 //!
-//! Each new voter replaces one silent server. If there is none, and the number of voters becomes even, the new voter is a spare for an hour:
+//! Each new voter replaces one silent server. If all answer, and the number of voters becomes even, the new voter is a spare for an hour:
 //! operators and autoscaling groups often add a server before they stop the old one.
 
 use crate::raft::{Consensus, ProposeError};

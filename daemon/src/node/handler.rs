@@ -85,7 +85,7 @@ impl MemberRequestHandler for PeerServices {
     }
 }
 
-/// What this node needs to answer other nodes until it can admit them.
+/// The parts with which this node answers other nodes until it can admit them.
 pub(super) struct FormingState {
     pub(super) bootstrap: BootstrapState,
     pub(super) static_peer_promise: FoundingPromise,

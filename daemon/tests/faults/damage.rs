@@ -52,6 +52,26 @@ pub(crate) fn flip_log(node: &Node, bytes: &[u8]) {
 }
 
 #[test]
+fn a_log_that_cannot_be_read_stops_the_start_and_does_not_count_as_no_log() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    put(node, "k/a", b"1");
+    node.terminate();
+    // Root can read a directory of any owner, but not a link to itself.
+    let (log, aside) = (node.data_dir.join("raft/log"), cluster.dir.join("log"));
+    fs::rename(&log, &aside).unwrap();
+    std::os::unix::fs::symlink(&log, &log).unwrap();
+    assert!(!node.try_start(), "the node is ready");
+    node.wait_log(&["open ", "raft/log", "symbolic links"]);
+
+    fs::remove_file(&log).unwrap();
+    fs::rename(&aside, &log).unwrap();
+    node.start();
+    cluster.wait_healthy();
+    assert_eq!(read_all(node, "k/")["k/a"], b"1");
+}
+
+#[test]
 fn a_flipped_byte_in_the_newest_snapshot_is_detected_and_the_previous_used() {
     // With a single node, no other node can repair it.
     let cluster = Cluster::start(1);

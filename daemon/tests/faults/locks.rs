@@ -6,9 +6,7 @@ use crate::support::{Cluster, Http, Node, Options, Timing, net, skip, wait_until
 use konsul_api::session::{SessionCreated, SessionPage};
 use konsul_api::txn::TxnResponse;
 use serde_json::json;
-use std::fs;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -215,20 +213,6 @@ fn hang(nodes: &[SocketAddr], resource: &Mutex<Resource>, stop: &AtomicBool) -> 
     !resource.lock().unwrap().write(token)
 }
 
-/// Creates a script that runs konsuld with a clock that is hours ahead. Returns `None` if libfaketime is not installed.
-fn with_wrong_clock(cluster: &Cluster) -> Option<std::path::PathBuf> {
-    let library = wrong_clock::library()?;
-    let script = format!(
-        "#!/bin/sh\nLD_PRELOAD={} FAKETIME=+5h FAKETIME_DONT_FAKE_MONOTONIC=1 exec {} \"$@\"\n",
-        library.display(),
-        env!("CARGO_BIN_EXE_konsuld")
-    );
-    let path = cluster.dir.join("konsuld-with-wrong-clock");
-    fs::write(&path, script).unwrap();
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
-    Some(path)
-}
-
 /// Causes one fault of the leader, and repairs it.
 fn inject_fault(cluster: &Cluster, round: usize) {
     let leader = cluster.leader();
@@ -245,7 +229,7 @@ fn inject_fault(cluster: &Cluster, round: usize) {
             cluster.leader_among(&others);
             node.resume();
         }
-        2 => match with_wrong_clock(cluster) {
+        2 => match wrong_clock::konsuld("+5h", &cluster.dir) {
             None => skip("the round with a wrong clock: no libfaketime"),
             Some(program) => {
                 let other = others[0];

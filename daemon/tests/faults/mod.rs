@@ -73,6 +73,7 @@ mod second_site;
 mod secrets;
 mod segments;
 mod snapshot;
+mod token_expiry;
 mod token_join;
 mod tokens;
 #[cfg(feature = "otlp")]

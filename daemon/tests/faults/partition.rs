@@ -133,6 +133,29 @@ fn a_minority_refuses_writes_and_leader_reads_within_a_lease_with_the_reason() {
 }
 
 #[test]
+fn an_isolated_leader_returns_no_old_value_although_its_followers_have_a_shorter_timing() {
+    let Some(cluster) = three_in_a_network() else { return };
+    let (slow, majority) = (&cluster.nodes[0], cluster.others(0));
+    slow.terminate();
+    slow.replace_in_config("timing = \"lan\"", "timing = \"wan\"");
+    slow.start();
+    wait_until("the node with the long lease leads", || {
+        konsulctl::run(slow, &format!("cluster transfer-leadership {}", slow.name));
+        ensure(cluster.leader() == 0, "another node leads")
+    });
+    write_through(&[slow], "a", b"before");
+    let stop = Arc::new(AtomicBool::new(false));
+    let reads = spawn_reader(slow, "a", &stop);
+
+    cluster.net().isolate(&[1]);
+    let acknowledged = write_through(&majority, "a", b"after");
+    wait_until("the isolated leader notices", || ensure(!slow.status()?.has_quorum, "it has a quorum"));
+    stop.store(true, Ordering::Relaxed);
+    let outdated = reads.join().unwrap().iter().filter(|(requested, _)| *requested > acknowledged).count();
+    assert_eq!(outdated, 0, "reads that returned the overwritten value");
+}
+
+#[test]
 fn a_partitioned_old_leader_and_the_new_one_never_both_acknowledge() {
     let Some(cluster) = three_in_a_network() else { return };
     let old = cluster.leader();

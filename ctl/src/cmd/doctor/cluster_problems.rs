@@ -50,7 +50,7 @@ fn finding(problem: &Problem, now_ms: u64) -> Finding {
 
 /// Returns the first sentence of the doctor: what fails in the cluster or why that is unknown, else the worst problem of this host.
 pub(super) fn headline(response: Option<&Problems>, findings: &[Finding]) -> String {
-    // An agent that is cut off has only the response from before that.
+    // An agent that is cut off only has an outdated response.
     let is_cut_off =
         findings.iter().any(|finding| finding.check == "server" && finding.verdict == FindingLevel::Problem);
     if let Some(response) = response

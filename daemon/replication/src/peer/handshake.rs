@@ -199,7 +199,7 @@ pub(super) struct Dialer {
     pub(super) election_grace: Arc<OnceLock<ElectionGrace>>,
 }
 
-/// What the newest connection to a node has shown.
+/// The properties of the newest connection to a node.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ConnectionFacts {
     pub(super) encryption: Encryption,

@@ -36,7 +36,7 @@ use tokio::time::Instant;
 /// The pause between two rounds doubles while nothing changes.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const ROUND_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// An election normally ends within this time. Until then, a node that another one has not reached yet is no news for an operator.
+/// An election normally ends within this time. Until then, a node does not report that others have not reached it.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// Members of other clusters are asked less often, because they limit the requests to join from each address.
 const MEMBER_INQUIRY_INTERVAL: Duration = Duration::from_secs(10);

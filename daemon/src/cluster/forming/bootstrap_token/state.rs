@@ -1,4 +1,4 @@
-//! What this node knows about bootstrap tokens, and its responses to other nodes. The peer port and the election share it.
+//! This node's state of forming with bootstrap tokens, and its responses to other nodes. The peer port and the election share it.
 
 use super::election::{Decision, Election, Participant, Vote};
 use super::inquiry::{InquiryResponse, is_inquiry};

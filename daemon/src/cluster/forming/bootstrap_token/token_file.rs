@@ -1,4 +1,4 @@
-//! What this node knows about each bootstrap token that it has held, in one file of its data directory.
+//! Stores the state of each bootstrap token that this node has held, in one file of its data directory.
 
 use super::election::Vote;
 use crate::cluster::token::{Token, TokenId};
@@ -22,7 +22,7 @@ pub(super) enum TokenState {
     Used { contacts: Vec<String> },
 }
 
-/// What a founder needs to complete its cluster after a restart.
+/// The data with which a founder completes its cluster after a restart.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Founding {
     pub(super) cluster_id: [u8; 16],

@@ -27,7 +27,7 @@ const OLD_NODE_VERSION_MAX: u32 = VERSION_OF_LINKS;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct NodeKey(pub(super) [u8; 16]);
 
-/// What a node has decided so far.
+/// The current vote of a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Vote {
     /// How often this node has become a candidate. It tells a withdrawal from an older report that arrives late.
@@ -47,7 +47,7 @@ pub(super) enum Stance {
     },
 }
 
-/// What a node without a cluster reports to the other holders of its token.
+/// The report of a node without a cluster to the other holders of its token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NodeReport {
     pub(super) key: NodeKey,
@@ -66,7 +66,7 @@ fields!(Vote { term, stance });
 variants!(Stance { 0 => Undecided, 1 => Candidate, 2 => Supports { candidate, term } });
 fields!(NodeReport { key, name, address, vote, reached, version_max });
 
-/// What a node knows about one address.
+/// The state of one address, as this node last saw it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Contact {
     /// The first request has not ended yet.
