@@ -65,7 +65,10 @@ fn main() -> ExitCode {
             return Exit::Failed.into();
         }
     };
-    runtime.block_on(run(args, output)).into()
+    let exit = runtime.block_on(run(args, output));
+    // The refresh of a known name may still wait for a silent name server.
+    runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+    exit.into()
 }
 
 async fn run(args: Args, output: Output) -> Exit {

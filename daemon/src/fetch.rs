@@ -10,11 +10,13 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_LENGTH, HeaderValue};
 use hyper::{Method, Response, Uri};
 use hyper_util::rt::TokioIo;
+use konsul_net::{RequestForm, WebProxy, connect_to_url};
 use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 /// An outgoing request.
 #[derive(Debug)]
@@ -63,6 +65,14 @@ pub enum FetchError {
         #[source]
         source: io::Error,
     },
+    /// The server has accepted the connection, but has not completed its response.
+    #[error("{url} did not answer within {limit:?}")]
+    Timeout {
+        /// The URL.
+        url: String,
+        /// The time that it had.
+        limit: Duration,
+    },
     /// The connection failed.
     #[error("send a request to {url}")]
     Send {
@@ -92,39 +102,60 @@ pub enum FetchError {
     },
 }
 
-/// Sends a request and reads the complete response, whose body may have at most `bytes_max` bytes.
+/// The time for the connection and for the response, if the caller has a limit of its own.
+const DIRECT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Sends a request without a web proxy, and reads the complete response, whose body may have at most `bytes_max` bytes.
 pub async fn send(request: Request, trust: ServerTrust, bytes_max: usize) -> Result<Reply, FetchError> {
-    let bad = || FetchError::InvalidUrl { url: request.url.clone() };
-    let uri: Uri = request.url.parse().map_err(|_no_uri| bad())?;
-    let host = uri.host().ok_or_else(bad)?.to_owned();
-    let (default_port, is_encrypted) = match uri.scheme_str() {
-        Some("http") => (80, false),
-        Some("https") => (443, true),
-        Some(_) | None => return Err(bad()),
-    };
-    let bare = host.trim_start_matches('[').trim_end_matches(']');
-    let failed = |source| FetchError::Connect { host: host.clone(), source };
-    let stream = TcpStream::connect((bare, uri.port_u16().unwrap_or(default_port))).await.map_err(failed)?;
-    if is_encrypted {
-        let stream = tls::connect_to_server(bare, stream, trust, b"http/1.1").await.map_err(failed)?;
-        send_over_stream(stream, &uri, request, bytes_max).await
-    } else {
-        send_over_stream(stream, &uri, request, bytes_max).await
-    }
+    send_via(&WebProxy::default(), request, trust, bytes_max, DIRECT_TIMEOUT).await
 }
 
-async fn send_over_stream<S>(stream: S, uri: &Uri, request: Request, bytes_max: usize) -> Result<Reply, FetchError>
+/// Like [`send`]. The connection and the response have `limit` each, after the name was looked up.
+pub async fn send_via(
+    proxy: &WebProxy,
+    request: Request,
+    trust: ServerTrust,
+    bytes_max: usize,
+    limit: Duration,
+) -> Result<Reply, FetchError> {
+    let url = request.url.clone();
+    let bad = || FetchError::InvalidUrl { url: url.clone() };
+    let uri: Uri = url.parse().map_err(|_no_uri| bad())?;
+    let host = uri.host().ok_or_else(bad)?;
+    let is_encrypted = match uri.scheme_str() {
+        Some("http") => false,
+        Some("https") => true,
+        Some(_) | None => return Err(bad()),
+    };
+    let failed = |source| FetchError::Connect { host: host.to_owned(), source };
+    let (stream, form) = connect_to_url(&uri, proxy, limit).await.map_err(failed)?;
+    let reply = async {
+        if is_encrypted {
+            let bare = host.trim_start_matches('[').trim_end_matches(']');
+            let stream = tls::connect_to_server(bare, stream, trust, b"http/1.1").await.map_err(failed)?;
+            send_over_stream(stream, &form, request, bytes_max).await
+        } else {
+            send_over_stream(stream, &form, request, bytes_max).await
+        }
+    };
+    timeout(limit, reply).await.map_err(|_elapsed| FetchError::Timeout { url: url.clone(), limit })?
+}
+
+async fn send_over_stream<S>(
+    stream: S,
+    form: &RequestForm,
+    request: Request,
+    bytes_max: usize,
+) -> Result<Reply, FetchError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let url = request.url;
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let authority = uri.authority().map_or("", |authority| authority.as_str());
-    let mut message = hyper::Request::builder().method(request.method).uri(path).header("host", authority);
+    let mut message = hyper::Request::builder().method(request.method).uri(&url);
     for (name, value) in &request.headers {
         message = message.header(name, value);
     }
-    let message = message.body(Full::new(request.body));
+    let message = message.body(Full::new(request.body)).and_then(|message| form.apply(message));
     let message = message.map_err(|source| FetchError::InvalidHeader { url: url.clone(), source })?;
     let read = |reply: Response<Incoming>| async move {
         let status = reply.status().as_u16();

@@ -729,10 +729,16 @@ CERTIFICATES = {
         ),
         graph(
             "Time to expiry",
-            "For each certificate, and the time below which its renewal is overdue.",
+            "For each certificate except the CA, and the time below which its renewal is overdue.",
             [
-                query(f"konsul_tls_cert_not_after_timestamp_seconds{{{N}}} - time()", "{{node}} {{cert}}"),
-                query(f"max by (cluster, cert) (konsul_tls_cert_warning_period_seconds{{{N}}})", "{{cert}} overdue"),
+                query(
+                    f'konsul_tls_cert_not_after_timestamp_seconds{{{N}, cert!~".*authority"}} - time()',
+                    "{{node}} {{cert}}",
+                ),
+                query(
+                    f'max by (cluster, cert) (konsul_tls_cert_warning_period_seconds{{{N}, cert!~".*authority"}})',
+                    "{{cert}} overdue",
+                ),
             ],
             unit="s",
             width=16,

@@ -144,7 +144,7 @@ exit 0
 %license %{_datadir}/licenses/konsul
 %dir /etc/konsul
 %config(noreplace) /etc/konsul/konsul.toml
-%config(noreplace) /etc/konsul/backup.conf
+%config(noreplace) %attr(0600,root,root) /etc/konsul/backup.conf
 %dir /etc/konsul/services.d
 %config(noreplace) /etc/konsul/services.d/web.hcl.example
 %dir /etc/needrestart

@@ -168,12 +168,37 @@ install_deb() {
   [[ $(jq '[.findings[] | select(.check == "sandbox" or .check == "port") | .verdict] | unique | join(" ")' <<<"$output") == '"ok"' ]]
 }
 
+# listen_on ADDRESS...: configures host 1 with these addresses beside that of the load, and restarts it.
+listen_on() {
+  on 1 sed --in-place "0,/^listen = .*/s//listen = [$(printf '"%s", ' "$@" 127.0.0.1:8500)]/" /etc/konsul/konsul.toml
+  on 1 systemctl restart konsul.service
+  wait_until "the cluster is healthy" 60 is_well
+}
+
+answers() { ip netns exec "$HOSTS_NAME-2" curl --silent --fail --max-time 10 "http://10.77.0.1:$1/health/live" >/dev/null; }
+
+# bats test_tags=gate
+@test "a restart alone adds, narrows and removes addresses, and clients of the others notice nothing" {
+  on 1 cp /etc/konsul/konsul.toml /root/konsul.toml
+  on 1 sh -c 'cd /etc/systemd/system && mkdir konsul-http.socket.d && printf "[Socket]\nListenStream=10.77.0.1:8600\n" >konsul-http.socket.d/own.conf'
+  load_begin 1
+  listen_on 0.0.0.0:80 10.77.0.1:8500
+  answers 80 && answers 8500 && answers 8600 || false
+  listen_on 127.0.0.1:80
+  ! answers 80 && ! answers 8500 && answers 8600 || false
+  run on 1 konsulctl doctor
+  [[ $output == *"127.0.0.1:80 is held"* && $output == *"10.77.0.1:8600 is open too"* && $output != *"not in the configuration"* ]]
+  on 1 sh -c 'rm -r /etc/systemd/system/konsul-http.socket.d && cp /root/konsul.toml /etc/konsul/ && systemctl restart konsul'
+  wait_until "the cluster is healthy" 60 is_well
+  ! answers 8600 || false
+  load_end 1
+  load_is_whole 1
+}
+
 @test "the addresses of the sockets come from the configuration" {
   on 1 sed --in-place 's/^listen = .*/listen = ["127.0.0.1:8500", "10.77.0.1:8500"]/' /etc/konsul/konsul.toml
   printf '\n[https]\nlisten = ["10.77.0.1:8501"]\n' >>"$HOSTS_DIR/1/root/etc/konsul/konsul.toml"
-  on 1 systemctl daemon-reload
-  on 1 systemctl stop konsul.service 'konsul-*.socket'
-  on 1 systemctl start konsul.service
+  on 1 systemctl restart konsul.service
   wait_until "the cluster is healthy" 60 is_well
   ip netns exec "$HOSTS_NAME-2" curl --silent --fail http://10.77.0.1:8500/v1/kv/color?raw | grep --quiet blue
   on 1 systemctl is-active konsul-https.socket

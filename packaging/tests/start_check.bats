@@ -79,7 +79,7 @@ configure() {
   on "$1" systemctl daemon-reload
 }
 
-@test "a state directory on a tmpfs is created at each start, and a new address has to be one that the service can open" {
+@test "a state directory on a tmpfs is created at each start, and a new address needs no privileges of the service" {
   local n dir
   for n in $HOSTS; do
     edit_unit "$n"
@@ -89,9 +89,7 @@ configure() {
       on "$n" sh -ec "systemctl restart konsul; systemctl stop konsul; rm -rf $dir; systemctl start konsul; test -d $dir"
     done
     configure "$n" "dns.listen = ['127.0.0.1:53']"
-    run on "$n" konsulctl cluster can-restart
-    [[ $status -eq 1 && $output == *"127.0.0.1:53"*"restart the sockets"* ]]
-    on "$n" sh -ec "systemctl stop konsul.service 'konsul-*.socket'; systemctl start konsul; konsulctl cluster can-restart"
+    on "$n" sh -ec "konsulctl cluster can-restart; systemctl restart konsul; konsulctl cluster can-restart"
     configure "$n" "http.listen = ['0.0.0.0:8500']"
     on "$n" konsulctl cluster can-restart
     configure "$n"

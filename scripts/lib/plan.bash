@@ -48,7 +48,7 @@ ALL=(
   "plain previous + package"
   minimum
   faults
-  "systemd discovery demo scripts ui + alerts monitoring runbooks"
+  "systemd discovery demo scripts ui + alerts monitoring runbooks outside"
   "clients apps"
   "agents goclient upgrade quiet"
   "counting counts tuned linted"

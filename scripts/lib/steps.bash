@@ -177,16 +177,18 @@ step_dashboards() {
     node grafana/tests/schema.mjs grafana/dashboards/*.json &&
     node grafana/tests/colours.cjs grafana/dashboards/*.json
 }
-# Runs the tests of the alerts with the installed promtool, and with version 3, whose ranges exclude their first instant.
+# Runs the tests of the alerts with the installed promtool. PROMTOOL_3 may name that of Prometheus 3, whose ranges exclude their first instant.
 step_alerts() {
-  local newer
-  newer=$(debian_program "$PWD" forky promtool usr/bin/promtool) || return
   # With its small heap, promtool would collect garbage very often.
   GOGC=800 promtool test rules grafana/alerts/tests/*.yml || return
   # The cases that span days are too slow to run twice.
-  GOGC=800 "$newer" test rules grafana/alerts/tests/{consensus,others,problems,services}.yml
+  [[ -z ${PROMTOOL_3:-} ]] || GOGC=800 "$PROMTOOL_3" test rules grafana/alerts/tests/{consensus,others,problems,services}.yml
 }
 step_monitoring() { npm_install grafana/tests && in_own_network grafana/tests/live.py; }
+step_outside() {
+  [[ $EUID -eq 0 ]] || skip "needs root"
+  daemon/tests/outside/run
+}
 step_runbooks() { in_own_network runbooks/tests/run; }
 install_cargo_deny() {
   local prefix=$PWD/target/cargo-deny

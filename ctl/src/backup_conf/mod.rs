@@ -6,7 +6,9 @@
 pub(crate) mod syntax;
 
 use crate::format::checksum::short_hash;
+use anyhow::Context as _;
 use konsul_api::text;
+use konsul_net::WebProxy;
 use object_store::aws::AmazonS3ConfigKey;
 use std::{collections::BTreeMap, env, fs, io, path::PathBuf};
 use syntax::LogicalLine;
@@ -37,6 +39,8 @@ const KNOWN_VARIABLES: &[&str] = &[
     "AWS_EC2_METADATA_DISABLED", "AWS_EC2_METADATA_SERVICE_ENDPOINT",
     "HOME", "PATH", "TMPDIR", "TZ", "SSL_CERT_FILE", "SSL_CERT_DIR",
 ];
+/// The variables for a web proxy. They may also be written in lower case.
+const PROXY_VARIABLES: [&str; 3] = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"];
 /// A known name is suggested for an unknown one that is at least this similar.
 const SUGGESTION_SIMILARITY_MIN: f64 = 0.5;
 
@@ -56,6 +60,8 @@ pub(crate) enum FileAccess {
 pub(crate) struct BackupConf {
     pub(crate) file_access: FileAccess,
     values: BTreeMap<String, String>,
+    /// The values of [`PROXY_VARIABLES`] in the file. Those of the environment are often meant for other programs, and have no effect.
+    proxy_values: [String; 3],
     /// The lines that have no effect, or another one than they seem to have. Each is described in one sentence.
     pub(crate) mistakes: Vec<String>,
 }
@@ -108,9 +114,19 @@ impl BackupConf {
             }
             let earlier = numbers.insert(name.clone(), number).filter(|_| conf.value(&name) != Some(&value));
             conf.mistakes.extend(earlier.map(|at| format!("line {at} has no effect: line {number} sets {name} again")));
+            if let Some(position) = proxy_variable_position(&name) {
+                conf.proxy_values[position].clone_from(&value);
+            }
             conf.values.insert(name, value);
         }
+        conf.mistakes.extend(conf.web_proxy().err().map(|error| format!("{error:#}")));
         conf
+    }
+
+    /// Returns the web proxy for buckets and webhooks.
+    pub(crate) fn web_proxy(&self) -> anyhow::Result<WebProxy> {
+        let [for_http, for_https, no_proxy] = &self.proxy_values;
+        WebProxy::new(for_http, for_https, no_proxy).context("HTTP_PROXY or HTTPS_PROXY is not valid")
     }
 
     pub(crate) fn value(&self, name: &str) -> Option<&str> {
@@ -149,6 +165,10 @@ pub(crate) fn s3_config_key(name: &str) -> Option<AmazonS3ConfigKey> {
     name.starts_with("AWS_").then(|| name.to_ascii_lowercase().parse().ok()).flatten()
 }
 
+fn proxy_variable_position(name: &str) -> Option<usize> {
+    PROXY_VARIABLES.iter().position(|known| known.eq_ignore_ascii_case(name))
+}
+
 /// Returns why a variable with this name has no effect, if it has none.
 fn why_ignored(name: &str) -> Option<String> {
     if name.split_whitespace().next() == Some("export") {
@@ -158,7 +178,7 @@ fn why_ignored(name: &str) -> Option<String> {
     if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
         return Some("it does not begin with NAME=".to_owned());
     }
-    if KNOWN_VARIABLES.contains(&name) || s3_config_key(name).is_some() {
+    if KNOWN_VARIABLES.contains(&name) || s3_config_key(name).is_some() || proxy_variable_position(name).is_some() {
         return None;
     }
     let similarity = |known: &&&str| strsim::normalized_levenshtein(&name.to_ascii_uppercase(), known);
@@ -209,6 +229,13 @@ mod tests {
         let marked = BackupConf::parse(b"\xef\xbb\xbfKONSUL_BACKUP_TO=/b\n");
         assert!(marked.mistakes[0].contains("byte order mark") && marked.value(ENV_BACKUP_TO).is_none());
         assert_eq!(BackupConf::parse(b"# f\xfcr\nKONSUL_BACKUP_TO=/b\r\nKONSUL_BACKUP_TO='/b'\n").mistakes, [""; 0]);
+    }
+
+    #[test]
+    fn a_web_proxy_is_a_setting_and_a_wrong_one_is_reported_without_its_password() {
+        assert_eq!(BackupConf::parse(b"HTTPS_PROXY=http://a:secret@proxy:3128\nno_proxy=localhost").mistakes, [""; 0]);
+        let mistakes = BackupConf::parse(b"https_proxy=socks5://a:secret@proxy").mistakes;
+        assert!(mistakes.len() == 1 && !mistakes[0].contains("secret"), "{mistakes:?}");
     }
 
     #[test]

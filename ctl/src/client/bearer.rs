@@ -16,6 +16,15 @@ pub(crate) fn token() -> Result<Option<HeaderValue>, String> {
     CACHED_TOKEN.get_or_init(load_token).clone()
 }
 
+/// Names the source of the token, for errors.
+pub(super) fn describe_token() -> String {
+    match (tls::first_set_variable(&TOKEN_VARIABLES), tls::first_set_variable(&TOKEN_FILE_VARIABLES)) {
+        (Some((name, _)), _) => format!("the token of {name}"),
+        (None, Some((name, path))) => format!("the token in {path} ({name})"),
+        (None, None) => "the token".to_owned(),
+    }
+}
+
 fn load_token() -> Result<Option<HeaderValue>, String> {
     let from_file = || {
         tls::first_set_variable(&TOKEN_FILE_VARIABLES).map(|(name, path)| {

@@ -6,12 +6,12 @@
 
 use anyhow::{Context as _, bail};
 use hyper::{
-    Request, Uri,
+    Uri,
     body::Body,
     client::conn::http1::{SendRequest, handshake},
-    header::{HOST, HeaderValue},
 };
 use hyper_util::rt::TokioIo;
+use konsul_net::{RequestForm, WebProxy, connect_to_url};
 use rustls::{ClientConfig, pki_types::ServerName};
 use std::{
     error::Error,
@@ -23,9 +23,7 @@ use std::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
     task::JoinSet,
-    time::timeout,
 };
 use tokio_rustls::TlsConnector;
 
@@ -44,33 +42,23 @@ pub(crate) type ConnectionTask = JoinSet<()>;
 /// only called for an `https` address.
 pub(crate) async fn connect_external(
     uri: &Uri,
+    proxy: &WebProxy,
     within: Duration,
     config: impl FnOnce() -> Result<Arc<ClientConfig>, String>,
-) -> anyhow::Result<Stream> {
+) -> anyhow::Result<(Stream, RequestForm)> {
     let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']').to_owned();
-    let (port, is_encrypted) = match uri.scheme_str() {
-        Some("http") => (80, false),
-        Some("https") => (443, true),
+    let is_encrypted = match uri.scheme_str() {
+        Some("http") => false,
+        Some("https") => true,
         Some(_) | None => bail!("{uri} is not an http or https address"),
     };
-    let address = (host.as_str(), uri.port_u16().unwrap_or(port));
-    let stream = timeout(within, TcpStream::connect(address)).await;
-    let stream = stream.unwrap_or_else(|late| Err(io::Error::new(ErrorKind::TimedOut, late))).context("connect")?;
+    let (stream, form) = connect_to_url(uri, proxy, within).await.context("connect")?;
     if !is_encrypted {
-        return Ok(Box::new(stream));
+        return Ok((Box::new(stream), form));
     }
     let config = config().map_err(anyhow::Error::msg)?;
     let name = ServerName::try_from(host).context("a certificate cannot have this name")?;
-    Ok(Box::new(TlsConnector::from(config).connect(name, stream).await.context("begin TLS")?))
-}
-
-/// Converts a request to the form for a direct connection to the server: only the path, with the host in a header.
-pub(crate) fn to_origin_form<B>(request: Request<B>) -> Result<Request<B>, hyper::http::Error> {
-    let (mut head, body) = request.into_parts();
-    let authority = head.uri.authority().map_or("", |authority| authority.as_str());
-    head.headers.insert(HOST, HeaderValue::from_str(authority)?);
-    head.uri = head.uri.path_and_query().map_or("/", |path| path.as_str()).parse()?;
-    Ok(Request::from_parts(head, body))
+    Ok((Box::new(TlsConnector::from(config).connect(name, stream).await.context("begin TLS")?), form))
 }
 
 /// Begins HTTP on a connection to a server.

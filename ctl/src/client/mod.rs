@@ -479,11 +479,7 @@ async fn open_connection(
     server: &ServerAddress,
     within: Duration,
 ) -> Result<(SendRequest<Body>, ConnectionTask), String> {
-    let stream = match time::timeout(within, server.connect()).await {
-        Err(_) => return Err(format!("no connection within {within:?}")),
-        Ok(Err(e)) => return Err(io_reason(&e)),
-        Ok(Ok(stream)) => stream,
-    };
+    let stream = server.connect(within).await.map_err(|e| io_reason(&e))?;
     connection::start_http(stream).await.map_err(|e| root_cause_text(&e))
 }
 

@@ -127,7 +127,7 @@ impl ApiResponse<'_> {
             }
             Some(_) => format!("{text}; {PERMISSION_REMEDY}"),
             _ if status == StatusCode::FORBIDDEN && text == "ACL not found" => {
-                format!("{text}: the token of KONSUL_HTTP_TOKEN or CONSUL_HTTP_TOKEN is unknown, or it has expired")
+                format!("{text}: {} is unknown, or it has expired", super::bearer::describe_token())
             }
             _ => text,
         };

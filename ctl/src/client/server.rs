@@ -13,8 +13,9 @@ use std::{
     os::fd::AsRawFd as _,
     path::{Path, PathBuf},
     str::FromStr,
+    time::Duration,
 };
-use tokio::net::{TcpStream, UnixStream};
+use tokio::{net::UnixStream, time::timeout};
 
 /// The port of Consul's HTTP API, unless the configuration names another one.
 pub(crate) const DEFAULT_HTTP_PORT: u16 = 8500;
@@ -93,17 +94,19 @@ impl ServerAddress {
         }
     }
 
-    pub(crate) async fn connect(&self) -> io::Result<Stream> {
+    /// The time limit begins after the lookup of the name, and again for TLS.
+    pub(crate) async fn connect(&self, within: Duration) -> io::Result<Stream> {
+        let late = |_elapsed| io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {within:?}"));
         match self {
-            Self::Tcp { host, port, tls } => {
-                let stream = TcpStream::connect((host.as_str(), *port)).await?;
+            Self::Tcp { host, tls, .. } => {
+                let (stream, _) = konsul_net::connect(&self.authority(), within).await?;
                 stream.set_nodelay(true)?;
                 if *tls {
-                    return Ok(Box::new(tls::connect(host, stream).await?));
+                    return Ok(Box::new(timeout(within, tls::connect(host, stream)).await.map_err(late)??));
                 }
                 Ok(Box::new(stream))
             }
-            Self::Unix(path) => Ok(Box::new(connect_unix(path).await?)),
+            Self::Unix(path) => Ok(Box::new(timeout(within, connect_unix(path)).await.map_err(late)??)),
         }
     }
 }

@@ -54,7 +54,8 @@ pub(crate) async fn connect(host: &str, stream: TcpStream) -> io::Result<TlsStre
     let name = first_set_variable(&["CONSUL_TLS_SERVER_NAME"]).map_or_else(|| host.to_owned(), |(_, name)| name);
     let name = ServerName::try_from(name).map_err(io::Error::other)?;
     TlsConnector::from(config).connect(name, stream).await.map_err(|error| {
-        let is_unknown = error.to_string().contains("UnknownIssuer");
+        // All CAs of a cluster have the same name, so an earlier one seems to have made a bad signature.
+        let is_unknown = ["UnknownIssuer", "BadSignature"].iter().any(|why| error.to_string().contains(why));
         let hint =
             "; export the cluster's CA certificate with `konsulctl ca export` and name the file in KONSUL_CACERT";
         if is_unknown { io::Error::new(error.kind(), format!("{error}{hint}")) } else { error }

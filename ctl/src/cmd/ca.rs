@@ -81,8 +81,10 @@ async fn replace_compromised(context: &Context) -> anyhow::Result<Exit> {
     let mut revoked_join_tokens = revoke_join_tokens(context).await?;
     // The stolen server may have the keys of a rotation that is under way.
     let before = wait_for_single_ca(0, context).await?;
-    let begun: CaRotation =
-        context.client.send_for_json(&ApiRequest::post("/v1/cluster/ca/rotate").extend_timeout(CHANGE_TIMEOUT)).await?;
+    let begun: CaRotation = context
+        .client
+        .send_for_json(&ApiRequest::post("/v1/cluster/ca/rotate?compromised").extend_timeout(CHANGE_TIMEOUT))
+        .await?;
     let after = wait_for_single_ca(begun.number, context).await?;
     revoked_join_tokens.extend(revoke_join_tokens(context).await?);
     if after.sealing_key == before.sealing_key {
@@ -93,7 +95,7 @@ async fn replace_compromised(context: &Context) -> anyhow::Result<Exit> {
     let count = output::count_with_noun(to_u64(revoked_join_tokens.len()), "join token");
     let text = || format!("Revoked {count}. Only CA {} is trusted now.", after.number);
     context.output.print_result(&RotationResult { number: after.number, revoked_join_tokens }, text)?;
-    context.output.note("Access tokens and signing keys are still valid; runbooks/stolen-host.md has the next steps.");
+    context.output.note("HTTPS clients need the new output of `konsulctl ca export`. Access tokens and signing keys are still valid; runbooks/stolen-host.md has the next steps.");
     Ok(Exit::Done)
 }
 

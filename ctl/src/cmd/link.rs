@@ -176,13 +176,25 @@ async fn show_policy(datacenter: &str, context: &Context) -> anyhow::Result<Exit
     context.output.print_result(&incoming, || incoming.policy.trim_end().to_owned())
 }
 
+/// Returns whether a policy in HCL or JSON has a rule for this kind of resource. Only the server parses policies.
+fn has_rule_for(policy: &str, resource: &str) -> bool {
+    let lines = policy.lines().filter(|line| !line.trim_start().starts_with(['#', '/']));
+    let mut words = lines.flat_map(|line| line.split(|c: char| c.is_whitespace() || "{}[],:=".contains(c)));
+    // Names are quoted in HCL, and keywords too in JSON.
+    let quotes: &[char] = if policy.trim_start().starts_with('{') { &['"'] } else { &[] };
+    words.any(|word| {
+        let keyword = word.trim_start_matches(quotes).split('"').next().unwrap_or_default();
+        keyword.strip_suffix("_prefix").unwrap_or(keyword) == resource
+    })
+}
+
 async fn set_policy(datacenter: &str, path: &str, context: &Context) -> anyhow::Result<Exit> {
     let policy = file::read_text(path)?;
     if policy.trim().is_empty() {
         // `link-policy dc1 > dc1.hcl` leaves such a file if it fails.
         bail!("{} is empty; to allow {datacenter} nothing, remove its link", file::display_name(path));
     }
-    if !policy.contains("service") || !policy.contains("node") {
+    if !has_rule_for(&policy, "service") || !has_rule_for(&policy, "node") {
         context
             .output
             .warn(&format!("{datacenter} finds instances only if the policy lets it read both services and nodes"));
@@ -217,4 +229,23 @@ async fn remove(datacenter: &str, only: Option<Direction>, context: &Context) ->
         "If {name} still has its side, remove that with `konsulctl cluster unlink{option}` on one of its servers."
     ));
     Ok(Exit::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::has_rule_for;
+
+    #[test]
+    fn only_the_keyword_of_a_rule_counts_as_a_rule_for_services() {
+        for (policy, expected) in [
+            (r#"service_prefix "" { policy = "read" }"#, true),
+            (r#"service"web"{policy="read"}"#, true),
+            (r#"{"service": {"web": {"policy": "read"}}}"#, true),
+            (r#"key_prefix "service/node/" { policy = "read" }"#, false),
+            (r#"key "service" { policy = "read" }"#, false),
+            ("# service_prefix", false),
+        ] {
+            assert_eq!(has_rule_for(policy, "service"), expected, "{policy}");
+        }
+    }
 }

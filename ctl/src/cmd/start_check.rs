@@ -51,7 +51,7 @@ const DIRECTORY_SETTINGS: [(&str, &str); 4] = [
 /// The way in which the running node would start again.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum NextStart {
-    /// The sockets stay as they are, so the daemon has to open a new address itself, without privileges.
+    /// Other programs keep their ports, so a new address has to be free.
     Restart,
     /// systemd opens all addresses.
     Boot,

@@ -68,8 +68,10 @@ fn with_token(request: &[u8]) -> Cow<'_, [u8]> {
 
 impl HttpConnection {
     pub(crate) async fn connect(server: &ServerAddress, timeout: Duration) -> Result<Self, OperationFailure> {
-        let connected = time::timeout(timeout, server.connect()).await.map_err(|_| OperationFailure::Timeout)?;
-        let stream = connected.map_err(|_| OperationFailure::Connect)?;
+        let stream = server.connect(timeout).await.map_err(|error| match error.kind() {
+            io::ErrorKind::TimedOut => OperationFailure::Timeout,
+            _ => OperationFailure::Connect,
+        })?;
         let read_buffer = vec![0; BUFFER_BYTES];
         Ok(Self { stream, read_buffer, filled_bytes: 0, chunked_body: Vec::new(), timeout, is_reusable: true })
     }

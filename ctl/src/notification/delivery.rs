@@ -15,6 +15,7 @@ use hyper::{
     Request, Uri,
     header::{CONTENT_TYPE, HeaderMap, LOCATION, RETRY_AFTER, USER_AGENT},
 };
+use konsul_net::WebProxy;
 use std::{
     io::Write as _,
     process::{Command, Stdio},
@@ -120,9 +121,10 @@ impl Settings {
 
     async fn send_once(&self, message: &Message, end: Instant) -> anyhow::Result<String> {
         let (what, sent) = match &self.receiver {
-            Receiver::Webhook(uri) => {
-                (uri.host().unwrap_or_default(), post_to_webhook(uri, message.webhook_body(self.format), end).await)
-            }
+            Receiver::Webhook(uri) => (
+                uri.host().unwrap_or_default(),
+                post_to_webhook(uri, &self.proxy, message.webhook_body(self.format), end).await,
+            ),
             Receiver::Mail(to) => {
                 let sent = timeout_at(end.into(), run_sendmail(message.to_mail(to))).await;
                 let late = || anyhow::anyhow!("it did not end within {SEND_TIMEOUT:?}");
@@ -133,17 +135,24 @@ impl Settings {
     }
 }
 
-async fn post_to_webhook(uri: &Uri, (kind, body): (&'static str, String), end: Instant) -> anyhow::Result<String> {
-    let stream =
-        timeout_at(end.into(), connection::connect_external(uri, SEND_TIMEOUT, tls::config_for_external_servers));
-    let stream = stream.await.context("no connection in time")??;
+async fn post_to_webhook(
+    uri: &Uri,
+    proxy: &WebProxy,
+    (kind, body): (&'static str, String),
+    end: Instant,
+) -> anyhow::Result<String> {
+    let stream = timeout_at(
+        end.into(),
+        connection::connect_external(uri, proxy, SEND_TIMEOUT, tls::config_for_external_servers),
+    );
+    let (stream, form) = stream.await.context("no connection in time")??;
     let (mut sender, _driver) = connection::start_http(stream).await?;
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let request = Request::post(uri)
         .header(CONTENT_TYPE, kind)
         .header(USER_AGENT, concat!("konsulctl/", env!("CARGO_PKG_VERSION")))
         .body(Full::new(Bytes::from(body)))?;
-    let sent = timeout_at(end.into(), sender.send_request(connection::to_origin_form(request)?))
+    let sent = timeout_at(end.into(), sender.send_request(form.apply(request)?))
         .await
         .map_err(|_elapsed| DeliveryFailure::NoResponse)?;
     let (head, response) = sent?.into_parts();
@@ -219,7 +228,9 @@ mod tests {
             assert!(head.map_while(Result::ok).any(|line| line.is_empty()), "the head ends with an empty line");
             write!(stream, "HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n").expect("answer");
         });
-        let sent = post_to_webhook(&uri, ("text/plain", String::new()), Instant::now() + SEND_TIMEOUT).await;
+        let sent =
+            post_to_webhook(&uri, &WebProxy::default(), ("text/plain", String::new()), Instant::now() + SEND_TIMEOUT)
+                .await;
         served.join().expect("an answer");
         sent
     }

@@ -11,6 +11,7 @@ use crate::{
 };
 use hyper::Uri;
 use konsul_api::text::hex;
+use konsul_net::WebProxy;
 use sha2::{Digest as _, Sha256};
 use std::time::Duration;
 
@@ -36,6 +37,7 @@ pub(super) enum Receiver {
 
 pub(crate) struct Settings {
     pub(super) receiver: Receiver,
+    pub(super) proxy: WebProxy,
     pub(super) format: WebhookFormat,
     pub(super) alert_delay: Duration,
     /// The beginning of links to runbooks.
@@ -68,7 +70,14 @@ impl Settings {
             )));
         }
         let checksum = hex(&Sha256::digest(format!("{to} {format:?} {alert_delay:?}")));
-        Ok(Some(Self { receiver: Receiver::parse(to)?, format, alert_delay, runbook_host, checksum }))
+        Ok(Some(Self {
+            receiver: Receiver::parse(to)?,
+            proxy: conf.web_proxy()?,
+            format,
+            alert_delay,
+            runbook_host,
+            checksum,
+        }))
     }
 }
 

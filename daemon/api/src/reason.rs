@@ -45,6 +45,8 @@ pub enum ProblemReason {
     DefinitionsIgnored,
     /// A member uses another name of the datacenter than the others.
     DatacenterDiffers,
+    /// A voter has other values than the others for keys that should be equal.
+    SettingsDiffer,
     /// The certificate of a node expires soon, or has expired.
     CertificateExpiring,
     /// The CA of the cluster expires soon.
@@ -192,6 +194,8 @@ impl ProblemReason {
             Self::DefinitionsIgnored => on_its_host(Host, "services-failing.md", "sudo konsulctl doctor"),
             Self::DatacenterDiffers => on_its_host(Host, "dns-failing.md", "sudo systemctl restart konsul")
                 .advice("set http.datacenter as on the other servers, then run"),
+            Self::SettingsDiffer => on_its_host(Host, "replace-node.md", "sudo systemctl restart konsul")
+                .advice("set these keys in /etc/konsul/konsul.toml as on the other servers, then run"),
             Self::CertificateExpiring => on_its_host(Certificate, "certificates.md", "sudo journalctl --unit konsul"),
             Self::CaExpiring => on_any_server(Certificate, "certificates.md", "sudo konsulctl ca status"),
             Self::BackupOverdue | Self::BackupUntested => {

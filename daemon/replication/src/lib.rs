@@ -9,7 +9,6 @@
 
 pub mod clock;
 pub mod durable;
-pub mod host_names;
 #[cfg(test)]
 #[path = "../../tests/mangled/mod.rs"]
 mod mangled;

@@ -324,6 +324,14 @@ impl AclGuard {
         is_shown
     }
 
+    /// Returns whether the client may see this element of a list of the keys under `prefix`. One that was cut after the separator stands
+    /// for all keys under it, and is shown if the client may read any of them.
+    pub fn may_see_listed_key(&self, key: &[u8], prefix: &[u8], separator: &[u8]) -> bool {
+        let is_cut = !separator.is_empty() && key.get(prefix.len()..).is_some_and(|rest| rest.ends_with(separator));
+        let permissions = self.0.as_ref().map(|judging| &judging.token.permissions);
+        (is_cut && permissions.is_some_and(|it| it.may_read_any_under(Resource::Key, key))) || self.may_see_key(key)
+    }
+
     /// Returns whether the client may see this key in a list.
     pub fn may_see_key(&self, key: &[u8]) -> bool {
         self.may_see(Resource::Key, key)

@@ -7,6 +7,7 @@ use crate::jwt::{self, JwtError, PublicKeys};
 use crate::telemetry::chain;
 use crate::tls::ServerTrust;
 use konsul_api::sync::lock;
+use konsul_net::WebProxy;
 use rustls::pki_types::CertificateDer;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -44,8 +45,6 @@ pub enum LoginError {
 pub enum KeyFetchError {
     #[error("ask {url}")]
     RequestFailed { url: String, source: FetchError },
-    #[error("{url} did not answer within {} s", FETCH_TIMEOUT.as_secs())]
-    Timeout { url: String },
     #[error("{url} answered with status {status}")]
     HttpStatus { url: String, status: u16 },
     #[error("the response from {url} cannot be used: {why}")]
@@ -59,6 +58,7 @@ pub enum KeyFetchError {
 #[derive(Debug, Clone)]
 pub struct IssuerKeyCache {
     clock: Clock,
+    proxy: WebProxy,
     issuer_by_url: Arc<Mutex<HashMap<String, SharedCacheEntry>>>,
 }
 
@@ -88,8 +88,8 @@ struct DiscoveryDocument {
 }
 
 impl IssuerKeyCache {
-    pub(super) fn new(clock: Clock) -> IssuerKeyCache {
-        IssuerKeyCache { clock, issuer_by_url: Arc::default() }
+    pub(super) fn new(clock: Clock, proxy: WebProxy) -> IssuerKeyCache {
+        IssuerKeyCache { clock, proxy, issuer_by_url: Arc::default() }
     }
 
     /// Returns the claims of the token, if this method accepts it.
@@ -129,7 +129,7 @@ impl IssuerKeyCache {
         {
             return Err(KeyFetchError::CachedFailure(why.clone()));
         }
-        match fetch_keys(source).await {
+        match fetch_keys(source, &self.proxy).await {
             Ok(keys) => {
                 let keys = Arc::new(keys);
                 known.fetched_keys = Some(FetchedKeys { keys: Arc::clone(&keys), fetched_at: now, last_attempt: now });
@@ -163,34 +163,41 @@ impl IssuerKeyCache {
     }
 }
 
-async fn fetch_keys(source: &KeySource) -> Result<PublicKeys, KeyFetchError> {
+async fn fetch_keys(source: &KeySource, proxy: &WebProxy) -> Result<PublicKeys, KeyFetchError> {
     match source {
         KeySource::Inline(keys) => Ok(keys.clone()),
-        KeySource::Jwks(url, authorities) => fetch_jwks(url, authorities).await,
+        KeySource::Jwks(url, authorities) => fetch_jwks(url, authorities, proxy).await,
         KeySource::Discovery(url, authorities) => {
             let at = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
-            let text = http_get(&at, authorities).await?;
+            let text = http_get(&at, authorities, proxy).await?;
             let wrong = |why: String| KeyFetchError::BadResponse { url: at.clone(), why };
             let found: DiscoveryDocument = serde_json::from_slice(&text).map_err(|error| wrong(error.to_string()))?;
             if found.issuer.trim_end_matches('/') != url.trim_end_matches('/') {
                 return Err(wrong(format!("it describes another issuer, {:?}", found.issuer)));
             }
-            fetch_jwks(&found.jwks_uri, authorities).await
+            fetch_jwks(&found.jwks_uri, authorities, proxy).await
         }
     }
 }
 
-async fn fetch_jwks(url: &str, authorities: &[CertificateDer<'static>]) -> Result<PublicKeys, KeyFetchError> {
-    let text = http_get(url, authorities).await?;
+async fn fetch_jwks(
+    url: &str,
+    authorities: &[CertificateDer<'static>],
+    proxy: &WebProxy,
+) -> Result<PublicKeys, KeyFetchError> {
+    let text = http_get(url, authorities, proxy).await?;
     let wrong = |why: String| KeyFetchError::BadResponse { url: url.to_owned(), why };
     let keys = PublicKeys::from_jwks(&text).map_err(|error| wrong(error.to_string()))?;
     if keys.is_empty() { Err(wrong("it has no key for signatures".to_owned())) } else { Ok(keys) }
 }
 
-async fn http_get(url: &str, authorities: &[CertificateDer<'static>]) -> Result<Vec<u8>, KeyFetchError> {
+async fn http_get(
+    url: &str,
+    authorities: &[CertificateDer<'static>],
+    proxy: &WebProxy,
+) -> Result<Vec<u8>, KeyFetchError> {
     let trust = if authorities.is_empty() { ServerTrust::System } else { ServerTrust::GivenCas(authorities.to_vec()) };
-    let reply = tokio::time::timeout(FETCH_TIMEOUT, fetch::send(Request::get(url), trust, RESPONSE_BYTES_MAX)).await;
-    let reply = reply.map_err(|_elapsed| KeyFetchError::Timeout { url: url.to_owned() })?;
+    let reply = fetch::send_via(proxy, Request::get(url), trust, RESPONSE_BYTES_MAX, FETCH_TIMEOUT).await;
     let reply = reply.map_err(|source| KeyFetchError::RequestFailed { url: url.to_owned(), source })?;
     if reply.status != 200 {
         return Err(KeyFetchError::HttpStatus { url: url.to_owned(), status: reply.status });
@@ -208,7 +215,8 @@ mod tests {
     async fn logins_that_wait_for_the_same_issuer_share_its_failure() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let source = KeySource::Jwks(format!("http://{}/keys", listener.local_addr().unwrap()), Vec::new());
-        let (requested, issuers) = (Arc::new(AtomicUsize::new(0)), IssuerKeyCache::new(Clock::start()));
+        let (requested, issuers) =
+            (Arc::new(AtomicUsize::new(0)), IssuerKeyCache::new(Clock::start(), WebProxy::default()));
         let counter = Arc::clone(&requested);
         let server = tokio::spawn(async move {
             // The issuer closes every connection.

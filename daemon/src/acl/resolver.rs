@@ -6,6 +6,7 @@ use super::link_policy::parse_link_policy;
 use super::refusals::{MissingPermission, Refusal, Refusals};
 use crate::clock::Clock;
 use konsul_api::sync::lock;
+use konsul_net::WebProxy;
 use konsul_state::{ANONYMOUS_ACCESSOR, AclMode, Index, Permissions, ResolvedToken, StateError, View};
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -30,6 +31,8 @@ pub enum Principal {
     Bearer([u8; 32]),
     /// A linked datacenter; this is the SHA-256 of its public key.
     Link([u8; 32]),
+    /// All clients whose tokens have the permissions of the [`Caller`].
+    EqualTokens,
 }
 
 /// The client as far as the response to a request depends on it. Clients with equal values share cached responses.
@@ -38,7 +41,7 @@ pub struct Caller {
     principal: Principal,
     /// The client's address. Set only while access control is in watch mode, which records the missing permissions of each client.
     address: Option<IpAddr>,
-    /// The permissions that a linked datacenter grants its client; `None`: no permissions.
+    /// The permissions that a linked datacenter grants its client, or those of [`Principal::EqualTokens`]; `None`: no permissions.
     delegated: Option<Arc<Permissions>>,
 }
 
@@ -100,13 +103,18 @@ struct CacheKey {
 impl AclResolver {
     /// Creates the access control for clients of this datacenter.
     pub fn new(datacenter: &str, clock: Clock) -> AclResolver {
+        AclResolver::with_proxy(datacenter, clock, WebProxy::default())
+    }
+
+    /// Also names the web proxy through which logins fetch the keys of issuers.
+    pub fn with_proxy(datacenter: &str, clock: Clock, proxy: WebProxy) -> AclResolver {
         let refusals = Refusals::default();
         refusals.clear(clock.wall().as_millis());
         AclResolver(Arc::new(ResolverState {
             datacenter: datacenter.to_owned(),
             clock,
             refusals,
-            issuer_keys: IssuerKeyCache::new(clock),
+            issuer_keys: IssuerKeyCache::new(clock, proxy),
             is_watch_mode: AtomicBool::new(false),
             cache: Mutex::default(),
         }))
@@ -149,7 +157,23 @@ impl AclResolver {
             let client = caller.delegated.clone().unwrap_or_default();
             return Ok(AclGuard::for_linked_client(&client, policy, view.acl_index()?));
         }
+        if caller.principal == Principal::EqualTokens {
+            let permissions = caller.delegated.as_deref().cloned().unwrap_or_default();
+            let token = ResolvedToken { accessor: [0; 16], permissions, expires_ms: 0 };
+            return Ok(AclGuard::for_token(Arc::new(token), view.acl_index()?, None));
+        }
         self.guard_in_datacenter(caller, None, view)
+    }
+
+    /// Returns the caller that stands for all tokens with the present permissions of this one; `None`: it has no token that is enforced.
+    /// The result stays valid when the token changes, so a client has to compare it again before it gets a response.
+    pub fn caller_for_equal_tokens(&self, caller: &Caller, view: &View) -> Result<Option<Caller>, AccessError> {
+        if !matches!(caller.principal, Principal::Bearer(_)) || view.acl_mode()? != AclMode::On {
+            return Ok(None);
+        }
+        let token = self.unexpired_token(caller, None, view)?.ok_or(AccessError::UnknownToken)?;
+        let delegated = Some(Arc::new(token.permissions.clone()));
+        Ok(Some(Caller { principal: Principal::EqualTokens, address: None, delegated }))
     }
 
     /// Returns what the token of a local client allows in a linked datacenter; `None`: in this one.
@@ -248,6 +272,7 @@ impl AclResolver {
                 Some(permissions) => Ok(Some(without_expiry(ANONYMOUS_ACCESSOR, permissions))),
                 None => view.resolve_acl_token(None, datacenter),
             },
+            Principal::EqualTokens => Ok(None),
             Principal::Administrator | Principal::Anonymous => view.resolve_acl_token(None, datacenter),
             Principal::Bearer(secret) => {
                 let Some(token) = view.resolve_acl_token(Some(secret), datacenter)? else { return Ok(None) };

@@ -54,6 +54,7 @@ pub use registrations::{
 pub use reindex::{ReindexError, ReindexOutcome, reindex_restored_state};
 pub use replay::{ReplayError, create_archive_at_point, find_restore_point, replay};
 pub use report::{BackupRun, LastBackupRuns, ReportError, update_metrics};
+pub(crate) use report::{decode_or_default, update_record};
 pub use restore::{
     ArchiveOrigin, ChunkReceiver, ChunkSender, OwnedKvEntry, ReceiverDropped, RestoreError, RestoreFailure,
     RestoreOutcome, RestoreSignals, StagedKeys, first_index_after_jump, replace_all_keys, send_entries,

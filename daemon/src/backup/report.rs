@@ -65,7 +65,7 @@ struct ReportRecord {
 fields!(ReportRecord { saved, verified });
 
 /// Decodes a record about backups. A missing one has the default value.
-pub(super) fn decode_or_default<'r, T: Decode<'r> + Default>(
+pub(crate) fn decode_or_default<'r, T: Decode<'r> + Default>(
     version: u8,
     record: Option<&'r [u8]>,
 ) -> Result<T, StateError> {
@@ -120,7 +120,7 @@ async fn write_report(
 }
 
 /// Replaces a record by the result of `change`, unless that is `None`. Begins again if another report has changed the record first.
-pub(super) async fn update_record(
+pub(crate) async fn update_record(
     consensus: &Consensus,
     key: &[u8],
     change: impl Fn(Option<&[u8]>) -> Result<Option<Vec<u8>>, StateError>,

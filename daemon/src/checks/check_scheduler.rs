@@ -62,7 +62,7 @@ impl CheckScheduler {
         definitions: watch::Receiver<Option<Arc<Definitions>>>,
         unrecorded_boot: Option<NewBoot>,
     ) -> CheckScheduler {
-        let registrar = DefinitionRegistrar::new(resources.host_catalog.clone());
+        let registrar = DefinitionRegistrar::new(resources.host_catalog.clone(), host_checks.local_removals.clone());
         let (running, tasks) = (RunningChecks::default(), TaskTracker::new());
         CheckScheduler {
             host_checks,

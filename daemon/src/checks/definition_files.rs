@@ -112,6 +112,11 @@ impl Definitions {
         self.checks.extend(document.checks.into_iter().map(|check| (lowercase_id(&check.id), check)));
     }
 
+    /// Returns the checks of the services, and the separate ones.
+    pub(super) fn all_checks(&self) -> impl Iterator<Item = &CheckDefinition> {
+        self.services.values().flat_map(|service| &service.checks).chain(self.checks.values())
+    }
+
     /// Returns whether a file defines a check that runs this program.
     pub(super) fn has_script(&self, args: &[String]) -> bool {
         self.script_commands.contains(args)

@@ -20,6 +20,7 @@ mod drain;
 mod external;
 mod host_meta;
 mod instance_state;
+mod local_removals;
 mod probe;
 mod recovery;
 mod registrar;
@@ -63,6 +64,7 @@ use konsul_state::{
     CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, Registration, RegistrationOrigin,
     Service,
 };
+use local_removals::LocalRemovals;
 use probe::truncated;
 use rows::{CatalogChecks, ChecksWithEncodedJobs, maintenance_check};
 use runner::ProbeResources;
@@ -131,6 +133,7 @@ pub enum ChecksError {
 pub struct HostChecks {
     shared: Arc<HostChecksState>,
     has_rebooted: bool,
+    local_removals: LocalRemovals,
 }
 
 /// The host of an agent, and what the agent needs there.
@@ -218,7 +221,8 @@ impl HostChecks {
             is_draining: AtomicBool::new(false),
             metrics,
         };
-        let host_checks = HostChecks { shared: Arc::new(shared), has_rebooted };
+        let host_checks =
+            HostChecks { shared: Arc::new(shared), has_rebooted, local_removals: LocalRemovals::default() };
         let scheduler =
             CheckScheduler::new(host_checks.clone(), resources, host_checks.shared.definitions.subscribe(), boot);
         (host_checks.clone(), ChecksTask { host_checks, scheduler, requests })
@@ -238,11 +242,10 @@ impl HostChecks {
         }
         self.shared.metrics.invalid_definition_files.set(to_u64(mistakes.len()));
         // A reload registers the checks of the files again, even if they are unchanged.
-        let checks =
-            definitions.services.values().flat_map(|service| &service.checks).chain(definitions.checks.values());
-        for state in checks.filter_map(|check| self.check_state(&lowercase_id(&check.id))) {
+        for state in definitions.all_checks().filter_map(|check| self.check_state(&lowercase_id(&check.id))) {
             state.restart_critical_timer();
         }
+        self.local_removals.clear();
         self.shared.definitions.send_replace(Some(Arc::new(definitions)));
         mistakes
     }
@@ -449,6 +452,9 @@ impl HostChecks {
         write: &CatalogWrite<'_>,
         part: RowSelection,
     ) -> Result<WriteOutcome, ChecksError> {
+        if let Some(definitions) = &*self.shared.definitions.borrow() {
+            self.local_removals.record(write, definitions);
+        }
         let written = self.shared.host_catalog.catalog.write(write).await?;
         self.refresh_running_checks(Some(part)).await;
         Ok(written)

@@ -1,20 +1,21 @@
 //! Registers the definitions in the files of this host with the catalog.
 //!
 //! A definition is compared with the catalog after the files were read, and again if its service was created since then. So a
-//! service that a client deregisters and registers again gets the checks that files define for it. A service that a client only
-//! deregisters stays deregistered.
+//! service that a client deregisters and registers again gets the checks that files define for it. A service or check that the catalog
+//! has lost is registered again, unless this host has removed it.
 
 use super::catalog::CatalogError;
 use super::check_state::HostCatalog;
 use super::definition::{CheckDefinition, ServiceDefinition};
 use super::definition_files::{DefinitionError, Definitions, lowercase_id};
+use super::local_removals::LocalRemovals;
 use super::probe::truncated;
 use super::rows::{CatalogChecks, ChecksWithEncodedJobs, LOCAL_FAULTS_CHECK_ID, definition_errors_check, service_row};
 use super::{ChecksError, POLL_INTERVAL};
 use futures_util::future::join_all;
 use konsul_api::catalog::{DEFINITION_ERRORS_CHECK_ID, SHUTDOWN_CHECK_ID};
 use konsul_state::{
-    CatalogWrite, Check, Deregistration, HostRows, Node, Registration, RegistrationOrigin, Row, Service,
+    CatalogWrite, Check, CheckStatus, Deregistration, HostRows, Node, Registration, RegistrationOrigin, Row, Service,
 };
 use std::collections::{BTreeMap, HashMap, HashSet};
 use tokio::time::Instant;
@@ -31,6 +32,7 @@ const ERROR_OUTPUT_BYTES_MAX: usize = 4096;
 /// Writes the definitions in files to the catalog.
 pub(super) struct DefinitionRegistrar {
     host_catalog: HostCatalog,
+    local_removals: LocalRemovals,
     /// The create index of the host to which the other fields refer.
     host_create_index: u64,
     /// The create index of each service at its comparison; `None`: the service was written, and has not been read back yet.
@@ -72,9 +74,10 @@ impl CatalogRows<'_> {
 }
 
 impl DefinitionRegistrar {
-    pub(super) fn new(host_catalog: HostCatalog) -> DefinitionRegistrar {
+    pub(super) fn new(host_catalog: HostCatalog, local_removals: LocalRemovals) -> DefinitionRegistrar {
         DefinitionRegistrar {
             host_catalog,
+            local_removals,
             host_create_index: 0,
             create_index_by_service: HashMap::new(),
             service_create_index_by_check: HashMap::new(),
@@ -86,7 +89,7 @@ impl DefinitionRegistrar {
 
     /// Forgets all comparisons, because the files were read again.
     pub(super) fn reset(&mut self) {
-        *self = DefinitionRegistrar::new(self.host_catalog.clone());
+        *self = DefinitionRegistrar::new(self.host_catalog.clone(), self.local_removals.clone());
     }
 
     /// Registers the definitions in files, and removes the rows of deleted definitions. Returns the number of writes; more may be
@@ -105,6 +108,10 @@ impl DefinitionRegistrar {
         let found = CatalogRows { services, checks: CatalogChecks::of(host)? };
         let mut writes = self.write_services(definitions, &found).await?;
         writes += self.write_checks(definitions, &found).await?;
+        // Otherwise `found` lacks the checks that were just written.
+        if writes == 0 {
+            writes += self.restore_lost_checks(definitions, &found).await?;
+        }
         if definitions.errors.is_empty() && !self.has_removed_undefined {
             writes += self.remove_undefined(definitions, &found).await?;
             self.has_removed_undefined = true;
@@ -156,13 +163,19 @@ impl DefinitionRegistrar {
         for (id, definition) in &definitions.services {
             let created = found.create_index(id);
             let is_known = match self.create_index_by_service.get(id).copied() {
+                Some(_) if created.is_none() => {
+                    self.create_index_by_service.insert(id.clone(), Some(DEREGISTERED_CREATE_INDEX));
+                    self.local_removals.has_service(id)
+                }
                 Some(None) => {
-                    self.create_index_by_service.insert(id.clone(), created.or(Some(DEREGISTERED_CREATE_INDEX)));
+                    self.create_index_by_service.insert(id.clone(), created);
                     true
                 }
-                // A client has deregistered the service.
-                Some(Some(_)) if created.is_none() => true,
-                Some(seen) => seen == created,
+                Some(seen) if seen == created => true,
+                Some(Some(_)) => {
+                    self.local_removals.forget_service(id);
+                    false
+                }
                 None => false,
             };
             if !is_known && self.is_attempt_due(&format!("service {id}")) {
@@ -222,6 +235,32 @@ impl DefinitionRegistrar {
         Ok(writes)
     }
 
+    /// Registers the checks that another client has removed. They begin as critical whatever their initial status is, because they may
+    /// have been removed for failing.
+    async fn restore_lost_checks(
+        &mut self,
+        definitions: &Definitions,
+        found: &CatalogRows<'_>,
+    ) -> Result<usize, ChecksError> {
+        let is_lost = |check: &&CheckDefinition| {
+            let id = lowercase_id(&check.id);
+            !found.checks.0.contains_key(&id)
+                && (check.service_id.is_empty() || found.services.contains_key(&lowercase_id(&check.service_id)))
+                && !self.local_removals.has_check(&id)
+                && self.is_attempt_due(&format!("check {id}"))
+                && self.is_attempt_due(&format!("service {}", lowercase_id(&check.service_id)))
+        };
+        let critical =
+            |check: &CheckDefinition| CheckDefinition { status: Some(CheckStatus::Critical), ..check.clone() };
+        let lost: Vec<_> = definitions.all_checks().filter(is_lost).take(CONCURRENT_WRITES).map(critical).collect();
+        let outcomes = join_all(lost.iter().map(|check| self.write_check(check, found))).await;
+        let mut writes = 0;
+        for (check, outcome) in lost.iter().zip(outcomes) {
+            writes += usize::from(self.record_outcome(format!("check {}", lowercase_id(&check.id)), &outcome?));
+        }
+        Ok(writes)
+    }
+
     /// Returns whether the catalog now has the definition. A refused one is tried again later, because each attempt is an entry in
     /// the log of the cluster.
     fn record_outcome(&mut self, what: String, outcome: &Outcome) -> bool {
@@ -249,6 +288,7 @@ impl DefinitionRegistrar {
         {
             wanted.tags.clone_from(&before.tags);
         }
+        definition.checks.iter().for_each(|check| self.local_removals.forget_check(&lowercase_id(&check.id)));
         let jobs = ChecksWithEncodedJobs::of(&definition.checks);
         let checks = jobs.rows(&found.checks, RegistrationOrigin::ConfigFile);
         if before == Some(&wanted) && checks.iter().all(|check| found.checks.contains_equal(check)) {
@@ -258,6 +298,7 @@ impl DefinitionRegistrar {
     }
 
     async fn write_check(&self, definition: &CheckDefinition, found: &CatalogRows<'_>) -> Result<Outcome, ChecksError> {
+        self.local_removals.forget_check(&lowercase_id(&definition.id));
         let jobs = ChecksWithEncodedJobs::of([definition]);
         let checks = jobs.rows(&found.checks, RegistrationOrigin::ConfigFile);
         if checks.iter().all(|check| found.checks.contains_equal(check)) {

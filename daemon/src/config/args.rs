@@ -95,6 +95,9 @@ pub enum OfflineCommand {
         /// The directory for generated units
         dir: PathBuf,
     },
+    /// Make the systemd units and their sockets match the configuration. konsul-configure.service runs this
+    #[command(hide = true)]
+    ApplyUnits,
     /// Write the manual pages of konsuld and its configuration, for the packages
     #[command(hide = true)]
     Manual {

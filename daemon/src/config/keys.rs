@@ -64,7 +64,7 @@ impl Key {
 }
 
 /// Sections in the order of the default configuration, each with a description.
-pub(crate) const SECTIONS: [(&str, &str); 13] = [
+pub(crate) const SECTIONS: [(&str, &str); 14] = [
     ("node", "Identity of the node."),
     ("storage", "Data on the disk."),
     ("raft", "Replication."),
@@ -76,6 +76,7 @@ pub(crate) const SECTIONS: [(&str, &str); 13] = [
     ("https", "Connections from clients by TLS."),
     ("agent", "Services of this host and their health checks."),
     ("dns", "Names of hosts and services, for resolvers."),
+    ("proxy", "Web proxy for the public keys that logins need. Backups and notifications have theirs in backup.conf."),
     ("log", "Log."),
     ("telemetry", "Traces of requests across all nodes."),
 ];
@@ -403,7 +404,7 @@ keys! {
         &["How long resolvers may remember that a name does not exist."]),
     DNS_ONLY_PASSING: bool = key("dns.only_passing", Kind::Flag, "false",
         &["Leave out instances with a check that warns. Those with a critical check are always left out."]),
-    DNS_MAX_STALE: Duration = key("dns.max_stale", millis_range(0, 366 * 24 * 3_600_000), "\"0s\"",
+    DNS_MAX_STALE: Duration = key("dns.max_stale", millis_range(0, 10 * 365 * 24 * 3_600_000), "\"0s\"",
         &["A node whose state may be outdated by more than this answers with SERVFAIL. \"0s\": it always answers with what",
           "it knows."]),
     DNS_ADDRESSES_MAX: usize = key("dns.addresses_max", count_range(0, 4_096), "0",
@@ -428,6 +429,13 @@ keys! {
         &["Maximum number of simultaneous TCP connections. They are closed after 10 seconds without a query."]),
     DNS_TCP_CONNECTIONS_PER_CLIENT_MAX: usize = key("dns.tcp_connections_per_client_max", count_range(1, 100_000), "100",
         &["Maximum number of TCP connections from one address (for IPv6, from one /64)."]),
+
+    PROXY_URL: Option<String> = key("proxy.url", Kind::PROXY_URL, "\"http://proxy.example.net:3128\"",
+        &["Proxy through which a server fetches JWKS and OpenID Connect documents. Connections of the cluster, checks, traces",
+          "and discovery never use it. Set a URL with a password as KONSUL_PROXY_URL, because every user can read this file.",
+          "Default: none, whatever HTTPS_PROXY is."]),
+    PROXY_NO_PROXY: Vec<String> = key("proxy.no_proxy", Kind::PROXY_EXCEPTIONS, "[]",
+        &["Domains, addresses and networks that are reached without the proxy, as [\"example.net\", \"10.0.0.0/8\"]."]),
 
     LOG_LEVEL: LogFilter = reloadable(key("log.level", Kind::LogFilter, "\"info\"",
         &["off, error, warn, info, debug or trace; also by part: \"info,konsuld::raft=debug\"."])),

@@ -14,6 +14,7 @@ mod print;
 mod raw;
 mod reload;
 mod settings;
+mod shared;
 mod systemd_units;
 mod validate;
 mod value;

@@ -24,7 +24,7 @@ pub(super) fn render(settings: &Settings) -> String {
     text
 }
 
-fn value_to_toml(value: &Value) -> Toml {
+pub(super) fn value_to_toml(value: &Value) -> Toml {
     let list = |texts: Vec<String>| Toml::Array(texts.into_iter().map(Toml::String).collect());
     match value {
         Value::Text(text) => Toml::String(text.clone()),

@@ -1,6 +1,10 @@
 //! Reads the configuration again, and separates the keys that may change while the node runs from those that need a restart.
 
-use super::{Args, Config, ConfigError, MergedLayers, Problem, Settings, print, read_layers};
+use super::{Args, Config, ConfigError, DEFAULT_CONFIG_PATH, MergedLayers, Problem, Settings};
+use super::{keys, print, read_layers, shared};
+use crate::problems::SharedSetting;
+use konsul_net::WebProxy;
+use std::path::Path;
 
 /// The configuration in force, and its sources.
 #[derive(Debug, Clone)]
@@ -50,6 +54,31 @@ impl LoadedConfig {
         &self.config
     }
 
+    /// Returns the settings in force that should be equal on all voters.
+    pub(crate) fn shared_settings(&self) -> Vec<SharedSetting> {
+        shared::shared_settings(&self.settings)
+    }
+
+    /// Returns the web proxy for the keys of issuers.
+    pub fn web_proxy(&self) -> WebProxy {
+        let url = self.settings.get(&keys::PROXY_URL).unwrap_or_default();
+        WebProxy::new(&url, &url, &self.settings.get(&keys::PROXY_NO_PROXY).join(","))
+            .expect("the key's kind has checked it")
+    }
+
+    /// Returns the path of the file, which need not exist.
+    pub fn path(&self) -> &Path {
+        self.args.config.as_deref().unwrap_or_else(|| Path::new(DEFAULT_CONFIG_PATH))
+    }
+
+    /// Reads everything again, and returns the keys whose values are not in force. An invalid configuration has none.
+    pub fn unapplied_keys(&self) -> Vec<&'static str> {
+        let Ok(mut layers) = read_layers(&self.args) else { return Vec::new() };
+        layers.preserve_member_name(Some(&self.config.node.name));
+        let differing = layers.build().map(|_| self.settings.differing_keys(&layers.settings));
+        differing.unwrap_or_default().into_iter().map(|key| key.path).collect()
+    }
+
     /// Reads everything again. Two configurations must be valid: the new one as it is written, and the one that is in force until
     /// the restart, in which some keys have their previous values.
     pub fn reread(&self) -> Result<ReloadPlan, ConfigError> {
@@ -88,7 +117,6 @@ mod tests {
     use super::*;
     use crate::config::{UnparsedLayers, merge_layers};
     use clap::Parser;
-    use std::path::Path;
 
     fn read(text: &str) -> (Args, MergedLayers) {
         let args = Args::try_parse_from(["konsuld"]).unwrap();

@@ -358,10 +358,12 @@ fn durations_are_written_as_in_the_api_or_with_a_space_before_the_unit() {
     };
     let of_api =
         [("1m30s", 90_000), ("1.5h", 5_400_000), ("72h0m0s", 259_200_000), ("0", 0), ("2000µs", 2), ("1ns", 1)];
-    for (text, ms) in of_api.into_iter().chain([("250ms", 250), ("10 s", 10_000), ("05m ", 300_000)]) {
+    for (text, ms) in
+        of_api.into_iter().chain([("250ms", 250), ("10 s", 10_000), ("05m ", 300_000), ("90d", 7_776_000_000)])
+    {
         assert_eq!(audit_keep_ms(text), Some(ms), "{text}");
     }
-    for text in ["", "10", "s", "-1s", "1 0s", "1m30", "1d", "87601h", "9999999999h"] {
+    for text in ["", "10", "s", "-1s", "1 0s", "1m30", "1d1h", "3651d", "87601h", "9999999999h"] {
         assert_eq!(audit_keep_ms(text), None, "{text}");
     }
 }

@@ -7,6 +7,7 @@ use crate::raft::Consistency;
 use crate::telemetry::{LogFilter, LogFormat};
 use crate::tls::{TlsVersion, is_node_name};
 use ipnet::IpNet;
+use konsul_net::WebProxy;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -189,6 +190,12 @@ impl Kind {
     pub(super) const HOST_PORTS: Kind =
         Kind::Texts(is_host_port, "a list of host:port, like [\"n1.example.net:8300\"]");
     pub(super) const URL: Kind = Kind::Text(is_url, "a URL without a path, like \"http://n1.example.net:8500\"");
+    pub(super) const PROXY_URL: Kind = Kind::Text(
+        |url| WebProxy::new(url, url, "").is_ok(),
+        "the URL of a web proxy, like \"http://proxy.example.net:3128\"",
+    );
+    pub(super) const PROXY_EXCEPTIONS: Kind =
+        Kind::Texts(is_short_printable_text, "a list of domains, addresses and networks, like [\"example.net\"]");
     pub(super) const DOMAIN: Kind = Kind::Text(is_domain, "a DNS name, like \"example.net\"");
     pub(super) const HOST_NAMES: Kind =
         Kind::Texts(|name| name == "*" || is_domain(name), "a list of host names, like [\"konsul.example.net\"]");
@@ -202,7 +209,7 @@ impl Kind {
             Kind::Path => "an absolute path".into(),
             Kind::Count { min, max } => format!("a whole number from {min} to {max}"),
             Kind::Bytes { min, max } => format!("a size from {} to {}, like \"64MiB\"", format_size(min), format_size(max)),
-            Kind::Duration { min_ms, max_ms } => format!("a duration from {min_ms}ms to {max_ms}ms, like \"10s\""),
+            Kind::Duration { min_ms, max_ms } => format!("a duration from {} to {}, like \"10s\"", format_duration(min_ms), format_duration(max_ms)),
             Kind::Address(_) => "an address to listen on, like \"0.0.0.0:8300\"".into(),
             Kind::Addresses(_) => "a list of addresses to listen on, like [\"127.0.0.1:8500\"]".into(),
             Kind::AddressesOrNone(usual) => format!("a list of addresses to listen on, like [\"{usual}\"], or []"),
@@ -406,8 +413,20 @@ fn parse_size_bytes(text: &str) -> Option<u64> {
 /// Parses a duration as the API does, and rounds it up to milliseconds. Files may also have a space before the unit: `10 s`.
 fn parse_duration_ms(text: &str) -> Option<u64> {
     let (number, rest) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    if let Some(days) = number.trim_end().parse::<u64>().ok().filter(|_| rest.trim_end() == "d") {
+        return days.checked_mul(DAY_MS);
+    }
     let nanos = konsul_api::duration::parse(&[number.trim_end(), rest.trim_end()].concat()).ok()?;
     Some(u64::try_from(nanos).ok()?.div_ceil(1_000_000))
+}
+
+const DAY_MS: u64 = 24 * 3_600_000;
+
+/// Formats a duration in the largest unit that gives a whole number.
+fn format_duration(ms: u64) -> String {
+    let units = [(DAY_MS, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
+    let whole = units.iter().find(|(unit, _)| ms >= *unit && ms.is_multiple_of(*unit));
+    whole.map_or_else(|| format!("{ms}ms"), |(unit, name)| format!("{}{name}", ms / unit))
 }
 
 /// Formats a size in the largest unit that gives a whole number.

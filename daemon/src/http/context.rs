@@ -144,7 +144,7 @@ impl AgentNode {
 
 fn rebuilder(host: &HostContext, workers: &Workers) -> Rebuilder {
     let receiver = DifferenceReceiver::new(host.metrics.http.differences.clone());
-    Rebuilder { receiver, workers: workers.clone(), limits: host.limits.clone() }
+    Rebuilder::new(receiver, workers.clone(), host.limits.clone())
 }
 
 /// One request, without its body.

@@ -1,7 +1,7 @@
 //! Derives the settings of each part from the configuration.
 
 use super::catalog::LocalCatalog;
-use super::listen::dns_port_fault;
+use super::listen::{closed_address_fault, dns_port_fault};
 use super::reload::ReloadHandle;
 use crate::checks::{Catalog, ChecksTask, ExternalChecks, HostChecks, HostChecksSetup};
 use crate::clock::Clock;
@@ -213,6 +213,7 @@ pub(super) fn http_host_context(
 ) -> Result<HostContext, DefaultTokenError> {
     let faults = LocalFaults::default();
     faults.set("dns-port", dns_port_fault(config, &listening));
+    faults.set("listen", closed_address_fault(config, &listening));
     Ok(HostContext {
         default_token: Arc::new(config.http.default_token()?.map(Arc::new).into()),
         metrics: metrics.clone(),

@@ -58,10 +58,12 @@ fn unbindable_addresses(config: &Config, is_server: bool) -> Vec<Problem> {
         [&config.http.listen, &https.listen, &https.issuer_listen].into_iter().flatten().chain(dns).chain(peers);
     let mistake = |&address: &SocketAddr| {
         let source = TcpListener::bind(address).err()?;
-        let is_own_port = source.kind() == ErrorKind::AddrInUse && open.iter().any(|own| own.port() == address.port());
-        let text = chain(&NodeError::Listen { address, source });
-        let advice = "under systemd, restart the sockets after a change of a listen address";
-        (!is_own_port).then(|| Problem::in_section("node", format!("{text}; {advice}")))
+        let is_mistake = match source.kind() {
+            ErrorKind::AddrInUse => open.iter().all(|own| own.port() != address.port()),
+            // systemd opens the others, with privileges, and also if the host does not have the address yet.
+            _ => https.issuer_listen.contains(&address),
+        };
+        is_mistake.then(|| Problem::in_section("node", chain(&NodeError::Listen { address, source })))
     };
     wanted.filter(|address| !open.is_empty() && !open.contains(address)).filter_map(mistake).collect()
 }

@@ -161,20 +161,10 @@ fn adopt_or_bind(
             listeners.push(bound.map_err(|source| NodeError::Listen { address: *address, source })?);
         }
     }
-    let mut addresses = Vec::new();
     for listener in &listeners {
         let address = listener.local_addr().map_err(|source| NodeError::AdoptSocket { name, source })?;
         tracing::info!(socket = name, %address, passed = is_from_systemd, "listening");
         list.push(ListenSocket { name, address: address.to_string(), is_from_systemd });
-        addresses.push(address);
-    }
-    if is_from_systemd && !configured.iter().all(|address| addresses.contains(address)) {
-        tracing::warn!(
-            socket = name,
-            ?addresses,
-            ?configured,
-            "the socket units listen on other addresses than the configuration; the units take precedence"
-        );
     }
     Ok(listeners)
 }
@@ -194,6 +184,39 @@ pub(super) fn dns_port_fault(config: &Config, sockets: &[ListenSocket]) -> Optio
         cause: format!(
             "another process used {address} at its start; free the port or set dns.listen, and restart the node"
         ),
+        prevents_serving: false,
+    })
+}
+
+/// Returns the fault of a node whose socket units lack a configured address, because another program has it or an administrator has
+/// replaced it there.
+pub(super) fn closed_address_fault(config: &Config, sockets: &[ListenSocket]) -> Option<LocalFault> {
+    let configured = [
+        (HTTP_FD_NAME, config.http.listen.as_slice()),
+        (HTTPS_FD_NAME, &config.http.https.listen),
+        (RPC_FD_NAME, config.peer.listen.as_slice()),
+        (DNS_FD_NAME, &config.dns.listen),
+    ];
+    let mut closed = Vec::new();
+    for (name, wanted) in configured {
+        let of_name = sockets.iter().filter(|socket| socket.name == name);
+        if !of_name.clone().any(|socket| socket.is_from_systemd) {
+            continue;
+        }
+        let open: Vec<SocketAddr> = of_name.filter_map(|socket| socket.address.parse().ok()).collect();
+        let is_open = |wanted: &&SocketAddr| {
+            open.iter().any(|open| open == *wanted || (open.ip().is_unspecified() && open.port() == wanted.port()))
+        };
+        closed.extend(wanted.iter().filter(|wanted| wanted.port() != 0 && !is_open(wanted)).map(ToString::to_string));
+    }
+    if closed.is_empty() {
+        return None;
+    }
+    let addresses = closed.join(", ");
+    tracing::warn!(addresses, "the socket units lack configured addresses; the units take precedence");
+    Some(LocalFault {
+        text: format!("does not listen on {addresses}"),
+        cause: "its socket units have other addresses than its configuration; `konsulctl doctor` shows them".to_owned(),
         prevents_serving: false,
     })
 }

@@ -9,12 +9,23 @@ use crate::cluster::identity::CertificateFiles;
 use crate::config::{ConfigError, LoadedConfig, ReloadPlan};
 use crate::http::{DefaultTokenError, HostContext};
 use crate::metrics::{ReloadMetrics, ReloadedPart};
+use crate::problems::{SharedSetting, record_shared_settings};
+use crate::raft::{Consensus, LocalFault};
 use crate::shutdown::{ReloadRequester, ReloadSignals};
 use crate::systemd::Supervisor;
+use crate::tasks::TaskTracker;
 use crate::telemetry::{self, FilterReloadError, chain};
 use crate::tls::TlsError;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+
+/// How often the file is compared with the configuration in force.
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// A changed file is a fault after this time, which is enough to restart all hosts in turn.
+const UNAPPLIED_AGE_MAX: Duration = Duration::from_secs(3_600);
 
 /// The result of a successful reload.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +47,7 @@ pub(super) enum ReloadError {
     Certificates(#[source] TlsError),
     #[error(transparent)]
     DefaultToken(DefaultTokenError),
-    #[error("the log")]
+    #[error("the log filter cannot be changed")]
     LogFilter(#[source] FilterReloadError),
 }
 
@@ -44,9 +55,16 @@ pub(super) enum ReloadError {
 pub(super) struct ReloadHandle {
     requester: ReloadRequester,
     host_checks: Arc<OnceLock<HostChecks>>,
+    shared_settings: watch::Receiver<Vec<SharedSetting>>,
 }
 
 impl ReloadHandle {
+    /// Records the settings of a member that should be equal on all voters, until `stop`.
+    pub(super) fn spawn_settings_recorder(&self, consensus: &Consensus, tasks: &TaskTracker, stop: &CancellationToken) {
+        let recording = Box::pin(record_shared_settings(consensus.clone(), self.shared_settings.clone()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(recording));
+    }
+
     pub(super) fn requester(&self) -> ReloadRequester {
         self.requester.clone()
     }
@@ -67,6 +85,7 @@ pub(super) struct Reloader {
     supervisor: Supervisor,
     /// Set when the node is a member.
     host_checks: Arc<OnceLock<HostChecks>>,
+    shared_settings: watch::Sender<Vec<SharedSetting>>,
 }
 
 impl Reloader {
@@ -77,22 +96,33 @@ impl Reloader {
         metrics: ReloadMetrics,
         supervisor: Supervisor,
     ) -> Reloader {
-        Reloader { loaded_config, host: host.clone(), cert_files, metrics, supervisor, host_checks: Arc::default() }
+        let shared_settings = watch::Sender::new(loaded_config.shared_settings());
+        let (host, host_checks) = (host.clone(), Arc::default());
+        Reloader { loaded_config, host, cert_files, metrics, supervisor, host_checks, shared_settings }
     }
 
     /// Returns a handle for the agent, which is created later.
     pub(super) fn create_handle(&self, hangups: &ReloadSignals) -> ReloadHandle {
-        ReloadHandle { requester: hangups.requests(), host_checks: Arc::clone(&self.host_checks) }
+        ReloadHandle {
+            requester: hangups.requests(),
+            host_checks: Arc::clone(&self.host_checks),
+            shared_settings: self.shared_settings.subscribe(),
+        }
     }
 
     /// Reloads at each SIGHUP or request until `stop`.
     pub(super) async fn run(mut self, mut hangups: ReloadSignals, stop: CancellationToken) {
-        while let Some(request) = stop.run_until_cancelled(hangups.next()).await {
+        while let Some(request) = stop.run_until_cancelled(timeout(FILE_POLL_INTERVAL, hangups.next())).await {
             // Reading files blocks, so it must not happen on a thread that serves peers.
             let reload = tokio::task::spawn_blocking(move || {
+                let Ok(request) = request else {
+                    self.report_unapplied_file();
+                    return self;
+                };
                 self.supervisor.report_reloading();
                 let reloaded = self.reload();
                 self.report(&reloaded);
+                self.report_unapplied_file();
                 let mistakes = self.host_checks.get().map(HostChecks::reload_definitions).unwrap_or_default();
                 // The service manager is notified even if the reload was refused.
                 self.supervisor.report_reloaded();
@@ -123,11 +153,35 @@ impl Reloader {
         let has_new_certificates = fresh.is_some_and(|(cert_files, (fresh, read))| cert_files.install(fresh, read));
         self.host.default_token.store(default_token.map(Arc::new));
         self.host.limits.set(config.http.limits.clone());
+        self.shared_settings.send_replace(new_config.shared_settings());
         self.loaded_config = new_config;
         Ok(ReloadOutcome { applied_keys: changed_keys, keys_needing_restart, has_new_certificates })
     }
-    /// Reports the result to the log and the metrics.
+
+    /// Records the fault of a valid file that was changed long ago, and is still not in force.
+    fn report_unapplied_file(&self) {
+        let path = self.loaded_config.path();
+        // A pipe can be read only once.
+        let file = path.metadata().ok().filter(std::fs::Metadata::is_file);
+        let age = file.and_then(|file| file.modified().ok()?.elapsed().ok()).unwrap_or_default();
+        let keys = if age < UNAPPLIED_AGE_MAX { Vec::new() } else { self.loaded_config.unapplied_keys() };
+        let fault = (!keys.is_empty()).then(|| LocalFault {
+            text: "needs a restart for its changed configuration".to_owned(),
+            cause: format!("{} has other values than those in force for {}", path.display(), keys.join(", ")),
+            prevents_serving: false,
+        });
+        self.host.faults.set("unapplied-config", fault);
+    }
+
+    /// Reports the result to the log, the metrics and the status.
     fn report(&self, reloaded: &Result<ReloadOutcome, ReloadError>) {
+        // Without the details, which may quote a secret of the file.
+        let fault = reloaded.as_ref().err().map(|error| LocalFault {
+            text: "has refused to reload its configuration".to_owned(),
+            cause: format!("{error}; correct what `konsuld --check-config` or the log names, and reload again"),
+            prevents_serving: false,
+        });
+        self.host.faults.set("reload", fault);
         self.metrics.count_reload(ReloadedPart::Configuration, reloaded.is_ok());
         match reloaded {
             Ok(ReloadOutcome { applied_keys, keys_needing_restart, has_new_certificates: certificates }) => {

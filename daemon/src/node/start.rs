@@ -140,6 +140,7 @@ impl Node {
         let unblock = supervise::report_started_if_leaderless(member.consensus.clone(), member.supervisor.clone());
         work.tasks.spawn(work.stop_peers.clone().run_until_cancelled_owned(unblock));
         member.start_admitting_nodes(&open, &work, stop).await;
+        files.reload.spawn_settings_recorder(&member.consensus, &work.tasks, &work.stop_peers);
         Box::pin(member.serve_clients(open, files, work, (requested, conditions.caught_up), stop)).await
     }
 
@@ -177,7 +178,7 @@ impl Node {
         let tls = tls_ports(&host, own, ports.https, ports.issuer_https, &work.tasks, &work.stop_peers)?;
         let listeners = Listeners { tls, agents: Some(from_agents), ..ports.http };
         let task = work.http_runtime.spawn(http::serve(listeners, waiting, member, stop.clone()));
-        let acl = AclResolver::new(&self.config.http.datacenter, self.clock);
+        let acl = AclResolver::with_proxy(&self.config.http.datacenter, self.clock, self.loaded_config.web_proxy());
         let (dns_state_sender, state) = oneshot::channel();
         let links = Links::new(acl.clone(), self.metrics.cluster.link.clone());
         let parts = dns::DnsResources {

@@ -5,7 +5,7 @@
 //! `reboots` hosts that reboot or wait to, and `split_brain` a second cluster after a recovery.
 //!
 //! `summary` says which one explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All
-//! are pure functions, except that `two_voters` keeps a record. Their limits are those of the alerts in `grafana/alerts`.
+//! are pure functions, except that `two_voters` and `shared_settings` keep records. Their limits are those of the alerts in `grafana/alerts`.
 
 mod backups;
 mod catalog;
@@ -16,6 +16,7 @@ mod limits;
 mod links;
 mod reboots;
 mod settings;
+mod shared_settings;
 mod split_brain;
 mod summary;
 #[cfg(test)]
@@ -39,6 +40,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use summary::{ALL_SERVICES_SCOPE, MissingInformation, Summary};
 
 pub(crate) use cluster::CertificateExpiries;
+pub(crate) use shared_settings::{SharedSetting, record_shared_settings};
 pub(crate) use two_voters::record_two_voters;
 
 /// The most problems in a response without `?all`.
@@ -162,6 +164,7 @@ fn all_problems(
     found.extend(two_voters::find_problem(view, status)?);
     found.extend(split_brain::find_problem(view)?);
     found.extend(settings::datacenter_mismatches(&facts.member_datacenters));
+    found.extend(shared_settings::find_problems(view, &status.members)?);
     found.extend(facts.links.iter().filter_map(links::problem));
     found.extend(cluster::overdue_backups(reported, times));
     found.extend(backups::failed_jobs(read_failures(view)?, &status.members));

@@ -2,7 +2,6 @@
 
 use super::CONNECT_TIMEOUT;
 use super::connection::{HeartbeatStream, Http1Connection};
-use crate::host_names;
 use crate::tasks::TaskTracker;
 use crate::tls::{AgentProtocol, AgentTls};
 use hyper::client::conn::http1;
@@ -56,9 +55,9 @@ impl Dialer {
         // On the heap, because the state of TLS is large.
         let connected = Box::pin(async {
             // The kernel of the server accepts at once, however busy the server is.
-            let stream = host_names::connect(&self.server, CONNECT_TIMEOUT).await?;
+            let (stream, address) = konsul_net::connect(&self.server, CONNECT_TIMEOUT).await?;
             set_tcp_options(&stream)?;
-            self.tls.connect(stream.peer_addr()?.ip(), stream, self.ca_pin, protocol).await
+            self.tls.connect(address.ip(), stream, self.ca_pin, protocol).await
         });
         let late = |_elapsed| io::Error::other(format!("no connection within {} s", limit.as_secs()));
         timeout(limit, connected).await.map_err(late)?

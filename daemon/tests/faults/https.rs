@@ -6,7 +6,7 @@ use crate::support::ctl::konsulctl as program;
 use crate::support::konsulctl;
 use crate::support::own_address;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Options, wait_until};
+use crate::support::{Cluster, Node, Options, wait_until};
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -128,13 +128,36 @@ fn a_port_for_signed_tokens_serves_nothing_else() {
     assert!(fetch(&format!("https://{}/v1/status/leader", served.https), &served.ca, "").starts_with("200"));
 }
 
+fn rotate(node: &Node) {
+    konsulctl::run_ok(node, "ca rotate");
+    wait_until("the rotation has ended", || {
+        let status = konsulctl::run_ok(node, "ca status --json");
+        ensure(serde_json::from_str::<serde_json::Value>(&status).unwrap()["rotating"] == false, status)
+    });
+}
+
+#[test]
+fn a_client_that_trusts_only_a_compromised_ca_cannot_verify_the_server() {
+    let served = serve("");
+    let node = &served.cluster.nodes[0];
+    let url = format!("https://{}/v1/status/leader", served.https);
+    konsulctl::run_ok(node, "ca rotate --compromised");
+    let new_ca = served.cluster.dir.join("new-ca.pem");
+    std::fs::write(&new_ca, konsulctl::run_ok(node, "ca export")).unwrap();
+    for _ in 0..2 {
+        assert!(fetch(&url, &new_ca, "").starts_with("200 "));
+        let refused = run_ctl(&format!("https://{}", served.https), Some(&served.ca), "cluster leader");
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("konsulctl ca export"), "{refused:?}");
+        rotate(node);
+    }
+}
+
 #[test]
 fn openssl_accepts_the_exported_ca_after_several_rotations() {
     let served = serve("");
     let url = format!("https://{}/v1/status/leader", served.https);
     for _ in 0..3 {
-        // This option waits for the end of the rotation.
-        konsulctl::run_ok(&served.cluster.nodes[0], "ca rotate --compromised");
+        rotate(&served.cluster.nodes[0]);
         assert!(fetch(&url, &served.ca, "").starts_with("200 "));
     }
     // The first client after a restart gets the node's certificate, and only the cross-certificates.

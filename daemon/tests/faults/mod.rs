@@ -1,6 +1,7 @@
 //! Real processes that are killed, paused, isolated and damaged, and whose disks fill up. Acknowledged writes survive, and a node that
 //! cannot know the current state refuses to answer.
 
+mod abandoned;
 mod agent_channel;
 mod agent_copies;
 mod agent_fleet;
@@ -27,6 +28,7 @@ mod diverged;
 mod doctor;
 mod documented_commands;
 mod encryption;
+mod equal_tokens;
 mod exact_restore;
 mod examples;
 mod external_checks;
@@ -36,6 +38,7 @@ mod first_release;
 mod forged;
 mod forming;
 mod host_checks;
+mod host_files;
 mod host_names;
 mod https;
 mod key_history;

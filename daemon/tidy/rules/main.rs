@@ -40,7 +40,6 @@ const FLOORS: [&[&str]; 14] = [
         "text_file",
         "raft_types",
         "open_files",
-        "host_names",
     ],
     &["metrics", "tls", "watch"],
     &["fetch", "upstream"],
@@ -59,7 +58,8 @@ const FLOORS: [&[&str]; 14] = [
 /// The modules in which openraft's names may appear.
 const OPENRAFT: [&str; 4] = ["raft_types", "storage", "peer", "raft"];
 /// The only files with unsafe code.
-const UNSAFE: [&str; 3] = [
+const UNSAFE: [&str; 4] = [
+    "daemon/src/http/server/abandoned.rs",
     "daemon/replication/src/raft/timer.rs",
     "daemon/replication/src/storage/env.rs",
     "daemon/replication/src/systemd/sockets.rs",
@@ -304,7 +304,7 @@ fn only_the_allowed_modules_use_openraft() {
 }
 
 #[test]
-fn unsafe_code_is_confined_to_three_files() {
+fn unsafe_code_is_confined_to_four_files() {
     let mut wrong = Vec::new();
     // Tests open their own LMDB environments.
     let test = |path: &str| ["/tests/", "/examples/", "/benches/", "/sim/"].iter().any(|dir| path.contains(dir));

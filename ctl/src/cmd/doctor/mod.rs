@@ -71,7 +71,7 @@ pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Resul
     let process = DaemonProcess::find(&settings);
     findings.extend(host::check(&settings, process.as_ref()));
     findings.extend(locked_units::check());
-    findings.extend(net::check_ports(&settings, is_agent, responses && process.is_some()));
+    findings.extend(net::check_ports(&settings, is_agent, process.filter(|_| responses).map(|process| process.pid)));
     let cluster = match node {
         DetectedNode::Unreachable(error) => cluster::unreachable_findings(&error, &settings),
         DetectedNode::Agent(found) => {

@@ -5,24 +5,44 @@ use super::{
     settings::DaemonSettings,
 };
 use crate::{
-    host::ports::{listening_sockets, open_sockets},
+    host::{
+        ports::{listening_addresses, listening_sockets, open_sockets},
+        program,
+    },
     migration,
 };
-use std::{collections::BTreeSet, fs, net::SocketAddr, path::Path, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
-/// Timeout of a DNS query.
-const DNS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a lookup. The resolver of the system waits 5 s for a silent name server before it asks the next one.
+const DNS_TIMEOUT: Duration = Duration::from_secs(7);
 /// The link that configures systemd-resolved to ask Konsul.
 const SYSTEMD_RESOLVED_DROP_IN: &str = "/etc/systemd/resolved.conf.d/konsul.conf";
 const SYSTEMD_RESOLVED_ADDRESS: &str = "127.0.0.53";
 /// The service that every cluster has. Its instances are the members.
 const SERVER_SERVICE_NAME: &str = "consul";
+/// The files and directories in which the recipes for other resolvers name Konsul.
+const RESOLVER_CONFIG_PATHS: [&str; 6] = [
+    "/etc/NetworkManager/dnsmasq.d",
+    "/etc/dnsmasq.d",
+    "/etc/dnsmasq.conf",
+    "/etc/unbound/unbound.conf.d",
+    "/etc/unbound/conf.d",
+    "/etc/systemd/dns-delegate.d",
+];
+const RESTART_REMEDY: &str = "apply the configuration: sudo systemctl restart konsul";
 const PORT_CHECK_NAME: &str = "port";
 /// Programs that may use the configured ports. systemd holds them for the daemon.
 const ALLOWED_PORT_OWNERS: [&str; 2] = ["konsuld", "systemd"];
 
-/// `is_agent`: this host does not use the port for other nodes. `is_running`: its node should listen on the others.
-pub(super) fn check_ports(settings: &DaemonSettings, is_agent: bool, is_running: bool) -> Vec<Finding> {
+/// `is_agent`: this host does not use the port for other nodes. `running_pid`: the node that should listen on the others.
+pub(super) fn check_ports(settings: &DaemonSettings, is_agent: bool, running_pid: Option<u32>) -> Vec<Finding> {
+    let is_running = running_pid.is_some();
     let listening = listening_sockets(Path::new("/proc/self"));
     let used = settings.listen_addresses().into_iter().filter(|(key, _)| !is_agent || *key != "peer.listen");
     let is_aside = migration::is_konsul_on_side_ports();
@@ -34,7 +54,45 @@ pub(super) fn check_ports(settings: &DaemonSettings, is_agent: bool, is_running:
         }
         _ => check_port(key, address, &listening, is_running),
     };
-    used.map(look).collect()
+    let mut findings: Vec<Finding> = used.map(look).collect();
+    if let Some(pid) = running_pid.filter(|_| !is_aside) {
+        let configured: Vec<SocketAddr> = settings.listen_addresses().into_iter().map(|(_, address)| address).collect();
+        let open = listening_addresses(Path::new(&format!("/proc/{pid}")));
+        let others = open.into_iter().filter(|open| !configured.iter().any(|wanted| is_socket_for(*wanted, *open)));
+        findings.extend(others.map(check_unconfigured_address));
+    }
+    findings
+}
+
+/// Returns whether the node opens this socket for the configured address. It may choose the port, or need both families for a wildcard.
+fn is_socket_for(wanted: SocketAddr, open: SocketAddr) -> bool {
+    let is_same_ip = wanted.ip() == open.ip() || (wanted.ip().is_unspecified() && open.ip().is_unspecified());
+    is_same_ip && [0, open.port()].contains(&wanted.port())
+}
+
+fn check_unconfigured_address(open: SocketAddr) -> Finding {
+    let units = program::run(
+        "systemctl",
+        &["cat", "konsul-http.socket", "konsul-https.socket", "konsul-rpc.socket", "konsul-dns.socket"],
+    );
+    match unit_file_that_adds(&units.unwrap_or_default(), open) {
+        Some(file) => ok(PORT_CHECK_NAME, format!("{open} is open too, because of {file}")),
+        None => warning(PORT_CHECK_NAME, format!("{open} is open, but is not in the configuration"), RESTART_REMEDY),
+    }
+}
+
+/// Returns the file of an administrator that names this address, from the output of `systemctl cat`.
+fn unit_file_that_adds(units: &str, open: SocketAddr) -> Option<&str> {
+    let mut file = "";
+    for line in units.lines() {
+        file = line.strip_prefix("# ").filter(|path| path.starts_with('/') && !path.contains(' ')).unwrap_or(file);
+        let Some(value) = line.strip_prefix("ListenStream=").map(str::trim) else { continue };
+        let is_named = value.parse() == Ok(open) || (value.parse() == Ok(open.port()) && open.ip().is_unspecified());
+        if is_named && (file.starts_with("/etc/") || file.starts_with("/run/systemd/system/")) {
+            return Some(file);
+        }
+    }
+    None
 }
 
 fn check_port(key: &'static str, wanted: SocketAddr, listening: &[(SocketAddr, String)], is_expected: bool) -> Finding {
@@ -42,19 +100,21 @@ fn check_port(key: &'static str, wanted: SocketAddr, listening: &[(SocketAddr, S
         let same_ip = found.ip() == wanted.ip() || found.ip().is_unspecified() || wanted.ip().is_unspecified();
         found.port() == wanted.port() && same_ip
     };
-    let Some((_, inode)) = listening.iter().find(|(address, _)| clash(address)) else {
+    let exact = listening.iter().find(|(address, _)| *address == wanted);
+    let Some((open, inode)) = exact.or_else(|| listening.iter().find(|(address, _)| clash(address))) else {
         if is_expected && wanted.port() != 0 {
-            let remedy = "apply the configuration, as root: systemctl daemon-reload && systemctl stop konsul.service \
-                          'konsul-*.socket' && systemctl start konsul";
             return warning(
                 PORT_CHECK_NAME,
                 format!("{key} {wanted} is configured, but the node does not listen there"),
-                remedy,
+                RESTART_REMEDY,
             );
         }
         return ok(PORT_CHECK_NAME, format!("{key} {wanted} is free"));
     };
     match socket_owner(inode) {
+        Some((_, name)) if ALLOWED_PORT_OWNERS.contains(&name.as_str()) && !is_socket_for(wanted, *open) => {
+            warning(PORT_CHECK_NAME, format!("{key} {wanted} is configured, but {name} holds {open}"), RESTART_REMEDY)
+        }
         Some((_, name)) if ALLOWED_PORT_OWNERS.contains(&name.as_str()) => {
             ok(PORT_CHECK_NAME, format!("{key} {wanted} is held by {name}"))
         }
@@ -132,6 +192,18 @@ pub(super) fn check_recursor_loop(settings: &DaemonSettings) -> Option<Finding> 
     })
 }
 
+/// Returns a file of a resolver that names a port of Konsul's DNS interface.
+fn resolver_file_for_konsul(settings: &DaemonSettings) -> Option<PathBuf> {
+    let addresses = settings.listen_addresses().into_iter().filter(|(key, _)| *key == "dns.listen");
+    let ports: Vec<String> =
+        addresses.flat_map(|(_, at)| ['#', '@', ':'].map(|mark| format!("{mark}{}", at.port()))).collect();
+    let names_port = |line: &str| !line.trim_start().starts_with('#') && ports.iter().any(|port| line.contains(port));
+    let files = RESOLVER_CONFIG_PATHS.into_iter().flat_map(|path| {
+        fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()).chain([PathBuf::from(path)])
+    });
+    files.into_iter().find(|file| fs::read_to_string(file).is_ok_and(|text| text.lines().any(names_port)))
+}
+
 /// Checks whether applications on this host find services by name.
 pub(super) async fn check_service_dns(settings: &DaemonSettings) -> Finding {
     const CHECK_NAME: &str = "dns";
@@ -144,6 +216,12 @@ pub(super) async fn check_service_dns(settings: &DaemonSettings) -> Finding {
         let remedy =
             "systemctl restart systemd-resolved; if that does not help: resolvectl query, and konsulctl health";
         return problem(CHECK_NAME, format!("{SYSTEMD_RESOLVED_DROP_IN} exists, but {name} is not found"), remedy);
+    }
+    if let Some(file) = resolver_file_for_konsul(settings) {
+        let found = format!("{} sends queries to Konsul, but {name} is not found", file.display());
+        let remedy = "check that this resolver runs and is the first one in /etc/resolv.conf, which NetworkManager rewrites; see \
+                      /usr/share/doc/konsul/daemon/docs/dns.md";
+        return problem(CHECK_NAME, found, remedy);
     }
     let how = "/usr/share/doc/konsul/daemon/docs/dns.md describes how to configure it";
     ok(CHECK_NAME, format!("the resolver of this host does not query Konsul; {how}"))

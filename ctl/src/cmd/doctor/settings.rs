@@ -144,7 +144,11 @@ impl DaemonSettings {
         let dns = self.get_str_list("dns", "listen").into_iter().map(|address| ("dns.listen", address));
         let https = self.get_str_list("https", "listen").into_iter().map(|address| ("https.listen", address));
         let http = http.into_iter().map(|address| ("http.listen", address)).chain(https);
-        let all = http.chain(dns).chain([("peer.listen", rpc)]);
+        let issuers = self.get_str_list("https", "issuer_listen").into_iter();
+        let all = http
+            .chain(issuers.map(|address| ("https.issuer_listen", address)))
+            .chain(dns)
+            .chain([("peer.listen", rpc)]);
         all.filter_map(|(key, address)| Some((key, address.parse().ok()?))).collect()
     }
 

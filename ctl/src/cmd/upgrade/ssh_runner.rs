@@ -53,7 +53,7 @@ impl SshRunner {
     pub(super) fn root_command(&self, host: &str, words: &[&str]) -> Command {
         // The configured SSH command may contain options, quoted for a shell.
         let mut command = Command::new("sh");
-        command.args(["-c", &format!("exec {} \"$@\"", self.login.ssh), SSH_BINARY, "-q"]);
+        command.args(["-c", &format!("exec {} \"$@\"", self.login.ssh), SSH_BINARY, "-o", "LogLevel=ERROR"]);
         if let Some(config) = &self.login.ssh_config {
             command.arg("-F").arg(config);
         }

@@ -18,7 +18,6 @@ use super::protocol::{
     VERSION_MAX, VERSION_MIN, Welcome,
 };
 use super::stream::{Encryption, FramedConnection, TlsConnectError, Transport, set_socket_options};
-use crate::host_names;
 use crate::metrics::{PeerMetrics, PurposeLabel};
 use crate::storage::ElectionGrace;
 use crate::tls::{CertIdentity, MemberId};
@@ -333,20 +332,14 @@ fn needs_rollback_check(purpose: ConnectionPurpose) -> bool {
 
 /// Connects to the first address that answers.
 pub(super) async fn connect(target: &str, silence_max: Duration) -> Result<(TcpStream, SocketAddr), ConnectError> {
-    let addresses = host_names::resolve(target).await;
-    let addresses = addresses.map_err(|source| ConnectError::DnsLookup { address: target.to_owned(), source })?;
-    let mut failed = ConnectError::NoAddress { address: target.to_owned() };
-    for address in addresses {
-        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => {
-                set_socket_options(&stream, silence_max).map_err(|source| ConnectError::Connect { address, source })?;
-                return Ok((stream, address));
-            }
-            Ok(Err(source)) => failed = ConnectError::Connect { address, source },
-            Err(_) => failed = ConnectError::ConnectTimedOut { address },
-        }
-    }
-    Err(failed)
+    let (stream, address) = konsul_net::connect(target, CONNECT_TIMEOUT).await.map_err(|error| match error {
+        konsul_net::ConnectError::Lookup(source) => ConnectError::DnsLookup { address: target.to_owned(), source },
+        konsul_net::ConnectError::NoAddress => ConnectError::NoAddress { address: target.to_owned() },
+        konsul_net::ConnectError::Failed { address, cause } => ConnectError::Connect { address, source: cause },
+        konsul_net::ConnectError::TimedOut { address, .. } => ConnectError::ConnectTimedOut { address },
+    })?;
+    set_socket_options(&stream, silence_max).map_err(|source| ConnectError::Connect { address, source })?;
+    Ok((stream, address))
 }
 
 fn tcp_timeout(purpose: ConnectionPurpose) -> Duration {

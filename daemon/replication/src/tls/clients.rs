@@ -13,6 +13,7 @@ use rustls::{RootCertStore, ServerConfig};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -100,7 +101,8 @@ impl ApiServerTls {
         let is_signed_by_other_ca = |certificate: &CertificateDer<'_>| {
             CertInfo::parse(certificate).is_ok_and(|it| it.issuer_key_id.is_some() && !it.is_signed_by(&it))
         };
-        let cross_signed = material.cross_signed.into_iter().filter(is_signed_by_other_ca);
+        let count_max = self.node_tls.as_ref().map_or(0, |tls| tls.api_cross_certs_max.load(Ordering::Relaxed));
+        let cross_signed = material.cross_signed.into_iter().filter(is_signed_by_other_ca).take(count_max);
         let chain: Vec<_> = material.chain.into_iter().chain(cross_signed).collect();
         if let Some(server) = loaded.server_config.as_ref().filter(|_| loaded.chain == chain) {
             return Ok(Arc::clone(server));

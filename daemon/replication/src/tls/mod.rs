@@ -47,7 +47,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, CommonState, ConfigBuilder, SupportedProtocolVersion};
 use std::io;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -132,6 +132,8 @@ pub struct PeerTls {
     update_lock: Arc<Mutex<()>>,
     /// Set by new files, and by a failed handshake with a peer.
     is_trust_in_doubt: Arc<AtomicBool>,
+    /// How many of the cross-certificates, newest first, clients of the API get.
+    api_cross_certs_max: Arc<AtomicUsize>,
 }
 
 /// Files that were read and found good, and are not in use yet.
@@ -234,7 +236,17 @@ impl PeerTls {
 
     fn from_sources(sources: Sources) -> Result<PeerTls, TlsError> {
         let configs = Arc::new(ArcSwap::from_pointee(sources.build()?));
-        Ok(PeerTls { configs, update_lock: Arc::default(), is_trust_in_doubt: Arc::default() })
+        Ok(PeerTls {
+            configs,
+            update_lock: Arc::default(),
+            is_trust_in_doubt: Arc::default(),
+            api_cross_certs_max: Arc::new(usize::MAX.into()),
+        })
+    }
+
+    /// Withholds all but the newest cross-certificates from clients of the API, so that they stop trusting a stolen CA.
+    pub fn limit_api_cross_certs(&self, count: usize) {
+        self.api_cross_certs_max.store(count, Ordering::Relaxed);
     }
 
     fn update(&self, change: impl FnOnce(&mut Sources)) -> Result<(), TlsError> {

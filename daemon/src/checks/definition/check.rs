@@ -159,7 +159,10 @@ const OUTPUT_BYTES_MAX: usize = 4096;
 impl CheckDefinition {
     /// Reads a check from the body of a request.
     pub fn parse(text: &[u8]) -> Result<CheckDefinition, JsonError> {
-        CheckDefinition::validate_standalone(object::parse_with_matching(text, NameMatching::DefinitionInRequest)?)
+        CheckDefinition::validate_standalone(
+            object::parse_with_matching(text, NameMatching::DefinitionInRequest)?,
+            false,
+        )
     }
 
     /// Returns the JSON schema of this body.
@@ -170,12 +173,15 @@ impl CheckDefinition {
     /// Checks the values of a check that is not defined inside a service.
     pub(super) fn validate_standalone(
         written: FieldsWithSource<'_, StandaloneCheck>,
+        is_in_file: bool,
     ) -> Result<CheckDefinition, JsonError> {
         let FieldsWithSource { fields: StandaloneCheck(fields), source_object } = written;
         if fields.name.is_empty() {
             return Err(invalid_field_error(source_object, "Name", "Missing check name"));
         }
-        fields.reject_unknown_status(source_object, "Bad check status")?;
+        if !is_in_file {
+            fields.reject_unknown_status(source_object, "Bad check status")?;
+        }
         let check = fields.to_definition(source_object)?;
         let id = if check.id.is_empty() { check.name.clone() } else { check.id };
         Ok(CheckDefinition { id, ..check })

@@ -79,7 +79,7 @@ const SETTINGS_HINT: &str =
 fn parse_json_document(json: &[u8]) -> Result<DefinitionFile, JsonError> {
     let file: FileFields<'_> = object::parse_with_matching(json, NameMatching::DefinitionInFile)?;
     let services = file.services.into_iter().flatten().map(|service| ServiceDefinition::validated(service, true));
-    let checks = file.checks.into_iter().flatten().map(CheckDefinition::validate_standalone);
+    let checks = file.checks.into_iter().flatten().map(|check| CheckDefinition::validate_standalone(check, true));
     Ok(DefinitionFile { services: services.collect::<Result<_, _>>()?, checks: checks.collect::<Result<_, _>>()? })
 }
 
@@ -308,6 +308,13 @@ mod tests {
         {
             assert_eq!(parse(extension, empty), Ok(DefinitionFile::default()), "{extension}: {empty:?}");
         }
+    }
+
+    #[test]
+    fn an_unknown_initial_status_is_accepted_in_a_file() {
+        let check = r#"{"name":"c","ttl":"1m","status":"failing"}"#;
+        let file = parse("json", &format!(r#"{{"service":{{"name":"a","check":{check}}},"check":{check}}}"#)).unwrap();
+        assert_eq!([file.services[0].checks[0].status, file.checks[0].status], [None, None]);
     }
 
     #[test]

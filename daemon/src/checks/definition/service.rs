@@ -200,7 +200,8 @@ impl ServiceDefinition {
         check.extend(checks);
         let definitions =
             check.iter().map(|check| check.fields.0.to_definition(check.source_object)).collect::<Result<_, _>>()?;
-        for FieldsWithSource { fields: CheckOfService(fields), source_object } in &check {
+        // Consul accepts any word in a file. Such a check begins as critical.
+        for FieldsWithSource { fields: CheckOfService(fields), source_object } in check.iter().filter(|_| !is_in_file) {
             fields.reject_unknown_status(*source_object, "Status for checks must 'passing', 'warning', 'critical'")?;
         }
         if asks_for_sidecar(source_object) {

@@ -1,24 +1,58 @@
-//! Connects to an address as Go does: host names and service names are resolved, and IPv4 is tried if IPv6 does not answer.
+//! Resolves the address of a check as Go does, with names of services, and connects to it. No address is remembered between probes, because
+//! a check has to fail when its name is gone.
 
 use crate::checks::target::Address;
+use crate::tls::CheckTls;
 use nix::net::if_::if_nametoindex;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, ToSocketAddrs};
-use std::pin::pin;
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 /// Maximum number of concurrent name lookups. The resolver of the system blocks a thread for each and cannot be cancelled: without
 /// a limit, names whose servers do not answer would occupy the threads that read the state.
 const CONCURRENT_LOOKUPS_MAX: usize = 64;
 static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_LOOKUPS_MAX);
-/// Delay before the second address family is tried (RFC 8305 recommends 250 ms, Go waits 300 ms).
-const HAPPY_EYEBALLS_DELAY: Duration = Duration::from_millis(300);
+/// The system's resolver waits 5 s for each silent name server, and has up to three.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// Opens the connections of one probe.
+pub(super) struct Dialer<'t> {
+    pub(super) tls: &'t CheckTls,
+    /// The address of the check, with the result of its lookup.
+    looked_up: Option<(Address, io::Result<Vec<SocketAddr>>)>,
+}
+
+impl<'t> Dialer<'t> {
+    /// Looks up the address before the time of the probe begins, because a silent name server says nothing about the service.
+    pub(super) async fn look_up(address: Option<Address>, tls: &'t CheckTls) -> Dialer<'t> {
+        let Some(address) = address else { return Dialer { tls, looked_up: None } };
+        let found = timeout(LOOKUP_TIMEOUT, resolve(&address)).await;
+        let found = found.unwrap_or_else(|_elapsed| Err(io::Error::other("the lookup of the name timed out")));
+        Dialer { tls, looked_up: Some((address, found)) }
+    }
+
+    pub(super) async fn resolve(&self, address: &Address) -> io::Result<Vec<SocketAddr>> {
+        match self.looked_up.as_ref().filter(|(known, _)| known == address) {
+            Some((_, Ok(found))) => Ok(found.clone()),
+            Some((_, Err(error))) => Err(error
+                .raw_os_error()
+                .map_or_else(|| io::Error::other(error.to_string()), io::Error::from_raw_os_error)),
+            // A redirect leads to another host.
+            None => resolve(address).await,
+        }
+    }
+
+    /// Opens a connection to the first address that accepts one. The probe has the time limit.
+    pub(super) async fn connect(&self, address: &Address) -> io::Result<TcpStream> {
+        Ok(konsul_net::connect_after(self.resolve(address), Duration::MAX).await?.0)
+    }
+}
 
 /// Returns the addresses of a host, in the order of the system's resolver.
-pub(super) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
+async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
     let (host, port) = (address.host.clone(), address.port.clone());
     let here = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
     if let Ok(port) = port.parse() {
@@ -64,33 +98,4 @@ fn port_of_service(name: &str) -> io::Result<u16> {
     };
     let port = services.lines().find_map(port_in).or(usual);
     port.ok_or_else(|| io::Error::other(format!("port {name:?} is not in /etc/services")))
-}
-
-/// Opens a connection to the first address that accepts one.
-pub(super) async fn connect(address: &Address) -> io::Result<TcpStream> {
-    let found = resolve(address).await?;
-    let is_first_family = |found_address: &SocketAddr| found_address.is_ipv4() == found[0].is_ipv4();
-    let (preferred, others): (Vec<_>, Vec<_>) = found.iter().copied().partition(is_first_family);
-    if others.is_empty() {
-        return TcpStream::connect(&preferred[..]).await;
-    }
-    let refused = Notify::new();
-    let mut first = pin!(TcpStream::connect(&preferred[..]));
-    let mut second = pin!(async {
-        let _refused_or_over = timeout(HAPPY_EYEBALLS_DELAY, refused.notified()).await;
-        TcpStream::connect(&others[..]).await
-    });
-    tokio::select! {
-        connected = &mut first => match connected {
-            Ok(stream) => Ok(stream),
-            Err(error) => {
-                refused.notify_one();
-                second.await.map_err(|_other| error)
-            }
-        },
-        connected = &mut second => match connected {
-            Ok(stream) => Ok(stream),
-            Err(_other) => first.await,
-        },
-    }
 }

@@ -1,11 +1,11 @@
 //! Checks the gRPC health service (`grpc.health.v1`), and sends HTTP/2 pings. The two messages of the service have one field each,
 //! so they are encoded by hand.
 
+use super::connect::Dialer;
 use super::socket::open;
 use super::{CheckResult, ProbeResult, critical_or_exhausted};
 use crate::checks::definition::TlsVerification;
 use crate::checks::target::Address;
-use crate::tls::CheckTls;
 use bytes::{BufMut, Bytes, BytesMut};
 use hyper::header::{CONTENT_TYPE, HeaderMap, TE};
 use hyper::{Method, Request};
@@ -22,10 +22,10 @@ pub(super) async fn probe(
     address: &str,
     service: &str,
     tls: Option<&TlsVerification>,
-    files: &CheckTls,
+    dialer: &Dialer<'_>,
 ) -> ProbeResult {
     let target = if service.is_empty() { address.to_owned() } else { format!("{address}/{service}") };
-    match query_health(address, service, tls, files).await {
+    match query_health(address, service, tls, dialer).await {
         Ok(STATUS_SERVING) => Ok(CheckResult::passing(format!("gRPC check {target}: success"))),
         Ok(status) => {
             let name = STATUS_NAMES.get(usize::from(status)).unwrap_or(&"UNKNOWN");
@@ -36,15 +36,15 @@ pub(super) async fn probe(
 }
 
 /// Passes if the server answers an HTTP/2 ping.
-pub(super) async fn probe_h2_ping(address: &str, tls: Option<&TlsVerification>, files: &CheckTls) -> ProbeResult {
-    match send_ping(address, tls, files).await {
+pub(super) async fn probe_h2_ping(address: &str, tls: Option<&TlsVerification>, dialer: &Dialer<'_>) -> ProbeResult {
+    match send_ping(address, tls, dialer).await {
         Ok(()) => Ok(CheckResult::passing(format!("HTTP2 ping {address}: success"))),
         Err(error) => critical_or_exhausted(&error, format!("HTTP2 ping {address}: {error}")),
     }
 }
 
-async fn send_ping(address: &str, tls: Option<&TlsVerification>, files: &CheckTls) -> io::Result<()> {
-    let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, files, b"h2").await?;
+async fn send_ping(address: &str, tls: Option<&TlsVerification>, dialer: &Dialer<'_>) -> io::Result<()> {
+    let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, dialer, b"h2").await?;
     let (_sender, mut connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
     let mut ping = connection.ping_pong().ok_or_else(|| io::Error::other("no ping is possible"))?;
     let mut connection = std::pin::pin!(connection);
@@ -54,9 +54,14 @@ async fn send_ping(address: &str, tls: Option<&TlsVerification>, files: &CheckTl
     }
 }
 
-async fn query_health(address: &str, service: &str, tls: Option<&TlsVerification>, files: &CheckTls) -> io::Result<u8> {
+async fn query_health(
+    address: &str,
+    service: &str,
+    tls: Option<&TlsVerification>,
+    dialer: &Dialer<'_>,
+) -> io::Result<u8> {
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, files, b"h2").await?;
+    let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, dialer, b"h2").await?;
     let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
     let request = Request::builder()
         .method(Method::POST)

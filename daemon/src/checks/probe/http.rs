@@ -1,5 +1,6 @@
 //! HTTP and HTTPS checks: 2xx passes, 429 warns, every other status is critical. Each probe opens a new connection.
 
+use super::connect::Dialer;
 use super::output::OutputTail;
 use super::socket::open;
 use super::{CheckResult, ProbeResult, critical_or_exhausted};
@@ -7,7 +8,6 @@ use crate::checks::definition::{HttpProbe, TlsVerification};
 use crate::checks::target::Url;
 use crate::fetch;
 use crate::telemetry::chain;
-use crate::tls::CheckTls;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -70,12 +70,12 @@ struct ProbeResponse {
 /// the received part.
 pub(super) async fn run(
     probe: &HttpProbe,
-    files: &CheckTls,
+    dialer: &Dialer<'_>,
     timeout: Duration,
     output_bytes_max: usize,
 ) -> ProbeResult {
     let end = Instant::now() + timeout;
-    match timeout_at(end, follow_redirects(probe, files, end, output_bytes_max)).await {
+    match timeout_at(end, follow_redirects(probe, dialer, end, output_bytes_max)).await {
         // The request itself ends slightly earlier, see `follow_redirects`.
         Err(_elapsed) => Ok(CheckResult::timed_out(timeout)),
         Ok(Err(HttpError::Connect { host, source })) => {
@@ -99,7 +99,7 @@ pub(super) async fn run(
 
 async fn follow_redirects(
     probe: &HttpProbe,
-    files: &CheckTls,
+    dialer: &Dialer<'_>,
     end: Instant,
     output_bytes_max: usize,
 ) -> Result<ProbeResponse, HttpError> {
@@ -107,7 +107,7 @@ async fn follow_redirects(
     let limits = BodyLimits { deadline: end - (end - Instant::now()) / 20, output_bytes_max };
     let mut ask = ProbeRequest::of(probe)?;
     for _ in 0..=REDIRECTS_MAX {
-        let response = ask.send(probe, files, limits).await?;
+        let response = ask.send(probe, dialer, limits).await?;
         match response.location.as_deref().filter(|_| is_redirect(response.status) && !probe.disable_redirects) {
             Some(location) => ask = ask.redirected(response.status, location)?,
             None => return Ok(response),
@@ -186,10 +186,15 @@ impl ProbeRequest {
         Ok(next)
     }
 
-    async fn send(&self, probe: &HttpProbe, files: &CheckTls, limits: BodyLimits) -> Result<ProbeResponse, HttpError> {
+    async fn send(
+        &self,
+        probe: &HttpProbe,
+        dialer: &Dialer<'_>,
+        limits: BodyLimits,
+    ) -> Result<ProbeResponse, HttpError> {
         let address = &self.url.address;
         let tls = TlsVerification { skip_verify: probe.tls_skip_verify, server_name: probe.tls_server_name.clone() };
-        let stream = open(address, self.url.is_tls.then_some(&tls), files, b"http/1.1").await;
+        let stream = open(address, self.url.is_tls.then_some(&tls), dialer, b"http/1.1").await;
         let stream = stream.map_err(|source| HttpError::Connect { host: address.to_string(), source })?;
         let request = self.to_http_request()?;
         // Go's client tolerates the same deviations.

@@ -14,8 +14,10 @@ pub(super) use output::truncated;
 pub use systemd::SystemdClient;
 
 use super::definition::{Job, Probe, TlsVerification};
+use super::target::{Address, Url};
 use crate::go_format::duration;
 use crate::tls::CheckTls;
+use connect::Dialer;
 use konsul_state::CheckStatus;
 use rustix::io::Errno;
 use std::io;
@@ -62,25 +64,38 @@ fn critical_or_exhausted(error: &io::Error, output: String) -> ProbeResult {
     }
 }
 
+/// Returns the address that a probe connects to, if it has a valid one.
+fn address_of(probe: &Probe) -> Option<Address> {
+    match probe {
+        Probe::Tcp { address, .. }
+        | Probe::Grpc { address, .. }
+        | Probe::H2Ping { address, .. }
+        | Probe::Udp { address } => Address::parse(address).ok(),
+        Probe::Http(probe) => Url::parse(&probe.url).ok().map(|url| url.address),
+        Probe::Unit { .. } | Probe::Script { .. } | Probe::Ttl(_) | Probe::Alias { .. } => None,
+    }
+}
+
 /// Runs one probe. Returns `None` for types of checks that are not polled.
 pub(super) async fn run_probe(job: &Job, units: &SystemdClient, files: &CheckTls) -> Option<ProbeResult> {
     let max = job.output_bytes_max;
+    let dialer = Dialer::look_up(address_of(&job.probe), files).await;
     let look = async {
         Some(match &job.probe {
-            Probe::Tcp { address, tls } => socket::probe_tcp(address, tls.as_ref(), files).await,
+            Probe::Tcp { address, tls } => socket::probe_tcp(address, tls.as_ref(), &dialer).await,
             Probe::Grpc { address, service, tls, tls_skip_verify, tls_server_name } => {
                 let tls = tls
                     .then(|| TlsVerification { skip_verify: *tls_skip_verify, server_name: tls_server_name.clone() });
-                grpc::probe(address, service, tls.as_ref(), files).await
+                grpc::probe(address, service, tls.as_ref(), &dialer).await
             }
-            Probe::H2Ping { address, tls } => grpc::probe_h2_ping(address, tls.as_ref(), files).await,
+            Probe::H2Ping { address, tls } => grpc::probe_h2_ping(address, tls.as_ref(), &dialer).await,
             Probe::Unit { unit } => match units.status(unit).await {
                 Ok(found) => Ok(found),
                 Err(error) => Err(ProbeResourcesExhausted(format!("{unit}: systemd cannot be queried: {error}"))),
             },
             // These types use the time limit themselves, because a timeout does not always mean failure or has output.
-            Probe::Http(probe) => http::run(probe, files, job.timeout, max).await,
-            Probe::Udp { address } => socket::probe_udp(address, job.timeout).await,
+            Probe::Http(probe) => http::run(probe, &dialer, job.timeout, max).await,
+            Probe::Udp { address } => socket::probe_udp(address, &dialer, job.timeout).await,
             Probe::Script { args } => script::run(args, job.timeout, max).await,
             Probe::Ttl(_) | Probe::Alias { .. } => return None,
         })

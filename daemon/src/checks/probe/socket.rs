@@ -1,10 +1,9 @@
 //! Checks TCP connections and UDP datagrams.
 
-use super::connect::{connect, resolve};
+use super::connect::Dialer;
 use super::{CheckResult, ProbeResult, critical_or_exhausted};
 use crate::checks::definition::TlsVerification;
 use crate::checks::target::Address;
-use crate::tls::CheckTls;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,8 +13,8 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 /// Passes if the server accepts the connection and, with `tls`, completes the handshake.
-pub(super) async fn probe_tcp(address: &str, tls: Option<&TlsVerification>, files: &CheckTls) -> ProbeResult {
-    let exchange = async { open(&Address::parse(address).map_err(io::Error::other)?, tls, files, b"").await };
+pub(super) async fn probe_tcp(address: &str, tls: Option<&TlsVerification>, dialer: &Dialer<'_>) -> ProbeResult {
+    let exchange = async { open(&Address::parse(address).map_err(io::Error::other)?, tls, dialer, b"").await };
     match exchange.await {
         Ok(_connection) => Ok(CheckResult::passing(format!("TCP connect {address}: Success"))),
         Err(error) => critical_or_exhausted(&error, format!("connect to {address}: {error}")),
@@ -29,23 +28,22 @@ pub(super) type Connection = Either<TcpStream, TlsStream<TcpStream>>;
 pub(super) async fn open(
     address: &Address,
     tls: Option<&TlsVerification>,
-    files: &CheckTls,
+    dialer: &Dialer<'_>,
     protocol: &'static [u8],
 ) -> io::Result<Connection> {
-    let stream = connect(address).await?;
+    let stream = dialer.connect(address).await?;
     let Some(tls) = tls else { return Ok(Either::Left(stream)) };
     let name = if tls.server_name.is_empty() { address.name() } else { &tls.server_name };
-    files.connect(name, stream, tls.skip_verify, protocol).await.map(Either::Right)
+    dialer.tls.connect(name, stream, tls.skip_verify, protocol).await.map(Either::Right)
 }
 
 /// Passes if the server answers at one of its addresses, or does not refuse the datagram within `timeout`: most servers ignore an empty
 /// datagram.
-pub(super) async fn probe_udp(address: &str, timeout: Duration) -> ProbeResult {
+pub(super) async fn probe_udp(address: &str, dialer: &Dialer<'_>, timeout: Duration) -> ProbeResult {
     let end = Instant::now() + timeout;
     let exchange = async {
         let parsed = Address::parse(address).map_err(io::Error::other)?;
-        let found = timeout_at(end, resolve(&parsed)).await;
-        let found = found.map_err(|_elapsed| io::Error::other("the lookup of the name timed out"))??;
+        let found = dialer.resolve(&parsed).await?;
         let mut refused = None;
         for target in found {
             match timeout_at(end, send_datagram(target)).await {

@@ -404,7 +404,8 @@ async fn a_trusted_self_signed_certificate_is_refused_with_a_wrong_name_or_key_o
 async fn a_probe_of_the_ipv6_wildcard_address_reaches_an_ipv4_only_server() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port().to_string();
-    connect::connect(&crate::checks::target::Address { host: "::".to_owned(), port }).await.unwrap();
+    let tls = CheckTls::default();
+    Dialer::look_up(None, &tls).await.connect(&Address { host: "::".to_owned(), port }).await.unwrap();
 }
 
 #[tokio::test]

@@ -18,7 +18,6 @@ use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::origin;
 use crate::cluster::quorum_loss_recovery::ReportedRetainedEntry;
 use crate::cluster::token::{ProofBinding, Purpose, SignerRole, Token, TokenId, public_key, sign_proof};
-use crate::host_names;
 use crate::peer::Joiner;
 use crate::raft::{AdmitError, Consensus, Consistency, MemberStatus, ReportedClusterVersion};
 use crate::raft_types::NodeInfo;
@@ -415,7 +414,7 @@ fn check_certificate(certificate: &JoinerCertificate, name: &str) -> Result<(), 
 
 /// Checks that this leader can connect to a new node, which would receive no data otherwise.
 async fn check_peer_reachable(rpc: &str) -> Result<(), JoinDenial> {
-    let Err(cause) = host_names::connect(rpc, CONNECT_TIMEOUT).await else { return Ok(()) };
+    let Err(cause) = konsul_net::connect(rpc, CONNECT_TIMEOUT).await else { return Ok(()) };
     let why = format!(
         "the leader cannot connect to {rpc}, the address of this node for the other members ({cause}); open this port in \
          the firewalls, or set peer.advertise to an address that the members reach"

@@ -22,6 +22,7 @@
 mod certificate_files;
 mod certificate_status;
 mod cluster_ca;
+mod compromised_ca;
 mod file_watch;
 mod files;
 mod https_files;
@@ -37,6 +38,7 @@ mod validity;
 pub use certificate_files::CertificateFiles;
 pub use certificate_status::{CERTIFICATE_FAULT, CertificateStatus, OwnCertificate};
 pub use cluster_ca::{ClusterCa, ClusterCaError, StoredCa};
+pub use compromised_ca::mark_compromised_before;
 pub use file_watch::is_systemd_credential;
 pub use files::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVICE, encode_pem};
 pub use https_files::{https_expiry_warning, watch_https_files};

@@ -6,6 +6,7 @@
 //! same applies to a certificate that is not valid yet, because the clocks were ahead when it was created.
 
 use super::cluster_ca::{ClusterCa, ClusterCaError, StoredCa, host_names_of};
+use super::compromised_ca::withhold_cross_certs;
 use super::files::{IdentityError, IdentityFiles};
 use super::message::{CaRequest, CaResponse, SignedChain};
 use super::secret_sealer::SecretSealer;
@@ -162,6 +163,9 @@ impl CertificateRenewer {
 
     /// Trusts the CAs in the record, and no others.
     fn update_roots(&mut self, record: &CaRecord) {
+        if let Err(error) = withhold_cross_certs(&self.ca, record) {
+            self.log_error(&error);
+        }
         let (tls, roots, bridges) = (self.ca.tls(), record.roots(), record.cross_cert_chain());
         let Some(mut material) = tls.credentials() else { return };
         if material.roots == roots && material.cross_signed == bridges {

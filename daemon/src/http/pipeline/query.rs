@@ -163,7 +163,11 @@ async fn respond_to_offer(
 /// Returns the key under which the responses to a query are remembered, or `None` if the client's token has just become invalid. It contains
 /// the client's own rules, because the index of all permissions changes with each login of any client.
 fn request_key(context: &MemberContext, query: &QueryWithCaller) -> Option<RequestKey> {
-    let guard = query.acl_guard(&context.cluster.consensus.state().view().ok()?).ok()?;
+    let view = context.cluster.consensus.state().view().ok()?;
+    if let Some(shared) = query.for_equal_tokens(&view).ok()? {
+        return Some(RequestKey::of(&shared));
+    }
+    let guard = query.acl_guard(&view).ok()?;
     let permissions = serde_json::to_vec(&guard.agent_permissions()).expect("permissions are JSON");
     Some(RequestKey::of(&(query, permissions)))
 }

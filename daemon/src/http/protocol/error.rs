@@ -283,6 +283,11 @@ impl ApiError {
         self.status() == StatusCode::GATEWAY_TIMEOUT || self.lacks_leader()
     }
 
+    /// Returns whether the token of the client is the cause.
+    pub(crate) fn is_forbidden(&self) -> bool {
+        self.status() == StatusCode::FORBIDDEN
+    }
+
     /// Returns whether the cause is the present condition of this node, such as overload or a stop, and not the request.
     pub(crate) fn is_unavailable(&self) -> bool {
         [StatusCode::SERVICE_UNAVAILABLE, StatusCode::TOO_MANY_REQUESTS].contains(&self.status())

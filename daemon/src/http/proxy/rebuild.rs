@@ -1,31 +1,41 @@
 //! Lets servers send large responses as differences, and rebuilds them for the clients.
 
-use crate::http::limits::LiveLimits;
+use crate::http::limits::{LiveLimits, Reservation};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::gzip;
 use crate::http::protocol::headers::value;
 use crate::http::proxy::forwarded_read::ForwardedRead;
 use crate::http::workers::Workers;
+use crate::tasks::TaskTracker;
 use crate::telemetry::chain;
-use crate::upstream::difference::{DifferenceError, DifferenceReceiver, Exchange, RequestKey};
+use crate::upstream::difference::{
+    BodyDecoder, ChunkedBody, DifferenceError, DifferenceReceiver, Exchange, RequestKey,
+};
 use crate::upstream::{self, clone_if_buffered};
-use http_body_util::{BodyExt as _, Limited};
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONTENT_ENCODING, HeaderMap};
 use hyper::{Method, Request};
-use std::time::Duration;
-use tokio::time::timeout;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::{Semaphore, mpsc};
 
-/// A client gets nothing before the difference is complete, and may expect data much sooner than that of a blocking query. So on a slow
-/// link, its read is repeated after this time, and streamed.
-const NON_BLOCKING_WAIT_MAX: Duration = Duration::from_secs(2);
+/// The client of a non-blocking read may expect data soon. So a response without a base that is not complete after this time is streamed.
+const STREAM_DELAY: Duration = Duration::from_millis(500);
+/// The responses that are rebuilt at the same time. The others wait, because repeating their reads would cost the server far more.
+const REBUILDS_MAX: usize = 4;
+/// A smaller response does not wait behind large ones.
+const UNQUEUED_BYTES_MAX: usize = 64 << 10;
 
 /// Rebuilds responses. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Rebuilder {
-    pub(crate) receiver: DifferenceReceiver,
-    pub(crate) workers: Workers,
-    pub(crate) limits: LiveLimits,
+    pub(super) receiver: DifferenceReceiver,
+    workers: Workers,
+    pub(super) limits: LiveLimits,
+    slots: Arc<Semaphore>,
 }
 
 /// A read that has offered to accept a difference.
@@ -33,11 +43,30 @@ pub(super) struct OfferedRead {
     exchange: Exchange,
     /// The same read without the offer. It does not wait, because the server has already responded once.
     fallback: Request<upstream::Body>,
-    /// The time limit for receiving the difference.
-    wait_max: Duration,
+    is_blocking: bool,
+}
+
+/// A difference on its way.
+struct Download {
+    body: Incoming,
+    received: Vec<u8>,
+    _memory: Reservation,
+}
+
+impl Download {
+    /// Returns whether more may follow; `None`: the connection has failed.
+    async fn receive_more(&mut self) -> Option<bool> {
+        let Some(frame) = self.body.frame().await else { return Some(false) };
+        self.received.extend_from_slice(frame.ok()?.data_ref()?);
+        Some(true)
+    }
 }
 
 impl Rebuilder {
+    pub(crate) fn new(receiver: DifferenceReceiver, workers: Workers, limits: LiveLimits) -> Rebuilder {
+        Rebuilder { receiver, workers, limits, slots: Arc::new(Semaphore::new(REBUILDS_MAX)) }
+    }
+
     /// Adds an offer to a request, if that is a read.
     pub(super) fn offer(&self, request: &mut Request<upstream::Body>) -> Option<OfferedRead> {
         if request.method() != Method::GET {
@@ -45,49 +74,96 @@ impl Rebuilder {
         }
         let mut fallback = clone_if_buffered(request)?;
         let read = ForwardedRead::from_request(request.uri(), request.headers());
-        let wait_max = if read.is_blocking() { Duration::MAX } else { NON_BLOCKING_WAIT_MAX };
+        let is_blocking = read.is_blocking();
         let read = read.non_blocking();
         fallback.uri_mut().clone_from(read.target());
         let key = RequestKey::of(&read.digest());
         let exchange = self.receiver.offer(key, self.limits.difference_budget(), request.headers_mut());
-        Some(OfferedRead { exchange, fallback, wait_max })
+        Some(OfferedRead { exchange, fallback, is_blocking })
     }
 
-    /// Returns the body for the client, and sets its coding in `headers`. If the difference is incomplete, late or damaged, or if there is no
-    /// memory for the body, returns the request that has to be sent instead.
+    /// Returns the body for the client, and sets its coding in `headers`. A body of at most `whole_max` bytes is never streamed. If the
+    /// difference is incomplete or damaged, or if there is no memory for the body, returns the request that has to be sent instead.
     pub(super) async fn rebuild(
         &self,
         read: OfferedRead,
         headers: &mut HeaderMap,
         difference: Incoming,
+        (whole_max, tasks): (usize, &TaskTracker),
     ) -> Result<Body, Box<Request<upstream::Body>>> {
-        let accepts_gzip = gzip::is_accepted_by(read.fallback.headers());
-        let Some(body) = self.receive(read.exchange, difference, read.wait_max, accepts_gzip).await else {
-            return Err(Box::new(read.fallback));
+        let OfferedRead { exchange, fallback, is_blocking } = read;
+        let accepts_gzip = gzip::is_accepted_by(fallback.headers());
+        headers.remove(CONTENT_ENCODING);
+        let rebuilt = async {
+            let length = usize::try_from(difference.size_hint().exact()?).ok()?;
+            let memory = self.limits.reserve_spare(length)?;
+            let mut download = Download { body: difference, received: Vec::with_capacity(length), _memory: memory };
+            let began = Instant::now();
+            while download.receive_more().await? {
+                if !is_blocking
+                    && began.elapsed() > STREAM_DELAY
+                    && let Some((body_bytes, decoder)) = exchange.begin_stream(&download.received)
+                    && body_bytes > whole_max
+                {
+                    let (pieces, body) = mpsc::channel(1);
+                    tasks.spawn(self.clone().stream(exchange, download, decoder, pieces));
+                    return Some(Body::Stream(body));
+                }
+            }
+            let read = move |body: &ChunkedBody| if accepts_gzip { body.to_gzip() } else { body.to_vec() };
+            let body = self.apply(exchange, download, read).await?;
+            if accepts_gzip {
+                headers.insert(CONTENT_ENCODING, value::ENCODING_GZIP);
+            }
+            Some(Body::from(body))
         };
-        if accepts_gzip {
-            headers.insert(CONTENT_ENCODING, value::ENCODING_GZIP);
-        } else {
-            headers.remove(CONTENT_ENCODING);
-        }
-        Ok(Body::from(body))
+        rebuilt.await.ok_or_else(|| Box::new(fallback))
     }
 
-    async fn receive(
+    /// Sends the body while it arrives, and keeps it as the next base. The response ends only after its digest was verified.
+    async fn stream(
+        self,
+        exchange: Exchange,
+        mut download: Download,
+        mut decoder: BodyDecoder,
+        pieces: mpsc::Sender<io::Result<Bytes>>,
+    ) {
+        let sent = async {
+            let mut has_more = true;
+            loop {
+                let before = decoder.position();
+                let piece = decoder.next_piece(&download.received).inspect_err(log_damage).ok()?;
+                if !piece.is_empty() {
+                    pieces.send(Ok(piece.into())).await.ok()?;
+                } else if decoder.position() > before {
+                    continue;
+                } else if has_more {
+                    has_more = download.receive_more().await?;
+                } else {
+                    return self.apply(exchange, download, |_| ()).await;
+                }
+            }
+        };
+        let is_complete = tokio::select! {
+            sent = sent => sent.is_some(),
+            () = pieces.closed() => return,
+        };
+        if !is_complete {
+            drop(pieces.send(Err(io::Error::other("the response of the server is incomplete or damaged"))).await);
+        }
+    }
+
+    async fn apply<T: Send + 'static>(
         &self,
         exchange: Exchange,
-        encoded: Incoming,
-        wait_max: Duration,
-        accepts_gzip: bool,
-    ) -> Option<Vec<u8>> {
-        let encoded_bytes = usize::try_from(encoded.size_hint().exact()?).ok()?;
-        let _for_difference = self.limits.reserve_spare(encoded_bytes)?;
-        let encoded = timeout(wait_max, Limited::new(encoded, encoded_bytes).collect()).await.ok()?.ok()?.to_bytes();
-        let difference = exchange.parse(&encoded).inspect_err(log_damage).ok()?;
+        download: Download,
+        read: impl FnOnce(&ChunkedBody) -> T + Send + 'static,
+    ) -> Option<T> {
+        let difference = exchange.parse(&download.received.into()).inspect_err(log_damage).ok()?;
         let body_bytes = difference.body_bytes;
+        let _slot = if body_bytes > UNQUEUED_BYTES_MAX { self.slots.acquire().await.ok() } else { None };
         let _for_body = self.limits.reserve_spare(body_bytes)?;
-        let apply =
-            move || exchange.apply(difference, |body| if accepts_gzip { body.to_gzip() } else { body.to_vec() });
+        let apply = move || exchange.apply(difference, read);
         self.workers.run_unless_small(body_bytes, apply).await?.inspect_err(log_damage).ok()
     }
 }

@@ -203,7 +203,14 @@ impl Relay {
                 break (head, self.receive_body(body, whole_max, is_read).await?);
             };
             // On the heap, so that a query stays small while it waits.
-            match Box::pin(self.shared.rebuilder.rebuild(read, &mut head.headers, body)).await {
+            match Box::pin(self.shared.rebuilder.rebuild(
+                read,
+                &mut head.headers,
+                body,
+                (whole_max, &self.shared.tasks),
+            ))
+            .await
+            {
                 Ok(body) => break (head, body),
                 Err(fallback) => request = *fallback,
             }

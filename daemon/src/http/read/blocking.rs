@@ -3,7 +3,7 @@
 //! A query waits until the index of its topics is greater than `seen`. Waiting is level-triggered: read, sleep, read again. So a lost
 //! wake-up delays the response by at most `wait`, and never makes it wrong.
 //!
-//! Clients that wait with equal queries form a group. A change wakes the task of the group, which reads and encodes the response once and
+//! Clients that wait with equal queries and equal permissions form a group. A change wakes the task of the group, which reads and encodes the response once and
 //! then wakes the clients. So the thread that publishes changes wakes only one task, regardless of the number of waiting clients.
 //!
 //! The threads for large responses open a large response once per group, and all clients of the group read the same view. Afterwards, the
@@ -19,15 +19,15 @@ use crate::http::read::reader::{FinishedRead, LargeQueryReader};
 use crate::metrics::HttpMetrics;
 use crate::raft::{self, Consensus, Consistency, ReadError, ReadPermit};
 use crate::tasks::TaskTracker;
-use crate::watch::{LastChangeTracker, Watch};
+use crate::watch::{LastChangeTracker, Topic, Watch};
 use konsul_api::sync::lock;
 use konsul_api::time::millis;
-use konsul_state::Index;
+use konsul_state::{Index, WatchKind};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -41,6 +41,13 @@ const LARGE_READ_START_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of clients that are answered at the same time after a change. Thousands may wait for the same key, and requests that do not
 /// wait would be queued behind all of them.
 const CONCURRENT_RESPONSES_MAX: usize = 64;
+
+/// The large responses that are read at the same time. One change ends the queries of all groups, and if all were begun together, the memory
+/// would be full before the first response is sent.
+const LARGE_READS_MAX: usize = 8;
+/// How long such a read waits for earlier responses to leave the memory. Their clients may have stalled.
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(10);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A node without a leader for this long ends its blocking queries, because it may miss changes. An election takes less time.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,6 +75,7 @@ struct GroupReader {
     reader: LargeQueryReader,
     /// The cost of large responses by query, as long as one is written or the query is throttled.
     throttles: Arc<Mutex<ThrottleByQuery>>,
+    large_read_slots: Arc<Semaphore>,
 }
 
 type ThrottleByQuery = HashMap<QueryWithCaller, Arc<QueryThrottle>>;
@@ -123,7 +131,11 @@ impl BlockingQueries {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> BlockingQueries {
-        let looker = GroupReader { reader, throttles: Arc::default() };
+        let looker = GroupReader {
+            reader,
+            throttles: Arc::default(),
+            large_read_slots: Arc::new(Semaphore::new(LARGE_READS_MAX)),
+        };
         let response_permits = Semaphore::new(CONCURRENT_RESPONSES_MAX);
         let leaderless_signal = Arc::<Notify>::default();
         let looking = monitor_leader(looker.consensus().clone(), leaderless_signal.clone());
@@ -160,7 +172,41 @@ impl BlockingQueries {
         seen: u64,
         wait: Duration,
     ) -> Result<FinishedRead, ApiError> {
-        let over = sleep_until(Instant::now() + wait);
+        let end = Instant::now() + wait;
+        let consensus = self.reader.consensus();
+        // A loss of permissions wakes every topic, and no key has this name.
+        let mut revocations = consensus.watches().subscribe(vec![Topic::key(WatchKind::Kv, b"")]);
+        let for_equal_tokens = || Ok::<_, ApiError>(query.for_equal_tokens(&consensus.view(permit)?)?);
+        if let Some(shared) = for_equal_tokens()? {
+            let has_same_permissions = || for_equal_tokens().is_ok_and(|present| present.as_ref() == Some(&shared));
+            let until_changed = async {
+                while has_same_permissions() {
+                    revocations.changed().await;
+                }
+            };
+            tokio::select! {
+                biased;
+                read = Box::pin(self.wait_in_group(shared.clone(), permit, seen, end)) => match read {
+                    Ok(read) if has_same_permissions() => return Ok(read),
+                    Err(error) if !error.is_forbidden() => return Err(error),
+                    // A refusal has to name the client's own token.
+                    Ok(_) | Err(_) => {}
+                },
+                () = until_changed => {}
+            }
+        }
+        drop(revocations);
+        self.wait_in_group(query, permit, seen, end).await
+    }
+
+    async fn wait_in_group(
+        &self,
+        query: QueryWithCaller,
+        permit: &ReadPermit,
+        seen: u64,
+        end: Instant,
+    ) -> Result<FinishedRead, ApiError> {
+        let over = sleep_until(end);
         tokio::pin!(over);
         let member = self.admit_to_group(query)?;
         if let Some(rested) = self.reader.throttled_until(&member.group.query) {
@@ -313,6 +359,7 @@ impl GroupReader {
         {
             return Ok(FinishedRead { state_index: *state_index, index: *index, response: QueryResponse::Large(view) });
         }
+        let _slot = self.wait_for_large_read_slot().await;
         // Each member has a permit, and the current state of this node is newer than all of them.
         let permit = self.consensus().permit(Consistency::Stale).await?;
         let opened = self.reader.read_in_steps(group.query.clone(), permit, self.throttle_for(&group.query)).await?;
@@ -327,6 +374,16 @@ impl GroupReader {
             view: Arc::downgrade(view),
         });
         Ok(opened)
+    }
+
+    async fn wait_for_large_read_slot(&self) -> Option<SemaphorePermit<'_>> {
+        let end = Instant::now() + MEMORY_WAIT_MAX;
+        let slot = self.large_read_slots.acquire().await.ok();
+        let limits = &self.reader.limits;
+        while limits.reserved_bytes() > limits.memory_bytes_max() / 3 * 2 && Instant::now() < end {
+            sleep(MEMORY_POLL_INTERVAL).await;
+        }
+        slot
     }
 
     /// Returns the total cost of responses to this query.

@@ -33,6 +33,15 @@ impl QueryWithCaller {
         self.acl.guard_for(&self.query.effective_caller(&self.caller, view), view)
     }
 
+    /// Returns the same query for all tokens with the client's present permissions, if they can share its response.
+    pub(crate) fn for_equal_tokens(&self, view: &View) -> Result<Option<QueryWithCaller>, AccessError> {
+        if self.query.executed_prepared_query().is_some() {
+            return Ok(None);
+        }
+        let caller = self.acl.caller_for_equal_tokens(&self.caller, view)?;
+        Ok(caller.map(|caller| QueryWithCaller { query: Arc::clone(&self.query), caller, acl: self.acl.clone() }))
+    }
+
     /// Calls [`Query::read_inline`], and marks a response from which the client's lack of permissions has removed elements. `guard` must be
     /// created for this call.
     pub(crate) fn read_inline(

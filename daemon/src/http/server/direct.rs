@@ -12,6 +12,7 @@
 //! `PUT`, a supported path, and no headers about the connection. The pipeline produces the responses, as for all requests. This module does
 //! not depend on keys, consistency or rate limits.
 
+use super::abandoned::Presence;
 use super::direct_stream::{DirectStream, SendTimeout};
 use super::{AllowedRequests, Server, half_close};
 use crate::http::protocol::body::Body;
@@ -102,6 +103,10 @@ pub(super) async fn serve<W: DirectStream>(
         let Some((parts, head_bytes, body_bytes)) = parse_supported_request(&unread, served) else {
             return ServeOutcome::HandOff(stream, unread.freeze());
         };
+        // The other path finds out whether the client has given up.
+        if parts.method == Method::PUT && Presence::of(stream.socket(), true) != Presence::Waiting {
+            return ServeOutcome::HandOff(stream, unread.freeze());
+        }
         unread.advance(head_bytes);
         let body = unread.split_to(body_bytes).freeze();
         if unread.is_empty() {

@@ -1,11 +1,13 @@
 //! The connections that `direct` serves, with or without TLS. This module does not depend on HTTP.
 
+use super::abandoned::ClientSocket;
 use super::timeouts::BUFFER_SETTLE_TIME;
 use bytes::BytesMut;
 use futures_util::FutureExt as _;
 use konsul_api::number::to_u64;
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
+use std::os::fd::BorrowedFd;
 use std::pin::Pin;
 use std::task::{Poll, ready};
 use std::time::Duration;
@@ -18,7 +20,7 @@ use tokio_rustls::server::TlsStream;
 const READ_CHUNK_BYTES: usize = 2048;
 
 /// A connection that holds no buffer between requests.
-pub(super) trait DirectStream: Send {
+pub(super) trait DirectStream: ClientSocket + Send {
     /// Returns when [`DirectStream::read_available`] has a result, which may be that the client has closed its side.
     fn readable(&mut self) -> impl Future<Output = io::Result<()>> + Send;
 
@@ -108,6 +110,12 @@ impl TlsConnection {
     pub(super) fn into_stream(self) -> TlsStream<TcpStream> {
         debug_assert!(self.read_ahead.is_none(), "what was read has to be taken first");
         self.stream
+    }
+}
+
+impl ClientSocket for TlsConnection {
+    fn socket(&self) -> BorrowedFd<'_> {
+        self.stream.socket()
     }
 }
 

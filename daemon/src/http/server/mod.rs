@@ -1,5 +1,6 @@
 //! Accepts, limits, serves and drains connections. This module does not depend on routes or keys.
 
+mod abandoned;
 mod admin_socket;
 mod admission;
 mod agent_port;
@@ -22,11 +23,13 @@ use crate::http::limits::LiveLimits;
 use crate::http::pipeline::{self, RouteMetrics};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::{Client, PortKind};
+use crate::http::protocol::error::ApiError;
 use crate::http::protocol::upload::{self, UnreadBody};
 use crate::metrics::RefusalCounters;
 use crate::peer::AgentConnection;
 use crate::tasks::TaskTracker;
 use crate::tls::ApiServerTls;
+use abandoned::{BUFFERED_BODY_BYTES_MAX, ClientSocket};
 use admission::{ConnectionLimiter, ConnectionSlot, LimitReached};
 use bytes::Bytes;
 use direct::ServeOutcome;
@@ -438,10 +441,18 @@ struct RequestHandler<'c, S> {
     has_unread_body: AtomicBool,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> RequestHandler<'_, S> {
+impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
     async fn handle(&self, request: Request<Incoming>) -> Response<Body> {
         let _answering = self.head_timer.begin_request();
         let _busy = self.stream.begin_request().await;
+        let is_body_buffered = request.body().size_hint().upper().is_some_and(|bytes| bytes <= BUFFERED_BODY_BYTES_MAX);
+        if !request.method().is_safe() && !self.stream.is_client_waiting(is_body_buffered).await {
+            tracing::debug!(client = %self.client, "a request was not started, because its client has given up");
+            let mut response =
+                ApiError::timed_out("the request was not started, because its client has left").to_response(false);
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            return response;
+        }
         let has_body = !request.body().is_end_stream();
         let may_wait = !has_body && half_close::is_blocking_query(request.uri());
         let is_last = self.allowed_requests == AllowedRequests::Probes && !probe_thread::is_probe(request.uri().path());
@@ -473,7 +484,7 @@ async fn serve_connection<S>(
     client: Client,
     allowed_requests: AllowedRequests,
 ) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    S: AsyncRead + AsyncWrite + Unpin + ClientSocket + Send + 'static,
 {
     let (clock, sending) = (RequestHeadTimer::new(), SendTimer::new());
     let io = TokioIo::new(TimedStream::new(before, stream.clone(), clock.clone(), sending.clone()));

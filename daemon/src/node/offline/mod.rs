@@ -4,6 +4,7 @@
 //! konsulctl runs the daemon's program for this, because only the daemon can read a state: an archive is verified by restoring it,
 //! not by a second implementation of the format.
 
+mod apply_units;
 mod archive;
 mod data;
 mod discarded_writes;
@@ -47,6 +48,7 @@ pub fn run(work: &OfflineCommand, args: &Args) -> ExitCode {
         OfflineCommand::Data(work) => data::run(work, args),
         OfflineCommand::Archive(work) => archive::run(work),
         OfflineCommand::Units { dir } => units::run(dir, args),
+        OfflineCommand::ApplyUnits => apply_units::run(args),
         OfflineCommand::Manual { dir } => man_pages::run(dir),
     }
 }

@@ -7,7 +7,6 @@ use crate::cluster::identity::IdentityFiles;
 use crate::cluster::new_node::sealing_keys;
 use crate::cluster::quorum_loss_recovery::{ExcludedMember, QuorumLossRecovery};
 use crate::config::Config;
-use crate::host_names;
 use crate::metrics::PeerMetrics;
 use crate::node::build::{self, TransportError};
 use crate::node::member_probe::probe;
@@ -87,7 +86,7 @@ pub(super) fn require_lost_majority(config: &Config, archive: &Header) -> Comman
                 !matches!(probe(pool, &member.rpc).await, SurveyReply::Silent(_) | SurveyReply::Unreachable(_))
             }
             // This host may get its certificates only after the restore. Until then, an open port counts as a member.
-            None => host_names::connect(&member.rpc, CONNECT_TIMEOUT).await.is_ok(),
+            None => konsul_net::connect(&member.rpc, CONNECT_TIMEOUT).await.is_ok(),
         };
         is_running.then(|| member.name.clone())
     };

@@ -40,18 +40,44 @@ struct HostProperties {
     has_consul: bool,
 }
 
+/// A condition that is never met.
+const DISABLED_UNIT: &str = "[Unit]\nConditionPathExists=!/\n";
+
+/// What the generator writes for this host.
+pub(super) struct GeneratedUnits {
+    /// The path of each drop-in, relative to the directory of units, and its text.
+    pub(super) drop_ins: Vec<(String, String)>,
+}
+
+impl GeneratedUnits {
+    fn of(config: Result<&Config, &str>) -> GeneratedUnits {
+        // Every user may read units.
+        umask(Mode::WGRP | Mode::WOTH);
+        let host = HostProperties {
+            encrypted_credentials: encrypted_credentials(Path::new("/etc/credstore.encrypted")),
+            has_consul: is_enabled(Path::new("/"), "consul.service"),
+        };
+        GeneratedUnits { drop_ins: drop_ins(config, &host) }
+    }
+
+    /// Returns whether the configuration has an address for the socket unit with this name.
+    pub(super) fn opens_socket(&self, name: &str) -> bool {
+        let dir = format!("{name}.socket.d/");
+        !self.drop_ins.iter().any(|(path, text)| path.starts_with(&dir) && text.ends_with(DISABLED_UNIT))
+    }
+}
+
+pub(super) fn generate_if_valid(args: &Args) -> Option<GeneratedUnits> {
+    Some(GeneratedUnits::of(Ok(&Config::load_for_units(args).ok()?)))
+}
+
 /// Writes the drop-ins for this host into the directory for generated units.
 pub(super) fn run(dir: &Path, args: &Args) -> ExitCode {
-    // Every user may read units.
-    umask(Mode::WGRP | Mode::WOTH);
-    let host = HostProperties {
-        encrypted_credentials: encrypted_credentials(Path::new("/etc/credstore.encrypted")),
-        has_consul: is_enabled(Path::new("/"), "consul.service"),
-    };
     let config = Config::load_for_units(args).map_err(|error| chain(&error));
+    let generated = GeneratedUnits::of(config.as_ref().map_err(String::as_str));
     let systemd = systemd_version().unwrap_or(SYSTEMD_VERSION_MIN);
     let credentials = credential_drop_ins(&shipped_services(Path::new("/")), systemd);
-    for (name, text) in drop_ins(config.as_ref().map_err(String::as_str), &host).into_iter().chain(credentials) {
+    for (name, text) in generated.drop_ins.into_iter().chain(credentials) {
         if let Err(error) = write_drop_in(&dir.join(&name), &text) {
             // The boot continues without this drop-in.
             telemetry::print_before_logging(&format!("write {name}: {error}"));
@@ -61,7 +87,7 @@ pub(super) fn run(dir: &Path, args: &Args) -> ExitCode {
 }
 
 #[expect(clippy::disallowed_methods, reason = "on tmpfs, created at each boot, and read when this has ended")]
-fn write_drop_in(path: &Path, text: &str) -> io::Result<()> {
+pub(super) fn write_drop_in(path: &Path, text: &str) -> io::Result<()> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir)?;
     }
@@ -177,9 +203,8 @@ fn header_comment(config: Result<&Config, &str>) -> String {
 /// disabled.
 fn listen_directives(addresses: &[SocketAddr], kinds: &[&str]) -> String {
     if addresses.is_empty() {
-        // This condition is never met. A socket without an address would be an error, but a cluster of one has no port for other
-        // nodes, and DNS may be off.
-        return "[Unit]\nConditionPathExists=!/\n".to_owned();
+        // A socket without an address would be an error, but a cluster of one has no port for other nodes, and DNS may be off.
+        return DISABLED_UNIT.to_owned();
     }
     let line = |address: &SocketAddr| kinds.iter().map(|kind| format!("{kind}={address}\n")).collect::<String>();
     // Removes the addresses of the shipped unit.

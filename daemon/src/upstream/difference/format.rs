@@ -14,7 +14,7 @@ use bytes::Bytes;
 use konsul_state::{DecodeError, Reader, Writer};
 use std::ops::Range;
 use std::sync::Arc;
-use zstd::zstd_safe::{self, CCtx, CParameter, DCtx};
+use zstd::zstd_safe::{self, CCtx, CParameter, DCtx, InBuffer, OutBuffer};
 
 const COPY_TAG: u8 = 0;
 const NEW_TAG: u8 = 1;
@@ -47,7 +47,7 @@ enum Step {
 
 /// A received difference whose steps are within the base and the limits.
 pub(crate) struct Difference {
-    digest: Digest,
+    pub(super) digest: Digest,
     base: Option<Arc<ChunkedBody>>,
     steps: Vec<Step>,
     frame: Bytes,
@@ -185,6 +185,38 @@ impl Difference {
         }
         let body = pool.join(chunks);
         if body.digest == self.digest { Ok(body) } else { Err(DifferenceError::WrongDigest) }
+    }
+}
+
+/// Decodes a difference without a base while it arrives. Its frame is the whole body. The result is not verified.
+pub(crate) struct BodyDecoder {
+    context: DCtx<'static>,
+    /// The position of the next input in the difference.
+    position: usize,
+    remaining_bytes: usize,
+}
+
+impl BodyDecoder {
+    pub(super) fn new(beginning: &Difference) -> BodyDecoder {
+        let position = beginning.encoded_bytes - beginning.frame.len();
+        BodyDecoder { context: DCtx::create(), position, remaining_bytes: beginning.body_bytes }
+    }
+
+    pub(crate) fn position(&self) -> usize {
+        self.position
+    }
+
+    /// Returns the next piece of the body, which is empty if more of the difference is needed. `received`: all of it that has arrived.
+    pub(crate) fn next_piece(&mut self, received: &[u8]) -> Result<Vec<u8>, DifferenceError> {
+        let mut piece = Vec::with_capacity(DCtx::out_size());
+        if self.remaining_bytes > 0 {
+            let mut input = InBuffer::around(&received[self.position..]);
+            let decoded = self.context.decompress_stream(&mut OutBuffer::around(&mut piece), &mut input);
+            decoded.map_err(|code| DifferenceError::Decompress { why: zstd_safe::get_error_name(code) })?;
+            self.position += input.pos();
+            self.remaining_bytes = self.remaining_bytes.checked_sub(piece.len()).ok_or(DifferenceError::TooLarge)?;
+        }
+        Ok(piece)
     }
 }
 

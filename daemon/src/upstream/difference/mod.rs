@@ -13,7 +13,8 @@ mod receiver;
 mod sender;
 mod store;
 
-pub(crate) use format::DifferenceError;
+pub(crate) use chunks::ChunkedBody;
+pub(crate) use format::{BodyDecoder, DifferenceError};
 pub(crate) use offer::{BYTES_MAX_HEADER, Offer, is_difference, mark_as_difference};
 pub(crate) use receiver::{DifferenceReceiver, Exchange};
 pub(crate) use sender::{DifferenceSender, ReadKind, SharedDigest};

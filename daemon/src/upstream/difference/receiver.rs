@@ -1,18 +1,21 @@
 //! The side that requests: it remembers the last body for each request, and verifies each result.
 
 use super::chunks::ChunkedBody;
-use super::format::{Difference, DifferenceError};
+use super::format::{BodyDecoder, Difference, DifferenceError};
 use super::offer::Offer;
 use super::store::{Budget, RequestKey, Store};
 use crate::metrics::DifferenceMetrics;
 use bytes::Bytes;
 use hyper::header::HeaderMap;
-use std::sync::Arc;
+use konsul_api::sync::lock;
+use std::sync::{Arc, Mutex, Weak};
 
 /// Rebuilds responses from differences. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct DifferenceReceiver {
     bodies: Arc<Store<ChunkedBody>>,
+    /// The body that was verified last. The watchers of one change get it one after the other, each with its own token.
+    newest: Arc<Mutex<Weak<ChunkedBody>>>,
     metrics: DifferenceMetrics,
 }
 
@@ -27,7 +30,11 @@ pub(crate) struct Exchange {
 
 impl DifferenceReceiver {
     pub(crate) fn new(metrics: DifferenceMetrics) -> DifferenceReceiver {
-        DifferenceReceiver { bodies: Arc::new(Store::new(metrics.memory_bytes.clone())), metrics }
+        DifferenceReceiver {
+            bodies: Arc::new(Store::new(metrics.memory_bytes.clone())),
+            newest: Arc::default(),
+            metrics,
+        }
     }
 
     /// Adds an offer to the headers of a request. It names the last body for this key.
@@ -50,6 +57,13 @@ impl Exchange {
         Difference::parse(encoded, self.base.as_ref(), self.budget.body_bytes_max()).inspect_err(|_| self.reject())
     }
 
+    /// Returns the length of the body and a decoder for it, if `received` begins a difference without a base.
+    pub(crate) fn begin_stream(&self, received: &[u8]) -> Option<(usize, BodyDecoder)> {
+        let difference =
+            Difference::parse(&Bytes::copy_from_slice(received), None, self.budget.body_bytes_max()).ok()?;
+        Some((difference.body_bytes, BodyDecoder::new(&difference)))
+    }
+
     /// Returns what `read` makes of the verified body, and remembers the body for the next request. After an error, the caller has to
     /// repeat its request without an offer.
     pub(crate) fn apply<T>(
@@ -57,11 +71,16 @@ impl Exchange {
         difference: Difference,
         read: impl FnOnce(&ChunkedBody) -> T,
     ) -> Result<T, DifferenceError> {
-        let DifferenceReceiver { bodies, metrics } = &self.receiver;
-        let body = difference.apply(&bodies.pool).inspect_err(|_| self.reject())?;
+        let DifferenceReceiver { bodies, newest, metrics } = &self.receiver;
+        let known = lock(newest).upgrade().filter(|known| known.digest == difference.digest);
+        let body = match known {
+            Some(known) => known,
+            None => Arc::new(difference.apply(&bodies.pool).inspect_err(|_| self.reject())?),
+        };
+        *lock(newest) = Arc::downgrade(&body);
         metrics.count(difference.has_base(), body.length.saturating_sub(difference.encoded_bytes));
         let result = read(&body);
-        bodies.replace(self.key, Some(Arc::new(body)));
+        bodies.replace(self.key, Some(body));
         // Both refer to the base, which would still count.
         drop((difference, self.base));
         bodies.evict_to(self.budget);

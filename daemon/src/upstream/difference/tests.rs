@@ -331,3 +331,23 @@ fn a_difference_in_the_first_format_is_applied() {
     let encoded = [&digest[..], &[1, 2, 0, 0, 1, 1, 3], b"\x28\xb5\x2f\xfd\x20\x03\x19\0\0new"].concat();
     assert!(receive(receiver.request("list").0, &encoded.into()).unwrap() == [&first[..64 << 10], b"new"].concat());
 }
+
+#[test]
+fn a_difference_without_a_base_is_decoded_while_it_arrives() {
+    let (sender, receiver) =
+        (Side::new(DifferenceSender::new, Budget::MAX), Side::new(DifferenceReceiver::new, Budget::MAX));
+    let mut rng = SmallRng::seed_from_u64(1);
+    let body: Vec<u8> = (0..1 << 20).map(|_| rng.random_range(b'a'..=b'z')).collect();
+    let (exchange, offer) = receiver.request(1);
+    let encoded = sender.role.encode(RequestKey::of(&1), offer, &body, &SharedDigest::default(), Budget::MAX);
+    assert!(exchange.begin_stream(&encoded[..40]).is_none(), "the steps are incomplete");
+    let (body_bytes, mut decoder) = exchange.begin_stream(&encoded[..encoded.len() / 2]).unwrap();
+    let mut decoded = Vec::new();
+    for received in [&encoded[..encoded.len() / 2], &encoded] {
+        let before = decoded.len();
+        let pieces = std::iter::repeat_with(|| decoder.next_piece(received).unwrap());
+        decoded.extend(pieces.take_while(|piece| !piece.is_empty()).flatten());
+        assert!(decoded.len() > before);
+    }
+    assert!(decoded == body && body_bytes == body.len());
+}

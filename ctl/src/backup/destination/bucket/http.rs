@@ -8,8 +8,9 @@ use crate::client::{connection, tls};
 use async_trait::async_trait;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::{StatusCode, http::response::Parts};
+use hyper::{StatusCode, Uri, http::response::Parts};
 use konsul_api::{error::error_and_causes, error::root_cause_text};
+use konsul_net::WebProxy;
 use object_store::{
     ClientOptions,
     client::{
@@ -18,7 +19,7 @@ use object_store::{
 };
 use rustls::ClientConfig;
 use std::{
-    io,
+    env, io,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -36,6 +37,22 @@ pub(super) struct Connector {
     pub(super) progress: Arc<TransferProgress>,
     /// The address of the instance's metadata. Outside of EC2 nothing answers there, and a retry does not help.
     pub(super) metadata_url: String,
+    pub(super) is_metadata_disabled: bool,
+    pub(super) proxy: WebProxy,
+}
+
+impl Connector {
+    /// Returns whether the address is that of the instance's metadata, or of the keys of a container. No proxy can reach them.
+    fn is_on_this_machine(&self, uri: &Uri) -> bool {
+        let is_link_local =
+            uri.host().is_some_and(|host| host.starts_with("169.254.") || host.starts_with("[fd00:ec2:"));
+        let of_container = env::var("AWS_CONTAINER_CREDENTIALS_FULL_URI").is_ok_and(|url| *uri == *url);
+        is_link_local || of_container || self.is_metadata(uri)
+    }
+
+    fn is_metadata(&self, uri: &Uri) -> bool {
+        uri.to_string().starts_with(&format!("{}/latest/", self.metadata_url))
+    }
 }
 
 impl HttpConnector for Connector {
@@ -55,6 +72,10 @@ struct HttpTransport {
 impl HttpService for HttpTransport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let uri = request.uri().clone();
+        if self.connector.is_metadata_disabled && self.connector.is_metadata(&uri) {
+            let why = "there are no keys, and AWS_EC2_METADATA_DISABLED forbids those of the instance";
+            return Err(HttpError::new_boxed(HttpErrorKind::Unknown, why.into()));
+        }
         let response = time::timeout(REQUEST_TIMEOUT, self.exchange(request)).await;
         let response = response.unwrap_or_else(|elapsed| Err(HttpError::new(HttpErrorKind::Timeout, elapsed)));
         let host = uri.authority().map_or("", |authority| authority.as_str());
@@ -64,6 +85,11 @@ impl HttpService for HttpTransport {
                     // Returned as a response, it would be retried, like every status of 500 or above.
                     return Err(HttpError::new(HttpErrorKind::Unknown, what));
                 }
+                if let Some(refusal) = Refusal::from_response(head.status, &body)
+                    && !self.connector.is_on_this_machine(&uri)
+                {
+                    return Err(HttpError::new(HttpErrorKind::Unknown, refusal));
+                }
                 if head.status.is_server_error() || head.status == StatusCode::TOO_MANY_REQUESTS {
                     self.connector.progress.report_retry(host, &format!("answers {}", head.status));
                 }
@@ -71,15 +97,32 @@ impl HttpService for HttpTransport {
                 Ok(HttpResponse::from_parts(head, body))
             }
             Err(error) if error.kind() == HttpErrorKind::Unknown => Err(error),
-            Err(error) if uri.to_string().starts_with(&self.connector.metadata_url) => {
-                Err(HttpError::new(HttpErrorKind::Unknown, error))
-            }
+            Err(error) if self.connector.is_metadata(&uri) => Err(HttpError::new(HttpErrorKind::Unknown, error)),
             Err(error) => {
                 self.connector.progress.report_retry(host, &root_cause_text(&error));
                 // An error of this kind is retried for every method.
                 Err(HttpError::new(HttpErrorKind::Request, error))
             }
         }
+    }
+}
+
+/// A response that other keys may change. S3 answers 400 to expired ones, and names no reason in the response to `HEAD`.
+#[derive(Debug, thiserror::Error)]
+#[error("the store answers {status}{}{body}", if body.is_empty() { "" } else { ": " })]
+pub(super) struct Refusal {
+    status: StatusCode,
+    body: String,
+}
+
+impl Refusal {
+    fn from_response(status: StatusCode, body: &[u8]) -> Option<Self> {
+        let is_refusal = [StatusCode::BAD_REQUEST, StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&status);
+        is_refusal.then(|| Self { status, body: String::from_utf8_lossy(body).into_owned() })
+    }
+
+    pub(super) fn is_cause_of(error: &object_store::Error) -> bool {
+        error_and_causes(error).any(|error| error.is::<Self>())
     }
 }
 
@@ -110,13 +153,14 @@ impl UnsupportedFeature {
 impl HttpTransport {
     async fn exchange(&self, request: HttpRequest) -> Result<(Parts, Bytes), HttpError> {
         let broken = |error: hyper::Error| HttpError::new(HttpErrorKind::Interrupted, error);
-        let stream = connection::connect_external(request.uri(), CONNECT_TIMEOUT, || self.tls()).await;
-        let stream = stream.map_err(|error| match error.downcast::<io::Error>() {
+        let direct = WebProxy::default();
+        let proxy = if self.connector.is_on_this_machine(request.uri()) { &direct } else { &self.connector.proxy };
+        let stream = connection::connect_external(request.uri(), proxy, CONNECT_TIMEOUT, || self.tls()).await;
+        let (stream, form) = stream.map_err(|error| match error.downcast::<io::Error>() {
             Ok(error) => HttpError::new(HttpErrorKind::Connect, error),
             Err(error) => HttpError::new_boxed(HttpErrorKind::Unknown, error.into()),
         })?;
-        let request =
-            connection::to_origin_form(request).map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
+        let request = form.apply(request).map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
         let (mut sender, _driver) = connection::start_http(stream).await.map_err(broken)?;
         let (head, body) = sender.send_request(request).await.map_err(broken)?.into_parts();
         let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;

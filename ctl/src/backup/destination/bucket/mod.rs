@@ -13,7 +13,7 @@ mod variables;
 use crate::{exit::precondition_error, file::ScratchFile, output::Output};
 use anyhow::{Context as _, anyhow};
 use futures_util::TryStreamExt as _;
-use http::UnsupportedFeature;
+use http::{Refusal, UnsupportedFeature};
 use konsul_api::number::to_u64;
 use object_store::{
     BackoffConfig, MultipartUpload, ObjectStore as _, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig,
@@ -127,8 +127,12 @@ impl Bucket {
         let builder = variables.builder();
         variables::check_endpoint(&builder)?;
         let progress = Arc::new(TransferProgress::new(output));
-        let connector =
-            http::Connector { progress: progress.clone(), metadata_url: region::metadata_url(&builder, &variables) };
+        let connector = http::Connector {
+            progress: progress.clone(),
+            metadata_url: region::metadata_url(&builder, &variables),
+            is_metadata_disabled: variables.is_metadata_disabled(),
+            proxy: variables.web_proxy()?,
+        };
         let builder =
             region::add_region(credentials::add_access_keys(builder, &variables)?, &variables, &connector).await;
         let builder = builder
@@ -353,7 +357,7 @@ impl Bucket {
             (object_store::Error::AlreadyExists { .. }, _) => {
                 return precondition_error(format!("{at} exists already, and existing objects are never overwritten"));
             }
-            (_, Some(words)) if are_credentials_rejected(&error) => {
+            (_, Some(words)) if Refusal::is_cause_of(&error) => {
                 format!("{at}: the store answers {words}; {KEYS_HINT}")
             }
             (_, Some(words)) if !words.starts_with("NoSuchKey") => {
@@ -364,7 +368,7 @@ impl Bucket {
             }
             (_, Some(_) | None) => format!("{at}: {error}; {KEYS_HINT}"),
         };
-        if are_credentials_rejected(&error) { CredentialsRejected(text).into() } else { anyhow!(text) }
+        if Refusal::is_cause_of(&error) { CredentialsRejected(text).into() } else { anyhow!(text) }
     }
 }
 
@@ -373,12 +377,6 @@ fn words_of_store(text: &str) -> Option<String> {
     let element = |name: &str| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0.trim());
     let words: Vec<&str> = ["Code", "Message"].into_iter().filter_map(element).collect();
     (!words.is_empty()).then(|| words.join(": ").trim_end_matches('.').to_owned())
-}
-
-fn are_credentials_rejected(error: &object_store::Error) -> bool {
-    // Only the text of an error has the status of every kind of request. S3 answers 400 to expired keys, like to any wrong request.
-    let text = error.to_string();
-    ["401 Unauthorized", "403 Forbidden", "ExpiredToken"].iter().any(|refusal| text.contains(refusal))
 }
 
 async fn send_parts(

@@ -37,10 +37,8 @@ pub(super) async fn add_region(
         return builder;
     }
     let is_elsewhere = has(AmazonS3ConfigKey::Endpoint) || has(AmazonS3ConfigKey::S3Endpoint);
-    let is_disabled =
-        variables.get("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
     let region = match profile_region(variables) {
-        None if !is_elsewhere && !is_disabled => {
+        None if !is_elsewhere && !connector.is_metadata_disabled => {
             INSTANCE_REGION.get_or_init(|| fetch_instance_region(connector)).await.clone()
         }
         region => region,
@@ -89,6 +87,13 @@ mod tests {
         net::TcpListener,
     };
 
+    /// The proxy does not exist, and must not be used.
+    fn connector(metadata_url: String) -> Connector {
+        let progress = Arc::new(TransferProgress::new(Output::new(false)));
+        let proxy = konsul_net::WebProxy::new("127.0.0.1:1", "127.0.0.1:1", "").expect("a proxy");
+        Connector { progress, metadata_url, is_metadata_disabled: false, proxy }
+    }
+
     /// Simulates the metadata service on loopback: answers each request in turn, and returns the requests.
     async fn mock_metadata(listener: TcpListener, responses: &[&str]) -> Vec<String> {
         let mut requested = Vec::new();
@@ -107,7 +112,7 @@ mod tests {
     async fn requests_and_region(responses: &[&str]) -> (Vec<String>, Option<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let metadata_url = format!("http://{}", listener.local_addr().expect("address"));
-        let connector = Connector { progress: Arc::new(TransferProgress::new(Output::new(false))), metadata_url };
+        let connector = connector(metadata_url);
         tokio::join!(mock_metadata(listener, responses), fetch_instance_region(&connector))
     }
 
@@ -126,10 +131,7 @@ mod tests {
     #[tokio::test]
     async fn a_configured_region_or_endpoint_skips_the_metadata_service() {
         // No server listens at this address, so a request would fail the test.
-        let connector = Connector {
-            progress: Arc::new(TransferProgress::new(Output::new(false))),
-            metadata_url: "http://127.0.0.1:1".to_owned(),
-        };
+        let connector = connector("http://127.0.0.1:1".to_owned());
         let variables = BucketEnvironment::for_bucket("bucket");
         let region = async |builder| {
             add_region(builder, &variables, &connector).await.get_config_value(&AmazonS3ConfigKey::Region)

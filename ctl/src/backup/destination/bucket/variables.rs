@@ -5,6 +5,7 @@ use crate::{
     exit::precondition_error,
 };
 use hyper::Uri;
+use konsul_net::WebProxy;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use rustix::fs::{Access, access};
 use std::{env, path::Path};
@@ -54,6 +55,18 @@ impl BucketEnvironment {
             Some(conf) => conf.value(name).map(str::to_owned),
             None => env::var(name).ok(),
         }
+    }
+
+    pub(super) fn is_metadata_disabled(&self) -> bool {
+        self.get("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    }
+
+    /// Returns the proxy that is named for buckets alone, or else that of `backup.conf`.
+    pub(super) fn web_proxy(&self) -> anyhow::Result<WebProxy> {
+        let Some(url) = self.get("AWS_PROXY_URL") else { return BackupConf::read_file_only().web_proxy() };
+        let no_proxy = ["AWS_PROXY_EXCLUDES", "NO_PROXY", "no_proxy"].into_iter().find_map(|name| self.get(name));
+        WebProxy::new(&url, &url, &no_proxy.unwrap_or_default())
+            .map_err(|error| precondition_error(format!("AWS_PROXY_URL is not valid: {error}")))
     }
 
     /// Returns a builder with all variables that the library reads.

@@ -38,7 +38,10 @@ pub(crate) async fn invalid_config_finding(
             MigrationImpact::NotExamined.into_finding(FINDING_SUBJECT, "konsuld, which checks them, is not installed"),
         )),
         found => Ok(found?.map(|reasons| {
-            MigrationImpact::BlocksPrepare.into_finding(FINDING_SUBJECT, format!("konsuld refuses them: {reasons}"))
+            MigrationImpact::BlocksPrepare.into_finding(
+                FINDING_SUBJECT,
+                format!("konsuld refuses them: {}", reasons.replace("services.json:1: ", "a service or check: ")),
+            )
         })),
     }
 }

@@ -117,7 +117,7 @@ impl ListDocument {
                 let (after, mut last) = (position.last_key.take(), None);
                 let walked = view.kv_keys_after(prefix, separator, after.as_deref(), |key| {
                     last = Some(key);
-                    if !self.guard.may_see_key(key) {
+                    if !self.guard.may_see_listed_key(key, prefix, separator) {
                         return ControlFlow::Continue(());
                     }
                     self.begin_element(position, out);

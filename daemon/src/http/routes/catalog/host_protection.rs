@@ -2,6 +2,7 @@
 //! change these. Clients manage the services and checks that are registered there.
 
 use super::body::NodeBody;
+use crate::checks::is_agent_managed;
 use crate::cluster::cluster_host::ClusterHost;
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
@@ -34,6 +35,18 @@ pub(crate) async fn refuse_serf_check_change(
     Err(ApiError::conflict(format!(
         "{node} is a member of the cluster, which reports the check {SERF_HEALTH} itself; use another CheckID"
     )))
+}
+
+/// Returns whether a host of the cluster runs this check. Only that host removes it without its service.
+pub(super) async fn is_check_run_by_host(
+    context: &MemberContext,
+    node: &str,
+    check_id: &str,
+) -> Result<bool, ApiError> {
+    let view = context.view(Consistency::Leader).await?;
+    let check = if check_id.is_empty() { None } else { view.check(node, check_id)? };
+    let is_run = check.is_some_and(|row| is_agent_managed(row.value.origin) && !row.value.agent_run_spec.is_empty());
+    Ok(is_run && find_cluster_host(context, &view, node)?.is_some())
 }
 
 /// Applies the same rules to the operations of a transaction.

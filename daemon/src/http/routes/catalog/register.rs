@@ -165,7 +165,12 @@ pub(super) async fn deregister(context: &MemberContext, api_request: &ApiRequest
     }
     let gone = Deregistration { node, service_id, check_id };
     let allows = |guard: &AclGuard, view: &View| permissions::authorize_deregister(guard, view, &gone);
-    context.client_proposer(api_request).propose(&CatalogWrite::Deregister(gone), allows).await?;
+    if service_id.is_empty() && host_protection::is_check_run_by_host(context, node, check_id).await? {
+        // Consul accepts the request, and its agent puts the check back. In between, a dead service would count as healthy.
+        allows(&context.acl_guard(api_request)?, &context.cluster.consensus.state().view()?)?;
+    } else {
+        context.client_proposer(api_request).propose(&CatalogWrite::Deregister(gone), allows).await?;
+    }
     Ok(api_request.respond_encoded_json(b"true".to_vec()))
 }
 

@@ -1,11 +1,13 @@
 //! `/v1/cluster/ca`: shows and replaces the cluster's own certificate authority. Errors are JSON with accurate status codes.
 
 use crate::cluster::ca::{CaGeneration, RotationStage};
-use crate::cluster::identity::{ClusterCa, ClusterCaError, JoinPrerequisitesError, TrustState, encode_pem};
+use crate::cluster::identity::{
+    ClusterCa, ClusterCaError, JoinPrerequisitesError, TrustState, encode_pem, mark_compromised_before,
+};
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::route::{Handler, Method, Route, RouteBuilder};
+use crate::http::route::{Handler, Method, Param, Route, RouteBuilder};
 use crate::telemetry::chain;
 use crate::tls::{CertInfo, fingerprint};
 use konsul_api::ca::{CaInfo, CaRotation, CaStage, CaStatus, RotationBlocker};
@@ -20,8 +22,12 @@ pub(crate) const ROUTES: &[Route] = &[
         "/v1/cluster/ca/rotate",
         "Start to replace the cluster's own certificate authority",
     )
+    .params(&[COMPROMISED])
     .handler(Handler::OnMember(|context, request, _| Box::pin(rotate(context, request)))),
 ];
+
+const COMPROMISED: Param =
+    Param::new("compromised", "HTTPS clients that trust only an earlier CA can no longer verify the servers.");
 
 impl MemberContext {
     /// Creates the CA of a single node that has not needed one yet.
@@ -88,7 +94,14 @@ fn describe_ca(generation: &CaGeneration, shown: &TrustState) -> CaInfo {
 async fn rotate(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let ca = cluster_ca(context).await?;
     let mut attempt = AuditedOperation::begin(context, request, "ca.rotate", "authority".to_owned());
-    let rotated = ca.request_rotation().await.map_err(|error| to_api_error(&error));
+    let rotation = async {
+        let number = ca.request_rotation().await?;
+        if request.query.has(COMPROMISED.name) {
+            mark_compromised_before(ca, number).await?;
+        }
+        Ok(number)
+    };
+    let rotated = rotation.await.map_err(|error| to_api_error(&error));
     if let Ok(number) = &rotated {
         attempt.set_description(format!("authority {number}"));
     }

@@ -82,7 +82,7 @@ impl Query for KvQuery {
                 guard.require_list(key)?;
                 let Some(mut found) = view.kv_keys(key, separator, INLINE_LIMIT)? else { return Ok(None) };
                 if !guard.allows_all() {
-                    found.keys.retain(|key| guard.may_see_key(key));
+                    found.keys.retain(|listed| guard.may_see_listed_key(listed, key, separator));
                     if found.keys.is_empty() && !guard.may_see_tree(key) {
                         found.index = hidden_list_index(view, guard)?;
                     }

@@ -1,6 +1,6 @@
-//! Resolves the host names of servers, and remembers their addresses, so that a cluster keeps working while a name server is down.
+//! Resolves the host names of servers, and remembers their addresses, so that no connection waits again for a name server that is down.
 //!
-//! An outdated address does no harm, because each handshake verifies the server.
+//! An outdated address does no harm, because each TLS handshake verifies the server.
 
 use konsul_api::sync::lock;
 use std::collections::BTreeMap;
@@ -8,7 +8,6 @@ use std::io;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::Mutex;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -31,29 +30,6 @@ pub async fn resolve(target: &str) -> io::Result<Vec<SocketAddr>> {
         Ok(address) => Ok(vec![address]),
         Err(_name) => resolve_with(target, |target| Ok(target.to_socket_addrs()?.collect())).await,
     }
-}
-
-/// Connects to `host:port`. The time limit holds for each of its addresses, and begins after the lookup, because a silent name server says
-/// nothing about that host.
-pub async fn connect(target: &str, limit: Duration) -> io::Result<TcpStream> {
-    connect_after(resolve(target), limit).await
-}
-
-async fn connect_after(
-    lookup: impl Future<Output = io::Result<Vec<SocketAddr>>>,
-    limit: Duration,
-) -> io::Result<TcpStream> {
-    let mut failed = io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
-    for address in lookup.await? {
-        failed = match timeout(limit, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => return Ok(stream),
-            Ok(Err(error)) => error,
-            Err(_elapsed) => {
-                io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", limit.as_secs()))
-            }
-        };
-    }
-    Err(failed)
 }
 
 async fn resolve_with(
@@ -120,33 +96,6 @@ mod tests {
         assert_eq!(resolve_with("known:1", |_| Ok(addresses(3))).await.unwrap(), addresses(1), "one lookup at a time");
         answer.send(Ok(addresses(2))).unwrap();
         wait_until_resolved_to("known:1", 2).await;
-    }
-
-    #[tokio::test]
-    async fn a_slow_lookup_does_not_count_for_the_time_limit_of_a_connection() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let limit = Duration::from_secs(60);
-        let lookup = async {
-            tokio::time::pause();
-            tokio::time::sleep(limit * 2).await;
-            tokio::time::resume();
-            Ok(vec![listener.local_addr()?])
-        };
-        let stream = connect_after(lookup, limit).await.unwrap();
-        assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
-    }
-
-    #[tokio::test]
-    async fn a_silent_address_does_not_hide_the_next_one() {
-        // A listener with a full queue drops packets, like a firewall.
-        let socket = tokio::net::TcpSocket::new_v4().unwrap();
-        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let silent = socket.listen(0).unwrap();
-        let _queued = TcpStream::connect(silent.local_addr().unwrap()).await.unwrap();
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let lookup = async { Ok(vec![silent.local_addr()?, listener.local_addr()?]) };
-        let stream = connect_after(lookup, Duration::from_secs(1)).await.unwrap();
-        assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
     }
 
     #[tokio::test]

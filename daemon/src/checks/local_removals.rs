@@ -1,0 +1,63 @@
+//! Remembers which definitions of files this host has removed from the catalog itself, for its clients or because they stayed critical.
+//! As in Consul, they stay away until the files are read again. The host restores what others remove.
+
+use super::definition::CheckDefinition;
+use super::definition_files::{Definitions, lowercase_id};
+use konsul_api::sync::lock;
+use konsul_state::CatalogWrite;
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex};
+
+/// Cheap to clone.
+#[derive(Clone, Default)]
+pub(super) struct LocalRemovals(Arc<Mutex<RemovedIds>>);
+
+/// In lower case.
+#[derive(Default)]
+struct RemovedIds {
+    services: HashSet<String>,
+    checks: HashSet<String>,
+}
+
+impl LocalRemovals {
+    /// Called before the write, so that its effect never looks like that of another client.
+    pub(super) fn record(&self, write: &CatalogWrite<'_>, definitions: &Definitions) {
+        let mut removed = lock(&self.0);
+        let mut remove_checks = |is_removed: &dyn Fn(&CheckDefinition) -> bool| {
+            let checks = definitions.all_checks().filter(|check| is_removed(check));
+            removed.checks.extend(checks.map(|check| lowercase_id(&check.id)));
+        };
+        if let CatalogWrite::Register(registration) = write
+            && let Some(service) = registration.service.as_ref().filter(|_| registration.replace_checks)
+        {
+            remove_checks(&|check| check.service_id.eq_ignore_ascii_case(service.id));
+        }
+        if let CatalogWrite::Deregister(gone) = write {
+            remove_checks(&|check| check.id.eq_ignore_ascii_case(gone.check_id));
+            let id = lowercase_id(gone.service_id);
+            removed.services.extend(definitions.services.contains_key(&id).then_some(id));
+        }
+    }
+
+    pub(super) fn has_service(&self, id: &str) -> bool {
+        lock(&self.0).services.contains(id)
+    }
+
+    pub(super) fn has_check(&self, id: &str) -> bool {
+        lock(&self.0).checks.contains(id)
+    }
+
+    /// Forgets a service that a client has registered again.
+    pub(super) fn forget_service(&self, id: &str) {
+        lock(&self.0).services.remove(id);
+    }
+
+    /// Forgets a check that returns with its service.
+    pub(super) fn forget_check(&self, id: &str) {
+        lock(&self.0).checks.remove(id);
+    }
+
+    pub(super) fn clear(&self) {
+        *lock(&self.0) = RemovedIds::default();
+    }
+}

@@ -1,0 +1,222 @@
+//! Makes the running units match the configuration, between the stop of the daemon and its next start (`konsul-configure.service`).
+//!
+//! At a reload, systemd closes the addresses that a socket unit has lost, and keeps the others. But it opens new ones only at a start of
+//! the unit, which would refuse the clients of the kept ones for a moment. So a new address beside a kept one gets a unit of its own, which
+//! ends with the main unit or with the boot.
+
+use super::units::{self, GeneratedUnits};
+use crate::config::Args;
+use crate::telemetry::{self, chain};
+use socket2::{Domain, Socket, Type};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+const GENERATOR_DIR: &str = "/run/systemd/generator";
+/// systemd loads a new unit from here without a reload.
+const RUNTIME_UNIT_DIR: &str = "/run/systemd/system";
+const SOCKET_NAMES: [&str; 4] = ["konsul-http", "konsul-https", "konsul-rpc", "konsul-dns"];
+/// Only a socket for all IPv4 addresses has this one.
+const UNUSED_IPV4: Ipv4Addr = Ipv4Addr::new(127, 255, 255, 254);
+
+/// An address of a socket unit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Listen {
+    address: SocketAddr,
+    is_datagram: bool,
+}
+
+/// A socket unit of the package as systemd has loaded it, with the changes of an administrator.
+#[derive(Debug)]
+struct SocketUnit {
+    /// Without `.socket`.
+    name: &'static str,
+    is_loaded: bool,
+    is_active: bool,
+    is_ipv6_only: bool,
+    listens: Vec<Listen>,
+}
+
+pub(super) fn run(args: &Args) -> ExitCode {
+    // The daemon reports an invalid configuration. A reload would reset the sockets to their defaults.
+    let Some(generated) = units::generate_if_valid(args) else { return ExitCode::SUCCESS };
+    if succeeds(apply(&generated)) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Prints the error of a step, so that the other steps can follow.
+fn succeeds(step: io::Result<()>) -> bool {
+    step.inspect_err(|error| telemetry::print_before_logging(&chain(error))).is_ok()
+}
+
+fn apply(generated: &GeneratedUnits) -> io::Result<()> {
+    // A start of a service that runs already also starts the units that it wants.
+    if systemctl(&["show", "--property=MainPID", "--value", "konsul.service"])?.trim() != "0" {
+        return Ok(());
+    }
+    let is_current = |(name, text): &(String, String)| {
+        std::fs::read_to_string(Path::new(GENERATOR_DIR).join(name)).is_ok_and(|found| found == *text)
+    };
+    let needs_reload = !generated.drop_ins.iter().all(is_current);
+    if needs_reload {
+        systemctl(&["daemon-reload"])?;
+    }
+    let sockets = SOCKET_NAMES.into_iter().map(SocketUnit::query).collect::<io::Result<Vec<_>>>()?;
+    // All are closed first, because an address may move to another unit.
+    let mut has_changed = needs_reload;
+    let mut to_open = Vec::new();
+    for mut socket in sockets.into_iter().filter(|socket| socket.is_loaded) {
+        let is_wanted = generated.opens_socket(socket.name);
+        has_changed |= socket.close_unwanted(is_wanted)?;
+        to_open.extend(is_wanted.then_some(socket));
+    }
+    // Without a change, systemd has just tried to start the inactive ones.
+    let opened = to_open.iter().filter(|socket| socket.is_active || has_changed).map(SocketUnit::open_missing);
+    match opened.map(succeeds).filter(|is_open| !is_open).count() {
+        0 => Ok(()),
+        _ => Err(io::Error::other("not all configured addresses are open; `konsulctl doctor` shows which")),
+    }
+}
+
+impl SocketUnit {
+    fn query(name: &'static str) -> io::Result<SocketUnit> {
+        let shown =
+            systemctl(&["show", "--property=LoadState,ActiveState,BindIPv6Only,Listen", &format!("{name}.socket")])?;
+        let is_host_ipv6_only = std::fs::read("/proc/sys/net/ipv6/bindv6only").is_ok_and(|value| value == b"1\n");
+        Ok(SocketUnit::parse(name, &shown, is_host_ipv6_only))
+    }
+
+    fn parse(name: &'static str, shown: &str, is_host_ipv6_only: bool) -> SocketUnit {
+        let has = |wanted: &str| shown.lines().any(|line| line == wanted);
+        let listen = |line: &str| {
+            let (address, kind) = line.strip_prefix("Listen=")?.split_once(' ')?;
+            Some(Listen { address: address.parse().ok()?, is_datagram: kind == "(Datagram)" })
+        };
+        SocketUnit {
+            name,
+            is_loaded: has("LoadState=loaded"),
+            is_active: has("ActiveState=active"),
+            is_ipv6_only: has("BindIPv6Only=ipv6-only") || (has("BindIPv6Only=default") && is_host_ipv6_only),
+            listens: shown.lines().filter_map(listen).collect(),
+        }
+    }
+
+    fn unit(&self) -> String {
+        format!("{}.socket", self.name)
+    }
+
+    /// Returns the name of the unit that opens this address alone.
+    fn extra_unit(&self, listen: Listen) -> String {
+        let protocol = if listen.is_datagram { "udp" } else { "tcp" };
+        format!("{}-added-{protocol}-{}:{}.socket", self.name, listen.address.ip(), listen.address.port())
+    }
+
+    /// Closes what a reload has left open. Returns whether there was something.
+    fn close_unwanted(&mut self, is_wanted: bool) -> io::Result<bool> {
+        let mut has_closed = false;
+        let (prefix, keeps_extras) = (format!("{}-added-", self.name), is_wanted && self.is_active);
+        for file in std::fs::read_dir(RUNTIME_UNIT_DIR)? {
+            let name = file?.file_name().to_string_lossy().into_owned();
+            let is_kept = keeps_extras && self.listens.iter().any(|listen| self.extra_unit(*listen) == name);
+            if name.starts_with(&prefix) && name.ends_with(".socket") && !is_kept {
+                systemctl(&["stop", &name])?;
+                std::fs::remove_file(runtime_path(&name))?;
+                has_closed = true;
+            }
+        }
+        if self.is_active && (!is_wanted || !self.listens.iter().any(is_taken) || self.has_outdated_ipv6_wildcard()) {
+            systemctl(&["stop", &self.unit()])?;
+            self.is_active = false;
+            has_closed = true;
+        }
+        Ok(has_closed)
+    }
+
+    /// Returns whether an open `[::]` accepts IPv4 although it should not, or the reverse. A reload does not change that.
+    fn has_outdated_ipv6_wildcard(&self) -> bool {
+        let wildcards = self.listens.iter().filter(|listen| listen.address.ip().is_unspecified());
+        wildcards.filter(|listen| listen.address.is_ipv6() && is_taken(listen)).any(|listen| {
+            let with_ip = |ip: Ipv4Addr| Listen { address: (ip, listen.address.port()).into(), ..*listen };
+            !self.listens.contains(&with_ip(Ipv4Addr::UNSPECIFIED))
+                && is_taken(&with_ip(UNUSED_IPV4)) == self.is_ipv6_only
+        })
+    }
+
+    fn open_missing(&self) -> io::Result<()> {
+        if !self.is_active {
+            return systemctl(&["start", &self.unit()]).map(drop);
+        }
+        for listen in self.listens.iter().filter(|listen| !is_taken(listen)) {
+            let name = self.extra_unit(*listen);
+            let text = extra_unit_text(&self.unit(), &systemctl(&["cat", &self.unit()])?, *listen);
+            units::write_drop_in(&runtime_path(&name), &text)?;
+            systemctl(&["start", &name])?;
+        }
+        Ok(())
+    }
+}
+
+fn runtime_path(unit: &str) -> PathBuf {
+    Path::new(RUNTIME_UNIT_DIR).join(unit)
+}
+
+/// Returns a copy of the main unit with only this address, so that the options of an administrator apply to it.
+fn extra_unit_text(main: &str, main_text: &str, listen: Listen) -> String {
+    let kind = if listen.is_datagram { "ListenDatagram" } else { "ListenStream" };
+    format!(
+        "{main_text}\n# By konsul-configure.service.\n[Unit]\nBindsTo={main}\nAfter={main}\nCollectMode=inactive-or-failed\n\
+         [Socket]\nListenStream=\n{kind}={}\n",
+        listen.address
+    )
+}
+
+/// Returns whether a socket has this address. The daemon does not run, so that is one of systemd, or of another program.
+fn is_taken(listen: &Listen) -> bool {
+    let bind = || {
+        let kind = if listen.is_datagram { Type::DGRAM } else { Type::STREAM };
+        let socket = Socket::new(Domain::for_address(listen.address), kind, None)?;
+        // Closed connections keep a TCP port for a minute. For UDP, this option would share the port.
+        socket.set_reuse_address(!listen.is_datagram)?;
+        // As in the units, the host need not have the address yet.
+        socket.set_freebind_v4(true)?;
+        if listen.address.is_ipv6() {
+            socket.set_only_v6(true)?;
+        }
+        socket.bind(&listen.address.into())
+    };
+    bind().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+}
+
+fn systemctl(arguments: &[&str]) -> io::Result<String> {
+    let output = Command::new("systemctl").args(arguments).output()?;
+    if !output.status.success() {
+        let reason = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("systemctl {}: {}", arguments.join(" "), reason.trim())));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_network_address_of_a_unit_has_a_name_for_a_unit_of_its_own() {
+        let shown = "BindIPv6Only=default\nListen=127.0.0.1:53 (Datagram)\nListen=[::1]:53 (Stream)\n\
+                     Listen=/run/a.sock (Stream)\nLoadState=loaded\nActiveState=active\n";
+        let unit = SocketUnit::parse("konsul-dns", shown, false);
+        assert!(unit.is_loaded && unit.is_active && !unit.is_ipv6_only);
+        let names: Vec<String> = unit.listens.iter().map(|listen| unit.extra_unit(*listen)).collect();
+        assert_eq!(names, ["konsul-dns-added-udp-127.0.0.1:53.socket", "konsul-dns-added-tcp-::1:53.socket"]);
+    }
+
+    #[test]
+    fn an_address_is_taken_by_a_socket_of_its_protocol() {
+        let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = tcp.local_addr().unwrap();
+        assert!(is_taken(&Listen { address, is_datagram: false }));
+        assert!(!is_taken(&Listen { address: (UNUSED_IPV4, address.port()).into(), is_datagram: false }));
+        let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        assert!(is_taken(&Listen { address: udp.local_addr().unwrap(), is_datagram: true }));
+    }
+}

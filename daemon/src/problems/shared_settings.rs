@@ -1,0 +1,141 @@
+//! The settings of `konsul.toml` that should be equal on all voters. Each member records its own, as it does for those of backups. Earlier
+//! versions ignore this record and report nothing, so their settings are unknown.
+
+use crate::backup::{ReportError, decode_or_default, update_record};
+use crate::raft::Consensus;
+use crate::telemetry::chain;
+use konsul_api::cluster::Member;
+use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
+use konsul_state::{StateError, View, encode_versioned, fields};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+const RECORD_KEY: &[u8] = b"server-settings";
+const RECORD_VERSION: u8 = 1;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A key with its value in force.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SharedSetting {
+    pub(crate) key: String,
+    pub(crate) value: String,
+}
+
+fields!(SharedSetting { key, value });
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct MemberSettings {
+    node_id: u64,
+    settings: Vec<SharedSetting>,
+}
+
+fields!(MemberSettings { node_id, settings });
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct SettingsRecord {
+    /// In the order of the ids.
+    members: Vec<MemberSettings>,
+}
+
+fields!(SettingsRecord { members });
+
+/// Keeps the settings of this member in the record. Never returns.
+pub(crate) async fn record_shared_settings(consensus: Consensus, in_force: watch::Receiver<Vec<SharedSetting>>) {
+    loop {
+        let settings = in_force.borrow().clone();
+        // A single server has nothing to compare.
+        if consensus.status().members.len() > 1
+            && let Err(error) = record(&consensus, settings).await
+        {
+            tracing::debug!(error = chain(&error), "the settings of this node were not recorded; it tries again");
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Writes nothing to the log if the settings are known.
+async fn record(consensus: &Consensus, settings: Vec<SharedSetting>) -> Result<(), ReportError> {
+    let own = MemberSettings { node_id: consensus.identity().node_id, settings };
+    let change = |stored: Option<&[u8]>| {
+        let mut record: SettingsRecord = decode_or_default(RECORD_VERSION, stored)?;
+        if record.members.contains(&own) {
+            return Ok(None);
+        }
+        record.members.retain(|member| member.node_id != own.node_id && consensus.member(member.node_id).is_some());
+        record.members.push(own.clone());
+        record.members.sort_by_key(|member| member.node_id);
+        Ok(Some(encode_versioned(RECORD_VERSION, &record)))
+    };
+    update_record(consensus, RECORD_KEY, change).await
+}
+
+/// Returns one problem for each voter with other settings than most voters have.
+pub(super) fn find_problems(view: &View, members: &[Member]) -> Result<Vec<Problem>, StateError> {
+    let stored = view.cluster_record(RECORD_KEY)?.map(|(record, _)| record);
+    let record: SettingsRecord = decode_or_default(RECORD_VERSION, stored)?;
+    let voters = record.members.iter().filter_map(|reported| {
+        let member = members.iter().find(|member| member.id == reported.node_id && member.voter)?;
+        Some(Voter { name: &member.name, settings: &reported.settings })
+    });
+    Ok(mismatches(&voters.collect::<Vec<_>>()))
+}
+
+struct Voter<'r> {
+    name: &'r str,
+    settings: &'r [SharedSetting],
+}
+
+impl Voter<'_> {
+    fn value(&self, key: &str) -> Option<&str> {
+        self.settings.iter().find(|setting| setting.key == key).map(|setting| setting.value.as_str())
+    }
+}
+
+/// In a tie, the first voter decides.
+fn mismatches(voters: &[Voter<'_>]) -> Vec<Problem> {
+    let difference = |SharedSetting { key, value }: &SharedSetting| {
+        let known = voters.iter().filter_map(|voter| Some((voter.name, voter.value(key)?)));
+        let users = |value: &str| known.clone().filter(|(_, other)| *other == value).count();
+        // Of several maxima, the last one is returned.
+        let (model, usual) = known.clone().rev().max_by_key(|(_, value)| users(value))?;
+        (usual != value).then(|| (key.clone(), format!("{key} is {value}, but {usual} on {model}")))
+    };
+    let problem = |voter: &Voter<'_>| {
+        let (keys, causes): (Vec<_>, Vec<_>) = voter.settings.iter().filter_map(difference).unzip();
+        let name = voter.name.to_owned();
+        let text = format!("{name} differs from other servers in {}", keys.join(", "));
+        (!keys.is_empty()).then(|| Problem {
+            name: name.clone(),
+            hosts: vec![name.clone()],
+            explanation: Explanation { cause: causes.join("; "), ..Explanation::default() },
+            ..Problem::new(format!("settings/{name}"), ProblemReason::SettingsDiffer, Severity::Warning, text)
+        })
+    };
+    voters.iter().filter_map(problem).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn setting(key: &str, value: &str) -> SharedSetting {
+        SharedSetting { key: key.to_owned(), value: value.to_owned() }
+    }
+
+    #[test]
+    fn the_majority_decides_each_key_and_a_key_that_a_version_lacks_is_no_difference() {
+        let n1 = [setting("a", "1"), setting("b", "2"), setting("new", "1")];
+        let [n2, n3] = [[setting("a", "2"), setting("b", "2")], [setting("a", "2"), setting("b", "3")]];
+        let voters = [("n1", &n1[..]), ("n2", &n2), ("n3", &n3)].map(|(name, settings)| Voter { name, settings });
+        let causes = |voters| mismatches(voters).into_iter().map(|it| it.explanation.cause).collect::<Vec<_>>();
+        assert_eq!(causes(&voters), ["a is 1, but 2 on n2", "b is 3, but 2 on n1"]);
+        assert_eq!(causes(&voters[1..]), ["b is 3, but 2 on n2"]);
+    }
+
+    #[test]
+    fn the_version_1_encoding_is_stable() {
+        let record = SettingsRecord { members: vec![MemberSettings { node_id: 2, settings: vec![setting("k", "v")] }] };
+        assert_eq!(encode_versioned(RECORD_VERSION, &record), b"\x01\x01\x02\x01\x01k\x01v");
+    }
+}
