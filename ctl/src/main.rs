@@ -79,7 +79,9 @@ async fn run(args: Args, output: Output) -> Exit {
             return Exit::Usage;
         }
     };
-    if let Err(wrong) = bearer::token() {
+    if !matches!(&args.command, cmd::Command::Lock(lock) if lock.is_fence())
+        && let Err(wrong) = bearer::token()
+    {
         output.error(&wrong);
         return Exit::Usage;
     }

@@ -9,12 +9,15 @@ import { live } from './live.js';
 export const isLeftOut = ({ Checks }) => Checks.some((check) => check.Status === 'critical');
 
 /** @param {Instance} instance */
-export const isStandby = ({ Checks }) =>
-  Checks.some(({ Output }) => Output.startsWith('standby: waiting for the lock'));
+export const isStandby = ({ State }) => State === 'standby';
+
+/** @param {string} service */
+export const instancesPath = (service) => keyPath('health/service', service, 'with-state');
 
 /** @param {Instance} instance */
 export function usage(instance) {
   if (isStandby(instance)) return state('unknown', 'Standby');
+  if (instance.State === 'stopped') return state('bad', 'Stopped');
   if (isLeftOut(instance)) return state('bad', 'Excluded');
   return state(instance.Checks.some((check) => check.Status !== 'passing') ? 'warn' : 'good', 'In use');
 }
@@ -44,7 +47,7 @@ export function instance(view, service) {
   const id = view.query.get('id');
   live(
     view,
-    () => keyPath('health/service', service),
+    () => instancesPath(service),
     (/** @type {Instance[]} */ all) => {
       const path = h('p.path', {}, link('services', '', 'Services'), ' / ', link('services', service));
       const found = all.find(({ Node, Service }) => Node.Node === host && Service.ID === id);

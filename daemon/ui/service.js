@@ -1,8 +1,8 @@
 /** One service: which instances clients get, and why they do not get the others. */
 
-import { ask, keyPath } from './api.js';
+import { ask } from './api.js';
 import { button, h, link, plural, say, sorter, steady, table, tagList, title, writes } from './dom.js';
-import { endpoint, instanceAddress, isLeftOut, isStandby, usage } from './instance.js';
+import { endpoint, instanceAddress, instancesPath, isLeftOut, isStandby, usage } from './instance.js';
 import { live } from './live.js';
 import { may } from './sign_in.js';
 
@@ -81,7 +81,7 @@ export function service(view, name) {
           tagList(Service.Tags),
           ...(isStandby(instance) ? [h('p', {}, 'Waiting for its lock.')] : failing.map(reason)),
           !isStandby(instance) && h('span.said', {}, Checks.length ? rest : 'No health checks'),
-          isOut && mayRemove && removal(instance),
+          isOut && !isStandby(instance) && mayRemove && removal(instance),
         ],
       ],
     };
@@ -116,7 +116,7 @@ export function service(view, name) {
 
   const again = live(
     view,
-    () => keyPath('health/service', name),
+    () => instancesPath(name),
     async (/** @type {Instance[]} */ data, filtered) => {
       mayRemove = await may('service', 'write', name);
       isFiltered = filtered || !(await may('node', 'read'));

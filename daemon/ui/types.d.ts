@@ -224,6 +224,8 @@ interface Instance {
   Node: { Node: string; Address: string; Meta: Metadata };
   Service: { ID: string; Service: string; Address: string; Port: number; Tags: string[] | null; Meta: Metadata };
   Checks: Check[];
+  /** Absent if a server of 1.0.0 has answered. */
+  State?: 'active' | 'standby' | 'failed' | 'maintenance' | 'stopped';
 }
 
 interface SessionRow {

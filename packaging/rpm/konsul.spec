@@ -113,7 +113,9 @@ exit 0
 %preun
 # At a downgrade, the disk already has the programs of the older version.
 if [ "$1" -eq 0 ] || ! konsulctl lock --help | grep -q -- --fence; then
-  /usr/libexec/konsul/stop-holders || :
+  /usr/libexec/konsul/stop-holder-units || :
+elif ! konsulctl lock --help | grep -q -- --failover-after; then
+  /usr/libexec/konsul/stop-holder-units failover || :
 fi
 if [ "$1" -eq 0 ]; then
   if [ -d /run/systemd/system ]; then

@@ -134,9 +134,9 @@ has_no_job() { [[ $(on 1 konsulctl sessions list --json) != *report.service* ]];
 cut_off() { ip -n "$SWITCH" link set "p$1" nomaster; }
 reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 
-@test "the tasks need at most 45 lines, and no script" {
+@test "the tasks need at most 45 lines, and no script but the wait for the start" {
   (($(page_files . | wc --lines) + $(grep --count 'policy = ' "$PAGE_OF_RECIPES") <= 45))
-  ! page_files . | grep --word-regexp --extended-regexp 'jq|base64|sleep|sh|bash' || false
+  ! page_files . | grep --invert-match ' ExecStartPost=' | grep --word-regexp --extended-regexp 'jq|base64|sleep|sh|bash' || false
 }
 
 @test "the page sets up services with their settings, a standby, a job and an external host" {
@@ -149,7 +149,7 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   typed "4 5" "enable --now konsul-watch@web"
   typed 1 "policy write worker"
   copy worker.token 1 4 5
-  typed "4 5" "enable --now worker"
+  typed "4 5" "restart worker"
   typed 1 "policy write report"
   copy report.token 1 4 5
   typed "1 4 5" "enable --now report.timer"
@@ -358,14 +358,14 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 @test "the standby takes over after a stop, and a service without an active instance is a problem" {
   on_network 1 dns-worker "$PROGRAM" resolver worker
   find_active
-  [[ $(on "$STANDBY" systemctl status konsul-lock@worker) == *"standby: waiting for the lock on worker/lock, held by n$ACTIVE"* ]]
+  [[ $(on "$STANDBY" systemctl status konsul-failover@worker) == *"standby: waiting for the lock on konsul/locks/worker, held by n$ACTIVE"* ]]
   on "$ACTIVE" systemctl stop worker
   [[ $(on "$ACTIVE" systemctl is-active worker) == inactive ]]
   wait_until "the standby has taken over" 30 passes_on worker "n$STANDBY"
   on "$ACTIVE" systemctl start worker
   find_active
   # No host gets the lock during the lock delay.
-  on 1 konsulctl sessions end "$(on 1 konsulctl sessions list --json | jq --raw-output '.[] | select(.locks[]?.key == "worker/lock") | .id')"
+  on 1 konsulctl sessions end "$(on 1 konsulctl sessions list --json | jq --raw-output '.[] | select(.locks[]?.key == "konsul/locks/worker") | .id')"
   wait_until "that is a problem" 30 headline_is "worker is down"
   find_active
   workers_are_right
@@ -376,9 +376,9 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
   local name n before
   active_host() { passing_hosts "$1" | sed --quiet 's/^n\([45]\)$/\1/p' | grep .; }
   is_served() { has_no_rollout && serves "$1" "$2" "$(active_host "$1")"; }
-  lock_index() { on 1 konsulctl kv get "$(unit_of "$1")/lock" --json | jq --exit-status .LockIndex; }
+  lock_index() { on 1 konsulctl kv get "konsul/locks/$(unit_of "$1")" --json | jq --exit-status .LockIndex; }
   for name in nginx redis; do
-    grep --only-matching --extended-regexp 'key(_prefix)? "(web/|worker/lock).*\}' "$PAGE_OF_RECIPES" | sed "s/worker/$(unit_of $name)/; s/web/$name/g" |
+    grep --only-matching --extended-regexp 'key(_prefix)? "(web/|konsul/locks/worker).*\}' "$PAGE_OF_RECIPES" | sed "s/worker/$(unit_of $name)/; s/web/$name/g" |
       on 1 konsulctl acl policy write $name -
     for n in 4 5; do add_standby_recipe $n $name; done
     wait_until "one $name is active" 60 active_host $name

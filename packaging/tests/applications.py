@@ -2,7 +2,7 @@
 """The applications of applications.bats. They print events like those of night.py.
 
 usage: applications.py plain PORT FILE | registered PORT FILE | worker | database ADDRESS | load TARGET... | serves NAME VALUE ADDRESS...
-                       | resolver SERVICE | judge
+                       | resolver SERVICE | resolves ADDRESS SERVICE... | judge
 
 plain       a web server that is slow to start, responds with the password in the file, and ends if that is "broken"; wsgi() is the same
 registered  the same, as the service ttl: it registers itself, reports to a TTL check, and deregisters at its end
@@ -11,6 +11,7 @@ database    accepts connections on port 5432
 load        sends requests to each URL, and to the addresses that DNS had for each application at most a second ago
 serves      fails unless the application has this value at each address
 resolver    prints each change of the addresses of a service
+resolves    fails unless DNS has only this address for each service
 judge       reads the events of the workers and of their resolver; fails if two ran at once, or if DNS returned a standby
 """
 
@@ -146,6 +147,12 @@ def resolver(service):
         last = found
 
 
+def resolves(address, *services):
+    wrong = [service for service in services if list(addresses(service.encode())) != [address]]
+    if wrong:
+        sys.exit(f"not at {address}: {' '.join(wrong)}")
+
+
 def judge():
     runs, answers = {}, []
     for at, host, word, *details in map(str.split, sys.stdin):
@@ -167,7 +174,7 @@ def judge():
 
 def main():
     stop_at_sigterm()
-    roles = {role.__name__: role for role in (plain, registered, worker, load, serves, resolver, judge)}
+    roles = {role.__name__: role for role in (plain, registered, worker, load, serves, resolver, resolves, judge)}
     roles["database"] = lambda address: serve(address, 5432)
     roles[sys.argv[1]](*sys.argv[2:])
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bats
-# The drop-ins that the manuals of 0.6.0 and 0.7.0 gave for a standby and a job, through an upgrade; and holder units through a downgrade.
+# The drop-ins that the manuals of 0.6.0 and 0.7.0 gave for a standby and a job, through an upgrade.
 # PREVIOUS_PACKAGES is the directory with the package of the last release. `scripts/test deploy` runs it.
 # Host 1 is the server, and 2 an agent. The tests depend on each other and run in this order.
 
@@ -73,13 +73,4 @@ has_standbys() { [[ $(on "$1" systemctl show --property=StatusText 'worker-*' 'k
   wait_until "host 1 is a standby again" 30 has_standbys 1 2
   on 2 systemctl restart worker-424018f1
   wait_until "host 1 runs that worker" 30 runs_workers 1 1
-}
-
-@test "a downgrade stops a service under a holder unit, which then cannot start" {
-  PACKAGES=$PREVIOUS_PACKAGES install_konsul 1
-  wait_until "host 2 runs both workers" 60 runs_workers 2 2
-  [[ -z $(on 1 systemctl list-units --failed --no-legend 'konsul-lock@*') ]]
-  on 1 systemctl daemon-reload
-  on 1 systemctl restart worker-424018f1
-  runs_workers 1 0
 }

@@ -1,13 +1,15 @@
 #!/usr/bin/env bats
 # shellcheck disable=SC2016,SC2030,SC2031,SC2046,SC2086,SC2153 # each test is a subshell, UNITS is a list, and eval expands its own words
 # Holder units as a table: each test is one event, which all units of holders.bash meet at once. In no cell may a unit be on two hosts, or
-# outlive its lock; holders.py watches that. `scripts/test holders` runs it on systemd 252 and 257.
+# outlive its lock; holders.py watches that. And after each event, DNS has to name the host that runs it. failover.bats has the events that
+# depend on checks. `scripts/test holders` runs it on systemd 252 and 257.
 # Host 1 is the server, and 2 and 3 are agents. The tests depend on each other and run in this order.
 
 load hosts
 load pages
 load fleet
 load holders
+load pairs
 
 MANUAL=../daemon/docs/applications
 
@@ -35,20 +37,17 @@ teardown() {
 tell_holders() {
   local n
   for n in 2 3; do
-    on $n systemctl list-units --all --no-legend $(printf '%s.service ' $UNITS) 'konsul-lock@*' 'konsul-once@*'
+    on $n systemctl list-units --all --no-legend $(printf '%s.service ' $UNITS) 'konsul-failover@*' 'konsul-once@*'
     on $n journalctl --no-pager --lines=200 --output=short-precise
   done
 }
-
-# property HOST NAME UNIT...: prints the different values that the units have.
-property() { on "$1" systemctl show --value --property="$2" "${@:3}" | grep . | sort --unique; }
 
 runs() { [[ $(property "$1" ActiveState "${@:2}") == active ]]; }
 
 stands_by() {
   local units=("${@:2}")
-  [[ $(on "$1" systemctl show --property=StatusText "${units[@]/#/konsul-lock@}" | grep --count 'standby: .*held by') == "${#units[@]}" ]] &&
-    runs "$1" "${units[@]/#/konsul-lock@}" && ! property "$1" ActiveState "${units[@]}" | grep --invert-match --line-regexp -e inactive -e failed
+  [[ $(on "$1" systemctl show --property=StatusText "${units[@]/#/konsul-failover@}" | grep --count 'standby: .*held by') == "${#units[@]}" ]] &&
+    runs "$1" "${units[@]/#/konsul-failover@}" && ! property "$1" ActiveState "${units[@]}" | grep --invert-match --line-regexp -e inactive -e failed
 }
 
 # Sets ACTIVE to the host that has all units, and STANDBY to the other one.
@@ -57,11 +56,15 @@ find_active() {
   if runs 2 $UNITS; then ACTIVE=2; else ACTIVE=3; fi
   STANDBY=$((5 - ACTIVE))
   wait_until "the other one is their standby" 60 stands_by $STANDBY $UNITS
+  wait_until "DNS has the active host" 30 is_in_dns $ACTIVE ${UNITS//@/}
 }
 
-standby_takes_over() { wait_until "host $STANDBY runs all units" 90 runs $STANDBY $UNITS; }
+standby_takes_over() {
+  wait_until "host $STANDBY runs all units" 90 runs $STANDBY $UNITS
+  wait_until "DNS has that host" 30 is_in_dns $STANDBY ${UNITS//@/}
+}
 
-reports_failed_start() { [[ $(on 1 konsulctl status) == *"the last start of the service"* ]]; }
+clear_failures() { on "$1" systemctl reload $(printf 'konsul-failover@%s.service ' $UNITS); }
 
 # Gives PostgreSQL a client, for which a stop with SIGTERM would wait.
 connect_client() {
@@ -74,9 +77,7 @@ needs_no_crash_recovery() {
   on $ACTIVE "/usr/lib/postgresql/$POSTGRESQL_VERSION/bin/pg_controldata" "/var/lib/postgresql/$POSTGRESQL_VERSION/main" | grep 'state: *shut down$'
 }
 
-signal_holders() { on $ACTIVE systemctl kill --kill-whom=main --signal="$1" 'konsul-lock@*'; }
-
-session_of() { on 1 konsulctl sessions list --json | jq --raw-output --arg key "$1" '.[] | select(.locks[]?.key == $key) | .id'; }
+signal_holders() { on $ACTIVE systemctl kill --kill-whom=main --signal="$1" 'konsul-failover@*'; }
 
 # Starts the job with this script on host 2, in a new period.
 start_job() {
@@ -95,14 +96,17 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   printf '%s\n' '[Unit]' 'ConditionPathExists=/run/konsul-lock/%N/held' >"$BATS_TEST_TMPDIR/socket.conf"
   for n in 2 3; do put_file $n /etc/systemd/system/activated.socket.d/lock.conf <"$BATS_TEST_TMPDIR/socket.conf"; done
   # One token serves all units.
-  typed_again 3 1 "policy write worker" 's|key "worker/lock"|key_prefix ""|'
+  typed_again 3 1 "policy write worker" 's|key "konsul/locks/worker"|key_prefix ""|'
   copy worker.token 1 2 3
   for n in 2 3; do
     for unit in $UNITS; do
-      names="s|/etc/konsul/\$|&$unit.token|; s|worker.service|$unit.service|; s|--now worker|--now $unit|"
+      names="s|/etc/konsul/\$|&$unit.token|; s|worker.service|$unit.service|; /systemctl/s|worker|$unit|g"
       [[ $unit == slow ]] || names+='; /systemctl/d'
-      typed_again 4 $n "enable --now worker" "$names"
+      typed_again 4 $n "restart worker" "$names"
+      # That one has no process.
+      page_service "$unit" | sed 's/{ unit = "address.service" }, //' | put_file $n "/etc/konsul/services.d/${unit//@/}.hcl"
     done
+    on $n systemctl reload konsul
     on $n systemctl enable --now $UNITS
     wait_until "host 2 runs all units" 60 runs 2 $UNITS
   done
@@ -133,72 +137,71 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   wait_until "cron runs a job" 70 on $ACTIVE pgrep --full 'sleep 601'
   on $ACTIVE systemctl stop $UNITS
   standby_takes_over
-  [[ $(property $ACTIVE Result $POSTGRESQL slow sudoer konsul-lock@{slow,cron}) == success ]]
+  [[ $(property $ACTIVE Result $POSTGRESQL slow sudoer konsul-failover@{slow,cron}) == success ]]
   ! on $ACTIVE systemctl is-active activated.socket || false
   on $ACTIVE systemctl start $UNITS
   find_active
   on $STANDBY systemctl stop $UNITS
-  wait_until "no holder is left on a stopped standby" 30 eval '[[ -z $(on $STANDBY systemctl list-units --no-legend "konsul-lock@*") ]]'
+  wait_until "no holder is left on a stopped standby" 30 eval '[[ -z $(on $STANDBY systemctl list-units --no-legend "konsul-failover@*") ]]'
   on $STANDBY systemctl start $UNITS
 }
 
 @test "a crash hands over, also with Restart=" {
   local unit main
   find_active
-  # systemd does not notice the crash of the other two.
-  for unit in ${UNITS/script address/}; do
+  # That one has no process that could crash.
+  for unit in ${UNITS/ address/}; do
     main=$(property $ACTIVE MainPID "$unit")
     if ((main)); then on $ACTIVE kill -KILL "$main"; else on $ACTIVE systemctl kill --signal=KILL "$unit"; fi
   done
-  on $ACTIVE systemctl stop script address
+  on $ACTIVE systemctl stop address
   standby_takes_over
-  on $ACTIVE systemctl start script address
+  on $ACTIVE systemctl start address
 }
 
-@test "a failure to start hands over, and is a problem until a restart" {
+@test "a failure to start hands over, and is a problem until an operator clears it" {
   local unit
   find_active
   for unit in $UNITS; do printf '%s\n' '[Service]' ExecStartPre=false | put_file $ACTIVE "/run/systemd/system/$unit.service.d/broken.conf"; done
   on $ACTIVE systemctl daemon-reload
   on $ACTIVE systemctl restart --no-block $UNITS
   standby_takes_over
-  on $ACTIVE konsulctl services register --name slow --unit konsul-lock@slow.service
-  wait_until "the status reports it" 30 reports_failed_start
+  wait_until "the status reports it" 30 problem_has slow "the last start has failed"
   on $ACTIVE sh -c 'rm /run/systemd/system/*.d/broken.conf && systemctl daemon-reload'
   wait_until "its holders wait" 30 stands_by $ACTIVE $UNITS
   on $ACTIVE systemctl restart $UNITS
-  wait_until "it is a standby again" 30 eval '[[ $(on 1 konsulctl status) == *"slow is down"* ]] && ! reports_failed_start'
-  on $ACTIVE konsulctl services deregister slow
+  wait_until "they wait again" 30 stands_by $ACTIVE $UNITS
+  wait_until "a restart has not cleared it" 30 problem_has slow "the last start has failed"
+  clear_failures $ACTIVE
+  wait_until "it is a standby again" 30 everything_works
 }
 
-@test "after ended sessions, each unit stops within the lock delay, and PostgreSQL needs no crash recovery" {
+@test "sessions that end during a partition free no lock before its unit has stopped" {
+  local sessions
   find_active
-  connect_client
-  # Otherwise, either host could get a lock next.
-  printf '%s\n' '[Service]' RestartSec=25s | put_file $ACTIVE /run/systemd/system/konsul-lock@.service.d/late.conf
-  on $ACTIVE systemctl daemon-reload
-  on 1 konsulctl sessions list --json | jq --raw-output '.[] | select(.locks | length > 0) | .id' | on 1 xargs --max-args=1 konsulctl sessions end
+  sessions=$(on 1 konsulctl sessions list --json | jq --raw-output '.[] | select(.locks | length > 0) | .id')
+  cut_off $ACTIVE
+  on 1 xargs --max-args=1 konsulctl sessions end <<<"$sessions"
   standby_takes_over
-  needs_no_crash_recovery
-  on $ACTIVE sh -c 'rm -r /run/systemd/system/konsul-lock@.service.d && systemctl daemon-reload'
+  reconnect $ACTIVE
 }
 
 @test "in a partition, each unit stops in time, and PostgreSQL needs no crash recovery" {
   find_active
   connect_client
-  ip -n "$SWITCH" link set "p$ACTIVE" nomaster
+  cut_off $ACTIVE
   standby_takes_over
   needs_no_crash_recovery
-  ip -n "$SWITCH" link set "p$ACTIVE" master br0
+  reconnect $ACTIVE
 }
 
 @test "a holder that starts without the admin socket finds it later" {
   find_active
   on $STANDBY systemctl stop konsul.service 'konsul-*.socket'
   # Like a host without plain HTTP.
-  printf '%s\n' '[Service]' PrivateNetwork=yes | put_file $STANDBY /run/systemd/system/konsul-lock@slow.service.d/closed.conf
+  printf '%s\n' '[Service]' PrivateNetwork=yes | put_file $STANDBY /run/systemd/system/konsul-failover@slow.service.d/closed.conf
   on $STANDBY sh -c 'systemctl daemon-reload && systemctl restart slow'
-  wait_until "the holder tries the port" 30 journal_has $STANDBY 127.0.0.1:8500 konsul-lock@slow.service
+  wait_until "the holder tries the port" 30 journal_has $STANDBY 127.0.0.1:8500 konsul-failover@slow.service
   on $STANDBY systemctl start konsul
   wait_until "it has reached Konsul" 30 stands_by $STANDBY slow
 }
@@ -218,12 +221,12 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
   find_active
   connect_client
   # The next holder must not save the session.
-  ip -n "$SWITCH" link set "p$ACTIVE" nomaster
+  cut_off $ACTIVE
   signal_holders STOP
   standby_takes_over
   needs_no_crash_recovery
-  journal_has $ACTIVE "Watchdog timeout" konsul-lock@slow.service
-  ip -n "$SWITCH" link set "p$ACTIVE" master br0
+  journal_has $ACTIVE "Watchdog timeout" konsul-failover@slow.service
+  reconnect $ACTIVE
 }
 
 @test "after a power cut, the standby takes over, and the host returns as a standby" {
@@ -239,13 +242,14 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
 @test "a reboot hands over without a lock delay" {
   local before since=$EPOCHSECONDS
   find_active
+  clear_failures $STANDBY
   before=$(init_of $ACTIVE)
   on $ACTIVE konsulctl reboot || true
   wait_until "host $ACTIVE has stopped" 120 is_gone "$before"
   standby_takes_over
   wait_until "host $ACTIVE is back" 60 has_rebooted $ACTIVE "$before"
-  run on $ACTIVE journalctl --boot=-1 --unit='konsul-lock@*' --since="@$since"
-  [[ $output == *"Stopped konsul-lock@slow"* && ! $output =~ "is lost"|"when the session expires"|"is killed" ]]
+  run on $ACTIVE journalctl --boot=-1 --unit='konsul-failover@*' --since="@$since"
+  [[ $output == *"Stopped konsul-failover@slow"* && ! $output =~ "is lost"|"when the session expires"|"is killed" ]]
 }
 
 @test "an upgrade of Konsul or systemd restarts no unit and kills no job, also with needrestart" {
@@ -306,7 +310,7 @@ job_has_ended() { [[ $(property 2 ActiveState konsul-once@report) =~ failed|inac
 lock_unit() {
   put_unit 2 "$@"
   on 2 cp /etc/konsul/slow.token "/etc/konsul/$1.token"
-  on 2 install -D /usr/share/konsul/lock.conf "/etc/systemd/system/$1.service.d/lock.conf"
+  on 2 install -D /usr/share/konsul/failover.conf "/usr/local/lib/systemd/system/$1.service.d/lock.conf"
   on 2 systemctl daemon-reload
   on 2 systemctl start "$1"
   wait_until "$1 runs" 30 runs 2 "$1"
@@ -332,19 +336,18 @@ lock_unit() {
 
 @test "after a lost lock, a service is killed, but its ExecStopPost= runs to the end" {
   lock_unit mounter 'ExecStart=/usr/local/bin/stops-in 600' KillMode=mixed TimeoutStopSec=1h 'ExecStopPost=sh -ec "sleep 3; touch /run/released"'
-  on 1 konsulctl sessions end "$(session_of mounter/lock)"
+  on 1 konsulctl sessions end "$(session_of konsul/locks/mounter)"
   wait_until "the line has ended" 30 on 2 test -e /run/released
-  journal_has 2 "is killed" konsul-lock@mounter.service
+  journal_has 2 "is killed" konsul-failover@mounter.service
   on 2 systemctl stop mounter
 }
 
 @test "after a lost lock, a process that keeps starting its successor is killed" {
   printf '%s\n' '#!/bin/sh' 'sleep 0.01; /usr/local/bin/step &' | put_file 2 /usr/local/bin/step 0755
   lock_unit chain "ExecStart=sh -c \"trap '' TERM; step; exec sleep infinity\"" TimeoutStopSec=1h
-  # The holder ends only after the last process of its service.
-  before=$(property 2 InvocationID konsul-lock@chain)
-  on 1 konsulctl sessions end "$(session_of chain/lock)"
-  wait_until "the holder has ended" 30 eval '[[ $(property 2 InvocationID konsul-lock@chain) != "$before" ]]'
+  on 1 konsulctl sessions end "$(session_of konsul/locks/chain)"
+  # The holder waits again only after the last process of its service has ended.
+  wait_until "the holder waits" 30 eval '[[ $(property 2 StatusText konsul-failover@chain) == standby* ]]'
   on 2 rm /usr/local/bin/step
   on 2 systemctl kill --signal=KILL chain || true
   on 2 systemctl stop chain
@@ -361,7 +364,7 @@ lock_unit() {
 
 @test "removing Konsul hands over, and lets no unit start, even with a link in place of the drop-in" {
   find_active
-  on $ACTIVE ln --symbolic --force /usr/share/konsul/lock.conf /etc/systemd/system/nginx.service.d/lock.conf
+  on $ACTIVE ln --symbolic --force /usr/share/konsul/failover.conf /usr/local/lib/systemd/system/nginx.service.d/lock.conf
   output=$(on $ACTIVE dpkg --purge konsul)
   [[ $output == *"stopping nginx.service, which cannot start"* ]]
   standby_takes_over

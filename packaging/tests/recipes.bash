@@ -28,7 +28,7 @@ changes_of() {
     nginx) echo 's/--owner web/--owner www-data/; s/try-restart/try-reload-or-restart/' ;;
     redis) echo "$without_url; /^ExecStartPost=/d" ;;
     dnsmasq) echo "$without_url; s|^ExecStartPost=.*|$wait_for_port|; s/--owner web --one-at-a-time web/--in-place --mode 644/; /^COMMAND=/d" ;;
-    script) echo '/^Restart/d; s/try-restart/restart/' ;;
+    script) echo '/^Restart/d; s/kill -0 [^;]*; //; s/try-restart/restart/' ;;
     ttl) echo "/^service {\$/,/^}\$/c $(grep --only-matching 'check { name = "unit"[^`]*' "$PAGE_OF_RECIPES")" ;;
   esac
 }
@@ -93,10 +93,10 @@ add_recipes() {
 add_standby_recipe() {
   local unit
   unit=$(unit_of "$2")
-  on "$1" sed --in-place "s/checks = \[/&{ unit = \"konsul-lock@$unit.service\" }, /" "/etc/konsul/services.d/$2.hcl"
+  on "$1" sed --in-place "s/checks = \[/&{ unit = \"konsul-failover@$unit.service\" }, /" "/etc/konsul/services.d/$2.hcl"
   on "$1" systemctl reload konsul
   [[ $unit == "$2" ]] || on "$1" cp "/etc/konsul/$2.token" "/etc/konsul/$unit.token"
-  on "$1" install -D --mode=644 /usr/share/konsul/lock.conf "/etc/systemd/system/$unit.service.d/lock.conf"
+  on "$1" install -D --mode=644 /usr/share/konsul/failover.conf "/usr/local/lib/systemd/system/$unit.service.d/lock.conf"
   on "$1" systemctl enable --now "$unit"
 }
 

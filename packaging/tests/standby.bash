@@ -4,12 +4,12 @@
 # Gives host $1 a unit that knows nothing of Konsul, and the manual's drop-in for a standby.
 standby_begin() {
   local root=$HOSTS_DIR/$1/root
-  echo 'key "worker/lock" { policy = "write" } session_prefix "" { policy = "write" }' | on 1 konsulctl acl policy write worker -
+  echo 'key "konsul/locks/worker" { policy = "write" } session_prefix "" { policy = "write" }' | on 1 konsulctl acl policy write worker -
   on 1 konsulctl acl token create --policy worker >"$root/etc/konsul/worker.token"
   cp "$root/usr/bin/sleep" "$root/usr/local/bin/napping"
   install <(printf '%s\n' '#!/bin/sh' 'exec napping infinity') "$root/usr/local/bin/worker"
   printf '%s\n' '[Service]' ExecStart=/usr/local/bin/worker '[Install]' WantedBy=multi-user.target >"$root/etc/systemd/system/worker.service"
-  on "$1" install -D --mode=644 /usr/share/konsul/lock.conf /etc/systemd/system/worker.service.d/lock.conf
+  on "$1" install -D --mode=644 /usr/share/konsul/failover.conf /usr/local/lib/systemd/system/worker.service.d/lock.conf
   on "$1" systemctl enable --now worker
 }
 
@@ -17,4 +17,4 @@ standby_end() { on "$1" systemctl disable --now worker; }
 
 runs_worker() { on "$1" pgrep --exact napping; }
 
-is_standby() { [[ $(on "$1" systemctl status konsul-lock@worker) == *"standby: waiting for the lock"* ]]; }
+is_standby() { [[ $(on "$1" systemctl status konsul-failover@worker) == *"standby: waiting for the lock"* ]]; }

@@ -3,17 +3,44 @@
 
 use crate::{client::tls, exit::usage_error, file};
 use hyper::header::HeaderValue;
-use konsul_api::headers::ADMINISTRATOR_SCHEME;
-use std::sync::OnceLock;
+use konsul_api::{headers::ADMINISTRATOR_SCHEME, sync::lock};
+use std::{
+    path::PathBuf,
+    sync::{Mutex, OnceLock},
+};
 
 const TOKEN_VARIABLES: [&str; 2] = ["KONSUL_HTTP_TOKEN", "CONSUL_HTTP_TOKEN"];
 const TOKEN_FILE_VARIABLES: [&str; 2] = ["KONSUL_HTTP_TOKEN_FILE", "CONSUL_HTTP_TOKEN_FILE"];
 
 static CACHED_TOKEN: OnceLock<Result<Option<HeaderValue>, String>> = OnceLock::new();
+/// The file that may have a newer token, and the token that was taken from it.
+static REPLACEMENT_PATH: OnceLock<PathBuf> = OnceLock::new();
+static REPLACEMENT: Mutex<Option<HeaderValue>> = Mutex::new(None);
 
 /// Returns the token, or `None` if none is configured.
 pub(crate) fn token() -> Result<Option<HeaderValue>, String> {
-    CACHED_TOKEN.get_or_init(load_token).clone()
+    match lock(&REPLACEMENT).clone() {
+        Some(replacement) => Ok(Some(replacement)),
+        None => CACHED_TOKEN.get_or_init(load_token).clone(),
+    }
+}
+
+/// Names the file in which [`reread`] looks for a newer token.
+pub(crate) fn allow_replacement(path: PathBuf) {
+    REPLACEMENT_PATH.get_or_init(|| path);
+}
+
+/// Switches to the token in that file, and returns whether it is another one. Callers do this only when the present token has failed, so a
+/// wrong file does not end what works.
+pub(crate) fn reread() -> bool {
+    let Some(text) = REPLACEMENT_PATH.get().and_then(|path| file::read_any_encoding(path).ok()) else { return false };
+    let Ok(mut found) = HeaderValue::from_str(text.trim()) else { return false };
+    if found.is_empty() || token().ok().flatten().as_ref() == Some(&found) {
+        return false;
+    }
+    found.set_sensitive(true);
+    *lock(&REPLACEMENT) = Some(found);
+    true
 }
 
 /// Names the source of the token, for errors.

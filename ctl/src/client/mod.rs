@@ -339,7 +339,15 @@ impl Client {
             is_blocking: request.path.has_param("index"),
             timeout: self.timeout + request.extra_timeout,
         });
-        let response = self.send_to_any(request).await;
+        let response = loop {
+            let sent_token = bearer::token();
+            let response = self.send_to_any(request).await;
+            // A refused request has had no effect. Another request may have found the new token meanwhile.
+            let is_refused = response.as_ref().is_ok_and(|response| response.status == StatusCode::FORBIDDEN);
+            if !is_refused || !bearer::reread() && bearer::token() == sent_token {
+                break response;
+            }
+        };
         *lock(&self.pending_request) = None;
         response
     }

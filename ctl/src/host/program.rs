@@ -34,9 +34,19 @@ pub(crate) fn unit_property(unit: &str, name: &str) -> anyhow::Result<String> {
 
 /// Returns a property of the service in which this process runs.
 pub(crate) fn own_unit_property(name: &str) -> anyhow::Result<String> {
+    let (manager, unit) = own_manager_and_unit()?;
+    Ok(run("systemctl", &[manager, "show", "--value", "--property", name, "--", &unit])?.trim().to_owned())
+}
+
+/// Returns the name of the service in which this process runs.
+pub(crate) fn own_unit_name() -> anyhow::Result<String> {
+    Ok(own_manager_and_unit()?.1)
+}
+
+fn own_manager_and_unit() -> anyhow::Result<(&'static str, String)> {
     let groups = fs::read_to_string("/proc/self/cgroup").context("read the name of the unit")?;
     let (manager, unit) = manager_and_unit(&groups).context("the control group of this process names no unit")?;
-    Ok(run("systemctl", &[manager, "show", "--value", "--property", name, "--", unit])?.trim().to_owned())
+    Ok((manager, unit.to_owned()))
 }
 
 /// Returns the option of `systemctl` for the manager of this process, and its unit. `groups`: the content of `/proc/self/cgroup`.

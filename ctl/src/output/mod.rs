@@ -222,6 +222,8 @@ struct TableLayout {
     width: Option<u16>,
     /// Whether problems are printed in red.
     has_colour: bool,
+    /// Whether long texts are printed whole.
+    is_wide: bool,
 }
 
 impl TableLayout {
@@ -232,6 +234,7 @@ impl TableLayout {
         Self {
             width: if is_terminal && !wide { Table::new().width().filter(|columns| *columns > 0) } else { None },
             has_colour: is_terminal && !is_set("NO_COLOR") && !is_dumb,
+            is_wide: wide,
         }
     }
 
@@ -384,8 +387,9 @@ pub(crate) fn with_age(time: &str, now_ms: u64) -> String {
 
 /// Returns a text on one line for a table, shortened if it is long.
 pub(crate) fn shorten_for_cell(text: &str) -> String {
-    let rest = if text.chars().nth(CELL_CHARS_MAX).is_some() { "…" } else { "" };
-    text.chars().take(CELL_CHARS_MAX).flat_map(char::escape_debug).chain(rest.chars()).collect()
+    let chars_max = if TableLayout::current().is_wide { usize::MAX } else { CELL_CHARS_MAX };
+    let rest = if text.chars().nth(chars_max).is_some() { "…" } else { "" };
+    text.chars().take(chars_max).flat_map(char::escape_debug).chain(rest.chars()).collect()
 }
 
 pub(crate) fn yes_no(yes: bool) -> &'static str {
@@ -430,7 +434,7 @@ mod tests {
     fn render_at_width(width: Option<u16>) -> String {
         let row = |name: &str, state: Cell| row(&[&name, &state, &"10.0.0.1:8300", &"http://10.0.0.1:8500"]);
         let rows = [row("n1", Cell::new("alive")), row("n2", problem_cell("down"))];
-        render_table(&HEADER, &["HTTP", "RPC"], rows, TableLayout { width, has_colour: false })
+        render_table(&HEADER, &["HTTP", "RPC"], rows, TableLayout { width, has_colour: false, is_wide: false })
     }
 
     #[test]
@@ -470,7 +474,8 @@ mod tests {
         let id = "5f2c8a4e-0b1d-4c3e-9a7f-1234567890ab";
         let row = [id, "2026-12-22T01:22:41Z", "a long description of many words", "operator"].map(Cell::new).to_vec();
         let header = ["ID", "TIME", "DESCRIPTION", "POLICIES"];
-        let shown = render_table(&header, &[], [row], TableLayout { width: Some(80), has_colour: false });
+        let shown =
+            render_table(&header, &[], [row], TableLayout { width: Some(80), has_colour: false, is_wide: false });
         assert!(shown.contains(id) && shown.contains("2026-12-22T01:22:41Z"), "{shown}");
     }
 
@@ -489,7 +494,8 @@ mod tests {
     #[test]
     fn only_problems_are_coloured_and_only_on_a_terminal() {
         let rows = || [vec![Cell::new("alive")], vec![problem_cell("down")]];
-        let of = |has_colour| render_table(&["STATE"], &[], rows(), TableLayout { width: None, has_colour });
+        let of =
+            |has_colour| render_table(&["STATE"], &[], rows(), TableLayout { width: None, has_colour, is_wide: false });
         assert_eq!(of(false), "STATE\nalive\ndown");
         let coloured = of(true);
         assert!(coloured.starts_with("STATE\nalive\n\x1b[") && coloured.contains("down"), "{coloured:?}");

@@ -48,20 +48,6 @@ pub fn is_maintenance_check(id: &str) -> bool {
     id == NODE_MAINTENANCE_CHECK_ID || id.starts_with(SERVICE_MAINTENANCE_PREFIX)
 }
 
-/// The beginning of the status of a unit whose `konsulctl lock` waits, and of the output of that unit's check.
-pub const STANDBY_MARK: &str = "standby: waiting for the lock";
-
-/// The end of the status of a waiting holder unit that could not take over, and of the output of its check. The instance remains a standby,
-/// because the cause may have passed, and reboots would wait for an operator.
-pub const FAILED_START_MARK: &str =
-    "; the last start of the service on this host has failed, and `systemctl restart` clears this";
-
-/// The beginning of the output of a unit's check while `konsulctl drain` delays its stop.
-pub const DRAIN_MARK: &str = "draining before its stop";
-
-/// The beginning of the status of a unit whose `konsulctl watch` cannot apply a change. The check of that unit is critical.
-pub const UNAPPLIED_CHANGE_MARK: &str = "a change is not applied: ";
-
 /// The metadata with which the servers run the checks of a host that is neither a server nor an agent. Its value is `true`.
 pub const CHECKED_META_KEY: &str = "konsul-checked";
 

@@ -5,8 +5,8 @@
 //! `key_page`, `link`, `migration`).
 //!
 //! The programs also share small functions: `text` decodes files that users edit, `hcl` parses them, `time` formats times, `duration` and
-//! `quote` use the notation of Go, `epoch` orders recoveries, `availability` decides whether a host may stop, and `error`, `number` and
-//! `sync` are used everywhere. This crate does no I/O and does not know where values come from.
+//! `quote` use the notation of Go, `epoch` orders recoveries, `availability` decides whether a host may stop, `unit_report` carries the
+//! state of a systemd unit, and `error`, `number` and `sync` are used everywhere. This crate does no I/O and does not know where values come from.
 
 #![warn(missing_docs)]
 
@@ -49,4 +49,5 @@ pub mod text;
 pub mod time;
 pub mod token;
 pub mod txn;
+pub mod unit_report;
 pub mod upgrade;

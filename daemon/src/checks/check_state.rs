@@ -6,8 +6,9 @@
 use super::catalog::{Catalog, CatalogError, WriteOutcome};
 use super::critical_time::{CriticalTimer, LeaderPeriod};
 use super::probe::CheckResult;
-use konsul_api::catalog::{DRAIN_MARK, FAILED_START_MARK, STANDBY_MARK};
+use konsul_api::availability::{CheckFacts, InstanceState};
 use konsul_api::sync::lock;
+use konsul_api::unit_report::UnitState;
 use konsul_state::{CatalogWrite, Check, CheckReport, CheckStatus, Row};
 use rand::RngExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -71,6 +72,16 @@ fn result_from_row(row: &Row<Check<'_>>) -> CheckResult {
     CheckResult { status: row.value.status, output: row.value.output.to_owned() }
 }
 
+/// Returns whether a new output has to be written at once, because the state of an instance or its cause follows from it.
+fn changes_unit_state(stored: &str, found: &str) -> bool {
+    match (UnitState::of(stored), UnitState::of(found)) {
+        // The crash says more than the next attempt to start, and a unit may alternate between both for days.
+        (Some(UnitState::Crashed), None) => false,
+        (_, Some(UnitState::Failed)) => stored != found,
+        (before, now) => before != now,
+    }
+}
+
 impl CheckState {
     /// Starts with the result in the catalog. `end`: the deadline of a TTL check.
     pub(super) fn new(row: &Row<Check<'_>>, end: Instant, deregister_after: Duration) -> CheckState {
@@ -99,6 +110,17 @@ impl CheckState {
 
     pub(super) fn id(&self) -> &str {
         &self.id
+    }
+
+    pub(super) fn service_id(&self) -> &str {
+        &self.service_id
+    }
+
+    /// Returns whether this is the check of a holder that keeps its application from running.
+    pub(super) fn shows_passive_instance(&self) -> bool {
+        let CheckResult { status, output } = &*lock(&self.newest_result);
+        let is_of_host = self.service_id.is_empty();
+        InstanceState::of([CheckFacts { id: &self.id, is_of_host, status: status.api_name(), output }]).is_passive()
     }
 
     pub(super) fn newest_result(&self) -> CheckResult {
@@ -203,11 +225,8 @@ impl CheckState {
         // The first output is written at once as well, because it explains why a new check fails.
         let is_first = ["", OUTPUT_AFTER_REBOOT].contains(&written.result.output.as_str())
             && found.output != written.result.output;
-        let changes_role = [STANDBY_MARK, FAILED_START_MARK, DRAIN_MARK]
-            .iter()
-            .any(|mark| found.output.contains(mark) != written.result.output.contains(mark));
         let may_differ = found.status != written.result.status || written.is_uncertain || self.has_pre_reboot_status();
-        if may_differ || is_first || changes_role {
+        if may_differ || is_first || changes_unit_state(&written.result.output, &found.output) {
             // On the heap, because thousands of checks only wait.
             return Box::pin(self.write(home, &mut written, found)).await;
         }

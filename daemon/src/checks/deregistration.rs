@@ -8,6 +8,7 @@ use super::{ChecksError, HostChecks};
 use crate::telemetry::chain;
 use futures_util::future::join_all;
 use konsul_state::{CatalogWrite, Deregistration};
+use std::collections::HashSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -21,6 +22,7 @@ pub(super) async fn run(host_checks: &HostChecks) {
     let mut period = LeaderPeriod::beginning(Instant::now());
     loop {
         sleep(SCAN_INTERVAL).await;
+        restart_timers_of_standbys(host_checks);
         if !host_checks.shared.host_catalog.catalog.has_leader() {
             continue;
         }
@@ -35,6 +37,17 @@ pub(super) async fn run(host_checks: &HostChecks) {
             }
             period.record_leader(Instant::now());
         }
+    }
+}
+
+/// The checks of a standby fail because its application does not run, so their time counts only from its takeover. A failed or stopped one
+/// stays too, because reboots and rollouts have to know of it.
+fn restart_timers_of_standbys(host_checks: &HostChecks) {
+    let states = host_checks.check_states();
+    let waiting = states.values().filter(|state| state.shows_passive_instance());
+    let standbys: HashSet<&str> = waiting.map(|state| state.service_id()).collect();
+    for state in states.values().filter(|state| standbys.contains(state.service_id())) {
+        state.restart_critical_timer();
     }
 }
 

@@ -1,17 +1,22 @@
 //! Reads the facts about instances on which [`konsul_api::availability`] decides.
 
 use konsul_api::availability::{CheckFacts, InstanceState};
-use konsul_api::catalog::{DRAIN_MARK, SHUTDOWN_CHECK_ID};
+use konsul_api::catalog::SHUTDOWN_CHECK_ID;
+use konsul_api::unit_report::UnitState;
 use konsul_state::{Check, Row, StateError, View};
 
 /// Returns the state that these checks of an instance and of its host indicate.
 pub(crate) fn instance_state<'c, 'v: 'c>(checks: impl IntoIterator<Item = &'c Check<'v>>) -> InstanceState {
-    InstanceState::of(checks.into_iter().map(|check| CheckFacts {
+    InstanceState::of(checks.into_iter().map(check_facts))
+}
+
+pub(crate) fn check_facts<'v>(check: &Check<'v>) -> CheckFacts<'v> {
+    CheckFacts {
         id: check.id,
         is_of_host: check.service_id.is_empty(),
         status: check.status.api_name(),
         output: check.output,
-    }))
+    }
 }
 
 /// Returns the checks of a host, followed by those of one instance on it.
@@ -26,7 +31,8 @@ pub(crate) fn checks_with_host<'v>(view: &'v View, host: &str, id: &str) -> Resu
 /// A lookup that finds no usable instance tries again with these. The drain moves clients to other instances, and where there are none, it
 /// would only lengthen the outage.
 pub(crate) fn without_drain_marks<'v>(checks: &[Row<Check<'v>>]) -> Option<Vec<Row<Check<'v>>>> {
-    let is_mark =
-        |check: &Row<Check<'_>>| check.value.id == SHUTDOWN_CHECK_ID || check.value.output.starts_with(DRAIN_MARK);
+    let is_mark = |check: &Row<Check<'_>>| {
+        check.value.id == SHUTDOWN_CHECK_ID || UnitState::of(check.value.output) == Some(UnitState::Draining)
+    };
     checks.iter().any(is_mark).then(|| checks.iter().filter(|check| !is_mark(check)).cloned().collect())
 }

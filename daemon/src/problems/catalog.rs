@@ -1,12 +1,13 @@
 //! Services and hosts that do not work. Reads the critical checks, and only the services that they concern.
 
 use super::cluster::member_problem_id;
-use crate::checks::{instance_state, is_maintenance};
-use konsul_api::availability::InstanceState;
-use konsul_api::catalog::{FAILED_START_MARK, SHUTDOWN_CHECK_ID};
+use crate::checks::{check_facts, is_maintenance};
+use konsul_api::availability::{CheckFacts, InstanceState};
+use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_api::cluster::Member;
 use konsul_api::number::to_u64;
-use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
+use konsul_api::problems::{Explanation, NextStep, Problem, ProblemReason, Severity};
+use konsul_api::unit_report::{self, UnitReport, guarded_service};
 use konsul_state::{Check, Row, SERF_HEALTH, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,48 +26,45 @@ pub(super) struct CatalogProblems {
     pub(super) hosts_in_maintenance: BTreeSet<String>,
 }
 
-/// The reason why an instance does not work. If there are several, the greatest one counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum FailureCause<'v> {
-    /// A check of its host, with its output.
-    HostCheck(&'v str),
-    /// Its own check, with its output.
-    InstanceCheck(&'v str),
-    /// It waits for a lock, but its last start has failed. This is the output of its holder's check.
-    FailedStart(&'v str),
-    /// It waits for a lock, which is only a problem if no instance works.
-    Standby,
-    /// An operator has put it or its host into maintenance.
-    Maintenance,
-}
-
-/// An instance that does not work.
+/// A critical check of an instance or of its host.
 #[derive(Debug, Clone)]
-struct FailingInstance<'v> {
+struct Failure<'v> {
     host: &'v str,
-    cause: FailureCause<'v>,
-    /// The id of the problem that is the cause; `None`: the instance fails its own check.
-    cause_problem_id: Option<String>,
-    /// When its check became critical, in milliseconds since 1970, if it is known.
+    check: CheckFacts<'v>,
+    /// The id of the problem that reports this check; `None`: only that of the service does.
+    problem_id: Option<String>,
+    /// When the check became critical, in milliseconds since 1970, if it is known.
     critical_since_ms: Option<u64>,
 }
 
-impl<'v> FailingInstance<'v> {
-    /// Returns the output of the check that fails.
+/// An instance that clients do not get.
+struct FailingInstance<'f, 'v> {
+    state: InstanceState,
+    cause: &'f Failure<'v>,
+    /// The earliest time of its critical checks.
+    critical_since_ms: Option<u64>,
+}
+
+impl<'f, 'v> FailingInstance<'f, 'v> {
+    fn of(failures: &'f [Failure<'v>]) -> Option<FailingInstance<'f, 'v>> {
+        let (state, cause) = InstanceState::with_cause(failures.iter().map(|failure| failure.check));
+        let cause_id = cause?.id;
+        let cause = failures.iter().find(|failure| failure.check.id == cause_id)?;
+        let critical_since_ms = failures.iter().map(|failure| failure.critical_since_ms).min()?;
+        Some(FailingInstance { state, cause, critical_since_ms })
+    }
+
+    /// Returns the output of the check that fails. A standby and a maintenance are no failures.
     fn check_output(&self) -> Option<&'v str> {
-        match self.cause {
-            FailureCause::InstanceCheck(output)
-            | FailureCause::HostCheck(output)
-            | FailureCause::FailedStart(output) => Some(output),
-            FailureCause::Standby | FailureCause::Maintenance => None,
-        }
+        let is_intended = matches!(self.state, InstanceState::Standby | InstanceState::Maintenance);
+        (!is_intended).then_some(self.cause.check.output)
     }
 }
 
-/// A service with the instances that do not work, by host and id in lower case.
+/// A service with the critical checks of each instance that has any, by host and id in lower case.
 struct FailingService<'v> {
     name: &'v str,
-    instances: BTreeMap<[String; 2], FailingInstance<'v>>,
+    instances: BTreeMap<[String; 2], Vec<Failure<'v>>>,
 }
 
 /// All services with such instances, by name in lower case.
@@ -74,16 +72,10 @@ struct FailingService<'v> {
 struct FailingServices<'v>(BTreeMap<String, FailingService<'v>>);
 
 impl<'v> FailingServices<'v> {
-    fn add(&mut self, name: &'v str, id: &str, instance: FailingInstance<'v>) {
+    fn add(&mut self, name: &'v str, id: &str, failure: Failure<'v>) {
         let service = self.0.entry(name.to_ascii_lowercase());
         let service = service.or_insert_with(|| FailingService { name, instances: BTreeMap::new() });
-        let place = [instance.host, id].map(str::to_ascii_lowercase);
-        let known = service.instances.entry(place).or_insert_with(|| instance.clone());
-        let since = known.critical_since_ms.min(instance.critical_since_ms);
-        if instance.cause > known.cause {
-            *known = instance;
-        }
-        known.critical_since_ms = since;
+        service.instances.entry([failure.host, id].map(str::to_ascii_lowercase)).or_default().push(failure);
     }
 }
 
@@ -103,18 +95,9 @@ pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, S
         let critical_since_ms = view.status_changed_ms(check)?;
         let maintenance =
             is_maintenance(check).then(|| Problem { since: critical_since_ms, ..maintenance_problem(check) });
-        let cause = match maintenance {
-            Some(_) => FailureCause::Maintenance,
-            None if check.output.ends_with(FAILED_START_MARK) => FailureCause::FailedStart(check.output),
-            None if instance_state([check]) == InstanceState::Standby => FailureCause::Standby,
-            None => FailureCause::InstanceCheck(check.output),
-        };
-        let cause_problem_id = maintenance.as_ref().map(|problem| problem.id.clone());
-        services.add(
-            check.service_name,
-            check.service_id,
-            FailingInstance { host: check.node, cause, cause_problem_id, critical_since_ms },
-        );
+        let problem_id = maintenance.as_ref().map(|problem| problem.id.clone());
+        let failure = Failure { host: check.node, check: check_facts(check), problem_id, critical_since_ms };
+        services.add(check.service_name, check.service_id, failure);
         found.problems.extend(maintenance);
     }
     for (name, checks) in hosts {
@@ -125,19 +108,18 @@ pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, S
         let on_host = view.services_of_node(host)?;
         let is_member = members.iter().any(|member| member.name.eq_ignore_ascii_case(host));
         let is_silent_member = is_member && checks.iter().any(|check| shows_absence(check));
-        let (cause, problem) = if maintenance.is_some() {
+        let problem = if maintenance.is_some() {
             found.hosts_in_maintenance.insert(name);
-            (FailureCause::Maintenance, Some(maintenance_problem(first)))
+            Some(maintenance_problem(first))
         } else {
             let own = checks.iter().copied().filter(|check| !is_member || !shows_absence(check));
-            (FailureCause::HostCheck(first.output), host_problem(host, &own.collect::<Vec<_>>(), to_u64(on_host.len())))
+            host_problem(host, &own.collect::<Vec<_>>(), to_u64(on_host.len()))
         };
         let of_member = (is_silent_member && maintenance.is_none()).then(|| member_problem_id(host));
-        let cause_problem_id = of_member.or_else(|| problem.as_ref().map(|problem| problem.id.clone()));
+        let problem_id = of_member.or_else(|| problem.as_ref().map(|problem| problem.id.clone()));
+        let failure = Failure { host, check: check_facts(first), problem_id, critical_since_ms };
         for Row { value: service, .. } in &on_host {
-            let instance =
-                FailingInstance { host, cause, cause_problem_id: cause_problem_id.clone(), critical_since_ms };
-            services.add(service.name, service.id, instance);
+            services.add(service.name, service.id, failure.clone());
         }
         found.problems.extend(problem.map(|problem| Problem { since: critical_since_ms, ..problem }));
     }
@@ -198,27 +180,32 @@ fn host_problem(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Prob
 }
 
 fn service_problem(service: &FailingService<'_>, total: u64) -> Option<Problem> {
-    let FailingService { name, instances } = service;
+    let name = service.name;
+    let instances: Vec<_> = service.instances.values().filter_map(|failures| FailingInstance::of(failures)).collect();
     let is_down = to_u64(instances.len()) >= total;
-    let is_standby = |instance: &&FailingInstance<'_>| instance.cause == FailureCause::Standby;
-    let standbys = instances.values().filter(is_standby).count();
+    let standbys = instances.iter().filter(|instance| instance.state == InstanceState::Standby).count();
     let count = to_u64(instances.len() - if is_down { 0 } else { standbys });
-    let fails_itself = |instance: &&FailingInstance<'_>| {
-        matches!(instance.cause, FailureCause::InstanceCheck(_) | FailureCause::FailedStart(_))
+    let failing = || instances.iter().filter(|instance| instance.check_output().is_some());
+    let first = match failing().find(|instance| !instance.cause.check.is_of_host) {
+        Some(first) => first,
+        None if is_down => failing().next().or_else(|| instances.first())?,
+        None => return None,
     };
-    let first = instances.values().find(fails_itself);
-    let other =
-        || instances.values().find(|instance| instance.check_output().is_some()).or_else(|| instances.values().next());
-    let first = first.or_else(|| other().filter(|_| is_down))?;
-    let mut hosts = vec![first.host.to_owned()];
-    for instance in
-        instances.values().filter(|instance| is_down && !is_standby(instance) || instance.check_output().is_some())
-    {
-        if hosts.len() < HOSTS_PER_PROBLEM_MAX && !hosts.iter().any(|host| host.eq_ignore_ascii_case(instance.host)) {
-            hosts.push(instance.host.to_owned());
+    let mut hosts = vec![first.cause.host.to_owned()];
+    for instance in &instances {
+        let host = instance.cause.host;
+        let is_named = instance.check_output().is_some() || is_down && instance.state != InstanceState::Standby;
+        if is_named && hosts.len() < HOSTS_PER_PROBLEM_MAX && !hosts.iter().any(|it| it.eq_ignore_ascii_case(host)) {
+            hosts.push(host.to_owned());
         }
     }
-    let cause = first.check_output().map(cause_from_output).unwrap_or_default();
+    let output = first.check_output().unwrap_or_default();
+    let explanation = Explanation {
+        cause: cause_from_output(output),
+        explained_by: first.cause.problem_id.clone(),
+        step: journal_step(first.cause.host, output).unwrap_or_default(),
+        ..Explanation::default()
+    };
     let severity = if is_down { Severity::Critical } else { Severity::Warning };
     let text = match is_down {
         true if standbys > 0 => format!("{name} has no active instance"),
@@ -226,19 +213,33 @@ fn service_problem(service: &FailingService<'_>, total: u64) -> Option<Problem> 
         false => format!("{count} of {total} instances of {name} do not work"),
     };
     Some(Problem {
-        name: (*name).to_owned(),
+        name: name.to_owned(),
         hosts,
         count,
         total,
-        output: first.check_output().map(truncate_output).unwrap_or_default(),
+        output: truncate_output(output),
         since: first.critical_since_ms,
-        explanation: Explanation { cause, explained_by: first.cause_problem_id.clone(), ..Explanation::default() },
+        explanation,
         ..Problem::new(format!("service/{name}"), ProblemReason::ServiceFailing, severity, text)
     })
 }
 
+/// Returns the step that shows the journal of the unit that this output reports on, and of the service that it guards.
+fn journal_step(host: &str, output: &str) -> Option<NextStep> {
+    let unit = UnitReport::parse(output)?.unit;
+    // Any client that may update a check chooses its output.
+    let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@:\\".contains(&byte);
+    if unit.is_empty() || !unit.bytes().all(is_name) {
+        return None;
+    }
+    let units = [unit].into_iter().chain(guarded_service(unit));
+    let options: String = units.map(|unit| format!(" --unit={}", unit.replace('\\', "\\\\"))).collect();
+    Some(NextStep { advice: String::new(), host: host.to_owned(), command: format!("sudo journalctl{options}") })
+}
+
 /// Returns the line of a check's output that names the reason: the last one, or the status of an HTTP check that received a web page.
 fn cause_from_output(output: &str) -> String {
+    let output = unit_report::text_of(output);
     let (status, body) = output.split_once(" Output: ").unwrap_or(("", output));
     let last = body.lines().rev().map(str::trim).find(|line| !line.is_empty());
     let line = last.filter(|_| status.is_empty() || !body.trim_start().starts_with('<')).unwrap_or(status).trim();
@@ -274,13 +275,14 @@ pub(super) mod tests {
 
     #[test]
     fn a_standby_is_no_problem_unless_no_instance_is_active() {
-        let standby =
-            |host| CriticalCheck { host, service: "web", id: "unit", output: konsul_api::catalog::STANDBY_MARK };
+        let standby = |host| CriticalCheck { host, service: "web", id: "unit", output: "waits [state=standby]" };
         let closed = |host| CriticalCheck { host, service: "web", id: "port", output: "refused" };
-        let failure = format!("{}{FAILED_START_MARK}", standby("b").output);
         for (critical, expected) in [
             (vec![standby("b"), closed("b"), standby("c")], vec![]),
-            (vec![CriticalCheck { output: &failure, ..standby("b") }], vec!["1 of 3 instances of web do not work"]),
+            (
+                vec![CriticalCheck { output: "no token [state=failed]", ..standby("b") }],
+                vec!["1 of 3 instances of web do not work"],
+            ),
             (vec![standby("b"), closed("c")], vec!["1 of 3 instances of web do not work"]),
             (vec![standby("a"), standby("b"), closed("c")], vec!["web has no active instance"]),
             (vec![standby("a"), standby("b"), standby("c")], vec!["web has no active instance"]),
@@ -289,6 +291,21 @@ pub(super) mod tests {
             let found = find(&state.store().view().unwrap(), &[]).unwrap().problems;
             assert_eq!(found.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>(), expected);
         }
+    }
+
+    #[test]
+    fn the_cause_of_a_failed_standby_is_that_of_its_holder_and_the_next_step_its_journal() {
+        let unit = CriticalCheck { host: "b", service: "web", id: "a", output: "web.service: inactive (dead)" };
+        let output = r"no token [state=failed unit=konsul-failover@a\x2db.service]";
+        let state =
+            state_with_checks(&[("a", "web"), ("b", "web")], &[unit, CriticalCheck { id: "b", output, ..unit }], 0);
+        let found = find(&state.store().view().unwrap(), &[]).unwrap().problems.remove(0).explanation;
+        assert_eq!(found.cause, "no token");
+        assert_eq!(
+            found.step.to_string(),
+            r"on b: sudo journalctl --unit=konsul-failover@a\\x2db.service --unit=a\\x2db.service"
+        );
+        assert_eq!(journal_step("b", "text [state=failed unit=a;reboot]"), None);
     }
 
     /// Creates a state with instances, given as host and service, and critical checks since this time.

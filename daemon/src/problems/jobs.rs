@@ -60,6 +60,8 @@ fn problem_of(entry: &Entry<'_>, guard: &AclGuard, now_ms: u64) -> Option<Proble
         "all hosts wait for its lock; if it hangs, stop it there"
     } else if is_in_future {
         "no host runs it before that time; correct the clock, and delete its key"
+    } else if exit_code.is_none() {
+        "if its host is only cut off, it may still finish; otherwise its next run ends this problem, and so does deleting its key"
     } else {
         "its next run ends this problem, and so does deleting its key"
     };

@@ -95,9 +95,12 @@ fn link_causes(problems: &mut [Problem]) {
         problem.severity = problem.severity.min(effects.worst_severity.unwrap_or(problem.severity));
         problem.explanation.title = title(problem, &effects.describe());
         if let Some(reason) = problem.reason {
-            let step = reason.next_step(&problem.name, problem.hosts.first().map_or("", String::as_str));
-            problem.explanation.next = step.to_string();
-            problem.explanation.step = step;
+            // The finder of a problem may know a more exact step.
+            if problem.explanation.step.command.is_empty() {
+                let host = problem.hosts.first().map_or("", String::as_str);
+                problem.explanation.step = reason.next_step(&problem.name, host);
+            }
+            problem.explanation.next = problem.explanation.step.to_string();
             reason.runbook().clone_into(&mut problem.explanation.runbook);
         }
     }

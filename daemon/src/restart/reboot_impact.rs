@@ -124,6 +124,8 @@ impl HealthBaseline {
                     InstanceState::Warning => CheckStatus::Warning,
                     InstanceState::Standby
                     | InstanceState::Failing
+                    | InstanceState::FailedStandby
+                    | InstanceState::Stopped
                     | InstanceState::ShuttingDown
                     | InstanceState::Maintenance => CheckStatus::Critical,
                 },

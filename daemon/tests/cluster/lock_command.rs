@@ -93,7 +93,7 @@ fn a_waiting_client_lets_the_holder_of_a_deleted_key_stop() {
     assert!(notes.any(|note| note.contains("worker/lock")));
 
     konsulctl::run_ok(node, "kv delete worker/ --recurse");
-    assert!(notes.any(|note| note.contains("its holder gets 15s to stop")));
+    assert!(notes.any(|note| note.contains("its holder gets 24s to stop")));
     assert!(!first.wait_with_output().unwrap().status.success());
     assert!(waiting.wait().unwrap().success());
 }

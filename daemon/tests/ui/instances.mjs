@@ -36,6 +36,21 @@ export async function instances(cluster, browser) {
   await row('Passing cart: HTTP GET /health: 200 OK');
   await inspect(visit, 'instance');
 
+  // A standby on a failing host cannot take over, and a ready one must not be removed.
+  const waiting = {
+    CheckID: 'http',
+    Name: 'HTTP',
+    ServiceID: 'cart #1',
+    Status: 'critical',
+    Output: 'waits [state=standby]',
+  };
+  for (const Node of HOSTS.slice(0, 2))
+    await cluster.ask('PUT', 'catalog/register', { Node, SkipNodeUpdate: true, Checks: [waiting] });
+  await visit.click('cart', 'link');
+  await row(/^Standby cart #1 on cart1 .*Waiting for its lock\.$/);
+  await row(/^Excluded cart #1 on cart2 .*no route to host.*Remove this instance/);
+  await visit.click('cart #1 on cart2', 'link');
+
   await Promise.all(HOSTS.map((Node) => cluster.ask('PUT', 'catalog/deregister', { Node })));
   await visit.heading('This instance is not registered');
 

@@ -90,7 +90,8 @@ fn worst_failing_check(checks: &[Check]) -> Option<&Check> {
 
 /// Returns the first line of a check's output, shortened to fit into a table.
 fn output_summary(check: &Check) -> String {
-    output::shorten_for_cell(check.output.lines().find(|line| !line.trim().is_empty()).unwrap_or_default())
+    let text = konsul_api::unit_report::text_of(&check.output);
+    output::shorten_for_cell(text.lines().find(|line| !line.trim().is_empty()).unwrap_or_default())
 }
 
 /// Returns address and port, as far as they are set.

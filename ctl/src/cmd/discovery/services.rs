@@ -93,11 +93,11 @@ fn instance_row(instance: &Instance) -> Vec<Cell> {
     let (node, service) = (&instance.node, &instance.service);
     let address = if service.address.is_empty() { &node.address } else { &service.address };
     let address = format_address(address, service.port);
-    let state = InstanceState::of(&instance.checks);
-    let is_well = matches!(state, InstanceState::Passing | InstanceState::Standby);
-    let worst = instance.checks.iter().find(|check| !is_well && InstanceState::of([*check]) == state);
+    let (state, cause) = InstanceState::with_cause(&instance.checks);
+    let cause_id = if state == InstanceState::Standby { None } else { cause.map(|check| check.id) };
+    let worst = instance.checks.iter().find(|check| Some(check.check_id.as_str()) == cause_id);
     let status = match worst {
-        None if state == InstanceState::Standby => Cell::new("standby"),
+        None if state == InstanceState::Standby => Cell::new(state.api_name()),
         worst => status_cell(worst.map_or("passing", |check| &check.status)),
     };
     let problem = worst.map_or_else(String::new, |check| match output_summary(check) {

@@ -1,7 +1,8 @@
-//! Finds units of this host that run something without the lock that was meant to guard them, and jobs that cannot run.
+//! Finds units of this host that run something without the lock that was meant to guard them, jobs that cannot run, and pairs whose lock
+//! ignores health.
 
-use super::finding::{Finding, SUDO_REMEDY, unknown, warning};
-use crate::host::program;
+use super::finding::{Finding, SUDO_REMEDY, ok, unknown, warning};
+use crate::{format::shell, host::program};
 use std::{fs, path::Path};
 
 const CHECK_NAME: &str = "units under a lock";
@@ -18,8 +19,8 @@ pub(super) fn check() -> Vec<Finding> {
     }
     match program::run("systemctl", &["show", "--all", "--property", PROPERTIES, "--", "*.service", "*.timer"]) {
         Ok(shown) => {
-            let find = |unit| unguarded_lines(unit).or_else(|| unguarded_timer(unit)).or_else(|| failing_job(unit));
-            shown.split("\n\n").filter_map(find).collect()
+            let finders = [unguarded_lines, unguarded_timer, failing_job, pair_without_failover];
+            shown.split("\n\n").filter_map(|unit| finders.iter().find_map(|find| find(unit))).collect()
         }
         Err(error) => vec![unknown(CHECK_NAME, format!("{error:#}"), SUDO_REMEDY)],
     }
@@ -52,7 +53,7 @@ fn unguarded_timer(unit: &str) -> Option<Finding> {
         |path: &str| fs::read_to_string(path).is_ok_and(|text| text.lines().any(|line| line.starts_with(JOB_HOLDER)));
     let (setting, started) = direct_start(unit, &job)?;
     property(unit, "DropInPaths").split(' ').any(is_for_jobs).then(|| {
-        let remedy = format!("remove the timer's own {setting}= with `systemctl edit --full {timer}`");
+        let remedy = format!("remove the timer's own {setting}= with `systemctl edit --full {}`", shell::quoted(timer));
         warning(CHECK_NAME, format!("{timer} starts {started} without its lock"), remedy)
     })
 }
@@ -64,12 +65,22 @@ fn failing_job(unit: &str) -> Option<Finding> {
         return Some(warning(
             CHECK_NAME,
             format!("{id} has failed"),
-            format!("`journalctl --unit {id}` has the reason"),
+            format!("`journalctl --unit {}` has the reason", shell::quoted(id)),
         ));
     }
     let has_no_period =
         unit.lines().any(|line| line.starts_with(JOB_HOLDER)) && property(unit, "TimersCalendar").is_empty();
     has_no_period.then(|| warning(CHECK_NAME, format!("{id} has no period for its job"), "give it an OnCalendar="))
+}
+
+/// Finds a service under `konsul-lock@`. That works as it was set up, so it is no warning.
+fn pair_without_failover(unit: &str) -> Option<Finding> {
+    let service = property(unit, "Id").strip_prefix("konsul-lock@")?;
+    let found = format!(
+        "{service} does not move for a failing check or a maintenance; for that, replace its drop-in with \
+         /usr/share/konsul/failover.conf and keep its key, as \"Convert a pair\" in {PAGE} describes"
+    );
+    (property(unit, "ActiveState") == "active").then(|| ok(CHECK_NAME, found))
 }
 
 /// Returns the setting with which a timer bypasses the holder, and the unit that it starts. A timer's own `Unit=` wins over a drop-in.

@@ -1,6 +1,6 @@
 //! The command that runs while the lock is held.
 
-use super::orphans::Orphans;
+use super::{lease::Lease, orphans::Orphans};
 use crate::{
     exit::child_exit_code,
     host::{child::Child, own_unit, process::signal_as_user_of},
@@ -23,8 +23,10 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-/// Time between SIGTERM and SIGKILL. It is shorter than the minimum TTL, so no other client can get the lock before the command has ended.
+/// Time between SIGTERM and SIGKILL.
 const GRACE_PERIOD: Duration = Duration::from_secs(8);
+/// The lease of a command without `--ttl`.
+pub(super) const LEASE: Lease = Lease { trust: Duration::from_secs(15), stop_time: GRACE_PERIOD };
 
 /// The signals with which a unit makes its main process reload its settings or reopen its logs. They would end its other processes.
 const RELOAD_SIGNALS: [Signal; 3] = [Signal::HUP, Signal::USR1, Signal::USR2];

@@ -6,30 +6,53 @@
 //! | file | exists while | the fence |
 //! |---|---|---|
 //! | `held` | the service may start | stops the service |
-//! | `stopping` | the holder stops the service | kills it, because its time to stop may have passed |
+//! | `stopping` | the holder stops the service | stops the service |
 //! | `environment` | the holder's session has the lock | |
-//! | `failed` | the last start has failed, until the next restart of the service | |
+//!
+//! The first two contain the deadline at which the service has to be gone, unless the holder moves it after another renewal.
 
 use super::{
+    health::Handover,
+    lease::{Lease, Uptime},
+    session::LockLoss,
+    standby::Standby,
     systemctl::{POLL_INTERVAL, Service, ServiceState},
-    unit_status::serve_watchdog,
+    unit_status::watchdog_timeout,
 };
 use crate::{
+    client::bearer,
     exit::usage_error,
     host::{interrupt::StopSignals, own_unit},
     output::Output,
 };
 use anyhow::Context as _;
+use konsul_api::unit_report::{UnitReport, UnitState};
 use rustix::process::Signal;
 use sd_notify::NotifyState;
-use std::{convert::Infallible, env, fs, future::pending, io, path::PathBuf, time::Duration};
+use std::{
+    cell::Cell,
+    convert::Infallible,
+    env, fs,
+    future::pending,
+    io,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 use tokio::{
     sync::Mutex,
-    time::{Instant, sleep, sleep_until},
+    task::spawn_blocking,
+    time::{Instant, sleep},
 };
 
-/// How long a service may stop without its lock, before it is killed. The lock delay of 15 s keeps other hosts waiting for that long.
+/// How long a service may stop without its lock, before it is killed.
 const STOP_TIME: Duration = Duration::from_secs(12);
+/// The lease of a service without `--ttl`. A longer one would make a takeover after a power cut take more than 45 s.
+pub(super) const LEASE: Lease = Lease { trust: Duration::from_secs(11), stop_time: STOP_TIME };
+/// Interval between two notifications of the watchdog.
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
+/// How long after the deadline systemd takes the holder for frozen, and runs the fence.
+const WATCHDOG_MARGIN: Duration = Duration::from_millis(500);
 /// Pause between two kills. After each, systemd may run another `ExecStop=` line.
 const KILL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the start of a standby waits for the lock. If it gets the lock by then, `systemctl start` reports how the service has started.
@@ -40,7 +63,6 @@ const START_TIME: Duration = Duration::from_secs(10);
 const HELD_FILE: &str = "held";
 const STOPPING_FILE: &str = "stopping";
 const ENVIRONMENT_FILE: &str = "environment";
-const FAILED_FILE: &str = "failed";
 
 /// The way in which the holder's time with the lock has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +73,8 @@ pub(super) enum UnitOutcome {
     Stopped,
     /// The lock was lost, and the holder has stopped the service.
     LockLost,
+    /// The holder has stopped the service, so that another host runs it.
+    HandedOver,
     /// systemd restarts the service and its holder. The next holder continues the session, so that the service stays on this host.
     Restarting,
 }
@@ -62,6 +86,12 @@ pub(super) struct HolderUnit {
     directory: PathBuf,
     /// Locked by the task that starts or stops the service.
     control: Mutex<()>,
+    /// When the service has to be gone; `None`: it does not run under the lock.
+    deadline: Cell<Option<Uptime>>,
+    /// The file that has the deadline now.
+    deadline_file: Cell<Option<&'static str>>,
+    /// When the present run of the service has become active.
+    active_since: Cell<Option<Instant>>,
 }
 
 impl HolderUnit {
@@ -69,33 +99,52 @@ impl HolderUnit {
         // In a shell, nothing would stop the service after this process was killed.
         let directory = env::var_os("RUNTIME_DIRECTORY").ok_or_else(|| {
             usage_error(
-                "--unit is for the units konsul-lock@ and konsul-once@; `konsulctl lock --help` shows how to use them",
+                "--unit is for the units konsul-failover@, konsul-lock@ and konsul-once@; `konsulctl lock --help` shows how to use them",
             )
         })?;
         let name = if unit.ends_with(".service") { unit.to_owned() } else { format!("{unit}.service") };
         Ok(HolderUnit {
-            service: Service { name, output },
+            service: Service::new(name, output),
             is_standby,
             directory: directory.into(),
             control: Mutex::new(()),
+            deadline: Cell::new(None),
+            deadline_file: Cell::new(None),
+            active_since: Cell::new(None),
         })
     }
 
-    /// Fails if systemd cannot run the service, so that this host does not take the lock from one that can.
-    pub(super) async fn require_service(&self) -> anyhow::Result<()> {
-        match self.service.state().await.load_state() {
-            "loaded" => Ok(()),
-            other => Err(usage_error(format!("{} cannot run, because its load state is {other}", self.service.name))),
+    pub(super) fn service(&self) -> &Service {
+        &self.service
+    }
+
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Prepares what the holder needs beyond the fence.
+    pub(super) fn prepare(&self) {
+        // systemd has passed a copy of this file, which it never updates.
+        let stem = self.service.name.trim_end_matches(".service");
+        bearer::allow_replacement(format!("/etc/konsul/{stem}.token").into());
+        // systemd takes the path in `EnvironmentFile=` for a pattern, and so drops the backslashes of an escaped name.
+        let path = self.directory.to_string_lossy();
+        if path.contains('\\')
+            && let Err(error) = symlink(&self.directory, path.replace('\\', ""))
+            && error.kind() != io::ErrorKind::AlreadyExists
+        {
+            self.service.output.warn(&format!("link {path} to its name without backslashes: {error}"));
         }
     }
 
     /// Stops the service, if a holder has ended without doing so.
     pub(super) async fn fence(&self) {
-        if self.directory.join(HELD_FILE).exists() {
+        // A holder of 1.0.0 leaves these files empty, and may have used up the time to stop.
+        for (file, default_time) in [(HELD_FILE, STOP_TIME), (STOPPING_FILE, Duration::ZERO)] {
+            let Ok(text) = fs::read_to_string(self.directory.join(file)) else { continue };
+            let deadline = Uptime::parse(&text).unwrap_or_else(|| Uptime::now() + default_time);
             self.service.output.warn(&format!("the holder of the lock has ended; {} is stopped", self.service.name));
-            self.stop(Some(Instant::now() + STOP_TIME)).await;
-        } else if self.directory.join(STOPPING_FILE).exists() {
-            self.stop(Some(Instant::now())).await;
+            return self.stop_by(deadline.min(Uptime::now() + STOP_TIME)).await;
         }
     }
 
@@ -105,18 +154,40 @@ impl HolderUnit {
         environment.lines().find_map(|line| line.strip_prefix("KONSUL_LOCK_SESSION=")).map(str::to_owned)
     }
 
-    /// Returns whether this host has had its turn, and could not run the service. systemd's state `failed` also follows a lost lock.
-    pub(super) fn has_failed_to_start(&self) -> bool {
-        self.directory.join(FAILED_FILE).exists()
+    /// Records when the service has to be gone, for the watchdog and the fence.
+    pub(super) fn set_deadline(&self, deadline: Uptime) {
+        if self.deadline.replace(Some(deadline)) != Some(deadline)
+            && let Some(file) = self.deadline_file.get()
+            && let Err(error) = self.write_deadline(file)
+        {
+            self.service.output.warn(&format!("{error:#}"));
+        }
     }
 
-    pub(super) fn forget_failed_start(&self) {
-        self.remove(FAILED_FILE);
+    fn write_deadline(&self, file: &'static str) -> anyhow::Result<()> {
+        self.deadline_file.set(Some(file));
+        self.write(file, &self.deadline.get().unwrap_or_else(Uptime::now).to_text())
     }
 
     /// Runs beside the work of the holder, in the same task, so that systemd notices if that task is frozen.
     pub(super) async fn attend(&self) -> Infallible {
-        tokio::join!(serve_watchdog(|| false, self.service.output), self.stand_by()).0
+        tokio::join!(self.serve_watchdog(), self.stand_by()).0
+    }
+
+    /// Shortens the watchdog as the deadline comes near, so that the fence meets it if this process freezes.
+    async fn serve_watchdog(&self) -> Infallible {
+        let Some(timeout_max) = watchdog_timeout() else { return pending().await };
+        loop {
+            let left = self.deadline.get().map(Uptime::remaining).filter(|left| !left.is_zero()).unwrap_or(timeout_max);
+            let timeout = left.saturating_add(WATCHDOG_MARGIN).min(timeout_max);
+            let microseconds = u32::try_from(timeout.as_micros()).unwrap_or(u32::MAX);
+            // This blocks if systemd hangs, and then only this process can stop the service.
+            let notify = move || sd_notify::notify(&[NotifyState::WatchdogUsec(microseconds), NotifyState::Watchdog]);
+            if let Err(error) = spawn_blocking(notify).await.map_err(io::Error::from).flatten() {
+                self.service.output.warn(&format!("notify systemd's watchdog: {error}"));
+            }
+            sleep(WATCHDOG_INTERVAL.min(timeout_max / 3).min(left)).await;
+        }
     }
 
     /// Completes the start of a holder that has not got the lock at once. A service that ran before it had its drop-in is stopped.
@@ -141,41 +212,30 @@ impl HolderUnit {
             && let Ok(_control) = self.control.try_lock()
         {
             self.service.output.note(&format!("{} runs without the lock, and is stopped", self.service.name));
-            self.stop(Some(Instant::now() + STOP_TIME)).await;
+            self.stop_by(Uptime::now() + STOP_TIME).await;
         }
     }
 
-    /// Runs the service to its end. `lost` returns the time from which the lock delay may be running.
+    /// Runs the service to its end. `lost` has to call [`HolderUnit::set_deadline`] until it returns.
     pub(super) async fn run(
         &self,
         key: &str,
         environment: &[(&str, String)],
-        lost: impl Future<Output = Instant>,
+        lost: impl Future<Output = LockLoss>,
+        standby: Option<&Standby<'_>>,
         stop: &mut StopSignals,
     ) -> anyhow::Result<UnitOutcome> {
         let _control = self.control.lock().await;
-        let with_lock = async {
-            let outcome = tokio::select! {
-                code = self.start_and_wait(key, environment) => code.map(UnitOutcome::Exited),
-                () = stop.recv() => Ok(self.outcome_of_signal().await),
-            };
-            if matches!(outcome, Ok(UnitOutcome::Restarting)) {
-                self.remove(HELD_FILE);
-                // The next holder may fail before it has the lock.
-                self.end_leftovers(self.service.state().await).await;
-            } else {
-                self.stop(None).await;
-            }
-            outcome
-        };
+        self.active_since.set(None);
         let outcome = tokio::select! {
             biased;
-            lost_at = lost => {
-                self.stop(Some(lost_at + STOP_TIME)).await;
+            LockLoss { kill_at, .. } = lost => {
+                self.stop_by(kill_at).await;
                 Ok(UnitOutcome::LockLost)
             }
-            outcome = with_lock => outcome,
+            outcome = Box::pin(self.run_with_lock(key, environment, standby, stop)) => outcome,
         };
+        self.deadline.set(None);
         // A release whose response is lost could arrive after the next holder has taken the lock with the same session.
         if !matches!(outcome, Ok(UnitOutcome::Restarting)) {
             self.remove(ENVIRONMENT_FILE);
@@ -183,54 +243,155 @@ impl HolderUnit {
         outcome
     }
 
-    async fn start_and_wait(&self, key: &str, environment: &[(&str, String)]) -> anyhow::Result<u8> {
+    async fn run_with_lock(
+        &self,
+        key: &str,
+        environment: &[(&str, String)],
+        standby: Option<&Standby<'_>>,
+        stop: &mut StopSignals,
+    ) -> anyhow::Result<UnitOutcome> {
+        let mut kill_at = None;
+        let outcome = tokio::select! {
+            code = self.start_and_wait(key, environment, standby) => code.map(UnitOutcome::Exited),
+            () = stop.recv() => Ok(self.outcome_of_signal(standby).await),
+            handover = self.wait_for_handover(standby) => {
+                self.service.output.note(&format!("{}; another host takes over", handover.describe()));
+                // A hung service would keep the next host waiting for its whole `TimeoutStopSec=`.
+                kill_at = (handover != Handover::Maintenance).then(|| Uptime::now() + STOP_TIME);
+                if let (Some(standby), Handover::InstanceFailing(cause)) = (standby, handover) {
+                    standby.failures.add(cause);
+                }
+                Ok(UnitOutcome::HandedOver)
+            }
+        };
+        if let Err(error) = &outcome {
+            self.record_if_start_failed(standby, format!("{error:#}"));
+        }
+        if matches!(outcome, Ok(UnitOutcome::Restarting)) {
+            self.deadline_file.set(None);
+            self.remove(HELD_FILE);
+            // The next holder may fail before it has the lock.
+            self.end_leftovers(self.service.state().await).await;
+        } else {
+            self.stop(kill_at).await;
+        }
+        outcome
+    }
+
+    async fn wait_for_handover(&self, standby: Option<&Standby<'_>>) -> Handover {
+        let Some(health) = standby.and_then(|standby| standby.health.as_ref()) else { return pending().await };
+        Box::pin(health.wait_for_handover(|| self.active_since.get().is_some())).await
+    }
+
+    async fn start_and_wait(
+        &self,
+        key: &str,
+        environment: &[(&str, String)],
+        standby: Option<&Standby<'_>>,
+    ) -> anyhow::Result<u8> {
         let name = &self.service.name;
         self.service.reset().await?;
-        self.forget_failed_start();
         let lines: String = environment.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
         self.write(ENVIRONMENT_FILE, &lines)?;
-        self.write(HELD_FILE, "")?;
-        let status = format!("holds the lock on {key}");
+        self.write_deadline(HELD_FILE)?;
+        if let Some(standby) = standby {
+            standby.end_waiting();
+        }
+        let text = format!("holds the lock on {key}");
+        let status = UnitReport::new(UnitState::Active, &text).to_string();
         own_unit::report(&status, false)?;
-        self.service.output.note(&format!("{status}; {name} is started"));
+        self.service.output.note(&format!("{text}; {name} is started"));
         // A standby's service waits until its holder is ready. Its start is requested before that, because an earlier request has
         // skipped its socket.
         let has_started = self.service.start(!self.is_standby).await?;
         own_unit::report(&status, true)?;
-        let mut active_since = None;
+        let mut had_processes = false;
         loop {
             let state = self.service.state().await;
             if state.has_crashed() || !state.is_running() && !state.has_job() {
                 let code = state.exit_code(has_started);
-                self.service.output.note(&format!("{name} has ended with code {code}"));
-                if self.is_standby && active_since.is_none_or(|since: Instant| since.elapsed() < START_TIME) {
-                    self.write(FAILED_FILE, "")?;
-                }
+                self.note_end(standby, format!("{name} has ended with code {code}"));
                 return Ok(code);
             }
-            active_since = active_since.or_else(|| state.is_active().then(Instant::now));
+            // A daemon may end before anything has seen it. Under `konsul-lock@`, a start script may also have none.
+            had_processes |= state.is_forking() && standby.is_some_and(|standby| standby.health.is_some());
+            if self.is_standby && self.has_lost_processes(&state, &mut had_processes).await {
+                self.note_end(standby, format!("all processes of {name} have ended"));
+                return Ok(1);
+            }
+            if state.is_active() && self.active_since.get().is_none() {
+                self.active_since.set(Some(Instant::now()));
+            }
+            if let Some(standby) = standby
+                && self.has_started_well()
+            {
+                standby.failures.clear();
+            }
             state.wait_for_change().await;
         }
     }
 
+    /// Returns whether an active service has had processes, and has none now. One that never had any may only have added an address.
+    async fn has_lost_processes(&self, state: &ServiceState, had_processes: &mut bool) -> bool {
+        let has_processes = || !state.is_unsupervised() || state.has_processes();
+        if !state.is_active() || has_processes() == *had_processes {
+            return false;
+        }
+        // The second look rules out a reload, whose processes come and go.
+        let again = self.service.state().await;
+        let has_processes = again.has_processes();
+        *had_processes |= again.is_active() && has_processes;
+        *had_processes && again.is_unsupervised() && !has_processes
+    }
+
+    fn has_started_well(&self) -> bool {
+        self.active_since.get().is_some_and(|since| since.elapsed() >= START_TIME)
+    }
+
+    fn note_end(&self, standby: Option<&Standby<'_>>, cause: String) {
+        self.service.output.note(&cause);
+        self.record_if_start_failed(standby, cause);
+    }
+
+    fn record_if_start_failed(&self, standby: Option<&Standby<'_>>, cause: String) {
+        if let Some(standby) = standby
+            && !self.has_started_well()
+        {
+            standby.failures.add(format!("the last start has failed: {cause}"));
+        }
+    }
+
     /// Decides what SIGTERM means. systemd stops the service before its holder, so in a restart the service waits for its start by now.
-    /// After a crash, another host gets its turn.
-    async fn outcome_of_signal(&self) -> UnitOutcome {
+    /// The same signal comes with the `Restart=` of a crashed service, after which another host gets its turn.
+    async fn outcome_of_signal(&self, standby: Option<&Standby<'_>>) -> UnitOutcome {
         let state = self.service.state().await;
-        let is_restarting = self.is_standby && !state.is_running() && state.has_job() && !state.has_crashed();
+        if state.has_crashed() {
+            self.note_end(standby, format!("{} has ended with code {}", self.service.name, state.exit_code(true)));
+            return UnitOutcome::Stopped;
+        }
+        let is_restarting = self.is_standby && !state.is_running() && state.has_job();
         if is_restarting { UnitOutcome::Restarting } else { UnitOutcome::Stopped }
     }
 
+    /// Stops a service that has no lock.
+    async fn stop_by(&self, deadline: Uptime) {
+        self.deadline.set(Some(deadline));
+        self.stop(Some(deadline)).await;
+        self.deadline.set(None);
+    }
+
     /// Returns when the service has no process left. Until `kill_at`, it stops in its own way.
-    async fn stop(&self, kill_at: Option<Instant>) {
-        if let Err(error) = self.write(STOPPING_FILE, "") {
+    async fn stop(&self, kill_at: Option<Uptime>) {
+        if let Err(error) = self.write_deadline(STOPPING_FILE) {
             self.service.output.warn(&format!("{error:#}"));
         }
         self.remove(HELD_FILE);
         tokio::select! {
-            () = Box::pin(self.stop_in_order()) => self.remove(STOPPING_FILE),
+            () = Box::pin(self.stop_in_order()) => {}
             never = self.kill_from(kill_at) => match never {},
         }
+        self.deadline_file.set(None);
+        self.remove(STOPPING_FILE);
     }
 
     /// Has systemd stop the service, and then ends the processes that its unit leaves behind.
@@ -263,15 +424,15 @@ impl HolderUnit {
             };
             tokio::select! {
                 () = ended => {}
-                never = self.kill_from(Some(Instant::now() + STOP_TIME)) => match never {},
+                never = self.kill_from(Some(Uptime::now() + STOP_TIME)) => match never {},
             }
         }
     }
 
     /// Kills the processes of the service from this time on, or never.
-    async fn kill_from(&self, kill_at: Option<Instant>) -> Infallible {
+    async fn kill_from(&self, kill_at: Option<Uptime>) -> Infallible {
         let Some(kill_at) = kill_at else { return pending().await };
-        sleep_until(kill_at).await;
+        kill_at.sleep_until().await;
         loop {
             if self.service.signal(Signal::KILL).await {
                 self.service.output.warn(&format!("{} has not stopped in time, and is killed", self.service.name));
@@ -283,7 +444,10 @@ impl HolderUnit {
     #[expect(clippy::disallowed_methods, reason = "the directory is in memory, and has to vanish at a power cut")]
     fn write(&self, file: &str, text: &str) -> anyhow::Result<()> {
         let path = self.directory.join(file);
-        fs::write(&path, text).with_context(|| format!("write {}", path.display()))
+        // The fence must not find an empty file if this process is killed meanwhile.
+        let partial = path.with_extension("partial");
+        let written = fs::write(&partial, text).and_then(|()| fs::rename(&partial, &path));
+        written.with_context(|| format!("write {}", path.display()))
     }
 
     fn remove(&self, file: &str) {

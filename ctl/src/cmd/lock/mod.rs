@@ -1,13 +1,17 @@
 //! `konsulctl lock`: runs a command, or has systemd run a service, while it holds a lock.
 //!
-//! The lock belongs to a session with a TTL. This program treats the lock as lost when it could not renew the session for one TTL, while
-//! the server waits twice as long. So the command has been stopped or killed before another client can get the lock.
+//! The lock belongs to a session with a TTL. `lease` has the times by which the work has ended before another client can begin its own.
 
 mod child;
+mod contender;
+mod failure;
+mod health;
 mod holder;
+mod lease;
 mod orphans;
 mod period;
 mod session;
+mod standby;
 mod systemctl;
 mod unit_status;
 
@@ -19,21 +23,22 @@ use crate::{
     host::{interrupt::StopSignals, own_unit},
 };
 use child::CommandOutcome;
+use contender::{AcquiredLock, Acquisition, Contender, describe_holder, lock_value};
 use futures_util::FutureExt as _;
 use holder::{HolderUnit, UnitOutcome};
 use konsul_api::{
     kv::{JOBS_PREFIX, JobRun},
     text::escape_single_line,
 };
+use lease::{Lease, TTL_MIN};
 use period::Schedule;
-use session::{AcquiredLock, Acquisition, Session};
+use session::{CLEANUP_TIMEOUT, HeldLock, Session};
+use standby::Standby;
 use std::{convert::Infallible, ffi::OsString, time::Duration};
 use systemctl::NOT_STARTED_CODE;
-use tokio::time::Instant;
-use unit_status::Unit;
+use tokio::time::{sleep, timeout};
+use unit_status::{Unit, waiting_status, waiting_text};
 
-/// The shortest TTL that every server accepts. It leaves the command time to end before the lock is free.
-const TTL_MIN: Duration = Duration::from_secs(10);
 const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Pause before another session is created during an outage.
 const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -60,12 +65,15 @@ the lock unnoticed.
 If the lock is lost, the command and its child processes get SIGTERM, and after 8 seconds SIGKILL. At a terminal, only \
 the command itself gets them. Signals are forwarded to the command.
 
-For a systemd service, leave its ExecStart= as it is, and copy a drop-in. konsul-lock@NAME.service then runs the service \
-on one host at a time, with the key NAME/lock. konsul-once@NAME.service runs the service of a timer once in each period, with \
-the key jobs/NAME. Both use the token in /etc/konsul/NAME.token, if there is one. After a lost lock, the service has 12 \
-seconds to stop.
-  install -D -m 644 /usr/share/konsul/lock.conf /etc/systemd/system/NAME.service.d/lock.conf
-  install -D -m 644 /usr/share/konsul/once.conf /etc/systemd/system/NAME.timer.d/once.conf
+For a systemd service, leave its ExecStart= as it is, and copy a drop-in:
+  install -D -m 644 /usr/share/konsul/failover.conf /usr/local/lib/systemd/system/NAME.service.d/lock.conf
+  install -D -m 644 /usr/share/konsul/once.conf /usr/local/lib/systemd/system/NAME.timer.d/once.conf
+
+konsul-failover@NAME.service then runs the service on one host at a time, and moves it if its instance is in maintenance or \
+stays critical. /etc/konsul/failover-NAME.conf may set KEY [konsul/locks/NAME] and GRACE [30s]. With lock.conf, \
+konsul-lock@NAME.service does the same with the key NAME/lock, but ignores checks and maintenance. Reloading either unit clears \
+the record of a failed start. konsul-once@NAME.service runs the service of a timer once in each period, with the key jobs/NAME. \
+All use the token in /etc/konsul/NAME.token, if there is one. After a lost lock, the service has 12 seconds to stop.
 
 Exit code: that of the command, or 128 plus the signal that ended it; 3 if the lock was not free in time, 7 if it was lost.
 
@@ -78,9 +86,9 @@ pub(crate) struct LockArgs {
     /// The key that is locked
     #[arg(value_name = "KEY")]
     key: String,
-    /// The lock is lost when it cannot be renewed for this time, 10s to 24h
-    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = parse_ttl)]
-    ttl: Duration,
+    /// The lock is lost when it cannot be renewed for this time, 10s to 24h [default: 15s, and 11s with --unit]
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
+    ttl: Option<Duration>,
     /// Name of the session [default: the command or the unit]
     #[arg(long)]
     name: Option<String>,
@@ -97,9 +105,13 @@ pub(crate) struct LockArgs {
     /// That host repeats its exit code, and the others exit with 0. KEY records the last run; below jobs/, `konsulctl status` reports a failed one
     #[arg(long, value_name = "TIMER|CALENDAR", conflicts_with = "limit")]
     once_per: Option<String>,
-    /// Have systemd start and stop this service, in place of a command. For konsul-lock@.service and konsul-once@.service
+    /// Have systemd start and stop this service, in place of a command. For the holder units
     #[arg(long, value_name = "SERVICE", requires = "holder", conflicts_with = "command")]
     unit: Option<String>,
+    /// With --standby and --unit: leave the lock to a ready standby if the instance is in maintenance, or has been critical for this time
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "unit")]
+    #[arg(conflicts_with_all = ["once_per", "fence", "command"])]
+    failover_after: Option<Duration>,
     /// For their ExecStopPost=: only stop the service, if its holder was killed
     #[arg(long, requires = "unit", conflicts_with = "command")]
     fence: bool,
@@ -114,6 +126,16 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
 }
 
 impl LockArgs {
+    /// Returns whether this only stops a service. That sends no request, and must not fail for lack of a token.
+    pub(crate) fn is_fence(&self) -> bool {
+        self.fence
+    }
+
+    fn lease(&self) -> Lease {
+        let default = if self.unit.is_some() { holder::LEASE } else { child::LEASE };
+        Lease { trust: self.ttl.unwrap_or(default.trust), ..default }
+    }
+
     /// Returns the keys of which one is to be locked.
     fn candidate_keys(&self) -> Vec<String> {
         match self.limit {
@@ -144,25 +166,37 @@ enum Work {
     Unit(HolderUnit),
 }
 
-impl Work {
-    /// Notifies systemd for as long as this process runs.
-    async fn attend(&self, context: &Context) -> Infallible {
-        match self {
-            Work::Command(unit) => unit.serve_watchdog(context).await,
-            Work::Unit(holder) => Box::pin(holder.attend()).await,
-        }
-    }
-
-    fn has_failed_to_start(&self) -> bool {
-        matches!(self, Work::Unit(holder) if holder.has_failed_to_start())
-    }
-}
-
 /// The work with all that was learned about it at the start.
 struct Job<'a> {
     args: &'a LockArgs,
     schedule: Option<Schedule>,
     work: Work,
+    /// Present if the work is a service that runs for good.
+    standby: Option<Standby<'a>>,
+}
+
+impl Job<'_> {
+    /// Notifies systemd for as long as this process runs.
+    async fn attend(&self, context: &Context) -> Infallible {
+        match (&self.work, &self.standby) {
+            (Work::Command(unit), _) => unit.serve_watchdog(context).await,
+            (Work::Unit(holder), None) => Box::pin(holder.attend()).await,
+            (Work::Unit(holder), Some(standby)) => {
+                tokio::join!(Box::pin(holder.attend()), Box::pin(standby.attend())).0
+            }
+        }
+    }
+}
+
+/// The next step of this process after an attempt to get the lock.
+enum Sequel {
+    Exit(Exit),
+    /// This process was asked to end, so it must not wait for an outage.
+    Stop,
+    /// The next process of this unit continues the session, so the lock is not released.
+    Restart,
+    /// This host becomes a standby.
+    Wait,
 }
 
 pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Exit> {
@@ -171,65 +205,82 @@ pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
     }
     let schedule = args.once_per.as_deref().map(Schedule::parse).transpose()?;
     let mut stop = StopSignals::listen()?;
+    let mut standby = None;
     let work = if let Some(unit) = &args.unit {
         let holder = HolderUnit::new(unit, args.standby, context.output)?;
         holder.fence().await;
         if args.fence {
             return Ok(Exit::Done);
         }
-        holder.require_service().await?;
+        holder.prepare();
+        if args.standby {
+            let service = &holder.service().name;
+            standby = Some(Standby::new(&args.key, service, args.failover_after, holder.directory(), context)?);
+        } else {
+            holder.service().require_loaded().await?;
+        }
         Work::Unit(holder)
     } else {
         child::ignore_reloads_in_unit()?;
         Work::Command(Unit::new(args.standby, context))
     };
-    // A holder tries the lock before it is ready.
-    let status = unit_status::waiting_status(&args.key, "", work.has_failed_to_start());
-    own_unit::report(&status, args.standby && args.unit.is_none())?;
-    let job = Job { args, schedule, work };
+    match &standby {
+        // A holder tries the lock before it is ready.
+        Some(standby) => standby.show_waiting_for_any_holder(),
+        None => own_unit::report(&waiting_status(&waiting_text(&args.key, ""), None), args.standby)?,
+    }
+    let job = Job { args, schedule, work, standby };
     let ended = tokio::select! {
         ended = Box::pin(run_through_outages(&job, &mut stop, context)) => ended?,
-        never = job.work.attend(context) => match never {},
+        never = job.attend(context) => match never {},
     };
+    // An operator who restarts a failed service expects an attempt at once.
+    if let (Some(standby), Exit::Interrupted) = (&job.standby, ended) {
+        standby.failures.end_back_off();
+    }
     // With these codes, systemd would count a stop as a failure.
-    if !args.standby || !matches!(ended, Exit::Interrupted | Exit::ChildCode(TERMINATED_CODE)) {
-        return Ok(ended);
-    }
-    if let Work::Unit(holder) = &job.work {
-        holder.forget_failed_start();
-    }
-    Ok(Exit::Done)
+    let is_stop = args.standby && matches!(ended, Exit::Interrupted | Exit::ChildCode(TERMINATED_CODE));
+    Ok(if is_stop { Exit::Done } else { ended })
 }
 
 async fn run_through_outages(job: &Job<'_>, stop: &mut StopSignals, context: &Context) -> anyhow::Result<Exit> {
-    let args = job.args;
     loop {
         // The admin socket may have been missing at the start.
         let context = &Context::new(context.client.recreate(), context.output);
-        match run_with_session(job, stop, context).await {
-            Err(error) if args.waits_through_outages() && (is_transient(&error) || error.is::<SessionLost>()) => {
-                context.output.warn(&format!("{error:#}; trying again"));
-                if tokio::time::timeout(OUTAGE_RETRY_DELAY, stop.recv()).await.is_ok() {
-                    return Ok(Exit::Interrupted);
-                }
-            }
-            ended => return ended,
+        let error = match run_with_session(job, stop, context).await {
+            Ok(Sequel::Exit(exit)) => return Ok(exit),
+            Ok(Sequel::Stop) => return Ok(Exit::ChildCode(TERMINATED_CODE)),
+            Ok(Sequel::Restart) => return Ok(Exit::Done),
+            Ok(Sequel::Wait) => continue,
+            Err(error) => error,
+        };
+        match &job.standby {
+            _ if job.args.waits_through_outages() && error.is::<SessionLost>() => {}
+            // A holder that ended could not tell the status why its host is no standby.
+            Some(standby) => standby.show_error(&error),
+            None if job.args.waits_through_outages() && is_transient(&error) => {}
+            None => return Err(error),
+        }
+        context.output.warn(&format!("{error:#}; trying again"));
+        if timeout(OUTAGE_RETRY_DELAY, stop.recv()).await.is_ok() {
+            return Ok(Exit::Interrupted);
         }
     }
 }
 
-async fn run_with_session(job: &Job<'_>, stop: &mut StopSignals, context: &Context) -> anyhow::Result<Exit> {
-    let name = job.args.name();
+async fn run_with_session(job: &Job<'_>, stop: &mut StopSignals, context: &Context) -> anyhow::Result<Sequel> {
     let previous = match &job.work {
         Work::Command(_) => None,
         Work::Unit(holder) => holder.previous_session(),
     };
     let session = tokio::select! {
-        session = Session::open(&name, job.args.ttl, previous, job.schedule.as_ref(), context) => session?,
-        () = stop.recv() => return Ok(Exit::Interrupted),
+        session = Session::open(job.args.name(), job.args.lease(), previous, context) => session?,
+        () = stop.recv() => return Ok(Sequel::Exit(Exit::Interrupted)),
     };
-    let ended = acquire_and_run(job, &session, stop, context).await;
-    session.end().await;
+    let ended = Box::pin(acquire_and_run(job, &session, stop, context)).await;
+    if !matches!(ended, Ok(Sequel::Restart)) {
+        session.end().await;
+    }
     ended
 }
 
@@ -238,37 +289,67 @@ async fn acquire_and_run(
     session: &Session<'_>,
     stop: &mut StopSignals,
     context: &Context,
-) -> anyhow::Result<Exit> {
+) -> anyhow::Result<Sequel> {
     let args = job.args;
     let slots = args.candidate_keys();
+    let contender = Contender::new(session, job.schedule.as_ref(), job.standby.as_ref(), context);
     let acquisition = tokio::select! {
         why = session.keep_alive() => return Err(SessionLost(why).into()),
-        acquisition = session.acquire(&slots, args.acquire_timeout, job.work.has_failed_to_start()) => acquisition?,
-        () = stop.recv() => return Ok(Exit::Interrupted),
+        acquisition = contender.acquire(&slots, args.acquire_timeout) => acquisition?,
+        () = stop.recv() => return Ok(Sequel::Exit(Exit::Interrupted)),
     };
-    let taken = match acquisition {
+    let AcquiredLock { held, run, start_delay } = match acquisition {
         Some(Acquisition::Locked(taken)) => taken,
-        Some(Acquisition::AlreadyRun(run)) => return Ok(skip(&run, context)),
+        Some(Acquisition::AlreadyRun(run)) => return Ok(Sequel::Exit(skip(&run, context))),
         None => {
-            let holder = session.describe_holder(&slots[0]).await;
+            let holder = describe_holder(&slots[0], context).await;
             return Err(precondition_error(format!("{} is locked{holder}; the command was not run", args.key)));
         }
     };
-    let ended = run_with_lock(job, session, &taken, stop, context).await;
+    if let Some(standby) = &job.standby
+        && !start_delay.is_zero()
+    {
+        standby
+            .show_waiting(format!("{}, whose last holder gets {start_delay:?} to stop", waiting_text(&held.key, "")));
+        // Without a release, the next holder waits too.
+        tokio::select! {
+            () = sleep(start_delay) => {}
+            loss = session.hold(&held, drop) => return Err(SessionLost(loss.why).into()),
+            () = stop.recv() => return Ok(Sequel::Exit(Exit::Interrupted)),
+        }
+    }
+    let ended = Box::pin(run_with_lock(job, session, &held, stop, context)).await;
     let exit_code = match &ended {
-        Ok(Exit::ChildCode(code)) => Some(*code),
+        Ok(Sequel::Restart) => return ended,
+        Ok(Sequel::Exit(Exit::ChildCode(code))) => Some(*code),
+        Ok(Sequel::Stop) => Some(TERMINATED_CODE),
         Err(error) if !error.is::<ExitError>() => Some(NOT_STARTED_CODE),
         // The lock was lost.
-        Ok(_) | Err(_) => None,
+        Ok(Sequel::Exit(_) | Sequel::Wait) | Err(_) => None,
     };
-    if job.schedule.is_some() && exit_code != Some(0) && !taken.key.starts_with(JOBS_PREFIX) {
+    if job.schedule.is_some() && exit_code != Some(0) && !held.key.starts_with(JOBS_PREFIX) {
         context
             .output
             .note(&format!("`konsulctl status` would report this failure if the key began with {JOBS_PREFIX}"));
     }
+    if let Some(standby) = &job.standby {
+        standby.show_waiting_for_any_holder();
+    }
+    let run = run.map(|run| if job.schedule.is_some() { JobRun { exit_code, ..run } } else { run });
+    let value = lock_value(run.as_ref());
     // This happens before the session ends, because a released lock is free at once, without a lock delay.
-    session.release(&taken, exit_code).await;
-    ended
+    let mut release = Box::pin(session.release(&held, &value));
+    let outlasts_outages = args.waits_through_outages() && (job.standby.is_some() || job.schedule.is_some());
+    if outlasts_outages && !matches!(ended, Ok(Sequel::Stop)) {
+        tokio::select! {
+            () = &mut release => return ended,
+            () = stop.recv() => {}
+        }
+    }
+    if timeout(CLEANUP_TIMEOUT, release).await.is_err() {
+        context.output.note("no server has answered; the lock is released when the session expires");
+    }
+    if job.standby.is_some() { Ok(Sequel::Stop) } else { ended }
 }
 
 /// Reports a skip. The host of the run repeats its exit code, so that a retry of a failed unit does not turn it into a success.
@@ -289,47 +370,47 @@ fn skip(JobRun { host, started, exit_code, .. }: &JobRun, context: &Context) -> 
 async fn run_with_lock(
     job: &Job<'_>,
     session: &Session<'_>,
-    taken: &AcquiredLock,
+    held: &HeldLock,
     stop: &mut StopSignals,
     context: &Context,
-) -> anyhow::Result<Exit> {
-    let key = &taken.key;
+) -> anyhow::Result<Sequel> {
+    let key = &held.key;
     let subject = job.args.unit.as_deref().unwrap_or("the command");
     let environment = [
-        ("KONSUL_LOCK_INDEX", taken.fencing_token.to_string()),
+        ("KONSUL_LOCK_INDEX", held.fencing_token.to_string()),
         ("KONSUL_LOCK_KEY", key.clone()),
-        ("KONSUL_LOCK_SESSION", session.id.clone()),
+        ("KONSUL_LOCK_SESSION", session.id()),
     ];
+    let set_deadline = |deadline| match &job.work {
+        Work::Command(_) => {}
+        Work::Unit(holder) => holder.set_deadline(deadline),
+    };
     let lost = async {
-        let why = tokio::select! {
-            why = session.keep_alive() => why,
-            why = session.wait_until_lost(taken) => why,
-        };
-        context.output.note(&format!("the lock on {key} is lost: {why}; {subject} is stopped"));
-        session.expiry().min(Instant::now())
+        let loss = session.hold(held, set_deadline).await;
+        context.output.note(&format!("the lock on {key} is lost: {}; {subject} is stopped", loss.why));
+        loss
     };
     let lost_error = |end: &str| ExitError::with_code(Exit::PartlyDone, format!("the lock on {key} was lost, {end}"));
+    let standby = job.standby.as_ref();
     match &job.work {
         Work::Command(unit) => {
             unit.hand_over(key)?;
             match child::run(&job.args.command, environment, lost.map(drop)).await? {
-                CommandOutcome::Exited(code) => Ok(Exit::ChildCode(code)),
+                CommandOutcome::Exited(code) => Ok(Sequel::Exit(Exit::ChildCode(code))),
                 CommandOutcome::Stopped => Err(lost_error("and the command was stopped")),
                 CommandOutcome::PartlyStopped => {
                     Err(lost_error("but processes of the command still run, because they belong to another user"))
                 }
             }
         }
-        Work::Unit(holder) => match Box::pin(holder.run(key, &environment, lost, stop)).await? {
-            // The service's own unit shows its failure, and the holder has done its work.
-            UnitOutcome::Exited(_) if job.args.standby => Ok(Exit::Done),
-            UnitOutcome::Exited(code) => Ok(Exit::ChildCode(code)),
-            UnitOutcome::Stopped => Ok(Exit::ChildCode(TERMINATED_CODE)),
-            UnitOutcome::LockLost => Err(lost_error(&format!("and {subject} was stopped"))),
-            UnitOutcome::Restarting => {
-                session.leave_to_successor();
-                Ok(Exit::Done)
-            }
+        Work::Unit(holder) => match Box::pin(holder.run(key, &environment, lost, standby, stop)).await? {
+            // The `Restart=` of the service may be about to restart this holder, too. The next one stands by.
+            UnitOutcome::Exited(_) if standby.is_some() => Ok(Sequel::Exit(Exit::Done)),
+            UnitOutcome::Exited(code) => Ok(Sequel::Exit(Exit::ChildCode(code))),
+            UnitOutcome::Stopped => Ok(Sequel::Stop),
+            UnitOutcome::LockLost if standby.is_none() => Err(lost_error(&format!("and {subject} was stopped"))),
+            UnitOutcome::LockLost | UnitOutcome::HandedOver => Ok(Sequel::Wait),
+            UnitOutcome::Restarting => Ok(Sequel::Restart),
         },
     }
 }

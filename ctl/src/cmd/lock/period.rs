@@ -15,9 +15,12 @@ use konsul_api::{
     kv::JobRun,
     time::{parse_rfc3339, rfc3339},
 };
+use std::time::Duration;
 
 /// A run that has started later than this after now was recorded with a wrong clock.
 const CLOCK_SKEW_MS_MAX: u64 = 5 * 60_000;
+/// Another host may begin the next period this much earlier, because its clock is ahead.
+const EARLY_START_MS_MAX: u64 = 10_000;
 
 /// The times at which periods begin, as calendar expressions of systemd.
 #[derive(Debug)]
@@ -83,6 +86,13 @@ impl Schedule {
         let next_ms = if own_unit::is_main_process() { self.next_period_ms(now_ms)? } else { None };
         let due_ms = next_ms.map(|next_ms| self.next_period_ms(next_ms)).transpose()?.flatten();
         Ok(JobRun { host: host_name(), started: rfc3339(now_ms), exit_code: None, next_due_by: due_ms.map(rfc3339) })
+    }
+
+    /// Returns for how long from now the record of this run keeps other hosts from starting the job.
+    pub(super) fn exclusive_time(&self, run: &JobRun) -> anyhow::Result<Duration> {
+        let started_ms = parse_rfc3339(&run.started).context("the run has an invalid time")?;
+        let end_ms = self.next_period_ms(started_ms)?.unwrap_or(u64::MAX);
+        Ok(Duration::from_millis(end_ms.saturating_sub(now_ms() + EARLY_START_MS_MAX)))
     }
 
     /// Returns the first start of a period after this time, if there is one.

@@ -3,17 +3,19 @@
 //! This uses `systemctl`, which reaches systemd without D-Bus, and also during a shutdown.
 
 use crate::{
+    exit::usage_error,
     host::{child::Child, program},
     output::Output,
 };
 use rustix::process::{Pid, Signal, kill_process_group, test_kill_process};
 use std::{
+    cell::RefCell,
     collections::{HashMap, HashSet},
     fs,
     process::Command,
     time::Duration,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Interval between two questions to systemd. It runs its jobs only while it has no question to answer, so on a busy host a short
 /// interval would delay the very stop that the caller waits for.
@@ -22,26 +24,48 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between checks whether its main process has ended.
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a kill waits for systemd, which may be hanging.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The code that is recorded for a command that could not be started, as in a shell.
 pub(super) const NOT_STARTED_CODE: u8 = 127;
 /// The value of `ExecMainCode` for a process that a signal has ended.
 const KILLED_CODE: i32 = 2;
 
 const PROPERTIES: &str = "LoadState,ActiveState,SubState,Job,MainPID,NRestarts,Result,ExecMainCode,ExecMainStatus,\
-                          ConditionResult,ControlPID,ControlGroup,TriggeredBy";
+                          ConditionResult,ControlPID,ControlGroup,TriggeredBy,Type";
 
 /// A service that systemd runs.
 pub(super) struct Service {
     pub(super) name: String,
     pub(super) output: Output,
+    /// The last control group that systemd has named, so that a kill does not depend on systemd.
+    control_group: RefCell<String>,
 }
 
 impl Service {
+    pub(super) fn new(name: String, output: Output) -> Service {
+        Service { name, output, control_group: RefCell::default() }
+    }
+
+    /// Fails if systemd cannot run the service, so that this host does not take the lock from one that can.
+    pub(super) async fn require_loaded(&self) -> anyhow::Result<()> {
+        match self.state().await.get("LoadState") {
+            "loaded" => Ok(()),
+            other => Err(usage_error(format!("{} cannot run, because its load state is {other}", self.name))),
+        }
+    }
+
     /// Returns the state. It retries until systemd answers, because an upgrade of systemd must not end an application.
     pub(super) async fn state(&self) -> ServiceState {
         loop {
             match program::run_async("systemctl", &["show", "--property", PROPERTIES, "--", &self.name]).await {
-                Ok(shown) => return ServiceState::parse(&shown),
+                Ok(shown) => {
+                    let state = ServiceState::parse(&shown);
+                    if !state.get("ControlGroup").is_empty() {
+                        self.control_group.replace(state.get("ControlGroup").to_owned());
+                    }
+                    return state;
+                }
                 Err(error) => self.output.warn(&format!("{error:#}; trying again")),
             }
             sleep(POLL_INTERVAL).await;
@@ -80,9 +104,13 @@ impl Service {
     pub(super) async fn signal(&self, signal: Signal) -> bool {
         // A signal to a group also reaches the processes that its members have started meanwhile.
         let read_group = |process: Pid| ProcessGroup::parse(&fs::read_to_string(format!("/proc/{process}/stat")).ok()?);
-        let groups: HashSet<ProcessGroup> = self.state().await.processes().into_iter().filter_map(read_group).collect();
+        if self.control_group.borrow().is_empty() {
+            self.state().await;
+        }
+        let processes = processes_in(&self.control_group.borrow());
+        let groups: HashSet<ProcessGroup> = processes.into_iter().filter_map(read_group).collect();
         // In this order, a line that has just begun is either known, or not among the groups.
-        let spared = self.state().await.cleanup_session();
+        let spared = timeout(ANSWER_TIMEOUT, self.state()).await.ok().and_then(|state| state.cleanup_session());
         let targets = groups.into_iter().filter(|group| Some(group.session) != spared);
         // A signal fails if its group has just ended.
         targets.filter(|group| kill_process_group(group.id, signal).is_ok()).count() > 0
@@ -129,11 +157,6 @@ impl ServiceState {
         self.get(name).parse().unwrap_or(0)
     }
 
-    /// Returns `loaded`, or the reason why systemd cannot run the service.
-    pub(super) fn load_state(&self) -> &str {
-        self.get("LoadState")
-    }
-
     /// Returns whether the service starts, runs or stops.
     pub(super) fn is_running(&self) -> bool {
         !matches!(self.get("ActiveState"), "inactive" | "failed")
@@ -160,15 +183,17 @@ impl ServiceState {
     }
 
     fn processes(&self) -> Vec<Pid> {
-        let group = self.get("ControlGroup");
-        if group.is_empty() {
-            return Vec::new();
-        }
-        let member = |process: fs::DirEntry| {
-            let id = Pid::from_raw(process.file_name().to_str()?.parse().ok()?)?;
-            is_in_group(&fs::read_to_string(process.path().join("cgroup")).ok()?, group).then_some(id)
-        };
-        fs::read_dir("/proc").expect("systemd needs /proc").flatten().filter_map(member).collect()
+        processes_in(self.get("ControlGroup"))
+    }
+
+    /// Returns whether only `RemainAfterExit=` keeps the service active, as after a start script. systemd then ignores its processes.
+    pub(super) fn is_unsupervised(&self) -> bool {
+        self.is_active() && self.get("SubState") == "exited" && !self.has_job()
+    }
+
+    /// Returns whether the start command is meant to leave a daemon behind.
+    pub(super) fn is_forking(&self) -> bool {
+        self.get("Type") == "forking"
     }
 
     /// Returns the session of the `ExecStopPost=` line that is running. systemd starts one for each line.
@@ -193,7 +218,8 @@ impl ServiceState {
 
     /// Waits until the state may have changed.
     pub(super) async fn wait_for_change(&self) {
-        let Some(main) = Pid::from_raw(self.number("MainPID")) else {
+        let oldest = || if self.is_active() { self.processes().first().copied() } else { None };
+        let Some(main) = Pid::from_raw(self.number("MainPID")).or_else(oldest) else {
             return sleep(if self.is_active() { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         };
         let end = Instant::now() + IDLE_POLL_INTERVAL;
@@ -202,6 +228,17 @@ impl ServiceState {
             sleep(PROCESS_POLL_INTERVAL).await;
         }
     }
+}
+
+fn processes_in(group: &str) -> Vec<Pid> {
+    if group.is_empty() {
+        return Vec::new();
+    }
+    let member = |process: fs::DirEntry| {
+        let id = Pid::from_raw(process.file_name().to_str()?.parse().ok()?)?;
+        is_in_group(&fs::read_to_string(process.path().join("cgroup")).ok()?, group).then_some(id)
+    };
+    fs::read_dir("/proc").expect("systemd needs /proc").flatten().filter_map(member).collect()
 }
 
 /// Returns whether a process is in this control group or below it. `groups`: the content of `/proc/PID/cgroup`.

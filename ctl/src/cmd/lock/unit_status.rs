@@ -9,12 +9,11 @@ use crate::{
         own_unit::{is_supervised, report},
         program,
     },
-    output::Output,
 };
 use anyhow::Context as _;
-use konsul_api::catalog::{FAILED_START_MARK, STANDBY_MARK};
+use konsul_api::unit_report::{STANDBY_TEXT, UnitReport, UnitState};
 use sd_notify::NotifyState;
-use std::{cell::Cell, convert::Infallible, env};
+use std::{cell::Cell, convert::Infallible, env, time::Duration};
 
 /// The unit whose main process this is, if any.
 pub(super) struct Unit {
@@ -42,7 +41,15 @@ impl Unit {
 
     /// Serves `WatchdogSec=` until the command starts. From then on, a command that hangs has to be noticed.
     pub(super) async fn serve_watchdog(&self, context: &Context) -> Infallible {
-        serve_watchdog(|| self.has_handed_over.get(), context.output).await
+        if let Some(timeout) = watchdog_timeout() {
+            while !self.has_handed_over.get() {
+                if let Err(error) = sd_notify::notify(&[NotifyState::Watchdog]) {
+                    context.output.warn(&format!("notify systemd's watchdog: {error}"));
+                }
+                tokio::time::sleep(timeout / 3).await;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Reports that the lock is held, just before the command starts.
@@ -56,21 +63,18 @@ impl Unit {
     }
 }
 
-/// Serves `WatchdogSec=` until `is_done`, and never returns.
-pub(super) async fn serve_watchdog(is_done: impl Fn() -> bool, output: Output) -> Infallible {
-    if let Some(timeout) = sd_notify::watchdog_enabled().filter(|timeout| is_supervised() && !timeout.is_zero()) {
-        while !is_done() {
-            if let Err(error) = sd_notify::notify(&[NotifyState::Watchdog]) {
-                output.warn(&format!("notify systemd's watchdog: {error}"));
-            }
-            tokio::time::sleep(timeout / 3).await;
-        }
-    }
-    std::future::pending().await
+/// Returns `WatchdogSec=` of the unit, if it has that.
+pub(super) fn watchdog_timeout() -> Option<Duration> {
+    sd_notify::watchdog_enabled().filter(|timeout| is_supervised() && !timeout.is_zero())
 }
 
-/// Returns the status of a process that waits. `holder`: the result of `describe_holder`.
-pub(super) fn waiting_status(key: &str, holder: &str, has_failed_to_start: bool) -> String {
-    let failure = if has_failed_to_start { FAILED_START_MARK } else { "" };
-    format!("{STANDBY_MARK} on {key}{}{holder}{failure}", if holder.is_empty() { "" } else { ", held" })
+/// Describes a process that waits. `holder`: the result of `describe_holder`.
+pub(super) fn waiting_text(key: &str, holder: &str) -> String {
+    format!("{STANDBY_TEXT} on {key}{}{holder}", if holder.is_empty() { "" } else { ", held" })
+}
+
+/// Returns the status of a process that waits. `failure`: why it is not ready to take over.
+pub(super) fn waiting_status(text: &str, failure: Option<&str>) -> String {
+    let state = if failure.is_some() { UnitState::Failed } else { UnitState::Standby };
+    UnitReport { cause: failure.unwrap_or_default(), ..UnitReport::new(state, text) }.to_string()
 }

@@ -18,7 +18,7 @@ use konsul_api::{
     kv::{KvEntry, RESTART_TURN_PREFIX, RolloutRecord},
     number::to_u64,
 };
-use std::time::Duration;
+use std::{cell::Cell, time::Duration};
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,6 +28,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 const RECOVERY_TIME: Duration = Duration::from_secs(30);
 /// How long another host may hold its lock, before the watch reports that. This is the default time limit of a reboot.
 const OTHER_HOLDER_TIME: Duration = Duration::from_secs(15 * 60);
+/// How long a standby leaves the free lock to the active instance, whose watch asks for it every second.
+const PRECEDENCE_TIME: Duration = Duration::from_secs(10);
 
 /// The reason why a change waits.
 struct Wait {
@@ -46,6 +48,31 @@ impl Wait {
     }
 }
 
+/// Returns why a host that does not run the application waits. It cannot test a change, and its present files are what the service falls
+/// back on if the change breaks the active instance. So it follows that instance, which takes the lock at once if it lacks the change.
+/// `unhindered_for`: how long nothing has kept the active instance from doing so.
+fn wait_of_standby(host: &str, service: &str, instances: &[Instance], unhindered_for: Duration) -> Option<Wait> {
+    let (own, others): (Vec<_>, Vec<_>) = instances.iter().partition(|it| it.node.node.eq_ignore_ascii_case(host));
+    // A maintenance must not hide that.
+    let is_passive = |it: &&Instance| it.checks.iter().any(|check| InstanceState::of([check]).is_passive());
+    if own.is_empty() || others.is_empty() || !own.iter().all(is_passive) {
+        return None;
+    }
+    let is_ready = own.iter().any(|it| InstanceState::of(&it.checks).works());
+    let text = match (is_ready, has_active(others)) {
+        (true, true) if unhindered_for >= PRECEDENCE_TIME => return None,
+        (true, _) => format!("the active instance of {service} goes first"),
+        (false, true) => format!("the active instance of {service} goes first, when this host is a ready standby"),
+        // The change may be the correction.
+        (false, false) => return None,
+    };
+    Some(Wait { text, normal_duration: RECOVERY_TIME })
+}
+
+fn has_active<'i>(instances: impl IntoIterator<Item = &'i Instance>) -> bool {
+    instances.into_iter().any(|instance| InstanceState::of(&instance.checks).is_active())
+}
+
 pub(super) struct RolloutLock<'c> {
     service: &'c str,
     key: String,
@@ -53,6 +80,8 @@ pub(super) struct RolloutLock<'c> {
     /// For this datacenter, which has the instances, also if the settings come from another one.
     client: Client,
     context: &'c Context,
+    /// The last time at which an active instance could not have taken the lock for the present change.
+    hindered_at: Cell<Instant>,
 }
 
 /// The lock while this host holds it.
@@ -66,7 +95,8 @@ impl<'c> RolloutLock<'c> {
     pub(super) async fn new(service: &'c str, context: &'c Context) -> anyhow::Result<RolloutLock<'c>> {
         let client = context.client.recreate().with_datacenter(None);
         let host = fetch_host_name(&client).await?;
-        Ok(RolloutLock { service, key: format!("{RESTART_TURN_PREFIX}{service}"), host, client, context })
+        let key = format!("{RESTART_TURN_PREFIX}{service}");
+        Ok(RolloutLock { service, key, host, client, context, hindered_at: Cell::new(Instant::now()) })
     }
 
     /// Repeats a step through outages.
@@ -74,7 +104,10 @@ impl<'c> RolloutLock<'c> {
         let mut pause = RETRY_DELAY_MIN;
         loop {
             match step().await {
-                Err(error) if is_transient(&error) => back_off(&mut pause, &error, self.context).await,
+                Err(error) if is_transient(&error) => {
+                    back_off(&mut pause, &error, self.context).await;
+                    self.hindered_at.set(Instant::now());
+                }
                 done => return done,
             }
         }
@@ -101,6 +134,7 @@ impl<'c> RolloutLock<'c> {
     /// Waits for the lock. `has_files`: an application that registers itself cannot do that before it has its first files.
     pub(super) async fn take(&self, has_files: bool) -> anyhow::Result<HeldLock> {
         let was_held = self.is_held().await?;
+        self.hindered_at.set(Instant::now());
         let mut shown = String::new();
         let mut shown_at = Instant::now();
         loop {
@@ -129,6 +163,7 @@ impl<'c> RolloutLock<'c> {
                     Some(HeldLock { index, working_before: record.working })
                 }
                 Some((RolloutRecord { host, .. }, _)) => {
+                    self.hindered_at.set(Instant::now());
                     return Ok(Err(Wait::of(&Obstacle::Rollout(Rollout { key: key.clone(), host }), service)));
                 }
                 None => None,
@@ -138,14 +173,21 @@ impl<'c> RolloutLock<'c> {
             }
             // This runs before and after the lock is taken, because another host may have taken the reboot lock meanwhile.
             let rebooting_host = fetch_rebooting_host(client).await?;
-            let instances = self.instances().await?;
-            let mut instances: Vec<_> = instances.iter().map(InstanceFacts::from).collect();
+            let listed = self.instances().await?;
+            let mut instances: Vec<_> = listed.iter().map(InstanceFacts::from).collect();
             // A warning may last for weeks, and must not keep a new password from the other hosts.
             for instance in instances.iter_mut().filter(|it| it.state == InstanceState::Warning) {
                 instance.state = InstanceState::Passing;
             }
             let stop = Stop { host, is_automatic: false, rebooting_host: rebooting_host.as_deref() };
             let obstacle = stop.obstacle(&instances, None).map(|obstacle| Wait::of(&obstacle, service));
+            if obstacle.is_some() || !has_active(&listed) {
+                self.hindered_at.set(Instant::now());
+            }
+            let obstacle = match obstacle {
+                None if has_files => wait_of_standby(host, service, &listed, self.hindered_at.get().elapsed()),
+                obstacle => obstacle,
+            };
             match (held, obstacle) {
                 (Some(held), None) => return Ok(Ok(held)),
                 (Some(held), Some(obstacle)) => return self.release(held).await.map(|()| Err(obstacle)),
@@ -157,7 +199,7 @@ impl<'c> RolloutLock<'c> {
     }
 
     async fn request_lock(&self, instances: &[InstanceFacts<'_>], has_files: bool) -> anyhow::Result<()> {
-        let RolloutLock { service, key, host, client, context } = self;
+        let RolloutLock { service, key, host, client, context, .. } = self;
         let own = || instances.iter().filter(|instance| instance.is_on(host));
         if own().next().is_none() {
             let text = format!("this host has no instance of {service}, so nothing shows whether the change works");
@@ -219,5 +261,36 @@ impl<'c> RolloutLock<'c> {
     pub(super) async fn release(&self, held: HeldLock) -> anyhow::Result<()> {
         let request = ApiRequest::delete(Path::kv(&self.key).with_param("cas", &held.index));
         self.with_retry(async || Ok(self.client.send_for_json::<bool>(&request).await.map(drop)?)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use konsul_api::catalog::{Check, Node};
+
+    #[test]
+    fn a_host_that_does_not_run_the_application_follows_the_active_one() {
+        let instance = |host: &str, state: &str| {
+            let status = if state == "active" { "passing" } else { "critical" }.to_owned();
+            let output = format!("text [state={state}]");
+            let check = Check { service_id: "web".to_owned(), status, output, ..Check::default() };
+            let node = Node { node: host.to_owned(), ..Node::default() };
+            Instance { node, checks: vec![check], ..Instance::default() }
+        };
+        for (own, other, waits_at_first, waits_later) in [
+            ("active", "standby", false, false),
+            ("crashed", "active", false, false),
+            ("standby", "active", true, false),
+            ("standby", "standby", true, true),
+            ("failed", "active", true, true),
+            ("stopped", "active", true, true),
+            ("failed", "failed", false, false),
+        ] {
+            let instances = [instance("a", own), instance("b", other)];
+            let waits =
+                [Duration::ZERO, PRECEDENCE_TIME].map(|time| wait_of_standby("a", "web", &instances, time).is_some());
+            assert_eq!(waits, [waits_at_first, waits_later], "{own}, {other}");
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Reports to systemd whether the watch has applied the newest state. The check of the unit reads that status.
 
 use crate::{context::Context, host::own_unit};
-use konsul_api::catalog::UNAPPLIED_CHANGE_MARK;
+use konsul_api::unit_report::{UNAPPLIED_TEXT, UnitReport, UnitState};
 
 pub(super) fn report_applied(context: &Context) {
     report("up to date", context);
@@ -14,7 +14,7 @@ pub(super) fn report_waiting(text: &str, context: &Context) {
 }
 
 pub(super) fn report_unapplied(why: &str, context: &Context) {
-    report(&format!("{UNAPPLIED_CHANGE_MARK}{why}"), context);
+    report(&UnitReport::new(UnitState::Unapplied, &format!("{UNAPPLIED_TEXT}{why}")).to_string(), context);
 }
 
 /// A failure only warns, because the application needs its changes more than the report.

@@ -1,13 +1,14 @@
 //! Decides what state an instance is in, whether a host may stop now, and whether it has recovered.
 //!
-//! Reboots, restarts, rollouts, notifications and the lists all ask these pure functions, so they cannot disagree. Callers supply the facts:
-//! the daemon from its state, and `konsulctl` from the HTTP API.
+//! The status, the lists, holders, reboots, rollouts and notifications all ask these pure functions, so they cannot disagree. Callers supply
+//! the facts: the daemon from its state, and `konsulctl` from the HTTP API.
 //!
 //! The reboot lock and the rollout locks are separate records. A caller therefore asks again after it has taken its own lock, and releases
 //! that lock if it has to wait. Of two callers that take different locks at the same time, at least one then sees the other.
 
-use crate::catalog::{Check, Instance, SHUTDOWN_CHECK_ID, STANDBY_MARK, is_maintenance_check};
+use crate::catalog::{Check, Instance, SHUTDOWN_CHECK_ID, is_maintenance_check};
 use crate::number::{majority, to_u64};
+use crate::unit_report::UnitState;
 use std::collections::BTreeSet;
 
 /// The part of a check that decides the state of an instance.
@@ -30,6 +31,27 @@ impl<'c> From<&'c Check> for CheckFacts<'c> {
     }
 }
 
+impl CheckFacts<'_> {
+    /// Returns the state that this check alone indicates.
+    fn indicated_state(&self) -> InstanceState {
+        match self.status {
+            "passing" => InstanceState::Passing,
+            "warning" => InstanceState::Warning,
+            _ if is_maintenance_check(self.id) => InstanceState::Maintenance,
+            _ if self.id == SHUTDOWN_CHECK_ID => InstanceState::ShuttingDown,
+            _ if self.is_of_host => InstanceState::Failing,
+            _ => match UnitState::of(self.output) {
+                Some(UnitState::Standby) => InstanceState::Standby,
+                Some(UnitState::Failed) => InstanceState::FailedStandby,
+                Some(UnitState::Stopped) => InstanceState::Stopped,
+                Some(UnitState::Active | UnitState::Crashed | UnitState::Draining | UnitState::Unapplied) | None => {
+                    InstanceState::Failing
+                }
+            },
+        }
+    }
+}
+
 /// The state of an instance. If its checks indicate several, the last one of this list applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum InstanceState {
@@ -41,6 +63,10 @@ pub enum InstanceState {
     Failing,
     /// It waits for a lock on a working host. Its other checks do not count, because the application does not run yet.
     Standby,
+    /// It waits for a lock, but is not ready to take over, for example because its last start has failed.
+    FailedStandby,
+    /// Its holder unit was stopped, so it neither runs nor takes over.
+    Stopped,
     /// Its host has announced a shutdown.
     ShuttingDown,
     /// The instance or its host is in maintenance.
@@ -50,30 +76,63 @@ pub enum InstanceState {
 impl InstanceState {
     /// Derives the state from the checks of an instance and those of its host.
     pub fn of<'c>(checks: impl IntoIterator<Item = impl Into<CheckFacts<'c>>>) -> InstanceState {
-        let mut state = InstanceState::Passing;
-        let mut is_host_failing = false;
+        InstanceState::with_cause(checks).0
+    }
+
+    /// Also returns the check that explains the state, unless that is passing.
+    pub fn with_cause<'c>(
+        checks: impl IntoIterator<Item = impl Into<CheckFacts<'c>>>,
+    ) -> (InstanceState, Option<CheckFacts<'c>>) {
+        let mut worst: Option<(_, CheckFacts<'c>)> = None;
+        let mut host_failure = None;
         for check in checks {
-            let CheckFacts { id, is_of_host, status, output } = check.into();
-            let indicated = match status {
-                "passing" => InstanceState::Passing,
-                "warning" => InstanceState::Warning,
-                _ if is_maintenance_check(id) => InstanceState::Maintenance,
-                _ if id == SHUTDOWN_CHECK_ID => InstanceState::ShuttingDown,
-                _ if !is_of_host && output.starts_with(STANDBY_MARK) => InstanceState::Standby,
-                _ => InstanceState::Failing,
-            };
-            is_host_failing |= is_of_host && indicated == InstanceState::Failing;
-            state = state.max(indicated);
+            let check: CheckFacts<'c> = check.into();
+            let state = check.indicated_state();
+            if state == InstanceState::Passing {
+                continue;
+            }
+            if check.is_of_host && state == InstanceState::Failing {
+                host_failure.get_or_insert(check);
+            }
+            // A crashed unit says more than the closed port that follows from it.
+            let rank = (state, !check.is_of_host, UnitState::of(check.output) == Some(UnitState::Crashed));
+            if worst.is_none_or(|(known, _)| rank > known) {
+                worst = Some((rank, check));
+            }
         }
-        if state == InstanceState::Standby && is_host_failing { InstanceState::Failing } else { state }
+        match worst {
+            None => (InstanceState::Passing, None),
+            Some(((state, ..), _)) if state.is_passive() && host_failure.is_some() => {
+                (InstanceState::Failing, host_failure)
+            }
+            Some(((state, ..), check)) => (state, Some(check)),
+        }
+    }
+
+    /// Returns the name in the API.
+    pub fn api_name(self) -> &'static str {
+        match self {
+            InstanceState::Passing | InstanceState::Warning => "active",
+            InstanceState::Standby => "standby",
+            InstanceState::Failing | InstanceState::FailedStandby => "failed",
+            InstanceState::Stopped | InstanceState::ShuttingDown => "stopped",
+            InstanceState::Maintenance => "maintenance",
+        }
+    }
+
+    /// Returns whether clients get the instance.
+    pub fn is_active(self) -> bool {
+        self <= InstanceState::Warning
+    }
+
+    /// Returns whether a holder unit keeps the application from running.
+    pub fn is_passive(self) -> bool {
+        matches!(self, InstanceState::Standby | InstanceState::FailedStandby | InstanceState::Stopped)
     }
 
     /// Returns whether the instance serves clients, or would if it got its lock.
     pub fn works(self) -> bool {
-        match self {
-            InstanceState::Passing | InstanceState::Warning | InstanceState::Standby => true,
-            InstanceState::Failing | InstanceState::ShuttingDown | InstanceState::Maintenance => false,
-        }
+        self.is_active() || self == InstanceState::Standby
     }
 
     /// Returns whether this instance can replace a working one. Some clients use only passing instances.
@@ -246,7 +305,7 @@ impl Baseline {
     /// Returns whether any host serves clients, if this one did. A host that returns as a standby may have left the service to one that is
     /// still starting it.
     pub fn is_served(&self, instances: &[InstanceFacts<'_>]) -> bool {
-        self.state == InstanceState::Standby || instances.iter().any(|it| it.state <= InstanceState::Warning)
+        self.state == InstanceState::Standby || instances.iter().any(|it| it.state.is_active())
     }
 
     /// Returns whether the host has recovered. The caller ensures that the states come from results after the restart.

@@ -2,7 +2,7 @@
 
 use super::CheckResult;
 use futures_util::StreamExt;
-use konsul_api::catalog::{DRAIN_MARK, FAILED_START_MARK, STANDBY_MARK, UNAPPLIED_CHANGE_MARK};
+use konsul_api::unit_report::{DRAINING_TEXT, STANDBY_TEXT, UnitReport, UnitState, guarded_service};
 use konsul_state::CheckStatus;
 use serde::de::DeserializeOwned;
 use std::num::NonZeroUsize;
@@ -114,26 +114,51 @@ where
 impl Unit {
     async fn status(&self) -> zbus::Result<CheckResult> {
         // Read before and after the state, because the unit may start or end between two calls.
-        let earlier_text = self.status_text().await?;
+        let earlier_text = self.service_property("StatusText").await?;
         let (active, sub) = (self.property("ActiveState").await?, self.property("SubState").await?);
-        let text = self.status_text().await?;
-        let is_standby = [&earlier_text, &text].iter().any(|text| text.starts_with(STANDBY_MARK));
-        if is_standby && matches!(active.as_str(), "active" | "activating") && !sub.starts_with("auto-restart") {
-            let failure = if text.ends_with(FAILED_START_MARK) { FAILED_START_MARK } else { "" };
-            return Ok(CheckResult::critical(format!("{STANDBY_MARK} ({}){failure}", self.name)));
-        }
-        if sub == "stop" && !is_standby && self.runs_drain().await? {
-            return Ok(CheckResult::critical(format!("{DRAIN_MARK} ({})", self.name)));
-        }
-        if active == "active" && text.starts_with(UNAPPLIED_CHANGE_MARK) {
-            return Ok(CheckResult::critical(format!("{}: {text}", self.name)));
-        }
-        if self.property("LoadState").await? == "not-found" {
-            return Ok(CheckResult::critical(format!("{}: this unit does not exist", self.name)));
-        }
+        let text = self.service_property("StatusText").await?;
+        let own = UnitReport::parse(&text);
+        let waiting = [own, UnitReport::parse(&earlier_text)].into_iter().flatten().find(|it| it.state.is_waiting());
+        let name = &self.name;
         // A unit that is starting or stopping does not serve.
         let works = matches!(active.as_str(), "active" | "reloading" | "refreshing");
-        let output = format!("{}: {active} ({sub})", self.name);
+        let is_restarting = sub.starts_with("auto-restart");
+        if let Some(waiting) = waiting
+            && (works || active == "activating")
+        {
+            if waiting.state == UnitState::Failed {
+                return Ok(self.critical(UnitState::Failed, waiting.cause));
+            }
+            if !is_restarting {
+                return Ok(self.critical(UnitState::Standby, &format!("{STANDBY_TEXT} ({name})")));
+            }
+        }
+        if sub == "stop" && waiting.is_none() && self.runs_drain().await? {
+            return Ok(self.critical(UnitState::Draining, &format!("{DRAINING_TEXT} ({name})")));
+        }
+        if let Some(UnitReport { state: UnitState::Unapplied, text, .. }) = own
+            && active == "active"
+        {
+            return Ok(self.critical(UnitState::Unapplied, &format!("{name}: {text}")));
+        }
+        if self.property("LoadState").await? == "not-found" {
+            return Ok(CheckResult::critical(format!("{name}: this unit does not exist")));
+        }
+        if let Some(service) = guarded_service(name)
+            && active == "inactive"
+        {
+            return Ok(self.critical(UnitState::Stopped, &format!("{service} is stopped, and does not take over")));
+        }
+        let output = format!("{name}: {active} ({sub})");
+        if active == "failed" || is_restarting {
+            let result = self.service_property("Result").await?;
+            if !["", "success"].contains(&result.as_str()) {
+                return Ok(self.critical(UnitState::Crashed, &format!("{output}, with the result {result}")));
+            }
+        }
+        if works && own.is_some_and(|own| own.state == UnitState::Active) {
+            return Ok(CheckResult::passing(self.report(UnitState::Active, &output)));
+        }
         if works && !self.has_process(&sub).await? {
             let instances = self.template_instances().await?;
             let names: Vec<&str> = instances.iter().map(|unit| unit.0.as_str()).take(LISTED_INSTANCES_MAX).collect();
@@ -146,6 +171,14 @@ impl Unit {
             return Ok(CheckResult { status, output: format!("{output}, but {why}; check {instead} instead") });
         }
         Ok(CheckResult { status: if works { CheckStatus::Passing } else { CheckStatus::Critical }, output })
+    }
+
+    fn report(&self, state: UnitState, text: &str) -> String {
+        UnitReport { unit: &self.name, ..UnitReport::new(state, text) }.to_string()
+    }
+
+    fn critical(&self, state: UnitState, text: &str) -> CheckResult {
+        CheckResult::critical(self.report(state, text))
     }
 
     /// Returns whether a process keeps the unit active. A service of type `oneshot` can stay active after its program has ended,
@@ -177,9 +210,9 @@ impl Unit {
         Ok(listed)
     }
 
-    /// Returns the status that the main process has reported. Only services have one.
-    async fn status_text(&self) -> zbus::Result<String> {
-        match self.property_of(SERVICE_INTERFACE, "StatusText").await {
+    /// Returns a property that only services have, or else an empty text.
+    async fn service_property(&self, name: &str) -> zbus::Result<String> {
+        match self.property_of(SERVICE_INTERFACE, name).await {
             Err(zbus::Error::MethodError(..)) => Ok(String::new()),
             text => text,
         }

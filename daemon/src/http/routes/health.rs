@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::catalog_read("/v1/health/service/{service}", "List the instances of a service with their checks")
-        .params(&[SERVICE, PASSING, TAG, NODE_META, NEAR, FILTER, CACHED, LINKED_DC, PRETTY])
+        .params(&[SERVICE, PASSING, WITH_STATE, TAG, NODE_META, NEAR, FILTER, CACHED, LINKED_DC, PRETTY])
         .crosses_links()
         .handler(Handler::StateQuery(service_health_query)),
     RouteBuilder::catalog_read("/v1/health/checks/{service}", "List the checks of a service")
@@ -34,6 +34,10 @@ pub(crate) const ROUTES: &[Route] = &[
 const SERVICE: Param = Param::new("service", "Name of the service.");
 const NODE: Param = Param::new("node", "Name of the host.");
 const STATE: Param = Param::new("state", "any, passing, warning or critical.");
+const WITH_STATE: Param = Param::new(
+    "with-state",
+    "Add `State` to each instance: active, standby, failed, maintenance or stopped. Consul does not have this.",
+);
 pub(crate) const PASSING: Param =
     Param::new("passing", "Only instances whose checks all pass, including those of their hosts.");
 
@@ -41,7 +45,11 @@ fn service_health_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiE
     let name = request.name_in_path("Missing service name")?;
     catalog_query(
         request,
-        LookupKind::ServiceHealth { name, only_passing: wants_only_passing(request)? },
+        LookupKind::ServiceHealth {
+            name,
+            only_passing: wants_only_passing(request)?,
+            with_state: request.query.has(WITH_STATE.name),
+        },
         SERVICE_HEALTH_FIELDS,
     )
 }

@@ -1,6 +1,6 @@
 mod simulation;
 
-use super::InstanceState::{Failing, Maintenance, Passing, ShuttingDown, Standby, Warning};
+use super::InstanceState::{FailedStandby, Failing, Maintenance, Passing, ShuttingDown, Standby, Stopped, Warning};
 use super::*;
 
 /// Returns the instances that have these hosts and states.
@@ -15,15 +15,17 @@ const BY_TIMER: Stop<'static> = Stop { is_automatic: true, ..BY_HAND };
 fn a_standby_hides_the_failures_of_its_own_checks_and_nothing_else() {
     let own = |id, status, output| CheckFacts { id, is_of_host: false, status, output };
     let of_host = |id, status| CheckFacts { id, is_of_host: true, status, output: "" };
-    let standby = own("unit", "critical", STANDBY_MARK);
+    let standby = own("unit", "critical", "waits [state=standby]");
     let closed = own("port", "critical", "refused");
     for (checks, expected) in [
         (vec![], Passing),
-        (vec![own("port", "passing", STANDBY_MARK)], Passing),
+        (vec![own("port", "passing", "waits [state=standby]")], Passing),
         (vec![own("port", "passing", ""), of_host("disk", "warning")], Warning),
         (vec![closed, of_host("disk", "warning")], Failing),
         (vec![standby, closed, of_host("disk", "warning")], Standby),
         (vec![standby, of_host("serfHealth", "critical")], Failing),
+        (vec![closed, own("unit", "critical", "no token [state=failed]")], FailedStandby),
+        (vec![closed, own("unit", "critical", "off [state=stopped]")], Stopped),
         (vec![standby, of_host(SHUTDOWN_CHECK_ID, "critical")], ShuttingDown),
         (vec![standby, own("_service_maintenance:web", "critical", "")], Maintenance),
         (vec![closed, of_host("_node_maintenance", "critical")], Maintenance),
@@ -33,10 +35,25 @@ fn a_standby_hides_the_failures_of_its_own_checks_and_nothing_else() {
 }
 
 #[test]
+fn the_cause_is_the_check_that_explains_the_others() {
+    let own = |id, output| CheckFacts { id, is_of_host: false, status: "critical", output };
+    let silent = CheckFacts { is_of_host: true, ..own("serfHealth", "") };
+    let closed = own("port", "refused");
+    for (checks, expected) in [
+        (vec![silent, closed], "port"),
+        (vec![closed, own("unit", "ended [state=crashed]")], "unit"),
+        (vec![own("unit", "ended [state=crashed]"), own("holder", "no token [state=failed]"), closed], "holder"),
+        (vec![closed, own("holder", "waits [state=standby]"), silent], "serfHealth"),
+    ] {
+        assert_eq!(InstanceState::with_cause(checks.clone()).1.map(|check| check.id), Some(expected), "{checks:?}");
+    }
+}
+
+#[test]
 fn a_host_waits_for_a_replacement_and_the_timer_also_for_a_majority() {
     let last = Some(Obstacle::LastInstance);
     let minority = Some(Obstacle::Minority);
-    let table: [(&[_], _, _); 14] = [
+    let table: [(&[_], _, _); 17] = [
         (&[("a", Passing)], &None, &None),
         (&[("a", Passing), ("a", Failing)], &None, &None),
         (&[("a", Passing), ("b", Passing)], &None, &None),
@@ -44,6 +61,9 @@ fn a_host_waits_for_a_replacement_and_the_timer_also_for_a_majority() {
         (&[("a", Warning), ("b", Warning)], &None, &None),
         (&[("a", Failing), ("b", Failing)], &None, &None),
         (&[("a", Passing), ("b", Failing)], &last, &last),
+        (&[("a", Passing), ("b", FailedStandby)], &last, &last),
+        (&[("a", Passing), ("b", Stopped)], &last, &last),
+        (&[("a", FailedStandby), ("b", Passing)], &None, &None),
         (&[("a", Passing), ("b", Warning)], &last, &last),
         (&[("a", Warning), ("b", ShuttingDown)], &last, &last),
         (&[("a", Standby), ("b", Maintenance)], &last, &last),

@@ -2,7 +2,7 @@
 
 use super::json::{self, UnsetTagsFormat};
 use super::lookup::LookupError;
-use crate::checks::{asks_for_checks, is_maintenance, without_drain_marks};
+use crate::checks::{asks_for_checks, instance_state, is_maintenance, without_drain_marks};
 use crate::http::protocol::json::write_comma_separated;
 use crate::prepared_query::near::Order;
 use konsul_state::{Check, CheckStatus, Instance, Row, View};
@@ -90,6 +90,19 @@ pub(crate) fn write_with_checks(
     let is_checked = |_: &str| asks_for_checks(&instance.node.value);
     write_comma_separated(out, checks, |out, check| json::write_check(out, check, UnsetTagsFormat::Empty, is_checked));
     out.push(b'}');
+}
+
+/// Like [`write_with_checks`], with the further field `State`.
+pub(super) fn write_with_state(
+    out: &mut Vec<u8>,
+    instance: &Instance<'_>,
+    checks: &[Row<Check<'_>>],
+    datacenter: &str,
+) {
+    write_with_checks(out, instance, checks, datacenter);
+    let state = instance_state(checks.iter().map(|row| &row.value));
+    out.pop();
+    out.extend_from_slice(format!(",\"State\":\"{}\"}}", state.api_name()).as_bytes());
 }
 
 /// Returns the worst status of these checks. A host or service in maintenance has the status `maintenance`.

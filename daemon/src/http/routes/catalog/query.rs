@@ -1,6 +1,6 @@
 //! Reads of the catalog.
 
-use super::checks::{for_each_with_checks, select_usable, sorted_instances, write_with_checks};
+use super::checks::{for_each_with_checks, select_usable, sorted_instances, write_with_checks, write_with_state};
 use super::json::{self, UnsetTagsFormat};
 use super::lookup::{Lookup, LookupError, ResponseWriter};
 use super::selection::CatalogSelector;
@@ -36,7 +36,7 @@ pub(crate) enum LookupKind {
     /// As above, with the services as a list.
     NodeServices { name: String },
     /// The instances of one service with their hosts and the checks of both.
-    ServiceHealth { name: String, only_passing: bool },
+    ServiceHealth { name: String, only_passing: bool, with_state: bool },
     /// The checks of all instances of a service, without those of their hosts.
     ChecksOfService { name: String },
     /// All checks on a host.
@@ -251,7 +251,7 @@ impl CatalogLookup {
     /// Writes checks, or instances with their checks.
     fn write_health(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         match &self.kind {
-            LookupKind::ServiceHealth { name, only_passing } => {
+            LookupKind::ServiceHealth { name, only_passing, with_state } => {
                 let service = (name.as_str(), self.selection.near.as_ref());
                 let rows_max = page.rows_max();
                 let mut write = |instance: &Instance<'_>, checks: &[Row<Check<'_>>]| {
@@ -259,7 +259,8 @@ impl CatalogLookup {
                     let is_shown = guard.may_see_instance(instance) && self.selection.matches(instance);
                     let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
                     if is_shown && (!*only_passing || is_passing()) {
-                        let write = |out: &mut Vec<u8>| write_with_checks(out, instance, checks, &self.datacenter);
+                        let write_one = if *with_state { write_with_state } else { write_with_checks };
+                        let write = |out: &mut Vec<u8>| write_one(out, instance, checks, &self.datacenter);
                         page.write_element(None, self.filter.as_ref(), write)?;
                     }
                     Ok::<_, LookupError>(page.written_bytes() > before)

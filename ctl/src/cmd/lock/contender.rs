@@ -1,0 +1,348 @@
+//! Waits for a lock, and decides what its key says about the previous holder.
+
+use super::{
+    lease::{LOCK_DELAY_MAX, Uptime},
+    period::Schedule,
+    session::{CONSUL_LOCK_FLAGS, Expected, HeldLock, LockResponse, RETRY_DELAY, Session, may_elect_leader_soon},
+    standby::Standby,
+    unit_status::{waiting_status, waiting_text},
+};
+use crate::{
+    client::{is_transient, path::Path, server::host_name},
+    context::Context,
+    feed,
+    host::own_unit,
+};
+use anyhow::bail;
+use konsul_api::kv::{JobRun, KvEntry};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Timeout of one blocking query.
+const BLOCKING_WAIT: Duration = Duration::from_secs(60);
+/// Interval between attempts while no change of the key will come, as at the end of a lock delay.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A lock that a session has acquired.
+pub(super) struct AcquiredLock {
+    pub(super) held: HeldLock,
+    /// The last run of a job that runs once per period, if the key is that of such a job.
+    pub(super) run: Option<JobRun>,
+    /// How long the previous holder may still be running, because no lock delay has covered its stop.
+    pub(super) start_delay: Duration,
+}
+
+/// The end of the wait for a lock.
+pub(super) enum Acquisition {
+    Locked(AcquiredLock),
+    /// The command of this period has started elsewhere, or earlier.
+    AlreadyRun(JobRun),
+}
+
+enum Attempt {
+    Decided(Acquisition),
+    HeldByOther,
+    /// No session holds the key, but its lock delay is running, or this standby leaves it to other hosts for now.
+    NotYet,
+    /// The key was deleted since this client has seen it held, so its holder may still be stopping.
+    Deleted,
+}
+
+/// The value of a key while a service holds it that needs longer to stop than any lock delay. A release replaces it.
+#[derive(Serialize, Deserialize)]
+struct SlowHolder {
+    holder: String,
+    stops_within_s: u64,
+}
+
+/// What the key has shown about the last holder before this session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Predecessor {
+    /// Zero: the key does not exist, or has not been locked since its creation.
+    lock_index: u64,
+    /// From [`SlowHolder`], or else zero.
+    stops_within: Duration,
+}
+
+impl Predecessor {
+    /// `earlier`: the result of the previous read, which a deletion does not outdate.
+    fn of(entry: Option<&KvEntry>, earlier: Option<Predecessor>) -> Predecessor {
+        let Some(entry) = entry.filter(|entry| entry.lock_index > 0) else {
+            return Predecessor { lock_index: 0, stops_within: earlier.map_or(Duration::ZERO, |it| it.stops_within) };
+        };
+        let seconds = serde_json::from_slice(&entry.value).map_or(0, |slow: SlowHolder| slow.stops_within_s);
+        Predecessor { lock_index: entry.lock_index, stops_within: Duration::from_secs(seconds) }
+    }
+
+    /// Returns how long it may still be running when the next holder has got this fencing token. `own`: how long that one needs to stop.
+    fn time_to_stop(self, fencing_token: u64, own: Duration) -> Duration {
+        // The token also counts the holders that a deleted key has forgotten. A deletion has no lock delay.
+        if self.lock_index == 0 && fencing_token > 1 {
+            return self.stops_within.max(own);
+        }
+        self.stops_within.saturating_sub(LOCK_DELAY_MAX)
+    }
+}
+
+/// Returns the value of a key that this process locks or releases: the record of a job, or else a description for operators.
+pub(super) fn lock_value(run: Option<&JobRun>) -> Vec<u8> {
+    run.map_or_else(describe_self, to_json).into_bytes()
+}
+
+fn describe_self() -> String {
+    format!("{}, process {}", host_name(), std::process::id())
+}
+
+fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("texts and numbers are JSON")
+}
+
+/// A session that waits for a lock.
+pub(super) struct Contender<'c> {
+    session: &'c Session<'c>,
+    /// The periods in each of which the command runs once.
+    schedule: Option<&'c Schedule>,
+    standby: Option<&'c Standby<'c>>,
+    context: &'c Context,
+    predecessor: Option<Predecessor>,
+    /// Whether another session held the key at the last attempt.
+    was_held: bool,
+    /// The status of the unit, unless `standby` reports it.
+    shown_status: String,
+}
+
+impl<'c> Contender<'c> {
+    pub(super) fn new(
+        session: &'c Session<'c>,
+        schedule: Option<&'c Schedule>,
+        standby: Option<&'c Standby<'c>>,
+        context: &'c Context,
+    ) -> Contender<'c> {
+        let shown_status = String::new();
+        Contender { session, schedule, standby, context, predecessor: None, was_held: false, shown_status }
+    }
+
+    /// Locks one of these keys. Returns `None` if none became free in time.
+    pub(super) async fn acquire(
+        mut self,
+        slots: &[String],
+        timeout: Option<Duration>,
+    ) -> anyhow::Result<Option<Acquisition>> {
+        let begun = Instant::now();
+        let end = timeout.map(|timeout| begun + timeout);
+        let mut has_waited = false;
+        loop {
+            // The index is read first, so that any later change wakes the query below.
+            let mut seen = None;
+            let tried = match self.index(slots, 0, Duration::ZERO).await {
+                Ok(index) => {
+                    seen = Some(index);
+                    self.try_any(slots).await
+                }
+                Err(error) => Err(error),
+            };
+            if let Ok(tried) = &tried {
+                self.was_held = matches!(tried, Attempt::HeldByOther);
+            }
+            let is_answered = tried.is_ok();
+            let delay = match tried {
+                Ok(Attempt::Decided(acquisition)) => return Ok(Some(acquisition)),
+                Ok(Attempt::HeldByOther) => None,
+                Ok(Attempt::NotYet) => Some(POLL_INTERVAL),
+                Ok(Attempt::Deleted) => {
+                    let delay = self.session.lease().lock_delay();
+                    self.context.output.note(&format!("the key was deleted, so its holder gets {delay:?} to stop"));
+                    Some(delay)
+                }
+                Err(error) if has_waited && is_transient(&error) => Some(POLL_INTERVAL),
+                // It is not known yet whether the lock is free.
+                Err(error) if may_elect_leader_soon(&error, begun) => {
+                    sleep(RETRY_DELAY).await;
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            let left = end.map(|end| end.saturating_duration_since(Instant::now()));
+            if left.is_some_and(|left| left.is_zero()) {
+                return Ok(None);
+            }
+            if !has_waited {
+                self.context.output.print_wait_notice(&format!("waiting for the lock on {}", slots[0]));
+                has_waited = true;
+            }
+            if is_answered && own_unit::is_supervised() {
+                self.report(&slots[0]).await?;
+            }
+            let pause = delay.unwrap_or(BLOCKING_WAIT).min(left.unwrap_or(BLOCKING_WAIT));
+            match seen {
+                Some(seen) if delay.is_none() => drop(self.index(slots, seen, pause).await),
+                _ => sleep(pause).await,
+            }
+        }
+    }
+
+    /// Sets the status of the unit, and writes a new one to the journal.
+    async fn report(&mut self, key: &str) -> anyhow::Result<()> {
+        let text = waiting_text(key, &describe_holder(key, self.context).await);
+        if let Some(standby) = self.standby {
+            standby.show_waiting(text);
+        } else if text != self.shown_status {
+            own_unit::report(&waiting_status(&text, None), false)?;
+            self.context.output.note(&text);
+            self.shown_status = text;
+        }
+        Ok(())
+    }
+
+    /// Returns the index of the keys as soon as it has passed `after`, but no later than after `wait`.
+    async fn index(&self, slots: &[String], after: u64, wait: Duration) -> anyhow::Result<u64> {
+        let path = match slots {
+            [key] => Path::kv(key),
+            [first, ..] => Path::kv(first.trim_end_matches('1')).with_flag("keys", true),
+            [] => bail!("there is nothing to lock"),
+        };
+        Ok(feed::blocking_query(&path, after, wait, false, self.context).await?.1)
+    }
+
+    async fn try_any(&mut self, slots: &[String]) -> anyhow::Result<Attempt> {
+        let mut tried = Attempt::HeldByOther;
+        // Clients start with different slots, to avoid conflicts on the first one.
+        let first = usize::try_from(std::process::id()).unwrap_or(0) % slots.len();
+        for slot in slots[first..].iter().chain(&slots[..first]) {
+            match Box::pin(self.try_key(slot)).await? {
+                decided @ (Attempt::Decided(_) | Attempt::Deleted) => return Ok(decided),
+                Attempt::NotYet => tried = Attempt::NotYet,
+                Attempt::HeldByOther => {}
+            }
+        }
+        Ok(tried)
+    }
+
+    /// Reads a key, and fails if it holds data. A lock overwrites the value with its holder, so a key that was never locked must be empty.
+    async fn read(&self, key: &str) -> anyhow::Result<Option<KvEntry>> {
+        let entry = self.context.client.list::<KvEntry>(Path::kv(key)).await?.pop();
+        let is_data =
+            |entry: &KvEntry| entry.lock_index == 0 && entry.flags != CONSUL_LOCK_FLAGS && !entry.value.is_empty();
+        if entry.as_ref().is_some_and(is_data) {
+            bail!("{key} has a value that a lock would overwrite; choose another key");
+        }
+        Ok(entry)
+    }
+
+    async fn try_key(&mut self, key: &str) -> anyhow::Result<Attempt> {
+        loop {
+            let entry = self.read(key).await?;
+            if let Some(decided) = self.decide_by_entry(key, entry.as_ref()).await? {
+                return Ok(decided);
+            }
+            // A lock without a period keeps the record, so that a run by hand does not let the timer repeat the job.
+            let recorded = || serde_json::from_slice(&entry.as_ref()?.value).ok();
+            let run = self.schedule.map(Schedule::starting_run).transpose()?.or_else(recorded);
+            let exclusive_until = match (self.schedule, &run) {
+                (Some(schedule), Some(run)) => {
+                    Some(Uptime::now() + schedule.exclusive_time(run)?.saturating_sub(self.session.lease().stop_time))
+                }
+                _ => None,
+            };
+            let value = self.slow_holder().map_or_else(|| lock_value(run.as_ref()), |slow| to_json(&slow).into_bytes());
+            // Another host may take and release the lock between the read and this attempt.
+            let depends_on_entry = self.schedule.is_some() || self.standby.is_some();
+            let expected = if depends_on_entry { Expected::Unchanged(entry.as_ref()) } else { Expected::Any };
+            match self.session.lock(key, &value, expected).await? {
+                LockResponse::Locked { fencing_token } => {
+                    let own = self.session.lease().stops_within();
+                    let start_delay = self.predecessor.map_or(Duration::ZERO, |it| it.time_to_stop(fencing_token, own));
+                    let held = HeldLock { key: key.to_owned(), fencing_token, value, exclusive_until };
+                    return Ok(Attempt::Decided(Acquisition::Locked(AcquiredLock { held, run, start_delay })));
+                }
+                LockResponse::HeldByOther => return Ok(Attempt::HeldByOther),
+                LockResponse::InLockDelay => {
+                    if let Some(standby) = self.standby {
+                        standby.await_lock_delay(self.session.lease().lock_delay());
+                    }
+                    return Ok(Attempt::NotYet);
+                }
+                LockResponse::Refused(_) if depends_on_entry && self.read(key).await? != entry => {}
+                LockResponse::Refused(why) => bail!("lock {key}: {why}"),
+            }
+        }
+    }
+
+    /// Returns the result of an attempt, if the key in this state is not to be locked.
+    async fn decide_by_entry(&mut self, key: &str, entry: Option<&KvEntry>) -> anyhow::Result<Option<Attempt>> {
+        let holder = entry.and_then(|entry| entry.session.as_ref());
+        // That follows a lost response, or a restart of the holder unit.
+        if holder == Some(&self.session.id()) {
+            return Ok(None);
+        }
+        if let Some(standby) = self.standby {
+            self.predecessor = Some(Predecessor::of(entry, self.predecessor));
+            // A held key is tried too, because only that shows whether the token may lock it.
+            let may_try = holder.is_some() || standby.may_take(entry.map_or(0, |entry| entry.modify_index)).await;
+            return Ok((!may_try).then_some(Attempt::NotYet));
+        }
+        let Some(entry) = entry else { return Ok(self.was_held.then_some(Attempt::Deleted)) };
+        let Some(schedule) = self.schedule else { return Ok(None) };
+        let Some(run) = schedule.run_of_this_period(key, &entry.value)? else { return Ok(None) };
+        // A skip repeats the result of this host's own run. That of a killed run is certain only when its session has expired.
+        if run.host == host_name() && run.exit_code.is_none() && holder.is_some() {
+            return Ok(Some(Attempt::HeldByOther));
+        }
+        Ok(Some(Attempt::Decided(Acquisition::AlreadyRun(run))))
+    }
+
+    /// Returns the value for a service whose successor has to wait beyond the lock delay. It includes the time of the predecessor, because
+    /// this session may end before it has waited for that one.
+    fn slow_holder(&self) -> Option<SlowHolder> {
+        self.standby?;
+        let of_predecessor = self.predecessor.map_or(Duration::ZERO, |it| it.stops_within);
+        let time = self.session.lease().stops_within().max(of_predecessor);
+        let stops_within_s = time.as_secs().saturating_add(u64::from(time.subsec_nanos() > 0));
+        (time > LOCK_DELAY_MAX).then(|| SlowHolder { holder: describe_self(), stops_within_s })
+    }
+}
+
+/// Describes the holder of the key, if it is known: ` by n1, process 7 (session …)`.
+pub(super) async fn describe_holder(key: &str, context: &Context) -> String {
+    let found = context.client.get::<Vec<KvEntry>>(Path::kv(key)).await;
+    let Some(KvEntry { session: Some(session), value, flags, .. }) = found.unwrap_or_default().pop() else {
+        return String::new();
+    };
+    let owner =
+        serde_json::from_slice(&value).map_or_else(|_| String::from_utf8(value), |slow: SlowHolder| Ok(slow.holder));
+    match owner {
+        Ok(owner) if !owner.is_empty() && flags == CONSUL_LOCK_FLAGS => format!(" by {owner} (session {session})"),
+        _ => format!(" by session {session}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_waits_for_as_much_of_its_predecessors_stop_as_no_lock_delay_has_covered() {
+        let entry = |lock_index: u64, value: &str| {
+            let empty = serde_json::json!({ "Key": "k", "LockIndex": lock_index, "Flags": 0, "Value": null,
+                "CreateIndex": 1, "ModifyIndex": 1 });
+            Some(KvEntry { value: value.as_bytes().to_vec(), ..serde_json::from_value(empty).unwrap() })
+        };
+        let slow = r#"{"holder":"n2, process 7","stops_within_s":100}"#;
+        for (about, reads, fencing_token, expected_s) in [
+            ("the first lock", vec![None], 1, 0),
+            ("released, or after a lock delay", vec![entry(4, "n2, process 7")], 5, 0),
+            ("an aborted restore has skipped a number", vec![entry(4, "n2, process 7")], 6, 0),
+            ("deleted", vec![entry(4, "n2, process 7"), None], 5, 24),
+            ("deleted before the first read", vec![None], 5, 24),
+            ("deleted and created again", vec![entry(0, "")], 5, 24),
+            ("a slow holder has released it", vec![entry(4, slow), entry(4, "n2, process 7")], 5, 0),
+            ("the session of a slow holder has ended", vec![entry(4, slow)], 5, 40),
+            ("the key of a slow holder was deleted", vec![entry(4, slow), None], 5, 100),
+        ] {
+            let found = reads.iter().fold(None, |earlier, entry| Some(Predecessor::of(entry.as_ref(), earlier)));
+            let time = found.unwrap().time_to_stop(fencing_token, Duration::from_secs(24));
+            assert_eq!(time.as_secs(), expected_s, "{about}");
+        }
+    }
+}

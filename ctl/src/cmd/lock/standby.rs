@@ -1,0 +1,191 @@
+//! Decides whether this host is ready to run a service, reports that as the status of the holder unit, and lets a host that is not ready
+//! take the lock only after the others have had their chance.
+
+use super::{
+    failure::FailureRecord,
+    health::Health,
+    systemctl::Service,
+    unit_status::{waiting_status, waiting_text},
+};
+use crate::{
+    client::{bearer, is_transient},
+    context::Context,
+    format::{duration::now_ms, shell},
+    host::{own_unit, program},
+};
+use konsul_api::availability::InstanceState;
+use std::{
+    cell::{Cell, RefCell},
+    convert::Infallible,
+    path::Path,
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+
+/// How long a free lock is left to the hosts that are ready. They notice it within milliseconds.
+const PRECEDENCE_TIME: Duration = Duration::from_secs(2);
+/// Interval between two looks at the record of a failure, which an operator may have cleared.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between two searches for a defect, while there is none and while there is one.
+const INSPECTION_INTERVAL: Duration = Duration::from_secs(15);
+const DEFECT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The sources of the status line.
+#[derive(Default)]
+struct Status {
+    /// `None`: the service has the lock.
+    waiting_text: Option<String>,
+    /// Why the last attempt to get the lock has failed.
+    error: Option<String>,
+    /// What is wrong with the set-up of this host.
+    defect: Option<String>,
+    /// The line that systemd has.
+    shown: String,
+}
+
+/// A key without a holder.
+#[derive(Clone, Copy)]
+struct FreeLock {
+    modify_index: u64,
+    /// When a host that is not ready may try to lock it.
+    open_at: Instant,
+}
+
+pub(super) struct Standby<'c> {
+    key: &'c str,
+    /// The name of the holder unit.
+    holder: String,
+    service: Service,
+    pub(super) failures: FailureRecord,
+    /// `None`: the lock does not follow the health of the instance.
+    pub(super) health: Option<Health<'c>>,
+    status: RefCell<Status>,
+    free_lock: Cell<Option<FreeLock>>,
+}
+
+impl<'c> Standby<'c> {
+    /// `grace`: how long the instance may be critical, if the lock follows its health.
+    pub(super) fn new(
+        key: &'c str,
+        service: &str,
+        grace: Option<Duration>,
+        runtime_directory: &Path,
+        context: &'c Context,
+    ) -> anyhow::Result<Standby<'c>> {
+        let holder = program::own_unit_name()?;
+        Ok(Standby {
+            key,
+            health: grace.map(|grace| Health::new(holder.clone(), grace, &context.client)),
+            holder,
+            service: Service::new(service.to_owned(), context.output),
+            failures: FailureRecord::new(service, runtime_directory, context.output),
+            status: RefCell::default(),
+            free_lock: Cell::new(None),
+        })
+    }
+
+    /// Keeps the status current.
+    pub(super) async fn attend(&self) -> Infallible {
+        let report = async {
+            loop {
+                sleep(REPORT_INTERVAL).await;
+                self.report();
+            }
+        };
+        let inspect = async {
+            let mut pause = DEFECT_INTERVAL;
+            loop {
+                sleep(pause).await;
+                let defect = Box::pin(self.find_defect()).await;
+                pause = if defect.is_some() { DEFECT_INTERVAL } else { INSPECTION_INTERVAL };
+                let earlier = std::mem::replace(&mut self.status.borrow_mut().defect, defect.clone());
+                if let Some(defect) = defect
+                    && earlier.as_ref() != Some(&defect)
+                {
+                    self.service.output.warn(&defect);
+                }
+            }
+        };
+        tokio::select! {
+            never = report => never,
+            never = inspect => never,
+        }
+    }
+
+    async fn find_defect(&self) -> Option<String> {
+        if let Err(error) = self.service.require_loaded().await {
+            return Some(error.to_string());
+        }
+        let error = self.health.as_ref()?.own_instance().await.err()?;
+        // A missing permission only shortens a response, so no refusal has made the client look for a new token.
+        (!is_transient(&error) && !bearer::reread()).then(|| format!("the lock cannot follow health: {error:#}"))
+    }
+
+    /// Reports that this holder waits, and that the cluster answers it.
+    pub(super) fn show_waiting(&self, text: String) {
+        self.status.borrow_mut().error = None;
+        self.status.borrow_mut().waiting_text = Some(text);
+        self.report();
+    }
+
+    pub(super) fn show_waiting_for_any_holder(&self) {
+        self.show_waiting(waiting_text(self.key, ""));
+    }
+
+    pub(super) fn show_error(&self, error: &anyhow::Error) {
+        self.status.borrow_mut().error = Some(format!("{} cannot get its lock: {error:#}", self.holder));
+        self.status.borrow_mut().waiting_text = Some(waiting_text(self.key, ""));
+        self.report();
+    }
+
+    /// Stops reporting, because the caller reports that it has the lock.
+    pub(super) fn end_waiting(&self) {
+        let mut status = self.status.borrow_mut();
+        *status = Status { defect: status.defect.take(), ..Status::default() };
+    }
+
+    fn report(&self) {
+        let mut status = self.status.borrow_mut();
+        let Some(text) = &status.waiting_text else { return };
+        let recorded = || {
+            let cause = self.failures.read()?.cause;
+            Some(format!("{cause}; `systemctl reload {}` clears this", shell::quoted(&self.holder)))
+        };
+        let cause = status.error.clone().or_else(|| status.defect.clone()).or_else(recorded);
+        let line = waiting_status(text, cause.as_deref());
+        if line == status.shown {
+            return;
+        }
+        match own_unit::report(&line, false) {
+            Ok(()) => {
+                self.service.output.note(&konsul_api::text::escape_single_line(line.as_bytes()));
+                status.shown = line;
+            }
+            Err(error) => self.service.output.warn(&format!("{error:#}")),
+        }
+    }
+
+    /// Returns whether this host may try now to lock a key that no session holds.
+    pub(super) async fn may_take(&self, modify_index: u64) -> bool {
+        let known = self.free_lock.get().filter(|free| free.modify_index == modify_index);
+        let free = known.unwrap_or_else(|| FreeLock { modify_index, open_at: Instant::now() + PRECEDENCE_TIME });
+        self.free_lock.set(Some(free));
+        let is_open = Instant::now() >= free.open_at;
+        if self.failures.read().is_some_and(|failure| !is_open || !failure.is_retry_due(now_ms())) {
+            return false;
+        }
+        let state = match &self.health {
+            Some(health) => health.own_instance().await.map_or(InstanceState::Failing, |own| own.state_as_standby()),
+            None => InstanceState::Passing,
+        };
+        let is_eligible = state.is_active() || is_open && state == InstanceState::Failing;
+        is_eligible && self.service.require_loaded().await.is_ok()
+    }
+
+    /// Records that the lock delay is running, so that ready hosts also get their precedence after it.
+    pub(super) fn await_lock_delay(&self, lock_delay: Duration) {
+        if let Some(free) = self.free_lock.get().filter(|free| Instant::now() >= free.open_at) {
+            self.free_lock.set(Some(FreeLock { open_at: Instant::now() + lock_delay, ..free }));
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! The format in which the state of a systemd unit travels: from `konsulctl` into the unit's status line, and from the check of that unit
+//! into its output in the catalog. Both are texts, so a report is a text for people, followed by its values:
+//!
+//! ```text
+//! TEXT [state=WORD unit=NAME cause=REST]
+//! ```
+//!
+//! `unit` and `cause` are optional. Only [`UnitReport::parse`] reads this, and only it knows the sentences that hosts of 1.0.0 send instead.
+
+use std::fmt;
+
+/// The beginning of the text of a standby. Like the next two, it has to stay, because hosts of 1.0.0 decide by it.
+pub const STANDBY_TEXT: &str = "standby: waiting for the lock";
+/// The beginning of the text of a unit that drains.
+pub const DRAINING_TEXT: &str = "draining before its stop";
+/// The beginning of the status of a watch that cannot apply a change.
+pub const UNAPPLIED_TEXT: &str = "a change is not applied: ";
+/// The end with which a standby of 1.0.0 reports a failed start.
+const FAILED_START_TEXT: &str =
+    "; the last start of the service on this host has failed, and `systemctl restart` clears this";
+
+/// The beginnings of the names of the holder units that run a service on one host at a time.
+const HOLDER_PREFIXES: [&str; 2] = ["konsul-failover@", "konsul-lock@"];
+
+/// Returns the service that this unit guards, if it is the holder unit of a standby pair.
+pub fn guarded_service(unit: &str) -> Option<&str> {
+    HOLDER_PREFIXES.iter().find_map(|prefix| unit.strip_prefix(prefix))
+}
+
+/// What a unit does, beyond passing or failing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnitState {
+    /// A holder has its lock.
+    Active,
+    /// A holder waits for its lock, and is ready to take over.
+    Standby,
+    /// A holder waits for its lock, but has a reason to doubt that it could take over.
+    Failed,
+    /// A holder does not run.
+    Stopped,
+    /// A service has ended with a failure.
+    Crashed,
+    /// `konsulctl drain` delays the stop of a service.
+    Draining,
+    /// A watch cannot apply a change.
+    Unapplied,
+}
+
+impl UnitState {
+    const ALL: [UnitState; 7] =
+        [Self::Active, Self::Standby, Self::Failed, Self::Stopped, Self::Crashed, Self::Draining, Self::Unapplied];
+
+    fn word(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Standby => "standby",
+            Self::Failed => "failed",
+            Self::Stopped => "stopped",
+            Self::Crashed => "crashed",
+            Self::Draining => "draining",
+            Self::Unapplied => "unapplied",
+        }
+    }
+
+    /// Returns the state that a status line or the output of a check reports.
+    pub fn of(text: &str) -> Option<UnitState> {
+        UnitReport::parse(text).map(|report| report.state)
+    }
+
+    /// Returns whether a holder waits for its lock.
+    pub fn is_waiting(self) -> bool {
+        matches!(self, Self::Standby | Self::Failed)
+    }
+}
+
+/// A status line, or the output of a check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UnitReport<'t> {
+    /// The part for people.
+    pub text: &'t str,
+    /// The state.
+    pub state: UnitState,
+    /// The name of the unit; empty: the report is that unit's own status line, or comes from a host of 1.0.0.
+    pub unit: &'t str,
+    /// Why a holder has failed; empty: the text says it.
+    pub cause: &'t str,
+}
+
+impl<'t> UnitReport<'t> {
+    /// Creates a report without a unit and a cause.
+    pub fn new(state: UnitState, text: &'t str) -> UnitReport<'t> {
+        UnitReport { text, state, unit: "", cause: "" }
+    }
+
+    /// Returns `None` for a text without a state, or with one that only a newer version knows.
+    pub fn parse(line: &'t str) -> Option<UnitReport<'t>> {
+        let Some((text, values)) = line.strip_suffix(']').and_then(|line| line.rsplit_once(" [state=")) else {
+            return UnitReport::of_sentence(line);
+        };
+        let (values, cause) = values.split_once(" cause=").unwrap_or((values, ""));
+        let mut values = values.split(' ');
+        let word = values.next()?;
+        let state = UnitState::ALL.into_iter().find(|state| state.word() == word)?;
+        let unit = values.find_map(|value| value.strip_prefix("unit=")).unwrap_or_default();
+        Some(UnitReport { text, state, unit, cause })
+    }
+
+    /// Reads what a host of 1.0.0 or earlier reports.
+    fn of_sentence(text: &'t str) -> Option<UnitReport<'t>> {
+        if text.starts_with(STANDBY_TEXT) && text.ends_with(FAILED_START_TEXT) {
+            let cause = FAILED_START_TEXT.trim_start_matches("; ");
+            return Some(UnitReport { cause, ..UnitReport::new(UnitState::Failed, text) });
+        }
+        let beginnings = [
+            (STANDBY_TEXT, UnitState::Standby),
+            (DRAINING_TEXT, UnitState::Draining),
+            (UNAPPLIED_TEXT, UnitState::Unapplied),
+        ];
+        let (_, state) = beginnings.into_iter().find(|(beginning, _)| text.starts_with(beginning))?;
+        Some(UnitReport::new(state, text))
+    }
+}
+
+impl fmt::Display for UnitReport<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} [state={}", self.text, self.state.word())?;
+        if !self.unit.is_empty() {
+            write!(f, " unit={}", self.unit)?;
+        }
+        if !self.cause.is_empty() {
+            // A cause may quote the report of another unit.
+            write!(f, " cause={}", self.cause.replace(" [state=", " (state="))?;
+        }
+        write!(f, "]")
+    }
+}
+
+/// Returns the part of a check's output that is meant for people.
+pub fn text_of(output: &str) -> &str {
+    UnitReport::parse(output).map_or(output, |report| report.text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Hosts of different versions exchange these lines, so lines are only added.
+    #[test]
+    fn each_state_keeps_its_format() {
+        let of_unit = |state| UnitReport { unit: "a.service", ..UnitReport::new(state, "text") };
+        for (line, report) in [
+            ("text [state=active unit=a.service]", of_unit(UnitState::Active)),
+            ("text [state=standby unit=a.service]", of_unit(UnitState::Standby)),
+            ("text [state=failed unit=a.service]", of_unit(UnitState::Failed)),
+            ("text [state=stopped unit=a.service]", of_unit(UnitState::Stopped)),
+            ("text [state=crashed unit=a.service]", of_unit(UnitState::Crashed)),
+            ("text [state=draining unit=a.service]", of_unit(UnitState::Draining)),
+            ("text [state=unapplied]", UnitReport::new(UnitState::Unapplied, "text")),
+            (
+                "text [state=failed cause=no unit=b [1]]",
+                UnitReport { cause: "no unit=b [1]", ..UnitReport::new(UnitState::Failed, "text") },
+            ),
+        ] {
+            assert_eq!(report.to_string(), line);
+            assert_eq!(UnitReport::parse(line), Some(report));
+        }
+    }
+
+    #[test]
+    fn the_sentences_of_1_0_0_are_understood_and_other_texts_have_no_state() {
+        for (line, expected) in [
+            ("standby: waiting for the lock (konsul-lock@a.service)", Some(UnitState::Standby)),
+            (
+                "standby: waiting for the lock (konsul-lock@a.service); the last start of the service on this host has failed, and \
+                 `systemctl restart` clears this",
+                Some(UnitState::Failed),
+            ),
+            ("draining before its stop (a.service)", Some(UnitState::Draining)),
+            ("a change is not applied: the command has failed", Some(UnitState::Unapplied)),
+            ("a.service: inactive (dead)", None),
+            ("text [state=of-a-newer-version]", None),
+            ("text [state=standby newer=value]", Some(UnitState::Standby)),
+        ] {
+            assert_eq!(UnitState::of(line), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_quoted_report_does_not_change_the_state() {
+        let quoted = "held by x [state=active]";
+        let report = UnitReport { cause: quoted, ..UnitReport::new(UnitState::Failed, quoted) };
+        assert_eq!(UnitState::of(&report.to_string()), Some(UnitState::Failed));
+    }
+}

@@ -1,0 +1,117 @@
+#!/usr/bin/env bats
+# shellcheck disable=SC2016,SC2030,SC2031,SC2086 # each test is a subshell, and eval expands its own words
+# Pairs and a job with the recipes of 1.0.0, through an upgrade, their conversion, and a downgrade.
+# PREVIOUS_PACKAGES is the directory with the package of 1.0.0. `scripts/test deploy` runs it.
+# Host 1 is the server, and 2 and 3 are agents. The tests depend on each other and run in this order.
+
+load hosts
+load pages
+load fleet
+load holders
+load pairs
+
+setup_file() {
+  local n name
+  pairs_up kp "${PREVIOUS_PACKAGES:?}"
+  hosts_user "$REPO/daemon/docs/applications-reference.md"
+  give_token report 'key "jobs/report" { policy = "write" } session_prefix "" { policy = "write" }'
+  for name in worker sysv; do
+    give_token $name "key \"$name/lock\" { policy = \"write\" } session_prefix \"\" { policy = \"write\" }"
+    for n in 2 3; do
+      page_service $name | sed s/konsul-failover@/konsul-lock@/ | put_file $n /etc/konsul/services.d/$name.hcl
+      on $n install -D --mode=644 /usr/share/konsul/lock.conf /etc/systemd/system/$name.service.d/lock.conf
+      on $n sh -c "systemctl reload konsul && systemctl enable $name && systemctl restart $name"
+      wait_until "host 2 serves $name" 30 is_in_dns 2 $name
+    done
+  done
+}
+
+teardown() { teardown_pairs; }
+
+# move FROM TO
+move() {
+  wait_until "everything works" 60 everything_works
+  event
+  on "$1" systemctl stop worker sysv
+  serves_within 10 "$2"
+  on "$1" systemctl start worker sysv
+}
+
+@test "the upgrade of the active host restarts nothing, and hosts of both versions hand over" {
+  local before
+  on 2 systemctl start konsul-once@report
+  wait_until "the job runs" 30 eval '[[ $(property 2 ActiveState report) == activating ]]'
+  before=$(property 2 InvocationID worker sysv report)
+  install_konsul 2
+  wait_until "everything works" 60 everything_works
+  [[ $(property 2 InvocationID worker sysv report) == "$before" ]]
+  on 3 systemctl start --wait konsul-once@report
+  on 2 touch /run/finish
+  wait_until "the job has succeeded" 30 eval '[[ $(on 1 konsulctl kv get jobs/report | jq .exit_code) == 0 ]]'
+  # The new fence follows the old holder.
+  on 2 systemctl kill --kill-whom=main --signal=KILL konsul-lock@worker
+  wait_until "the new holder runs the service" 30 eval '[[ $(property 2 StatusText konsul-lock@worker) == *state=active* ]]'
+  move 2 3
+  move 3 2
+}
+
+@test "the old server knows a failed standby of the new version, and the new server one of the old version" {
+  move 2 3
+  on 2 touch /etc/broken
+  on 3 systemctl stop worker
+  wait_until "host 2 has failed" 30 on 2 test -e /var/lib/konsul-lock/worker.service.failed
+  on 3 systemctl start worker
+  serves_within 30 3
+  wait_until "the status reports it" 30 eval '[[ $(on 1 konsulctl status) == *"worker fails on n2"* ]]'
+  on 3 touch /run/reboot-required
+  [[ $(on 3 konsulctl reboot --if-required --dry-run) == *"no instance on another host passes"* ]]
+  on 3 rm /run/reboot-required
+  on 2 rm /etc/broken
+  clear_failure 2 konsul-lock@worker
+  install_konsul 1
+  move 3 2
+  on 3 touch /run/konsul-lock/sysv/failed
+  on 3 systemctl kill --kill-whom=main --signal=KILL konsul-lock@sysv
+  wait_until "host 3 has failed" 60 has_state 3 failed sysv
+  install_konsul 3
+  on 3 systemctl restart worker sysv
+  clear_failure 3 konsul-lock@sysv
+}
+
+@test "such a pair keeps its key and stays in a maintenance, and doctor says how to change that" {
+  find_pair
+  on $ACTIVE konsulctl maintenance on
+  sleep 10
+  [[ $(property $ACTIVE ActiveState worker sysv) == active && -n $(session_of worker/lock) ]]
+  on $ACTIVE konsulctl maintenance off
+  run on $ACTIVE konsulctl doctor
+  [[ $output == *"worker.service does not move"* ]]
+}
+
+@test "the page converts a pair, which then follows health with the same key" {
+  local n
+  find_pair
+  page_begin ../daemon/docs/applications-reference
+  page_rules worker | sed 's|konsul/locks/worker|worker/lock|' | on 1 konsulctl acl policy write worker -
+  for n in $STANDBY $ACTIVE; do
+    typed_again 1 $n "KEY=worker/lock"
+    wait_until "host $n is a standby" 30 has_state $n standby worker
+  done
+  event
+  on $STANDBY konsulctl maintenance on worker
+  serves_within 10 $ACTIVE worker
+  on $STANDBY konsulctl maintenance off worker
+  [[ -n $(session_of worker/lock) ]]
+}
+
+@test "a downgrade hands a converted service over, and keeps the other one running" {
+  local before
+  find_pair
+  before=$(property $ACTIVE InvocationID sysv)
+  event
+  PACKAGES=$PREVIOUS_PACKAGES install_konsul $ACTIVE
+  serves_within 30 $STANDBY worker
+  on $ACTIVE sh -c 'systemctl daemon-reload && systemctl restart worker'
+  [[ $(property $ACTIVE ActiveState worker) == inactive && $(property $ACTIVE InvocationID sysv) == "$before" ]]
+  wait_until "the old daemon checks the new holder" 30 is_in_dns $ACTIVE sysv
+}
