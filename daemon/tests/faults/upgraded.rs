@@ -174,8 +174,6 @@ fn an_upgrade_a_rollback_and_a_second_upgrade_under_load_lose_no_write() {
         assert!(why.contains("install the newer version there"), "{why}");
     }
     rolling_upgrade(&cluster, "on_again", &own);
-    let why = konsulctl::run_failing(first, "cluster generate-token --role datacenter");
-    assert!(why.contains("upgrade finalize"), "{why}");
     konsulctl::run_ok(first, "upgrade finalize");
     for node in &cluster.nodes {
         wait_until(&format!("{} is at the newest version", node.name), || {
@@ -237,6 +235,8 @@ fn newer_fields_wait_for_the_end_of_the_upgrade_and_do_not_disturb_an_agent_of_t
     assert_eq!((reader(), expiry()), (500, json!("2099-01-01T00:00:00Z")));
     let reboot = konsulctl::run(server, "reboot --dry-run");
     assert!(String::from_utf8_lossy(&reboot.stdout).contains("upgrade finalize"), "{reboot:?}");
+    let why = konsulctl::run_failing(server, "cluster generate-token --role datacenter");
+    assert!(why.contains("upgrade finalize"), "{why}");
     let newer = Cluster::start(1);
     let host = json!({ "Node": "db1", "Address": "192.0.2.1", "Service": service });
     assert!(send_as(&newer.nodes[0], "", "PUT /v1/catalog/register", &host.to_string()).is_true());
