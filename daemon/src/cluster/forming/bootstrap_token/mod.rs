@@ -50,7 +50,7 @@ pub async fn form_or_join(
     clock: Clock,
 ) -> Result<NewMembership, InitOrJoinError> {
     let stored = state.token_state(parameters.token.id());
-    let mut progress = stored.unwrap_or(TokenState::Voting { vote: Vote::default(), contacts: Vec::new() });
+    let mut progress = stored.unwrap_or_else(|| TokenState::Voting { vote: Vote::default(), contacts: Vec::new() });
     loop {
         match progress {
             TokenState::Voting { vote, contacts } => {

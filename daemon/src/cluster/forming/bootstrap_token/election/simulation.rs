@@ -302,10 +302,10 @@ fn mutated(election: &Election, mutant: Option<Mutant>) -> Election {
         }
     }
     match (mutant, supported) {
-        (Some(Mutant::LeavesSilentCandidate), Some((candidate, _))) => {
-            if election.reports().all(|report| report.key != candidate) {
-                seen.vote.stance = Stance::Undecided;
-            }
+        (Some(Mutant::LeavesSilentCandidate), Some((candidate, _)))
+            if election.reports().all(|report| report.key != candidate) =>
+        {
+            seen.vote.stance = Stance::Undecided;
         }
         (Some(Mutant::NeverReleased), Some((candidate, _))) => {
             seen.contacts.retain(|_, contact| !matches!(contact, Contact::Waiting(report) if report.key == candidate));
