@@ -27,7 +27,7 @@ pub fn guarded_service(unit: &str) -> Option<&str> {
     HOLDER_PREFIXES.iter().find_map(|prefix| unit.strip_prefix(prefix))
 }
 
-/// What a unit does, beyond passing or failing.
+/// The state of a unit, beyond passing or failing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnitState {
     /// A holder has its lock.

@@ -225,7 +225,7 @@ pub fn send_entries(store: &Store, mut to: ChunkSender) {
     }
 }
 
-/// What a restore hears from outside.
+/// The signals that reach a running restore.
 #[derive(Debug)]
 pub struct RestoreSignals {
     /// Changes when a client asks to abort. The restore obeys until its keys are staged, because until then it has changed nothing.

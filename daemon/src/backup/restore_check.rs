@@ -26,7 +26,7 @@ enum VoterSpace {
     Silent,
 }
 
-/// What a restore needs on each server.
+/// The resources that a restore needs on each server.
 #[derive(Debug, Clone, Copy)]
 pub struct RestoreNeeds {
     disk: RestoreDemand,

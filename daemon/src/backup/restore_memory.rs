@@ -16,7 +16,7 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A transaction keeps this many changed pages in memory. The pages of one large value count as one.
 const DIRTY_PAGES_MAX: u64 = 1 << 14;
 const PAGE_BYTES: u64 = 4096;
-/// What the state adds to a key and its value.
+/// The bytes that the state adds to a key and its value.
 const RECORD_OVERHEAD_BYTES: u64 = 80;
 /// For the buffers of the copy, and for the requests that wait meanwhile.
 const MARGIN_BYTES: u64 = 32 << 20;

@@ -68,7 +68,7 @@ impl ReplacedServers {
         self.replaced.iter().any(|replacement| replacement.old == id)
     }
 
-    /// Forgets the servers that are no members any more.
+    /// Forgets the servers that are no longer members.
     pub fn retain_members(&mut self, is_member: impl Fn(u64) -> bool) {
         self.missing.retain(|id| is_member(*id));
         self.replaced.retain(|replacement| is_member(replacement.old));

@@ -16,7 +16,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Before cluster version 7 only new keys show progress, and a restore stages none while it writes everything else.
 const STALL_TIMEOUT_WITHOUT_STEPS: Duration = Duration::from_secs(600);
 
-/// What the state has of restores.
+/// The remains of restores in the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Observation {
     Nothing,

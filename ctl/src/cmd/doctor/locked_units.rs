@@ -73,7 +73,7 @@ fn failing_job(unit: &str) -> Option<Finding> {
     has_no_period.then(|| warning(CHECK_NAME, format!("{id} has no period for its job"), "give it an OnCalendar="))
 }
 
-/// Finds a service under `konsul-lock@`. That works as it was set up, so it is no warning.
+/// Finds a service under `konsul-lock@`. That works as it was set up, so it gets no warning.
 fn pair_without_failover(unit: &str) -> Option<Finding> {
     let service = property(unit, "Id").strip_prefix("konsul-lock@")?;
     let found = format!(

@@ -56,7 +56,7 @@ struct SlowHolder {
     stops_within_s: u64,
 }
 
-/// What the key has shown about the last holder before this session.
+/// The last holder before this session, as far as the key has shown it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Predecessor {
     /// Zero: the key does not exist, or has not been locked since its creation.

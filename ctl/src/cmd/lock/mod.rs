@@ -256,7 +256,7 @@ async fn run_through_outages(job: &Job<'_>, stop: &mut StopSignals, context: &Co
         };
         match &job.standby {
             _ if job.args.waits_through_outages() && error.is::<SessionLost>() => {}
-            // A holder that ended could not tell the status why its host is no standby.
+            // A holder that ended could not report why its host is not a standby.
             Some(standby) => standby.show_error(&error),
             None if job.args.waits_through_outages() && is_transient(&error) => {}
             None => return Err(error),

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 const PRECEDENCE_TIME: Duration = Duration::from_secs(2);
 /// Interval between two looks at the record of a failure, which an operator may have cleared.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between two searches for a defect, while there is none and while there is one.
+/// Interval between two searches for a defect, without and with a known defect.
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(15);
 const DEFECT_INTERVAL: Duration = Duration::from_secs(2);
 

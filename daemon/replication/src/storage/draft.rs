@@ -56,7 +56,7 @@ impl DraftNode {
 
 impl Drop for DraftNode {
     fn drop(&mut self) {
-        // What stays is deleted by the next restore or start.
+        // The next restore or start deletes any remains.
         drop(fs::remove_dir_all(self.dir()));
     }
 }

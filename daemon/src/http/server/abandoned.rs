@@ -49,7 +49,7 @@ impl ClientSocket for TlsStream<TcpStream> {
     }
 }
 
-/// What the kernel knows about a client.
+/// The state of a client, as far as the kernel knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {
     Waiting,

@@ -30,7 +30,7 @@ pub(super) struct NodeKey(pub(super) [u8; 16]);
 /// The current vote of a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Vote {
-    /// How often this node has become a candidate. It tells a withdrawal from an older report that arrives late.
+    /// How often this node has become a candidate. It distinguishes a withdrawal from a delayed older report.
     pub(super) term: u64,
     pub(super) stance: Stance,
 }
