@@ -25,8 +25,7 @@ const NO_CONTACT_YET_MESSAGE: &str = "no contact point is known yet: specify one
 const USED_TOKEN_MESSAGE: &str = "its bootstrap token has already formed a cluster, so this node forms no new one";
 const NEEDS_JOIN_TOKEN_MESSAGE: &str =
     "it needs a join token, which `konsulctl cluster generate-token` creates on a server";
-const NO_LEADER_MESSAGE: &str = "a server answers, but its cluster has no leader; if it has lost its quorum, run `konsulctl \
-                                 recover run` on that server";
+const NO_LEADER_MESSAGE: &str = "a server answers, but knows no leader; `konsulctl status` on that server says why";
 
 /// Parameters of joining with a token.
 #[derive(Clone, Copy)]
@@ -194,8 +193,7 @@ impl JoinParameters<'_> {
         if !self.has_bootstrap_token() {
             return format!("joining with a token; {summary}");
         }
-        if round.has_leaderless_member || round.refusal.as_ref().is_some_and(|(code, _)| *code != RefusalCode::TryLater)
-        {
+        if round.has_leaderless_member || round.is_refused_for_good() {
             return format!("{USED_TOKEN_MESSAGE}; {summary}");
         }
         format!("{USED_TOKEN_MESSAGE}; {summary}; unless that cluster admits it, {NEEDS_JOIN_TOKEN_MESSAGE}")
@@ -228,9 +226,13 @@ impl RoundResults {
         }
     }
 
+    fn is_refused_for_good(&self) -> bool {
+        self.refusal.as_ref().is_some_and(|(code, _)| *code != RefusalCode::TryLater)
+    }
+
     pub(super) fn summary(&self) -> String {
         let RoundResults { contact_count, reached_count, .. } = self;
-        if self.has_leaderless_member {
+        if self.has_leaderless_member && !self.is_refused_for_good() {
             return NO_LEADER_MESSAGE.to_owned();
         }
         if let Some((_, why)) = &self.refusal {

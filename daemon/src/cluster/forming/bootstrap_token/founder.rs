@@ -73,7 +73,8 @@ async fn try_complete(consensus: &Consensus) -> Result<Option<String>, OriginErr
     if voter_count < origin.awaited_voters && consensus.identity().epoch == 0 {
         let awaited = origin.awaited_voters;
         return Ok(Some(format!(
-            "its new cluster serves clients when {awaited} nodes have joined, and has {voter_count}"
+            "its new cluster serves clients when {awaited} nodes have joined, and has {voter_count}; `konsulctl cluster status` \
+             on the others says why they wait. If they have since got another token, empty this node's data directory"
         )));
     }
     Origin { awaited_voters: 0, ..origin }.write_if_unchanged(consensus, index).await?;
