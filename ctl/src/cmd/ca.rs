@@ -42,7 +42,7 @@ pub(crate) enum CaCommand {
         /// Also revoke all join tokens, and wait until the old CA is no longer trusted
         #[arg(long)]
         compromised: bool,
-        /// Do not ask for confirmation on a terminal
+        /// Do not ask for confirmation on a terminal, as with --json
         #[arg(long)]
         yes: bool,
     },

@@ -136,7 +136,7 @@ fn create_bootstrap_token(node_count: u32, context: &Context) -> anyhow::Result<
     let made = BootstrapTokenOutput { token: token.render(), id: token.id().to_string(), nodes: node_count };
     context.output.print_result(&made, || made.token.clone())?;
     context.output.note(&format!(
-        "Install it on {}, then start or restart each. When all have joined, delete it there and in your provisioning.",
+        "Install it on {} and no others, then start or restart each. When all have joined, delete it there and in your provisioning.",
         format_node_count(Some(node_count), "new node")
     ));
     Ok(Exit::Done)

@@ -139,7 +139,7 @@ impl InitOrJoinHandle {
 
     /// Reports that the node is a member. It serves clients as soon as it has received the state of its cluster.
     pub fn set_joined(&self) {
-        self.set_activity("it has joined its cluster and receives the state", false);
+        self.set_activity("it has joined its cluster, and waits until a leader has sent the state", false);
         lock(&self.activity).has_joined = true;
     }
 

@@ -4,6 +4,7 @@
 //! operators and autoscaling groups often add a server before they stop the old one.
 
 use crate::raft::{Consensus, ProposeError};
+use konsul_api::cluster::{Member, MemberState};
 use konsul_state::{StateError, View, WriteClusterRecord, decode_versioned, encode_versioned, fields};
 
 const RECORD_KEY: &[u8] = b"replaced-servers";
@@ -68,6 +69,11 @@ impl ReplacedServers {
         self.replaced.iter().any(|replacement| replacement.old == id)
     }
 
+    /// Returns whether this member of a status is a silent learner with a successor.
+    pub fn has_replaced(&self, member: &Member) -> bool {
+        !member.voter && member.state == Some(MemberState::Down) && self.is_replaced(member.id)
+    }
+
     /// Forgets the servers that are no longer members.
     pub fn retain_members(&mut self, is_member: impl Fn(u64) -> bool) {
         self.missing.retain(|id| is_member(*id));
@@ -90,8 +96,8 @@ impl ReplacedServers {
 
     pub fn record_promotion(&mut self, promotion: Promotion, now_ms: u64) {
         let Promotion { id, demotes, voter_count } = promotion;
-        // A missing server that returns only takes its own place.
-        let is_new = !self.missing.contains(&id) && self.replaced.iter().all(|replacement| replacement.new != id);
+        // A server that returns only takes its own place.
+        let is_new = !self.missing.contains(&id) && self.replaced.iter().all(|pair| pair.new != id && pair.old != id);
         self.forget(id);
         if !is_new {
             if let Some(silent) = demotes {
@@ -143,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_silent_server_counts_as_replaced_only_if_a_new_one_has_come_for_it() {
-        let table: [(&str, usize, &str, &[u64]); 12] = [
+        let table: [(&str, usize, &str, &[u64]); 14] = [
             ("each is stopped first", 3, "+4-1 +5-2 +6-3", &[1, 2, 3]),
             ("each is added first", 3, "+4 +5-1 +6-2 -3", &[1, 2, 3]),
             ("the same, slowly", 3, "+4 -1 +5 -2 +6 -3", &[1, 2, 3]),
@@ -156,6 +162,8 @@ mod tests {
             ("four are intended, and one was replaced", 3, "+4 later +5-1 -2", &[1]),
             ("the new server fails", 3, "+4 -4", &[]),
             ("the old server was only rebooting", 3, "+4-1 +1", &[]),
+            ("the old server returns, and then the new one fails", 3, "+4-1 +1 -4", &[]),
+            ("the new server fails, and then the old one returns", 3, "+4-1 +1-4", &[]),
         ];
         for (case, voter_count, changes, expected) in table {
             assert_eq!(replaced_after(voter_count, changes), expected, "{case}");

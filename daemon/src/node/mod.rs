@@ -168,7 +168,7 @@ pub enum NodeError {
     #[error("open the directory of the state")]
     OpenStateDir { source: io::Error },
     #[error("open the data directory {data_dir}{}", data_dir::open_error_advice(.data_dir, .source))]
-    AccessMarkerFile { data_dir: PathBuf, source: io::Error },
+    AccessDataDir { data_dir: PathBuf, source: io::Error },
     #[error(transparent)]
     DefaultToken(#[from] crate::http::DefaultTokenError),
     #[error("read the certificates for clients")]
@@ -260,7 +260,7 @@ impl Node {
         let wanted = storage_config(&config, &mut passed_sockets)?;
         let left_behind = storage::recovery_exclusion_reason(&wanted.data_dir);
         let left_behind =
-            left_behind.map_err(|source| NodeError::AccessMarkerFile { data_dir: wanted.data_dir.clone(), source })?;
+            left_behind.map_err(|source| NodeError::AccessDataDir { data_dir: wanted.data_dir.clone(), source })?;
         if let Some(why) = left_behind {
             return Err(NodeError::ExcludedFromCluster { data_dir: wanted.data_dir, why });
         }

@@ -194,7 +194,7 @@ pub(super) fn create_token_command<'a>(
 /// Reads the mark of an earlier process. With it, the node neither votes nor answers until it has joined again.
 pub(super) fn fence_if_rollback_marked(data_dir: &Path, disks: &DiskStateTracker) -> Result<(), NodeError> {
     let noted = storage::disk_rollback_reason(data_dir)
-        .map_err(|source| NodeError::AccessMarkerFile { data_dir: data_dir.to_owned(), source })?;
+        .map_err(|source| NodeError::AccessDataDir { data_dir: data_dir.to_owned(), source })?;
     noted.into_iter().for_each(|how| disks.require_rejoin(how));
     Ok(())
 }
@@ -231,7 +231,7 @@ pub(super) fn load_token(data_dir: &Path) -> Result<Option<Arc<Token>>, NodeErro
         Ok(text) => Token::parse(&text).map(|token| Some(Arc::new(token))).map_err(|error| failed(error.into())),
         // If the data directory itself is a file, opening the storage explains what helps.
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
-        Err(error) => Err(failed(error.into())),
+        Err(source) => Err(NodeError::AccessDataDir { data_dir: data_dir.to_owned(), source }),
     }
 }
 

@@ -182,9 +182,7 @@ fn all_problems(
 fn without_replaced_servers(status: &ClusterStatus, view: &View) -> Result<ClusterStatus, StateError> {
     let (record, _) = ReplacedServers::read(view)?;
     let mut status = status.clone();
-    status
-        .members
-        .retain(|member| member.voter || member.state != Some(MemberState::Down) || !record.is_replaced(member.id));
+    status.members.retain(|member| !record.has_replaced(member));
     Ok(status)
 }
 

@@ -1,9 +1,10 @@
 //! A cluster that stays at two voters, and therefore stops if either one fails.
 //!
-//! A cluster passes through two voters when it is formed, so the leader records them only after a while. After a removal, they count at once.
-//! The record gives all nodes the same response, also after a restart.
+//! A cluster passes through two voters while an operator joins its servers, so the leader records them only after a while. The record gives all
+//! nodes the same response, also after a restart. They count at once if no such join is expected: after a removal, or with a bootstrap token.
 
 use crate::clock::Clock;
+use crate::cluster::origin::Origin;
 use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
 use konsul_api::cluster::ClusterStatus;
@@ -36,13 +37,14 @@ fn read_since_ms_and_index(view: &View) -> Result<(Option<u64>, u64), StateError
 
 pub(super) fn find_problem(view: &View, status: &ClusterStatus) -> Result<Option<Problem>, StateError> {
     let has_shrunk = view.members()?.iter().any(|member| member.retired);
-    Ok(describe(read_since_ms_and_index(view)?.0, has_shrunk, status))
+    let is_unattended = Origin::read(view)?.is_some_and(|(origin, _)| origin.bootstrap_token_id.is_some());
+    Ok(describe(read_since_ms_and_index(view)?.0, has_shrunk || is_unattended, status))
 }
 
 /// `since`: the recorded time. The voters are counted again, because a leader of an older version does not clear the record.
-fn describe(since: Option<u64>, has_shrunk: bool, status: &ClusterStatus) -> Option<Problem> {
+fn describe(since: Option<u64>, counts_at_once: bool, status: &ClusterStatus) -> Option<Problem> {
     let is_lasting =
-        (since.is_some() || has_shrunk) && status.members.iter().filter(|member| member.voter).count() == 2;
+        (since.is_some() || counts_at_once) && status.members.iter().filter(|member| member.voter).count() == 2;
     let text = "the cluster has only two voters: the next failure stops it".to_owned();
     is_lasting.then(|| Problem {
         since,

@@ -107,7 +107,10 @@ fn a_dead_voter_of_three_is_removed_only_if_min_quorum_is_two() {
     dead.kill9();
     wait_until("it is dead for long enough to be removed", || {
         let notes = state(leader)?.notes;
-        ensure(notes.iter().any(|note| note.contains("2 voters are fewer than 3")), format!("{notes:?}"))
+        ensure(notes.iter().any(|note| note.contains("2 voters are fewer than 3")), format!("{notes:?}"))?;
+        // With the timing of the tests, it counts as failed only after that time.
+        let servers = health(leader)?.1.servers.unwrap_or_default();
+        ensure(servers.iter().any(|server| server.serf_status == "failed"), format!("{servers:?}"))
     });
     let (code, unwell) = health(leader).unwrap();
     assert_eq!((code, unwell.healthy, unwell.failure_tolerance), (429, false, 0));

@@ -52,6 +52,8 @@ fn a_node_behind_a_firewall_forms_no_cluster_and_joins_that_of_the_others_later(
     cluster.wait_healthy_of(&[second, third]);
     wait_reason(walled, "the leader cannot connect to");
     assert_eq!(formed_cluster_ids(&cluster.nodes).len(), 1);
+    let problems = second.get("/v1/cluster/problems").unwrap().text();
+    assert!(problems.contains("only two voters"), "{problems}");
 }
 
 #[test]

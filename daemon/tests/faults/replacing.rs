@@ -45,6 +45,12 @@ fn replace_all(replace: impl Fn(&Node, &Node, &Node)) {
         let is_whole = (found.cluster.members, found.cluster.working, found.cluster.may_fail) == (3, 3, 1);
         ensure(is_whole && found.headline.starts_with("Everything works"), reply.text())
     });
+    wait_until("autopilot agrees", || {
+        let reply = cluster.spare[0].get("/v1/operator/autopilot/health").map_err(|error| error.to_string())?;
+        ensure(reply.status == 200, reply.text())
+    });
+    let shown = konsulctl::run_ok(&cluster.spare[0], "cluster status --wide");
+    assert_eq!(shown.matches("replaced by a new server").count(), 3, "{shown}");
 }
 
 #[test]

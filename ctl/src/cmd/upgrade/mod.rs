@@ -32,7 +32,7 @@ pub(crate) enum UpgradeCommand {
                       Examples:\n  konsulctl upgrade finalize"
     )]
     Finalize {
-        /// Do not ask for confirmation on a terminal
+        /// Do not ask for confirmation on a terminal, as with --json
         #[arg(long)]
         yes: bool,
     },

@@ -75,9 +75,7 @@ impl Autopilot {
     fn publish_report(&self, seen: &crate::raft::ObservedMembership, plan: &Plan, replaced: &ReplacedServers) {
         let wall = self.deps.clock.wall().as_millis();
         let report = self.tracker.report(seen, self.clock.now(), wall, &plan.notes);
-        // An alert about a server that was replaced would be false.
-        let is_expected = |server: &&ServerReport| server.voter || server.alive || !replaced.is_replaced(server.id);
-        let servers = report.servers.iter().filter(is_expected).map(|server| (server.id, server.healthy)).collect();
+        let servers = report.expected_servers(replaced).map(|server| (server.id, server.healthy)).collect();
         self.deps.metrics.autopilot.publish(
             report.failure_tolerance(),
             report.intended_tolerance(self.deps.config.configured_voters),

@@ -1,5 +1,6 @@
 //! The report of the leader's autopilot about the servers. Any node can request it.
 
+use crate::cluster::replaced_servers::ReplacedServers;
 use konsul_api::number::majority;
 use konsul_api::number::to_u64;
 use konsul_state::{DecodeError, decode_versioned, encode_versioned, fields};
@@ -36,9 +37,14 @@ pub struct ServerReport {
 }
 
 impl Report {
-    /// Returns whether every server is healthy.
-    pub fn is_healthy(&self) -> bool {
-        self.servers.iter().all(|server| server.healthy)
+    /// Returns the servers that should answer: all except the silent learners that new servers have replaced.
+    pub(super) fn expected_servers(&self, replaced: &ReplacedServers) -> impl Iterator<Item = &ServerReport> {
+        self.servers.iter().filter(|server| server.voter || server.alive || !replaced.is_replaced(server.id))
+    }
+
+    /// Returns whether every expected server is healthy.
+    pub fn is_healthy(&self, replaced: &ReplacedServers) -> bool {
+        self.expected_servers(replaced).all(|server| server.healthy)
     }
 
     /// Returns the number of voters that may fail.
@@ -127,7 +133,7 @@ mod tests {
         let of = |healthy: &[bool]| {
             let servers = (1..).zip(healthy).map(|(id, healthy)| server(id, true, *healthy)).collect();
             let report = Report { term: 1, servers, notes: Vec::new() };
-            (report.is_healthy(), report.failure_tolerance())
+            (report.is_healthy(&ReplacedServers::default()), report.failure_tolerance())
         };
         assert_eq!(of(&[true]), (true, 0));
         assert_eq!(of(&[true, true, true]), (true, 1));

@@ -11,6 +11,7 @@ pub(crate) mod membership;
 pub(crate) mod sessions;
 pub(crate) mod upgrade;
 
+use crate::cluster::replaced_servers::ReplacedServers;
 use crate::go_format::object::{self, FieldVisitor, Object};
 use crate::http::audited;
 use crate::http::config::{ListenSocket, WaitingNode};
@@ -181,11 +182,24 @@ pub(crate) async fn describe_cluster(context: &MemberContext) -> ClusterStatus {
             None => None,
         };
     }
+    if let Err(error) = consensus.state().view().and_then(|view| mark_replaced(&mut described.members, &view)) {
+        tracing::warn!(error = chain(&error), "the replaced servers cannot be read");
+    }
     described.agents = consensus.state().view().and_then(|view| count_agents(&view)).unwrap_or_else(|error| {
         tracing::warn!(error = chain(&error), "the agents cannot be counted");
         None
     });
     described
+}
+
+/// Explains why a silent server is not reported as a problem.
+fn mark_replaced(members: &mut [Member], view: &View) -> Result<(), StateError> {
+    let (record, _) = ReplacedServers::read(view)?;
+    let replaced = members.iter_mut().filter(|member| record.has_replaced(member));
+    replaced
+        .filter_map(|member| member.problem.as_mut())
+        .for_each(|why| why.insert_str(0, "replaced by a new server; "));
+    Ok(())
 }
 
 /// Counts the agents; `None`: there are none.

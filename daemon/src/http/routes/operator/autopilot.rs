@@ -1,6 +1,7 @@
 //! `/v1/operator/autopilot/*`: autopilot's configuration and its view of the servers, in Consul's format. Every node answers.
 
 use crate::audit::event;
+use crate::cluster::replaced_servers::ReplacedServers;
 use crate::go_format::duration;
 use crate::go_format::json::{Kind, Value};
 use crate::go_format::object::{self, FieldContext, FieldVisitor, JsonError, JsonType as _, Nanos, Object};
@@ -215,12 +216,17 @@ async fn fetch_leader_report(context: &MemberContext) -> Result<(Status, Option<
     Ok((consensus.status(), report.map(decode).transpose()?))
 }
 
+fn is_healthy(context: &MemberContext, report: &Report) -> Result<bool, ApiError> {
+    let (replaced, _) = ReplacedServers::read(&context.cluster.consensus.state().view()?)?;
+    Ok(report.is_healthy(&replaced))
+}
+
 async fn read_health(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let (status, report) = fetch_leader_report(context).await?;
     let health = match report {
         None => AutopilotHealth { healthy: false, failure_tolerance: 0, servers: None },
         Some(report) => AutopilotHealth {
-            healthy: report.is_healthy(),
+            healthy: is_healthy(context, &report)?,
             failure_tolerance: report.failure_tolerance(),
             servers: Some(report.servers.iter().map(|server| server_health(&status, server)).collect()),
         },
@@ -277,7 +283,7 @@ async fn read_state(context: &MemberContext, request: &ApiRequest<'_>) -> ApiRes
     };
     let servers = report.servers.iter().map(|server| (member_uuid(&status, server.id), server_state(&status, server)));
     Ok(request.respond_json(&AutopilotState {
-        healthy: report.is_healthy(),
+        healthy: is_healthy(context, &report)?,
         failure_tolerance: report.failure_tolerance(),
         optimistic_failure_tolerance: report.failure_tolerance(),
         servers: servers.collect(),
