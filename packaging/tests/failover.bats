@@ -48,6 +48,19 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   wait_until "everything works" 30 everything_works
 }
 
+@test "a daemon that keeps dying soon after its start counts as failed" {
+  find_pair
+  outlast_start
+  event
+  signal_servers $ACTIVE KILL
+  serves_within 10 $STANDBY
+  outlast_start
+  signal_servers $STANDBY KILL
+  wait_until "the status names the failure" 30 eval 'problem_has worker "has ended with code" && problem_has sysv "all processes"'
+  clear_failures $STANDBY
+  clear_failures $ACTIVE
+}
+
 @test "a maintenance moves the services, and a host in maintenance takes no lock" {
   find_pair
   event
@@ -62,7 +75,16 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   on $ACTIVE konsulctl maintenance off
 }
 
-@test "a hung service hands over, and the status names its check" {
+@test "a restart whose stop outlasts the grace period keeps the service on its host" {
+  find_pair
+  printf '%s\n' '[Service]' 'ExecStopPost=sleep 40' | put_file $ACTIVE /run/systemd/system/worker.service.d/slow.conf
+  on $ACTIVE sh -c 'systemctl daemon-reload && systemctl restart worker'
+  event
+  serves_within 10 $ACTIVE
+  on $ACTIVE sh -c 'rm -r /run/systemd/system/worker.service.d && systemctl daemon-reload'
+}
+
+@test "a hung service hands over, also back to a host where it has hung before, and the status names its check" {
   find_pair
   event
   signal_servers $ACTIVE STOP
@@ -70,7 +92,10 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   serves_within 50 $STANDBY
   wait_until "the status keeps the cause" 30 eval 'problem_has worker "was critical for 30s" && problem_has sysv "was critical for 30s"'
   on 1 konsulctl status | grep "on n$ACTIVE: sudo journalctl --unit=konsul-failover@"
-  clear_failures $ACTIVE
+  event
+  signal_servers $STANDBY STOP
+  serves_within 55 $ACTIVE
+  clear_failures $STANDBY
 }
 
 @test "a dependency that fails for both hosts moves each service once, and no standby is deregistered" {
@@ -87,6 +112,7 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   serves_within 5 $STANDBY
   (($(lock_index worker) + $(lock_index sysv) == before + 2))
   has_state $ACTIVE failed worker sysv
+  wait_until "the status keeps the cause" 30 problem_has worker "was critical for 30s: HTTP GET"
   clear_failures $ACTIVE
 }
 

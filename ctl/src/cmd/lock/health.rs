@@ -86,9 +86,10 @@ impl<'c> Health<'c> {
         Ok(OwnInstance { host, service: service_name, checks })
     }
 
-    /// Returns when another host is ready, and should run the service. The checks of a service count once it `has_started`.
-    pub(super) async fn wait_for_handover(&self, has_started: impl Fn() -> bool) -> Handover {
+    /// Returns when another host should run the service. The checks of a service count only while its unit `is_active`.
+    pub(super) async fn wait_for_handover(&self, is_active: impl Fn() -> bool) -> Handover {
         let mut failing_since = None;
+        let mut has_worked = false;
         loop {
             sleep(POLL_INTERVAL).await;
             // An outage of the servers may be the cause of a failure, so the time starts again after it.
@@ -97,28 +98,35 @@ impl<'c> Health<'c> {
                 continue;
             };
             let (state, cause) = InstanceState::with_cause(&own.checks);
-            let is_failing = state == InstanceState::Failing && has_started();
+            let is_failing = state == InstanceState::Failing && is_active();
+            has_worked |= state.is_active();
             failing_since = is_failing.then(|| failing_since.unwrap_or_else(Instant::now));
             let handover = match cause {
                 _ if state == InstanceState::Maintenance => Handover::Maintenance,
                 Some(check) if failing_since.is_some_and(|since| since.elapsed() >= self.grace) => {
                     let line = text_of(check.output).lines().next().unwrap_or_default();
-                    let output: String = line.chars().take(OUTPUT_CHARS_MAX).collect();
+                    // The status would show only the part after this word.
+                    let line = line.replacen(" Output:", ":", 1);
+                    let output: String = line.trim_end_matches([':', ' ']).chars().take(OUTPUT_CHARS_MAX).collect();
                     let cause = format!("the check {} was critical for {:?}: {output}", check.id, self.grace);
                     if check.is_of_host { Handover::HostFailing(cause) } else { Handover::InstanceFailing(cause) }
                 }
                 Some(_) | None => continue,
             };
-            if self.has_ready_standby(&own).await {
+            // If the instance has worked here, its failure is newer than that of any other host, which therefore gets another chance.
+            let accepts_failed = has_worked && handover != Handover::Maintenance;
+            if self.has_standby(&own, accepts_failed).await {
                 return handover;
             }
         }
     }
 
     /// A failure to ask counts as no, and the next round asks again.
-    async fn has_ready_standby(&self, own: &OwnInstance) -> bool {
+    async fn has_standby(&self, own: &OwnInstance, accepts_failed: bool) -> bool {
         let path = Path::of_object("/v1/health/service/", &own.service);
         let instances: Vec<Instance> = self.client.recreate().get(path).await.unwrap_or_default();
-        instances.iter().map(InstanceFacts::from).any(|it| !it.is_on(&own.host) && it.state == InstanceState::Standby)
+        let mut others = instances.iter().map(InstanceFacts::from).filter(|it| !it.is_on(&own.host));
+        others
+            .any(|it| it.state == InstanceState::Standby || accepts_failed && it.state == InstanceState::FailedStandby)
     }
 }

@@ -8,6 +8,7 @@
 //! | `held` | the service may start | stops the service |
 //! | `stopping` | the holder stops the service | stops the service |
 //! | `environment` | the holder's session has the lock | |
+//! | `probation` | the last run has ended early | |
 //!
 //! The first two contain the deadline at which the service has to be gone, unless the holder moves it after another renewal.
 
@@ -59,10 +60,13 @@ const KILL_INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_ATTEMPT_TIME: Duration = Duration::from_secs(2);
 /// A service that ends sooner after it became active has failed to start. With `Type=simple`, systemd reports no failed start.
 const START_TIME: Duration = Duration::from_secs(10);
+/// Replaces `START_TIME` after the service has once ended sooner than this, so that hosts do not pass a crashing service back and forth.
+const PROBATION_TIME: Duration = Duration::from_secs(120);
 
 const HELD_FILE: &str = "held";
 const STOPPING_FILE: &str = "stopping";
 const ENVIRONMENT_FILE: &str = "environment";
+const PROBATION_FILE: &str = "probation";
 
 /// The way in which the holder's time with the lock has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +96,8 @@ pub(super) struct HolderUnit {
     deadline_file: Cell<Option<&'static str>>,
     /// When the present run of the service has become active.
     active_since: Cell<Option<Instant>>,
+    /// Whether the service is active now, and neither starts nor stops.
+    is_active: Cell<bool>,
 }
 
 impl HolderUnit {
@@ -111,6 +117,7 @@ impl HolderUnit {
             deadline: Cell::new(None),
             deadline_file: Cell::new(None),
             active_since: Cell::new(None),
+            is_active: Cell::new(false),
         })
     }
 
@@ -227,6 +234,7 @@ impl HolderUnit {
     ) -> anyhow::Result<UnitOutcome> {
         let _control = self.control.lock().await;
         self.active_since.set(None);
+        self.is_active.set(false);
         let outcome = tokio::select! {
             biased;
             LockLoss { kill_at, .. } = lost => {
@@ -280,7 +288,7 @@ impl HolderUnit {
 
     async fn wait_for_handover(&self, standby: Option<&Standby<'_>>) -> Handover {
         let Some(health) = standby.and_then(|standby| standby.health.as_ref()) else { return pending().await };
-        Box::pin(health.wait_for_handover(|| self.active_since.get().is_some())).await
+        Box::pin(health.wait_for_handover(|| self.is_active.get())).await
     }
 
     async fn start_and_wait(
@@ -319,6 +327,7 @@ impl HolderUnit {
                 self.note_end(standby, format!("all processes of {name} have ended"));
                 return Ok(1);
             }
+            self.is_active.set(state.is_active());
             if state.is_active() && self.active_since.get().is_none() {
                 self.active_since.set(Some(Instant::now()));
             }
@@ -326,6 +335,7 @@ impl HolderUnit {
                 && self.has_started_well()
             {
                 standby.failures.clear();
+                self.remove(PROBATION_FILE);
             }
             state.wait_for_change().await;
         }
@@ -345,12 +355,24 @@ impl HolderUnit {
     }
 
     fn has_started_well(&self) -> bool {
-        self.active_since.get().is_some_and(|since| since.elapsed() >= START_TIME)
+        self.has_run_for(if self.directory.join(PROBATION_FILE).exists() { PROBATION_TIME } else { START_TIME })
+    }
+
+    fn has_run_for(&self, time: Duration) -> bool {
+        self.active_since.get().is_some_and(|since| since.elapsed() >= time)
     }
 
     fn note_end(&self, standby: Option<&Standby<'_>>, cause: String) {
         self.service.output.note(&cause);
         self.record_if_start_failed(standby, cause);
+        let follows_health = standby.is_some_and(|standby| standby.health.is_some());
+        if follows_health
+            && self.has_started_well()
+            && !self.has_run_for(PROBATION_TIME)
+            && let Err(error) = self.write(PROBATION_FILE, "")
+        {
+            self.service.output.warn(&format!("{error:#}"));
+        }
     }
 
     fn record_if_start_failed(&self, standby: Option<&Standby<'_>>, cause: String) {
