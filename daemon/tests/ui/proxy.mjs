@@ -1,5 +1,5 @@
 import assert from 'node:assert/strict';
-import { appendFileSync } from 'node:fs';
+import { readFileSync, writeFileSync } from 'node:fs';
 import { createServer, request } from 'node:http';
 import { Visit, newContext } from './support.mjs';
 
@@ -55,11 +55,17 @@ export async function proxy(cluster, browser) {
     assert.deepEqual([found.status, found.url], [200, `${address}ui/`]);
   }
 
-  appendFileSync(node.config, `[https]\nlisten = ["127.0.0.1:${HTTPS_PORT}"]\n`);
-  await cluster.env('stop', 'n1');
-  await cluster.env('start');
+  const config = readFileSync(node.config, 'utf8');
+  const restartWith = async (text) => {
+    writeFileSync(node.config, text);
+    await cluster.env('stop', 'n1');
+    await cluster.env('start');
+  };
+  await restartWith(`${config}[https]\nlisten = ["127.0.0.1:${HTTPS_PORT}"]\n`);
   await write(cluster, context, `https://localhost:${HTTPS_PORT}/`, 'by-https');
   await context.close();
+  // A server whose settings differ from the others would be a problem in the next journeys.
+  await restartWith(config);
   server.closeAllConnections();
   server.close();
 }
