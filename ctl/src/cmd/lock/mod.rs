@@ -108,7 +108,7 @@ pub(crate) struct LockArgs {
     /// Have systemd start and stop this service, in place of a command. For the holder units
     #[arg(long, value_name = "SERVICE", requires = "holder", conflicts_with = "command")]
     unit: Option<String>,
-    /// With --standby and --unit: leave the lock to a ready standby if the instance is in maintenance, or has been critical for this time
+    /// With --standby and --unit: leave the lock to a standby if the instance is in maintenance, or has been critical for this time
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "unit")]
     #[arg(conflicts_with_all = ["once_per", "fence", "command"])]
     failover_after: Option<Duration>,

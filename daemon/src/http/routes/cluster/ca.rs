@@ -7,7 +7,7 @@ use crate::cluster::identity::{
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::route::{Handler, Method, Param, Route, RouteBuilder};
+use crate::http::route::{Handler, Method, PRETTY, Param, Route, RouteBuilder};
 use crate::telemetry::chain;
 use crate::tls::{CertInfo, fingerprint};
 use konsul_api::ca::{CaInfo, CaRotation, CaStage, CaStatus, RotationBlocker};
@@ -22,7 +22,7 @@ pub(crate) const ROUTES: &[Route] = &[
         "/v1/cluster/ca/rotate",
         "Start to replace the cluster's own certificate authority",
     )
-    .params(&[COMPROMISED])
+    .params(&[COMPROMISED, PRETTY])
     .handler(Handler::OnMember(|context, request, _| Box::pin(rotate(context, request)))),
 ];
 
