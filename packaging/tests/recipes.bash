@@ -27,8 +27,8 @@ changes_of() {
     web) echo '/^ExecStartPost=/d; s/ --owner web//; s|^Restart=|LoadCredential=settings:/etc/web/settings\n&|' ;;
     nginx) echo 's/--owner web/--owner www-data/; s/try-restart/try-reload-or-restart/' ;;
     redis) echo "$without_url; /^ExecStartPost=/d" ;;
-    dnsmasq) echo "$without_url; s|^ExecStartPost=.*|$wait_for_port|; s/--owner web --one-at-a-time web/--in-place --mode 644/; /^COMMAND=/d" ;;
-    script) echo '/^Restart/d; s/kill -0 [^;]*; //; s/try-restart/restart/' ;;
+    dnsmasq) echo "$without_url; s|^ExecStartPost=.*|${wait_for_port//&/\\&}|; s/--owner web --one-at-a-time web/--in-place --mode 644/; /^COMMAND=/d" ;;
+    script) echo '/^Restart/d; s/try-restart/restart/' ;;
     ttl) echo "/^service {\$/,/^}\$/c $(grep --only-matching 'check { name = "unit"[^`]*' "$PAGE_OF_RECIPES")" ;;
   esac
 }
