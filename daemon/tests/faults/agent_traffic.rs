@@ -1,12 +1,14 @@
 //! Measures the data that an agent and many services receives from the servers.
 
 use crate::support::agents::{join, register, token_of, wait_ready, wait_status};
+use crate::support::http::Http;
 use crate::support::joined_cluster;
 use crate::support::send_as;
 use crate::support::wait::ensure;
 use crate::support::{Node, Options, net, skip, wait_until};
 use serde_json::json;
 use std::fs;
+use std::time::Duration;
 
 const SERVICES: usize = 300;
 const CHANGES: usize = 20;
@@ -58,4 +60,29 @@ fn a_host_with_many_services_receives_only_changed_rows() {
     let for_start = received(agent) - before;
     println!("{for_start} bytes after a restart");
     assert!(for_start < RESTART_BYTES_MAX, "{for_start} bytes");
+}
+
+#[test]
+fn on_a_slow_network_a_large_list_is_streamed_once_and_becomes_the_base_of_the_next_one() {
+    if let Some(why) = net::skip_reason() {
+        return skip(&why);
+    }
+    let cluster = joined_cluster(Options { nodes: 1, spare: 1, net: true, ..Options::default() });
+    let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
+    join(agent, &token_of(server));
+    for number in 0..10 {
+        let value: Vec<u8> = rand::random_iter().take(100_000).collect();
+        assert!(server.client().put(&format!("list/{number}"), "", &value).unwrap().is_true());
+    }
+    // The list takes four seconds.
+    cluster.net().slow_down(2, Some(2_000));
+    for (is_streamed, result) in [(true, "whole"), (false, "partial")] {
+        let [relayed, direct] = [agent, server]
+            .map(|node| Http::with_timeout(node.http, Duration::from_secs(60)).get("/v1/kv/list/?recurse").unwrap());
+        assert!(relayed.status == 200 && relayed.body == direct.body, "{result}: {}", relayed.status);
+        assert_eq!(relayed.header("Content-Length").is_none(), is_streamed, "{result}");
+        for node in [server, agent] {
+            assert_eq!(node.metric("konsul_http_differences_total", result), Ok(1.0), "{result} on {}", node.name);
+        }
+    }
 }

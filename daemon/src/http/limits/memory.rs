@@ -5,8 +5,9 @@
 
 use crate::memory_limit;
 use bytes::Bytes;
-use std::sync::Arc;
+use konsul_api::sync::lock;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 
 /// Requests up to this size may use the whole budget, larger ones three quarters of it, so that a few large requests do not block all
 /// others.
@@ -21,6 +22,23 @@ pub(crate) struct MemoryBudget {
     used_bytes: Arc<AtomicUsize>,
     /// The budget that applies if none is configured.
     default_bytes_max: usize,
+    /// The response that was counted last, as long as a client reads it.
+    last_response: Mutex<Weak<ReservedBytes<Bytes>>>,
+}
+
+#[derive(Debug)]
+struct ReservedBytes<B> {
+    bytes: B,
+    _reservation: Reservation,
+}
+
+/// Gives [`Bytes`] a share of reserved ones.
+struct SharedBytes<B>(Arc<ReservedBytes<B>>);
+
+impl<B: AsRef<[u8]>> AsRef<[u8]> for SharedBytes<B> {
+    fn as_ref(&self) -> &[u8] {
+        self.0.bytes.as_ref()
+    }
 }
 
 /// Reserved memory, which is released on drop.
@@ -47,6 +65,7 @@ impl MemoryBudget {
         MemoryBudget {
             used_bytes: Arc::default(),
             default_bytes_max: usize::try_from(default_budget_bytes()).unwrap_or(usize::MAX),
+            last_response: Mutex::default(),
         }
     }
 
@@ -68,6 +87,18 @@ impl MemoryBudget {
         Ok(reservation)
     }
 
+    /// Reserves memory for a response, unless it is the same memory as that of the previous one: after a change, an agent gives one body
+    /// to the watchers of all tokens.
+    pub(crate) fn reserve_response(&self, response: Bytes, bytes_max: Option<usize>) -> Result<Bytes, MemoryFull> {
+        let mut last = lock(&self.last_response);
+        let reserved = match last.upgrade().filter(|last| std::ptr::eq(&*last.bytes, &*response)) {
+            Some(same) => same,
+            None => Arc::new(ReservedBytes { _reservation: self.reserve(response.len(), bytes_max)?, bytes: response }),
+        };
+        *last = Arc::downgrade(&reserved);
+        Ok(Bytes::from_owner(SharedBytes(reserved)))
+    }
+
     /// Reserves memory even if it exceeds the budget. Also returns how much was reserved before.
     pub(crate) fn force_reserve(&self, bytes: usize) -> (Reservation, usize) {
         let before = self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -81,17 +112,8 @@ impl MemoryBudget {
 
 impl Reservation {
     /// Returns these bytes, which release the reservation when the last reference to them is dropped.
-    pub(crate) fn attach(self, bytes: impl AsRef<[u8]> + Send + 'static) -> Bytes {
-        struct ReservedBytes<B> {
-            bytes: B,
-            _reservation: Reservation,
-        }
-        impl<B: AsRef<[u8]>> AsRef<[u8]> for ReservedBytes<B> {
-            fn as_ref(&self) -> &[u8] {
-                self.bytes.as_ref()
-            }
-        }
-        Bytes::from_owner(ReservedBytes { bytes, _reservation: self })
+    pub(crate) fn attach(self, bytes: impl AsRef<[u8]> + Send + Sync + 'static) -> Bytes {
+        Bytes::from_owner(SharedBytes(Arc::new(ReservedBytes { bytes, _reservation: self })))
     }
 }
 
@@ -121,6 +143,19 @@ mod tests {
         drop((large, small));
         assert_eq!(memory.used_bytes(), 0);
         drop(reserve(usize::MAX).expect("larger than the budget, but alone"));
+    }
+
+    #[test]
+    fn a_response_for_several_clients_counts_once() {
+        let memory = MemoryBudget::from_process_limit();
+        let response = Bytes::from(vec![1, 2, 3]);
+        let reserve = |response: &Bytes| memory.reserve_response(response.clone(), Some(100)).unwrap();
+        let shared = [reserve(&response), reserve(&response)];
+        assert_eq!(memory.used_bytes(), 3);
+        let _copy = reserve(&Bytes::copy_from_slice(&response));
+        assert_eq!(memory.used_bytes(), 6);
+        drop(shared);
+        assert_eq!(memory.used_bytes(), 3);
     }
 
     #[test]

@@ -152,7 +152,7 @@ impl LiveLimits {
         if response.len() <= UNBUDGETED_BYTES_MAX {
             return Ok(response);
         }
-        Ok(self.reserve(response.len())?.attach(response))
+        self.0.memory.reserve_response(response, self.current().buffer_bytes_max)
     }
 
     /// Counts the response to a change. It is never refused, because the change was already made.

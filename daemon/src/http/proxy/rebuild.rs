@@ -8,9 +8,7 @@ use crate::http::proxy::forwarded_read::ForwardedRead;
 use crate::http::workers::Workers;
 use crate::tasks::TaskTracker;
 use crate::telemetry::chain;
-use crate::upstream::difference::{
-    BodyDecoder, ChunkedBody, DifferenceError, DifferenceReceiver, Exchange, RequestKey,
-};
+use crate::upstream::difference::{BodyDecoder, Coding, DifferenceError, DifferenceReceiver, Exchange, RequestKey};
 use crate::upstream::{self, clone_if_buffered};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -92,7 +90,7 @@ impl Rebuilder {
         (whole_max, tasks): (usize, &TaskTracker),
     ) -> Result<Body, Box<Request<upstream::Body>>> {
         let OfferedRead { exchange, fallback, is_blocking } = read;
-        let accepts_gzip = gzip::is_accepted_by(fallback.headers());
+        let coding = if gzip::is_accepted_by(fallback.headers()) { Coding::Gzip } else { Coding::Plain };
         headers.remove(CONTENT_ENCODING);
         let rebuilt = async {
             let length = usize::try_from(difference.size_hint().exact()?).ok()?;
@@ -110,12 +108,11 @@ impl Rebuilder {
                     return Some(Body::Stream(body));
                 }
             }
-            let read = move |body: &ChunkedBody| if accepts_gzip { body.to_gzip() } else { body.to_vec() };
-            let body = self.apply(exchange, download, read).await?;
-            if accepts_gzip {
+            let body = self.apply(exchange, download, coding).await?;
+            if coding == Coding::Gzip {
                 headers.insert(CONTENT_ENCODING, value::ENCODING_GZIP);
             }
-            Some(Body::from(body))
+            Some(Body::FullUnbudgeted(body))
         };
         rebuilt.await.ok_or_else(|| Box::new(fallback))
     }
@@ -140,7 +137,7 @@ impl Rebuilder {
                 } else if has_more {
                     has_more = download.receive_more().await?;
                 } else {
-                    return self.apply(exchange, download, |_| ()).await;
+                    return self.apply(exchange, download, Coding::Plain).await;
                 }
             }
         };
@@ -153,17 +150,16 @@ impl Rebuilder {
         }
     }
 
-    async fn apply<T: Send + 'static>(
-        &self,
-        exchange: Exchange,
-        download: Download,
-        read: impl FnOnce(&ChunkedBody) -> T + Send + 'static,
-    ) -> Option<T> {
+    async fn apply(&self, exchange: Exchange, download: Download, coding: Coding) -> Option<Bytes> {
         let difference = exchange.parse(&download.received.into()).inspect_err(log_damage).ok()?;
+        if let Some(body) = exchange.joined_body(&difference, coding) {
+            exchange.accept(difference, &body);
+            return Some(body.bytes(coding));
+        }
         let body_bytes = difference.body_bytes;
         let _slot = if body_bytes > UNQUEUED_BYTES_MAX { self.slots.acquire().await.ok() } else { None };
         let _for_body = self.limits.reserve_spare(body_bytes)?;
-        let apply = move || exchange.apply(difference, read);
+        let apply = move || exchange.apply(difference, |body| body.bytes(coding));
         self.workers.run_unless_small(body_bytes, apply).await?.inspect_err(log_damage).ok()
     }
 }

@@ -54,7 +54,7 @@ struct DeflatedChunk {
 }
 
 /// The body of a response.
-pub(crate) struct ChunkedBody {
+pub(super) struct ChunkedBody {
     pub(super) chunks: Box<[Arc<Chunk>]>,
     pub(super) digest: Digest,
     pub(super) length: usize,
@@ -172,12 +172,12 @@ impl ChunkedBody {
         self.chunks.iter().enumerate().rev().map(|(position, chunk)| (&chunk.digest, position)).collect()
     }
 
-    pub(crate) fn to_vec(&self) -> Vec<u8> {
+    pub(super) fn to_vec(&self) -> Vec<u8> {
         self.chunks.iter().map(|chunk| &*chunk.bytes).collect::<Vec<_>>().concat()
     }
 
     /// Returns the body as gzip. Each chunk is compressed only once, for all bodies that contain it.
-    pub(crate) fn to_gzip(&self) -> Vec<u8> {
+    pub(super) fn to_gzip(&self) -> Vec<u8> {
         let mut pieces = vec![&GZIP_HEADER[..]];
         let mut crc = Crc::new();
         for chunk in &self.chunks {

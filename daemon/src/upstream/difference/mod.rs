@@ -13,10 +13,9 @@ mod receiver;
 mod sender;
 mod store;
 
-pub(crate) use chunks::ChunkedBody;
 pub(crate) use format::{BodyDecoder, DifferenceError};
 pub(crate) use offer::{BYTES_MAX_HEADER, Offer, is_difference, mark_as_difference};
-pub(crate) use receiver::{DifferenceReceiver, Exchange};
+pub(crate) use receiver::{Coding, DifferenceReceiver, Exchange};
 pub(crate) use sender::{DifferenceSender, ReadKind, SharedDigest};
 pub(crate) use store::{Budget, RequestKey};
 

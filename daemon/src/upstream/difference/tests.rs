@@ -55,8 +55,8 @@ fn receive(exchange: Exchange, encoded: &Bytes) -> Result<Vec<u8>, DifferenceErr
     let difference = exchange.parse(encoded)?;
     exchange.apply(difference, |body| {
         let mut unpacked = Vec::new();
-        flate2::read::GzDecoder::new(&body.to_gzip()[..]).read_to_end(&mut unpacked).unwrap();
-        assert!(unpacked == body.to_vec());
+        flate2::read::GzDecoder::new(&body.bytes(Coding::Gzip)[..]).read_to_end(&mut unpacked).unwrap();
+        assert!(unpacked == body.bytes(Coding::Plain));
         unpacked
     })
 }
@@ -277,6 +277,20 @@ fn whole_responses_for_many_tokens_do_not_evict_their_bodies() {
             assert!(encoded.len() < bytes_max && receive(exchange, &encoded).unwrap() == body, "token {token}");
         }
     }
+}
+
+#[test]
+fn requests_share_a_joined_body_only_if_their_own_responses_have_its_digest() {
+    let (sender, receiver) = pair();
+    let joined_for = |token: &str, body: &[u8]| {
+        let (exchange, offer) = receiver.request(token);
+        let difference = exchange.parse(&sender.respond(token, offer, body)).unwrap();
+        let is_shared = exchange.joined_body(&difference, Coding::Plain).is_some();
+        assert!(exchange.apply(difference, |body| body.bytes(Coding::Plain)).unwrap() == body);
+        is_shared
+    };
+    let shared = [("first", 1), ("equal", 1), ("narrower", 2)].map(|(token, byte)| joined_for(token, &[byte; 10_000]));
+    assert_eq!(shared, [false, true, false]);
 }
 
 #[test]
