@@ -78,6 +78,11 @@ impl ApiServerTls {
         files.chain(&self.config.client_ca_file)
     }
 
+    /// Returns whether clients see the certificate of this node, and not one from `cert_file`.
+    pub fn shows_node_certificate(&self) -> bool {
+        self.config.files.is_none()
+    }
+
     /// Returns the certificates from `cert_file` that are in use.
     pub fn file_chain(&self) -> Vec<CertificateDer<'static>> {
         self.config.files.as_ref().map(|_| self.active.load().chain.clone()).unwrap_or_default()

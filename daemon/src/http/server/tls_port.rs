@@ -4,7 +4,7 @@ use super::admission::{ConnectionActivity, ConnectionLimiter, ConnectionSlot};
 use super::direct::{self, ServeOutcome};
 use super::direct_stream::TlsConnection;
 use super::shared_stream::SharedStream;
-use super::{AllowedRequests, Server, handle_accept_error, serve_connection};
+use super::{AllowedRequests, ServedNode, Server, handle_accept_error, serve_connection};
 use crate::http::protocol::client::{Client, PortKind};
 use crate::tasks::TaskTracker;
 use crate::tls::ApiServerTls;
@@ -34,6 +34,9 @@ pub(super) async fn accept(
     admission: Arc<ConnectionLimiter>,
     connections: TaskTracker,
 ) {
+    if port.tls.shows_node_certificate() {
+        wait_for_cross_certs(&server).await;
+    }
     loop {
         match listener.accept().await {
             Ok((stream, client)) => {
@@ -44,6 +47,16 @@ pub(super) async fn accept(
             }
             Err(error) => handle_accept_error(&error).await,
         }
+    }
+}
+
+/// Waits until a restarted member has read its state. Without the cross-certificates in it, a client with an earlier CA could not verify this
+/// node. The wait is limited, because health checks and metrics also matter during a slow start.
+async fn wait_for_cross_certs(server: &Server) {
+    if let ServedNode::MemberOrWaiting { waiting, context } = &server.backend
+        && let Some(wait_max) = waiting.membership_wait_max
+    {
+        drop(tokio::time::timeout(wait_max, context.wait()).await);
     }
 }
 
