@@ -13,14 +13,18 @@ use crate::{
 use anyhow::{Context as _, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::{kv::KvEntry, number::to_u64};
+use rustix::process::geteuid;
 use std::{
     collections::{BTreeMap, HashMap},
-    fs,
-    path::{Path, PathBuf},
+    env, fs, io,
+    os::unix::fs::{MetadataExt as _, lchown},
+    path::{self, Path, PathBuf},
 };
 
 /// Most file systems have no longer names.
 const FILE_NAME_BYTES_MAX: usize = 255;
+/// Words in the names of keys that usually hold a secret.
+const SECRET_WORDS: [&str; 7] = ["password", "passwd", "passphrase", "secret", "token", "credential", "apikey"];
 
 type ValuesByKey = BTreeMap<Vec<u8>, KvValue>;
 
@@ -50,9 +54,59 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
     }
     let keys =
         entries.into_iter().map(|entry| (entry.name().to_vec(), KvValue { flags: entry.flags, bytes: entry.value }));
-    let keys = keys.collect();
+    let keys: ValuesByKey = keys.collect();
+    let owner = sudo_user_who_owns(dir);
     write_keys_and_manifest(dir, name, &keys, &manifest)?;
+    if let Some(owner) = owner {
+        give_files_to(owner, dir).with_context(|| format!("change the owner of {}", dir.display()))?;
+    }
+    let secrets: Vec<_> =
+        keys.keys().map(|key| String::from_utf8_lossy(key)).filter(|key| is_named_like_secret(key)).collect();
+    if let Some(first) = secrets.first() {
+        let others = if secrets.len() > 1 { format!(" and {} more", secrets.len() - 1) } else { String::new() };
+        context.output.note(&format!(
+            "Warning: {first:?}{others} may be secret. To keep a value out of Git, remove its file, and add its key to `ignore` in \
+             {MANIFEST_FILE}"
+        ));
+    }
     Ok(to_u64(keys.len()))
+}
+
+fn is_named_like_secret(key: &str) -> bool {
+    let key = key.to_lowercase();
+    key.split(|char: char| !char.is_alphanumeric()).any(|word| SECRET_WORDS.contains(&word.trim_end_matches('s')))
+}
+
+#[derive(Clone, Copy)]
+struct Owner {
+    uid: u32,
+    gid: u32,
+}
+
+/// Returns the user of sudo, if that user owns the directory or the place where it will be created. Git refuses the files of another user.
+fn sudo_user_who_owns(dir: &Path) -> Option<Owner> {
+    let id = |variable| env::var(variable).ok()?.parse().ok();
+    let owner = Owner { uid: id("SUDO_UID")?, gid: id("SUDO_GID")? };
+    let existing = path::absolute(dir).ok()?.ancestors().find_map(|dir| dir.metadata().ok())?;
+    (geteuid().is_root() && existing.uid() == owner.uid).then_some(owner)
+}
+
+/// Changes the owner of what this command writes, without following links.
+fn give_files_to(owner: Owner, dir: &Path) -> io::Result<()> {
+    let mut paths = vec![dir.join("kv"), dir.join(MANIFEST_FILE)];
+    while let Some(path) = paths.pop() {
+        if path.symlink_metadata()?.is_dir() {
+            paths.extend(
+                fs::read_dir(&path)?.map(|entry| entry.map(|entry| entry.path())).collect::<io::Result<Vec<_>>>()?,
+            );
+        }
+        give_to(owner, &path)?;
+    }
+    give_to(owner, dir)
+}
+
+fn give_to(owner: Owner, path: &Path) -> io::Result<()> {
+    if path.symlink_metadata()?.uid() == 0 { lchown(path, Some(owner.uid), Some(owner.gid)) } else { Ok(()) }
 }
 
 /// Refuses a pattern that matches no key. With a typing error in it, the secret that it was meant for would be written into the directory.

@@ -5,6 +5,7 @@ use crate::{
     backup::archive::daemon::KonsuldRunner,
     client::server::{ADMIN_SOCKET, ServerAddress},
     context::Context,
+    file::private_dir_in,
     host::{ports, process::ids_in_status, program},
 };
 use anyhow::{Context as _, bail, ensure};
@@ -15,13 +16,13 @@ use rustix::{
 };
 use std::{
     fs,
-    io::Write as _,
+    io::{self, Write as _},
     os::{
         fd::AsFd as _,
-        unix::{fs::MetadataExt as _, net::UnixStream},
+        unix::{fs::MetadataExt as _, net::UnixStream, process::CommandExt as _},
     },
     path::{Path, PathBuf},
-    process::{Command, Output},
+    process::{Child, Command, Output, Stdio},
 };
 
 const UNIT: &str = "konsul.service";
@@ -112,16 +113,37 @@ fn unit_property(name: &str) -> Option<String> {
     geteuid().is_root().then(|| program::unit_property(UNIT, name).ok()).flatten()
 }
 
+/// Removes files as soon as it is dropped, or this process ends. A signal would skip the destructors of temporary files.
+struct FileRemover(Child);
+
+impl FileRemover {
+    fn start(paths: &[&Path]) -> io::Result<FileRemover> {
+        let mut command = Command::new("sh");
+        command.args(["-c", r#"trap '' HUP INT TERM; read -r _; rm -rf -- "$@""#, "sh"]).args(paths).process_group(0);
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(FileRemover)
+    }
+}
+
+impl Drop for FileRemover {
+    fn drop(&mut self) {
+        // Waiting closes its input. After a failure, the destructors of the files remain.
+        drop(self.0.wait());
+    }
+}
+
 fn check_in_unit(variables: &str) -> anyhow::Result<Option<String>> {
     let files = program::run("systemctl", &["cat", UNIT])?;
     if let Some(reason) = load_error()? {
         return Ok(Some(reason));
     }
-    let output = tempfile::NamedTempFile::new_in("/run").context("create a file in /run")?;
+    let dir = private_dir_in("/run".as_ref())?;
+    let output = dir.path().join("output");
+    fs::File::create_new(&output).context("create a file in /run")?;
     // systemd loads a new unit without a reload, and forgets it when it has ended.
     let copy = tempfile::Builder::new().prefix("konsul-check-").suffix(".service").tempfile_in("/run/systemd/system");
     let mut copy = copy.context("create a copy of the unit")?;
-    let text = copy_of_unit(&files, variables, &unit_directories(), output.path());
+    let _remover = FileRemover::start(&[dir.path(), copy.path()]).context("run sh")?;
+    let text = copy_of_unit(&files, variables, &unit_directories(), &output);
     copy.write_all(text.as_bytes()).context("write a copy of the unit")?;
     let name = copy.path().file_name().unwrap_or_default().to_string_lossy();
     let started = program::run("systemctl", &["start", &name]);
@@ -296,6 +318,15 @@ mod tests {
         let kept =
             "[Unit]\nConditionHost=c\n[Service]\nExecStart=/g  h\n\nEnvironmentFile=/konsul/%%n\n[Install]\n[Unit]\n";
         assert!(copy.starts_with(kept), "{copy}");
+    }
+
+    #[test]
+    fn files_are_removed_when_the_input_of_the_remover_closes() {
+        let dir = tempfile::tempdir().expect("directory");
+        let file = dir.path().join("a file");
+        fs::write(&file, "").expect("a file");
+        drop(FileRemover::start(&[&file]).expect("sh"));
+        assert!(!file.exists() && dir.path().exists());
     }
 
     #[test]

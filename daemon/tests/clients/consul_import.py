@@ -241,6 +241,8 @@ class Plan(WithBoth):
         old.ask("PUT", "config", {"Kind": "service-defaults", "Name": "db"})
         (files / "notes.txt").write_text("Consul does not read this.")
         self.assertIn("would be lost. Check", self.plan(old, "--config", files, code=0))
+        (files / "b.json").write_text('{"services": [{"name": "web"}, {"name": "db", "check": {"tcp": "db:5432", "interval": "often"}}]}')
+        self.assertIn(f"service db in {files / 'b.json'}: ", self.plan(old, "--config", files, code=7))
         (files / "b.json").write_text('{"encrypt": "gossip secret')
         said = self.plan(old, "--config", files, code=7)
         self.assertIn("b.json: they are unknown: line 1", said)

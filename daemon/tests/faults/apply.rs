@@ -4,10 +4,11 @@ mod mistakes;
 mod random;
 
 use crate::support::send_as;
-use crate::support::{Cluster, Node, Options, konsulctl};
+use crate::support::{Cluster, Node, Options, konsulctl, skip};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -300,4 +301,30 @@ fn a_policy_keeps_its_datacenters_and_a_role_is_shown_as_the_server_reads_it() {
     konsulctl::run_ok(node, &format!("acl policy write staging {place}/acl/policies/staging.hcl"));
     let now: Value = send_as(node, &root, "GET /v1/acl/policy/name/staging", "").json();
     assert_eq!([&now["Datacenters"], &now["Description"]], [&policy["Datacenters"], &policy["Description"]]);
+}
+
+#[test]
+fn with_sudo_apply_init_leaves_the_files_to_the_user_and_warns_about_secrets() {
+    const USER: u32 = 4711;
+    if !rustix::process::geteuid().is_root() {
+        return skip("changing the owner of a file needs root");
+    }
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    for key in ["web/color", "web/db/password"] {
+        assert_eq!(send_as(node, "", &format!("PUT /v1/kv/{key}"), "x").status, 200);
+    }
+    for owner in [USER, 0] {
+        let parent = tempfile::tempdir().unwrap();
+        chown(&parent, Some(owner), None).unwrap();
+        let mut command = Command::new(crate::support::ctl::konsulctl());
+        command
+            .args(["--server", &konsulctl::admin_socket(node), "apply", "--init", "web/", "config"])
+            .current_dir(&parent);
+        let output = command.env("SUDO_UID", USER.to_string()).env("SUDO_GID", USER.to_string()).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains(r#""web/db/password" may be secret"#), "{output:?}");
+        for path in ["", "konsul-apply.toml", "kv/web", "kv/web/db/password"] {
+            assert_eq!(parent.path().join("config").join(path).metadata().unwrap().uid(), owner, "{path}");
+        }
+    }
 }

@@ -55,7 +55,7 @@ pub(super) async fn require_reachable(
 /// Checks that the host runs the old package, to which a rollback would return, or already the new one.
 async fn require_known_package(node: &Node, new: &str, old: &str, hosts: &SshRunner) -> anyhow::Result<()> {
     let Node { name, host, .. } = node;
-    hosts.check_login(host).await?;
+    hosts.check_login(host, Some(name)).await?;
     let query = ["dpkg-query", "--show", "--showformat=${Version}", "konsul"];
     let text = ssh_runner::run_for_output(hosts.root_command(host, &query)).await?;
     if !text.status.success() {

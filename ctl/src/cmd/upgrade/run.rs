@@ -117,11 +117,11 @@ impl<'a> RollingUpgrade<'a> {
     async fn prepare(run: UpgradeRunArgs, context: &'a Context) -> anyhow::Result<Self> {
         let install_method = InstallMethod::from_args(run.install)?;
         let ssh = match install_method {
-            InstallMethod::Packages { .. } => Some(SshRunner::new(run.login)?),
+            InstallMethod::Packages { .. } => Some(SshRunner::new(run.login, run.via.as_deref())?),
             InstallMethod::ShellCommands { .. } => None,
         };
         if let (Some(ssh), Some(via)) = (&ssh, &run.via) {
-            ssh.check_login(via).await?;
+            ssh.check_login(via, None).await?;
         }
         let servers: Vec<String> = context.client.servers().iter().map(ToString::to_string).collect();
         let query_runner = NodeQueryRunner { servers: servers.join(","), ssh, via_host: run.via };

@@ -2,11 +2,15 @@
 
 use crate::{exit::precondition_error, file::private_dir_in, format::shell::quoted, precondition};
 use anyhow::Context as _;
+use konsul_api::sync::lock;
 use std::{
+    collections::HashMap,
     ffi::OsString,
-    io,
+    fs, io,
+    net::IpAddr,
     path::PathBuf,
     process::{Command, ExitStatus, Output, Stdio},
+    sync::Mutex,
 };
 use tempfile::TempDir;
 
@@ -36,17 +40,24 @@ pub(super) struct SshRunner {
     login: SshLoginArgs,
     /// The directory with the control sockets of the open connections.
     control_socket_dir: TempDir,
+    /// The domain of the host that the user has named.
+    domain: Option<String>,
+    /// For each address, the name under which ssh knows the key of its host.
+    key_names: Mutex<HashMap<String, String>>,
 }
 
 impl SshRunner {
-    pub(super) fn new(login: SshLoginArgs) -> anyhow::Result<Self> {
+    /// `via`: the host that the user has named.
+    pub(super) fn new(login: SshLoginArgs, via: Option<&str>) -> anyhow::Result<Self> {
         if login.ssh == SSH_BINARY {
             precondition::require_program(SSH_BINARY, "openssh-client", "reaches the hosts")?;
         }
         // This is not in $TMPDIR, because the path of a socket must be short.
         let control_socket_dir =
             private_dir_in("/tmp".as_ref()).map_err(|error| precondition_error(error.to_string()))?;
-        Ok(Self { login, control_socket_dir })
+        let name = via.filter(|via| via.parse::<IpAddr>().is_err());
+        let domain = name.and_then(|name| name.split_once('.')).map(|(_host, domain)| domain.to_owned());
+        Ok(Self { login, control_socket_dir, domain, key_names: Mutex::default() })
     }
 
     /// Returns a command that runs as root on the host.
@@ -58,6 +69,9 @@ impl SshRunner {
             command.arg("-F").arg(config);
         }
         command.args(SSH_OPTIONS.iter().flat_map(|option| ["-o", option]));
+        if let Some(name) = lock(&self.key_names).get(host) {
+            command.args(["-o", &format!("HostKeyAlias={name}"), "-o", "StrictHostKeyChecking=yes"]);
+        }
         let mut path = OsString::from("ControlPath=");
         path.push(self.control_socket_dir.path().join("%C"));
         command.arg("-o").arg(path);
@@ -68,24 +82,41 @@ impl SshRunner {
         command
     }
 
-    /// Checks that commands can run on the host.
-    pub(super) async fn check_login(&self, host: &str) -> anyhow::Result<()> {
-        // The streams are inherited, not captured: an ssh process that stays connected would keep a captured stream open.
-        if run_for_status(self.root_command(host, &["true"])).await?.success() {
-            return Ok(());
+    /// Checks that commands can run on the host. The cluster knows its nodes by address, and ssh often by name. So the key that is stored
+    /// for the name of the node is accepted, too.
+    pub(super) async fn check_login(&self, host: &str, node: Option<&str>) -> anyhow::Result<()> {
+        let Some(reason) = self.login_error(host).await? else { return Ok(()) };
+        let qualified = node.zip(self.domain.as_ref()).map(|(node, domain)| format!("{node}.{domain}"));
+        for name in qualified.into_iter().chain(node.map(str::to_owned)) {
+            lock(&self.key_names).insert(host.to_owned(), name);
+            if self.login_error(host).await?.is_none() {
+                return Ok(());
+            }
         }
         let SshLoginArgs { user, .. } = &self.login;
         let sudo = if user == "root" { "" } else { " with sudo -n" };
         Err(precondition_error(format!(
             "no command can be run on {host} as {user}{sudo}: try ssh {user}@{host}, and specify another user with \
-             --user, or a key with --ssh-config"
+             --user, or a key with --ssh-config\n{reason}"
         )))
+    }
+
+    /// Returns the messages of ssh if a command fails on the host.
+    async fn login_error(&self, host: &str) -> anyhow::Result<Option<String>> {
+        // Not a pipe, which an ssh process that stays connected would keep open.
+        let messages = tempfile::NamedTempFile::new_in(&self.control_socket_dir).context("create a temporary file")?;
+        let mut command = self.root_command(host, &["true"]);
+        command.stderr(messages.reopen()?);
+        if run_for_status(command).await?.success() {
+            return Ok(None);
+        }
+        Ok(Some(String::from_utf8_lossy(&fs::read(&messages)?).trim().to_owned()))
     }
 }
 
 impl Drop for SshRunner {
     fn drop(&mut self) {
-        let Ok(sockets) = std::fs::read_dir(self.control_socket_dir.path()) else { return };
+        let Ok(sockets) = fs::read_dir(self.control_socket_dir.path()) else { return };
         for socket in sockets.flatten() {
             let mut path = OsString::from("ControlPath=");
             path.push(socket.path());
@@ -121,6 +152,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn a_host_key_is_accepted_under_the_name_of_its_node() {
+        let ssh = r#"sh -c 'case "$*" in *HostKeyAlias=n1\ * | *HostKeyAlias=n2.example.net\ *) ;; *) echo unknown key >&2; false;; esac'"#;
+        let login = SshLoginArgs { user: "root".to_owned(), ssh_config: None, ssh: ssh.to_owned() };
+        let hosts = SshRunner::new(login, Some("n5.example.net")).expect("hosts");
+        for (address, node) in [("192.0.2.1", "n1"), ("192.0.2.2", "n2")] {
+            hosts.check_login(address, Some(node)).await.expect("a login");
+            assert!(run_for_status(hosts.root_command(address, &["true"])).await.expect("run").success());
+        }
+        let error = hosts.check_login("192.0.2.3", Some("n3")).await.expect_err("no key").to_string();
+        assert!(error.ends_with("\nunknown key"), "{error}");
+    }
+
+    #[tokio::test]
     async fn arguments_of_an_ssh_command_pass_through_the_remote_shell_unchanged() {
         // The fake ssh prints the command line that the shell of the host would run.
         let login = SshLoginArgs {
@@ -128,7 +172,7 @@ mod tests {
             ssh_config: None,
             ssh: "sh -c 'for last; do :; done; eval \"$last\"'".to_owned(),
         };
-        let hosts = SshRunner::new(login).expect("hosts");
+        let hosts = SshRunner::new(login, None).expect("hosts");
         let mut command = hosts.root_command("n1", &["printf", "[%s]", "a b", "it's", "", "$HOME", "two\nlines"]);
         // The test runs without sudo, which may not be installed.
         let line = command.get_args().last().expect("a line").to_string_lossy().into_owned();

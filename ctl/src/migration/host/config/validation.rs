@@ -32,29 +32,63 @@ pub(crate) async fn invalid_config_finding(
     config: KonsulToml,
     documents: &[ConfigSource],
 ) -> anyhow::Result<Option<Finding>> {
-    let services = definitions::services_file_content(documents);
+    let lines = definition_lines(documents);
+    let services = lines.iter().map(|line| line.text.as_str()).collect::<Vec<_>>().join("\n");
     match tokio::task::spawn_blocking(move || config_errors(config, &services)).await? {
         Err(error) if error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == ErrorKind::NotFound) => Ok(Some(
             MigrationImpact::NotExamined.into_finding(FINDING_SUBJECT, "konsuld, which checks them, is not installed"),
         )),
         found => Ok(found?.map(|reasons| {
-            MigrationImpact::BlocksPrepare.into_finding(
-                FINDING_SUBJECT,
-                format!("konsuld refuses them: {}", reasons.replace("services.json:1: ", "a service or check: ")),
-            )
+            let named = lines.iter().zip(1..).fold(reasons, |reasons, (line, number)| {
+                reasons.replace(&format!("services.json:{number}: "), &format!("{}: ", line.subject))
+            });
+            MigrationImpact::BlocksPrepare.into_finding(FINDING_SUBJECT, format!("konsuld refuses them: {named}"))
         })),
     }
 }
 
+/// A line of the file that konsuld checks.
+struct DefinitionLine {
+    text: String,
+    /// Replaces the line's number in an error, because the user does not have this file.
+    subject: String,
+}
+
+/// Returns the file with the services and checks, each on a line of its own.
+fn definition_lines(documents: &[ConfigSource]) -> Vec<DefinitionLine> {
+    let content = definitions::services_file_content(documents);
+    let between = |text: &str| DefinitionLine { text: text.to_owned(), subject: "a service or check".to_owned() };
+    let mut lines = Vec::new();
+    for (opening, [list, kind]) in
+        [(r#"{"services": ["#, ["services", "service"]), (r#"], "checks": ["#, ["checks", "check"])]
+    {
+        lines.push(between(opening));
+        for (at, definition) in content[list].as_array().into_iter().flatten().enumerate() {
+            let name = definition["id"].as_str().or(definition["name"].as_str()).unwrap_or("without a name");
+            let defines_it = |document: &&[ConfigSource]| {
+                definitions::definition_blocks(document, [list, kind])
+                    .into_iter()
+                    .any(|block| definitions::name(block) == name)
+            };
+            let origin = documents.chunks(1).rfind(defines_it).map(|document| format!(" in {}", document[0].origin));
+            let comma = if at == 0 { "" } else { "," };
+            let subject = format!("{kind} {name}{}", origin.unwrap_or_default());
+            lines.push(DefinitionLine { text: format!("{comma}{definition}"), subject });
+        }
+    }
+    lines.push(between("]}"));
+    lines
+}
+
 /// Returns the reasons why konsuld refuses this configuration, or a file with these services.
-pub(crate) fn config_errors(mut config: KonsulToml, services: &serde_json::Value) -> anyhow::Result<Option<String>> {
+pub(crate) fn config_errors(mut config: KonsulToml, services: &str) -> anyhow::Result<Option<String>> {
     // Checks may have secrets.
     let dir = private_dir_in(&std::env::temp_dir())?;
     let shown = dir.path().display().to_string();
     config.set("agent.services_dir", shown.as_str(), "this check");
     // The owner of an existing data directory would count as the user of the service.
     config.set("storage.data_dir", format!("{shown}/data").as_str(), "this check");
-    for (name, content) in [("settings", config.to_toml()), ("services.json", services.to_string())] {
+    for (name, content) in [("settings", config.to_toml()), ("services.json", services.to_owned())] {
         #[expect(clippy::disallowed_methods, reason = "the file is only checked, and then deleted")]
         fs::write(dir.path().join(name), content).with_context(|| format!("write {shown}/{name}"))?;
     }

@@ -108,7 +108,8 @@ fn daemon_rejection_reason(content: &Value) -> anyhow::Result<Option<String>> {
     let mut config = KonsulToml::default();
     // The name of the host need not be valid.
     config.set("node.name", "draft", "this check");
-    Ok(validation::config_errors(config, content)?.map(|why| why.replace("konsuld: services.json:1: ", "")))
+    Ok(validation::config_errors(config, &content.to_string())?
+        .map(|why| why.replace("konsuld: services.json:1: ", "")))
 }
 
 /// Returns the content that the daemon accepts, and the mistakes. A refused definition keeps the form that it has in `previous`.
