@@ -52,7 +52,6 @@ install_on() {
 configure_backups() {
   use_bucket "$1"
   echo "KONSUL_BACKUP_OPTIONS=--recipient $(age-keygen -y "$HOSTS_DIR/konsul-backup.key")" >>"$HOSTS_DIR/$1/root/etc/konsul/backup.conf"
-  on "$1" chmod 600 /etc/konsul/backup.conf
 }
 
 serve_web() {

@@ -47,9 +47,8 @@ doctor_is_content() {
   for n in 1 2 3; do
     install "$(command -v age)" "$HOSTS_DIR/$n/root/usr/bin/"
     on "$n" tee --append /etc/konsul/backup.conf <<<"KONSUL_BACKUP_OPTIONS=--recipient $recipient"
-    documented "$n" "sudo chmod 600 /etc/konsul/backup.conf"
     on "$n" tee --append /etc/konsul/konsul.toml <<<$'[https]\n'"$listen"
-    on "$n" sh -c "systemctl daemon-reload; systemctl stop konsul.service 'konsul-*.socket'; systemctl start konsul"
+    on "$n" systemctl restart konsul
     wait_until "the cluster is healthy" 60 is_well
   done
   for n in 1 2 3; do

@@ -175,7 +175,7 @@ make_rpm() {
   # shellcheck disable=SC2016 # a script
   on "$leader" install /dev/stdin /usr/sbin/sendmail <<<'#!/bin/sh
 cat >"$STATE_DIRECTORY/mail"'
-  documented "$leader" "sudo chmod 600 /etc/konsul/backup.conf"
+  [[ $(on "$leader" stat --format=%a /etc/konsul/backup.conf) == 600 ]]
   documented "$leader" "sudo systemctl restart konsul-archive konsul-notify"
   documented "$leader" "sudo konsulctl notify --test"
   on "$leader" grep ops@example.net /var/lib/konsul-notify/mail
@@ -269,16 +269,10 @@ END
 
 @test "documents: a changed address applies after a restart" {
   as_alice 2 "sudo sed --in-place 's/^listen = .*/listen = [\"127.0.0.1:8500\", \"10.77.0.2:8500\"]/' /etc/konsul/konsul.toml"
-  documented 2 "systemctl daemon-reload; systemctl stop konsul.service 'konsul-*.socket'; systemctl start konsul" \
-    "sudo sh -c \"systemctl daemon-reload; systemctl stop konsul.service 'konsul-*.socket'; systemctl start konsul\""
+  documented 2 "systemctl restart konsul" "sudo systemctl restart konsul"
   wait_until "the cluster is healthy" 60 is_well
   [[ $(as_alice 1 "konsulctl --server http://10.77.0.2:8500 kv get color") == blue ]]
-  local before
-  before=$(pid_of 2)
   documented 2 "konsulctl cluster can-restart"
-  documented 2 "systemctl restart konsul" "sudo systemctl restart konsul"
-  has_other_pid 2 "$before"
-  wait_until "the cluster is healthy" 60 is_well
 }
 
 @test "documents: an upgrade keeps an edited configuration" {
@@ -358,6 +352,7 @@ END
   is_on 3
   on 3 getent passwd konsul
   [[ $(on 3 stat --format='%U %G %a' /var/lib/konsul) == "konsul konsul 700" ]]
+  [[ $(on 3 stat --format='%U %a' /etc/konsul/backup.conf) == "root 600" ]]
   wait_until "host 3 answers" 20 is_alive 3
   on 3 konsulctl cluster init
   wait_until "host 3 leads" 30 on 3 konsulctl kv put color red
