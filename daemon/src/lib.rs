@@ -37,5 +37,6 @@ pub mod upstream;
 
 // The lower floors are a crate of their own.
 pub use konsul_replication::{
-    clock, durable, memory_limit, peer, raft, raft_types, storage, systemd, tasks, telemetry, text_file, tls, watch,
+    clock, durable, memory_limit, peer, raft, raft_types, requester, storage, systemd, tasks, telemetry, text_file,
+    tls, watch,
 };

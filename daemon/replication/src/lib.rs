@@ -17,6 +17,7 @@ pub mod metrics;
 pub mod peer;
 pub mod raft;
 pub mod raft_types;
+pub mod requester;
 pub mod storage;
 pub mod systemd;
 pub mod tasks;

@@ -12,6 +12,7 @@ use crate::cluster::agent_entry::AgentIdentity;
 use crate::cluster::datacenter::Datacenter;
 use crate::cluster::local_address;
 use crate::metrics::DifferenceMetrics;
+use crate::requester::Requester;
 use crate::telemetry::chain;
 use crate::upstream::difference::{Budget, DifferenceReceiver, Exchange, RequestKey, is_difference};
 use crate::upstream::{self, Upstream, UpstreamError, channel_failure};
@@ -455,7 +456,10 @@ impl Catalog for RemoteCatalog {
             let mut request = upstream::build_request(Method::PUT, &path, command).expect("the path is valid");
             let exchange = self.offer_difference(&mut request);
             let began = Instant::now();
-            let response = self.send(request).await?;
+            let requester = Requester::current();
+            let response = requester.unless_given_up(Box::pin(self.send(request))).await;
+            let response = response.ok_or_else(|| unknown_outcome_error(began.elapsed()))??;
+            requester.mark_started();
             let index = index(&response).map_err(|error| CatalogError::Unavailable(error.into()))?;
             // The change was made, but this host cannot show it yet.
             let rows =

@@ -32,6 +32,7 @@ const FLOORS: [&[&str]; 14] = [
         "go_format",
         "jwt",
         "memory_limit",
+        "requester",
         "shutdown",
         "standby",
         "systemd",

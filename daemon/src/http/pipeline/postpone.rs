@@ -17,6 +17,7 @@ use crate::http::proxy::relay::has_leader;
 use crate::http::refusal_log;
 use crate::http::routes::agent::change;
 use crate::raft::Consistency;
+use crate::requester::Requester;
 use crate::telemetry::chain;
 use crate::upstream::{self, Connectivity};
 use bytes::Bytes;
@@ -144,6 +145,9 @@ async fn apply_or_queue_body(node: &impl HostChangeBackend, request: &ApiRequest
         .iter()
         .flat_map(RequestedChange::checks)
         .try_for_each(|check| node.context().host_checks.require_runnable(check))?;
+    if Requester::current().has_given_up() {
+        return Err(ApiError::given_up());
+    }
     let token = permissions::non_anonymous_token(&request.query, request.headers);
     let token = token.map(|token| String::from_utf8_lossy(token).into_owned());
     let is_local = matches!(request.client, Client::AdminSocket(_));

@@ -260,6 +260,10 @@ impl ApiError {
         ApiError::StatusAndText { status: StatusCode::GATEWAY_TIMEOUT, text: text.into() }
     }
 
+    pub(crate) fn given_up() -> ApiError {
+        ApiError::timed_out("the request was not started, because its client has left")
+    }
+
     /// The node is in no cluster yet, or not connected to it, so it can answer hardly any request.
     pub(crate) fn no_cluster(text: impl Into<Cow<'static, str>>) -> ApiError {
         ApiError::StatusAndText { status: StatusCode::SERVICE_UNAVAILABLE, text: text.into() }

@@ -1,22 +1,30 @@
 //! Finds out whether the client of a write still waits for its response.
 //!
-//! A request stays in the kernel while the daemon is stopped or frozen. If its client has given up meanwhile, it may have written newer
-//! values through another host, which the request must not replace.
+//! A request stays in the kernel while the daemon is stopped or frozen, and in the daemon while there is no leader. If its client has given
+//! up meanwhile, it may have written newer values through another host, which the request must not replace.
 //!
 //! TCP does not distinguish a client that has closed its connection from one that has only closed its sending side, until data is sent
 //! to it: the first resets the connection. So such a client gets one byte of urgent data, which its kernel keeps out of the response.
 
+use crate::requester::Requester;
+use konsul_api::sync::lock;
 use nix::libc;
-use rustix::io::Errno;
+use rustix::io::{Errno, ioctl_fionread};
 use rustix::net::{SendFlags, send};
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
+use std::pin::{Pin, pin};
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::net::{TcpStream, UnixStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::server::TlsStream;
 
 /// A younger request has not waited. It is started even if its client has left at once, as scripts do that need no response.
-const WAITED_MS_MIN: u32 = 250;
+pub(super) const WAITED_THRESHOLD: Duration = Duration::from_millis(250);
+/// How often the connection of an older request is inspected. Reading from it would take the body away from the handler.
+const PRESENCE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// For this time after a probe, no other one is sent. It would turn the first into normal data if the client has not read that far.
+const PROBE_VALIDITY: Duration = Duration::from_secs(1);
 /// A larger body may not fit into the kernel's buffer. The end of the connection then still waits behind it, on the client's host.
 pub(super) const BUFFERED_BODY_BYTES_MAX: u64 = 32 << 10;
 /// A client whose host does not acknowledge the probe within this time counts as gone.
@@ -49,6 +57,17 @@ impl ClientSocket for TlsStream<TcpStream> {
     }
 }
 
+/// A connection whose socket may be behind a lock.
+pub(super) trait LendSocket {
+    fn with_socket<T>(&self, inspect: impl FnOnce(BorrowedFd<'_>) -> T) -> T;
+}
+
+impl LendSocket for BorrowedFd<'_> {
+    fn with_socket<T>(&self, inspect: impl FnOnce(BorrowedFd<'_>) -> T) -> T {
+        inspect(*self)
+    }
+}
+
 /// The state of a client, as far as the kernel knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {
@@ -58,46 +77,96 @@ pub(super) enum Presence {
 }
 
 impl Presence {
-    /// `is_body_buffered`: the whole request fits into the kernel's buffer.
-    pub(super) fn of(socket: BorrowedFd<'_>, is_body_buffered: bool) -> Presence {
-        let Some(tcp) = TcpInfo::of(socket) else {
-            // A Unix socket knows whether its peer still reads.
-            let is_closed = send(socket, &[], SendFlags::NOSIGNAL | SendFlags::DONTWAIT) == Err(Errno::PIPE);
-            return if is_closed { Presence::Gone } else { Presence::Waiting };
-        };
-        match tcp.state {
-            _ if tcp.last_data_received_ms < WAITED_MS_MIN => Presence::Waiting,
-            TCP_CLOSE => Presence::Gone,
-            TCP_CLOSE_WAIT => Presence::Unknown,
-            _ if is_body_buffered => Presence::Waiting,
-            _ => Presence::Unknown,
+    /// Returns the state of a client whose request begins now. `is_body_buffered`: the whole request fits into the kernel's buffer.
+    pub(super) fn at_start(socket: BorrowedFd<'_>, is_body_buffered: bool) -> Presence {
+        match TcpInfo::of(socket) {
+            None => Presence::on_unix_socket(socket),
+            Some(tcp) if !tcp.has_data_waited() => Presence::Waiting,
+            Some(tcp) => match tcp.presence() {
+                Presence::Waiting if !is_body_buffered => Presence::Unknown,
+                presence => presence,
+            },
+        }
+    }
+
+    fn while_waiting(socket: BorrowedFd<'_>) -> Presence {
+        TcpInfo::of(socket).map_or_else(|| Presence::on_unix_socket(socket), |tcp| tcp.presence())
+    }
+
+    /// A Unix socket knows whether its peer still reads.
+    fn on_unix_socket(socket: BorrowedFd<'_>) -> Presence {
+        let is_closed = send(socket, &[], SendFlags::NOSIGNAL | SendFlags::DONTWAIT) == Err(Errno::PIPE);
+        if is_closed { Presence::Gone } else { Presence::Waiting }
+    }
+
+    /// Returns what the client's host has answered to the probe so far.
+    fn after_probe(socket: BorrowedFd<'_>) -> Presence {
+        match TcpInfo::of(socket) {
+            Some(TcpInfo { state: TCP_CLOSE, .. }) | None => Presence::Gone,
+            Some(TcpInfo { unacknowledged: 0, .. }) => Presence::Waiting,
+            Some(_) => Presence::Unknown,
         }
     }
 }
 
-/// Sends the probe to a client whose presence is unknown. It is a line break, in case a firewall turns it into normal data.
-pub(super) fn send_probe(socket: BorrowedFd<'_>) {
-    // After an error, the state of the connection decides.
-    send(socket, b"\n", SendFlags::OOB | SendFlags::NOSIGNAL | SendFlags::DONTWAIT).unwrap_or_default();
+/// Probes the client of one connection.
+#[derive(Default)]
+pub(super) struct ClientProbe {
+    acknowledged_at: Mutex<Option<Instant>>,
 }
 
-/// Returns what the client's host has answered to the probe so far.
-pub(super) fn probe_result(socket: BorrowedFd<'_>) -> Presence {
-    match TcpInfo::of(socket) {
-        Some(TcpInfo { state: TCP_CLOSE, .. }) | None => Presence::Gone,
-        Some(TcpInfo { unacknowledged: 0, .. }) => Presence::Waiting,
-        Some(_) => Presence::Unknown,
+impl ClientProbe {
+    /// Returns whether the client waits for a response. `presence`: what the kernel knows without a probe.
+    pub(super) async fn is_waiting(&self, client: &impl LendSocket, presence: Presence) -> bool {
+        match presence {
+            Presence::Waiting => true,
+            Presence::Gone => false,
+            Presence::Unknown if lock(&self.acknowledged_at).is_some_and(|at| at.elapsed() < PROBE_VALIDITY) => true,
+            Presence::Unknown => {
+                let is_waiting = Box::pin(is_probe_acknowledged(client)).await;
+                *lock(&self.acknowledged_at) = is_waiting.then(Instant::now);
+                is_waiting
+            }
+        }
+    }
+
+    /// Runs a write, and tells it if its client gives up.
+    pub(super) async fn watch_write<T>(&self, client: &impl LendSocket, write: Pin<&mut impl Future<Output = T>>) -> T {
+        let requester = Requester::waiting();
+        let mut write = pin!(requester.clone().scope(write));
+        let watching = async {
+            sleep(WAITED_THRESHOLD).await;
+            while !requester.is_started() {
+                if !self.is_waiting(client, client.with_socket(Presence::while_waiting)).await {
+                    return requester.give_up();
+                }
+                sleep(PRESENCE_POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = watching => write.await,
+            response = &mut write => response,
+        }
     }
 }
 
-/// Polls [`probe_result`], because the kernel reports no acknowledgement as an event.
-pub(super) async fn is_probe_acknowledged(result: impl Fn() -> Presence) -> bool {
+/// Sends the probe, which is a line break, in case a firewall turns it into normal data. The kernel reports no acknowledgement as an event.
+async fn is_probe_acknowledged(client: &impl LendSocket) -> bool {
+    let flags = SendFlags::OOB | SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
+    // After an error, the state of the connection decides.
+    client.with_socket(|socket| send(socket, b"\n", flags)).unwrap_or_default();
     let answered = async {
-        while result() == Presence::Unknown {
+        while client.with_socket(Presence::after_probe) == Presence::Unknown {
             sleep(PROBE_POLL_INTERVAL).await;
         }
     };
-    timeout(PROBE_TIMEOUT, answered).await.is_ok() && result() == Presence::Waiting
+    timeout(PROBE_TIMEOUT, answered).await.is_ok() && client.with_socket(Presence::after_probe) == Presence::Waiting
+}
+
+/// Returns whether unread data has waited in the kernel. More may then wait on the sender's host.
+pub(super) fn has_backlog(socket: BorrowedFd<'_>) -> bool {
+    TcpInfo::of(socket).is_some_and(|tcp| tcp.has_data_waited()) && ioctl_fionread(socket).is_ok_and(|bytes| bytes > 0)
 }
 
 /// The beginning of Linux's `struct tcp_info`, which only grows at its end.
@@ -113,6 +182,18 @@ struct TcpInfo {
 }
 
 impl TcpInfo {
+    fn has_data_waited(&self) -> bool {
+        Duration::from_millis(self.last_data_received_ms.into()) >= WAITED_THRESHOLD
+    }
+
+    fn presence(&self) -> Presence {
+        match self.state {
+            TCP_CLOSE => Presence::Gone,
+            TCP_CLOSE_WAIT => Presence::Unknown,
+            _ => Presence::Waiting,
+        }
+    }
+
     /// Returns `None` for a socket of another protocol.
     fn of(socket: BorrowedFd<'_>) -> Option<TcpInfo> {
         let mut info = TcpInfo::default();

@@ -12,7 +12,7 @@
 //! `PUT`, a supported path, and no headers about the connection. The pipeline produces the responses, as for all requests. This module does
 //! not depend on keys, consistency or rate limits.
 
-use super::abandoned::Presence;
+use super::abandoned::{ClientProbe, Presence};
 use super::direct_stream::{DirectStream, SendTimeout};
 use super::{AllowedRequests, Server, half_close};
 use crate::http::protocol::body::Body;
@@ -104,7 +104,7 @@ pub(super) async fn serve<W: DirectStream>(
             return ServeOutcome::HandOff(stream, unread.freeze());
         };
         // The other path finds out whether the client has given up.
-        if parts.method == Method::PUT && Presence::of(stream.socket(), true) != Presence::Waiting {
+        if parts.method == Method::PUT && Presence::at_start(stream.socket(), true) != Presence::Waiting {
             return ServeOutcome::HandOff(stream, unread.freeze());
         }
         unread.advance(head_bytes);
@@ -141,7 +141,13 @@ async fn await_response(
 ) -> Option<Response<Body>> {
     let reply = pipeline::handle_buffered(server.node(), &server.metrics, client, parts, body);
     tokio::pin!(reply);
-    let (mut is_open, is_write) = (true, parts.method == Method::PUT);
+    if parts.method == Method::PUT {
+        let socket = stream.socket();
+        let watched = async { ClientProbe::default().watch_write(&socket, reply).await };
+        // On the heap, so that the future of an idle watcher stays small.
+        return Box::pin(server.force_close.run_until_cancelled(watched)).await;
+    }
+    let mut is_open = true;
     loop {
         tokio::select! {
             // The response is polled first, because most are ready at once.
@@ -150,7 +156,7 @@ async fn await_response(
             ready = stream.readable(), if is_open && unread.len() < READ_AHEAD_BYTES_MAX => {
                 let came = ready.and_then(|()| stream.read_available(unread));
                 match came {
-                    Ok(0) if !is_write && half_close::is_blocking_query(&parts.uri) => return Some(Box::pin(half_close::respond_after_close(reply)).await),
+                    Ok(0) if half_close::is_blocking_query(&parts.uri) => return Some(Box::pin(half_close::respond_after_close(reply)).await),
                     Ok(0) => is_open = false,
                     Ok(_) => {
                         let Some(host) = client.agent().filter(|_| unread == HEARTBEAT_LINE) else { continue };
@@ -164,8 +170,6 @@ async fn await_response(
                         stream.write_all(PROCESSING_RESPONSE, &mut timeout).await.ok()?;
                     }
                     Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                    // A write is completed without its client.
-                    Err(_) if is_write => is_open = false,
                     Err(_) => return None,
                 }
             }

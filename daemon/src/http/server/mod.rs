@@ -29,7 +29,7 @@ use crate::metrics::RefusalCounters;
 use crate::peer::AgentConnection;
 use crate::tasks::TaskTracker;
 use crate::tls::ApiServerTls;
-use abandoned::{BUFFERED_BODY_BYTES_MAX, ClientSocket};
+use abandoned::{BUFFERED_BODY_BYTES_MAX, ClientProbe, ClientSocket, LendSocket as _, Presence};
 use admission::{ConnectionLimiter, ConnectionSlot, LimitReached};
 use bytes::Bytes;
 use direct::ServeOutcome;
@@ -44,6 +44,7 @@ use shared_stream::SharedStream;
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -439,6 +440,7 @@ struct RequestHandler<'c, S> {
     allowed_requests: AllowedRequests,
     /// Whether a part of the last request's body may be unread.
     has_unread_body: AtomicBool,
+    probe: ClientProbe,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
@@ -446,10 +448,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
         let _answering = self.head_timer.begin_request();
         let _busy = self.stream.begin_request().await;
         let is_body_buffered = request.body().size_hint().upper().is_some_and(|bytes| bytes <= BUFFERED_BODY_BYTES_MAX);
-        if !request.method().is_safe() && !self.stream.is_client_waiting(is_body_buffered).await {
+        let is_write = !request.method().is_safe();
+        let presence = || self.stream.with_socket(|socket| Presence::at_start(socket, is_body_buffered));
+        if is_write && !self.probe.is_waiting(self.stream, presence()).await {
             tracing::debug!(client = %self.client, "a request was not started, because its client has given up");
-            let mut response =
-                ApiError::timed_out("the request was not started, because its client has left").to_response(false);
+            let mut response = ApiError::given_up().to_response(false);
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             return response;
         }
@@ -459,9 +462,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
         // Reading the body would ask the client to send it.
         let waits_to_send = request.headers().contains_key(EXPECT);
         let rest = has_body.then(UnreadBody::default);
-        let reply = pipeline::handle(self.server.node(), &self.server.metrics, self.client, request, rest.clone());
-        let mut response =
-            if may_wait { half_close::respond_while_connected(reply, self.stream.closed()).await } else { reply.await };
+        let reply =
+            pin!(pipeline::handle(self.server.node(), &self.server.metrics, self.client, request, rest.clone()));
+        let mut response = if is_write {
+            self.probe.watch_write(self.stream, reply).await
+        } else if may_wait {
+            half_close::respond_while_connected(reply, self.stream.closed()).await
+        } else {
+            reply.await
+        };
         // The body of a refused request may still be on its way. The next request on this connection begins after it.
         let is_unread = match rest.and_then(|rest| rest.take()) {
             Some(rest) => waits_to_send || !Box::pin(upload::drain_body(rest)).await,
@@ -495,6 +504,7 @@ async fn serve_connection<S>(
         head_timer: &clock,
         allowed_requests,
         has_unread_body: AtomicBool::new(false),
+        probe: ClientProbe::default(),
     };
     let service = service_fn(|request| {
         let allowed_requests = &allowed_requests;

@@ -1,12 +1,13 @@
 //! A connection that the HTTP library serves, shared with the request that is being answered, so that the request can detect whether
 //! the client has disconnected. This module does not depend on HTTP.
 
-use crate::http::server::abandoned::{self, ClientSocket, Presence};
+use crate::http::server::abandoned::{ClientSocket, LendSocket};
 use crate::http::server::admission::ConnectionActivity;
 use bytes::{Buf as _, BytesMut};
 use konsul_api::sync::lock;
 use std::future::poll_fn;
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
@@ -24,8 +25,6 @@ const LINGER_BYTES_MAX: usize = 64 * 1024 * 1024;
 const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Reading unwanted input ends when the client has sent nothing for this time.
 const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// For this time, one probe also counts for the requests that were sent together with its own.
-const PROBE_VALIDITY: Duration = Duration::from_secs(1);
 
 /// A handle to the connection. All clones refer to the same one.
 pub(crate) struct SharedStream<S> {
@@ -39,8 +38,6 @@ struct StreamState<S> {
     read_ahead: BytesMut,
     /// Whether a part of a response may not have been accepted by the kernel yet.
     is_sending: bool,
-    /// When the client has last acknowledged a probe.
-    probed_at: Option<Instant>,
 }
 
 /// As long as this value exists, a request is in progress.
@@ -62,7 +59,7 @@ impl<S> Clone for SharedStream<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> SharedStream<S> {
     pub(crate) fn new(stream: S, activity: Arc<ConnectionActivity>) -> SharedStream<S> {
-        let state = StreamState { stream, read_ahead: BytesMut::new(), is_sending: false, probed_at: None };
+        let state = StreamState { stream, read_ahead: BytesMut::new(), is_sending: false };
         SharedStream { state: Arc::new(Mutex::new(state)), activity }
     }
 
@@ -94,26 +91,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SharedStream<S> {
     }
 }
 
-impl<S> SharedStream<S> {
-    /// Returns whether the client of the request that begins now waits for the response.
-    pub(super) async fn is_client_waiting(&self, is_body_buffered: bool) -> bool
-    where
-        S: ClientSocket,
-    {
-        {
-            let state = lock(&self.state);
-            match Presence::of(state.stream.socket(), is_body_buffered) {
-                Presence::Waiting => return true,
-                Presence::Gone => return false,
-                // A second probe would turn the first into normal data if the client has not read that far.
-                Presence::Unknown if state.probed_at.is_some_and(|at| at.elapsed() < PROBE_VALIDITY) => return true,
-                Presence::Unknown => abandoned::send_probe(state.stream.socket()),
-            }
-        }
-        let result = || abandoned::probe_result(lock(&self.state).stream.socket());
-        let is_waiting = Box::pin(abandoned::is_probe_acknowledged(result)).await;
-        lock(&self.state).probed_at = is_waiting.then(Instant::now);
-        is_waiting
+impl<S: ClientSocket> LendSocket for SharedStream<S> {
+    fn with_socket<T>(&self, inspect: impl FnOnce(BorrowedFd<'_>) -> T) -> T {
+        inspect(lock(&self.state).stream.socket())
     }
 }
 

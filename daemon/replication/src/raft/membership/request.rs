@@ -17,6 +17,7 @@ use super::learners::RecordWriteError;
 use super::removal_guard::{self, Voter};
 use super::transfer::TransferError;
 use crate::peer::CallError;
+use crate::requester::Requester;
 use crate::telemetry::chain;
 use bytes::Bytes;
 use konsul_api::number::to_u64;
@@ -117,6 +118,9 @@ impl Membership {
     ) -> Result<MembershipOutcome, MembershipError> {
         let (started, mut backoff, mut requested) = (Instant::now(), RETRY_BACKOFF_MIN, false);
         loop {
+            if !requested && Requester::current().has_given_up() {
+                return Err(MembershipError::NoLeader { waited_ms: millis(started.elapsed()) });
+            }
             let response = if self.replica.claims_leadership() {
                 Some(self.change_in_own_task(request.clone()).await)
             } else {
@@ -124,6 +128,7 @@ impl Membership {
             };
             match response {
                 Some(Ok(Ok(done))) => {
+                    Requester::current().mark_started();
                     self.depart_if_removed(&request, &done);
                     return Ok(done);
                 }

@@ -12,9 +12,11 @@ use super::super::messages::{Committed, NotCommitted};
 use super::super::timer::sleep_precisely;
 use super::AttemptResult;
 use super::budget::{BudgetReservation, GROUPABLE_BYTES_MAX};
+use crate::requester::Requester;
 use crate::telemetry::trace::Parent;
 use bytes::Bytes;
 use konsul_api::sync::lock;
+use konsul_api::time::millis;
 use konsul_state::{Command, Outcome, groupable_commands, grows_state, lacks_acl_check};
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -65,6 +67,7 @@ pub(super) struct Submission {
     _reservation: BudgetReservation,
     /// Whether a follower sent the commands.
     pub(super) is_forwarded: bool,
+    requester: Requester,
     reply: oneshot::Sender<AttemptResult>,
 }
 
@@ -110,6 +113,7 @@ impl Submission {
                 trace_parents,
                 _reservation: share,
                 is_forwarded,
+                requester: Requester::current(),
                 reply,
             },
             answered,
@@ -169,7 +173,7 @@ impl CommandGrouper {
         }
         self.window.wait(|| lock(&self.state).waiting.len(), sleep_precisely).await;
         lock(&self.state).is_gathering = false;
-        self.take_next_group()
+        self.take_next_group().map(refuse_given_up)
     }
 
     /// Notes that a group of this many members ends.
@@ -219,6 +223,15 @@ pub(super) fn refuse_forwarded(members: Vec<Submission>) -> Vec<Submission> {
     let (forwarded, own): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.is_forwarded);
     forwarded.into_iter().for_each(|member| member.reply(AttemptResult::NotAppended));
     own
+}
+
+/// Refuses the commands whose clients have given up, and returns the others.
+fn refuse_given_up(mut members: Vec<Submission>) -> Vec<Submission> {
+    for member in members.extract_if(.., |member| member.requester.has_given_up()) {
+        let waited_ms = millis(member.proposed_at.elapsed());
+        member.reply(AttemptResult::Done(Err(NotCommitted::NoLeader { waited_ms })));
+    }
+    members
 }
 
 /// Splits a group that was refused because it makes the state larger: the commands that do not could be accepted alone.

@@ -15,6 +15,7 @@ use super::messages::{Committed, NotCommitted, PeerRefusal, PeerResponse, PeerRe
 use super::replica::{Peer, RETRY_BACKOFF_MIN, Replica};
 use crate::peer::CallError;
 use crate::raft_types::{EncodedCommand as LogPayload, TypeConfig};
+use crate::requester::Requester;
 use crate::storage::AclEnforcement;
 use crate::telemetry::trace::{self, Parent, SpanKind};
 use attempt::{committed_result, failure_label};
@@ -162,6 +163,9 @@ impl Proposer {
             let groupable = may_share && bytes <= GROUPABLE_BYTES_MAX;
             self.propose_encoded(Bytes::from(command), groupable, trace::current()).await
         };
+        if !matches!(result, Err(NotCommitted::NoLeader { .. })) {
+            Requester::current().mark_started();
+        }
         let metrics = &self.replica.metrics.raft;
         match &result {
             Ok(_) => metrics.applied_commands.count_command(label),
@@ -193,7 +197,7 @@ impl Proposer {
         let (reply, answered) = oneshot::channel();
         let this = self.clone();
         let proposed = async move { drop(reply.send(this.propose_alone(command, share, part_of).await)) };
-        self.replica.tasks.spawn_for_clients(proposed);
+        self.replica.tasks.spawn_for_clients(Requester::current().scope(proposed));
         answered.await.unwrap_or(Err(NotCommitted::OutcomeUnknown { waited_ms: 0 }))
     }
 
@@ -205,17 +209,17 @@ impl Proposer {
     ) -> Result<Committed, NotCommitted> {
         let started = Instant::now();
         let mut backoff = RETRY_BACKOFF_MIN;
-        loop {
+        while !Requester::current().has_given_up() {
             let leads = self.replica.claims_leadership();
             if let AttemptResult::Done(result) = Box::pin(self.try_propose(&command, part_of.as_slice(), leads)).await {
                 return result;
             }
-            let waited = started.elapsed();
-            if waited >= self.replica.leader_wait_max() {
-                return Err(NotCommitted::NoLeader { waited_ms: millis(waited) });
+            if started.elapsed() >= self.replica.leader_wait_max() {
+                break;
             }
             self.replica.leadership.back_off(&mut backoff).await;
         }
+        Err(NotCommitted::NoLeader { waited_ms: millis(started.elapsed()) })
     }
 
     /// Makes one attempt, on the node that leads. `leads`: whether that is this node.

@@ -6,6 +6,7 @@ use crate::http::permissions::ClientProposer;
 use crate::http::protocol::error::ApiError;
 use crate::http::workers::Workers;
 use crate::raft::{Committed, Consensus, Consistency, NotCommitted};
+use crate::requester::Requester;
 use konsul_state::{DeletionTarget, KeepHistory, KvBatch, KvWrite, Proposal, STEP_KEYS_MAX};
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ pub(crate) async fn delete(context: &MemberContext, request: &ApiRequest<'_>, pr
         has_deleted_keys: false,
     };
     // Runs in its own task, so that a client that disconnects does not leave half of the tree behind.
-    let deleting = context.tasks.spawn(steps.run());
+    let deleting = context.tasks.spawn(Requester::current().scope(steps.run()));
     deleting.await?
 }
 

@@ -13,6 +13,7 @@ use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::issuer::Issuer;
 use crate::raft::Consensus;
+use crate::requester::Requester;
 use crate::tasks::TaskTracker;
 use crate::telemetry::chain;
 
@@ -28,7 +29,7 @@ pub(crate) async fn run_audited<T: Send + 'static>(
     operation: AuditedOperation,
     restore: impl Future<Output = Result<T, RestoreFailure>> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let restore = Box::pin(restore);
+    let restore = Box::pin(Requester::current().scope(restore));
     let restoring = context.tasks.spawn(async move {
         let done = restore.await;
         let is_unknown = done.as_ref().is_err_and(|failure| failure.changes.may_have_replaced_keys());
