@@ -192,11 +192,14 @@ reconnect() { ip -n "$SWITCH" link set "p$1" master br0; }
 }
 
 @test "HAProxy keeps its servers while konsuld is down on its host" {
+  # A run that lost its daemon with the lock in hand would keep that lock from the other hosts, whose periods a later test counts.
+  on 1 systemctl stop report.timer
+  wait_until "host 1 runs no job" 30 eval '! on 1 systemctl is-active konsul-once@report'
   on 1 systemctl stop konsul.service 'konsul-*.socket'
   # By default, it would drop them after 30 s.
   sleep 35
   run on 1 curl --fail http://localhost:8081/
-  on 1 systemctl start konsul
+  on 1 systemctl start konsul report.timer
   [[ $status == 0 ]]
   wait_until "everything works" 60 headline_is "Everything works"
 }

@@ -22,6 +22,8 @@ lock_index() { on 1 konsulctl kv get "konsul/locks/$1" --json | jq --exit-status
 
 signal_servers() { on "$1" pkill --signal "$2" --exact serve; }
 
+has_output() { admin_get "health/node/n$1" | grep --fixed-strings -- "$2"; }
+
 has_setting() { [[ $(on "$1" cat /etc/worker/settings/mode) == "$2" ]]; }
 
 # A service that ends earlier has failed to start.
@@ -106,7 +108,8 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   wait_until "the services have moved" 60 eval '[[ $(property $STANDBY ActiveState worker sysv) == active ]]'
   # Beyond a second grace period. The checks of the first host have then been critical for more than a minute.
   sleep 40
-  ! everything_works || false
+  # As a standby, the same check has failed with a refused connection.
+  problem_has worker "500 "
   event
   for n in 2 3; do on $n rm /run/sick; done
   serves_within 5 $STANDBY
@@ -143,7 +146,7 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   signal_servers $ACTIVE KILL
   sleep 30
   (($(on $ACTIVE journalctl --unit=worker --since="@$since" | grep --count ': broken$') <= 4))
-  problem_has worker "the last start has failed"
+  wait_until "the status names the failure" 30 problem_has worker "the last start has failed"
   event
   on $STANDBY rm /etc/broken
   serves_within 50 $STANDBY
@@ -217,6 +220,25 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
   find_pair
   on $STANDBY sh -c 'systemctl revert sysv && systemctl restart sysv'
   [[ $(property $STANDBY ActiveState sysv) == inactive ]]
+}
+
+@test "a host with another key does not start the service, and one without its drop-in is reported" {
+  local drop_in=/usr/local/lib/systemd/system/worker.service.d/lock.conf
+  find_pair
+  put_file $STANDBY /etc/konsul/failover-worker.conf <<<KEY=konsul/locks/typo
+  on $STANDBY systemctl restart worker
+  wait_until "the status names both keys" 30 problem_has worker "key konsul/locks/worker, but KEY is konsul/locks/typo"
+  is_in_dns $ACTIVE worker
+  on $STANDBY sh -c "rm /etc/konsul/failover-worker.conf && systemctl stop worker && mv $drop_in /root/ && systemctl daemon-reload"
+  wait_until "the host is stopped" 30 has_state $STANDBY stopped worker
+  # The watcher would fail the test if both hosts ran the service.
+  on $ACTIVE systemctl stop worker
+  on $STANDBY systemctl start worker
+  wait_until "the status names the drop-in" 10 has_output $STANDBY "worker.service runs without its lock"
+  on $STANDBY sh -c "systemctl stop worker && mv /root/lock.conf $drop_in && systemctl daemon-reload"
+  on $ACTIVE systemctl start worker
+  wait_until "the first host has the service" 30 is_in_dns $ACTIVE worker
+  on $STANDBY systemctl start worker
 }
 
 @test "a key that is deleted during a partition frees no lock, even for a standby that starts afterwards" {

@@ -36,6 +36,8 @@ pub const DEFINITION_ERRORS_CHECK_ID: &str = "_definition_errors";
 
 /// The id of the critical check that a host has from the beginning of an orderly shutdown until it has booted again.
 pub const SHUTDOWN_CHECK_ID: &str = "_shutdown";
+/// The id of the check by which a cluster reports whether a server or an agent is alive.
+pub const LIVENESS_CHECK_ID: &str = "serfHealth";
 
 /// The id of the critical check that a host has during its maintenance.
 pub const NODE_MAINTENANCE_CHECK_ID: &str = "_node_maintenance";

@@ -2,10 +2,10 @@
 //! into its output in the catalog. Both are texts, so a report is a text for people, followed by its values:
 //!
 //! ```text
-//! TEXT [state=WORD unit=NAME cause=REST]
+//! TEXT [state=WORD unit=NAME key=KEY cause=REST]
 //! ```
 //!
-//! `unit` and `cause` are optional. Only [`UnitReport::parse`] reads this, and only it knows the sentences that hosts of 1.0.0 send instead.
+//! All but `state` are optional. Only [`UnitReport::parse`] reads this, and only it knows the sentences that hosts of 1.0.0 send instead.
 
 use std::fmt;
 
@@ -25,6 +25,11 @@ const HOLDER_PREFIXES: [&str; 2] = ["konsul-failover@", "konsul-lock@"];
 /// Returns the service that this unit guards, if it is the holder unit of a standby pair.
 pub fn guarded_service(unit: &str) -> Option<&str> {
     HOLDER_PREFIXES.iter().find_map(|prefix| unit.strip_prefix(prefix))
+}
+
+/// Returns a key in the form that it has in a report, where a space would end it.
+pub fn key_word(key: &str) -> String {
+    key.replace(' ', "%20")
 }
 
 /// The state of a unit, beyond passing or failing.
@@ -82,14 +87,16 @@ pub struct UnitReport<'t> {
     pub state: UnitState,
     /// The name of the unit; empty: the report is that unit's own status line, or comes from a host of 1.0.0.
     pub unit: &'t str,
+    /// The key that an active holder has locked, as a [`key_word`]; empty: unknown.
+    pub key: &'t str,
     /// Why a holder has failed; empty: the text says it.
     pub cause: &'t str,
 }
 
 impl<'t> UnitReport<'t> {
-    /// Creates a report without a unit and a cause.
+    /// Creates a report with no other value than its state.
     pub fn new(state: UnitState, text: &'t str) -> UnitReport<'t> {
-        UnitReport { text, state, unit: "", cause: "" }
+        UnitReport { text, state, unit: "", key: "", cause: "" }
     }
 
     /// Returns `None` for a text without a state, or with one that only a newer version knows.
@@ -101,8 +108,8 @@ impl<'t> UnitReport<'t> {
         let mut values = values.split(' ');
         let word = values.next()?;
         let state = UnitState::ALL.into_iter().find(|state| state.word() == word)?;
-        let unit = values.find_map(|value| value.strip_prefix("unit=")).unwrap_or_default();
-        Some(UnitReport { text, state, unit, cause })
+        let named = |name| values.clone().find_map(|value| value.strip_prefix(name)).unwrap_or_default();
+        Some(UnitReport { text, state, unit: named("unit="), key: named("key="), cause })
     }
 
     /// Reads what a host of 1.0.0 or earlier reports.
@@ -127,6 +134,9 @@ impl fmt::Display for UnitReport<'_> {
         if !self.unit.is_empty() {
             write!(f, " unit={}", self.unit)?;
         }
+        if !self.key.is_empty() {
+            write!(f, " key={}", self.key)?;
+        }
         if !self.cause.is_empty() {
             // A cause may quote the report of another unit.
             write!(f, " cause={}", self.cause.replace(" [state=", " (state="))?;
@@ -150,6 +160,7 @@ mod tests {
         let of_unit = |state| UnitReport { unit: "a.service", ..UnitReport::new(state, "text") };
         for (line, report) in [
             ("text [state=active unit=a.service]", of_unit(UnitState::Active)),
+            ("text [state=active unit=a.service key=a/b]", UnitReport { key: "a/b", ..of_unit(UnitState::Active) }),
             ("text [state=standby unit=a.service]", of_unit(UnitState::Standby)),
             ("text [state=failed unit=a.service]", of_unit(UnitState::Failed)),
             ("text [state=stopped unit=a.service]", of_unit(UnitState::Stopped)),

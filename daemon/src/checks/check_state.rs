@@ -1,7 +1,8 @@
 //! The newest result of one check, and the result that the catalog has.
 //!
 //! A new status is written at once, because clients act on it. New output with the same status waits for some minutes: it changes
-//! with each probe, and each write is an entry in the log of the cluster.
+//! with each probe, and each write is an entry in the log of the cluster. The output of a failed probe is the cause that the status
+//! shows, so it waits only for as long as it has kept changing.
 
 use super::catalog::{Catalog, CatalogError, WriteOutcome};
 use super::critical_time::{CriticalTimer, LeaderPeriod};
@@ -66,6 +67,8 @@ struct StoredResult {
     next_write_at: Option<Instant>,
     /// Whether a write has ended without a response, so that the catalog may have or get another result.
     is_uncertain: bool,
+    /// Since when each probe has failed with another output than the one before.
+    changing_since: Option<Instant>,
 }
 
 fn result_from_row(row: &Row<Check<'_>>) -> CheckResult {
@@ -90,6 +93,7 @@ impl CheckState {
             index: row.modify_index.get(),
             next_write_at: None,
             is_uncertain: false,
+            changing_since: None,
         };
         let state = CheckState {
             id: row.value.id.to_owned(),
@@ -218,6 +222,22 @@ impl CheckState {
         self.client_result_signal.notified().await;
     }
 
+    /// Records the result of a probe. Returns when the catalog has its status.
+    pub(super) async fn report_probe(&self, home: &HostCatalog, found: CheckResult) -> Result<(), CatalogError> {
+        let is_new_cause = found.status == CheckStatus::Critical && found != self.newest_result();
+        self.report_result(home, found).await?;
+        let mut written = self.stored_result.lock().await;
+        // A crash remains the cause, as in `changes_unit_state`.
+        if !is_new_cause || UnitState::of(&written.result.output) == Some(UnitState::Crashed) {
+            written.changing_since = None;
+            return Ok(());
+        }
+        let now = Instant::now();
+        let changing_for = now - *written.changing_since.get_or_insert(now);
+        written.next_write_at = written.next_write_at.map(|due| due.min(now + changing_for));
+        Ok(())
+    }
+
     /// Records a new result. Returns when the catalog has its status.
     pub(super) async fn report_result(&self, home: &HostCatalog, found: CheckResult) -> Result<(), CatalogError> {
         let mut written = self.stored_result.lock().await;
@@ -261,7 +281,7 @@ impl CheckState {
                 "the status of a check changed"
             );
         }
-        *written = StoredResult { result, index: index.get(), next_write_at: None, is_uncertain: false };
+        *written = StoredResult { result, index: index.get(), next_write_at: None, is_uncertain: false, ..*written };
         self.has_pre_reboot_status.store(false, Ordering::Relaxed);
         Ok(())
     }

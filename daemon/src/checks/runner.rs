@@ -80,7 +80,7 @@ impl ProbeResources {
 
     async fn report(&self, state: &CheckState, found: CheckResult) {
         self.metrics.count_run(found.status.api_name());
-        log_failure(state.report_result(&self.host_catalog, found).await);
+        log_failure(state.report_probe(&self.host_catalog, found).await);
     }
 }
 

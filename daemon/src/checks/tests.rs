@@ -211,6 +211,33 @@ async fn a_status_is_written_again_after_an_abandoned_write_of_another_one() {
 }
 
 #[tokio::test]
+async fn a_new_cause_of_a_failure_is_written_at_once_and_one_that_keeps_changing_seldom() {
+    let state = TestCatalog::with_host();
+    let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);
+    running.agent.register_check(&CheckDefinition::parse(br#"{"Name":"a","TTL":"1h"}"#).unwrap()).await.unwrap();
+    running.stop().await;
+    let view = state.scratch.store().view().unwrap();
+    let check = CheckState::new(&view.check("n1", "a").unwrap().unwrap(), Instant::now(), Duration::ZERO);
+    drop(view);
+    let home = HostCatalog { catalog: Arc::clone(&state) as _, node: "n1".into() };
+    tokio::time::pause();
+    let probe = async |output: &str| {
+        check.report_probe(&home, CheckResult::critical(output)).await.unwrap();
+        check.write_results_until(&home, Instant::now() + Duration::from_secs(10)).await;
+        state.status("a").unwrap().1
+    };
+
+    assert_eq!(probe("refused").await, "refused");
+    assert_eq!(probe("refused").await, "refused");
+    assert_eq!(probe("no database").await, "no database");
+    let mut written = std::collections::BTreeSet::new();
+    for second in (0..3600).step_by(10) {
+        written.insert(probe(&format!("no database at {second}")).await);
+    }
+    assert!((10..=20).contains(&written.len()), "{written:?}");
+}
+
+#[tokio::test]
 async fn a_ttl_check_is_critical_when_no_client_reports() {
     let state = TestCatalog::with_host();
     let running = TestAgent::start(&state, MISSING_DIR.as_ref(), ScriptChecks::Off);

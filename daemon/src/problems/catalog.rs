@@ -186,7 +186,9 @@ fn service_problem(service: &FailingService<'_>, total: u64) -> Option<Problem> 
     let standbys = instances.iter().filter(|instance| instance.state == InstanceState::Standby).count();
     let count = to_u64(instances.len() - if is_down { 0 } else { standbys });
     let failing = || instances.iter().filter(|instance| instance.check_output().is_some());
-    let first = match failing().find(|instance| !instance.cause.check.is_of_host) {
+    // An instance that runs, or is starting, explains the state of its service better than one that waits for a lock.
+    let by_own_check = failing().filter(|instance| !instance.cause.check.is_of_host);
+    let first = match by_own_check.min_by_key(|instance| instance.state.is_passive()) {
         Some(first) => first,
         None if is_down => failing().next().or_else(|| instances.first())?,
         None => return None,
@@ -306,6 +308,16 @@ pub(super) mod tests {
             r"on b: sudo journalctl --unit=konsul-failover@a\\x2db.service --unit=a\\x2db.service"
         );
         assert_eq!(journal_step("b", "text [state=failed unit=a;reboot]"), None);
+    }
+
+    #[test]
+    fn during_a_move_the_cause_is_that_of_the_host_that_starts_the_service() {
+        let stopped = CriticalCheck { host: "a", service: "web", id: "holder", output: "stopped [state=stopped]" };
+        let starting = CriticalCheck { host: "b", service: "web", id: "unit", output: "activating (start)" };
+        let state = state_with_checks(&[("a", "web"), ("b", "web")], &[stopped, starting], 0);
+        let found = find(&state.store().view().unwrap(), &[]).unwrap().problems.remove(0);
+        assert_eq!(found.explanation.cause, "activating (start)");
+        assert_eq!(found.hosts, ["b", "a"]);
     }
 
     /// Creates a state with instances, given as host and service, and critical checks since this time.

@@ -278,8 +278,12 @@ impl<'c> Contender<'c> {
         }
         if let Some(standby) = self.standby {
             self.predecessor = Some(Predecessor::of(entry, self.predecessor));
-            // A held key is tried too, because only that shows whether the token may lock it.
-            let may_try = holder.is_some() || standby.may_take(entry.map_or(0, |entry| entry.modify_index)).await;
+            if holder.is_some() {
+                standby.note_held();
+                // A held key is tried too, because only that shows whether the token may lock it.
+                return Ok(None);
+            }
+            let may_try = standby.may_take(entry.map_or(0, |entry| entry.modify_index)).await;
             return Ok((!may_try).then_some(Attempt::NotYet));
         }
         let Some(entry) = entry else { return Ok(self.was_held.then_some(Attempt::Deleted)) };

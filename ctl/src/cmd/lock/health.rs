@@ -8,9 +8,9 @@ use crate::{
 };
 use anyhow::Context as _;
 use konsul_api::{
-    availability::{InstanceFacts, InstanceState},
-    catalog::{Check, Instance, is_maintenance_check},
-    unit_report::{UnitReport, text_of},
+    availability::InstanceState,
+    catalog::{Check, Instance, LIVENESS_CHECK_ID, is_maintenance_check},
+    unit_report::{UnitReport, UnitState, guarded_service, key_word, text_of},
 };
 use std::{cell::OnceCell, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -28,23 +28,33 @@ pub(super) enum Handover {
     HostFailing(String),
     /// A check of the instance is critical. A standby cannot run that check, so the failure has to be recorded.
     InstanceFailing(String),
+    /// Another host runs the service too, under another key.
+    OtherKey(String),
 }
 
 impl Handover {
     pub(super) fn describe(&self) -> &str {
         match self {
             Handover::Maintenance => "the instance is in maintenance",
-            Handover::HostFailing(cause) | Handover::InstanceFailing(cause) => cause,
+            Handover::HostFailing(cause) | Handover::InstanceFailing(cause) | Handover::OtherKey(cause) => cause,
         }
     }
 }
 
 /// The instance on this host.
 pub(super) struct OwnInstance {
-    host: String,
-    service: String,
     /// Its own checks, and those of the host.
     checks: Vec<Check>,
+    /// The states of the instances on other hosts.
+    other_states: Vec<InstanceState>,
+    pub(super) rival: Option<Rival>,
+}
+
+/// A host that runs the service under another key, so that no lock keeps the two apart.
+pub(super) struct Rival {
+    pub(super) description: String,
+    /// Whether its key sorts first. If both hosts have started the service, only the other one stops it.
+    has_precedence: bool,
 }
 
 impl OwnInstance {
@@ -58,6 +68,8 @@ impl OwnInstance {
 pub(super) struct Health<'c> {
     /// The name of the holder unit.
     holder: String,
+    /// Its key, in the form of a report.
+    key: String,
     /// How long the instance may be critical.
     grace: Duration,
     host: OnceCell<String>,
@@ -65,8 +77,8 @@ pub(super) struct Health<'c> {
 }
 
 impl<'c> Health<'c> {
-    pub(super) fn new(holder: String, grace: Duration, client: &'c Client) -> Health<'c> {
-        Health { holder, grace, host: OnceCell::new(), client }
+    pub(super) fn new(holder: String, key: &str, grace: Duration, client: &'c Client) -> Health<'c> {
+        Health { holder, key: key_word(key), grace, host: OnceCell::new(), client }
     }
 
     pub(super) async fn own_instance(&self) -> anyhow::Result<OwnInstance> {
@@ -83,7 +95,31 @@ impl<'c> Health<'c> {
             format!("no service has a check of {}, or its token lacks service:read or node:read", self.holder)
         })?;
         checks.retain(|check| check.service_id.is_empty() || check.service_id == service_id);
-        Ok(OwnInstance { host, service: service_name, checks })
+        let mut others: Vec<Instance> = client.get(Path::of_object("/v1/health/service/", &service_name)).await?;
+        others.retain(|instance| !instance.node.node.eq_ignore_ascii_case(&host));
+        Ok(OwnInstance {
+            checks,
+            other_states: others.iter().map(|instance| InstanceState::of(&instance.checks)).collect(),
+            rival: others.iter().find_map(|instance| self.as_rival(instance)),
+        })
+    }
+
+    fn as_rival(&self, instance: &Instance) -> Option<Rival> {
+        // The last report of a silent host says nothing about the present.
+        if instance.checks.iter().any(|check| check.check_id == LIVENESS_CHECK_ID && check.status == "critical") {
+            return None;
+        }
+        let is_same_service = |report: &UnitReport<'_>| guarded_service(report.unit) == guarded_service(&self.holder);
+        let UnitReport { state, key, .. } =
+            instance.checks.iter().filter_map(|check| UnitReport::parse(&check.output)).find(is_same_service)?;
+        if state != UnitState::Active || key.is_empty() || key == self.key {
+            return None;
+        }
+        let host = &instance.node.node;
+        Some(Rival {
+            description: format!("{host} runs the service under the key {key}, but KEY is {} on this host", self.key),
+            has_precedence: key < self.key.as_str(),
+        })
     }
 
     /// Returns when another host should run the service. The checks of a service count only while its unit `is_active`.
@@ -97,6 +133,9 @@ impl<'c> Health<'c> {
                 failing_since = None;
                 continue;
             };
+            if let Some(Rival { description, has_precedence: true }) = own.rival {
+                return Handover::OtherKey(description);
+            }
             let (state, cause) = InstanceState::with_cause(&own.checks);
             let is_failing = state == InstanceState::Failing && is_active();
             has_worked |= state.is_active();
@@ -115,18 +154,10 @@ impl<'c> Health<'c> {
             };
             // If the instance has worked here, its failure is newer than that of any other host, which therefore gets another chance.
             let accepts_failed = has_worked && handover != Handover::Maintenance;
-            if self.has_standby(&own, accepts_failed).await {
+            let has_other = |state| own.other_states.contains(&state);
+            if has_other(InstanceState::Standby) || accepts_failed && has_other(InstanceState::FailedStandby) {
                 return handover;
             }
         }
-    }
-
-    /// A failure to ask counts as no, and the next round asks again.
-    async fn has_standby(&self, own: &OwnInstance, accepts_failed: bool) -> bool {
-        let path = Path::of_object("/v1/health/service/", &own.service);
-        let instances: Vec<Instance> = self.client.recreate().get(path).await.unwrap_or_default();
-        let mut others = instances.iter().map(InstanceFacts::from).filter(|it| !it.is_on(&own.host));
-        others
-            .any(|it| it.state == InstanceState::Standby || accepts_failed && it.state == InstanceState::FailedStandby)
     }
 }

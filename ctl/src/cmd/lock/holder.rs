@@ -27,7 +27,7 @@ use crate::{
     output::Output,
 };
 use anyhow::Context as _;
-use konsul_api::unit_report::{UnitReport, UnitState};
+use konsul_api::unit_report::{UnitReport, UnitState, key_word};
 use rustix::process::Signal;
 use sd_notify::NotifyState;
 use std::{
@@ -306,7 +306,7 @@ impl HolderUnit {
             standby.end_waiting();
         }
         let text = format!("holds the lock on {key}");
-        let status = UnitReport::new(UnitState::Active, &text).to_string();
+        let status = UnitReport { key: &key_word(key), ..UnitReport::new(UnitState::Active, &text) }.to_string();
         own_unit::report(&status, false)?;
         self.service.output.note(&format!("{text}; {name} is started"));
         // A standby's service waits until its holder is ready. Its start is requested before that, because an earlier request has
@@ -384,7 +384,7 @@ impl HolderUnit {
     }
 
     /// Decides what SIGTERM means. systemd stops the service before its holder, so in a restart the service waits for its start by now.
-    /// The same signal comes with the `Restart=` of a crashed service, after which another host gets its turn.
+    /// The `Restart=` of a crashed service also sends it, and then another host gets its turn.
     async fn outcome_of_signal(&self, standby: Option<&Standby<'_>>) -> UnitOutcome {
         let state = self.service.state().await;
         if state.has_crashed() {

@@ -3,7 +3,7 @@
 
 use super::{
     failure::FailureRecord,
-    health::Health,
+    health::{Health, OwnInstance},
     systemctl::Service,
     unit_status::{waiting_status, waiting_text},
 };
@@ -37,7 +37,7 @@ struct Status {
     waiting_text: Option<String>,
     /// Why the last attempt to get the lock has failed.
     error: Option<String>,
-    /// What is wrong with the set-up of this host.
+    /// A mistake in the set-up of this host.
     defect: Option<String>,
     /// The line that systemd has.
     shown: String,
@@ -75,7 +75,7 @@ impl<'c> Standby<'c> {
         let holder = program::own_unit_name()?;
         Ok(Standby {
             key,
-            health: grace.map(|grace| Health::new(holder.clone(), grace, &context.client)),
+            health: grace.map(|grace| Health::new(holder.clone(), key, grace, &context.client)),
             holder,
             service: Service::new(service.to_owned(), context.output),
             failures: FailureRecord::new(service, runtime_directory, context.output),
@@ -98,12 +98,7 @@ impl<'c> Standby<'c> {
                 sleep(pause).await;
                 let defect = Box::pin(self.find_defect()).await;
                 pause = if defect.is_some() { DEFECT_INTERVAL } else { INSPECTION_INTERVAL };
-                let earlier = std::mem::replace(&mut self.status.borrow_mut().defect, defect.clone());
-                if let Some(defect) = defect
-                    && earlier.as_ref() != Some(&defect)
-                {
-                    self.service.output.warn(&defect);
-                }
+                self.set_defect(defect);
             }
         };
         tokio::select! {
@@ -112,11 +107,24 @@ impl<'c> Standby<'c> {
         }
     }
 
+    fn set_defect(&self, defect: Option<String>) {
+        let mut status = self.status.borrow_mut();
+        if let Some(text) = &defect
+            && status.defect != defect
+        {
+            self.service.output.warn(text);
+        }
+        status.defect = defect;
+    }
+
     async fn find_defect(&self) -> Option<String> {
         if let Err(error) = self.service.require_loaded().await {
             return Some(error.to_string());
         }
-        let error = self.health.as_ref()?.own_instance().await.err()?;
+        let error = match self.health.as_ref()?.own_instance().await {
+            Ok(own) => return own.rival.map(|rival| rival.description),
+            Err(error) => error,
+        };
         // A missing permission only shortens a response, so no refusal has made the client look for a new token.
         (!is_transient(&error) && !bearer::reread()).then(|| format!("the lock cannot follow health: {error:#}"))
     }
@@ -140,6 +148,7 @@ impl<'c> Standby<'c> {
 
     /// Stops reporting, because the caller reports that it has the lock.
     pub(super) fn end_waiting(&self) {
+        self.note_held();
         let mut status = self.status.borrow_mut();
         *status = Status { defect: status.defect.take(), ..Status::default() };
     }
@@ -175,11 +184,23 @@ impl<'c> Standby<'c> {
             return false;
         }
         let state = match &self.health {
-            Some(health) => health.own_instance().await.map_or(InstanceState::Failing, |own| own.state_as_standby()),
+            Some(health) => match health.own_instance().await {
+                Ok(OwnInstance { rival: Some(rival), .. }) => {
+                    self.set_defect(Some(rival.description));
+                    return false;
+                }
+                Ok(own) => own.state_as_standby(),
+                Err(_) => InstanceState::Failing,
+            },
             None => InstanceState::Passing,
         };
         let is_eligible = state.is_active() || is_open && state == InstanceState::Failing;
         is_eligible && self.service.require_loaded().await.is_ok()
+    }
+
+    /// Records that a session holds the key. Each deleted key has the same index, so the index alone does not show a new vacancy.
+    pub(super) fn note_held(&self) {
+        self.free_lock.set(None);
     }
 
     /// Records that the lock delay is running, so that ready hosts also get their precedence after it.

@@ -1,7 +1,7 @@
 //! Predicts the verdicts of an import into a cluster that does not exist yet.
 
 use super::{
-    host::{CatalogHost, LIVENESS_CHECK_ID, SERVER_SERVICE_NAME},
+    host::{CatalogHost, SERVER_SERVICE_NAME},
     inventory::CatalogInventory,
     plan::{self, DestinationState, DiscoveryObject},
 };
@@ -10,6 +10,7 @@ use crate::{
     format::json::{str_field, without_empty_fields},
     import::transfer::{DryRunItem, ImportDecision, PlanItem},
 };
+use konsul_api::catalog::LIVENESS_CHECK_ID;
 use serde_json::Value;
 
 const UNCHANGED_NOTE: &str = "unchanged";

@@ -4,16 +4,14 @@ use crate::{
     client::{ApiRequest, Client, path::Path},
     format::json::str_field,
 };
-use konsul_api::catalog::{IMPORTED_FROM_META_KEY, has_masked_password, mask_password};
+use konsul_api::catalog::{IMPORTED_FROM_META_KEY, LIVENESS_CHECK_ID, has_masked_password, mask_password};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The service whose instances are the servers of a cluster. Each cluster has its own.
 pub(super) const SERVER_SERVICE_NAME: &str = "consul";
-/// The check by which a cluster reports whether a server or an agent is alive.
-pub(super) const LIVENESS_CHECK_ID: &str = "serfHealth";
-/// The id of its copy in Consul, which removes every host that has the original id and is not one of its members.
+/// The id of the liveness check's copy in Consul, which removes every host that has the original id and is not one of its members.
 const IMPORTED_LIVENESS_CHECK_ID: &str = "imported-liveness";
 
 /// Hosts by their names in lower case, because catalogs compare names without regard to case.

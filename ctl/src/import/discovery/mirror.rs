@@ -2,7 +2,7 @@
 
 use super::{
     dry_run,
-    host::{self, CatalogHost, LIVENESS_CHECK_ID},
+    host::{self, CatalogHost},
     inventory,
     plan::{self, DiscoveryObject, is_mesh_service, is_same_query},
     write_back,
@@ -12,6 +12,7 @@ use crate::{
     format::json::{str_field, without_empty_fields},
     import::transfer::{self, Datacenters, OmissionReport, PlanItem},
 };
+use konsul_api::catalog::LIVENESS_CHECK_ID;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,13 +1,14 @@
 //! Gives each host, service and prepared query of the source a verdict.
 
 use super::{
-    host::{CatalogHost, LIVENESS_CHECK_ID, NodesByName},
+    host::{CatalogHost, NodesByName},
     inventory::CatalogInventory,
 };
 use crate::{
     format::json::{array_field, str_field, without_empty_fields},
     import::transfer::{ImportDecision, PlanItem},
 };
+use konsul_api::catalog::LIVENESS_CHECK_ID;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 

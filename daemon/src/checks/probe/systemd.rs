@@ -2,6 +2,7 @@
 
 use super::CheckResult;
 use futures_util::StreamExt;
+use futures_util::stream::SelectAll;
 use konsul_api::unit_report::{DRAINING_TEXT, STANDBY_TEXT, UnitReport, UnitState, guarded_service};
 use konsul_state::CheckStatus;
 use serde::de::DeserializeOwned;
@@ -44,7 +45,7 @@ struct Unit {
 #[derive(Debug)]
 pub struct WatchedUnit {
     unit: Unit,
-    changes: MessageStream,
+    changes: SelectAll<MessageStream>,
 }
 
 /// An element that `ListUnitsByPatterns` returns: first the name, description, `LoadState`, `ActiveState` and `SubState`.
@@ -77,10 +78,7 @@ impl SystemdClient {
     }
 
     async fn load_unit(&self, unit: &str) -> zbus::Result<Unit> {
-        let connection = self.connection().await?;
-        let loaded = call_manager(&connection, "LoadUnit", &(unit,)).await?;
-        let path = loaded.body().deserialize()?;
-        Ok(Unit { name: unit.to_owned(), path, connection })
+        Unit::load(self.connection().await?, unit).await
     }
 
     /// Returns the current state of a unit.
@@ -88,16 +86,14 @@ impl SystemdClient {
         self.load_unit(unit).await?.status().await
     }
 
-    /// Subscribes to the changes of a unit.
+    /// Subscribes to the changes of a unit, and of the service that it guards.
     pub async fn watch(&self, unit: &str) -> zbus::Result<WatchedUnit> {
         let unit = self.load_unit(unit).await?;
-        let rule = MatchRule::builder()
-            .msg_type(Type::Signal)
-            .interface(PROPERTIES_INTERFACE)
-            .member("PropertiesChanged")
-            .path(unit.path.clone())
-            .build()?;
-        let changes = MessageStream::for_match_rule(rule, &unit.connection, Some(QUEUED_SIGNALS_MAX)).await?;
+        let mut changes = SelectAll::new();
+        changes.push(unit.changes().await?);
+        if let Some(service) = guarded_service(&unit.name) {
+            changes.push(self.load_unit(service).await?.changes().await?);
+        }
         Ok(WatchedUnit { unit, changes })
     }
 }
@@ -112,6 +108,22 @@ where
 }
 
 impl Unit {
+    async fn load(connection: Connection, name: &str) -> zbus::Result<Unit> {
+        let loaded = call_manager(&connection, "LoadUnit", &(name,)).await?;
+        let path = loaded.body().deserialize()?;
+        Ok(Unit { name: name.to_owned(), path, connection })
+    }
+
+    async fn changes(&self) -> zbus::Result<MessageStream> {
+        let rule = MatchRule::builder()
+            .msg_type(Type::Signal)
+            .interface(PROPERTIES_INTERFACE)
+            .member("PropertiesChanged")
+            .path(self.path.clone())
+            .build()?;
+        MessageStream::for_match_rule(rule, &self.connection, Some(QUEUED_SIGNALS_MAX)).await
+    }
+
     async fn status(&self) -> zbus::Result<CheckResult> {
         // Read before and after the state, because the unit may start or end between two calls.
         let earlier_text = self.service_property("StatusText").await?;
@@ -147,7 +159,7 @@ impl Unit {
         if let Some(service) = guarded_service(name)
             && active == "inactive"
         {
-            return Ok(self.critical(UnitState::Stopped, &format!("{service} is stopped, and does not take over")));
+            return self.status_of_inactive_holder(service).await;
         }
         let output = format!("{name}: {active} ({sub})");
         if active == "failed" || is_restarting {
@@ -156,8 +168,10 @@ impl Unit {
                 return Ok(self.critical(UnitState::Crashed, &format!("{output}, with the result {result}")));
             }
         }
-        if works && own.is_some_and(|own| own.state == UnitState::Active) {
-            return Ok(CheckResult::passing(self.report(UnitState::Active, &output)));
+        if let Some(own @ UnitReport { state: UnitState::Active, .. }) = own
+            && works
+        {
+            return Ok(CheckResult::passing(UnitReport { text: &output, unit: name, ..own }.to_string()));
         }
         if works && !self.has_process(&sub).await? {
             let instances = self.template_instances().await?;
@@ -173,12 +187,17 @@ impl Unit {
         Ok(CheckResult { status: if works { CheckStatus::Passing } else { CheckStatus::Critical }, output })
     }
 
-    fn report(&self, state: UnitState, text: &str) -> String {
-        UnitReport { unit: &self.name, ..UnitReport::new(state, text) }.to_string()
+    async fn status_of_inactive_holder(&self, service: &str) -> zbus::Result<CheckResult> {
+        let guarded = Unit::load(self.connection.clone(), service).await?;
+        if guarded.property("ActiveState").await? == "active" {
+            let text = format!("{service} runs without its lock; install its drop-in, and restart it");
+            return Ok(self.critical(UnitState::Failed, &text));
+        }
+        Ok(self.critical(UnitState::Stopped, &format!("{service} is stopped, and does not take over")))
     }
 
     fn critical(&self, state: UnitState, text: &str) -> CheckResult {
-        CheckResult::critical(self.report(state, text))
+        CheckResult::critical(UnitReport { unit: &self.name, ..UnitReport::new(state, text) }.to_string())
     }
 
     /// Returns whether a process keeps the unit active. A service of type `oneshot` can stay active after its program has ended,
