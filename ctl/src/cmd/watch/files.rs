@@ -106,6 +106,12 @@ impl<'c> FileUpdater<'c> {
         Ok(Some(updater))
     }
 
+    /// Returns whether an earlier process has written the files, and has not left a rollout unfinished.
+    pub(super) fn has_applied_files(&mut self) -> bool {
+        let holds_lock = self.lock.is_some() && self.is_command_due;
+        self.directory.exists() && !holds_lock
+    }
+
     fn files(&self, body: &OptionalBody) -> anyhow::Result<PrefixFiles> {
         files_of(self.prefix, decode_or_default(body)?)
     }

@@ -13,7 +13,7 @@ mod unit_status;
 
 use super::discovery;
 use crate::{
-    client::path::Path,
+    client::{is_transient, path::Path},
     context::Context,
     exit::{Exit, usage_error},
     feed::{ChangeFeed, OptionalBody, decode_or_default},
@@ -162,6 +162,36 @@ fn encode_single_entry(body: OptionalBody) -> anyhow::Result<Vec<u8>> {
     encode_whole_body(Some(serde_json::to_vec(&decode_entries(&body)?.first()).context("encode the entry")?))
 }
 
+/// Reads the state at the start. If that fails, the watch usually ends: an option is probably wrong, and systemd restarts a service anyway.
+/// It waits instead if the host can work without it, because a failing check of its unit would stop all reboots for the whole outage.
+async fn read_first(
+    feed: &mut ChangeFeed<'_>,
+    updater: Option<&mut FileUpdater<'_>>,
+    runs_once: bool,
+    context: &Context,
+) -> anyhow::Result<Vec<OptionalBody>> {
+    let error = match feed.read().await {
+        Err(error) if is_transient(&error) && !runs_once => error,
+        result => return result,
+    };
+    let may_wait = match updater {
+        Some(updater) => updater.has_applied_files(),
+        None => watches_linked_datacenter(context).await,
+    };
+    if !may_wait {
+        return Err(error);
+    }
+    unit_status::report_waiting("waiting for the current state; the last one stays in use", context);
+    feed.read_with_retry().await
+}
+
+async fn watches_linked_datacenter(context: &Context) -> bool {
+    let Some(name) = context.client.datacenter() else { return false };
+    let known = context.client.get::<Vec<String>>("/v1/catalog/datacenters").await;
+    // The own datacenter is the first one.
+    known.is_ok_and(|names| names.iter().skip(1).any(|linked| linked == name))
+}
+
 pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
     let (path, encode, runs) = watch.target.query_and_handler();
     let mut updater = match &watch.target {
@@ -180,8 +210,8 @@ pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<
         Handler { command: in_shell.as_ref().unwrap_or(&runs.command), encode, stop: StopSignals::listen()? };
     let feed = ChangeFeed::new(vec![path], context);
     let mut feed = if runs.partial { feed } else { feed.require_unfiltered() };
-    // If no server can be reached at the start, the watch fails: the address is probably wrong, and systemd restarts a service anyway.
-    let Some(first) = handler.unless_stopped(feed.read()).await else { return Ok(Exit::Done) };
+    let first = read_first(&mut feed, updater.as_mut(), runs.once, context);
+    let Some(first) = handler.unless_stopped(Box::pin(first)).await else { return Ok(Exit::Done) };
     let mut body = first?.swap_remove(0);
     let mut handled: Option<OptionalBody> = None;
     let mut retry = RETRY_DELAY_MIN;
