@@ -85,6 +85,8 @@ pub enum ProblemReason {
     JobFailed,
     /// Requests to a linked datacenter fail on some or all servers.
     LinkDown,
+    /// Prepared queries are meant to fail over to a datacenter to which there is no link.
+    FailoverWithoutLink,
 }
 
 /// What fails. The order is that of the response. Released clients refuse an unknown kind, so none is added.
@@ -238,6 +240,8 @@ impl ProblemReason {
             Self::RebootWaiting => on_its_host(Host, "update-os.md", "sudo konsulctl reboot --dry-run"),
             Self::JobFailed => on_its_host(Host, "services-failing.md", "systemctl list-timers"),
             Self::LinkDown => on_any_server(Host, "link-down.md", "sudo konsulctl cluster links"),
+            Self::FailoverWithoutLink => on_any_server(Quorum, "link-down.md", "sudo konsulctl cluster links")
+                .advice("create the link, or change the failover of the queries; to list the links"),
         }
     }
 

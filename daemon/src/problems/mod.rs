@@ -131,7 +131,7 @@ pub(crate) fn visible_in_metrics(problem: &Problem, guard: &AclGuard) -> Option<
     Some(visible)
 }
 
-/// `guard` only hides the names of keys, for which the permission of operators is not enough.
+/// `guard` only hides the names of keys and queries, for which the permission of operators is not enough.
 fn all_problems(
     view: &View,
     guard: &AclGuard,
@@ -166,6 +166,7 @@ fn all_problems(
     found.extend(settings::datacenter_mismatches(&facts.member_datacenters));
     found.extend(shared_settings::find_problems(view, &status.members)?);
     found.extend(facts.links.iter().filter_map(links::problem));
+    found.extend(links::failover_problems(view, guard, &facts.datacenter)?);
     found.extend(cluster::overdue_backups(reported, times));
     found.extend(backups::failed_jobs(read_failures(view)?, &status.members));
     found.extend(backups::settings_problems(view, &status.members)?);

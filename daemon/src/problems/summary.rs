@@ -129,7 +129,7 @@ fn services_down_text(services: &[String]) -> String {
 }
 
 /// Returns "n1", "n1 and n2", or "n1, n2, n3 and others".
-fn join_names(names: &[String]) -> String {
+pub(super) fn join_names(names: &[String]) -> String {
     match names {
         [] => String::new(),
         [one] => one.clone(),

@@ -210,9 +210,9 @@ class Services(WithBoth):
         for _ in range(2):
             result = self.copy("services", old, new)
             self.assertEqual((result["hosts"], result["queries"], result["unchecked"]), (2, 2, ["n4"]))
-            self.assertEqual(
-                result["subjects"], ["failover of the prepared query near", "prepared query both", "the name of the datacenter fra1"]
-            )
+            self.assertEqual(result["subjects"], ["prepared query both", "the name of the datacenter fra1"])
+        failovers = {query["Name"]: query["Service"]["Failover"]["Datacenters"] for query in new.ask("GET", "query")}
+        self.assertEqual(failovers["near"], ["fra1", "ams1"])
         self.assertIn('http.datacenter = "fra1"', result["left"][0])
         self.assertEqual([len(new.ask("GET", f"query/{name}/execute")["Nodes"]) for name in ("near", "own", "both")], [1, 1, 0])
         self.assertIn("entries that the token may not read", self.copy("services", self.weak(DISCOVERY), new)["subjects"])

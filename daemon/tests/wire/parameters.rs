@@ -17,7 +17,7 @@ const REFUSED_PARAMETERS: [(&str, &str, &str, &str); 7] = [
 ];
 
 /// Each row has a request, the path of a field in its body, a value that is refused, and one that means nothing.
-const REFUSED_FIELDS: [(&str, &str, &str, &str); 22] = [
+const REFUSED_FIELDS: [(&str, &str, &str, &str); 21] = [
     ("PUT agent/service/register", "Ports", r#"[{"name":"http","port":80}]"#, "[]"),
     ("PUT agent/service/register", "AI", r#"{"Role":"mcp-server"}"#, "{}"),
     ("PUT agent/service/register", "Kind", r#""mesh-gateway""#, r#""""#),
@@ -31,7 +31,6 @@ const REFUSED_FIELDS: [(&str, &str, &str, &str); 22] = [
     ("POST query", "Service.Connect", "true", "false"),
     ("POST query", "Service.SamenessGroup", r#""group""#, r#""""#),
     ("POST query", "Service.Failover.Targets", r#"[{"Peer":"other"}]"#, "[]"),
-    ("POST query", "Service.Failover.Datacenters", r#"["dc2"]"#, "[]"),
     ("PUT acl/token", "TemplatedPolicies", r#"[{"TemplateName":"builtin/dns"}]"#, "[]"),
     ("PUT acl/role", "TemplatedPolicies", r#"[{"TemplateName":"builtin/dns"}]"#, "[]"),
     ("PUT acl/auth-method", "TokenNameFormat", r#""${auth_method_name}""#, r#""""#),

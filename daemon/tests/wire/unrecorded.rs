@@ -104,7 +104,7 @@ impl Server {
         assert_eq!(order("/v1/query/own/execute?limit=2&near=bb")[0], "bb");
         assert_eq!(order("/v1/query/own/execute?limit=2").len(), 2);
         let of_elsewhere = r#"{"Name":"far","Service":{"Service":"web","Failover":{"Datacenters":["dc2"]}}}"#;
-        assert_eq!(self.send("POST", "/v1/query", of_elsewhere).status, 500);
+        assert_eq!(self.send("POST", "/v1/query", of_elsewhere).status, 200);
     }
 
     fn reaches_every_id(&self) {

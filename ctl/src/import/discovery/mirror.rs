@@ -10,7 +10,7 @@ use super::{
 use crate::{
     client::{ApiRequest, Client},
     format::json::{str_field, without_empty_fields},
-    import::transfer::{self, Datacenters, OmissionReport, PlanItem},
+    import::transfer::{self, OmissionReport, PlanItem},
 };
 use konsul_api::catalog::LIVENESS_CHECK_ID;
 use serde_json::{Value, json};
@@ -185,16 +185,11 @@ impl CatalogMirror {
     }
 
     async fn copy_queries(&self, from: &Client, to: &Client, report: &mut OmissionReport) -> anyhow::Result<()> {
-        let datacenter = Datacenters::read(from).await?.local;
         let path = |query: &Value| format!("/v1/query/{}", str_field(query, "ID"));
         let mut existing: Vec<Value> = to.list("/v1/query").await?;
-        // Consul keeps the queries, and the parts of them, that could not come along.
+        // Consul keeps the queries that could not come along.
         existing
             .retain(|query| str_field(query, "Session").is_empty() && dry_run::query_rejection_reason(query).is_none());
-        let mut failovers = BTreeMap::new();
-        for query in &mut existing {
-            failovers.insert(path(query), query["Service"]["Failover"]["Datacenters"].take());
-        }
         let wanted: Vec<Value> = from.list("/v1/query").await?;
         let is_same = |known: &Value, query: &Value| match self.target {
             TargetSystem::Konsul => known["Name"] == query["Name"] && known["ID"] == query["ID"],
@@ -207,6 +202,10 @@ impl CatalogMirror {
         }
         for query in &wanted {
             let known = existing.iter().find(|known| is_same(known, query));
+            let query = &match (known, self.target) {
+                (Some(known), TargetSystem::Consul) => write_back::with_former_failover(known, query),
+                (None, _) | (_, TargetSystem::Konsul) => query.clone(),
+            };
             let is_skipped = known.is_some_and(|known| match self.target {
                 // Konsul hides the token of a query, so a changed one would look the same.
                 TargetSystem::Konsul => str_field(query, "Token").is_empty() && is_same_query(known, query),
@@ -215,21 +214,17 @@ impl CatalogMirror {
             if is_skipped {
                 continue;
             }
-            for PlanItem { label, decision } in plan::plan_query(query, &datacenter, &[]) {
-                let Some(DiscoveryObject::Query(mut body)) = report.record_decision(&label, decision) else { continue };
-                if let Some(known) = known.filter(|_| self.target == TargetSystem::Consul) {
-                    body["Service"]["Failover"]["Datacenters"] = failovers.remove(&path(known)).unwrap_or_default();
+            let PlanItem { label, decision } = plan::plan_query(query, &[]);
+            let Some(DiscoveryObject::Query(body)) = report.record_decision(&label, decision) else { continue };
+            let request = match (known, self.target) {
+                (Some(known), _) => ApiRequest::put(path(known)),
+                (None, TargetSystem::Consul) => ApiRequest::post("/v1/query"),
+                (None, TargetSystem::Konsul) => {
+                    ApiRequest::put(format!("/v1/internal/migration/query/{}", str_field(query, "ID")))
                 }
-                let request = match (known, self.target) {
-                    (Some(known), _) => ApiRequest::put(path(known)),
-                    (None, TargetSystem::Consul) => ApiRequest::post("/v1/query"),
-                    (None, TargetSystem::Konsul) => {
-                        ApiRequest::put(format!("/v1/internal/migration/query/{}", str_field(query, "ID")))
-                    }
-                };
-                if let Some(why) = transfer::write_or_rejection_reason(&request.json(&body)?, to).await? {
-                    report.record_not_copied(&label, &why);
-                }
+            };
+            if let Some(why) = transfer::write_or_rejection_reason(&request.json(&body)?, to).await? {
+                report.record_not_copied(&label, &why);
             }
         }
         Ok(())

@@ -5,7 +5,7 @@ use super::{
     inventory::CatalogInventory,
 };
 use crate::{
-    format::json::{array_field, str_field, without_empty_fields},
+    format::json::{str_field, without_empty_fields},
     import::transfer::{ImportDecision, PlanItem},
 };
 use konsul_api::catalog::LIVENESS_CHECK_ID;
@@ -72,9 +72,7 @@ pub(super) fn plan(source: &CatalogInventory, here: &DestinationState) -> Plan {
         }
         plan.items.push(PlanItem { label, decision: plan_host(host, &name, here) });
     }
-    for query in &source.queries {
-        plan.items.extend(plan_query(query, &source.datacenters.local, &here.queries));
-    }
+    plan.items.extend(source.queries.iter().map(|query| plan_query(query, &here.queries)));
     plan
 }
 
@@ -133,23 +131,15 @@ fn plan_host(host: &CatalogHost, name: &str, here: &DestinationState) -> ImportD
     ImportDecision::Copied(DiscoveryObject::Host { source_name: host.name().to_owned(), copy })
 }
 
-/// Returns the verdict on a prepared query, and on its failover if that is lost.
-pub(super) fn plan_query(query: &Value, datacenter: &str, known: &[Value]) -> Vec<PlanItem<DiscoveryObject>> {
+/// Returns the verdict on a prepared query.
+pub(super) fn plan_query(query: &Value, known: &[Value]) -> PlanItem<DiscoveryObject> {
     let name = str_field(query, "Name");
     let label = format!("prepared query {}", if name.is_empty() { str_field(query, "ID") } else { name });
     if !str_field(query, "Session").is_empty() {
-        return vec![PlanItem::not_copied(label, "it is bound to a session; its client has to create it again")];
+        return PlanItem::not_copied(label, "it is bound to a session; its client has to create it again");
     }
-    let mut items = Vec::new();
-    let mut body = json!({ "Name": name, "Token": query["Token"], "Template": query["Template"],
+    let body = json!({ "Name": name, "Token": query["Token"], "Template": query["Template"],
         "Service": query["Service"], "DNS": query["DNS"] });
-    let failover = array_field(&query["Service"]["Failover"], "Datacenters").iter().filter_map(Value::as_str);
-    let others: Vec<&str> = failover.filter(|name| *name != datacenter).collect();
-    if !others.is_empty() {
-        let why = format!("Konsul cannot ask {}", others.join(", "));
-        items.push(PlanItem::not_copied(format!("failover of the {label}"), why));
-    }
-    body["Service"]["Failover"]["Datacenters"] = Value::Null;
     // An existing query is not replaced, because nothing shows whether it is a copy or has been changed here.
     let known = known.iter().find(|known| str_field(known, "Name") == name && str_field(known, "Session").is_empty());
     let decision = match known {
@@ -162,8 +152,7 @@ pub(super) fn plan_query(query: &Value, datacenter: &str, known: &[Value]) -> Ve
         ),
         None => ImportDecision::Copied(DiscoveryObject::Query(body)),
     };
-    items.push(PlanItem { label, decision });
-    items
+    PlanItem { label, decision }
 }
 
 /// Compares two queries. Their tokens may be hidden, so it only matters whether they have one.

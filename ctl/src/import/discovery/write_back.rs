@@ -109,6 +109,16 @@ pub(super) fn changed_registrations(
     registrations
 }
 
+/// Returns a query with the datacenters that it had in Consul, if it has no list. The migration of 1.0.0 did not copy them.
+pub(super) fn with_former_failover(before: &Value, now: &Value) -> Value {
+    let mut query = now.clone();
+    let datacenters = &mut query["Service"]["Failover"]["Datacenters"];
+    if datacenters.is_null() {
+        datacenters.clone_from(&before["Service"]["Failover"]["Datacenters"]);
+    }
+    query
+}
+
 pub(super) fn should_write_query(before: &Value, now: &Value, report: &mut OmissionReport) -> bool {
     let mut before = before.clone();
     let unknown = take_unknown_fields(&mut before, &QUERY_FIELDS);
@@ -120,6 +130,14 @@ pub(super) fn should_write_query(before: &Value, now: &Value, report: &mut Omiss
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_query_without_a_list_keeps_the_failover_that_it_had_in_consul() {
+        let query = |datacenters: Value| json!({ "Service": { "Failover": { "Datacenters": datacenters } } });
+        let before = query(json!(["dc2"]));
+        assert_eq!(with_former_failover(&before, &query(Value::Null)), before);
+        assert_eq!(with_former_failover(&before, &query(json!([]))), query(json!([])));
+    }
 
     #[test]
     fn only_changed_rows_without_unknown_fields_are_written() {

@@ -16,7 +16,6 @@ use crate::http::read::query::{LargeRead, Query, QueryResponse, ReadResult};
 use crate::http::route::{DC, Handler, Method, PRETTY, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::catalog::selection::NEAR;
 use crate::prepared_query::{self, QueryError, decode_stored};
-use crate::raft::Consistency;
 use crate::telemetry::chain;
 use crate::watch::Topic;
 use execute::{ExecuteQuery, ExplainQuery};
@@ -101,19 +100,8 @@ impl From<QueryError> for ApiError {
 const TOKEN_PLACEHOLDER: &str = "<hidden>";
 
 /// Parses a query that can be stored, and replaces its token by the token's hash.
-async fn parse_body(
-    context: &MemberContext,
-    request: &ApiRequest<'_>,
-    body: Upload,
-) -> Result<PreparedQuery, ApiError> {
+async fn parse_body(context: &MemberContext, body: Upload) -> Result<PreparedQuery, ApiError> {
     let query = body::parse(&upload::read(body, context.txn_limit()).await?)?;
-    // Where there are links, a list may name a datacenter that gets one later, as in Consul.
-    if let Some(other) = query.service.failover.datacenters.iter().flatten().find(|name| *name != request.datacenter)
-        && context.view(Consistency::Leader).await?.linked_datacenters()?.is_empty()
-    {
-        let text = format!("Invalid prepared query: Failover: datacenter '{other}' does not exist; remove it");
-        return Err(ApiError::refused_with_500(text));
-    }
     let token = match query.token.as_str() {
         "" => String::new(),
         // A client that may change the query must not use a token that it does not know.
@@ -133,7 +121,7 @@ fn to_api(query: PreparedQuery) -> PreparedQuery {
 }
 
 pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload, id: Uuid) -> ApiResult {
-    let query = parse_body(context, request, body).await?;
+    let query = parse_body(context, body).await?;
     if !query.id.is_empty() {
         return Err(ApiError::refused_with_500("ID must be empty when creating a new prepared query"));
     }
@@ -145,7 +133,7 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
 }
 
 async fn update(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let query = parse_body(context, request, body).await?;
+    let query = parse_body(context, body).await?;
     let id = parse_id(request.path_suffix, LOOKUP_ERROR_PREFIX)?;
     let definition = body::definition_json(&query);
     let write = PreparedQueryWrite::Update(body::to_row(&query, id, &definition));
