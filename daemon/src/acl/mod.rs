@@ -22,5 +22,5 @@ pub use method::JwtLoginMethod;
 pub(crate) use method::MethodConfig;
 pub(crate) use mode::api_mode;
 pub use refusals::{MissingPermission, Refusal, Refusals};
-pub use resolver::{AccessError, AclResolver, Caller, Principal};
+pub use resolver::{AccessError, AclResolver, Caller, Principal, needs_token};
 pub(crate) use secrets::{accessor_of_secret, without_secrets, without_uuids};

@@ -100,6 +100,11 @@ struct CacheKey {
     other_datacenter: Option<Box<str>>,
 }
 
+/// Returns whether the permissions of a client in other datacenters depend on a token.
+pub fn needs_token(view: &View, caller: &Caller) -> Result<bool, StateError> {
+    Ok(view.acl_mode()? == AclMode::On && caller.principal != Principal::Administrator)
+}
+
 impl AclResolver {
     /// Creates the access control for clients of this datacenter.
     pub fn new(datacenter: &str, clock: Clock) -> AclResolver {
@@ -218,7 +223,7 @@ impl AclResolver {
         if caller.is_via_link() {
             return Err(AccessError::UnknownToken);
         }
-        if view.acl_mode()? != AclMode::On || caller.principal == Principal::Administrator {
+        if !needs_token(view, caller)? {
             return Ok(None);
         }
         self.unexpired_token(caller, Some(datacenter), view)?.ok_or(AccessError::UnknownToken).map(Some)

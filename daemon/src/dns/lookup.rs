@@ -104,6 +104,13 @@ struct UsableInstance<'v> {
     weight: u16,
 }
 
+/// The instances of a service that clients may use.
+struct Selection<'v> {
+    usable: Vec<UsableInstance<'v>>,
+    /// Instances that are being drained are selected only if there are no others.
+    has_only_drained: bool,
+}
+
 impl Lookup<'_> {
     pub(super) fn answer(&self, name: &Name, kind: RecordType) -> Result<Reply, StateError> {
         self.answer_with_alias_limit(name, kind, ALIAS_DEPTH_MAX)
@@ -115,7 +122,8 @@ impl Lookup<'_> {
             return Ok(Reply::non_authoritative(ResponseCode::Refused));
         };
         let (name, kind) = (question.name(), question.query_type());
-        self.selected_instances_reply(DomainQuestion { name, domain, kind, aliases_left: ALIAS_DEPTH_MAX }, query)
+        let asked = DomainQuestion { name, domain, kind, aliases_left: ALIAS_DEPTH_MAX };
+        self.selection_reply(asked, query, self.select_for_query(query)?)
     }
 
     fn answer_with_alias_limit(&self, name: &Name, kind: RecordType, aliases_left: u8) -> Result<Reply, StateError> {
@@ -309,27 +317,42 @@ impl Lookup<'_> {
                 return Ok(self.negative_reply(asked.domain, ResponseCode::NXDomain));
             }
         };
-        let reply = Lookup { acl_guard: &guard, ..*self }.selected_instances_reply(asked, &query)?;
+        let lookup = Lookup { acl_guard: &guard, ..*self };
+        let selection = lookup.select_for_query(&query)?;
         let failover = &query.service.failover;
         let is_target = |name: &String| {
             failover.nearest_n > 0 || failover.datacenters.iter().flatten().any(|it| it.eq_ignore_ascii_case(name))
         };
-        if reply.code == ResponseCode::NXDomain && self.view.linked_datacenters()?.iter().any(is_target) {
-            return Ok(self.defer(asked, LinkTarget::Failover(Box::new(query))));
+        let lacks_instances = selection.usable.is_empty() || selection.has_only_drained;
+        if !lacks_instances || !self.view.linked_datacenters()?.iter().any(is_target) {
+            return lookup.selection_reply(asked, &query, selection);
         }
-        Ok(reply)
+        // An alias among the drained instances must not take the place of the failover as the question for other datacenters.
+        let local =
+            Lookup { reach: Reach::WithLinks(&OnceCell::new()), ..lookup }.selection_reply(asked, &query, selection)?;
+        let drained = local.has_only_drained.then(|| Box::new(local));
+        Ok(self.defer(asked, LinkTarget::Failover { query: Box::new(query), drained }))
     }
 
-    /// Returns the instances in this datacenter that a prepared query selects. Without one, the name does not exist.
-    fn selected_instances_reply(&self, asked: DomainQuestion<'_>, query: &PreparedQuery) -> Result<Reply, StateError> {
-        let mut usable = self.weighted_instances(&query.service.service, |instance, checks| {
+    /// Returns the instances in this datacenter that a prepared query selects.
+    fn select_for_query(&self, query: &PreparedQuery) -> Result<Selection<'_>, StateError> {
+        self.weighted_instances(&query.service.service, |instance, checks| {
             let is_found =
                 self.acl_guard.may_see_instance(instance) && selects_instance(&query.service, instance, checks);
             is_found.then(|| match worst_status(checks) {
                 CheckStatus::Passing => instance.service.value.weight_passing,
                 CheckStatus::Warning | CheckStatus::Critical => instance.service.value.weight_warning,
             })
-        })?;
+        })
+    }
+
+    /// Returns the records of the instances that a prepared query has selected. Without one, the name does not exist.
+    fn selection_reply(
+        &self,
+        asked: DomainQuestion<'_>,
+        query: &PreparedQuery,
+        Selection { mut usable, has_only_drained }: Selection<'_>,
+    ) -> Result<Reply, StateError> {
         if usable.is_empty() {
             return Ok(self.negative_reply(asked.domain, ResponseCode::NXDomain));
         }
@@ -339,7 +362,7 @@ impl Lookup<'_> {
         let rules = RecordRules { service_ttl: ttl.unwrap_or(self.rules.service_ttl), ..*self.rules };
         let is_ordered = near != Near::NoPreference;
         let reply = Lookup { rules: &rules, ..*self }.instances_reply(asked, &usable, is_ordered)?;
-        Ok(Reply { is_ordered, is_cacheable: reply.is_cacheable && !is_ordered, ..reply })
+        Ok(Reply { is_ordered, has_only_drained, is_cacheable: reply.is_cacheable && !is_ordered, ..reply })
     }
 
     /// Returns the records of these instances. `is_ordered`: clients prefer the first ones.
@@ -361,7 +384,7 @@ impl Lookup<'_> {
 
     /// Returns the instances with this tag that have no critical check, sorted by the name of their host.
     fn usable_instances(&self, name: &str, tag: Option<&str>) -> Result<Vec<UsableInstance<'_>>, StateError> {
-        self.weighted_instances(name, |instance, checks| {
+        let selection = self.weighted_instances(name, |instance, checks| {
             let service = &instance.service.value;
             let has = |tag: &str| service.tags.iter().flatten().any(|own| own.eq_ignore_ascii_case(tag));
             if !tag.is_none_or(has) || !self.acl_guard.may_see_instance(instance) {
@@ -372,16 +395,17 @@ impl Lookup<'_> {
                 CheckStatus::Warning if !self.rules.only_passing => Some(service.weight_warning),
                 CheckStatus::Warning | CheckStatus::Critical => None,
             }
-        })
+        })?;
+        Ok(selection.usable)
     }
 
     /// Returns the instances to which `weigh` gives a weight, sorted by the name of their host. `weigh` receives the checks of an
-    /// instance and of its host. Instances that are being drained are returned only if there are no others.
+    /// instance and of its host.
     fn weighted_instances(
         &self,
         name: &str,
         weigh: impl Fn(&Instance<'_>, &[Row<Check<'_>>]) -> Option<u32>,
-    ) -> Result<Vec<UsableInstance<'_>>, StateError> {
+    ) -> Result<Selection<'_>, StateError> {
         let mut usable = Vec::new();
         let mut drained = Vec::new();
         for instance in self.view.instances(name)? {
@@ -394,7 +418,8 @@ impl Lookup<'_> {
                 list.push(UsableInstance { weight: u16::try_from(weight).unwrap_or(u16::MAX), instance });
             }
         }
-        Ok(if usable.is_empty() { drained } else { usable })
+        let has_only_drained = usable.is_empty() && !drained.is_empty();
+        Ok(Selection { usable: if has_only_drained { drained } else { usable }, has_only_drained })
     }
 
     /// Returns the addresses of a service without duplicates. An alias is returned only if there is no address, because a name with

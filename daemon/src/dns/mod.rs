@@ -31,7 +31,7 @@ mod recording;
 mod tests;
 
 pub use agents::forwarder;
-pub use agents::server::{DnsForAgents, RequestingAgent};
+pub use agents::server::{DnsForAgents, ForwardedResponse, RequestingAgent};
 pub use config::{DnsConfig, DnsOverrides, RecordRules, Recursion, TcpLimits, UdpLimits};
 pub use forwarding::subscription::decode_questions;
 pub use resolver::{Protocol, QueryOrigin, StateUnavailable};

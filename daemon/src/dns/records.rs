@@ -70,6 +70,8 @@ pub(super) struct Reply {
     pub(super) optional_records: Vec<Record>,
     /// Whether the answer depends only on topics that the question determines, so that it can be cached.
     pub(super) is_cacheable: bool,
+    /// Whether the instances of a prepared query are all being drained.
+    pub(super) has_only_drained: bool,
     /// The part of the answer that another datacenter has: all of it, or the addresses of its alias.
     pub(super) link_question: Option<Box<LinkQuestion>>,
 }
@@ -85,8 +87,8 @@ pub(super) struct LinkQuestion {
 pub(super) enum LinkTarget {
     /// The datacenter that is part of the name.
     Datacenter(String),
-    /// The datacenters to which this query fails over.
-    Failover(Box<PreparedQuery>),
+    /// The datacenters to which this query fails over. `drained`: the local instances, if they are all being drained.
+    Failover { query: Box<PreparedQuery>, drained: Option<Box<Reply>> },
 }
 
 impl Record {
@@ -140,6 +142,7 @@ impl Reply {
             authority: Vec::new(),
             optional_records: Vec::new(),
             is_cacheable: true,
+            has_only_drained: false,
             link_question: None,
         }
     }

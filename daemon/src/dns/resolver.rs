@@ -43,8 +43,12 @@ pub enum QueryOrigin {
 
 /// The reply to a query of another host.
 pub(super) enum Resolved {
-    /// The message, and the index of a state that has this answer: as far as it is known, the earliest one.
-    Message(Vec<u8>, Index),
+    Message {
+        message: Vec<u8>,
+        /// The index of a state that has this answer: as far as it is known, the earliest one.
+        state_index: Index,
+        has_only_drained: bool,
+    },
     /// Another datacenter has to complete it.
     Deferred(DeferredQuery),
 }
@@ -117,7 +121,9 @@ impl Resolver {
         let request = match message::parse_query(query) {
             Ok(request) => request,
             Err(InvalidQuery::Ignored) => return Ok(None),
-            Err(InvalidQuery::Refused(_, reply)) => return Ok(Some(Resolved::Message(reply, Index::ZERO))),
+            Err(InvalidQuery::Refused(_, message)) => {
+                return Ok(Some(Resolved::Message { message, state_index: Index::ZERO, has_only_drained: false }));
+            }
         };
         let reply = self.reply(&request.question, host, view)?;
         if reply.link_question.is_some() {
@@ -136,7 +142,8 @@ impl Resolver {
             Some(selection) => view.service_index(&selection.service),
             None => view.applied_index(),
         };
-        Ok(Some(Resolved::Message(out, state.map_err(|source| ReadError::StateUnreadable { source })?)))
+        let state_index = state.map_err(|source| ReadError::StateUnreadable { source })?;
+        Ok(Some(Resolved::Message { message: out, state_index, has_only_drained: reply.has_only_drained }))
     }
 
     /// Returns the limits for replies over this protocol.

@@ -478,7 +478,7 @@ fn a_resolver_answers_from_the_given_view_and_marks_which_answers_are_cacheable(
     let view = server.scratch.store().view().unwrap();
     let asked = |bytes: &[u8]| {
         resolver.resolve(bytes, Protocol::Udp, "n1", &view).unwrap().map(|resolved| match resolved {
-            super::resolver::Resolved::Message(reply, _) => reply,
+            super::resolver::Resolved::Message { message, .. } => message,
             super::resolver::Resolved::Deferred(_) => panic!("there is no link"),
         })
     };

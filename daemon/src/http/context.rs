@@ -122,7 +122,7 @@ impl AgentNode {
             move || upstream.is_leader_unreachable()
         };
         let shared = RelayResources::start(rebuilder(&host, &workers), is_cut_off, tasks.clone(), stop.clone());
-        let relay = Relay { upstream: upstream.clone(), shared };
+        let relay = Relay { upstream: upstream.clone(), shared, crosses_link: false };
         let permissions = PermissionCache::default();
         let reporting = report_refusals(permissions.unreported_refusals.clone(), upstream.clone(), host.clock);
         tasks.spawn(stop.clone().run_until_cancelled_owned(reporting));

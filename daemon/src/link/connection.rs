@@ -178,7 +178,12 @@ impl Connection<'_> {
             }
         };
         let (near, with_leader) = (upstream.clone().prefer_near_servers(), upstream.clone().seek_server_with_leader());
-        tokio::join!(heartbeats, near, with_leader, self.follow_addresses(upstream));
+        let behind_gateway = async {
+            if self.stored().is_some_and(|link| link.has_fixed_addresses) {
+                upstream::seek_channel_with_leader(upstream).await;
+            }
+        };
+        tokio::join!(heartbeats, near, with_leader, behind_gateway, self.follow_addresses(upstream));
     }
 
     fn create_upstream(&self) -> Result<Upstream, String> {

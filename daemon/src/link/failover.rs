@@ -2,17 +2,22 @@
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
+use hyper::header::HeaderName;
+use konsul_api::link::LinkState;
 use konsul_api::prepared_query::Failover;
 use std::time::Duration;
+
+/// Marks a response whose instances are all being drained.
+pub const ONLY_DRAINED_HEADER: HeaderName = HeaderName::from_static("x-konsul-drained");
 
 pub(super) struct FailoverCandidate {
     pub(super) datacenter: String,
     pub(super) round_trip: Option<Duration>,
-    pub(super) is_down: bool,
+    pub(super) state: LinkState,
 }
 
 /// Returns the nearest datacenters, and then the named ones. A lost datacenter does not count as one of the nearest, but stays in the
-/// list, because it may have the only instances.
+/// list, because it may have the only instances. One without a leader comes last, because it no longer notices that instances fail.
 pub(super) fn failover_order(mut linked: Vec<FailoverCandidate>, failover: &Failover) -> Vec<String> {
     linked.sort_by_key(|candidate| candidate.round_trip.unwrap_or(Duration::MAX));
     let mut order = Vec::new();
@@ -20,13 +25,14 @@ pub(super) fn failover_order(mut linked: Vec<FailoverCandidate>, failover: &Fail
     for candidate in &linked {
         if missing > 0 {
             order.push(candidate.datacenter.clone());
-            missing -= u64::from(!candidate.is_down);
+            missing -= u64::from(!candidate.state.is_down());
         }
     }
     for named in failover.datacenters.iter().flatten() {
         let mut names = linked.iter().map(|candidate| &candidate.datacenter);
         order.extend(names.find(|name| name.eq_ignore_ascii_case(named) && !order.contains(name)).cloned());
     }
+    order.sort_by_key(|name| linked.iter().any(|it| it.datacenter == *name && it.state == LinkState::NoLeader));
     order
 }
 
@@ -34,22 +40,25 @@ pub(super) fn failover_order(mut linked: Vec<FailoverCandidate>, failover: &Fail
 #[derive(Debug, PartialEq, Eq)]
 pub enum FailoverOutcome<T> {
     Found(T),
+    /// All instances there are about to stop.
+    OnlyDrained(T),
     NoInstances(T),
     /// The datacenter with this name has not answered.
     Unknown(String),
 }
 
-/// Returns the first response with instances. Without one, "none" counts only if every datacenter has said so. All are asked at once, so
-/// that several silent ones take no longer than one.
+/// Returns the first response with instances that stay, or else the first one with any. Without one, "none" counts only if every
+/// datacenter has said so. All are asked at once, so that several silent ones take no longer than one.
 pub async fn first_with_instances<T>(
     mut attempts: FuturesOrdered<impl Future<Output = FailoverOutcome<T>>>,
 ) -> Option<FailoverOutcome<T>> {
+    use FailoverOutcome::{Found, NoInstances, OnlyDrained, Unknown};
     let mut result = None;
     while let Some(outcome) = attempts.next().await {
         match (&outcome, &result) {
-            (FailoverOutcome::Found(_), _) => return Some(outcome),
-            (_, Some(FailoverOutcome::Unknown(_))) => {}
-            (FailoverOutcome::NoInstances(_) | FailoverOutcome::Unknown(_), _) => result = Some(outcome),
+            (Found(_), _) => return Some(outcome),
+            (_, Some(OnlyDrained(_))) | (NoInstances(_) | Unknown(_), Some(Unknown(_))) => {}
+            (OnlyDrained(_) | NoInstances(_) | Unknown(_), _) => result = Some(outcome),
         }
     }
     result
@@ -58,7 +67,7 @@ pub async fn first_with_instances<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use FailoverOutcome::{Found, NoInstances, Unknown};
+    use FailoverOutcome::{Found, NoInstances, OnlyDrained, Unknown};
 
     #[tokio::test]
     async fn a_silent_datacenter_is_skipped_but_never_counts_as_one_without_instances() {
@@ -70,24 +79,27 @@ mod tests {
         assert_eq!(first(vec![NoInstances(1), NoInstances(2)]).await, Some(NoInstances(2)));
         assert_eq!(first(vec![silent(), NoInstances(2)]).await, Some(silent()));
         assert_eq!(first(vec![NoInstances(1), silent()]).await, Some(silent()));
+        assert_eq!(first(vec![OnlyDrained(1), Found(2)]).await, Some(Found(2)));
+        assert_eq!(first(vec![silent(), OnlyDrained(2), OnlyDrained(3), silent()]).await, Some(OnlyDrained(2)));
     }
 
     #[test]
     fn a_query_fails_over_to_the_nearest_datacenters_and_then_to_the_named_ones() {
-        let order = |down: &str, nearest_n, named: &[&str]| {
+        let order = |state_of_near, nearest_n, named: &[&str]| {
             let linked = [("far", Some(150)), ("near", Some(10)), ("new", None)].map(|(name, ms)| FailoverCandidate {
                 datacenter: name.to_owned(),
                 round_trip: ms.map(Duration::from_millis),
-                is_down: name == down,
+                state: if name == "near" { state_of_near } else { LinkState::Up },
             });
             let datacenters = Some(named.iter().map(|name| (*name).to_owned()).collect());
             failover_order(linked.into(), &Failover { nearest_n, datacenters }).join(" ")
         };
-        assert_eq!(order("", 0, &[]), "");
-        assert_eq!(order("", 1, &[]), "near");
-        assert_eq!(order("", 9, &[]), "near far new");
-        assert_eq!(order("", 0, &["nope", "far", "NEAR", "far", "near"]), "far near");
-        assert_eq!(order("", 1, &["new", "near"]), "near new");
-        assert_eq!(order("near", 1, &[]), "near far");
+        assert_eq!(order(LinkState::Up, 0, &[]), "");
+        assert_eq!(order(LinkState::Up, 1, &[]), "near");
+        assert_eq!(order(LinkState::Up, 9, &[]), "near far new");
+        assert_eq!(order(LinkState::Up, 0, &["nope", "far", "NEAR", "far", "near"]), "far near");
+        assert_eq!(order(LinkState::Up, 1, &["new", "near"]), "near new");
+        assert_eq!(order(LinkState::Unreachable, 1, &[]), "near far");
+        assert_eq!(order(LinkState::NoLeader, 1, &["new"]), "far new near");
     }
 }

@@ -13,7 +13,7 @@ pub mod setup;
 
 pub use connection::{HEARTBEAT_PATH, LinkDeps, LinkDown, all_links_topic};
 pub use delegation::{Access, PERMISSIONS_HEADER, parse_permissions};
-pub use failover::{FailoverOutcome, first_with_instances};
+pub use failover::{FailoverOutcome, ONLY_DRAINED_HEADER, first_with_instances};
 
 use crate::acl::{AccessError, AclResolver, Caller};
 use crate::metrics::LinkMetrics;
@@ -103,7 +103,7 @@ impl Links {
     ) -> Result<Vec<LinkRoute>, RouteError> {
         let candidate = |id: LinkId| {
             let LinkStatus { state, round_trip, .. } = *self.status(&id).borrow();
-            FailoverCandidate { datacenter: id.datacenter, round_trip, is_down: state.is_down() }
+            FailoverCandidate { datacenter: id.datacenter, round_trip, state }
         };
         let linked = outgoing_ids(view).map_err(AccessError::from)?.into_iter().map(candidate).collect();
         let order = failover_order(linked, failover);
@@ -162,8 +162,12 @@ impl LinkRoute {
 
     /// Returns the connection whose last responses clients may get. They may not if the other cluster has ended the link.
     pub fn upstream_of_last_responses(&self) -> Option<Upstream> {
-        let LinkStatus { state, upstream, .. } = &*self.status.borrow();
-        upstream.clone().filter(|_| !matches!(state, LinkState::Removed | LinkState::Renamed))
+        if self.has_ended() { None } else { self.status.borrow().upstream.clone() }
+    }
+
+    /// Returns whether the other cluster has ended the link, which is no outage.
+    pub fn has_ended(&self) -> bool {
+        matches!(self.status.borrow().state, LinkState::Removed | LinkState::Renamed)
     }
 
     /// Returns the index since which the other cluster has not changed its policy for the link.

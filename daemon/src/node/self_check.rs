@@ -42,6 +42,7 @@ pub(super) fn watch_host(
             faults.watch_thread("http", "answer HTTP requests", &http_runtime),
             watch_connections(&faults, &refusals),
             watch_blocking_queries(&faults, &limits),
+            watch_refusals(&faults, "remote-requests", "a limit of a link", || limits.refused_link_requests()),
             watch_data_dir(&faults, &data_dir),
             watch_discarded_writes(&faults, &data_dir),
         );

@@ -3,12 +3,14 @@
 //! This host stays with its server until another one has shown that it has a leader. Each change of the server repeats all
 //! blocking queries, which would delay the election.
 
-use super::{Http1Connection, RECONNECT_TIMEOUT, Upstream, leader_address_request, read_full_response};
+use super::channel::ServerChannel;
+use super::{Http1Connection, RECONNECT_TIMEOUT, Upstream, leader_address_request, open_channel, read_full_response};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use hyper::{Response, StatusCode};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -25,6 +27,34 @@ pub fn is_no_leader_error(response: &Response<Bytes>) -> bool {
 pub fn report_missing_leader(upstream: &Upstream) {
     upstream.record_leaderless_contact();
     upstream.shared.leader_lost.notify_waiters();
+}
+
+/// Whenever the server in use reports that it has no leader, opens another channel to the same address, and changes to it if that one
+/// has a leader. A gateway may lead to any server, so only the channel that has shown a leader will do.
+pub async fn seek_channel_with_leader(upstream: &Upstream) {
+    loop {
+        upstream.shared.leader_lost.notified().await;
+        // Otherwise a gateway that takes turns could give each of several clients the same server every time.
+        sleep(POLL_INTERVAL_MIN.mul_f64(rand::random())).await;
+        let Some(channel) = Box::pin(open_channel_with_leader(upstream)).await else { continue };
+        // After an election, all servers have the leader.
+        if Box::pin(upstream.current_has_leader()).await {
+            continue;
+        }
+        let mut state = upstream.state();
+        if state.servers.current() == Some(&channel.server) {
+            tracing::info!(server = channel.server, "using another connection, whose server has a leader");
+            state.switch_server();
+            state.channel = Some(Arc::new(channel));
+        }
+    }
+}
+
+async fn open_channel_with_leader(upstream: &Upstream) -> Option<ServerChannel> {
+    let channel = open_channel(upstream, &upstream.current_server()?, RECONNECT_TIMEOUT).await.ok()?;
+    let ask = async { read_full_response(channel.send(leader_address_request()).await.ok()?).await.ok() };
+    let response = timeout(RECONNECT_TIMEOUT, ask).await.ok()??;
+    has_leader_address(&response).then_some(channel)
 }
 
 fn has_leader_address(response: &Response<Bytes>) -> bool {

@@ -12,6 +12,7 @@ pub(crate) mod difference;
 mod freshness;
 mod last_responses;
 mod leader_search;
+mod link_grant;
 mod nearness;
 mod request;
 mod servers;
@@ -37,7 +38,8 @@ use hyper::{Request, Response};
 use konsul_api::sync::lock;
 use konsul_state::Index;
 pub use last_responses::LastResponses;
-pub use leader_search::{is_no_leader_error, report_missing_leader};
+pub use leader_search::{is_no_leader_error, report_missing_leader, seek_channel_with_leader};
+pub use link_grant::LinkGrant;
 pub use nearness::known_server_count;
 pub use request::{Body, LEADER_PATH, RENEW_SESSION_PATH, build_request, clone_if_buffered};
 use request::{clone_if_idempotent, leader_address_request};
@@ -475,9 +477,7 @@ impl Upstream {
         while untried > 0 {
             let (moved, limit) = (self.server_switch_token(), self.state().connect_timeout());
             let Some(server) = self.current_server() else { break };
-            let (upstream, silent) = (self.clone(), server.clone());
-            let open = ServerChannel::open(self.dialer(&server), limit, move || upstream.avoid_server(&silent));
-            let opened = moved.run_until_cancelled(Box::pin(open)).await;
+            let opened = moved.run_until_cancelled(Box::pin(open_channel(&self, &server, limit))).await;
             let mut state = self.state();
             match opened.filter(|_| !moved.is_cancelled()) {
                 Some(Ok(channel)) => {
@@ -546,6 +546,12 @@ impl Upstream {
         let tasks = ConnectionTasks { tracker: self.shared.tasks.clone(), stop };
         Dialer { server: server.to_owned(), tls: self.shared.tls.clone(), ca_pin: state.ca_pin, tasks }
     }
+}
+
+async fn open_channel(upstream: &Upstream, server: &str, limit: Duration) -> std::io::Result<ServerChannel> {
+    let notified = upstream.clone();
+    let silent = server.to_owned();
+    ServerChannel::open(upstream.dialer(server), limit, move || notified.avoid_server(&silent)).await
 }
 
 /// Returns whether the server closes the connection after this response, because it is stopping.

@@ -7,12 +7,14 @@ import re
 import tempfile
 import unittest
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 from consul_cli import CONSUL
 from differential import federation, known
 from differential.compare import Difference, differences
 from differential.known import Condition, after, asks, statuses
 from differential.request import Json, Reply, Request, Step
+from frame.cluster import until
 
 HEADING = "Several datacenters"
 
@@ -173,6 +175,42 @@ TEMPLATE = """
 3 DNS t-down.query.dc2.consul?A
 200 DELETE query/<query>
 """
+BEFORE_OUTAGE = """
+200 POST query {"Name": "q", "Service": {"Service": "down", "Failover": {"Datacenters": ["dc2"]}}}
+dc2: 200 PUT kv/k "in dc2"
+"""
+# These do not depend on a leader.
+IN_ANY_OUTAGE = """
+200 GET catalog/datacenters
+200 GET kv/k?dc=dc2&stale
+200 GET health/service/web?dc=dc2&stale
+200 GET health/service/web?stale
+200 GET query/q/execute?stale
+0 DNS web.service.consul?A
+0 DNS web.service.dc2.consul?A
+3 DNS missing.service.dc2.consul?A
+0 DNS q.query.consul?A
+0 DNS q.query.consul?SRV
+"""
+# By the server that has no leader.
+WITHOUT_LEADER = {
+    "server": """
+200 GET kv/k?dc=dc2
+200 GET health/service/web?dc=dc2
+200 GET health/service/web?dc=dc2&consistent
+200 PUT kv/w?dc=dc2 "written"
+500 GET health/service/web
+500 GET query/q/execute
+""",
+    "remote": """
+500 GET kv/k?dc=dc2
+500 GET health/service/web?dc=dc2
+500 GET health/service/web?dc=dc2&consistent
+500 PUT kv/w?dc=dc2 "written"
+200 GET health/service/web
+200 GET query/q/execute
+""",
+}
 LINE = re.compile(r"(dc2: )?(\d+) (\w+) (\S+) ?(.*)")
 
 
@@ -197,6 +235,12 @@ KNOWN: dict[str, Condition] = {
     "additional record": lambda d: asks(d, r"alias\..*SRV") and d.where == "body.additional#elements" and d.in_konsul == d.in_consul[1:],
     "reverse lookup": lambda d: asks(d, ".*PTR") and statuses(d) == (2, 5),
 }
+KNOWN_WITHOUT_LEADER: dict[str, Condition] = {
+    "`Remote DC has no leader`": lambda d: d.where == "body" and d.consul.status == 500 and "Remote DC has no leader" in d.konsul.body,
+    "`Age`": lambda d: asks(d, ".*stale") and d.where == "header.age",
+    "`KnownLeader`": lambda d: asks(d, "query/q/execute.stale") and d.where in ("body.KnownLeader", "body.LastContact"),
+    "an empty result": lambda d: asks(d, "query/q/execute$") and statuses(d) == (200, 500) and not d.consul.body["Nodes"],
+}
 
 
 def registration(host: str, service: str, status: str, more: Json) -> Request:
@@ -217,35 +261,72 @@ def tables() -> Iterator[str]:
             yield FAILOVER.format(service=service, failover=json.dumps(failover), code=3 if is_empty else 0)
 
 
+def requests(table: str, host: str) -> Iterator[tuple[int, Request]]:
+    """Yields each request with the status that Consul returns."""
+    for is_remote, status, method, path, body in LINE.findall(table):
+        binds = "query" if (method, path) == ("POST", "query") else ""
+        yield int(status), Request(method, path, json.loads(body) if body else None, "remote" if is_remote else host, binds=binds)
+
+
 class Federation(unittest.TestCase):
     packages = (CONSUL,)
 
+    def setUp(self) -> None:
+        self.count, self.unexplained, self.explained = 0, list[str](), set[str]()
+
     def test_linked_clusters_differ_from_a_federation_only_where_the_manual_says_so(self) -> None:
-        with contextlib.ExitStack() as cleanup:
-            # This directory is below the one that `run` removes in any case.
-            self.sides = federation.start(CONSUL.program("consul"), pathlib.Path(tempfile.mkdtemp()), cleanup)
-            self.count, self.unexplained, self.explained = 0, list[str](), set[str]()
-            for instance in INSTANCES:
-                self.send(200, registration(*instance))
+        self.known = KNOWN
+        with self.federations():
             for host in ("agent", "server"):
                 for table in tables():
                     self.send_table(table, host)
                 self.watch(host)
             self.send(200, Request("PUT", "agent/join/<wan>?wan=1"))
+        self.assert_explained(KNOWN)
+
+    def test_so_they_do_while_either_datacenter_has_no_leader(self) -> None:
+        self.known = KNOWN | KNOWN_WITHOUT_LEADER
+        for leaderless, table in WITHOUT_LEADER.items():
+            with self.federations(), ThreadPoolExecutor(64) as pool:
+                self.send_table(BEFORE_OUTAGE, "server")
+                for lost in [pool.submit(side.lose_leader, leaderless) for side in self.sides]:
+                    lost.result()
+                if leaderless == "remote":
+                    read = Request("GET", "kv/k?dc=dc2", host="server")
+                    until("the link reports it", lambda read=read: "Remote DC has no leader" in self.sides[1].send(read)[2])
+                # All at once, because each request that needs a leader waits 7 s for one.
+                sent = [
+                    (status, request, [pool.submit(side.ask, request) for side in self.sides])
+                    for host in ("agent", "server")
+                    for status, request in requests(IN_ANY_OUTAGE + table, host)
+                ]
+                for status, request, replies in sent:
+                    self.compare(status, request, *(reply.result() for reply in replies))
+        self.assert_explained(KNOWN_WITHOUT_LEADER)
+
+    def test_the_manual_names_each_accepted_difference(self) -> None:
+        rows, phrases = known.rows(known.OWN_PAGE, HEADING), KNOWN | KNOWN_WITHOUT_LEADER
+        self.assertEqual([phrase for phrase in phrases if not any(phrase in row for row in rows)], [])
+        self.assertEqual([row for row in rows if not any(phrase in row for phrase in phrases)], [])
+
+    @contextlib.contextmanager
+    def federations(self) -> Iterator[None]:
+        with contextlib.ExitStack() as cleanup:
+            # This directory is below the one that `run` removes in any case.
+            self.sides = federation.start(CONSUL.program("consul"), pathlib.Path(tempfile.mkdtemp()), cleanup)
+            for instance in INSTANCES:
+                self.send(200, registration(*instance))
+            yield
+
+    def assert_explained(self, expected: dict[str, Condition]) -> None:
         print(f"{self.count} compared requests; accepted differences:", *sorted(self.explained), sep="\n  ")
         if self.unexplained:
             self.fail("\n".join([f"{len(self.unexplained)} differences:", *self.unexplained]))
-        self.assertEqual(set(KNOWN) - self.explained, set(), "these differences no longer occur")
-
-    def test_the_manual_names_each_accepted_difference(self) -> None:
-        rows = known.rows(known.OWN_PAGE, HEADING)
-        self.assertEqual([phrase for phrase in KNOWN if not any(phrase in row for row in rows)], [])
-        self.assertEqual([row for row in rows if not any(phrase in row for phrase in KNOWN)], [])
+        self.assertEqual(set(expected) - self.explained, set(), "these differences no longer occur")
 
     def send_table(self, table: str, host: str) -> None:
-        for is_remote, status, method, path, body in LINE.findall(table):
-            binds = "query" if (method, path) == ("POST", "query") else ""
-            self.send(int(status), Request(method, path, json.loads(body) if body else None, "remote" if is_remote else host, binds=binds))
+        for status, request in requests(table, host):
+            self.send(status, request)
 
     def watch(self, host: str) -> None:
         """Compares blocking queries, which a change in dc2 ends, and the same change in dc1 does not."""
@@ -264,7 +345,7 @@ class Federation(unittest.TestCase):
             self.unexplained.append(f"{request}\n  expected {status} from Consul: {consul}")
         for place in differences(consul, konsul):
             difference = Difference((Step(request, (), request),), request, consul, konsul, *place)
-            if phrase := next((phrase for phrase, matches in KNOWN.items() if matches(difference)), None):
+            if phrase := next((phrase for phrase, matches in self.known.items() if matches(difference)), None):
                 self.explained.add(phrase)
             elif local := known.explanation(difference):
                 self.explained.add(local.phrase)

@@ -1,21 +1,13 @@
 //! Links between datacenters, as clients and operators use them.
 
 use crate::support::agents::{addresses, records};
-use crate::support::datacenters::{Datacenter, hosts, ok, start_in};
+use crate::support::datacenters::{Datacenter, hosts, ok, start_in, wait_addresses};
 use crate::support::members::wait_audited;
-use crate::support::wait::ensure;
-use crate::support::{Node, Options, konsulctl, send_as, wait_until};
+use crate::support::{Node, Options, konsulctl, send_as};
 use hickory_proto::rr::RecordType;
 use konsul_api::link::LinkState;
 use serde_json::json;
 use std::thread;
-
-fn wait_addresses(host: &Node, name: &str, expected: &[&str]) {
-    wait_until(&format!("{} answers {name} with {expected:?}", host.name), || {
-        let found = addresses(host, name)?;
-        ensure(found == expected, format!("{found:?}"))
-    });
-}
 
 #[track_caller]
 fn assert_refused(host: &Node, line: &str, status: u16, text: &str) {
@@ -82,9 +74,15 @@ fn a_query_fails_over_and_never_takes_a_lost_datacenter_for_an_empty_one() {
     let cluster = hosts(Options { nodes: 3, ..Options::default() });
     let dc1 = Datacenter::form("dc1", &cluster.nodes[..1], Some(&cluster.nodes[2]));
     let dc2 = Datacenter::form("dc2", &cluster.nodes[1..2], None);
-    dc1.link_to(&dc2);
-    dc2.register("web", "192.0.2.2", "passing");
     dc1.create_query("web", &json!({ "Datacenters": ["unknown", "dc1", "dc2"] }));
+    let is_reported = |name| {
+        let problems = dc1.server().get("/v1/cluster/problems").unwrap().text();
+        problems.contains(&format!("the prepared query web cannot fail over to {name}, to which there is no link"))
+    };
+    assert!(is_reported("dc2"));
+    dc1.link_to(&dc2);
+    assert_eq!(["unknown", "dc1", "dc2"].map(is_reported), [true, false, false]);
+    dc2.register("web", "192.0.2.2", "passing");
     for (status, address) in [("critical", "192.0.2.2"), ("passing", "192.0.2.1"), ("critical", "192.0.2.2")] {
         dc1.register("web", "192.0.2.1", status);
         dc1.hosts().iter().for_each(|host| wait_addresses(host, "web.query.consul.", &[address]));

@@ -1,14 +1,16 @@
 //! Tests how links behave during each event in one datacenter.
 //!
 //! Two datacenters use each other. The events happen in dc1, so each one meets a link on its using side, and the other link on its used
-//! side. The times are printed.
+//! side. For each event, the test asks three questions: are local clients unharmed, are remote ones never misled, and does a prepared query
+//! return an instance whenever a reachable datacenter has one? The times are printed.
 
 mod clients;
+mod gateway;
 mod limits;
+mod outages;
 mod setups;
 
-use crate::support::agents::addresses;
-use crate::support::datacenters::{Datacenter, SHARED_KEYS_RULE, create_token, hosts, ok, start_in};
+use crate::support::datacenters::{Datacenter, SHARED_KEYS_RULE, create_token, hosts, ok, start_in, wait_addresses};
 use crate::support::members::wait_members;
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, archives, konsulctl, net, send_as, skip, wait_until};
@@ -96,9 +98,7 @@ impl<'c> Sites<'c> {
             let problems: Problems = send_as(own.server(), root, "GET /v1/cluster/problems?stale", "").json();
             let is_reported = problems.problems.iter().any(|problem| problem.reason == Some(ProblemReason::LinkDown));
             assert_eq!(is_reported, state.is_some_and(LinkState::is_down), "{what}: {problems:#?}");
-            // Without a leader of its own, a datacenter knows the permissions of its clients only for stale reads.
-            let has_quorum = own.servers.iter().filter(|server| server.is_running()).count() > 1;
-            let line = format!("GET {REMOTE_READ}{}{}", other.name, if has_quorum { "" } else { "&stale" });
+            let line = format!("GET {REMOTE_READ}{}", other.name);
             for host in own.hosts() {
                 let took = wait_until(&format!("{what}: {line} at {} fits {state:?}", host.name), || {
                     let sent = Instant::now();
@@ -106,16 +106,22 @@ impl<'c> Sites<'c> {
                     ensure(reply.text().contains(response_text(state)), reply.to_string()).map(|()| sent.elapsed())
                 });
                 slowest = slowest.max(Some(took));
-                if state == Some(NoLeader) {
-                    let found = addresses(host, &format!("{}.query.consul.", other.name));
-                    assert!(found.is_err(), "{what}: a query fails over to a datacenter without a leader: {found:?}");
-                    let found = send_as(host, &self.root, &format!("GET /v1/query/{}/execute?stale", other.name), "");
-                    assert_eq!(found.status, 500, "{what}: {found}");
+                if matches!(state, Some(Up | NoLeader)) {
+                    wait_failover(host, other.name);
                 }
             }
         }
         println!(", all requests fit after {:.1?}, the slowest takes {:.1?}", began.elapsed(), slowest.unwrap());
     }
+}
+
+/// Waits until the query with the name of a datacenter finds the instance that only this one has.
+fn wait_failover(host: &Node, datacenter: &str) {
+    wait_addresses(host, &format!("{datacenter}.query.consul."), &["192.0.2.1"]);
+    wait_until(&format!("a query at {} fails over to {datacenter}", host.name), || {
+        let reply = send_as(host, "", &format!("GET /v1/query/{datacenter}/execute?stale"), "");
+        ensure(reply.text().contains("192.0.2.1"), reply.to_string())
+    });
 }
 
 fn response_text(state: Option<LinkState>) -> &'static str {

@@ -1,6 +1,6 @@
 //! Datacenters on the hosts of one `Cluster`, and links between them.
 
-use super::agents::{join, token_of};
+use super::agents::{addresses, join, token_of};
 use super::cluster::Formation;
 use super::wait::ensure;
 use super::{Cluster, Node, Options, Reply, konsulctl, send_as, wait_until};
@@ -100,6 +100,13 @@ impl<'c> Datacenter<'c> {
         let body = json!({ "Name": service, "Service": { "Service": service, "Failover": failover } });
         ok(&send_as(self.server(), "", "POST /v1/query", &body.to_string()));
     }
+}
+
+pub(crate) fn wait_addresses(host: &Node, name: &str, expected: &[&str]) {
+    wait_until(&format!("{} answers {name} with {expected:?}", host.name), || {
+        let found = addresses(host, name)?;
+        ensure(found == expected, format!("{found:?}"))
+    });
 }
 
 /// Returns the JSON of a successful response.

@@ -15,6 +15,7 @@ use crate::dns::spawn_runtime_thread;
 use crate::link::Links;
 use crate::raft::{Consensus, ReadError, ReadPermit, local_faults};
 use crate::telemetry::chain;
+use crate::upstream::LinkGrant;
 use crate::watch::LastChangeTracker;
 use bytes::Bytes;
 use hickory_proto::op::Query;
@@ -63,12 +64,21 @@ pub struct RequestingAgent {
     pub addresses_max: Option<usize>,
 }
 
+/// The response to a forwarded query.
+pub struct ForwardedResponse {
+    pub body: Vec<u8>,
+    /// Set if the reply is that of another datacenter, or if the link to it is down.
+    pub link_grant: Option<LinkGrant>,
+    /// Whether the instances of a prepared query are all being drained.
+    pub has_only_drained: bool,
+}
+
 enum Job {
     Resolve {
         origin: QueryOrigin,
         query: Bytes,
         protocol: Protocol,
-        reply_sender: oneshot::Sender<Result<Option<Vec<u8>>, StateUnavailable>>,
+        reply_sender: oneshot::Sender<Result<Option<ForwardedResponse>, StateUnavailable>>,
     },
     Subscribe {
         questions: Vec<Query>,
@@ -116,7 +126,7 @@ impl DnsForAgents {
         origin: QueryOrigin,
         query: Bytes,
         protocol: Protocol,
-    ) -> Result<Option<Vec<u8>>, StateUnavailable> {
+    ) -> Result<Option<ForwardedResponse>, StateUnavailable> {
         let (reply_sender, response) = oneshot::channel();
         // If the thread has ended, the job is dropped with its sender.
         drop(self.0.send((host, Job::Resolve { origin, query, protocol, reply_sender })).await);
@@ -224,12 +234,19 @@ impl Worker {
         host: &RequestingAgent,
         query: &[u8],
         protocol: Protocol,
-    ) -> Result<Option<Vec<u8>>, StateUnavailable> {
+    ) -> Result<Option<ForwardedResponse>, StateUnavailable> {
         let permit = resolver.permit(&self.consensus).await?;
         let resolve = || resolver.resolve(query, protocol, &host.name, &self.consensus.view(&permit)?);
-        let (message, source) = match self.host_turns.run(&host.name, resolve).await? {
-            None => return Ok(None),
-            Some(Resolved::Message(message, state)) => (message, self.source(resolver, state)),
+        let body = |source, message: Vec<u8>| match host.overrides {
+            Some(_) => subscription::with_freshness(source, &message),
+            None => message,
+        };
+        Ok(match self.host_turns.run(&host.name, resolve).await? {
+            None => None,
+            Some(Resolved::Message { message, state_index, has_only_drained }) => {
+                let body = body(self.source(resolver, state_index), message);
+                Some(ForwardedResponse { body, link_grant: None, has_only_drained })
+            }
             Some(Resolved::Deferred(deferred)) => {
                 let reply =
                     Box::pin(links.complete(&self.consensus, &deferred, query, protocol == Protocol::Tcp)).await;
@@ -241,13 +258,10 @@ impl Worker {
                     since_leader_ms: millis(age),
                     ..own
                 };
-                (reply.message, reply.cached_age.map_or(own, cached))
+                let body = body(reply.cached_age.map_or(own, cached), reply.message);
+                Some(ForwardedResponse { body, link_grant: reply.grant, has_only_drained: false })
             }
-        };
-        Ok(Some(match host.overrides {
-            Some(_) => subscription::with_freshness(source, &message),
-            None => message,
-        }))
+        })
     }
 
     fn source(&self, resolver: &Resolver, state_index: Index) -> ServerFreshness {

@@ -5,8 +5,9 @@ use super::subscription::split_freshness;
 use crate::dns::config::DnsOverrides;
 use crate::dns::message::{self, Request, TransportLimits};
 use crate::dns::records::Reply;
+use crate::link::ONLY_DRAINED_HEADER;
 use crate::metrics::DnsResult;
-use crate::upstream::{self, Upstream, UpstreamError, clone_if_buffered, read_full_response};
+use crate::upstream::{self, LinkGrant, Upstream, UpstreamError, clone_if_buffered, read_full_response};
 use hickory_proto::op::ResponseCode;
 use hyper::StatusCode;
 use hyper::header::CONTENT_TYPE;
@@ -44,11 +45,19 @@ impl Exchange {
             }
         });
         let answer = answered.await.ok()?.ok().filter(|answer| answer.status() == StatusCode::OK)?;
-        if answer.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "application/dns-message") {
-            return Some(UpstreamReply { message: answer.body().to_vec(), source: None, acl_version });
-        }
-        let (source, message) = split_freshness(answer.body()).ok()?;
-        Some(UpstreamReply { message: message.to_vec(), source: Some(source), acl_version })
+        let headers = answer.headers();
+        let (source, message) = if headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/dns-message") {
+            (None, &answer.body()[..])
+        } else {
+            split_freshness(answer.body()).map(|(source, message)| (Some(source), message)).ok()?
+        };
+        Some(UpstreamReply {
+            message: message.to_vec(),
+            source,
+            acl_version,
+            link_grant: LinkGrant::from_headers(headers),
+            has_only_drained: headers.contains_key(ONLY_DRAINED_HEADER),
+        })
     }
 }
 

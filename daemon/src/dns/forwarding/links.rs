@@ -17,7 +17,7 @@ use crate::link::{Access, FailoverOutcome, LinkRoute, Links, first_with_instance
 use crate::metrics::DnsResult;
 use crate::prepared_query::{caller_of_stored_token, failover_parameter};
 use crate::raft::Consensus;
-use crate::upstream;
+use crate::upstream::{self, LinkGrant};
 use hickory_proto::op::{Message, MessageType, OpCode};
 use hyper::Method;
 use konsul_api::prepared_query::PreparedQuery;
@@ -46,11 +46,13 @@ pub(in crate::dns) struct LinkReply {
     pub(in crate::dns) message: Vec<u8>,
     /// Set if this is the last answer of a datacenter that no longer responds.
     pub(in crate::dns) cached_age: Option<Duration>,
+    /// Set if an agent may keep the reply for an outage of the link, or may use the one that it has kept instead.
+    pub(in crate::dns) grant: Option<LinkGrant>,
 }
 
 impl From<Vec<u8>> for LinkReply {
     fn from(message: Vec<u8>) -> LinkReply {
-        LinkReply { message, cached_age: None }
+        LinkReply { message, cached_age: None, grant: None }
     }
 }
 
@@ -90,7 +92,7 @@ impl LinkForwarder {
             Some(of_alias) => self.complete_alias(consensus, query, reply.clone(), of_alias).await,
             None => None,
         };
-        completed.unwrap_or_else(|| server_failure(request).into())
+        completed.unwrap_or_else(|| self.failure(consensus, deferred))
     }
 
     /// Adds the addresses of an alias, because stub resolvers do not ask for them.
@@ -111,21 +113,54 @@ impl LinkForwarder {
         let found = parse_reply(&answer.message, &query.request.question)?.entries.into_iter();
         let records = found.flat_map(|entry| std::iter::once(entry.record).chain(entry.alias_records));
         reply.entries.first_mut()?.alias_records.extend(records);
-        let transport = if query.is_tcp { self.udp_limits.over_tcp() } else { self.udp_limits };
-        let (mut out, mut order) = (Vec::new(), initial_entry_order(&reply));
-        message::write_reply(&mut out, query.request, &reply, &mut order, transport, &mut rand::rng());
-        Some(LinkReply { message: out, ..answer })
+        // The alias itself is local, and may change during an outage.
+        Some(LinkReply { message: self.write(query, &reply), grant: None, ..answer })
     }
 
+    fn write(&self, query: ForwardedQuery<'_>, reply: &Reply) -> Vec<u8> {
+        let transport = if query.is_tcp { self.udp_limits.over_tcp() } else { self.udp_limits };
+        let mut out = Vec::new();
+        message::write_reply(
+            &mut out,
+            query.request,
+            reply,
+            &mut initial_entry_order(reply),
+            transport,
+            &mut rand::rng(),
+        );
+        out
+    }
+
+    /// Returns `None` if the answer is unknown.
     async fn ask(&self, consensus: &Consensus, query: ForwardedQuery<'_>, target: &LinkTarget) -> Option<LinkReply> {
         match target {
-            LinkTarget::Datacenter(name) => {
-                let route =
-                    || self.links.route(&consensus.state().view().ok()?, name, &dns_caller(), Access::ReadCatalog).ok();
-                self.ask_datacenter(query, &route()?).await
+            LinkTarget::Datacenter(name) => self.ask_datacenter(query, &self.route(consensus, name)?).await,
+            LinkTarget::Failover { query: prepared, drained } => {
+                let message = match (self.fail_over(consensus, query, prepared).await, drained) {
+                    (Some(FailoverOutcome::Found(message)), _) => message,
+                    (_, Some(local)) => self.write(query, local),
+                    (Some(FailoverOutcome::OnlyDrained(message) | FailoverOutcome::NoInstances(message)), None) => {
+                        message
+                    }
+                    (Some(FailoverOutcome::Unknown(_)) | None, None) => return None,
+                };
+                Some(message.into())
             }
-            LinkTarget::Failover(prepared) => self.fail_over(consensus, query, prepared).await.map(LinkReply::from),
         }
+    }
+
+    fn route(&self, consensus: &Consensus, datacenter: &str) -> Option<LinkRoute> {
+        self.links.route(&consensus.state().view().ok()?, datacenter, &dns_caller(), Access::ReadCatalog).ok()
+    }
+
+    /// Returns the reply to a query whose answer is unknown. It tells an agent whether its own last answer is still permitted.
+    fn failure(&self, consensus: &Consensus, DeferredQuery { request, reply }: &DeferredQuery) -> LinkReply {
+        let link = match reply.link_question.as_deref().map(|question| &question.target) {
+            Some(LinkTarget::Datacenter(name)) if reply.entries.is_empty() => self.route(consensus, name),
+            Some(LinkTarget::Datacenter(_) | LinkTarget::Failover { .. }) | None => None,
+        };
+        let grant = link.filter(|link| !link.has_ended()).map(|link| current_grant(&link));
+        LinkReply { message: server_failure(request), cached_age: None, grant }
     }
 
     /// Returns the reply of a datacenter, or else its last one.
@@ -141,11 +176,14 @@ impl LinkForwarder {
             Ok(_slot) => self.coalescer.reply(bytes, is_tcp, before.acl_version, forward).await,
             Err(_none_free) => None,
         };
-        reply.map(LinkReply::from).or_else(|| {
-            let (mut store, status) = (self.store.borrow_mut(), link_status(link)?);
-            let message = store.reply_from_stored_answer(request, is_tcp, &status)?;
-            Some(LinkReply { message, cached_age: store.age_of_answer(&request.question, &status) })
-        })
+        let mut store = self.store.borrow_mut();
+        let grant = store.retain_if_granted(&request.question, current_grant(link));
+        if let Some(message) = reply {
+            return Some(LinkReply { message, cached_age: None, grant });
+        }
+        let status = link_status(link)?;
+        let message = store.reply_from_stored_answer(request, is_tcp, &status)?;
+        Some(LinkReply { message, cached_age: store.age_of_answer(&request.question, &status), grant })
     }
 
     async fn fail_over(
@@ -153,7 +191,7 @@ impl LinkForwarder {
         consensus: &Consensus,
         query: ForwardedQuery<'_>,
         prepared: &PreparedQuery,
-    ) -> Option<Vec<u8>> {
+    ) -> Option<FailoverOutcome<Vec<u8>>> {
         let _slot = self.slots.try_acquire().ok()?;
         let caller = caller_of_stored_token(prepared).unwrap_or_else(dns_caller);
         let routes =
@@ -161,17 +199,14 @@ impl LinkForwarder {
         let definition = &failover_parameter(prepared);
         let attempts = routes.iter().map(async |link| match self.exchange(query, link, Some(definition)).await {
             Some(reply) if is_name_error(&reply.message) => FailoverOutcome::NoInstances(reply.message),
+            Some(reply) if reply.has_only_drained => FailoverOutcome::OnlyDrained(reply.message),
             Some(reply) => FailoverOutcome::Found(reply.message),
             None => FailoverOutcome::Unknown(link.datacenter().to_owned()),
         });
-        match first_with_instances(attempts.collect()).await? {
-            FailoverOutcome::Found(message) | FailoverOutcome::NoInstances(message) => Some(message),
-            FailoverOutcome::Unknown(_) => None,
-        }
+        first_with_instances(attempts.collect()).await
     }
 
-    /// Returns the reply of a datacenter, unless that is an error. `failover`: the parameter with a prepared query. That needs a leader there,
-    /// because the last server of a lost site would keep naming its instances.
+    /// Returns the reply of a datacenter, unless that is an error. `failover`: the parameter with a prepared query.
     async fn exchange(
         &self,
         query: ForwardedQuery<'_>,
@@ -183,17 +218,21 @@ impl LinkForwarder {
         let path = format!("/v1/internal/link/dns?transport={transport}&{}&{parameter}", self.settings);
         let mut request = upstream::build_request(Method::POST, &path, query.bytes.to_vec()).ok()?;
         request.headers_mut().clone_from(&link.headers);
+        let before = current_grant(link);
         let exchange = Exchange {
-            upstream: link.upstream_for_request(failover.is_none()).ok()?,
+            upstream: link.upstream_for_request(true).ok()?,
             request,
             may_cross_link: true,
-            acl_version: acl_version(link),
+            acl_version: before.rules_hash,
             time_limit: REPLY_TIMEOUT,
         };
         let is_error = |reply: &UpstreamReply| {
             matches!(result_for_metrics(&reply.message), DnsResult::Failed | DnsResult::Refused)
         };
-        Box::pin(exchange.run()).await.filter(|reply| !is_error(reply))
+        let reply = Box::pin(exchange.run()).await.filter(|reply| !is_error(reply))?;
+        // The reply may already follow a policy that no heartbeat has reported yet. Servers of 1.0.0 do not say so.
+        let policy_index = reply.link_grant.unwrap_or(before).policy_index;
+        Some(UpstreamReply { link_grant: Some(LinkGrant { policy_index, ..before }), ..reply })
     }
 }
 
@@ -201,12 +240,11 @@ fn dns_caller() -> Caller {
     Caller::without_address(Principal::Dns)
 }
 
-/// Returns a number that changes with the link, its policy, and the permissions of the client.
-fn acl_version(link: &LinkRoute) -> u64 {
+/// Returns the permissions with which the other datacenter answers, as far as this server knows them.
+fn current_grant(link: &LinkRoute) -> LinkGrant {
     let mut hasher = DefaultHasher::new();
-    link.headers.values().for_each(|value| value.hash(&mut hasher));
-    link.policy_index().hash(&mut hasher);
-    hasher.finish()
+    link.headers.values().for_each(|value| value.as_bytes().hash(&mut hasher));
+    LinkGrant { policy_index: link.policy_index(), rules_hash: hasher.finish() }
 }
 
 /// Describes a link for the store. Returns `None` if its answers are no longer valid.
@@ -218,6 +256,6 @@ fn link_status(link: &LinkRoute) -> Option<UpstreamStatus> {
         // A stored answer is only used after this query has failed.
         have_all_servers_failed: true,
         since_leader_contact: upstream.leader_contact_age(),
-        acl_version: acl_version(link),
+        acl_version: current_grant(link).rules_hash,
     })
 }

@@ -175,6 +175,7 @@ fn read_reply(from: &mut Reader<'_>) -> Result<Reply, DecodeError> {
         authority: Decode::get(from, "authority")?,
         optional_records: Decode::get(from, "notes")?,
         is_cacheable: true,
+        has_only_drained: false,
         link_question: None,
     };
     let is_in_record = |entry: &RecordGroup| {

@@ -6,8 +6,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 /// The connections of all its servers. Each has one, and a cut leaves dead ones behind for a minute.
 const CONNECTIONS_MAX: usize = 256;
-/// Its blocking queries. Equal ones count once for each of its servers.
-const BLOCKING_QUERIES_MAX: usize = 4_096;
+/// Its blocking queries may take this fraction of `http.watches_max`. Equal ones count once for each of its servers.
+const WATCHES_SHARE_DIVISOR: usize = 5;
+/// So many are allowed in any case.
+const BLOCKING_QUERIES_MIN: usize = 4_096;
 const OTHER_REQUESTS_MAX: usize = 512;
 /// Its bodies and responses may take this fraction of the memory for them.
 const MEMORY_SHARE_DIVISOR: usize = 4;
@@ -15,6 +17,7 @@ const MEMORY_SHARE_DIVISOR: usize = 4;
 #[derive(Debug)]
 pub(crate) struct LinkQuota {
     connections: Arc<Semaphore>,
+    /// Only counts them, because their limit can be reloaded.
     blocking_queries: Semaphore,
     other_requests: Semaphore,
     memory: MemoryBudget,
@@ -24,7 +27,7 @@ impl LinkQuota {
     pub(crate) fn new() -> LinkQuota {
         LinkQuota {
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-            blocking_queries: Semaphore::new(BLOCKING_QUERIES_MAX),
+            blocking_queries: Semaphore::new(Semaphore::MAX_PERMITS),
             other_requests: Semaphore::new(OTHER_REQUESTS_MAX),
             memory: MemoryBudget::from_process_limit(),
         }
@@ -35,12 +38,13 @@ impl LinkQuota {
     }
 
     /// Counts a request until the result is dropped. The error is the limit that it exceeds.
-    pub(crate) fn request_slot(&self, is_blocking: bool) -> Result<SemaphorePermit<'_>, usize> {
-        if is_blocking {
-            self.blocking_queries.try_acquire().or(Err(BLOCKING_QUERIES_MAX))
-        } else {
-            self.other_requests.try_acquire().or(Err(OTHER_REQUESTS_MAX))
+    pub(crate) fn request_slot(&self, is_blocking: bool, watches_max: usize) -> Result<SemaphorePermit<'_>, usize> {
+        if !is_blocking {
+            return self.other_requests.try_acquire().or(Err(OTHER_REQUESTS_MAX));
         }
+        let max = BLOCKING_QUERIES_MIN.max(watches_max / WATCHES_SHARE_DIVISOR);
+        let slot = self.blocking_queries.try_acquire().or(Err(max))?;
+        if Semaphore::MAX_PERMITS - self.blocking_queries.available_permits() <= max { Ok(slot) } else { Err(max) }
     }
 
     /// Counts a body or a response. `server_bytes_max`: the memory for those of all clients.

@@ -90,6 +90,7 @@ struct LimitState {
     rate: ArcSwap<RateLimit>,
     memory: MemoryBudget,
     refused_blocking_queries: AtomicU64,
+    refused_link_requests: AtomicU64,
 }
 
 impl LiveLimits {
@@ -100,6 +101,7 @@ impl LiveLimits {
             rate,
             memory: MemoryBudget::from_process_limit(),
             refused_blocking_queries: AtomicU64::new(0),
+            refused_link_requests: AtomicU64::new(0),
         }))
     }
 
@@ -119,6 +121,15 @@ impl LiveLimits {
     /// Returns how many blocking queries have exceeded `http.watches_max` since the start.
     pub(crate) fn refused_blocking_queries(&self) -> u64 {
         self.0.refused_blocking_queries.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_refused_link_request(&self) {
+        self.0.refused_link_requests.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns how many requests for other datacenters have exceeded a limit since the start, here or there.
+    pub(crate) fn refused_link_requests(&self) -> u64 {
+        self.0.refused_link_requests.load(Ordering::Relaxed)
     }
 
     /// Returns the limits for brief use. The guard must not be held.

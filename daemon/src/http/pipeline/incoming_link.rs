@@ -38,9 +38,13 @@ pub(super) fn admit<'l>(
     if !route.crosses_links && route.permission != RequiredPermission::LinkConnection {
         return Err(ApiError::forbidden("Permission denied: a linked datacenter cannot use this route"));
     }
-    let slot = link.quota.request_slot(request.query.has("index")).map_err(|max| {
-        ApiError::too_many_requests(format!("{} already has {max} such requests in progress; retry later", link.label))
-    })?;
+    let slot =
+        link.quota.request_slot(request.query.has("index"), host.limits.current().watches_max).map_err(|max| {
+            ApiError::too_many_requests(format!(
+                "{} already has {max} such requests in progress; retry later",
+                link.label
+            ))
+        })?;
     let stated = request.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     let is_read = route.method == Method::Get || route.method == Method::Delete;
     let unstated = if is_read { 0 } else { usize::try_from(host.limits.current().txn_bytes_max).unwrap_or(usize::MAX) };

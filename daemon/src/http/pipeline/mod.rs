@@ -350,10 +350,12 @@ fn record_refused_request(node: NodeState<'_>, client: &Client, request: &ApiReq
 /// Describes the contact to the leader, unless the response is that of another datacenter, which has described its own.
 fn add_leader_headers(context: &MemberContext, route: &Route, request: &ApiRequest<'_>, response: &mut Response<Body>) {
     if response.headers().contains_key(name::FROM_OTHER_DATACENTER) {
-        if request.client.agent().is_none() {
+        if !request.client.is_proxy() {
             response.headers_mut().remove(name::FROM_OTHER_DATACENTER);
         }
-        return;
+        if !response.status().is_server_error() {
+            return;
+        }
     }
     if route.reports_consistency {
         add_consistency_headers(context, request, response);

@@ -4,21 +4,22 @@
 //! could identify the client. So equal reads of all hosts share one query and one cached response.
 
 use super::difference;
+use crate::acl::needs_token;
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::forward::{Forwarding, forward, last_response};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult, status};
-use crate::http::protocol::headers::{name, value};
 use crate::http::protocol::query::{QueryString, ReadOptions};
 use crate::http::protocol::upload::Upload;
+use crate::http::proxy::client_shares::{QUERIES_PER_CLIENT_MAX, ShareGuard};
 use crate::http::proxy::forwarded_read::{ForwardedRead, is_blocking_param, without_params};
 use crate::http::proxy::relay::Relay;
-use crate::http::route::{Method, RequiredPermission, Route};
+use crate::http::route::{ErrorFormat, Method, RequiredPermission, Route};
 use crate::http::validity::CacheValidity;
 use crate::link::{Access, LinkDown, LinkRoute, RouteError, all_links_topic};
 use crate::raft::Consistency;
-use crate::upstream::Upstream;
 use crate::upstream::difference::{Offer, RequestKey};
+use crate::upstream::{LinkGrant, Upstream};
 use hyper::header::{CACHE_CONTROL, HeaderMap, USER_AGENT};
 use hyper::{Response, Uri};
 use konsul_api::link::LinkState;
@@ -83,17 +84,18 @@ pub(super) async fn handle(
     if context.cluster.consensus.state().view()?.link(datacenter)?.is_none() {
         return Err(RouteError::NotLinked.into());
     }
-    // The permissions are as current as those for the same request to this datacenter.
+    // A token is as current as for the same request to this datacenter. Nothing else needs a leader here.
     let accepts_stale = is_read && linked.accepts_stale(options);
-    context.cluster.consensus.permit(if accepts_stale { Consistency::Stale } else { Consistency::Leader }).await?;
+    let checks_token = needs_token(&context.cluster.consensus.state().view()?, &request.caller)?;
+    let consistency = if checks_token && !accepts_stale { Consistency::Leader } else { Consistency::Stale };
+    context.cluster.consensus.permit(consistency).await?;
     linked.check_named_object()?;
-    let mut response = if is_read {
-        linked.read(accepts_stale).await?
+    if is_read {
+        let _share = options.seen_index.map(|_| linked.acquire_share()).transpose()?;
+        linked.read(accepts_stale).await
     } else {
-        linked.send(&linked.grant()?.link, &without_params(request.uri, is_secret_param), false, body).await?
-    };
-    response.headers_mut().insert(name::FROM_OTHER_DATACENTER, value::TRUE);
-    Ok(response)
+        linked.send(&linked.grant()?.link, &without_params(request.uri, is_secret_param), false, body).await
+    }
 }
 
 fn is_secret_param(name: &[u8]) -> bool {
@@ -125,6 +127,19 @@ impl LinkedRequest<'_> {
         let is_list = route.method == Method::Get
             && (resource != Resource::Key || request.query.has("recurse") || request.query.has("keys"));
         if is_list { Ok(()) } else { Ok(checked?) }
+    }
+
+    /// Counts a blocking query in the share of its client.
+    fn acquire_share(&self) -> Result<ShareGuard, ApiError> {
+        let LinkedRequest { context, request, datacenter, .. } = *self;
+        let client = (datacenter, request.client.rate_limit_key(), &request.caller);
+        let query = ForwardedRead::from_request(request.uri, request.headers).digest();
+        context.link_relays.link_shares.acquire(client, query).ok_or_else(|| {
+            context.host.limits.count_refused_link_request();
+            ApiError::too_many_requests(format!(
+                "this host already has {QUERIES_PER_CLIENT_MAX} different blocking queries for {datacenter} with this token; retry later"
+            ))
+        })
     }
 
     fn grant(&self) -> Result<Grant, ApiError> {
@@ -186,7 +201,22 @@ impl LinkedRequest<'_> {
         Ok(response)
     }
 
+    /// Returns the response of the other datacenter or the error of the link, with the grant by which an agent judges its last response.
     async fn send(&self, link: &LinkRoute, target: &Uri, accepts_stale: bool, body: Upload) -> ApiResult {
+        let mut response = match self.exchange(link, target, accepts_stale, body).await {
+            Err(down @ ApiError::LinkDown(_)) => down.to_response(self.route.error_format == ErrorFormat::Json),
+            response => response?,
+        };
+        if response.status() == status::OVER_LIMIT {
+            self.context.host.limits.count_refused_link_request();
+        }
+        // The response may already follow a policy that no heartbeat has reported yet.
+        let read_at_index = response.extensions().get::<CacheValidity>().map(|validity| validity.state_index);
+        LinkGrant::of_policy(read_at_index.unwrap_or_else(|| link.policy_index())).write_header(response.headers_mut());
+        Ok(response)
+    }
+
+    async fn exchange(&self, link: &LinkRoute, target: &Uri, accepts_stale: bool, body: Upload) -> ApiResult {
         let LinkedRequest { context, route, request, .. } = *self;
         let headers = linked_headers(link, request);
         let request = &ApiRequest {
@@ -208,13 +238,17 @@ impl LinkedRequest<'_> {
         match forward(Forwarding { host: &context.host, relay: &relay }, route, request, body).await {
             Ok(response) if response.status() == status::KEY_UNKNOWN => Err(down(LinkState::Removed)),
             Err(error) if error.lacks_leader() => Err(down(LinkState::Unreachable)),
+            Err(error) if error.is_unavailable() => {
+                context.host.limits.count_refused_link_request();
+                Err(error)
+            }
             response => response,
         }
     }
 }
 
 pub(super) fn link_relay(context: &MemberContext, upstream: Upstream) -> Relay {
-    Relay { upstream, shared: Arc::clone(&context.link_relays) }
+    Relay { upstream, shared: Arc::clone(&context.link_relays), crosses_link: true }
 }
 
 /// Returns the headers for the other datacenter. Of those of the client, it gets two that cannot contain a secret.

@@ -3,9 +3,10 @@
 use super::{difference, failover};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::body::Body;
+use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, status};
 use crate::http::protocol::gzip::{self, SharedCompressedBody};
-use crate::http::protocol::headers::{self, value};
+use crate::http::protocol::headers::{self, name, value};
 use crate::http::read::blocking::with_jitter;
 use crate::http::read::large::CollectedList;
 use crate::http::read::reader::{CacheLookup, FinishedRead};
@@ -63,7 +64,8 @@ pub(super) async fn handle(
         }
     };
     if let Some(name) = query.executed_prepared_query()
-        && let Some(mut response) = Box::pin(failover::respond(context, request, name, &reply)).await?
+        && let Some(mut response) =
+            Box::pin(failover::respond(context, request, name, &reply, accepts_stale_read(context, request))).await?
     {
         headers::index(response.headers_mut(), index);
         return Ok(response);
@@ -204,5 +206,12 @@ fn respond(
             if may_be_shortened { headers::mark_filtered(response) } else { response }
         }
         QueryResponse::FilteredByAcls(reply) => headers::mark_filtered(respond(context, request, *reply)?),
+        QueryResponse::OnlyDrained(reply) => {
+            let mut response = respond(context, request, *reply)?;
+            if let Client::Link(_) = request.client {
+                response.headers_mut().insert(name::ONLY_DRAINED, value::TRUE);
+            }
+            response
+        }
     })
 }

@@ -36,6 +36,8 @@ pub(crate) mod status {
     pub(crate) const STATUS_ROLLED_BACK: StatusCode = StatusCode::CONFLICT;
     /// The cluster is unhealthy, and an operator has to act.
     pub(crate) const STATUS_UNHEALTHY: StatusCode = StatusCode::TOO_MANY_REQUESTS;
+    /// A linked datacenter has refused a request at one of its limits.
+    pub(crate) const OVER_LIMIT: StatusCode = StatusCode::TOO_MANY_REQUESTS;
     pub(crate) const STATUS_NOT_READY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
     /// Redirects to the cleaned path.
     pub(crate) const REDIRECT_TO_CLEAN_PATH: StatusCode = StatusCode::MOVED_PERMANENTLY;

@@ -53,8 +53,10 @@ pub(crate) mod name {
     pub(crate) const DNS_PERMISSIONS_ID: HeaderName = HeaderName::from_static("x-konsul-dns-rights");
     /// The name of the datacenter, for an agent.
     pub(crate) const DATACENTER: HeaderName = HeaderName::from_static("x-konsul-datacenter");
-    /// Marks the response of another datacenter, which says nothing about the leader of this one.
-    pub(crate) const FROM_OTHER_DATACENTER: HeaderName = HeaderName::from_static("x-konsul-linked");
+    /// Marks the response of another datacenter, which says nothing about the leader of this one, and the error of a link.
+    pub(crate) const FROM_OTHER_DATACENTER: HeaderName = crate::upstream::LinkGrant::HEADER;
+    /// All instances that a query of a linked datacenter has found are being drained.
+    pub(crate) const ONLY_DRAINED: HeaderName = crate::link::ONLY_DRAINED_HEADER;
     /// The answering server did not begin the request of an agent, so another server may process it.
     pub(crate) const REQUEST_UNPROCESSED: HeaderName = HeaderName::from_static("x-konsul-unprocessed");
     /// Whether the row existed that a change concerns.

@@ -13,11 +13,12 @@ use tokio::time::sleep;
 
 /// The pause after a report of the permissions that clients lacked.
 const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const CACHE_BYTES_MAX: usize = 16 << 20;
 
 /// The last permissions of each client, and those that clients lacked.
 #[derive(Default)]
 pub(crate) struct PermissionCache {
-    by_client: Mutex<LastResponses<Principal, CacheEntry>>,
+    by_client: Mutex<LastResponses<Principal, CacheEntry, CACHE_BYTES_MAX>>,
     /// Kept until a server knows of them.
     pub(crate) unreported_refusals: Refusals,
 }
@@ -49,7 +50,8 @@ impl PermissionCache {
     /// Keeps new permissions.
     pub(crate) fn insert(&self, who: Principal, permissions: Arc<AgentEnforcedPermissions>, revocation_index: Index) {
         let now = Instant::now();
-        lock(&self.by_client).insert(who, CacheEntry { permissions, revocation_index, fetched_at: now }, 0, now);
+        let bytes = permissions.rules.iter().map(|rule| size_of_val(rule) + rule.name.len()).sum();
+        lock(&self.by_client).insert(who, CacheEntry { permissions, revocation_index, fetched_at: now }, bytes, now);
     }
 
     /// Forgets a client whose token is not valid any more.

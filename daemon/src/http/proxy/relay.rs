@@ -4,16 +4,17 @@ use crate::http::protocol::administrator::AdministratorMark;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::headers::{self, name};
 use crate::http::proxy::client_queues::{ClientQueues, IN_FLIGHT_PER_CLIENT_MAX};
+use crate::http::proxy::client_shares::ClientShares;
 use crate::http::proxy::coalesce::Coalescer;
 use crate::http::proxy::forwarded_read::{ForwardedRead, ReadDigest};
 use crate::http::proxy::rebuild::Rebuilder;
+use crate::http::proxy::received_body::{ReceivedBody, ask_for_gzip};
 use crate::http::proxy::response_cache::{FromOtherDatacenter, RESPONSE_BYTES_MAX, Refresher, ResponseCache};
 use crate::http::validity::CacheValidity;
 use crate::tasks::TaskTracker;
 use crate::upstream::difference::{self, is_difference};
-use crate::upstream::{self, Upstream, UpstreamError, clone_if_buffered};
+use crate::upstream::{self, LinkGrant, Upstream, UpstreamError, clone_if_buffered};
 use bytes::Bytes;
-use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, DATE, EXPECT, HeaderMap, HeaderName, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE,
@@ -63,12 +64,16 @@ const SERVER_ATTEMPTS_MAX: usize = 3;
 pub(crate) struct Relay {
     pub(crate) upstream: Upstream,
     pub(crate) shared: Arc<RelayResources>,
+    /// Whether responses are compressed on their way, whatever the client accepts.
+    pub(crate) crosses_link: bool,
 }
 
 /// The caches and limits of a host. All links of a server share them, so its memory does not grow with their number.
 pub(crate) struct RelayResources {
     rebuilder: Rebuilder,
     queues: ClientQueues,
+    /// The blocking queries of each client on each link.
+    pub(crate) link_shares: ClientShares,
     streaming_slots: Arc<Semaphore>,
     /// The last responses to reads that may be stale.
     pub(crate) cache: ResponseCache,
@@ -97,6 +102,7 @@ impl RelayResources {
         Arc::new(RelayResources {
             rebuilder,
             queues: ClientQueues::default(),
+            link_shares: ClientShares::default(),
             streaming_slots: Arc::new(Semaphore::new(STREAMED_RESPONSES_MAX)),
             cache,
             coalescer: Coalescer::new(tasks.clone(), stop.clone()),
@@ -197,9 +203,17 @@ impl Relay {
         let is_read = request.method() == Method::GET;
         let mut offered = self.shared.rebuilder.offer(&mut request);
         let (head, body) = loop {
+            if self.crosses_link {
+                ask_for_gzip(request.headers_mut());
+            }
             let (mut head, body) = self.send_with_failover(request).await?.into_parts();
             self.record_contact(&head, is_read);
             let Some(read) = offered.take().filter(|_| is_difference(&head.headers)) else {
+                let body = if self.crosses_link {
+                    ReceivedBody::decompressed(body, &mut head.headers)
+                } else {
+                    ReceivedBody::unchanged(body)
+                };
                 break (head, self.receive_body(body, whole_max, is_read).await?);
             };
             // On the heap, so that a query stays small while it waits.
@@ -217,8 +231,8 @@ impl Relay {
         };
         let validity = CacheValidity::from_headers(&head.headers);
         let mut response = headers::response(head.status, body);
-        if head.headers.contains_key(name::FROM_OTHER_DATACENTER) {
-            response.extensions_mut().insert(FromOtherDatacenter);
+        if let Some(grant) = LinkGrant::from_headers(&head.headers) {
+            response.extensions_mut().insert(FromOtherDatacenter(grant));
         }
         *response.headers_mut() = strip_hop_by_hop(head.headers);
         if let Some(validity) = validity {
@@ -249,7 +263,7 @@ impl Relay {
     }
 
     /// Returns the complete body, or a stream if it is longer than `whole_max`.
-    async fn receive_body(&self, mut body: Incoming, whole_max: usize, is_read: bool) -> Result<Body, RelayError> {
+    async fn receive_body(&self, mut body: ReceivedBody, whole_max: usize, is_read: bool) -> Result<Body, RelayError> {
         let mut whole = Vec::new();
         let mut is_whole = receive_body_up_to(&mut body, &mut whole, BUFFERED_BYTES_MAX).await?;
         // Without memory for it, a long response is not held back.
@@ -312,9 +326,13 @@ pub(crate) fn has_leader(response: &Parts) -> bool {
 }
 
 /// Receives a body until it is longer than `bytes_max`. Returns whether it is complete.
-async fn receive_body_up_to(body: &mut Incoming, received: &mut Vec<u8>, bytes_max: usize) -> Result<bool, RelayError> {
+async fn receive_body_up_to(
+    body: &mut ReceivedBody,
+    received: &mut Vec<u8>,
+    bytes_max: usize,
+) -> Result<bool, RelayError> {
     while received.len() <= bytes_max {
-        match next_chunk(body).await {
+        match body.next_chunk().await {
             Some(piece) => received.extend_from_slice(&piece.map_err(|_lost| RelayError::ConnectionLost)?),
             None => return Ok(true),
         }
@@ -331,21 +349,10 @@ fn strip_hop_by_hop(mut headers: HeaderMap) -> HeaderMap {
     headers
 }
 
-/// Returns the next piece of the body. Trailers are skipped.
-async fn next_chunk(body: &mut Incoming) -> Option<io::Result<Bytes>> {
-    loop {
-        match body.frame().await?.map(|frame| frame.into_data()) {
-            Ok(Ok(piece)) => return Some(Ok(piece)),
-            Ok(Err(_trailers)) => {}
-            Err(error) => return Some(Err(io::Error::other(error))),
-        }
-    }
-}
-
 /// Sends the rest of a long response. `first`: the part that was already received.
 async fn stream_remaining_body(
     first: Bytes,
-    mut body: Incoming,
+    mut body: ReceivedBody,
     sender: mpsc::Sender<io::Result<Bytes>>,
     _counted: Option<OwnedSemaphorePermit>,
 ) {
@@ -356,7 +363,7 @@ async fn stream_remaining_body(
             break;
         }
         piece = tokio::select! {
-            received = next_chunk(&mut body) => match received {
+            received = body.next_chunk() => match received {
                 Some(received) => received,
                 None => break,
             },

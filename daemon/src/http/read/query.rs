@@ -158,6 +158,8 @@ pub(crate) enum QueryResponse {
     Large(Arc<SharedListView>),
     /// A small response from which elements are missing because the client lacks the permissions for them. It is not cached.
     FilteredByAcls(Box<QueryResponse>),
+    /// The result of a prepared query whose instances are all being drained. Those of another datacenter take precedence.
+    OnlyDrained(Box<QueryResponse>),
 }
 
 impl QueryResponse {
@@ -185,7 +187,7 @@ impl QueryResponse {
     pub(crate) fn shared_digest(&self) -> SharedDigest {
         match self {
             QueryResponse::Json(_, _, digest) => digest.clone(),
-            QueryResponse::FilteredByAcls(response) => response.shared_digest(),
+            QueryResponse::FilteredByAcls(response) | QueryResponse::OnlyDrained(response) => response.shared_digest(),
             QueryResponse::Absent
             | QueryResponse::Raw(_)
             | QueryResponse::InvalidQuery(_)
@@ -197,11 +199,18 @@ impl QueryResponse {
     pub(crate) fn json_body(&self) -> Option<&Bytes> {
         match self {
             QueryResponse::Json(body, ..) => Some(body),
-            QueryResponse::FilteredByAcls(response) => response.json_body(),
+            QueryResponse::FilteredByAcls(response) | QueryResponse::OnlyDrained(response) => response.json_body(),
             QueryResponse::Absent
             | QueryResponse::Raw(_)
             | QueryResponse::InvalidQuery(_)
             | QueryResponse::Large(_) => None,
+        }
+    }
+
+    pub(crate) fn has_only_drained(&self) -> bool {
+        match self {
+            QueryResponse::FilteredByAcls(response) => response.has_only_drained(),
+            response => matches!(response, QueryResponse::OnlyDrained(_)),
         }
     }
 

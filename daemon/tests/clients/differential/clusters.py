@@ -36,8 +36,10 @@ def start_konsul(directory: pathlib.Path, cleanup: contextlib.ExitStack) -> Side
     return cleanup.enter_context(contextlib.closing(Side(ports, server.token)))
 
 
-def run_consul(program: pathlib.Path, directory: pathlib.Path, settings: dict[str, Json], cleanup: contextlib.ExitStack) -> None:
-    """Starts one process of Consul."""
+def run_consul(
+    program: pathlib.Path, directory: pathlib.Path, settings: dict[str, Json], cleanup: contextlib.ExitStack, is_dev: bool = True
+) -> subprocess.Popen[bytes]:
+    """Starts one process of Consul. With `is_dev`, a server forms a cluster of its own."""
     config = directory / f"consul-{settings['node_name']}.json"
     common = {
         "log_level": "warn",
@@ -53,7 +55,7 @@ def run_consul(program: pathlib.Path, directory: pathlib.Path, settings: dict[st
     config.write_text(json.dumps(common | settings))
     with config.with_suffix(".log").open("w") as log:
         process = subprocess.Popen(
-            [program, "agent", "-dev", f"-config-file={config}"],
+            [program, "agent", *(["-dev"] if is_dev else []), f"-config-file={config}"],
             env=os.environ | THRIFTY_GO,
             stdin=subprocess.DEVNULL,
             stdout=log,
@@ -61,6 +63,7 @@ def run_consul(program: pathlib.Path, directory: pathlib.Path, settings: dict[st
         )
     cleanup.callback(process.wait)
     cleanup.callback(process.kill)
+    return process
 
 
 def start_consul(program: pathlib.Path, node_ids: dict[str, str], directory: pathlib.Path, cleanup: contextlib.ExitStack) -> Side:

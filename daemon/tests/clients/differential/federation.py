@@ -4,6 +4,7 @@ import contextlib
 import json
 import pathlib
 import re
+import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -34,8 +35,20 @@ def without_indexes(members: dict[str, Json]) -> dict[str, Json]:
 class Federation:
     """Sends requests to one product. `<index>` is the last `X-Consul-Index`, and `<wan>` the address at which dc2 accepts other servers."""
 
-    def __init__(self, ports: dict[str, Ports], wan: str) -> None:
-        self.ports, self.values = ports, {"wan": wan}
+    def __init__(self, ports: dict[str, Ports], wan: str, add_voter: Callable[[str], subprocess.Popen[bytes]]) -> None:
+        """`add_voter` starts a second server beside the one of a host."""
+        self.ports, self.values, self.add_voter = ports, {"wan": wan}, add_voter
+
+    def lose_leader(self, host: str) -> None:
+        """Takes the quorum from the datacenter of this server, which keeps running."""
+        process, port = self.add_voter(host), self.ports[host].http
+
+        def count_voters() -> int:
+            return sum(server["Voter"] for server in (get(port, "operator/raft/configuration", "") or {"Servers": []})["Servers"])
+
+        until("the second server votes", lambda: count_voters() == 2)
+        process.kill()
+        until("the leader is lost", lambda: get(port, "status/leader", "") == "")
 
     def send(self, request: Request) -> tuple[int, dict[str, str], str]:
         path = re.sub(r"<(\w+)>", lambda match: self.values[match[1]], request.path)
@@ -78,6 +91,11 @@ class Federation:
             return reply.result()
 
 
+def server_settings(node: Node) -> dict[str, Json]:
+    # A busy machine must not change the health of the agent.
+    return {"peer.listen": node.rpc, "peer.advertise": node.rpc, "cluster.critical_after": "10m", "raft.timing": "wan"}
+
+
 def start_konsul(directory: pathlib.Path, cleanup: contextlib.ExitStack) -> Federation:
     clusters, ports = {name: Cluster(directory, count=0) for name in ("dc1", "dc2")}, {}
     for cluster in clusters.values():
@@ -91,16 +109,22 @@ def start_konsul(directory: pathlib.Path, cleanup: contextlib.ExitStack) -> Fede
             cluster.enter(node, "agent", settings)
         else:
             cluster.servers.append(node)
-            # A busy machine must not change the health of the agent.
-            settings |= {"peer.listen": node.rpc, "peer.advertise": node.rpc, "cluster.critical_after": "10m", "raft.timing": "wan"}
-            cluster.enter(node, "voter", settings)
+            cluster.enter(node, "voter", settings | server_settings(node))
     dc1, dc2 = clusters.values()
     for user, used in ((dc1, dc2), (dc2, dc1)):
         user.konsulctl("cluster", "link", used.konsulctl("cluster", "generate-token", "--role", "datacenter"))
     policy = directory / "link.hcl"
     policy.write_text(LINK_POLICY)
     dc2.konsulctl("cluster", "link-policy", "dc1", "--set", str(policy))
-    return Federation(ports, dc2.servers[0].rpc)
+
+    def add_voter(host: str) -> subprocess.Popen[bytes]:
+        cluster, node = clusters[DATACENTERS[host]], Node(len(NAMES) + 1, directory)
+        cluster.servers.append(node)
+        cluster.enter(node, "voter", {"http.datacenter": DATACENTERS[host], "dns.listen": []} | server_settings(node))
+        assert node.process
+        return node.process
+
+    return Federation(ports, dc2.servers[0].rpc, add_voter)
 
 
 def start_consul(program: pathlib.Path, directory: pathlib.Path, cleanup: contextlib.ExitStack) -> Federation:
@@ -117,9 +141,23 @@ def start_consul(program: pathlib.Path, directory: pathlib.Path, cleanup: contex
             "retry_join_wan": [f"127.0.0.1:{wan['server']}"] if host == "remote" else [],
             "retry_interval_wan": "100ms",
             "gossip_wan": {"probe_interval": "100h"},
+            "autopilot": {"server_stabilization_time": "1s"},
         }
         run_consul(program, directory, settings, cleanup)
-    return Federation(ports, f"127.0.0.1:{wan['remote']}")
+
+    def add_voter(host: str) -> subprocess.Popen[bytes]:
+        settings = {
+            "node_name": f"n{len(NAMES) + 1}",
+            "datacenter": DATACENTERS[host],
+            "server": True,
+            "bind_addr": "127.0.0.1",
+            # The other datacenter does not learn of it, so it keeps using the server that stays.
+            "ports": {"http": -1, "dns": -1, "server": own_port(), "serf_lan": own_port(), "serf_wan": -1},
+            "retry_join": [f"127.0.0.1:{lan[host]}"],
+        }
+        return run_consul(program, directory, settings, cleanup, is_dev=False)
+
+    return Federation(ports, f"127.0.0.1:{wan['remote']}", add_voter)
 
 
 def is_complete(federation: Federation) -> bool:

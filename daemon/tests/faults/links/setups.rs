@@ -135,9 +135,7 @@ fn during_an_outage_another_server_takes_no_client_of_an_agent_back_to_older_dat
     let agent = &cluster.nodes[2];
     let dc1 = Datacenter::form("dc1", &cluster.nodes[..2], Some(agent));
     let dc2 = Datacenter::form("dc2", &cluster.nodes[3..], None);
-    // With the default policy, because a server drops its cached answers when it learns of another one.
-    dc1.run(&format!("cluster link {}", dc2.link_token()));
-    dc1.wait_link("dc2", Some(LinkState::Up));
+    dc1.link_to(&dc2);
     let leave_server = |number: usize| {
         cluster.net().heal();
         cluster.net().cut(&[(3, number), (number, 3)]);

@@ -1,7 +1,7 @@
 //! The newest answer to each question that clients of an agent have asked.
 //!
 //! A server sends each change of the answers to repeated questions (see `subscription`), so most queries need no server. The replies to
-//! forwarded queries are stored in the same entries, and replace the servers in an outage.
+//! forwarded queries are stored in the same entries, and replace the servers in an outage, or a datacenter whose link is down.
 
 pub(super) mod reply_parser;
 #[cfg(test)]
@@ -11,12 +11,12 @@ use super::subscription::{QUESTIONS_MAX, ServerFreshness, put_query};
 use crate::dns::cache::initial_entry_order;
 use crate::dns::message::{self, Request, TransportLimits};
 use crate::dns::records::Reply;
-use crate::upstream::{Connectivity, Freshness};
+use crate::upstream::{Connectivity, Freshness, LinkGrant};
 use hickory_proto::op::Query;
 use konsul_state::Index;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-use reply_parser::{is_name_error, is_truncated, parse_reply};
+use reply_parser::{is_name_error, is_server_failure, is_truncated, parse_reply};
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -47,12 +47,17 @@ pub(in crate::dns) struct UpstreamStatus {
 }
 
 /// The reply of a server to a forwarded query.
+#[derive(Default)]
 pub(in crate::dns) struct UpstreamReply {
     pub(in crate::dns) message: Vec<u8>,
     /// `None`: the server does not report it.
     pub(in crate::dns) source: Option<ServerFreshness>,
     /// [`UpstreamStatus::acl_version`] before the query was sent.
     pub(in crate::dns) acl_version: u64,
+    /// Set if the reply is that of another datacenter, or if the link to it is down.
+    pub(in crate::dns) link_grant: Option<LinkGrant>,
+    /// Whether the instances of a prepared query are all being drained.
+    pub(in crate::dns) has_only_drained: bool,
 }
 
 pub(in crate::dns) struct AnswerStore {
@@ -85,6 +90,8 @@ struct StoredAnswer {
     content: AnswerContent,
     freshness: Freshness,
     acl_version: u64,
+    /// `None`: the answer is about this datacenter.
+    link_grant: Option<LinkGrant>,
 }
 
 enum AnswerContent {
@@ -171,6 +178,10 @@ impl QuestionEntry {
     /// Returns the answer, unless clients may have lost the permission to read it.
     fn answer(&mut self, acl_version: u64) -> Option<&mut StoredAnswer> {
         self.answer.as_mut().filter(|answer| answer.acl_version == acl_version)
+    }
+
+    fn link_grant(&self) -> Option<LinkGrant> {
+        self.answer.as_ref()?.link_grant
     }
 
     fn age(&self, status: &UpstreamStatus) -> Option<Duration> {
@@ -284,7 +295,8 @@ impl AnswerStore {
         status: &UpstreamStatus,
     ) -> Option<Vec<u8>> {
         let entry = self.entries.get_mut(&request.question)?;
-        if !entry.is_subscribed_or_resubscribing() && !status.have_all_servers_failed {
+        // Another server would not know more about a lost datacenter.
+        if !entry.is_subscribed_or_resubscribing() && !status.have_all_servers_failed && entry.link_grant().is_none() {
             return None;
         }
         if let Some(max_stale) = self.max_stale
@@ -302,7 +314,18 @@ impl AnswerStore {
         self.entries.get(question)?.age(status)
     }
 
-    /// Compares the reply of a server with the stored answer, and returns the newer one. Returns `None` if that is not known.
+    /// Drops the answer to a question for another datacenter, unless that has given it with the permissions that clients have now.
+    /// Returns the grant of an answer that remains.
+    pub(in crate::dns) fn retain_if_granted(&mut self, question: &Query, current: LinkGrant) -> Option<LinkGrant> {
+        let entry = self.entries.get_mut(question)?;
+        if !entry.link_grant().is_some_and(|own| own.still_applies(current)) {
+            entry.answer = None;
+        }
+        entry.link_grant()
+    }
+
+    /// Compares the reply of a server with the stored answer, and returns the newer one. Returns `None` if that is not known, or if the
+    /// server only reports that a link is down.
     pub(in crate::dns) fn newer_of_stored_and_forwarded(
         &mut self,
         request: &Request,
@@ -310,7 +333,13 @@ impl AnswerStore {
         forwarded: UpstreamReply,
         status: &UpstreamStatus,
     ) -> Option<Vec<u8>> {
-        let UpstreamReply { message, source, acl_version } = forwarded;
+        let UpstreamReply { message, source, acl_version, link_grant, .. } = forwarded;
+        if let Some(current) = link_grant {
+            self.retain_if_granted(&request.question, current);
+            if is_server_failure(&message) {
+                return None;
+            }
+        }
         let freshness = self.freshness(source, status);
         let Some(entry) = self.entries.get_mut(&request.question).filter(|_| acl_version == status.acl_version) else {
             return Some(message);
@@ -329,8 +358,8 @@ impl AnswerStore {
                 return Some(message);
             }
         }
-        entry.answer =
-            Some(StoredAnswer { content: AnswerContent::Forwarded(message.clone()), freshness, acl_version });
+        let content = AnswerContent::Forwarded(message.clone());
+        entry.answer = Some(StoredAnswer { content, freshness, acl_version, link_grant });
         entry.subscription = SubscriptionState::Off;
         self.reserve(message.len());
         Some(message)
@@ -410,7 +439,8 @@ impl AnswerStore {
         if entry.answer(acl_version).is_some_and(|known| freshness.is_behind(&known.freshness)) {
             entry.subscription = SubscriptionState::ServerBehind(Box::new(reply));
         } else {
-            entry.answer = Some(StoredAnswer { content: AnswerContent::subscribed(reply), freshness, acl_version });
+            let content = AnswerContent::subscribed(reply);
+            entry.answer = Some(StoredAnswer { content, freshness, acl_version, link_grant: None });
             entry.subscription = SubscriptionState::On;
         }
     }

@@ -15,6 +15,11 @@ pub(in crate::dns) fn is_name_error(message: &[u8]) -> bool {
     message.get(3).is_some_and(|flags| ResponseCode::from_low(*flags) == ResponseCode::NXDomain)
 }
 
+/// Returns whether a message says that the answer is unknown.
+pub(super) fn is_server_failure(message: &[u8]) -> bool {
+    message.get(3).is_some_and(|flags| ResponseCode::from_low(*flags) == ResponseCode::ServFail)
+}
+
 /// Returns the answer in a message, or `None` if the message is not valid.
 pub(in crate::dns) fn parse_reply(message: &[u8], question: &Query) -> Option<Reply> {
     let message = Message::from_vec(message).ok()?;

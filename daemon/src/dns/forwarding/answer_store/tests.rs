@@ -90,7 +90,12 @@ impl Agent {
     fn forward(&mut self, source: ServerFreshness) -> Option<u64> {
         self.count(WEB);
         let message = written(&answer(source.state_index.get()), UDP);
-        let forwarded = UpstreamReply { message, source: Some(source), acl_version: self.status.acl_version };
+        let forwarded = UpstreamReply {
+            message,
+            source: Some(source),
+            acl_version: self.status.acl_version,
+            ..UpstreamReply::default()
+        };
         self.store.newer_of_stored_and_forwarded(&request(WEB), false, forwarded, &self.status).map(state_of)
     }
 
@@ -98,7 +103,7 @@ impl Agent {
     fn forward_other(&mut self, name: &str, message: Vec<u8>) {
         self.status.now += Duration::from_micros(1);
         self.count(name);
-        let forwarded = UpstreamReply { message, source: Some(source(1)), acl_version: 0 };
+        let forwarded = UpstreamReply { message, source: Some(source(1)), ..UpstreamReply::default() };
         self.store.newer_of_stored_and_forwarded(&request(name), false, forwarded, &self.status);
     }
 
@@ -305,7 +310,8 @@ fn a_stored_reply_is_encoded_for_the_size_limit_of_each_query() {
     let mut agent = Agent::new();
     agent.count(WEB);
     for transport in [TransportLimits::UNLIMITED, UDP] {
-        let forwarded = UpstreamReply { message: written(&reply, transport), source: Some(source(1)), acl_version: 0 };
+        let forwarded =
+            UpstreamReply { message: written(&reply, transport), source: Some(source(1)), ..UpstreamReply::default() };
         agent.store.newer_of_stored_and_forwarded(&request(WEB), false, forwarded, &agent.status);
     }
     agent.lose_servers();
@@ -435,4 +441,28 @@ fn a_client_never_gets_an_older_answer_than_an_earlier_client() {
         }
     }
     assert!(replies > 5_000, "only {replies} replies were compared");
+}
+
+#[test]
+fn the_answer_of_another_datacenter_outlasts_its_link_but_no_change_of_permissions() {
+    let grant = |index, rules_hash| Some(LinkGrant { policy_index: Index::new(index), rules_hash });
+    let failure = written(&Reply::empty(ResponseCode::ServFail), UDP);
+    for (of_answer, of_failure, expected) in [
+        (grant(7, 1), grant(7, 1), Some(1)),
+        // The server has restarted, and has not learned the policy.
+        (grant(7, 1), grant(0, 1), Some(1)),
+        (grant(7, 1), grant(8, 1), None),
+        (grant(7, 1), grant(7, 2), None),
+        (grant(7, 1), None, None),
+        (None, grant(0, 1), None),
+    ] {
+        let Agent { mut store, status } = Agent::new();
+        store.record_query(&request(WEB), &query(WEB), &status);
+        for (message, link_grant) in [(written(&answer(1), UDP), of_answer), (failure.clone(), of_failure)] {
+            let forwarded = UpstreamReply { message, source: Some(source(1)), link_grant, ..UpstreamReply::default() };
+            store.newer_of_stored_and_forwarded(&request(WEB), false, forwarded, &status);
+        }
+        let last = store.reply_from_stored_answer(&request(WEB), false, &status);
+        assert_eq!(last.map(state_of), expected, "{of_answer:?} {of_failure:?}");
+    }
 }

@@ -10,7 +10,7 @@ use crate::http::protocol::headers::{self, name, value};
 use crate::http::proxy::forwarded_read::ReadDigest;
 use crate::http::validity::CacheValidity;
 use crate::raft::LeaderContact;
-use crate::upstream::{Freshness, LastResponses};
+use crate::upstream::{Freshness, LastResponses, LinkGrant};
 use bytes::Bytes;
 use hyper::header::{AGE, HeaderMap, HeaderValue};
 use hyper::{Response, StatusCode};
@@ -20,11 +20,12 @@ use std::convert::Infallible;
 use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::sleep;
 
 /// A longer response is not cached.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 4 << 20;
+const CACHE_BYTES_MAX: usize = 64 << 20;
 /// A response is removed if no client has asked for it for this time.
 const IDLE_TTL: Duration = Duration::from_secs(600);
 /// How often unused responses are removed.
@@ -36,15 +37,24 @@ const REFRESHERS_MAX: usize = 32;
 /// A longer response is not refreshed, because the server encodes all of it after each change, also if no client reads it.
 const REFRESHABLE_BYTES_MAX: usize = 64 << 10;
 
-/// Marks a response that a server got over a link. The contact to that server says nothing about its age.
+/// Marks a response that a server got over a link, or the error of a link. The contact to that server says nothing about its age.
 #[derive(Clone, Copy)]
-pub(crate) struct FromOtherDatacenter;
+pub(crate) struct FromOtherDatacenter(pub(crate) LinkGrant);
 
 /// The last response to each read. Cheap to clone.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct ResponseCache(Arc<Mutex<CacheEntries>>);
+#[derive(Debug, Clone)]
+pub(crate) struct ResponseCache {
+    entries: Arc<Mutex<CacheEntries>>,
+    refresher_slots: Arc<Semaphore>,
+}
 
-type CacheEntries = LastResponses<ReadDigest, CacheEntry>;
+impl Default for ResponseCache {
+    fn default() -> ResponseCache {
+        ResponseCache { entries: Arc::default(), refresher_slots: Arc::new(Semaphore::new(REFRESHERS_MAX)) }
+    }
+}
+
+type CacheEntries = LastResponses<ReadDigest, CacheEntry, CACHE_BYTES_MAX>;
 
 #[derive(Debug)]
 struct CacheEntry {
@@ -89,6 +99,7 @@ pub(crate) struct Refresher {
     pub(crate) seen_index: NonZeroU64,
     /// Closed when the response is removed.
     pub(crate) entry_removed: oneshot::Receiver<Infallible>,
+    slot: OwnedSemaphorePermit,
 }
 
 impl CacheEntry {
@@ -104,6 +115,16 @@ impl CacheEntry {
     /// clients.
     fn is_still_authorized(&self, revoked: Index, now: Instant) -> bool {
         self.validity.is_valid(revoked, self.since_received(now))
+    }
+
+    /// Returns whether the response of a link shows that this one must not be used any more: because its datacenter has changed its policy,
+    /// or because a query no longer finds the local instances that this one names.
+    fn is_withdrawn_by(&self, response: &Response<Body>) -> bool {
+        match (link_grant(&self.response), link_grant(response)) {
+            (_, None) => false,
+            (None, Some(_)) => true,
+            (Some(own), Some(current)) => response.status().is_server_error() && !own.still_applies(current),
+        }
     }
 
     fn has_same_index_as(&self, response: &Response<Body>) -> bool {
@@ -139,8 +160,10 @@ impl ResponseCache {
         now: Instant,
     ) -> Response<Body> {
         let Freshness { has_leader, leader_contact_age, .. } = response_freshness(&response, now);
-        let mut entries = lock(&self.0);
-        match entries.get_if_permitted(&read, now, |cached| cached.is_still_authorized(revoked, now)) {
+        let mut entries = lock(&self.entries);
+        let holds =
+            |cached: &CacheEntry| cached.is_still_authorized(revoked, now) && !cached.is_withdrawn_by(&response);
+        match entries.get_if_permitted(&read, now, holds) {
             Some(cached) if cached.is_newer_than(&response, now) => {
                 let age = cached.freshness.age(now);
                 return CacheHit { response: cached.response.clone(), age, known_leader: has_leader }.into_response();
@@ -173,17 +196,17 @@ impl ResponseCache {
 
     /// Begins to refresh this read if clients repeat it. Returns the query that the caller has to send.
     pub(crate) fn start_refresh(&self, cache_key: ReadDigest, now: Instant) -> Option<Refresher> {
-        let mut entries = lock(&self.0);
-        let followed = entries.count(CacheEntry::has_refresher);
+        let mut entries = lock(&self.entries);
         let cached = entries.get_if_permitted(&cache_key, now, |_| true)?;
-        if cached.read_count < 2 || cached.has_refresher() || followed >= REFRESHERS_MAX {
+        if cached.read_count < 2 || cached.has_refresher() {
             return None;
         }
         let seen_index = cached.index()?;
+        let slot = Arc::clone(&self.refresher_slots).try_acquire_owned().ok()?;
         let (refresher, entry_removed) = oneshot::channel();
         cached.refresher_drop_guard = Some(refresher);
         cached.read_count = 0;
-        Some(Refresher { cache: self.clone(), cache_key, seen_index, entry_removed })
+        Some(Refresher { cache: self.clone(), cache_key, seen_index, entry_removed, slot })
     }
 
     /// Returns the response to this read if it is refreshed. `revoked`: as for [`ResponseCache::find`]. `silence`: the time since a server
@@ -195,7 +218,7 @@ impl ResponseCache {
         silence: Option<Duration>,
         now: Instant,
     ) -> Option<CacheHit> {
-        let mut entries = lock(&self.0);
+        let mut entries = lock(&self.entries);
         let cached = entries
             .get_if_permitted(read, now, |cached| cached.is_still_authorized(revoked, now))
             .filter(|cached| cached.has_refresher())?;
@@ -211,7 +234,7 @@ impl ResponseCache {
     /// Returns the last response to this read. Removes it if the client may have lost the permission for it. `revoked`: the index of the
     /// newest change that took permissions from clients.
     pub(crate) fn find(&self, read: &ReadDigest, revoked: Index, now: Instant) -> Option<CacheHit> {
-        let mut entries = lock(&self.0);
+        let mut entries = lock(&self.entries);
         let cached = entries.get_if_permitted(read, now, |cached| cached.is_still_authorized(revoked, now))?;
         Some(CacheHit { response: cached.response.clone(), age: cached.freshness.age(now), known_leader: false })
     }
@@ -221,7 +244,7 @@ impl ResponseCache {
         loop {
             sleep(EVICTION_INTERVAL).await;
             if !is_outage() {
-                lock(&self.0).remove_unused(IDLE_TTL, Instant::now());
+                lock(&self.entries).remove_unused(IDLE_TTL, Instant::now());
             }
         }
     }
@@ -230,13 +253,13 @@ impl ResponseCache {
 impl Refresher {
     /// Replaces the response. Returns the query for the next one, if clients have repeated the read in the meantime.
     pub(crate) fn update(self, response: &Response<Body>, now: Instant) -> Option<Refresher> {
-        let mut entries = lock(&self.cache.0);
+        let mut entries = lock(&self.cache.entries);
         let cached = entries
             .get_if_permitted(&self.cache_key, now, |_| true)
             .filter(|cached| !cached.is_newer_than(response, now))?;
         let reads = cached.read_count;
         replace_or_remove_entry(&mut entries, self.cache_key, response, reads, now);
-        drop(entries);
+        drop((entries, self.slot));
         self.cache.start_refresh(self.cache_key, now)
     }
 }
@@ -246,6 +269,10 @@ fn was_read_from_state(response: &Response<Body>) -> bool {
     matches!(response.status(), StatusCode::OK | StatusCode::NOT_FOUND)
 }
 
+fn link_grant<B>(response: &Response<B>) -> Option<LinkGrant> {
+    response.extensions().get().map(|FromOtherDatacenter(grant)| *grant)
+}
+
 pub(crate) fn response_index(headers: &HeaderMap) -> Option<Index> {
     headers.get(name::INDEX)?.to_str().ok()?.parse().ok().map(Index::new)
 }
@@ -253,7 +280,7 @@ pub(crate) fn response_index(headers: &HeaderMap) -> Option<Index> {
 fn response_freshness(response: &Response<Body>, received_at: Instant) -> Freshness {
     let lag_ms = response.headers().get(name::LAST_CONTACT).and_then(|value| value.to_str().ok()?.parse().ok());
     // For another datacenter, the validity has the index of this one. That of the response falls if the client is allowed to see more.
-    let is_local = response.extensions().get::<FromOtherDatacenter>().is_none();
+    let is_local = link_grant(response).is_none();
     let state_index = response.extensions().get::<CacheValidity>().filter(|_| is_local).map(|it| it.state_index);
     Freshness {
         state_index,
@@ -276,7 +303,10 @@ fn replace_or_remove_entry(
     }
     let validity = response.extensions().get::<CacheValidity>().filter(|_| was_read_from_state(response));
     match validity.zip(body::clone_unless_streamed(response).filter(|copy| copy.body().len() <= RESPONSE_BYTES_MAX)) {
-        Some((&validity, copy)) => {
+        Some((&validity, mut copy)) => {
+            if let Some(grant) = link_grant(response) {
+                copy.extensions_mut().insert(FromOtherDatacenter(grant));
+            }
             let bytes = copy.body().len();
             let cached = CacheEntry {
                 response: copy,

@@ -72,6 +72,30 @@ fn the_last_response_is_cached_until_its_permission_is_revoked() {
 }
 
 #[test]
+fn the_error_of_a_link_leaves_only_a_response_of_that_link_under_its_present_policy() {
+    let with_policy = |mut response: Response<Body>, index: Option<u64>| {
+        if let Some(index) = index {
+            response.extensions_mut().insert(FromOtherDatacenter(LinkGrant::of_policy(Index::new(index))));
+        }
+        response
+    };
+    for (of_response, of_error, is_kept) in [
+        (None, None, true),
+        (None, Some(0), false),
+        (Some(7), Some(0), true),
+        (Some(7), Some(7), true),
+        (Some(7), Some(8), false),
+    ] {
+        let cache = ResponseCache::default();
+        let now = Instant::now();
+        store(&cache, cache_key(1), &with_policy(response_at(7), of_response), now);
+        let error = server_response(StatusCode::INTERNAL_SERVER_ERROR, &Bytes::new());
+        store(&cache, cache_key(1), &with_policy(error, of_error), now);
+        assert_eq!(cache.find(&cache_key(1), Index::ZERO, now).is_some(), is_kept, "{of_response:?} {of_error:?}");
+    }
+}
+
+#[test]
 fn an_oversized_response_evicts_the_cached_one() {
     let (cache, now) = (ResponseCache::default(), Instant::now());
     store(&cache, cache_key(1), &response_at(7), now);

@@ -154,7 +154,14 @@ pub(crate) async fn resolve_dns_query(
     let reply = context.cluster.agent_dns.resolve(host, origin, query, protocol).await;
     let reply = reply.map_err(|error| ApiError::no_cluster(error.to_string()))?;
     let reply = reply.ok_or_else(|| ApiError::bad_request("the body is not a DNS query"))?;
-    Ok(headers::ok_response(kind, Body::from(reply)))
+    let mut response = headers::ok_response(kind, Body::from(reply.body));
+    if let Some(grant) = reply.link_grant {
+        grant.write_header(response.headers_mut());
+    }
+    if reply.has_only_drained {
+        response.headers_mut().insert(name::ONLY_DRAINED, value::TRUE);
+    }
+    Ok(response)
 }
 
 async fn stream_dns_answers(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {

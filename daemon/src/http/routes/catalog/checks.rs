@@ -49,14 +49,14 @@ pub(crate) fn for_each_with_checks(
 }
 
 /// Offers the instances of a service to `select`, until it has returned `true` for `selected_max` of them. If it selects none, it is offered
-/// those that are being drained again, without that mark.
+/// those that are being drained again, without that mark. Returns whether it has selected such ones.
 pub(crate) fn select_usable(
     view: &View,
     service: (&str, Option<&Order>),
     instances_max: usize,
     selected_max: usize,
     mut select: impl FnMut(&Instance<'_>, &[Row<Check<'_>>]) -> Result<bool, LookupError>,
-) -> Result<(), LookupError> {
+) -> Result<bool, LookupError> {
     let mut count = 0;
     let mut has_drained = false;
     for is_second_pass in [false, true] {
@@ -69,10 +69,10 @@ pub(crate) fn select_usable(
             Ok(if count == selected_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
         if count > 0 || !has_drained {
-            break;
+            return Ok(count > 0 && is_second_pass);
         }
     }
-    Ok(())
+    Ok(false)
 }
 
 /// Writes an instance with its host and these checks.

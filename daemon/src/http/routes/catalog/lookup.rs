@@ -121,6 +121,7 @@ impl<L: Lookup> LookupQuery<L> {
             limit,
             filtered_out_bytes: 0,
             regex_budget: RegexTimeBudget::new(limit.regex_time),
+            has_only_drained: false,
         };
         match self.lookup.write(view, guard, &mut page) {
             Ok(()) => {}
@@ -129,7 +130,8 @@ impl<L: Lookup> LookupQuery<L> {
             Err(LookupError::Denied(denied)) => return Err(denied.into()),
             Err(LookupError::InvalidQuery(why)) => return Ok(Some(QueryResponse::InvalidQuery(why))),
         }
-        QueryResponse::json(page.out, self.pretty, limits).map(Some)
+        let response = QueryResponse::json(page.out, self.pretty, limits)?;
+        Ok(Some(if page.has_only_drained { QueryResponse::OnlyDrained(Box::new(response)) } else { response }))
     }
 }
 
@@ -141,6 +143,8 @@ pub(crate) struct ResponseWriter {
     /// Bytes of JSON that a filter has rejected.
     filtered_out_bytes: usize,
     regex_budget: RegexTimeBudget,
+    /// Set by a prepared query whose instances are all being drained.
+    pub(crate) has_only_drained: bool,
 }
 
 impl ResponseWriter {

@@ -13,8 +13,10 @@ use crate::http::routes::prepared_query::{LIMIT, execute};
 use crate::link::HEARTBEAT_PATH;
 use crate::prepared_query::parse_for_failover;
 use crate::raft::{self, Consistency};
+use crate::upstream::LinkGrant;
 use konsul_api::link::LinkHeartbeat;
 use konsul_api::text::hex;
+use konsul_state::Index;
 
 pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, HEARTBEAT_PATH, "Read what a linked datacenter has to know of this one")
@@ -37,13 +39,19 @@ const fn route(method: Method, template: &'static str, summary: &'static str) ->
     RouteBuilder::new(method, template, summary).permission(RequiredPermission::LinkConnection)
 }
 
-async fn heartbeat(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let consensus = &context.cluster.consensus;
+/// Returns the index since which the policy of the link is unchanged.
+async fn policy_index(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Index, ApiError> {
     let Client::Link(link) = request.client else { return Err(ApiError::UnknownAgent) };
     let row = context.view(Consistency::Stale).await?.link_from_key(&link.spki_hash)?;
+    Ok(row.ok_or(ApiError::UnknownAgent)?.modify_index)
+}
+
+async fn heartbeat(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let consensus = &context.cluster.consensus;
+    let policy_index = policy_index(context, request).await?.get();
     let members = consensus.status().members.into_iter();
     Ok(request.respond_json(&LinkHeartbeat {
-        policy_index: row.ok_or(ApiError::UnknownAgent)?.modify_index.get(),
+        policy_index,
         datacenter: request.datacenter.to_owned(),
         has_leader: context.leader_contact().is_leader_known && !raft::is_outpaced(consensus),
         ca_pin: hex(&agent_host::ca_pin(context)?),
@@ -53,14 +61,11 @@ async fn heartbeat(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResu
 
 async fn resolve_dns_query(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     // A link that was just removed must get an error, and no reply without names.
-    context.acl_guard(request)?;
+    let grant = LinkGrant::of_policy(policy_index(context, request).await?);
     let failover = request.query.first(DEFINITION.name).map(parse_for_failover).transpose();
     let failover = failover.map_err(ApiError::bad_request)?.map(Box::new);
-    agent_host::resolve_dns_query(
-        context,
-        request,
-        body,
-        QueryOrigin::Link { caller: request.caller.clone(), failover },
-    )
-    .await
+    let origin = QueryOrigin::Link { caller: request.caller.clone(), failover };
+    let mut response = agent_host::resolve_dns_query(context, request, body, origin).await?;
+    grant.write_header(response.headers_mut());
+    Ok(response)
 }

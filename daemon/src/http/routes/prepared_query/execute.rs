@@ -143,7 +143,8 @@ impl Lookup for ResolvedQuery {
         page.write_unfiltered(|out| json::write_string(out, service.service.as_bytes()))?;
         page.write_literal(",\"Nodes\":[");
         let limit = if self.limit == 0 { usize::MAX } else { self.limit };
-        select_usable(view, (&service.service, Some(&self.near)), page.rows_max(), limit, |instance, checks| {
+        let ordered = (service.service.as_str(), Some(&self.near));
+        page.has_only_drained = select_usable(view, ordered, page.rows_max(), limit, |instance, checks| {
             let is_selected = guard.may_see_instance(instance) && selects_instance(service, instance, checks);
             if is_selected {
                 page.write_element(None, None, |out| write_with_checks(out, instance, checks, &self.datacenter))?;
