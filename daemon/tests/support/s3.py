@@ -3,14 +3,18 @@
 Prints one line of JSON when it is ready, and for each "list" on standard input the objects; ends with its input.
 The commands "delete KEY", "truncate KEY" and "flip KEY" damage an object. Between "fill" and "free", the bucket refuses writes.
 After "hide", the bucket answers 403 for a missing object, as Ceph does if the keys may list only a prefix.
+"renew FILE" replaces the keys, and writes the new ones into that file.
 """
 
 import json
 import logging
 import sys
 import urllib.request
+from pathlib import Path
 
 import boto3
+from moto.core import DEFAULT_ACCOUNT_ID
+from moto.iam.models import iam_backends
 from moto.s3.exceptions import AccessForbidden, S3ClientError
 from moto.s3.models import S3Backend
 from moto.server import ThreadedMotoServer
@@ -67,6 +71,13 @@ for line in sys.stdin:
     elif line.strip() == "hide":
         S3Backend.head_object = head_unless_missing
         print("done", flush=True)
+    elif line.startswith("renew "):
+        users = iam_backends[DEFAULT_ACCOUNT_ID]["aws"]
+        users.delete_access_key(keys[0], "konsul")
+        renewed = users.create_access_key("konsul")
+        keys = renewed.access_key_id, renewed.secret_access_key
+        s3 = client("s3", *keys)
+        Path(line.split()[1]).write_text(f"[default]\naws_access_key_id = {keys[0]}\naws_secret_access_key = {keys[1]}\n")
     elif line.strip():
         damage, name = line.split()
         if damage == "delete":
