@@ -4,6 +4,7 @@
 //! the unit, which would refuse the clients of the kept ones for a moment. So a new address beside a kept one gets a unit of its own, which
 //! ends with the main unit or with the boot.
 
+use super::added_sockets::{self, NAME_INFIX, RUNTIME_UNIT_DIR};
 use super::units::{self, GeneratedUnits};
 use crate::config::Args;
 use crate::telemetry::{self, chain};
@@ -14,8 +15,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 const GENERATOR_DIR: &str = "/run/systemd/generator";
-/// systemd loads a new unit from here without a reload.
-const RUNTIME_UNIT_DIR: &str = "/run/systemd/system";
 const SOCKET_NAMES: [&str; 4] = ["konsul-http", "konsul-https", "konsul-rpc", "konsul-dns"];
 /// Only a socket for all IPv4 addresses has this one.
 const UNUSED_IPV4: Ipv4Addr = Ipv4Addr::new(127, 255, 255, 254);
@@ -108,13 +107,13 @@ impl SocketUnit {
     /// Returns the name of the unit that opens this address alone.
     fn extra_unit(&self, listen: Listen) -> String {
         let protocol = if listen.is_datagram { "udp" } else { "tcp" };
-        format!("{}-added-{protocol}-{}:{}.socket", self.name, listen.address.ip(), listen.address.port())
+        format!("{}{NAME_INFIX}{protocol}-{}:{}.socket", self.name, listen.address.ip(), listen.address.port())
     }
 
     /// Closes what a reload has left open. Returns whether there was something.
     fn close_unwanted(&mut self, is_wanted: bool) -> io::Result<bool> {
         let mut has_closed = false;
-        let (prefix, keeps_extras) = (format!("{}-added-", self.name), is_wanted && self.is_active);
+        let (prefix, keeps_extras) = (format!("{}{NAME_INFIX}", self.name), is_wanted && self.is_active);
         for file in std::fs::read_dir(RUNTIME_UNIT_DIR)? {
             let name = file?.file_name().to_string_lossy().into_owned();
             let is_kept = keeps_extras && self.listens.iter().any(|listen| self.extra_unit(*listen) == name);
@@ -148,7 +147,8 @@ impl SocketUnit {
         }
         for listen in self.listens.iter().filter(|listen| !is_taken(listen)) {
             let name = self.extra_unit(*listen);
-            let text = extra_unit_text(&self.unit(), &systemctl(&["cat", &self.unit()])?, *listen);
+            let kind = if listen.is_datagram { "ListenDatagram" } else { "ListenStream" };
+            let text = added_sockets::unit_text(Path::new("/"), &self.unit(), &format!("{kind}={}", listen.address))?;
             units::write_drop_in(&runtime_path(&name), &text)?;
             systemctl(&["start", &name])?;
         }
@@ -158,16 +158,6 @@ impl SocketUnit {
 
 fn runtime_path(unit: &str) -> PathBuf {
     Path::new(RUNTIME_UNIT_DIR).join(unit)
-}
-
-/// Returns a copy of the main unit with only this address, so that the options of an administrator apply to it.
-fn extra_unit_text(main: &str, main_text: &str, listen: Listen) -> String {
-    let kind = if listen.is_datagram { "ListenDatagram" } else { "ListenStream" };
-    format!(
-        "{main_text}\n# By konsul-configure.service.\n[Unit]\nBindsTo={main}\nAfter={main}\nCollectMode=inactive-or-failed\n\
-         [Socket]\nListenStream=\n{kind}={}\n",
-        listen.address
-    )
 }
 
 /// Returns whether a socket has this address. The daemon does not run, so that is one of systemd, or of another program.

@@ -3,6 +3,7 @@
 //! systemd runs `konsul-generator` at boot and at each `daemon-reload`, and that runs this. It never fails: with an invalid configuration
 //! the units stay as they were shipped, and `systemctl cat konsul` shows the reason.
 
+use super::added_sockets;
 use crate::checks::ScriptChecks;
 use crate::config::{Args, Config, is_ipv6_only};
 use crate::systemd::is_enabled;
@@ -77,11 +78,15 @@ pub(super) fn run(dir: &Path, args: &Args) -> ExitCode {
     let generated = GeneratedUnits::of(config.as_ref().map_err(String::as_str));
     let systemd = systemd_version().unwrap_or(SYSTEMD_VERSION_MIN);
     let credentials = credential_drop_ins(&shipped_services(Path::new("/")), systemd);
+    // The boot continues without this file.
+    let report = |name: &str, error| telemetry::print_before_logging(&format!("write {name}: {error}"));
     for (name, text) in generated.drop_ins.into_iter().chain(credentials) {
-        if let Err(error) = write_drop_in(&dir.join(&name), &text) {
-            // The boot continues without this drop-in.
-            telemetry::print_before_logging(&format!("write {name}: {error}"));
-        }
+        write_drop_in(&dir.join(&name), &text).unwrap_or_else(|error| report(&name, error));
+    }
+    // Only units in this directory replace those in `/run/systemd/system`.
+    let early_dir = dir.with_extension("early");
+    for (name, text) in added_sockets::renewed_units(Path::new("/")) {
+        text.and_then(|text| write_drop_in(&early_dir.join(&name), &text)).unwrap_or_else(|error| report(&name, error));
     }
     ExitCode::SUCCESS
 }
