@@ -124,6 +124,7 @@ fn may_differ_for_service(error: &NodeError, config: &Config, start: Option<Star
         | NodeError::ClientTls { source: TlsError::Read { path, source, .. } }
         | NodeError::ReadSealingKeys(SealingError::Read { path, source })
         | NodeError::ReadJoinToken { path, source: TokenFileError::Read(source) } => (path, source),
+        NodeError::AccessDataDir { data_dir, source } => (data_dir, source),
         NodeError::DefaultToken(error) => (&error.path, &error.source),
         _ => return false,
     };
