@@ -27,7 +27,10 @@ pub struct WebProxy(Option<Arc<Matcher>>);
 
 /// The message omits the URL, because it may contain a password.
 #[derive(Debug, thiserror::Error)]
-#[error("a web proxy needs a URL such as http://proxy.example.net:3128 or http://user:password@proxy.example.net:3128")]
+#[error(
+    "a web proxy needs a URL such as http://proxy.example.net:3128 or http://user:password@proxy.example.net:3128, with percent-encoding \
+     for special characters in the password, as %40 for @"
+)]
 pub struct InvalidProxy;
 
 impl WebProxy {

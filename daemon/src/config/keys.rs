@@ -432,7 +432,8 @@ keys! {
 
     PROXY_URL: Option<String> = key("proxy.url", Kind::PROXY_URL, "\"http://proxy.example.net:3128\"",
         &["Proxy through which a server fetches JWKS and OpenID Connect documents. Connections of the cluster, checks, traces",
-          "and discovery never use it. Set a URL with a password as KONSUL_PROXY_URL, because every user can read this file.",
+          "and discovery never use it. Every user can read this file and the Environment= of a unit, so set a URL with a password",
+          "as KONSUL_PROXY_URL in an EnvironmentFile= with mode 0600. Special characters need percent-encoding, as %40 for @.",
           "Default: none, whatever HTTPS_PROXY is."]),
     PROXY_NO_PROXY: Vec<String> = key("proxy.no_proxy", Kind::PROXY_EXCEPTIONS, "[]",
         &["Domains, addresses and networks that are reached without the proxy, as [\"example.net\", \"10.0.0.0/8\"]."]),

@@ -8,9 +8,9 @@ use crate::client::{connection, tls};
 use async_trait::async_trait;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::{StatusCode, Uri, http::response::Parts};
+use hyper::{StatusCode, Uri, header::CONTENT_TYPE, http::response::Parts};
 use konsul_api::{error::error_and_causes, error::root_cause_text};
-use konsul_net::WebProxy;
+use konsul_net::{RequestForm, WebProxy};
 use object_store::{
     ClientOptions,
     client::{
@@ -126,6 +126,16 @@ impl Refusal {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("the web proxy answers {0}; check its password and its rules")]
+pub(super) struct ProxyRefusal(StatusCode);
+
+impl ProxyRefusal {
+    pub(super) fn cause_of(error: &object_store::Error) -> Option<&Self> {
+        error_and_causes(error).find_map(|error| error.downcast_ref())
+    }
+}
+
 /// The server does not support a feature that the request uses, so a retry is useless.
 #[derive(Debug, thiserror::Error)]
 #[error("the server does not support this request: {message}")]
@@ -163,6 +173,13 @@ impl HttpTransport {
         let request = form.apply(request).map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
         let (mut sender, _driver) = connection::start_http(stream).await.map_err(broken)?;
         let (head, body) = sender.send_request(request).await.map_err(broken)?.into_parts();
+        // A store sends no web pages.
+        let is_page = head.headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"));
+        let is_refusal = head.status == StatusCode::PROXY_AUTHENTICATION_REQUIRED
+            || (is_page && head.status == StatusCode::FORBIDDEN);
+        if is_refusal && matches!(form, RequestForm::Absolute { .. }) {
+            return Err(HttpError::new(HttpErrorKind::Unknown, ProxyRefusal(head.status)));
+        }
         let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
         let body = body.map_err(|error| HttpError::new_boxed(HttpErrorKind::Interrupted, error))?.to_bytes();
         Ok((head, body))

@@ -13,7 +13,7 @@ mod variables;
 use crate::{exit::precondition_error, file::ScratchFile, output::Output};
 use anyhow::{Context as _, anyhow};
 use futures_util::TryStreamExt as _;
-use http::{Refusal, UnsupportedFeature};
+use http::{ProxyRefusal, Refusal, UnsupportedFeature};
 use konsul_api::number::to_u64;
 use object_store::{
     BackoffConfig, MultipartUpload, ObjectStore as _, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig,
@@ -352,6 +352,9 @@ impl Bucket {
 
     fn describe_error(&self, name: &str, error: object_store::Error) -> anyhow::Error {
         let at = if name.is_empty() { self.address.to_string() } else { format!("{}/{name}", self.address) };
+        if let Some(refusal) = ProxyRefusal::cause_of(&error) {
+            return anyhow!("{at}: {refusal}");
+        }
         let words = words_of_store(&error.to_string());
         let text = match (&error, words) {
             (object_store::Error::AlreadyExists { .. }, _) => {
