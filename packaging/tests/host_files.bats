@@ -1,5 +1,5 @@
 #!/usr/bin/env bats
-# A host follows the changes of its files: addresses of both families, and the keys of its bucket. `scripts/test install` runs it.
+# A host follows the changes of its files: addresses, drop-ins, and the keys of its bucket. `scripts/test install` runs it.
 
 load hosts
 load pages
@@ -21,11 +21,50 @@ teardown_file() {
 # The tests of this file do not depend on each other.
 setup() { :; }
 
+listen_on() {
+  on 1 sed --in-place "0,/^listen = .*/s//listen = [$(printf '"%s:8500", ' "$@")]/" /etc/konsul/konsul.toml
+  on 1 systemctl restart konsul.service
+}
+
+edit_socket() {
+  printf '%s\n' '[Socket]' "$@" | on 1 install -D --mode=644 /dev/stdin /etc/systemd/system/konsul-http.socket.d/override.conf
+  on 1 systemctl daemon-reload
+}
+
+answers_others() { ip netns exec "$SWITCH" curl --silent --fail --noproxy '*' --max-time 3 "http://$(address 1):8500/health/live"; }
+
+# doctor_warns CHECK TEXT
+doctor_warns() {
+  run on 1 konsulctl doctor --json
+  jq --exit-status --arg check "$1" --arg text "$2" \
+    'any(.findings[]; .check == $check and .verdict == "warning" and (.found | contains($text)))' <<<"$output"
+}
+
+@test "a filter of the socket unit also applies to an address that a restart has added before" {
+  listen_on 127.0.0.1 "$(address 1)"
+  wait_until "it answers other hosts" 20 answers_others
+  edit_socket IPAddressDeny=any IPAddressAllow=localhost
+  ! answers_others || false
+  edit_socket
+  wait_until "it answers other hosts" 20 answers_others
+  listen_on 127.0.0.1
+  ! answers_others || false
+}
+
+@test "doctor warns about an address that the host lacks, and about one that a drop-in opens without access control" {
+  edit_socket "ListenStream=$(address 1):8500"
+  listen_on 127.0.0.1 "$(address 77)"
+  doctor_warns port "does not have that address"
+  listen_on 127.0.0.1
+  doctor_warns "access control" "$(address 1):8500"
+  edit_socket
+  listen_on 127.0.0.1
+}
+
 # serves EXPECTED ADDRESS...: restarts the host with these addresses, and compares those at which it then answers.
 serves() {
   local ip answering=()
-  on 1 sed --in-place "0,/^listen = .*/s//listen = [$(printf '"%s:8500", ' "${@:2}")]/" /etc/konsul/konsul.toml
-  on 1 systemctl restart konsul.service
+  listen_on "${@:2}"
   for ip in 127.0.0.1 "$(address 1)" "[::1]"; do
     ! ip netns exec "$HOSTS_NAME-1" curl --silent --fail --noproxy '*' --max-time 10 "http://$ip:8500/health/live" >/dev/null ||
       answering+=("$ip")

@@ -1,10 +1,12 @@
 //! Selects the settings that should be equal on all voters, because a client may use any of them, and any may lead.
 
+use super::Timing;
 use super::keys::{self, Key};
 use super::print::value_to_toml;
 use super::settings::Settings;
-use super::value::Value;
+use super::value::{Value, format_duration};
 use crate::problems::SharedSetting;
+use konsul_api::time::millis;
 use std::collections::BTreeSet;
 
 /// Sizes of memory and disk are missing, because they follow from the host.
@@ -36,6 +38,9 @@ fn describe(value: Option<&Value>) -> String {
             let ports: BTreeSet<String> = remote.map(|address| format!("port {}", address.port())).collect();
             if ports.is_empty() { "only local".to_owned() } else { Vec::from_iter(ports).join(" and ") }
         }
+        Some(Value::Duration(duration)) => format!("{:?}", format_duration(millis(*duration))),
+        Some(Value::Timing(Timing::LAN)) => r#""lan""#.to_owned(),
+        Some(Value::Timing(Timing::WAN)) => r#""wan""#.to_owned(),
         Some(value) => value_to_toml(value).to_string(),
     }
 }
@@ -43,6 +48,12 @@ fn describe(value: Option<&Value>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn durations_and_timings_are_shown_as_files_have_them() {
+        let values = [Value::Duration(std::time::Duration::from_secs(360_000)), Value::Timing(Timing::WAN)];
+        assert_eq!(values.map(|value| describe(Some(&value))), [r#""100h""#, r#""wan""#]);
+    }
 
     #[test]
     fn listen_addresses_are_compared_by_the_ports_that_other_hosts_reach() {

@@ -423,7 +423,7 @@ fn parse_duration_ms(text: &str) -> Option<u64> {
 const DAY_MS: u64 = 24 * 3_600_000;
 
 /// Formats a duration in the largest unit that gives a whole number.
-fn format_duration(ms: u64) -> String {
+pub(super) fn format_duration(ms: u64) -> String {
     let units = [(DAY_MS, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let whole = units.iter().find(|(unit, _)| ms >= *unit && ms.is_multiple_of(*unit));
     whole.map_or_else(|| format!("{ms}ms"), |(unit, name)| format!("{}{name}", ms / unit))

@@ -25,7 +25,7 @@ use crate::dns::{self, forwarder, forwarder::ForwarderResources};
 use crate::durable::DurableError;
 use crate::http::{self, AgentResources, HostContext, Listeners, PendingChanges};
 use crate::metrics::Metrics;
-use crate::raft::LocalFaults;
+use crate::raft::{LocalFault, LocalFaults};
 use crate::shutdown::ReloadSignals;
 use crate::storage;
 use crate::systemd::{ReadyCondition, Supervisor, UnitStatus};
@@ -38,6 +38,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -200,8 +201,8 @@ impl StartingAgent {
         let catalog = RemoteCatalog::new(&identity.name, clock, upstream.clone(), config.raft.hold);
         let catalog = Arc::new(catalog.skip_clone_check_if_new(is_new_identity).resume_in(&config.storage.data_dir));
         let (host_checks, checks) = build::host_checks(&config, catalog.clone(), &metrics, &reload);
-        let [https, issuers] = [ports.https, ports.issuer_https].map(|port| usable_https_listeners(&config, port));
-        let tls = tls_ports(&host, own.files(), https, issuers, &tasks, &stop)?;
+        let usable = |listeners| usable_https_listeners(&host, &config, listeners, &tasks, &stop);
+        let tls = tls_ports(&host, own.files(), usable(ports.https), usable(ports.issuer_https), &tasks, &stop)?;
         let (datacenter, has_rebooted) = (host.datacenter.clone(), host_checks.has_rebooted());
         let (pending_changes, is_leaving) = (build::load_pending_changes(&config, &host_checks), Arc::default());
         let (init_or_join, join_requests) = init_or_join_requests::init_or_join_channel();
@@ -339,14 +340,24 @@ impl DepartureWatcher {
 }
 
 /// Returns the listeners of a port for HTTPS, or none if this host has no certificate for it. Only servers have certificates of the cluster.
-fn usable_https_listeners<L>(config: &Config, listeners: Vec<L>) -> Vec<L> {
+fn usable_https_listeners(
+    host: &HostContext,
+    config: &Config,
+    listeners: Vec<TcpListener>,
+    tasks: &TaskTracker,
+    stop: &CancellationToken,
+) -> Vec<TcpListener> {
     if config.http.https.tls.files.is_some() || config.tls.files.is_some() || listeners.is_empty() {
         return listeners;
     }
     // The other ports of this host are needed in any case.
-    tracing::error!(
-        "this host has no certificate for HTTPS, so the port is closed: set https.cert_file and https.key_file"
-    );
+    let cause = "an agent has no certificate of the cluster; set https.cert_file and https.key_file, or remove https.listen, and restart";
+    tracing::error!("this host serves no HTTPS: {cause}");
+    let fault = LocalFault { text: "serves no HTTPS".to_owned(), cause: cause.to_owned(), prevents_serving: false };
+    host.faults.set("https-port", Some(fault));
+    for listener in listeners {
+        tasks.spawn(stop.clone().run_until_cancelled_owned(listen::close_connections(listener)));
+    }
     Vec::new()
 }
 

@@ -12,6 +12,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind as bind_socket, s
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use tokio::net::{TcpListener, UnixListener};
 
 /// Names of the passed sockets (`FileDescriptorName=`).
@@ -27,6 +28,7 @@ pub(super) const STATE_DIR_FD_NAME: &str = "state";
 const ADMIN_SOCKET_PATH: &str = "/run/konsul/admin.sock";
 /// The name of the admin socket in a data directory.
 const ADMIN_SOCKET_FILE: &str = "admin.sock";
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Open sockets, on which connections are not accepted yet.
 pub(super) struct BoundSockets {
@@ -127,6 +129,15 @@ fn peer_listeners(
     let mut listeners = vec![bound];
     listeners.extend(adopt_or_bind(RPC_FD_NAME, &[ipv4], passed, list)?);
     Ok(listeners)
+}
+
+/// Closes each connection at once. Closing the listener would let clients wait for ever, if the service manager holds it too.
+pub(super) async fn close_connections(listener: TcpListener) {
+    loop {
+        if listener.accept().await.is_err() {
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+        }
+    }
 }
 
 /// Returns advice for an address that cannot be bound.

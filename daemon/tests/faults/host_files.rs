@@ -5,6 +5,8 @@ use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, send_as, wait_until};
 use serde_json::{Value, json};
 use std::fs;
+use std::io::Read as _;
+use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, SystemTime};
 
 fn wait_reported(server: &Node, text: &str, is_expected: bool) {
@@ -34,6 +36,19 @@ fn the_status_reports_a_differing_setting_a_refused_reload_and_an_unapplied_file
     other.replace_in_config("ui = false\n", "");
     other.sighup();
     wait_reported(first, "needs a restart", false);
+}
+
+#[test]
+fn an_agent_without_a_certificate_closes_https_connections_and_is_reported() {
+    let cluster = servers(1, 1);
+    let agent = &cluster.spare[0];
+    let https = SocketAddr::new(agent.http.ip(), 8501);
+    join(agent, &token_of(&cluster.nodes[0]));
+    agent.terminate();
+    agent.replace_in_config("[http]\n", &format!("[https]\nlisten = [\"{https}\"]\n[http]\n"));
+    agent.start();
+    wait_reported(&cluster.nodes[0], "serves no HTTPS", true);
+    assert_eq!(TcpStream::connect(https).unwrap().read(&mut [0]).unwrap(), 0);
 }
 
 #[test]

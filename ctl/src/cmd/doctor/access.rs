@@ -1,6 +1,7 @@
 //! Checks access control: whether it is on, whether tokens can be read on the network, and which join tokens never expire.
 
 use super::finding::{Finding, ok, problem, unknown, warning};
+use super::net::api_addresses;
 use super::settings::DaemonSettings;
 use crate::{
     client::{ApiRequest, server::ServerAddress},
@@ -21,7 +22,7 @@ pub(super) async fn check(settings: &DaemonSettings, is_agent: bool, context: &C
         let administration = if is_agent { AdminAccess::Hosts } else { now.administration };
         return Some(disabled_finding(settings, administration));
     }
-    let in_clear_text = settings.listen_addresses().into_iter().find(|(key, address)| {
+    let in_clear_text = api_addresses(settings).into_iter().find(|(key, address)| {
         let is_for_others = !address.ip().is_loopback();
         *key == "http.listen" && is_for_others
     });
@@ -84,7 +85,7 @@ fn disabled_finding(settings: &DaemonSettings, administration: AdminAccess) -> F
         "https.listen" => !address.ip().is_loopback() && !settings.requires_client_cert(),
         _ => false,
     };
-    if let Some((key, address)) = settings.listen_addresses().into_iter().find(is_for_others) {
+    if let Some((key, address)) = api_addresses(settings).into_iter().find(is_for_others) {
         let found = format!("off: everyone who reaches {key} {address} {what}");
         return warning(CHECK_NAME, found, ENABLE_HINT);
     }

@@ -14,7 +14,8 @@ use crate::{
 use std::{
     collections::BTreeSet,
     fs,
-    net::SocketAddr,
+    io::ErrorKind,
+    net::{SocketAddr, UdpSocket},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -35,7 +36,8 @@ const RESOLVER_CONFIG_PATHS: [&str; 6] = [
     "/etc/unbound/conf.d",
     "/etc/systemd/dns-delegate.d",
 ];
-const RESTART_REMEDY: &str = "apply the configuration: sudo systemctl restart konsul";
+const RESTART_REMEDY: &str = "apply the configuration: sudo systemctl daemon-reload && sudo systemctl restart konsul. If that does not help, \
+                              a drop-in overrides the file: systemctl cat konsul 'konsul-*.socket'";
 const PORT_CHECK_NAME: &str = "port";
 /// Programs that may use the configured ports. systemd holds them for the daemon.
 const ALLOWED_PORT_OWNERS: [&str; 2] = ["konsuld", "systemd"];
@@ -47,6 +49,11 @@ pub(super) fn check_ports(settings: &DaemonSettings, is_agent: bool, running_pid
     let used = settings.listen_addresses().into_iter().filter(|(key, _)| !is_agent || *key != "peer.listen");
     let is_aside = migration::is_konsul_on_side_ports();
     let look = |(key, address)| match key {
+        _ if is_missing_on_host(address) => warning(
+            PORT_CHECK_NAME,
+            format!("{key} {address} cannot be reached, because this host does not have that address"),
+            format!("unless it is a floating address, correct {key}, and run: sudo systemctl restart konsul"),
+        ),
         // A cluster of one keeps this port closed.
         "peer.listen" => check_port(key, address, &listening, false),
         _ if is_aside => {
@@ -62,6 +69,25 @@ pub(super) fn check_ports(settings: &DaemonSettings, is_agent: bool, running_pid
         findings.extend(others.map(check_unconfigured_address));
     }
     findings
+}
+
+/// systemd also opens such an address, because the network may come up later.
+fn is_missing_on_host(mut address: SocketAddr) -> bool {
+    address.set_port(0);
+    UdpSocket::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+/// Returns the addresses of the API with their keys: the configured ones, and those that are open because a socket unit has them.
+pub(super) fn api_addresses(settings: &DaemonSettings) -> Vec<(&'static str, SocketAddr)> {
+    let listening = listening_sockets(Path::new("/proc/self"));
+    let mut addresses = settings.listen_addresses();
+    for (key, unit) in [("http.listen", "konsul-http.socket"), ("https.listen", "konsul-https.socket")] {
+        let listens = program::unit_property(unit, "Listen").unwrap_or_default();
+        let of_unit = listens.split_whitespace().filter_map(|word| word.parse::<SocketAddr>().ok());
+        let open = of_unit.filter(|address| listening.iter().any(|(open, _)| open == address));
+        addresses.extend(open.map(|address| (key, address)));
+    }
+    addresses
 }
 
 /// Returns whether the node opens this socket for the configured address. It may choose the port, or need both families for a wildcard.
