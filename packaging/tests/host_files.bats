@@ -33,11 +33,12 @@ edit_socket() {
 
 answers_others() { ip netns exec "$SWITCH" curl --silent --fail --noproxy '*' --max-time 3 "http://$(address 1):8500/health/live"; }
 
+doctor_report() { on 1 konsulctl doctor --json || true; }
+
 # doctor_warns CHECK TEXT
 doctor_warns() {
-  run on 1 konsulctl doctor --json
-  jq --exit-status --arg check "$1" --arg text "$2" \
-    'any(.findings[]; .check == $check and .verdict == "warning" and (.found | contains($text)))' <<<"$output"
+  doctor_report | jq --exit-status --arg check "$1" --arg text "$2" \
+    'any(.findings[]; .check == $check and .verdict == "warning" and (.found | contains($text)))'
 }
 
 @test "a filter of the socket unit also applies to an address that a restart has added before" {
@@ -71,8 +72,7 @@ serves() {
   done
   echo "with ${*:2}: ${answering[*]}"
   [[ ${answering[*]} == "$1" ]]
-  run on 1 konsulctl doctor --json
-  [[ $(jq '[.findings[] | select(.check == "port") | .verdict] | unique | join(" ")' <<<"$output") == '"ok"' ]]
+  [[ $(doctor_report | jq '[.findings[] | select(.check == "port") | .verdict] | unique | join(" ")') == '"ok"' ]]
 }
 
 @test "a restart opens and closes the wildcard of IPv6, alone and beside other addresses" {

@@ -12,6 +12,8 @@ use std::time::Duration;
 const ABSENCE: Duration = Duration::from_secs(1);
 /// More than the kernel of the daemon's host accepts without the daemon.
 const LARGE_BYTES: usize = 400 << 10;
+/// A write waits for as long as a test needs.
+const LONG_HOLD: &str = "hold = \"60s\"\npropose_timeout = \"60s\"";
 const DELETE_TREE: &[u8] = b"DELETE /v1/kv/kept/?recurse HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
 fn put(key: &str, bytes: usize) -> Vec<u8> {
@@ -92,8 +94,7 @@ fn a_write_is_started_only_if_its_client_still_waits() {
 
 #[test]
 fn a_write_that_is_given_up_during_an_election_is_not_started() {
-    let cluster =
-        with_agent(Options { nodes: 3, raft: "hold = \"60s\"\npropose_timeout = \"60s\"", ..Options::default() });
+    let cluster = with_agent(Options { nodes: 3, raft: LONG_HOLD, ..Options::default() });
     let server = &cluster.nodes[cluster.followers()[0]];
     let hosts = [server, &cluster.spare[0]];
     assert_served(&mut send(connect(server), &put("kept/key", 1)));
@@ -148,4 +149,21 @@ fn a_frozen_server_does_not_start_the_writes_that_clients_of_an_agent_have_given
         assert_nothing_was_started(server, server);
     }
     assert_eq!(server.get("/v1/catalog/service/gone").unwrap().text().trim(), "[]");
+}
+
+#[test]
+fn a_write_that_is_given_up_while_an_agent_has_no_server_is_not_sent() {
+    let cluster = with_agent(Options { nodes: 1, raft: LONG_HOLD, ..Options::default() });
+    let server = &cluster.nodes[0];
+    let agent = &cluster.spare[0];
+    assert_served(&mut send(connect(agent), &put("kept/key", 1)));
+    server.terminate();
+    let gone = [1, LARGE_BYTES].map(|bytes| send(connect(agent), &put(&format!("gone/{bytes}"), bytes)));
+    let mut waiting = send(connect(agent), &put("waits/large", LARGE_BYTES));
+    std::thread::sleep(ABSENCE);
+    drop(gone);
+    std::thread::sleep(2 * ABSENCE);
+    server.start();
+    assert_served(&mut waiting);
+    assert_nothing_was_started(server, server);
 }

@@ -90,7 +90,12 @@ impl Presence {
     }
 
     fn while_waiting(socket: BorrowedFd<'_>) -> Presence {
-        TcpInfo::of(socket).map_or_else(|| Presence::on_unix_socket(socket), |tcp| tcp.presence())
+        match TcpInfo::of(socket).map(|tcp| tcp.presence()) {
+            None => Presence::on_unix_socket(socket),
+            // The body is not being read, and the end of the connection may wait behind it.
+            Some(Presence::Waiting) if has_backlog(socket) => Presence::Unknown,
+            Some(presence) => presence,
+        }
     }
 
     /// A Unix socket knows whether its peer still reads.

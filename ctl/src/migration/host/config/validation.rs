@@ -64,7 +64,7 @@ fn definition_lines(documents: &[ConfigSource]) -> Vec<DefinitionLine> {
     {
         lines.push(between(opening));
         for (at, definition) in content[list].as_array().into_iter().flatten().enumerate() {
-            let name = definition["id"].as_str().or(definition["name"].as_str()).unwrap_or("without a name");
+            let name = definition["id"].as_str().or_else(|| definition["name"].as_str()).unwrap_or("without a name");
             let defines_it = |document: &&[ConfigSource]| {
                 definitions::definition_blocks(document, [list, kind])
                     .into_iter()
