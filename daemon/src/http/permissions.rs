@@ -10,10 +10,11 @@ use crate::http::context::{ApiRequest, MemberContext, NodeState};
 use crate::http::protocol::administrator::{is_from_agent_administrator, sudo_user};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::ApiError;
+use crate::http::protocol::pace::marked_pace;
 use crate::http::protocol::query::QueryString;
 use crate::http::route::{Handler, Method, RequiredPermission, Route, WritesState};
 use crate::link;
-use crate::raft::{Committed, Consensus, Consistency, ProposeError};
+use crate::raft::{ClientPace, Committed, Consensus, Consistency, ProposeError};
 use crate::storage::AclEnforcement;
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use konsul_state::{
@@ -295,7 +296,9 @@ impl MemberContext {
             (None, Client::Link(link)) => ClientOrigin::ReceivingHost(Arc::clone(&link.label)),
             (None, Client::PlainTcp(_) | Client::Tls(..)) => ClientOrigin::ReceivingHost(request.node_name.into()),
         };
-        ClientProposer { consensus, acl, caller: request.caller.clone(), origin, keep_history: KeepHistory::BestEffort }
+        let caller = request.caller.clone();
+        let pace = marked_pace(request.headers);
+        ClientProposer { consensus, acl, caller, origin, pace, keep_history: KeepHistory::BestEffort }
     }
 }
 
@@ -332,6 +335,7 @@ pub(crate) struct ClientProposer {
     acl: AclResolver,
     caller: Caller,
     origin: ClientOrigin,
+    pace: ClientPace,
     /// Whether the history keeps the old values of keys.
     keep_history: KeepHistory,
 }
@@ -488,7 +492,7 @@ impl ClientProposer {
         may_share: bool,
     ) -> Result<Committed<P::Outcome>, ProposeError> {
         if may_share {
-            self.consensus.propose(proposal).await
+            self.consensus.propose_with_pace(proposal, self.pace).await
         } else {
             self.consensus.propose_ungrouped(proposal).await
         }

@@ -109,7 +109,7 @@ pub use times::{CommandTimes, command_of_entry, prepend_times, times_of_entry};
 pub use txn::{TXN_RESULT_BYTES_MAX, TxnOp, TxnOutcome};
 pub use version::{
     UpgradeCluster, VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CHECK_POINTS, VERSION_OF_CLIENT_ISOLATION,
-    VERSION_OF_KEY_SWITCH, VERSION_OF_LINKS, VERSION_OF_LOG_SEGMENTS, VERSION_OF_QUORUM_LOSS_FLAG, VERSION_OF_SESSIONS,
-    version_features,
+    VERSION_OF_CLIENT_PACE, VERSION_OF_KEY_SWITCH, VERSION_OF_LINKS, VERSION_OF_LOG_SEGMENTS,
+    VERSION_OF_QUORUM_LOSS_FLAG, VERSION_OF_SESSIONS, version_features,
 };
 pub use view::{RaftPosition, View};

@@ -56,6 +56,9 @@ pub const VERSION_OF_LINKS: u32 = 6;
 /// The first cluster version in which the last step of a restore takes constant time and memory.
 pub const VERSION_OF_KEY_SWITCH: u32 = 7;
 
+/// The first cluster version in which a follower tells the leader that the clients of a group will not write again at once.
+pub const VERSION_OF_CLIENT_PACE: u32 = 7;
+
 /// Returns a description of the features that this version enables; `None`: it is the first version, or this binary does not know it.
 pub fn version_features(version: u32) -> Option<&'static str> {
     match version {

@@ -14,6 +14,23 @@ use tokio::time::Instant;
 /// A round never waits longer than this.
 const BATCH_WAIT_MAX: Duration = Duration::from_millis(4);
 
+/// Whether the client of a write is likely to send the next one as soon as it has the response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientPace {
+    /// It has done so the last time, or nothing is known about it. The next round waits for it.
+    Prompt,
+    /// It writes at times of its own, so waiting for it would only delay the others.
+    Independent,
+}
+
+impl ClientPace {
+    /// Judges by the time since the client has got the response to its last write; `None`: this is its first one.
+    pub fn after_pause(pause: Option<Duration>) -> ClientPace {
+        // Under full load, a client also has to wait for a processor.
+        if pause.is_some_and(|pause| pause < 2 * BATCH_WAIT_MAX) { ClientPace::Prompt } else { ClientPace::Independent }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct BatchWindow {
     last_batch: Mutex<Option<LastBatch>>,

@@ -32,6 +32,7 @@ mod upgrade;
 mod version_range;
 
 pub use announcer::{Announcer, DuplicateProcess};
+pub use batch_window::ClientPace;
 pub use comparison::{CompareError, StateComparer};
 pub use config::{RaftConfig, StartError, Timing};
 pub use consistency::Consistency;
@@ -149,6 +150,15 @@ impl Consensus {
     /// Dropping the future discards the response, not the write: once the command was handed over, it is completed elsewhere.
     pub async fn propose<P: Proposal>(&self, proposal: &P) -> Result<Committed<P::Outcome>, ProposeError> {
         self.inner.proposer.propose(proposal).await
+    }
+
+    /// Writes the command of a client whose pace is known.
+    pub async fn propose_with_pace<P: Proposal>(
+        &self,
+        proposal: &P,
+        pace: ClientPace,
+    ) -> Result<Committed<P::Outcome>, ProposeError> {
+        self.inner.proposer.propose_with_pace(proposal, pace).await
     }
 
     /// Writes a command in a log entry of its own, for a transaction that returns much data.

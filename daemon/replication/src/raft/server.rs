@@ -1,6 +1,7 @@
 //! Handles the requests of other members: openraft's messages, and our own.
 
 use super::announcer::{Announcer, addresses_in_use};
+use super::batch_window::ClientPace::{self, Independent, Prompt};
 use super::comparison::StateComparer;
 use super::disks::DiskRollbackMonitor;
 use super::handlers;
@@ -21,6 +22,7 @@ use crate::raft_types::{
     TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
 };
 use crate::storage::SnapshotFile;
+use crate::telemetry::trace::Parent;
 use bytes::Bytes;
 use openraft::Snapshot;
 use std::sync::Arc;
@@ -131,6 +133,10 @@ impl PeerServer {
         self.replica.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())
     }
 
+    async fn propose(&self, command: Bytes, part_of: &[Parent], pace: ClientPace) -> Bytes {
+        self.proposer.propose_for_peer(command, part_of, pace).await.encode()
+    }
+
     /// Answers a request of a member. A request that is not about consensus goes to `others`, once that exists.
     pub async fn respond(
         &self,
@@ -139,11 +145,12 @@ impl PeerServer {
         others: Option<&impl MemberRequestHandler>,
     ) -> Bytes {
         match Request::decode(&request) {
-            Ok(Request::Propose { command }) => {
-                self.proposer.propose_for_peer(request.slice_ref(command), &[]).await.encode()
+            Ok(Request::Propose { command }) => self.propose(request.slice_ref(command), &[], Prompt).await,
+            Ok(Request::ProposeIndependent { command }) => {
+                self.propose(request.slice_ref(command), &[], Independent).await
             }
             Ok(Request::ProposeTraced { parents, command }) => {
-                self.proposer.propose_for_peer(request.slice_ref(command), &parents).await.encode()
+                self.propose(request.slice_ref(command), &parents, Prompt).await
             }
             Ok(Request::ReadIndex { consistency, last_vote }) => {
                 let asker = last_vote.map(|last_vote| (from.node_id, last_vote));

@@ -59,6 +59,8 @@ pub(crate) mod name {
     pub(crate) const ONLY_DRAINED: HeaderName = crate::link::ONLY_DRAINED_HEADER;
     /// The answering server did not begin the request of an agent, so another server may process it.
     pub(crate) const REQUEST_UNPROCESSED: HeaderName = HeaderName::from_static("x-konsul-unprocessed");
+    /// Marks a write whose client has not sent it right after its last one.
+    pub(crate) const INDEPENDENT_CLIENT: HeaderName = HeaderName::from_static("x-konsul-independent");
     /// Whether the row existed that a change concerns.
     pub(crate) const ROW_EXISTED: HeaderName = HeaderName::from_static("x-konsul-existed");
     /// Marks a change that waits on this host until a server answers.

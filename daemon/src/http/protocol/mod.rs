@@ -7,6 +7,7 @@ pub(crate) mod error;
 pub(crate) mod gzip;
 pub(crate) mod headers;
 pub(crate) mod json;
+pub(crate) mod pace;
 pub(crate) mod path;
 pub(crate) mod query;
 pub(crate) mod upload;

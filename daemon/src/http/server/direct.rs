@@ -17,6 +17,7 @@ use super::direct_stream::{DirectStream, SendTimeout};
 use super::{AllowedRequests, Server, half_close};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::Client;
+use crate::http::protocol::pace::PaceMeter;
 use crate::http::server::admission::ConnectionActivity;
 
 use crate::http::server::probe_thread::is_probe;
@@ -78,6 +79,7 @@ pub(super) async fn serve<W: DirectStream>(
     served: AllowedRequests,
 ) -> ServeOutcome<W> {
     let mut unread = BytesMut::from(before);
+    let pace = PaceMeter::default();
     loop {
         if unread.is_empty() {
             activity.mark_idle();
@@ -100,7 +102,7 @@ pub(super) async fn serve<W: DirectStream>(
             unread = BytesMut::new();
             continue;
         }
-        let Some((parts, head_bytes, body_bytes)) = parse_supported_request(&unread, served) else {
+        let Some((mut parts, head_bytes, body_bytes)) = parse_supported_request(&unread, served) else {
             return ServeOutcome::HandOff(stream, unread.freeze());
         };
         // The other path finds out whether the client has given up.
@@ -116,8 +118,10 @@ pub(super) async fn serve<W: DirectStream>(
         if !activity.try_begin_request() {
             return ServeOutcome::Closed;
         }
+        pace.mark_request(&parts.method, &mut parts.headers);
         let answered = await_response(server, &mut stream, client, (&parts, body), &mut unread).await;
         let Some(response) = answered else { return ServeOutcome::Closed };
+        pace.record_response(&parts.method);
         drop(parts);
         let last = server.stop.is_cancelled();
         if let Err(error) = send(server, &mut stream, response, last).await {

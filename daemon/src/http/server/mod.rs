@@ -24,6 +24,7 @@ use crate::http::pipeline::{self, RouteMetrics};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::{Client, PortKind};
 use crate::http::protocol::error::ApiError;
+use crate::http::protocol::pace::PaceMeter;
 use crate::http::protocol::upload::{self, UnreadBody};
 use crate::metrics::RefusalCounters;
 use crate::peer::AgentConnection;
@@ -441,10 +442,11 @@ struct RequestHandler<'c, S> {
     /// Whether a part of the last request's body may be unread.
     has_unread_body: AtomicBool,
     probe: ClientProbe,
+    pace: PaceMeter,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
-    async fn handle(&self, request: Request<Incoming>) -> Response<Body> {
+    async fn handle(&self, mut request: Request<Incoming>) -> Response<Body> {
         let _answering = self.head_timer.begin_request();
         let _busy = self.stream.begin_request().await;
         let is_body_buffered = request.body().size_hint().upper().is_some_and(|bytes| bytes <= BUFFERED_BODY_BYTES_MAX);
@@ -462,6 +464,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
         // Reading the body would ask the client to send it.
         let waits_to_send = request.headers().contains_key(EXPECT);
         let rest = has_body.then(UnreadBody::default);
+        let method = request.method().clone();
+        self.pace.mark_request(&method, request.headers_mut());
         let reply =
             pin!(pipeline::handle(self.server.node(), &self.server.metrics, self.client, request, rest.clone()));
         let mut response = if is_write {
@@ -471,6 +475,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
         } else {
             reply.await
         };
+        self.pace.record_response(&method);
         // The body of a refused request may still be on its way. The next request on this connection begins after it.
         let is_unread = match rest.and_then(|rest| rest.take()) {
             Some(rest) => waits_to_send || !Box::pin(upload::drain_body(rest)).await,
@@ -505,6 +510,7 @@ async fn serve_connection<S>(
         allowed_requests,
         has_unread_body: AtomicBool::new(false),
         probe: ClientProbe::default(),
+        pace: PaceMeter::default(),
     };
     let service = service_fn(|request| {
         let allowed_requests = &allowed_requests;

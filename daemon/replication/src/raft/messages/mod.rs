@@ -42,6 +42,8 @@ pub(super) const TRACES_MAX: usize = 16;
 pub(super) enum Request<'a> {
     /// Proposes an encoded command.
     Propose { command: &'a [u8] },
+    /// Proposes a command whose clients will not write again at once. It exists since cluster version 7.
+    ProposeIndependent { command: &'a [u8] },
     /// Proposes a command as part of these traces. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
     ProposeTraced { parents: Vec<Parent>, command: &'a [u8] },
     /// Asks for the index that a read of this consistency has to wait for. For a strong read, it names the leader that the asking node last
@@ -101,10 +103,8 @@ impl<'a> Request<'a> {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = versioned_writer();
         match self {
-            Request::Propose { command } => {
-                out.u8(0);
-                out.raw(command);
-            }
+            Request::Propose { command } => put_kind_and_rest(&mut out, 0, command),
+            Request::ProposeIndependent { command } => put_kind_and_rest(&mut out, 5, command),
             Request::ProposeTraced { parents, command } => {
                 out.u8(4);
                 out.usize(parents.len());
@@ -148,10 +148,7 @@ impl<'a> Request<'a> {
             Request::RelayMemberReport { id } => put_kind_and_id(&mut out, 29, *id),
             Request::ProbeMember { id } => put_kind_and_id(&mut out, 30, *id),
             Request::RestoreSpace => out.u8(31),
-            Request::MemberService { request } => {
-                out.u8(3);
-                out.raw(request);
-            }
+            Request::MemberService { request } => put_kind_and_rest(&mut out, 3, request),
         }
         out.into_vec()
     }
@@ -169,6 +166,7 @@ impl<'a> Request<'a> {
             2 => Ok(Request::TransferLeadership { successor_id: from.u64("node id")? }),
             3 => Ok(Request::MemberService { request: from.rest() }),
             4 => Ok(Request::ProposeTraced { parents: read_trace_parents(&mut from)?, command: from.rest() }),
+            5 => Ok(Request::ProposeIndependent { command: from.rest() }),
             16 => Ok(Request::ChangeMembership { request: membership::read_request(&mut from)? }),
             17 => Ok(Request::Announce { info: codec::read_node(&mut from)?, run_id: read_run_id(&mut from)? }),
             18 => Ok(Request::AutopilotReport),
@@ -198,6 +196,11 @@ fn versioned_writer() -> Writer {
     let mut out = Writer::new();
     out.u8(MESSAGE_VERSION);
     out
+}
+
+fn put_kind_and_rest(out: &mut Writer, kind: u8, rest: &[u8]) {
+    out.u8(kind);
+    out.raw(rest);
 }
 
 fn put_kind_and_id(out: &mut Writer, kind: u8, node_id: u64) {

@@ -192,6 +192,13 @@ fn session_requests_have_a_stable_encoding() {
 }
 
 #[test]
+fn the_command_of_independent_clients_has_a_stable_encoding() {
+    let request = Request::ProposeIndependent { command: b"c" };
+    assert_eq!(hex(&request.encode()), "010563");
+    assert_eq!(Request::decode(&request.encode()), Ok(request));
+}
+
+#[test]
 fn a_traced_command_has_a_stable_encoding_and_a_bounded_number_of_traces() {
     let parent = Parent::from_bytes(&[7; Parent::BYTES]).unwrap();
     let request = Request::ProposeTraced { parents: vec![parent, parent], command: b"c" };

@@ -2,12 +2,12 @@
 //!
 //! A log entry costs far more than the commands in it: work of the raft core, a flush and a message for each member, and many wake-ups. So
 //! commands wait here while a group is on its way. A follower sends its group to the leader, whose next group also contains the commands of
-//! all followers. A group waits a little for the clients of the last one, and a command of a single client is sent at once.
+//! all followers. A group waits a little for the prompt clients of the last one, and a command of a single client is sent at once.
 //!
 //! Each command of a group has its own outcome. Commands that change different rows share a log index, as the operations of a transaction
 //! do. If two of them change the same row, the leader writes the group as several log entries.
 
-use super::super::batch_window::BatchWindow;
+use super::super::batch_window::{BatchWindow, ClientPace};
 use super::super::messages::{Committed, NotCommitted};
 use super::super::timer::sleep_precisely;
 use super::AttemptResult;
@@ -67,6 +67,7 @@ pub(super) struct Submission {
     _reservation: BudgetReservation,
     /// Whether a follower sent the commands.
     pub(super) is_forwarded: bool,
+    pace: ClientPace,
     requester: Requester,
     reply: oneshot::Sender<AttemptResult>,
 }
@@ -77,8 +78,9 @@ impl Submission {
         command: Bytes,
         share: BudgetReservation,
         part_of: Option<Parent>,
+        pace: ClientPace,
     ) -> (Submission, oneshot::Receiver<AttemptResult>) {
-        Submission::from_commands(vec![command], share, part_of.into_iter().collect(), false)
+        Submission::from_commands(vec![command], share, part_of.into_iter().collect(), pace)
     }
 
     /// Returns the commands that a follower sent together, and the receiver of their outcome. If they need a log entry of their own, returns
@@ -87,13 +89,15 @@ impl Submission {
         command: &Bytes,
         share: BudgetReservation,
         part_of: &[Parent],
+        pace: ClientPace,
     ) -> Result<(Submission, oneshot::Receiver<AttemptResult>), BudgetReservation> {
         // The queue would delay a command whose client's permissions were not checked, and access control may be switched on meanwhile.
         let shared = groupable_commands(command).filter(|_| !lacks_acl_check(command));
         match shared.filter(|commands| commands.len() > 1 || command.len() <= GROUPABLE_BYTES_MAX) {
             Some(commands) => {
                 let commands = commands.into_iter().map(|each| command.slice_ref(each)).collect();
-                Ok(Submission::from_commands(commands, share, part_of.to_vec(), true))
+                let (submission, answered) = Submission::from_commands(commands, share, part_of.to_vec(), pace);
+                Ok((Submission { is_forwarded: true, ..submission }, answered))
             }
             None => Err(share),
         }
@@ -103,7 +107,7 @@ impl Submission {
         commands: Vec<Bytes>,
         share: BudgetReservation,
         trace_parents: Vec<Parent>,
-        is_forwarded: bool,
+        pace: ClientPace,
     ) -> (Submission, oneshot::Receiver<AttemptResult>) {
         let (reply, answered) = oneshot::channel();
         (
@@ -112,7 +116,8 @@ impl Submission {
                 proposed_at: Instant::now(),
                 trace_parents,
                 _reservation: share,
-                is_forwarded,
+                is_forwarded: false,
+                pace,
                 requester: Requester::current(),
                 reply,
             },
@@ -147,6 +152,10 @@ impl CommandGrouper {
         lock(&self.state).waiting.front().map_or(Duration::ZERO, |member| member.proposed_at.elapsed())
     }
 
+    pub(super) fn has_waiting(&self) -> bool {
+        !lock(&self.state).waiting.is_empty()
+    }
+
     /// Whether commands wait although there may be another writer. The caller then has to start it.
     pub(super) fn try_add_writer(&self) -> bool {
         let mut state = lock(&self.state);
@@ -176,13 +185,21 @@ impl CommandGrouper {
         self.take_next_group().map(refuse_given_up)
     }
 
-    /// Notes that a group of this many members ends.
-    pub(super) fn end_group(&self, members: usize, began: Instant) {
-        let state = lock(&self.state);
-        // If groups are full, waiting would not make them larger.
-        if !state.last_group_was_full {
-            self.window.end_batch((members + state.waiting.len()).min(AWAITED_SUBMISSIONS_MAX), began);
+    /// Notes that this group ends.
+    pub(super) fn end_group(&self, members: &[Submission], began: Instant) {
+        if let Some(awaited) = self.awaited_after(members) {
+            self.window.end_batch(awaited, began);
         }
+    }
+
+    /// Returns the number of submissions that the next group waits for, if it waits.
+    fn awaited_after(&self, members: &[Submission]) -> Option<usize> {
+        let state = lock(&self.state);
+        let returning = members.iter().filter(|member| member.pace == ClientPace::Prompt).count();
+        let awaited = returning + state.waiting.len();
+        // Waiting would not make a full group larger, and a lone command starts a writer itself.
+        let is_useful = !state.last_group_was_full && returning > 0 && awaited > 1;
+        is_useful.then_some(awaited.min(AWAITED_SUBMISSIONS_MAX))
     }
 
     /// Returns what waits, as the next group. `None` ends the writer.
@@ -216,6 +233,15 @@ impl CommandGrouper {
 /// Returns whether a follower has sent several commands together.
 pub(super) fn is_group(command: &[u8]) -> bool {
     groupable_commands(command).is_some_and(|commands| commands.len() > 1)
+}
+
+/// Returns the pace at which the next group of this node follows. One prompt client is enough to start it.
+pub(super) fn pace_of(members: &[Submission]) -> ClientPace {
+    if members.iter().any(|member| member.pace == ClientPace::Prompt) {
+        ClientPace::Prompt
+    } else {
+        ClientPace::Independent
+    }
 }
 
 /// Refuses the commands of followers, because this node does not lead, and returns the others.
@@ -271,6 +297,7 @@ pub(super) fn reply_all(members: Vec<Submission>, result: Result<Committed, NotC
 mod tests {
     use super::*;
     use crate::raft::proposer::budget::InFlightBudget;
+    use ClientPace::{Independent, Prompt};
     use konsul_state::{Index, KvWrite, Proposal};
 
     type ResultReceiver = oneshot::Receiver<AttemptResult>;
@@ -280,7 +307,7 @@ mod tests {
     }
 
     fn submission(bytes: usize) -> (Submission, ResultReceiver) {
-        Submission::new(Bytes::from(vec![1; bytes]), reservation(), None)
+        Submission::new(Bytes::from(vec![1; bytes]), reservation(), None, Prompt)
     }
 
     /// Returns a command of a client whose permissions were checked.
@@ -295,7 +322,7 @@ mod tests {
     fn forwarded_submission(commands: &[Bytes]) -> (Submission, ResultReceiver) {
         let mut group = Vec::new();
         Command::Group(commands.iter().map(|each| &each[..]).collect()).encode(&mut group);
-        Submission::from_follower(&Bytes::from(group), reservation(), &[]).unwrap()
+        Submission::from_follower(&Bytes::from(group), reservation(), &[], Prompt).unwrap()
     }
 
     fn submission_sizes(group: Option<Vec<Submission>>) -> Vec<usize> {
@@ -340,6 +367,23 @@ mod tests {
     }
 
     #[test]
+    fn a_group_waits_only_for_prompt_clients_and_never_for_a_lone_one() {
+        let paced = |pace: &ClientPace| Submission::new(Bytes::new(), reservation(), None, *pace).0;
+        for (last_group, waiting, expected) in [
+            (&[Prompt, Prompt][..], 0, Some(2)),
+            (&[Prompt, Independent, Independent], 2, Some(3)),
+            (&[Independent, Independent], 2, None),
+            (&[Prompt, Independent], 0, None),
+            (&[Prompt; 100], 0, Some(AWAITED_SUBMISSIONS_MAX)),
+        ] {
+            let grouper = CommandGrouper::default();
+            lock(&grouper.state).waiting.extend(vec![Independent; waiting].iter().map(paced));
+            let members: Vec<Submission> = last_group.iter().map(paced).collect();
+            assert_eq!(grouper.awaited_after(&members), expected, "{last_group:?}");
+        }
+    }
+
+    #[test]
     fn a_group_is_bounded_in_commands_and_bytes() {
         let grouper = CommandGrouper::default();
         for _ in 0..=GROUP_COMMANDS_MAX {
@@ -358,7 +402,8 @@ mod tests {
     fn commands_that_free_space_are_separated_from_those_that_need_it() {
         let set = command(KvWrite::Set { key: b"a", value: b"v", flags: 0 });
         let (delete, tree) = (command(KvWrite::Delete { key: b"b" }), command(KvWrite::DeleteTree { prefix: b"c" }));
-        let members = [&delete, &set, &tree].map(|command| Submission::new(command.clone(), reservation(), None).0);
+        let members =
+            [&delete, &set, &tree].map(|command| Submission::new(command.clone(), reservation(), None, Prompt).0);
         let (growing, freeing) = split_by_state_growth(members.into());
         assert_eq!(growing.len(), 1);
         assert_eq!(freeing.into_iter().flat_map(|member| member.commands).collect::<Vec<_>>(), [delete, tree]);
@@ -368,7 +413,7 @@ mod tests {
     fn each_submission_receives_its_own_outcomes_or_the_common_error() {
         let commands = [b"a", b"b", b"c"].map(|key| command(KvWrite::Delete { key }));
         let members = || {
-            let own = Submission::new(commands[0].clone(), reservation(), None);
+            let own = Submission::new(commands[0].clone(), reservation(), None, Prompt);
             [own, forwarded_submission(&commands[1..])].into_iter().unzip::<_, _, Vec<_>, Vec<_>>()
         };
         let heard = |answered: Vec<ResultReceiver>| {
@@ -396,7 +441,7 @@ mod tests {
 
     #[test]
     fn a_forwarded_command_is_not_grouped_if_it_is_large_or_lacks_an_acl_check() {
-        let is_shared = |command: &Bytes| Submission::from_follower(command, reservation(), &[]).is_ok();
+        let is_shared = |command: &Bytes| Submission::from_follower(command, reservation(), &[], Prompt).is_ok();
         let set = |value: &[u8]| command(KvWrite::Set { key: b"a", value, flags: 0 });
         assert!(is_shared(&set(b"v")));
         assert!(!is_shared(&set(&[0; GROUPABLE_BYTES_MAX])));
@@ -409,7 +454,7 @@ mod tests {
     fn a_node_that_does_not_lead_refuses_the_commands_of_followers() {
         let delete = command(KvWrite::Delete { key: b"a" });
         let (other, mut answered) = forwarded_submission(&[delete.clone(), delete.clone()]);
-        let own = refuse_forwarded(vec![other, Submission::new(delete, reservation(), None).0]);
+        let own = refuse_forwarded(vec![other, Submission::new(delete, reservation(), None, Prompt).0]);
         assert_eq!(own.len(), 1);
         assert!(matches!(answered.try_recv(), Ok(AttemptResult::NotAppended)));
     }

@@ -6,12 +6,14 @@
 mod attempt;
 mod budget;
 mod group;
+mod group_writer;
 mod split_group;
 mod traced;
 
 pub(super) use attempt::AttemptResult;
 
-use super::messages::{Committed, NotCommitted, PeerRefusal, PeerResponse, PeerResult, Request, TRACES_MAX};
+use super::batch_window::ClientPace;
+use super::messages::{Committed, NotCommitted, PeerRefusal, PeerResponse, PeerResult, Request};
 use super::replica::{Peer, RETRY_BACKOFF_MIN, Replica};
 use crate::peer::CallError;
 use crate::raft_types::{EncodedCommand as LogPayload, TypeConfig};
@@ -22,9 +24,13 @@ use attempt::{committed_result, failure_label};
 use budget::{BudgetReservation, GROUPABLE_BYTES_MAX, InFlightBudget};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use group::{CommandGrouper, GROUP_OVERLAP_DELAY, GROUPED_BYTES_MAX, Submission};
+use group::{CommandGrouper, GROUPED_BYTES_MAX, Submission};
+use group_writer::GroupWriter;
 use konsul_api::time::millis;
-use konsul_state::{AclMode, GroupPart, NotApplied, Proposal, VERSION_MIN, divide_group, grows_state, lacks_acl_check};
+use konsul_state::{
+    AclMode, GroupPart, NotApplied, Proposal, VERSION_MIN, VERSION_OF_CLIENT_PACE, divide_group, grows_state,
+    lacks_acl_check,
+};
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::raft::WriteOption;
 use openraft::raft::{ClientWriteResponse, WriteResponse, WriteResult};
@@ -51,6 +57,14 @@ const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Proposer {
     replica: Arc<Replica>,
     queue: Arc<Queue>,
+}
+
+/// The log entry that a small command gets.
+#[derive(Debug, Clone, Copy)]
+enum Entry {
+    /// That of a group, with the commands that wait at the same time.
+    Shared(ClientPace),
+    Own,
 }
 
 /// The commands on their way into the log.
@@ -94,7 +108,15 @@ impl Proposer {
     ///
     /// Dropping the future discards the response, not the write: once the command was handed over, it is completed elsewhere.
     pub(super) async fn propose<P: Proposal>(&self, proposal: &P) -> Result<Committed<P::Outcome>, ProposeError> {
-        self.encode_and_propose(proposal, P::GROUPABLE).await
+        self.propose_with_pace(proposal, ClientPace::Prompt).await
+    }
+
+    pub(super) async fn propose_with_pace<P: Proposal>(
+        &self,
+        proposal: &P,
+        pace: ClientPace,
+    ) -> Result<Committed<P::Outcome>, ProposeError> {
+        self.encode_and_propose(proposal, if P::GROUPABLE { Entry::Shared(pace) } else { Entry::Own }).await
     }
 
     /// Writes a command in a log entry of its own, for a transaction that returns much data.
@@ -102,18 +124,18 @@ impl Proposer {
         &self,
         proposal: &P,
     ) -> Result<Committed<P::Outcome>, ProposeError> {
-        self.encode_and_propose(proposal, false).await
+        self.encode_and_propose(proposal, Entry::Own).await
     }
 
     async fn encode_and_propose<P: Proposal>(
         &self,
         proposal: &P,
-        may_share: bool,
+        entry: Entry,
     ) -> Result<Committed<P::Outcome>, ProposeError> {
         self.require_cluster_version(proposal.cluster_version_min())?;
         let mut command = Vec::new();
         proposal.encode(&mut command);
-        let Committed { index, outcome } = self.propose_with_metrics(command, may_share, proposal.label()).await?;
+        let Committed { index, outcome } = self.propose_with_metrics(command, entry, proposal.label()).await?;
         Ok(Committed { index, outcome: P::convert_outcome(outcome)? })
     }
 
@@ -153,15 +175,14 @@ impl Proposer {
     async fn propose_with_metrics(
         &self,
         command: Vec<u8>,
-        may_share: bool,
+        entry: Entry,
         label: &'static str,
     ) -> Result<Committed, NotCommitted> {
         let (bytes, max_bytes) = (command.len(), self.replica.settings.command_bytes_max);
         let result = if bytes > max_bytes {
             Err(NotCommitted::TooLarge { bytes, max_bytes })
         } else {
-            let groupable = may_share && bytes <= GROUPABLE_BYTES_MAX;
-            self.propose_encoded(Bytes::from(command), groupable, trace::current()).await
+            self.propose_encoded(Bytes::from(command), entry, trace::current()).await
         };
         if !matches!(result, Err(NotCommitted::NoLeader { .. })) {
             Requester::current().mark_started();
@@ -177,7 +198,7 @@ impl Proposer {
     async fn propose_encoded(
         &self,
         command: Bytes,
-        groupable: bool,
+        entry: Entry,
         part_of: Option<Parent>,
     ) -> Result<Committed, NotCommitted> {
         if self.replica.participation.has_departed() {
@@ -187,11 +208,11 @@ impl Proposer {
             return Err(NotCommitted::ReadOnly { reason: format!("fenced: {why}") });
         }
         let share = self.queue.budget.admit(command.len(), &self.replica).await?;
-        if groupable {
-            return self.propose_in_group(command, share, part_of).await;
-        }
         if command.len() <= GROUPABLE_BYTES_MAX {
-            return self.propose_alone(command, share, part_of).await;
+            return match entry {
+                Entry::Shared(pace) => self.propose_in_group(command, share, part_of, pace).await,
+                Entry::Own => self.propose_alone(command, share, part_of).await,
+            };
         }
         // A large command occupies the links until it is committed, so it keeps its share even if its client disconnects.
         let (reply, answered) = oneshot::channel();
@@ -211,7 +232,8 @@ impl Proposer {
         let mut backoff = RETRY_BACKOFF_MIN;
         while !Requester::current().has_given_up() {
             let leads = self.replica.claims_leadership();
-            if let AttemptResult::Done(result) = Box::pin(self.try_propose(&command, part_of.as_slice(), leads)).await {
+            let attempt = self.try_propose(&command, part_of.as_slice(), leads, ClientPace::Prompt);
+            if let AttemptResult::Done(result) = Box::pin(attempt).await {
                 return result;
             }
             if started.elapsed() >= self.replica.leader_wait_max() {
@@ -223,11 +245,11 @@ impl Proposer {
     }
 
     /// Makes one attempt, on the node that leads. `leads`: whether that is this node.
-    async fn try_propose(&self, command: &Bytes, part_of: &[Parent], leads: bool) -> AttemptResult {
+    async fn try_propose(&self, command: &Bytes, part_of: &[Parent], leads: bool, pace: ClientPace) -> AttemptResult {
         if leads {
             self.propose_as_leader(command, part_of).await
         } else {
-            self.propose_via_leader(command, part_of).await
+            self.propose_via_leader(command, part_of, pace).await
         }
     }
 
@@ -321,16 +343,20 @@ impl Proposer {
     }
 
     /// Sends the command to the leader, which is another node.
-    async fn propose_via_leader(&self, command: &Bytes, part_of: &[Parent]) -> AttemptResult {
+    async fn propose_via_leader(&self, command: &Bytes, part_of: &[Parent], pace: ClientPace) -> AttemptResult {
         let Some(leader) = self.replica.claimed_leader() else { return AttemptResult::NotAppended };
+        let knows_pace = self.replica.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_PACE;
+        let untraced = match pace {
+            ClientPace::Independent if knows_pace => Request::ProposeIndependent { command },
+            ClientPace::Independent | ClientPace::Prompt => Request::Propose { command },
+        };
         if part_of.is_empty() {
-            return self.forward(&leader, Request::Propose { command }).await;
+            return self.forward(&leader, untraced).await;
         }
         let mut spans = traced::ProposalSpans::begin(part_of, SpanKind::Client, "raft.forward");
         spans.set_number_attribute("konsul.leader", leader.id);
         let parents = spans.parents();
-        let request =
-            if parents.is_empty() { Request::Propose { command } } else { Request::ProposeTraced { parents, command } };
+        let request = if parents.is_empty() { untraced } else { Request::ProposeTraced { parents, command } };
         let tried = self.forward(&leader, request).await;
         tried.failure_description().into_iter().for_each(|why| spans.fail(why));
         tried
@@ -377,12 +403,13 @@ impl Proposer {
         &self,
         command: Bytes,
         part_of: &[Parent],
+        pace: ClientPace,
     ) -> PeerResult<Result<Committed, NotCommitted>> {
         if part_of.is_empty() {
-            return self.try_propose_for_peer(command, &[]).await;
+            return self.try_propose_for_peer(command, &[], pace).await;
         }
         let mut spans = traced::ProposalSpans::begin(part_of, SpanKind::Server, "peer.forward");
-        let response = self.try_propose_for_peer(command, &spans.parents()).await;
+        let response = self.try_propose_for_peer(command, &spans.parents(), pace).await;
         if !matches!(response, Ok(Ok(_))) {
             spans.fail("not committed");
         }
@@ -393,6 +420,7 @@ impl Proposer {
         &self,
         command: Bytes,
         part_of: &[Parent],
+        pace: ClientPace,
     ) -> PeerResult<Result<Committed, NotCommitted>> {
         // A fenced leader does not report the outcome of a command, because another node is about to lead.
         if !self.replica.claims_leadership() || self.replica.is_fenced() {
@@ -408,7 +436,7 @@ impl Proposer {
             Ok(share) => share,
             Err(error) => return Ok(Err(error)),
         };
-        match self.propose_forwarded(&command, share, part_of).await {
+        match self.propose_forwarded(&command, share, part_of, pace).await {
             AttemptResult::Done(result) => Ok(result),
             AttemptResult::NotAppended => Err(PeerRefusal::NotLeader),
         }
@@ -436,9 +464,10 @@ impl Proposer {
         command: Bytes,
         share: BudgetReservation,
         part_of: Option<Parent>,
+        pace: ClientPace,
     ) -> Result<Committed, NotCommitted> {
-        let (member, answered) = Submission::new(command, share, part_of);
-        self.enqueue(member);
+        let (member, answered) = Submission::new(command, share, part_of, pace);
+        GroupWriter::enqueue(self, member);
         match answered.await {
             Ok(AttemptResult::Done(result)) => result,
             // A group writer answers every command, unless the runtime stops.
@@ -447,112 +476,20 @@ impl Proposer {
     }
 
     /// Writes the commands of a follower as the leader, in a group with those of the other members if possible.
-    async fn propose_forwarded(&self, command: &Bytes, share: BudgetReservation, part_of: &[Parent]) -> AttemptResult {
-        match Submission::from_follower(command, share, part_of) {
+    async fn propose_forwarded(
+        &self,
+        command: &Bytes,
+        share: BudgetReservation,
+        part_of: &[Parent],
+        pace: ClientPace,
+    ) -> AttemptResult {
+        match Submission::from_follower(command, share, part_of, pace) {
             Ok((member, answered)) => {
-                self.enqueue(member);
+                GroupWriter::enqueue(self, member);
                 let unknown = AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { waited_ms: 0 }));
                 answered.await.unwrap_or(unknown)
             }
             Err(_share) => self.propose_as_leader(command, part_of).await,
-        }
-    }
-
-    fn enqueue(&self, member: Submission) {
-        if self.queue.grouper.enqueue(member, self.replica.claims_leadership()) {
-            self.spawn_group_writer();
-        }
-    }
-
-    fn spawn_group_writer(&self) {
-        let this = self.clone();
-        self.replica.tasks.spawn_for_clients(async move { this.run_group_writer().await });
-    }
-
-    /// Makes one attempt. If it takes long, the commands that wait begin theirs.
-    async fn try_group_with_overlap(&self, members: &[Submission], leads: bool) -> AttemptResult {
-        let leader = self.replica.leadership.claimed_leader();
-        let mut tried = std::pin::pin!(self.try_propose_group(members, leads));
-        if let Ok(tried) = tokio::time::timeout(GROUP_OVERLAP_DELAY, &mut tried).await {
-            return tried;
-        }
-        if self.queue.grouper.try_add_writer() {
-            self.spawn_group_writer();
-        }
-        let Some(leader) = leader else { return tried.await };
-        tokio::select! {
-            biased;
-            tried = &mut tried => return tried,
-            () = self.replica.leadership.until_leader_changes(leader) => {}
-        }
-        // The former leader may never answer. A new group writer takes the place of this one, so that other commands reach the new leader
-        // at once.
-        self.spawn_group_writer();
-        let tried = tried.await;
-        self.queue.grouper.resume_writer();
-        tried
-    }
-
-    async fn try_propose_group(&self, members: &[Submission], leads: bool) -> AttemptResult {
-        let command = group::encode_group(members);
-        let part_of: Vec<Parent> =
-            members.iter().flat_map(|member| &member.trace_parents).take(TRACES_MAX).copied().collect();
-        let tried = self.try_propose(&command, &part_of, leads).await;
-        let own = members.iter().filter(|member| !member.is_forwarded).count();
-        if let AttemptResult::Done(_) = tried
-            && own > 0
-        {
-            let commands = f64::from(u32::try_from(own).expect("a group is small"));
-            self.replica.metrics.raft.commands_per_group.observe(commands);
-        }
-        tried
-    }
-
-    async fn run_group_writer(self) {
-        let mut backoff = RETRY_BACKOFF_MIN;
-        loop {
-            // The tasks that are ready now may have further commands.
-            tokio::task::yield_now().await;
-            let Some(members) = self.queue.grouper.gather_next_group().await else { return };
-            let began = Instant::now();
-            let leads = self.replica.claims_leadership();
-            let members = if leads { members } else { group::refuse_forwarded(members) };
-            if members.is_empty() {
-                continue;
-            }
-            let (members, tried) = match self.try_group_with_overlap(&members, leads).await {
-                // Nothing was appended. Commands that free space are accepted without the others.
-                AttemptResult::Done(Err(error @ NotCommitted::ReadOnly { .. })) if members.len() > 1 => {
-                    let (growing, freeing) = group::split_by_state_growth(members);
-                    if growing.is_empty() || freeing.is_empty() {
-                        group::reply_all(growing, Err(error.clone()));
-                        group::reply_all(freeing, Err(error));
-                        continue;
-                    }
-                    group::reply_all(growing, Err(error));
-                    let tried = self.try_propose_group(&freeing, leads).await;
-                    (freeing, tried)
-                }
-                tried => (members, tried),
-            };
-            match tried {
-                AttemptResult::Done(result) => {
-                    self.queue.grouper.end_group(members.len(), began);
-                    group::reply_all(members, result);
-                }
-                AttemptResult::NotAppended => {
-                    let hold = self.replica.leader_wait_max();
-                    let members = group::refuse_forwarded(members);
-                    let (late, rest): (Vec<_>, Vec<_>) =
-                        members.into_iter().partition(|m| m.proposed_at.elapsed() >= hold);
-                    for member in late {
-                        let waited_ms = millis(member.proposed_at.elapsed());
-                        member.reply(AttemptResult::Done(Err(NotCommitted::NoLeader { waited_ms })));
-                    }
-                    self.queue.grouper.requeue(rest);
-                    self.replica.leadership.back_off(&mut backoff).await;
-                }
-            }
         }
     }
 

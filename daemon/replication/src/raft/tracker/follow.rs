@@ -7,7 +7,10 @@ use crate::metrics::{Election, RoleMetric};
 use crate::peer::LeaderQuorumStatus;
 use crate::raft_types::{LogId, TypeConfig};
 use crate::telemetry::events;
+use openraft::async_runtime::watch::RecvError;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, ReadPolicy, ServerState};
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +47,7 @@ impl CoreObserver {
     pub(super) async fn run(self) {
         let metrics = self.replica.raft.metrics();
         let mut server = self.replica.raft.server_metrics();
+        let mut announced = None;
         let mut seen = LastObserved::default();
         let (mut reported, mut ended) = (false, false);
         loop {
@@ -77,7 +81,7 @@ impl CoreObserver {
             let pause = if reported { REREAD_DELAY } else { self.poll_delay(now.state) };
             reported = tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
-                more = server.changed() => {
+                more = until_announcement(&mut server, &mut announced) => {
                     // The state is read once more after the core has ended, because it may name the reason.
                     ended = more.is_err();
                     true
@@ -189,6 +193,22 @@ impl CoreObserver {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    }
+}
+
+/// Returns when the role, the vote, the leader or the membership differs from `last`. openraft also announces each message of the leader,
+/// which would cost a follower a read of the whole state for each write.
+async fn until_announcement(
+    server: &mut WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    last: &mut Option<RaftServerMetrics<TypeConfig>>,
+) -> Result<(), RecvError> {
+    loop {
+        server.changed().await?;
+        let announced = Some(RaftServerMetrics { last_leader_contact: None, ..server.borrow_watched().clone() });
+        if announced != *last {
+            *last = announced;
+            return Ok(());
         }
     }
 }
