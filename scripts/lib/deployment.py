@@ -1,15 +1,17 @@
 """Measures a deployment that replaces the instances of a large service, while one client on each host watches it."""
 
 import contextlib
+import copy
 import gzip
 import http.client
 import json
+import multiprocessing
 import random
 import re
 import subprocess
 import time
 import uuid
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from typing import Any
 
 from hosts import HTTP, LIMIT_S, RPC, Failed, Host
@@ -45,6 +47,29 @@ def registration(host: int, version: int) -> dict[str, Any]:
             "Output": "HTTP GET /health: 200 OK",
         },
     }
+
+
+def replace_instance(server: Host, host: int, version: int) -> float:
+    """Gives the instance on a host this version, with one change. Returns the time of the response."""
+    old, new = registration(host, version - 1), registration(host, version)
+    node = new["Node"]
+    operations = [
+        {"Service": {"Verb": "delete", "Node": node, "Service": old["Service"]}},
+        {"Service": {"Verb": "set", "Node": node, "Service": new["Service"]}},
+        {"Check": {"Verb": "set", "Check": new["Check"] | {"Node": node}}},
+    ]
+    server.put("/v1/txn", operations)
+    return time.monotonic()
+
+
+def replace_instances(server: Host, instances: int, version: int) -> tuple[float, float]:
+    """Replaces each instance once, in random order. Returns the times of the first request and of the last response."""
+    began, changes = time.monotonic(), []
+    with ThreadPoolExecutor(WRITERS) as writers:
+        for number, host in enumerate(random.Random(version).sample(range(instances), instances)):
+            time.sleep(max(0, began + number / CHANGES_PER_S - time.monotonic()))
+            changes.append(writers.submit(replace_instance, server, host, version))
+    return began, max(change.result() for change in changes)
 
 
 class Watcher:
@@ -115,15 +140,7 @@ class Deployment:
 
     def replace(self, host: int) -> float:
         """Replaces the instance on a host with one change. Returns the time of the response."""
-        old, new = registration(host, self.version - 1), registration(host, self.version)
-        node = new["Node"]
-        operations = [
-            {"Service": {"Verb": "delete", "Node": node, "Service": old["Service"]}},
-            {"Service": {"Verb": "set", "Node": node, "Service": new["Service"]}},
-            {"Check": {"Verb": "set", "Check": new["Check"] | {"Node": node}}},
-        ]
-        self.leader.put("/v1/txn", operations)
-        return time.monotonic()
+        return replace_instance(self.leader, host, self.version)
 
     def wait_for_current_list(self, watchers: list[Watcher]) -> Any:
         """Waits until all clients have the index of the current list, and returns that list."""
@@ -133,7 +150,7 @@ class Deployment:
         return json.loads(body)
 
     def replace_all(self, watchers: list[Watcher]) -> dict[str, str]:
-        """Replaces each instance once, in random order."""
+        """Measures the replacement of all instances."""
         servers, agents = self.system.servers, self.system.agents
 
         def usage() -> list[float]:
@@ -143,13 +160,17 @@ class Deployment:
         self.wait_for_current_list(watchers)
         time.sleep(SETTLE_S)
         self.version += 1
-        before, began, changes, server_mib = usage(), time.monotonic(), [], 0.0
-        with ThreadPoolExecutor(WRITERS) as writers:
-            for number, host in enumerate(random.Random(self.version).sample(range(self.instances), self.instances)):
-                time.sleep(max(0, began + number / CHANGES_PER_S - time.monotonic()))
-                changes.append(writers.submit(self.replace, host))
+        before, server_mib = usage(), 0.0
+        # A Popen cannot be sent to another process.
+        leader = copy.copy(self.leader)
+        leader.process = None
+        # In this process, the writer would wait for the interpreter's lock behind the threads of all watchers.
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as writer:
+            writing = writer.submit(replace_instances, leader, self.instances, self.version)
+            while not writing.done():
                 server_mib = max(server_mib, *map(Host.memory_mib, servers))
-        ended = max(change.result() for change in changes)
+                time.sleep(1 / CHANGES_PER_S)
+        began, ended = writing.result()
         current = self.wait_for_current_list(watchers)
         sent, servers_s, agents_s, responses = (now - then for now, then in zip(usage(), before))
         if len(current) != self.instances or any(watcher.instances() != current for watcher in watchers):

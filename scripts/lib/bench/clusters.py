@@ -106,6 +106,9 @@ class Cluster(abc.ABC):
             time.sleep(0.2)
         sys.exit(f"{self.name} has no leader after {READY_S} s")
 
+    def wait_until_settled(self) -> None:
+        """Waits for work that the servers do only after a start or a bulk load."""
+
     def wait_until_started(self) -> None:
         """Waits for the first leader. If that fails, the servers are stopped."""
         try:
@@ -195,6 +198,11 @@ class Konsul(ConsulApi):
 
     def disk(self, node: int) -> str:
         return str(self.nodes[node]["data_dir"])
+
+    def wait_until_settled(self) -> None:
+        # While a server prepares a segment of its log, every fourth write waits for another flush.
+        while any(next(pathlib.Path(self.disk(node)).rglob("prepared.tmp"), None) for node in range(3)):
+            time.sleep(0.1)
 
     def applied(self, node: int) -> int:
         return int(answer(f"{self.urls[node]}/v1/cluster/status")["node"]["applied_index"])

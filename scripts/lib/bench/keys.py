@@ -21,6 +21,7 @@ def loads(run: measure.Run) -> None:
     keys, seconds = run.sizes.keys, run.sizes.seconds
     for cluster in run.clusters:
         measure.output(cluster.fill_command(keys))
+        cluster.wait_until_settled()
     for label, load, figures in LOADS:
         found = measure.medians(
             run.clusters,
