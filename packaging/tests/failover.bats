@@ -223,22 +223,23 @@ reboot_waits() { [[ $(on "$1" konsulctl reboot --if-required --dry-run 2>&1) == 
 }
 
 @test "a host with another key does not start the service, and one without its drop-in is reported" {
-  local drop_in=/usr/local/lib/systemd/system/worker.service.d/lock.conf
+  local drop_in=/usr/local/lib/systemd/system/sysv.service.d/lock.conf
   find_pair
-  put_file $STANDBY /etc/konsul/failover-worker.conf <<<KEY=konsul/locks/typo
-  on $STANDBY systemctl restart worker
-  wait_until "the status names both keys" 30 problem_has worker "key konsul/locks/worker, but KEY is konsul/locks/typo"
-  is_in_dns $ACTIVE worker
-  on $STANDBY sh -c "rm /etc/konsul/failover-worker.conf && systemctl stop worker && mv $drop_in /root/ && systemctl daemon-reload"
-  wait_until "the host is stopped" 30 has_state $STANDBY stopped worker
+  on 1 konsulctl acl policy write sysv - <<<"$(page_rules sysv)"' key "konsul/locks/typo" { policy = "write" }'
+  put_file $STANDBY /etc/konsul/failover-sysv.conf <<<KEY=konsul/locks/typo
+  on $STANDBY systemctl restart sysv
+  wait_until "the status names both keys" 30 problem_has sysv "key konsul/locks/sysv, but KEY is konsul/locks/typo"
+  is_in_dns $ACTIVE sysv
+  on $STANDBY sh -c "rm /etc/konsul/failover-sysv.conf && systemctl stop sysv && mv $drop_in /root/ && systemctl daemon-reload"
+  wait_until "the host is stopped" 30 has_state $STANDBY stopped sysv
   # The watcher would fail the test if both hosts ran the service.
-  on $ACTIVE systemctl stop worker
-  on $STANDBY systemctl start worker
-  wait_until "the status names the drop-in" 10 has_output $STANDBY "worker.service runs without its lock"
-  on $STANDBY sh -c "systemctl stop worker && mv /root/lock.conf $drop_in && systemctl daemon-reload"
-  on $ACTIVE systemctl start worker
-  wait_until "the first host has the service" 30 is_in_dns $ACTIVE worker
-  on $STANDBY systemctl start worker
+  on $ACTIVE systemctl stop sysv
+  on $STANDBY systemctl start sysv
+  wait_until "the status names the drop-in" 10 has_output $STANDBY "sysv.service runs without its lock"
+  on $STANDBY sh -c "systemctl stop sysv && mv /root/lock.conf $drop_in && systemctl daemon-reload"
+  on $ACTIVE systemctl start sysv
+  wait_until "the first host has the service" 30 is_in_dns $ACTIVE sysv
+  on $STANDBY systemctl start sysv
 }
 
 @test "a key that is deleted during a partition frees no lock, even for a standby that starts afterwards" {
