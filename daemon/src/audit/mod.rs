@@ -128,6 +128,26 @@ struct Queue {
     dropped_event_count: u64,
 }
 
+/// The row of a successful event, for a command that writes it together with its own change.
+#[derive(Debug, Clone)]
+pub struct SuccessRow {
+    row: Row,
+    origin: String,
+}
+
+impl SuccessRow {
+    /// `node`: the name of this node.
+    pub fn new(event: Event, node: &str) -> SuccessRow {
+        let origin = format_origin(truncated(&event.client_address), node);
+        SuccessRow { row: Row { time_ms: 0, event, outcome: OUTCOME_OK.to_owned() }, origin }
+    }
+
+    /// Returns the event without a time, which the command adds.
+    pub fn to_state_event(&self) -> AuditEvent<'_> {
+        self.row.to_state_event(&self.origin)
+    }
+}
+
 /// An event with its time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Row {

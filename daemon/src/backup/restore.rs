@@ -8,6 +8,7 @@ use super::held_keys::{EphemeralKeys, read_lock_holders};
 use super::restore_changes::{RestoreChanges, RestorePart};
 use super::restore_memory::CopyMemory;
 use super::restore_outcome::{CommitOutcome, UnconfirmedCommit};
+use crate::audit::SuccessRow;
 use crate::raft::{self, Consensus, NotCommitted, ProposeError, ReadError};
 use crate::telemetry::{chain, events};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -114,7 +115,9 @@ pub enum RestoreError {
     AdvanceLogIndex { why: String },
     #[error("too few servers have space for the restore; {advice}")]
     TooLittleSpace { advice: String },
-    #[error("until the upgrade is finalized, this restore needs {shortage}; run `konsulctl upgrade finalize` first")]
+    #[error(
+        "until the upgrade is finalized, this restore needs {shortage}; upgrade all servers, and run `konsulctl upgrade finalize` first"
+    )]
     TooLittleMemory { shortage: String },
     #[error("the restore was aborted on request")]
     Aborted,
@@ -148,6 +151,14 @@ pub struct RestoreOutcome {
     pub key_count: u64,
     /// The index of the log entry that replaced the content. It is the modify index of every key.
     pub index: Index,
+    /// Whether that entry has also written the row of the audit, as it does since cluster version 7.
+    pub is_audited: bool,
+}
+
+impl AsRef<RestoreOutcome> for RestoreOutcome {
+    fn as_ref(&self) -> &RestoreOutcome {
+        self
+    }
 }
 
 /// The receiver of the entries was dropped.
@@ -252,8 +263,10 @@ pub async fn replace_all_keys(
     entries: u64,
     chunks: ChunkReceiver,
     signals: RestoreSignals,
+    audit_row: &SuccessRow,
 ) -> Result<RestoreOutcome, RestoreFailure> {
-    StagedKeys::stage(consensus, origin, entries, chunks, signals).await?.commit(RestoreChanges::default()).await
+    let keys = StagedKeys::stage(consensus, origin, entries, chunks, signals).await?;
+    keys.commit(RestoreChanges::default(), audit_row).await
 }
 
 /// The keys of a restore, staged beside the current ones. A majority is able to put them in place.
@@ -310,8 +323,12 @@ impl<'c> StagedKeys<'c> {
     }
 
     /// Puts the staged entries in place. `changes`: what the restore has changed since they were staged.
-    pub async fn commit(self, mut changes: RestoreChanges) -> Result<RestoreOutcome, RestoreFailure> {
-        match self.end_lock_holders_and_commit(&mut changes).await {
+    pub async fn commit(
+        self,
+        mut changes: RestoreChanges,
+        audit_row: &SuccessRow,
+    ) -> Result<RestoreOutcome, RestoreFailure> {
+        match self.end_lock_holders_and_commit(&mut changes, audit_row).await {
             Ok(index) => {
                 let message_id = events::RESTORED;
                 let entries = self.entries;
@@ -321,7 +338,7 @@ impl<'c> StagedKeys<'c> {
                     index = index.get(),
                     "the state was replaced by that of an archive"
                 );
-                Ok(RestoreOutcome { key_count: entries, index })
+                Ok(RestoreOutcome { key_count: entries, index, is_audited: !self.may_copy })
             }
             Err(cause) => Err(self.abandon(cause, changes).await),
         }
@@ -407,7 +424,11 @@ impl<'c> StagedKeys<'c> {
     /// No session holds a key after the commit, so those that hold one now end. Their clients notice that, and no other session gets these
     /// keys within the lock delay. Only a lock that is acquired while this entry is on its way is lost without the end of its session, and
     /// the next holder has a higher fencing token.
-    async fn end_lock_holders_and_commit(&self, changes: &mut RestoreChanges) -> Result<Index, RestoreError> {
+    async fn end_lock_holders_and_commit(
+        &self,
+        changes: &mut RestoreChanges,
+        audit_row: &SuccessRow,
+    ) -> Result<Index, RestoreError> {
         let StagedKeys { consensus, id, entries, may_copy, staged_index, .. } = *self;
         let mut ending = read_lock_holders(consensus).await?;
         if !ending.is_empty() {
@@ -422,7 +443,11 @@ impl<'c> StagedKeys<'c> {
             ending = read_lock_holders(consensus).await?;
         }
         changes.begin(RestorePart::Keys);
-        let commit = Restore::Commit { id, entries };
+        let commit = if may_copy {
+            Restore::Commit { id, entries }
+        } else {
+            Restore::AuditedCommit { id, entries, event: audit_row.to_state_event() }
+        };
         let done = if ending.is_empty() {
             propose_step(consensus, &commit).await
         } else {

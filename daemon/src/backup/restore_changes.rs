@@ -70,7 +70,7 @@ impl fmt::Display for RestoreChanges {
         }
         let mut parts: Vec<&str> = self.0.iter().map(|(part, extent)| describe(*part, *extent)).collect();
         if self.may_have_replaced_keys() {
-            let advice = "Repeat the command only if `konsulctl kv history KEY` does not show this restore";
+            let advice = "Repeat the command only if `konsulctl audit` does not show this restore as ok";
             return write!(f, "the outcome of the restore is unknown: {}. {advice}", parts.join(", "));
         }
         parts.push("no key was replaced");

@@ -20,6 +20,8 @@ const PAGE_BYTES: u64 = 4096;
 const RECORD_OVERHEAD_BYTES: u64 = 80;
 /// For the buffers of the copy, and for the requests that wait meanwhile.
 const MARGIN_BYTES: u64 = 32 << 20;
+/// A server that does not report its memory is taken to have this much. It suffices for any number of small values.
+const FREE_BYTES_MIN: u64 = 128 << 20;
 
 /// Estimates the memory for copying some keys in one transaction.
 #[derive(Debug, Clone, Copy, Default)]
@@ -45,25 +47,46 @@ impl CopyMemory {
         self.total_bytes.min(DIRTY_PAGES_MAX * PAGE_BYTES + of_large_values) + MARGIN_BYTES
     }
 
-    /// Describes the members that are known to lack this memory, if there are any.
+    /// Describes the members that lack this memory, or may, if there are any.
     pub(super) async fn shortage(self, consensus: &Consensus) -> Option<String> {
         let members = consensus.status().members;
-        let free = join_all(members.iter().map(|member| free_bytes_of(consensus, &member.peer))).await;
-        let short = members.iter().zip(free).filter_map(|(member, free)| {
-            let free = free.filter(|free| *free < self.bytes())?;
-            Some(format!("{} has {} MiB", member.peer.info.name, free >> 20))
-        });
+        let free = join_all(members.iter().map(|member| free_memory_of(consensus, &member.peer))).await;
+        let short =
+            members.iter().zip(free).filter_map(|(member, free)| self.shortage_of(&member.peer.info.name, free));
         let short = short.reduce(|all, next| format!("{all}, {next}"))?;
         Some(format!("about {} MiB of free memory, but {short}", self.bytes().div_ceil(1 << 20)))
     }
+
+    fn shortage_of(self, name: &str, free: FreeMemory) -> Option<String> {
+        match free {
+            FreeMemory::Bytes(free) if free < self.bytes() => Some(format!("{name} has {} MiB", free >> 20)),
+            FreeMemory::OfEarlierVersion if FREE_BYTES_MIN < self.bytes() => {
+                Some(format!("{name} has an earlier version, which does not report its memory"))
+            }
+            FreeMemory::Bytes(_) | FreeMemory::OfEarlierVersion | FreeMemory::Unknown => None,
+        }
+    }
 }
 
-async fn free_bytes_of(consensus: &Consensus, member: &Peer) -> Option<u64> {
-    if member.id == consensus.identity().node_id {
-        return own_free_bytes();
-    }
-    let response = consensus.call_member(member, &MEMORY_REQUEST, RESPONSE_TIMEOUT).await.ok()?;
-    decode_versioned(MESSAGE_TAG, "free memory", &response).ok()?
+#[derive(Debug, Clone, Copy)]
+enum FreeMemory {
+    Bytes(u64),
+    OfEarlierVersion,
+    /// The member is down, which must not prevent a restore, or it cannot read its limit.
+    Unknown,
+}
+
+async fn free_memory_of(consensus: &Consensus, member: &Peer) -> FreeMemory {
+    let bytes = if member.id == consensus.identity().node_id {
+        own_free_bytes()
+    } else {
+        match consensus.call_member(member, &MEMORY_REQUEST, RESPONSE_TIMEOUT).await {
+            Ok(response) if response.is_empty() => return FreeMemory::OfEarlierVersion,
+            Ok(response) => decode_versioned(MESSAGE_TAG, "free memory", &response).unwrap_or(None),
+            Err(_) => None,
+        }
+    };
+    bytes.map_or(FreeMemory::Unknown, FreeMemory::Bytes)
 }
 
 /// Returns the response to [`MEMORY_REQUEST`].
@@ -82,6 +105,19 @@ fn own_free_bytes() -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_server_of_an_earlier_version_prevents_only_the_copy_of_many_large_values() {
+        let is_refused = |count, bytes, free| {
+            let mut memory = CopyMemory::default();
+            let value = vec![0; bytes];
+            (0..count).for_each(|_| memory.add(b"key", &value));
+            memory.shortage_of("n3", free).is_some()
+        };
+        assert!(is_refused(3_000, 60_000, FreeMemory::OfEarlierVersion));
+        assert!(!is_refused(1_000_000, 256, FreeMemory::OfEarlierVersion));
+        assert!(!is_refused(3_000, 60_000, FreeMemory::Unknown));
+    }
 
     #[test]
     fn a_copy_needs_memory_for_the_pages_that_one_transaction_keeps() {

@@ -75,7 +75,7 @@ impl UnconfirmedCommit {
             for entry in &entries {
                 after = entry.log_id.index;
                 match command_of(entry).and_then(|entry| restore_step(command_of_entry(entry).ok()?)) {
-                    Some(Restore::Commit { id, .. }) if id == self.id => {
+                    Some(Restore::Commit { id, .. } | Restore::AuditedCommit { id, .. }) if id == self.id => {
                         return CommitOutcome::Committed(Index::new(after));
                     }
                     Some(Restore::Abort { id }) if id == self.id => return CommitOutcome::Discarded,

@@ -2,7 +2,7 @@
 //! and deletions of many keys at once.
 
 use crate::acl::without_secrets;
-use crate::audit::{Audit, Event, Outcome, event};
+use crate::audit::{Audit, Event, Outcome, SuccessRow, event};
 use crate::http::context::{ApiRequest, MemberContext};
 use crate::http::protocol::query::quoted;
 use crate::raft::{Consensus, Peer, TransferError};
@@ -54,6 +54,19 @@ impl AuditedOperation {
             Err(error) => Outcome::Refused(error.to_string()),
         };
         self.unrecorded_event = self.unrecorded_event.take().map(|event| Event { outcome, ..event });
+    }
+
+    /// Returns the row for a command that records its own success.
+    pub(crate) fn success_row(&self) -> SuccessRow {
+        let event = self.unrecorded_event.clone().expect("recording consumes the operation");
+        SuccessRow::new(event, &self.consensus.identity().name)
+    }
+
+    /// Only logs the event, because the command has written the [`AuditedOperation::success_row`].
+    pub(crate) fn log_success(mut self) {
+        if let Some(event) = self.take_event() {
+            self.audit.log_only(&Event { outcome: Outcome::Done, ..event });
+        }
     }
 
     /// Records that the outcome is unknown, for this reason.

@@ -145,7 +145,7 @@ commands! {
     /// Grants a node id to a node that wants to become a member.
     5 => Admit(AdmitMember<'a>), adds_data: never_adds_data;
     /// One step of replacing the whole content with that of an archive.
-    6 | 7 | 8 | 9 | 38 => Restore(Restore<'a>), adds_data: Restore::adds_data;
+    6 | 7 | 8 | 9 | 38 | 39 => Restore(Restore<'a>), adds_data: Restore::adds_data;
     /// Creates a join token.
     10 => CreateJoinToken(CreateJoinToken<'a>), adds_data: never_adds_data;
     /// Revokes a join token.

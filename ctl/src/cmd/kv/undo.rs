@@ -108,7 +108,7 @@ fn change_to_undo<'h>(undo: &UndoArgs, now: Option<&KvEntry>, history: &'h Histo
     if now.is_none() && last.kind != ChangeKind::Deleted {
         bail!(
             "{key} does not exist, and its last value was not kept; {others}. If a restore removed the key, \
-             `konsulctl snapshot rollback` undoes the restore"
+             `konsulctl audit` shows when, and `konsulctl snapshot get WHERE {key} --at TIME` reads its value from before"
         );
     }
     let before = changes.get(1).and_then(|change| change.old.as_ref());
@@ -132,9 +132,12 @@ fn describe(change: &KeyChange) -> String {
 fn explain_no_old_value(undo: &UndoArgs, now: Option<&KvEntry>, change: &KeyChange) -> String {
     let key = &undo.key;
     if change.kind != ChangeKind::Created {
-        let is_restore = change.writer.kind == AuthorKind::Restore;
-        let advice = if is_restore { "; `konsulctl snapshot rollback` undoes the restore" } else { "" };
-        return format!("the value of {key} before {} was not kept{advice}", describe(change));
+        let why = format!("the value of {key} before {} was not kept", describe(change));
+        if change.writer.kind != AuthorKind::Restore {
+            return why;
+        }
+        let before = change.index.saturating_sub(1);
+        return format!("{why}; to undo the whole restore, run `konsulctl snapshot restore WHERE --at-index {before}`");
     }
     let mut why = format!("{key} had no older value");
     // The first of several writes gives the change its index.

@@ -13,8 +13,12 @@ pub(super) struct ExactCommand(Vec<String>);
 impl ExactCommand {
     /// Returns the command line of this process, for this state.
     pub(super) fn for_state(state: &RestoredState) -> Self {
-        let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-        state.selection.iter().fold(Self::without_moment(words), |command, word| command.with(word))
+        state.selection.iter().fold(Self::of_process(), |command, word| command.with(word))
+    }
+
+    /// Returns the command line of this process, without its point in time.
+    pub(super) fn of_process() -> Self {
+        Self::without_moment(std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()))
     }
 
     fn without_moment(mut words: impl Iterator<Item = String>) -> Self {

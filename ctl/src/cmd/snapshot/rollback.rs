@@ -95,7 +95,9 @@ pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Re
     };
     let exact = state.as_ref().map(ExactCommand::for_state);
     if dry_run {
-        let confirmed = exact.map(|exact| exact.without("--dry-run").without("--yes").with("--yes"));
+        let for_newest = || rollback.archive.is_none().then(|| ExactCommand::of_process().with(&archive.to_string()));
+        let confirmed =
+            exact.or_else(for_newest).map(|exact| exact.without("--dry-run").without("--yes").with("--yes"));
         confirmed.iter().for_each(|command| command.suggest("To restore exactly this state", context));
         return Ok(Exit::Done);
     }

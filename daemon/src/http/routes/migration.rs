@@ -190,7 +190,9 @@ async fn replace_keys(context: &MemberContext, request: &ApiRequest<'_>, body: U
     let attempt = AuditedOperation::begin(context, request, event::KV_RESTORE, format!("{count} keys of Consul"));
     let consensus = context.cluster.consensus.clone();
     let signals = restore_signals(context);
-    let replacing = async move { backup::replace_all_keys(&consensus, origin, count, chunks, signals).await };
+    let audit_row = attempt.success_row();
+    let replacing =
+        async move { backup::replace_all_keys(&consensus, origin, count, chunks, signals, &audit_row).await };
     Ok(request.respond_json(&run_audited(context, attempt, replacing).await?.index.get()))
 }
 

@@ -16,7 +16,9 @@ use crate::schema::{KEYS_BY_SESSION, KV, SM, STAGED, sm};
 use crate::table::TableId;
 use crate::version::{self, VERSION_MIN, VERSION_OF_KEY_SWITCH, VERSION_OF_SESSIONS};
 use crate::writes::Writes;
-use crate::{AclChecked, Index, NotApplied, Outcome, Proposal, SessionWrite, StateError, View, lock};
+use crate::{
+    AclChecked, AuditEvent, Index, NotApplied, Outcome, Proposal, SessionWrite, StateError, View, audit, lock,
+};
 
 /// Roughly what a written or copied entry has more than a staged one: a longer head, and the stamp for the history.
 const HEAD_GROWTH_BYTES: u64 = 40;
@@ -44,6 +46,8 @@ pub enum Restore<'a> {
     /// Replaces the content with the staged entries, if exactly `entries` were staged under `id`.
     /// Every entry gets the log index of this command as its modify index, so no index ever decreases.
     Commit { id: [u8; 16], entries: u64 },
+    /// Commits, and adds a row to the audit if that succeeds, so that no crash can separate the two. The row gets the time of this step.
+    AuditedCommit { id: [u8; 16], entries: u64, event: AuditEvent<'a> },
     /// Ends the restore with this id. Before cluster version 7, it also deletes the staged entries.
     Abort { id: [u8; 16] },
     /// Deletes some of the entries that a restore has replaced or abandoned. The outcome is the number of those that are left.
@@ -54,7 +58,7 @@ impl Restore<'_> {
     /// Whether the step makes the state larger, or needs space for a copy of it.
     pub(crate) fn adds_data(&self) -> bool {
         match self {
-            Restore::Stage { .. } | Restore::Commit { .. } => true,
+            Restore::Stage { .. } | Restore::Commit { .. } | Restore::AuditedCommit { .. } => true,
             Restore::Begin { .. } | Restore::Abort { .. } | Restore::Sweep => false,
         }
     }
@@ -67,6 +71,7 @@ variants!(Restore<'a> {
     8 => Commit { id, entries },
     9 => Abort { id },
     38 => Sweep,
+    39 => AuditedCommit { id, entries, event },
 });
 
 /// The outcome is the number of entries that are staged, or in place, after this step.
@@ -77,7 +82,12 @@ impl Proposal for Restore<'_> {
     const CLUSTER_VERSION_MIN: u32 = VERSION_MIN;
 
     fn cluster_version_min(&self) -> u32 {
-        if *self == Restore::Sweep { VERSION_OF_KEY_SWITCH } else { VERSION_MIN }
+        match self {
+            Restore::Sweep | Restore::AuditedCommit { .. } => VERSION_OF_KEY_SWITCH,
+            Restore::Begin { .. } | Restore::Stage { .. } | Restore::Commit { .. } | Restore::Abort { .. } => {
+                VERSION_MIN
+            }
+        }
     }
 
     fn convert_outcome(reply: Outcome) -> Result<u64, NotApplied> {
@@ -211,13 +221,25 @@ impl<'a> LogCommand<'a> for Restore<'a> {
         let active = w.tables.at(SM).get(&w.txn, sm::ACTIVE_RESTORE_ID_KEY)?;
         match self {
             Restore::Begin { id } => begin(w, index, id),
-            Restore::Stage { id, .. } | Restore::Commit { id, .. } | Restore::Abort { id } if active != Some(id) => {
-                let why = "this restore is no longer in progress, because another one has started, or it has ended; start \
-                           it again";
+            Restore::Stage { id, .. }
+            | Restore::Commit { id, .. }
+            | Restore::AuditedCommit { id, .. }
+            | Restore::Abort { id }
+                if active != Some(id) =>
+            {
+                let why = "this restore is no longer in progress, because another one has started, or it has ended; read \
+                           `konsulctl audit` before you start it again";
                 Ok(Outcome::Refused(why.to_owned()))
             }
             Restore::Stage { entries, .. } => stage(w, index, entries),
             Restore::Commit { id, entries } => commit(w, index, *id, *entries),
+            Restore::AuditedCommit { id, entries, event } => {
+                let outcome = commit(w, index, *id, *entries)?;
+                if matches!(outcome, Outcome::Restored { .. }) {
+                    audit::append(w, index, &[AuditEvent { time_ms: w.times.wall_ms, ..*event }])?;
+                }
+                Ok(outcome)
+            }
             Restore::Abort { .. } => {
                 end_staging(w)?;
                 if version::current(w)? < VERSION_OF_KEY_SWITCH {

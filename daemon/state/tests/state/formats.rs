@@ -18,6 +18,8 @@ use konsul_state::{
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+const RESTORE_EVENT: AuditEvent<'static> =
+    AuditEvent { time_ms: 0, event: "kv.restore", client: "a", client_address: "b", target: "c", outcome: "ok" };
 const ID: [u8; 16] = *b"0123456789abcdef";
 
 fn commands() -> Vec<(&'static str, Command<'static>)> {
@@ -56,6 +58,10 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         ("restore-commit", Command::Restore(Restore::Commit { id: ID, entries: 1_000_000 })),
         ("restore-abort", Command::Restore(Restore::Abort { id: ID })),
         ("restore-sweep", Command::Restore(Restore::Sweep)),
+        (
+            "restore-audited-commit",
+            Command::Restore(Restore::AuditedCommit { id: ID, entries: 2, event: RESTORE_EVENT }),
+        ),
         ("token-create-voter", token_create(JoinRole::Voter)),
         ("token-create-learner", token_create(JoinRole::Learner)),
         ("token-create-agent", token_create(JoinRole::Agent)),

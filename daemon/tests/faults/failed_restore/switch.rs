@@ -98,11 +98,8 @@ impl Scene {
     fn successes(&self) -> Result<[usize; 2], String> {
         let node = &self.cluster.nodes[1];
         let rows: Vec<AuditRow> = node.get("/v1/cluster/audit").map_err(|error| error.to_string())?.json();
-        // A row whose outcome was unknown is written again.
-        let mut times: Vec<_> =
-            rows.iter().filter(|row| row.event == "kv.restore" && row.outcome == "ok").map(|row| &row.time).collect();
-        times.dedup();
-        Ok([node.log_text().matches(RESTORED).count(), times.len()])
+        let successes = rows.iter().filter(|row| row.event == "kv.restore" && row.outcome == "ok");
+        Ok([node.log_text().matches(RESTORED).count(), successes.count()])
     }
 
     /// Waits until a backup has only one set of keys.
@@ -239,6 +236,22 @@ fn after_a_power_cut_in_each_step_the_leader_deletes_what_the_restore_has_left()
         assert!(step == Step::Switch || scene.is_restored() == (step == Step::Sweep), "{step:?}");
     }
     wait_audited(&scene.cluster.nodes[0], "kv.restore", &["leader", "without progress"]);
+}
+
+#[test]
+fn the_audit_shows_the_outcome_of_a_restore_whose_server_was_killed_at_the_switch() {
+    let scene = Scene::new(Disk::Plain);
+    let restoring = &scene.cluster.nodes[1];
+    scene.prepare();
+    let restore = scene.restore_until(Step::Switch);
+    restoring.kill9();
+    scene.round_trip.send_replace(Duration::ZERO);
+    let output = restore.wait_with_output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("`konsulctl audit`"), "{output:?}");
+    restoring.start();
+    scene.cluster.wait_healthy();
+    let [_, audited] = scene.successes().unwrap();
+    assert_eq!(audited, usize::from(scene.is_restored()));
 }
 
 #[test]

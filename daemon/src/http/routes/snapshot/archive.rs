@@ -25,7 +25,9 @@ use crate::http::route::{
     Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
 use crate::http::routes::snapshot::consul::{spool_upload, streaming_body};
-use crate::http::routes::snapshot::restore_steps::{PreparedRestore, RestoredCounts, restore_signals, run_audited};
+use crate::http::routes::snapshot::restore_steps::{
+    CompletedRestore, PreparedRestore, RestoredCounts, restore_signals, run_audited,
+};
 use crate::http::routes::snapshot::work_file::io_error_mapper;
 use crate::metrics;
 use crate::raft::{Consistency, NotCommitted, ProposeError};
@@ -353,10 +355,16 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
         acl_plan,
         settings,
     };
-    let restoring = prepared.run(context.tasks.clone(), signals);
-    let (replaced, RestoredCounts { services, tenants }) = run_audited(context, audited_operation, restoring).await?;
-    let (key_count, index) = (replaced.key_count, replaced.index.get());
-    Ok(request.respond_json(&RestoreResponse { keys: key_count, index, services, tenants, ..before }))
+    let restoring = prepared.run(context.tasks.clone(), signals, audited_operation.success_row());
+    let CompletedRestore { keys, added } = run_audited(context, audited_operation, restoring).await?;
+    let RestoredCounts { services, tenants } = added;
+    Ok(request.respond_json(&RestoreResponse {
+        keys: keys.key_count,
+        index: keys.index.get(),
+        services,
+        tenants,
+        ..before
+    }))
 }
 
 /// `DELETE /v1/cluster/restore`: returns whether a restore has got the request. Only the response of that restore has its outcome.

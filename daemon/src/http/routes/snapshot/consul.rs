@@ -3,7 +3,7 @@
 //! Saving packs one view of the state. Restoring verifies the whole archive before the first change, stages the entries through the
 //! log, and replaces the old ones at once, so no reader ever sees a partial restore.
 
-use crate::audit::event;
+use crate::audit::{SuccessRow, event};
 use crate::backup::consul::container::{
     self, ArchiveError, Configuration, Meta, Server, UnpackLimits, VerifiedStateFile,
 };
@@ -145,7 +145,8 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
     let what = format!("{} keys of a snapshot in the form of Consul, in place of all keys", verified.record_count);
     let attempt = AuditedOperation::begin(context, request, event::KV_RESTORE, what);
     let (consensus, tasks) = (context.cluster.consensus.clone(), context.tasks.clone());
-    run_audited(context, attempt, replace_state(consensus, tasks, verified, signals)).await?;
+    let replacing = replace_state(consensus, tasks, verified, signals, attempt.success_row());
+    run_audited(context, attempt, replacing).await?;
     Ok(headers::empty_ok())
 }
 
@@ -178,6 +179,7 @@ async fn replace_state(
     tasks: TaskTracker,
     verified: VerifiedStateFile,
     signals: RestoreSignals,
+    audit_row: SuccessRow,
 ) -> Result<RestoreOutcome, RestoreFailure> {
     let (entries, origin) = (verified.record_count, verified.origin);
     let (mut chunker, chunks) = ChunkSender::channel();
@@ -187,5 +189,5 @@ async fn replace_state(
     });
     // The task ends when its entries are no longer received.
     drop(reading);
-    backup::replace_all_keys(&consensus, origin, entries, chunks, signals).await
+    backup::replace_all_keys(&consensus, origin, entries, chunks, signals, &audit_row).await
 }

@@ -3,6 +3,7 @@
 //! The keys are staged first, because that takes longest and may fail, but changes nothing. Each later step writes only what the cluster
 //! still lacks, so a repeated restore completes one that has failed.
 
+use crate::audit::SuccessRow;
 use crate::backup::{
     self, AclRestorePlan, ArchiveOrigin, ChunkSender, RestoreChanges, RestoreError, RestoreFailure, RestoreOutcome,
     RestorePart, RestoreSignals, RestoredState, SettingsRestore, StagedKeys,
@@ -24,7 +25,7 @@ pub(crate) fn restore_signals(context: &MemberContext) -> RestoreSignals {
 
 /// Runs a restore, and records its outcome in the audit. It has its own task, so that a client that disconnects does not leave a partial
 /// restore behind.
-pub(crate) async fn run_audited<T: Send + 'static>(
+pub(crate) async fn run_audited<T: AsRef<RestoreOutcome> + Send + 'static>(
     context: &MemberContext,
     operation: AuditedOperation,
     restore: impl Future<Output = Result<T, RestoreFailure>> + Send + 'static,
@@ -36,6 +37,7 @@ pub(crate) async fn run_audited<T: Send + 'static>(
         let done = done.map_err(ApiError::from);
         match &done {
             Err(error) if is_unknown => operation.record_unknown(error.to_string()),
+            Ok(done) if done.as_ref().is_audited => operation.log_success(),
             Ok(_) | Err(_) => operation.record_result(&done),
         }
         done
@@ -62,12 +64,25 @@ pub(super) struct RestoredCounts {
     pub(super) tenants: u64,
 }
 
+/// The result of a restore.
+pub(super) struct CompletedRestore {
+    pub(super) keys: RestoreOutcome,
+    pub(super) added: RestoredCounts,
+}
+
+impl AsRef<RestoreOutcome> for CompletedRestore {
+    fn as_ref(&self) -> &RestoreOutcome {
+        &self.keys
+    }
+}
+
 impl PreparedRestore {
     pub(super) async fn run(
         self,
         tasks: TaskTracker,
         signals: RestoreSignals,
-    ) -> Result<(RestoreOutcome, RestoredCounts), RestoreFailure> {
+        audit_row: SuccessRow,
+    ) -> Result<CompletedRestore, RestoreFailure> {
         let (chunker, chunks) = ChunkSender::channel();
         let archive = self.restored.store().clone();
         // The task ends when its entries are no longer received.
@@ -78,7 +93,7 @@ impl PreparedRestore {
         // The copy of the archive may be on the disk that the commit needs.
         drop(self.restored);
         match added {
-            Ok(added) => Ok((keys.commit(changes).await?, added)),
+            Ok(added) => Ok(CompletedRestore { keys: keys.commit(changes, &audit_row).await?, added }),
             Err(cause) => Err(keys.abandon(cause, changes).await),
         }
     }
