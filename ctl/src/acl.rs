@@ -3,9 +3,10 @@
 use crate::{
     client::{ApiRequest, Client, path::Path},
     context::Context,
-    format::json::str_field,
+    format::{hcl, json::str_field},
 };
 use anyhow::bail;
+use konsul_api::text::escape_single_line;
 use serde_json::Value;
 
 /// The policy that `enable` assigns to clients without a token.
@@ -93,5 +94,43 @@ impl AclObjectKind {
     pub(crate) async fn upsert_request(&self, wanted: &Value, context: &Context) -> anyhow::Result<ApiRequest> {
         let known = self.find_summary(&["Name", "ID"].map(|member| str_field(wanted, member)), context).await?;
         ApiRequest::put(known.map_or_else(|| Path::new(self.object_path), |known| self.path(&known))).json(wanted)
+    }
+}
+
+/// Warns about each rule whose name looks like a pattern. Such a `deny` protects nothing.
+pub(crate) fn warn_about_patterns(policy: &str, rules: &str, context: &Context) {
+    for rule in rules_with_asterisk(rules) {
+        context.output.warn(&format!(
+            "{policy}: in the rule {}, * is an ordinary character and no pattern; a _prefix rule covers all names with a \
+             given beginning",
+            escape_single_line(rule.as_bytes())
+        ));
+    }
+}
+
+/// Returns the kind and the name of these rules. The server reports mistakes in the syntax.
+fn rules_with_asterisk(rules: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    for (kind, rules) in hcl::parse(rules).unwrap_or_default() {
+        let names = rules.objects().into_iter().flatten().map(|(name, _)| name);
+        found.extend(names.filter(|name| name.contains('*')).map(|name| format!("{kind} \"{name}\"")));
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::rules_with_asterisk;
+
+    #[test]
+    fn only_an_asterisk_in_the_name_of_a_rule_is_taken_for_a_pattern() {
+        for (rules, expected) in [
+            (r#"key "a" { policy = "read" } key "app/*/secret" { policy = "deny" }"#, r#"key "app/*/secret""#),
+            (r#"{"service_prefix": {"web*": {"policy": "read"}}}"#, r#"service_prefix "web*""#),
+            (r#"{"node": [{"*": [{"policy": "read"}]}]}"#, r#"node "*""#),
+            (r#"/* key "*" */ key_prefix "" { policy = "read" } operator = "read""#, ""),
+        ] {
+            assert_eq!(rules_with_asterisk(rules).join(", "), expected);
+        }
     }
 }

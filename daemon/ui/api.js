@@ -1,5 +1,7 @@
 /** Requests to the node that serves this page. All addresses are relative, because a proxy may add a path. */
 
+import { linked, setLinkedOutage } from './datacenter.js';
+
 /** The page at this path. Pages behind one proxy share the storage of the browser. */
 export const PLACE = `konsul ${new URL('.', location.href).pathname}`;
 
@@ -47,6 +49,9 @@ const [token = '', cluster = '', since = '0'] = ofTab.get(PLACE).split(' ');
  * @type {{ token: string, cluster: string, since: number, outage: Outage | null, heard: number }}
  */
 export const session = { token, cluster, since: Number(since), outage: null, heard: Date.now() };
+
+/** Returns the outage of the datacenter that the view shows. */
+export const shownOutage = () => (linked.name && !session.outage?.silent ? linked.outage : session.outage);
 
 export const NOBODY = { token: '', cluster: '', since: 0 };
 
@@ -111,6 +116,22 @@ function learn(headers) {
 }
 
 /**
+ * Learns from the answer to a request for the linked datacenter whether its data is current.
+ *
+ * @param {Response} response
+ */
+function learnOfLinked({ status, headers }) {
+  if (headers.get('X-Consul-KnownLeader') === 'false') {
+    setLinkedOutage({ since: Date.now() - Number(headers.get('X-Consul-LastContact') ?? 0), silent: false });
+  } else if (status < 500) {
+    linked.heard = Date.now();
+    setLinkedOutage(null);
+  } else if (linked.heard) {
+    setLinkedOutage({ since: linked.heard, silent: false });
+  }
+}
+
+/**
  * Sends a request, with the token of the visitor. After a lost connection, a tunnel may lead to another cluster, which
  * must not get the token.
  *
@@ -149,7 +170,7 @@ export async function askUndoable(path, options) {
  * @param {Record<string, string>} headers
  * @returns {Promise<Answer<any>>}
  */
-async function send(path, { method = 'GET', body, signal }, headers) {
+async function send(path, { method = 'GET', body, signal, isLinked }, headers) {
   let response;
   try {
     response = await fetch(`../v1/${path}`, { method, body, signal, headers, cache: 'no-store' });
@@ -160,7 +181,8 @@ async function send(path, { method = 'GET', body, signal }, headers) {
     }
     throw error;
   }
-  learn(response.headers);
+  if (isLinked) learnOfLinked(response);
+  else learn(response.headers);
   const text = await response.text();
   const index = Number(response.headers.get('X-Consul-Index') ?? 0);
   const filtered = response.headers.get('X-Consul-Results-Filtered-By-ACLs') === 'true';
@@ -193,7 +215,7 @@ export const probe = () => send('acl/mode', {}, {}).catch(() => {});
 const firstContact = meet().catch(() => {});
 
 /**
- * Reads, and accepts the state of this node if the cluster has no leader.
+ * Reads in the datacenter of the view, and accepts the state of this node if the cluster has no leader.
  *
  * @param {string} path
  * @param {AbortSignal} [signal]
@@ -203,6 +225,11 @@ const firstContact = meet().catch(() => {});
 export async function read(path, signal, waiting = '') {
   const separator = path.includes('?') ? '&' : '?';
   const stale = `${path}${separator}stale`;
+  if (linked.name) {
+    // Only for a stale read does a server keep the last response, which it returns while the link is down.
+    const parameters = [`dc=${encodeURIComponent(linked.name)}`, waiting].filter(Boolean).join('&');
+    return ask(`${stale}&${parameters}`, { signal, isLinked: true });
+  }
   await firstContact;
   if (session.outage) return ask(stale, { signal });
   try {

@@ -4,8 +4,9 @@ import { access } from './access.js';
 import { Refusal, ask, probe, session } from './api.js';
 import { backups } from './backups.js';
 import { changes } from './changes.js';
+import { LINKED_VIEWS, chooseDatacenter, linked } from './datacenter.js';
 import { remove } from './delete.js';
-import { find, h, link, say, title, update } from './dom.js';
+import { address, find, h, link, linkPolicyNote, say, title, update } from './dom.js';
 import { edit } from './edit.js';
 import { host } from './host.js';
 import { hosts } from './hosts.js';
@@ -43,6 +44,8 @@ const PARENTS = { instance: 'services', edit: 'keys', delete: 'keys', changes: '
 let current = new AbortController();
 let isFirst = true;
 let answer = '';
+/** @type {string[]} The datacenter of this node, and then the linked ones. */
+let datacenters = [];
 
 /** Returns the view, the name and the parameters in the address. */
 function place() {
@@ -69,7 +72,10 @@ function open() {
   current = new AbortController();
   const { signal } = current;
   const { view: own, name, query } = place();
+  const chosen = LINKED_VIEWS.includes(own) ? (query.get('dc') ?? '') : '';
+  chooseDatacenter(chosen === datacenters[0] ? '' : chosen);
   showMenu(PARENTS[own] ?? own);
+  showDatacenters();
 
   // The old view fades if the new one is slow.
   find('main').ariaBusy = 'true';
@@ -131,7 +137,11 @@ function failure(error) {
   }
   if (error.status === 403) {
     const missing = error.missing && h('p', {}, 'Required permission: ', h('code', {}, error.missing), '.');
-    return [title('Permission denied'), missing, toSignIn];
+    return [title('Permission denied'), missing, linkPolicyNote(), toSignIn];
+  }
+  if (linked.name && error.status >= 500) {
+    const step = nextStep('', 'sudo konsulctl cluster links', 'link-down.md');
+    return [title(`${linked.name} cannot be reached`), h('p', {}, error.message), step];
   }
   return [
     title('The request failed'),
@@ -154,6 +164,11 @@ async function showOutage() {
   guard();
   const { outage } = session;
   const line = find('#outage');
+  if (linked.name && !outage?.silent) {
+    const since =
+      linked.outage && h('strong', {}, `Showing data of ${linked.name} as of ${clock(linked.outage.since)}.`);
+    return line.replaceChildren(...(since ? [h('p', {}, since, ' It has no leader, or the link to it is down.')] : []));
+  }
   if (!outage) {
     line.replaceChildren();
     await renew();
@@ -185,8 +200,43 @@ async function showIdentity() {
     const name = token === UNNAMED ? 'Signed in' : tokenName(token);
     you.replaceChildren(h('span.name', { title: name }, name), ' · ', out);
   }
-  find('#cluster').textContent = (await ask('catalog/datacenters')).data[0];
+  await readDatacenters();
+}
+
+async function readDatacenters() {
+  datacenters = (await ask('catalog/datacenters')).data;
+  // An address may name the datacenter of this node.
+  if (linked.name === datacenters[0]) open();
+  showDatacenters();
+}
+
+/** Shows the name of the datacenter, which is a menu if there are others. */
+function showDatacenters() {
+  if (datacenters.length === 0) return;
+  const shown = linked.name || datacenters[0];
+  const names = [...new Set([...datacenters, shown])];
+  const menu = /** @type {HTMLSelectElement} */ (find('#datacenter'));
+  update(
+    menu,
+    names.map((name) => h('option', {}, name)),
+  );
+  menu.value = shown;
+  menu.hidden = names.length === 1;
+  Object.assign(find('#cluster'), { textContent: shown, hidden: !menu.hidden });
   setTitle(answer);
+}
+
+/**
+ * Opens the same service or key in another datacenter. Hosts and instances belong to one, so they lead to their lists.
+ *
+ * @param {string} chosen
+ */
+function switchDatacenter(chosen) {
+  const { view, name } = place();
+  const section = PARENTS[view] ?? view;
+  const target = LINKED_VIEWS.includes(section) ? section : 'services';
+  const keepsName = target === section && target !== 'hosts';
+  location.hash = address(target, keepsName ? name : '', { dc: chosen === datacenters[0] ? '' : chosen });
 }
 
 /** Notices the end of an outage, also in views that send no requests. */
@@ -205,8 +255,10 @@ find('.skip').onclick = (event) => {
   event.preventDefault();
   find('main').focus();
 };
+find('#datacenter').onchange = ({ target }) => switchDatacenter(/** @type {HTMLSelectElement} */ (target).value);
 addEventListener('hashchange', () => {
   renew().catch(ignore);
+  readDatacenters().catch(ignore);
   const said = find('#said');
   if (said.dataset.seen !== undefined) say();
   else said.dataset.seen = '';

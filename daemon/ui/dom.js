@@ -1,5 +1,7 @@
 /** Elements. Text is always text, so nothing that a client stored can become markup. */
 
+import { LINKED_VIEWS, linked } from './datacenter.js';
+
 /** Listeners are properties of their elements, so that `update` can replace them. */
 const LISTENERS = /** @type {const} */ (['onclick', 'oninput', 'onsubmit']);
 
@@ -99,12 +101,17 @@ export function find(selector) {
 export const title = (...text) => h('h1', { tabindex: -1 }, ...text);
 
 /**
- * The address of a view of this page.
+ * The address of a view of this page. It stays in the current datacenter, if that view can show it.
  *
  * @param {string} view
  * @param {string} name
+ * @param {Record<string, string>} parameters an empty one is left out
  */
-export const address = (view, name = '') => `#/${view}/${encodeURIComponent(name).replaceAll('%2F', '/')}`;
+export function address(view, name = '', parameters = {}) {
+  const all = Object.entries({ dc: LINKED_VIEWS.includes(view) ? linked.name : '', ...parameters });
+  const query = new URLSearchParams(all.filter(([, value]) => value));
+  return `#/${view}/${encodeURIComponent(name).replaceAll('%2F', '/')}${query.size ? `?${query}` : ''}`;
+}
 
 /**
  * @param {string} view
@@ -306,7 +313,19 @@ export const unseen = (what, permission) => [
     link('access', '', 'Sign in'),
     ' with a token that has it.',
   ),
+  linkPolicyNote(),
 ];
+
+/** Names the second place at which a permission in a linked datacenter may be missing. */
+export const linkPolicyNote = () =>
+  linked.name !== '' &&
+  h(
+    'p',
+    {},
+    `The policy of the link has to allow it, too. On a server of ${linked.name}, see `,
+    h('code', {}, 'konsulctl cluster link-policy'),
+    '.',
+  );
 
 /**
  * Announces a result. It stays for the next view.

@@ -1,6 +1,7 @@
 /** One host, and what stops if it restarts. */
 
 import { keyPath, read } from './api.js';
+import { linked } from './datacenter.js';
 import { h, link, table, title } from './dom.js';
 import { checkTable, condition, members } from './hosts.js';
 import { live } from './live.js';
@@ -30,6 +31,7 @@ export function host(view, name) {
         view.show(path, title(`Host ${name} not found`), h('p', {}, 'Or you lack permission to see it.'));
         return;
       }
+      if (linked.name) return view.show(path, title(name), inLinkedDatacenter(catalog, checks));
       const sessions = mayLock ? (await ask(`cluster/sessions?node=${encodeURIComponent(name)}`)).sessions : [];
       const rows = [
         ...ofCluster(name, cluster),
@@ -52,6 +54,25 @@ export function host(view, name) {
       );
     },
   );
+}
+
+/**
+ * The impact of a restart is missing, because only that datacenter knows its servers and locks.
+ *
+ * @param {{ Node: Instance['Node'], Services: Instance['Service'][] | null }} catalog
+ * @param {Check[]} checks
+ * @returns {Child}
+ */
+function inLinkedDatacenter({ Node, Services }, checks) {
+  const names = [...new Set((Services ?? []).map(({ Service }) => Service))];
+  const rows = names.map((service) => ({ key: service, cells: [link('services', service)] }));
+  return [
+    h('p', {}, Node.Address),
+    h('h2', {}, 'Services'),
+    rows.length ? table('Services', [['Service']], rows) : h('p', {}, 'None that you may see.'),
+    h('h2', {}, 'Checks'),
+    checkTable(checks),
+  ];
 }
 
 /**

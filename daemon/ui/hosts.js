@@ -1,7 +1,8 @@
 /** All hosts with their role and version. Those with a problem come first, then the servers. */
 
-import { read, session } from './api.js';
-import { COLLATOR, h, link, plural, searchField, sorter, state, steady, table, title } from './dom.js';
+import { read, shownOutage } from './api.js';
+import { linked } from './datacenter.js';
+import { COLLATOR, h, link, linkPolicyNote, plural, searchField, sorter, state, steady, table, title } from './dom.js';
 import { live } from './live.js';
 import { allProblems, isAboutLink } from './overview.js';
 import { may } from './sign_in.js';
@@ -69,11 +70,18 @@ const COLUMNS = [
 /** @param {Host} host */
 const hasProblem = ({ status }) => status === 'critical' || status === 'warning';
 
+/** @param {HostRow} host */
+function statusWithoutProblem({ status, unchecked }) {
+  if (shownOutage()) return 'unknown';
+  // Problems do not cross a link, so the checks decide there.
+  return unchecked ? 'unchecked' : linked.name ? status : 'passing';
+}
+
 /** @param {Host[]} all */
 function answer(all) {
   const failing = all.filter(hasProblem).length;
   if (failing) return `${failing} of ${plural(all.length, 'host')} ${failing === 1 ? 'is' : 'are'} unhealthy`;
-  if (session.outage) return 'Host health is unknown';
+  if (shownOutage()) return 'Host health is unknown';
   const unchecked = all.filter(({ status }) => status === 'unchecked').length;
   if (unchecked) return `No host is failing, but ${unchecked} ${unchecked === 1 ? 'is' : 'are'} not checked`;
   return all.length === 1 ? 'The only host is healthy' : `All ${plural(all.length, 'host')} are healthy`;
@@ -107,7 +115,7 @@ export function hosts(view) {
   function draw() {
     if (all.length === 0) {
       const advice = h('p', {}, link('access', '', 'Sign in'), ' with a token that can read hosts.');
-      return view.show(title('No permission to see hosts'), advice);
+      return view.show(title('No permission to see hosts'), advice, linkPolicyNote());
     }
     const fits = search.matcher();
     const version = (/** @type {Host} */ host) =>
@@ -145,8 +153,8 @@ export function hosts(view) {
       const bad = new Map(ofHosts.reverse().map((it) => [it.name, isDown(it) ? 'critical' : it.severity]));
       const described = data.map((host) => ({
         ...host,
-        status: bad.get(host.name) ?? (session.outage ? 'unknown' : host.unchecked ? 'unchecked' : 'passing'),
-        role: [host.kind, !session.outage && found.get(host.name)?.role].filter(Boolean).join(', '),
+        status: bad.get(host.name) ?? statusWithoutProblem(host),
+        role: [host.kind, !shownOutage() && found.get(host.name)?.role].filter(Boolean).join(', '),
       }));
       const rank = (/** @type {Host} */ host) => (hasProblem(host) ? 0 : found.has(host.name) ? 1 : 2);
       all = order(described.sort((a, b) => rank(a) - rank(b) || COLLATOR.compare(a.name, b.name)));

@@ -30,7 +30,7 @@ export function endpoint({ Node, Service }) {
 
 /** @param {Instance} instance */
 export const instanceAddress = ({ Node, Service }) =>
-  `${address('instance', Service.Service)}?${new URLSearchParams({ host: Node.Node, id: Service.ID })}`;
+  address('instance', Service.Service, { host: Node.Node, id: Service.ID });
 
 /** @param {Metadata} metadata */
 function pairs(metadata) {

@@ -1,6 +1,7 @@
 /** One key: its value, and the history of its changes, each of which can be undone. */
 
 import { Refusal, ask, askUndoable, keyPath, read } from './api.js';
+import { linked } from './datacenter.js';
 import { diff } from './diff.js';
 import { address, button, crumbs, h, link, say, title, writes } from './dom.js';
 import { live } from './live.js';
@@ -191,7 +192,7 @@ export function key(view, key) {
     () => keyPath('kv', key),
     async (/** @type {KeyValue[] | null} */ data) => {
       const [past, mayWrite] = await Promise.all([
-        read(keyPath('cluster/history', key), view.signal),
+        linked.name ? { data: withoutHistory() } : read(keyPath('cluster/history', key), view.signal),
         may('key', 'write', key),
       ]);
       shown = { entry: data?.[0] ?? null, past: past.data, mayWrite };
@@ -199,6 +200,13 @@ export function key(view, key) {
     },
   );
 }
+
+/** @returns {KeyHistory} */
+const withoutHistory = () => ({
+  enabled: false,
+  why_not: `it does not cross links. To see it, or to edit the key, open the web UI of ${linked.name}.`,
+  changes: [],
+});
 
 const WORDS = { created: 'Created', changed: 'Changed', deleted: 'Deleted' };
 

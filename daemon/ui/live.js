@@ -1,6 +1,6 @@
 /** Responses that stay current: one blocking query for each visible tab, and none for a hidden one. */
 
-import { Refusal, read, session } from './api.js';
+import { Refusal, read, shownOutage } from './api.js';
 
 /** A blocking query ends after this time, and then also notices that the leader is lost. */
 const WAIT = '10s';
@@ -68,7 +68,7 @@ export function live(view, path, draw, drawFailure) {
       turn = new AbortController();
       const signal = AbortSignal.any([turn.signal, view.signal]);
       const now = path();
-      if (now !== asked || session.outage) index = 0;
+      if (now !== asked || shownOutage()) index = 0;
       asked = now;
       try {
         const answer = await read(now, signal, index ? `index=${index}&wait=${WAIT}` : '');
@@ -76,7 +76,7 @@ export function live(view, path, draw, drawFailure) {
         await draw(answer.data, answer.filtered);
         index = answer.index;
         isDrawn = true;
-        await pause(session.outage ? OUTAGE_PAUSE_MS : index ? PAUSE_MS : POLL_MS, signal);
+        await pause(shownOutage() ? OUTAGE_PAUSE_MS : index ? PAUSE_MS : POLL_MS, signal);
       } catch (error) {
         if (signal.aborted) continue;
         const isRefused = error instanceof Refusal && error.status < 500 && error.status !== 429;

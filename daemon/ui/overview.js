@@ -1,6 +1,7 @@
 /** The first view: what fails now, how the cluster is, and which keys changed last. */
 
 import { Refusal, ask, read, session } from './api.js';
+import { linked } from './datacenter.js';
 import { command, h, link, plural, state, steady, table, title } from './dom.js';
 import { live, pause } from './live.js';
 import { linkTable, picture } from './servers.js';
@@ -137,12 +138,13 @@ function shown({ headline, count, planned = [], hidden = [], unknown = [], clust
 }
 
 /**
- * Everything that fails now. All views take their words from it.
+ * Everything that fails now. All views take their words from it. A linked datacenter does not report its problems.
  *
  * @param {AbortSignal} signal
  * @returns {Promise<Problem[]>}
  */
-export const allProblems = async (signal) => (await read('cluster/problems?all', signal)).data.problems;
+export const allProblems = async (signal) =>
+  linked.name ? [] : (await read('cluster/problems?all', signal)).data.problems;
 
 /**
  * The answer of a server of the version before, which has no sentence for it.

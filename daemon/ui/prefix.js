@@ -1,6 +1,7 @@
 /** One level of the tree of keys, and the search for keys below it. */
 
 import { keyPath, read } from './api.js';
+import { linked } from './datacenter.js';
 import { address, button, crumbs, h, link, plural, searchField, sorter, table, title, unseen, writes } from './dom.js';
 import { live } from './live.js';
 import { may } from './sign_in.js';
@@ -17,7 +18,7 @@ export function keysOf(view, prefix) {
   const after = view.query.get('after') ?? '';
   const search = searchField(view, 'Search by name', draw);
   const sort = sorter(view, draw, {
-    Name: (/** @type {Entry} */ { key }) => key,
+    Name: (/** @type {ListedKey} */ { key }) => key,
     Changed: ({ time }) => time ?? 0,
   });
   /** @type {Level} */
@@ -55,7 +56,8 @@ export function keysOf(view, prefix) {
     // Consul's page marks a prefix by a key with its name.
     const rows = entries.filter((entry) => entry.is_folder || entry.key !== prefix).map((entry) => row(entry, prefix));
     return [
-      rows.length > 0 && table(`Keys in ${prefix || 'the top level'}`, COLUMNS, rows, ofWhole),
+      rows.length > 0 &&
+        table(`Keys in ${prefix || 'the top level'}`, linked.name ? [['Name']] : COLUMNS, rows, ofWhole),
       h(
         'div.actions',
         {},
@@ -77,18 +79,21 @@ export function keysOf(view, prefix) {
         'div.actions',
         {},
         mayWrite && writes('New key', go('edit'), 'main'),
-        button('Changes and deleted keys', go('changes')),
+        !linked.name && button('Changes and deleted keys', go('changes')),
         mayWrite && prefix && !isEmpty && writes('Delete prefix…', go('delete'), 'bad'),
       ),
       !isEmpty && [search.field, search.typed() ? found() : listed()],
     );
   }
 
-  const path = keyPath('cluster/keys', prefix, `limit=${PAGE_ROWS}${after && `&after=${encodeURIComponent(after)}`}`);
+  const path = linked.name
+    ? keyPath('kv', prefix, 'keys&separator=/')
+    : keyPath('cluster/keys', prefix, `limit=${PAGE_ROWS}${after && `&after=${encodeURIComponent(after)}`}`);
   live(
     view,
     () => path,
-    async (/** @type {Level} */ data, filtered) => {
+    async (answer, filtered) => {
+      const data = linked.name ? pageOfNames(answer ?? [], prefix, after) : /** @type {Level} */ (answer);
       if (filtered && data.entries.length === 0)
         return view.show(prefix && crumbs(prefix), unseen('these keys', 'key:read'));
       mayWrite = await may('key', 'write', prefix);
@@ -100,20 +105,36 @@ export function keysOf(view, prefix) {
   );
 }
 
+/**
+ * Makes a page of the names in a linked datacenter. The route for pages does not cross links, because it names writers.
+ *
+ * @param {string[]} names
+ * @param {string} prefix
+ * @param {string} after
+ * @returns {Level}
+ */
+function pageOfNames(names, prefix, after) {
+  const rest = names.slice(names.indexOf(after) + 1);
+  const entries = rest.slice(0, PAGE_ROWS).map((key) => ({ key, is_folder: key !== prefix && key.endsWith('/') }));
+  return { entries, next: rest.length > PAGE_ROWS ? rest[PAGE_ROWS - 1] : null };
+}
+
 /** @type {[string, string?][]} */
 const COLUMNS = [['Name'], ['Value', 'wide'], ['Changed', 'narrow'], ['By', 'narrow.wide']];
 
 /**
- * @param {Entry} entry
+ * @param {ListedKey} entry
  * @param {string} prefix
  */
-function row({ key, is_folder, preview, size: bytes, lock, time, writer }, prefix) {
+function row({ key, is_folder, preview, size: bytes = 0, lock, time, writer }, prefix) {
+  const name = link('keys', key, key.slice(prefix.length) || key);
+  if (linked.name) return { key, cells: [name] };
   const value = preview === null ? h('span.quiet', {}, `${size(bytes)}, not text`) : h('span.mono', {}, preview);
   const locked = lock && h('span.said', {}, `Locked by session ${lock.slice(0, 8)}`);
   return {
     key,
     cells: [
-      link('keys', key, key.slice(prefix.length) || key),
+      name,
       is_folder ? h('span.quiet', {}, 'Prefix') : [value, locked],
       time ? when(time) : '',
       writer ? by(writer) : '',

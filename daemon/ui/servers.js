@@ -1,6 +1,6 @@
 /** The picture of the cluster: each server with its role, lag and disk, the agents that use them, and the links. */
 
-import { facts, h, link, plural, state, table } from './dom.js';
+import { address, facts, h, link, plural, state, table } from './dom.js';
 import { duration } from './time.js';
 
 /** @type {Record<string, string>} By the reason of a problem. */
@@ -85,7 +85,8 @@ function linkRow({ datacenter, outgoing, incoming }) {
   const states = outgoing ? linkStates(outgoing.servers) : h('span.quiet', {}, `known only in ${datacenter}`);
   // A server keeps its last measurement while the link is down.
   const times = (outgoing?.servers ?? []).flatMap((it) => (it.state === 'up' ? (it.round_trip_ms ?? []) : []));
-  return { key: datacenter, cells: [datacenter, direction, states, times.length > 0 && `${Math.min(...times)} ms`] };
+  const name = outgoing ? h('a', { href: address('services', '', { dc: datacenter }) }, datacenter) : datacenter;
+  return { key: datacenter, cells: [name, direction, states, times.length > 0 && `${Math.min(...times)} ms`] };
 }
 
 /**

@@ -1,7 +1,8 @@
 /** One service: which instances clients get, and why they do not get the others. */
 
 import { ask } from './api.js';
-import { button, h, link, plural, say, sorter, steady, table, tagList, title, writes } from './dom.js';
+import { linked } from './datacenter.js';
+import { button, h, link, linkPolicyNote, plural, say, sorter, steady, table, tagList, title, writes } from './dom.js';
 import { endpoint, instanceAddress, instancesPath, isLeftOut, isStandby, usage } from './instance.js';
 import { live } from './live.js';
 import { may } from './sign_in.js';
@@ -91,14 +92,19 @@ export function service(view, name) {
     const path = h('p.path', {}, link('services', '', 'Services'));
     if (instances.length === 0) {
       const why = h('p', {}, 'Viewing a service requires service:read and node:read.');
-      view.show(path, title(isFiltered ? `No permission to see ${name}` : `${name} is not registered`), why);
+      view.show(
+        path,
+        title(isFiltered ? `No permission to see ${name}` : `${name} is not registered`),
+        why,
+        linkPolicyNote(),
+      );
       return;
     }
     const inUse = instances.filter((instance) => !isLeftOut(instance)).length;
     const ports = [...new Set(instances.map(({ Service }) => Service.Port))].filter(Boolean);
     const port = ports.length === 1 && ` port ${ports[0]}`;
     const { domain } = document.documentElement.dataset;
-    const dns = domain && h('code', {}, `${name}.service.${domain}`);
+    const dns = domain && h('code', {}, [name, 'service', linked.name, domain].filter(Boolean).join('.'));
     view.show(
       path,
       title(name),
@@ -119,7 +125,7 @@ export function service(view, name) {
     () => instancesPath(name),
     async (/** @type {Instance[]} */ data, filtered) => {
       mayRemove = await may('service', 'write', name);
-      isFiltered = filtered || !(await may('node', 'read'));
+      isFiltered = filtered || (!linked.name && !(await may('node', 'read')));
       instances = order([...data].sort((a, b) => Number(isLeftOut(b)) - Number(isLeftOut(a))));
       draw();
     },

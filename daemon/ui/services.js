@@ -1,12 +1,13 @@
 /** All services with the number of their healthy instances, those with a problem first. */
 
-import { session } from './api.js';
+import { shownOutage } from './api.js';
+import { linked } from './datacenter.js';
 import { button, h, link, plural, searchField, sorter, state, steady, table, tagList, title, unseen } from './dom.js';
 import { live } from './live.js';
 import { clock } from './time.js';
 
-/** Browsers draw this many rows at once without a delay. */
-const ROWS_MAX = 500;
+/** More rows are only shown on demand. The search finds all. */
+const ROWS_MAX = 50;
 
 /** @type {[kind: StateKind, word: string][]} By rank. */
 const STATES = [
@@ -42,18 +43,22 @@ export function services(view) {
   function draw() {
     const fits = search.matcher();
     const found = sort.sorted(rows.filter(({ name, tags }) => fits(name) || tags.some(fits)));
-    const shown = view.query.has('all') ? found : found.slice(0, ROWS_MAX);
+    // Rows keep their places, so a service that has just failed may be far down the list.
+    const byImportance = view.query.has('sort') ? found : [...found].sort((a, b) => rank(a) - rank(b));
+    const chosen = new Set(view.query.has('all') ? found : byImportance.slice(0, ROWS_MAX));
+    const shown = found.filter((service) => chosen.has(service));
     const showAll = () => {
       view.keep({ all: 'yes' });
       draw();
     };
     view.show(
       title(answer(rows)),
-      rows.length === 0 && h('p', {}, 'Register one: ', h('code', {}, 'konsulctl services register')),
+      rows.length === 0 && !linked.name && h('p', {}, 'Register one: ', h('code', {}, 'konsulctl services register')),
       rows.length > 0 && search.field,
       search.typed() && h('p.quiet', { role: 'status' }, `${found.length} of ${plural(rows.length, 'service')}`),
       shown.length > 0 && table('Services', COLUMNS, shown.map(row), sort),
-      found.length > shown.length && h('p.below', {}, button(`Show all ${found.length}`, showAll)),
+      found.length > shown.length &&
+        h('p.below', {}, `Showing ${shown.length}. `, button(`Show all ${found.length}`, showAll)),
     );
   }
 
@@ -69,13 +74,14 @@ export function services(view) {
 }
 
 /** @type {[string, string?][]} */
-const COLUMNS = [['State', 'narrow'], ['Service'], ['Healthy', 'number'], ['Tags', 'wide']];
+const COLUMNS = [['State', 'narrow'], ['Service'], ['Healthy', 'number'], ['Tags', 'wide.one-line']];
 
 /** @param {ServiceRow[]} rows */
 function answer(rows) {
   if (rows.length === 0) return 'No services are registered yet';
   // Without a leader, the cluster records no failure, not even that of the missing nodes.
-  if (session.outage) return `Service health has been unknown since ${clock(session.outage.since)}`;
+  const outage = shownOutage();
+  if (outage) return `Service health has been unknown since ${clock(outage.since)}`;
   const [down, degraded] = [0, 1].map((wanted) => rows.filter((service) => rank(service) === wanted).length);
   const are = (/** @type {number} */ count) => (count === 1 ? 'is' : 'are');
   const some = (/** @type {number} */ count) => `${count} of ${plural(rows.length, 'service')} ${are(count)}`;
@@ -90,7 +96,7 @@ function answer(rows) {
 function row(service) {
   const { name, passing, warning, critical, standby, tags } = service;
   const healthy = [passing + warning, passing + warning + critical].map((count) => count.toLocaleString('en'));
-  const word = session.outage ? state('unknown', 'Unknown') : state(...STATES[rank(service)]);
+  const word = shownOutage() ? state('unknown', 'Unknown') : state(...STATES[rank(service)]);
   return {
     key: name,
     cells: [

@@ -4,6 +4,7 @@
  */
 
 import { NOBODY, PLACE, Refusal, ask, meet, ofBrowser, session, store } from './api.js';
+import { linked } from './datacenter.js';
 import { say } from './dom.js';
 import { tokenLabel } from './value.js';
 
@@ -136,7 +137,8 @@ export async function allowed(permissions) {
 }
 
 /**
- * Returns whether the visitor has a permission, so that the page only shows buttons that work.
+ * Returns whether the visitor has a permission, so that the page only shows buttons that work. In a linked
+ * datacenter, the page neither writes nor administers.
  *
  * @param {string} resource
  * @param {string} access
@@ -144,6 +146,7 @@ export async function allowed(permissions) {
  * @returns {Promise<boolean>}
  */
 export function may(resource, access, name = '') {
+  if (linked.name) return Promise.resolve(false);
   const permission = `${resource}:${access} ${name}`;
   let answer = known.get(permission);
   if (!answer) {

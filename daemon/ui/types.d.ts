@@ -28,6 +28,8 @@ interface RequestOptions {
   method?: string;
   body?: BodyInit;
   signal?: AbortSignal;
+  /** Whether the answer comes from a linked datacenter, and so says nothing about the leader of this one. */
+  isLinked?: boolean;
 }
 
 interface AccessMode {
@@ -174,8 +176,11 @@ interface Entry {
   lock: string | null;
 }
 
+/** Of a key in a linked datacenter, only the name is known. */
+type ListedKey = Pick<Entry, 'key' | 'is_folder'> & Partial<Entry>;
+
 interface Level {
-  entries: Entry[];
+  entries: ListedKey[];
   next: string | null;
 }
 

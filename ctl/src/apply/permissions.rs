@@ -5,7 +5,7 @@ use super::{
     plan::{ApplyStep, DesiredAclObject, StoredAclObject},
     validate::ServerSideValidator,
 };
-use crate::{client::ApiRequest, context::Context, exit::usage_error};
+use crate::{acl::warn_about_patterns, client::ApiRequest, context::Context, exit::usage_error};
 use konsul_api::acl::{Policy, PolicyOrRoleLink, Role};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -60,6 +60,7 @@ pub(crate) async fn plan(
         if *kind == "policy" {
             let request = ApiRequest::post("/v1/internal/validate/policy").json(&wanted.request_body)?;
             validator.validate::<bool>(&request, file.path.display()).await?;
+            warn_about_patterns(&file.path.display().to_string(), &file.text, context);
         }
         steps.push(ApplyStep::WriteAcl { subject: subject.clone(), stored, wanted });
     }

@@ -36,7 +36,9 @@ impl Path {
 
     /// Returns the path of a named object, below a path of the API.
     pub(crate) fn of_object(path: &str, name: &str) -> Self {
-        Self::new(&format!("{path}{}", utf8_percent_encode(name, QUERY_ENCODE_SET)))
+        // A server would remove these segments from the path.
+        let set = if [".", ".."].contains(&name) { NON_ALPHANUMERIC } else { QUERY_ENCODE_SET };
+        Self::new(&format!("{path}{}", utf8_percent_encode(name, set)))
     }
 
     /// Adds a parameter without a value, if `present` is true.

@@ -2,7 +2,8 @@
 
 use crate::{
     client::ClientError,
-    output::{Cell, problem_cell},
+    format::duration::now_ms,
+    output::{Cell, problem_cell, to_second, with_age},
 };
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Problems};
 
@@ -29,7 +30,7 @@ pub(crate) fn describe_hidden(response: &Problems) -> Option<String> {
     (!hidden.is_empty()).then(|| hidden.join(", "))
 }
 
-/// Returns the first lines of the status: the headline, and each problem with its cause, next step and runbook.
+/// Returns the first lines of the status: the headline, and each problem with its time, cause, next step and runbook.
 pub(crate) fn status_fields(response: &Problems, is_leaderless: bool) -> Vec<Field> {
     if is_leaderless && !response.problems.iter().any(|problem| problem.reason == Some(ProblemReason::NoLeader)) {
         return no_leader_fields(response);
@@ -40,7 +41,7 @@ pub(crate) fn status_fields(response: &Problems, is_leaderless: bool) -> Vec<Fie
     for problem in causes.iter().take(LISTED_PROBLEMS_MAX) {
         // The headline is the title of a single problem.
         fields.extend((causes.len() > 1).then(|| ("Problem", problem_cell(&problem.explanation.title))));
-        fields.extend(advice_fields(&problem.explanation));
+        fields.extend(detail_fields(problem));
     }
     if causes.len() > LISTED_PROBLEMS_MAX {
         let rest = format!(
@@ -63,7 +64,7 @@ fn no_leader_fields(response: &Problems) -> Vec<Field> {
     let mut fields = own_problem_fields("This node cannot reach a leader, so writes fail", next, reason);
     for problem in root_causes(response).into_iter().take(LISTED_PROBLEMS_MAX) {
         fields.push(("Problem", problem_cell(&problem.explanation.title)));
-        fields.extend(advice_fields(&problem.explanation));
+        fields.extend(detail_fields(problem));
     }
     fields
 }
@@ -83,6 +84,11 @@ pub(crate) fn failure_fields(error: &ClientError) -> Option<Vec<Field>> {
 fn own_problem_fields(title: &str, next: String, reason: ProblemReason) -> Vec<Field> {
     let explanation = Explanation { next, runbook: reason.runbook().to_owned(), ..Explanation::default() };
     std::iter::once(("Status", problem_cell(title))).chain(advice_fields(&explanation)).collect()
+}
+
+fn detail_fields(problem: &Problem) -> impl Iterator<Item = Field> {
+    let since = problem.since.map(|since| ("  Since", Cell::new(with_age(&to_second(since), now_ms()))));
+    since.into_iter().chain(advice_fields(&problem.explanation))
 }
 
 fn advice_fields(explanation: &Explanation) -> Vec<Field> {

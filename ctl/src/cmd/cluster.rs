@@ -39,8 +39,13 @@ pub(crate) enum ClusterCommand {
     #[command(after_help = "If the node has an admin socket, as it does when installed from a package, administering \
         the cluster requires `sudo konsulctl` on one of its hosts.\n\n\
                             Examples:\n  sudo konsulctl cluster init\n  \
+                            sudo konsulctl cluster init --datacenter dc2\n  \
                             sudo konsulctl cluster init && sudo konsulctl cluster generate-token")]
-    Init,
+    Init {
+        /// Name of the datacenter, which hosts adopt when they join; linked clusters need different names [default: dc1]
+        #[arg(long, value_name = "NAME")]
+        datacenter: Option<String>,
+    },
     /// Join this node to a cluster, as a server or an agent depending on the token
     #[command(
         after_help = "Avoid passing the token on the command line, where other users can see it with ps and where it \
@@ -198,7 +203,7 @@ pub(crate) enum SnapshotAction {
 
 pub(crate) async fn run(cluster: ClusterCommand, context: &Context) -> anyhow::Result<Exit> {
     match cluster {
-        ClusterCommand::Init => init_or_join::init(context).await,
+        ClusterCommand::Init { datacenter } => init_or_join::init(datacenter.as_deref(), context).await,
         ClusterCommand::Join { node_id: Some(name), address: Some(address), .. } => {
             init_or_join::add_node(name, address, context).await
         }

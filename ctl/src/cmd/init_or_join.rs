@@ -2,23 +2,27 @@
 
 use crate::{
     backup::archive::daemon::KonsuldRunner,
-    client::{ApiRequest, server},
+    client::{ApiRequest, path::Path, server},
     cluster,
     context::Context,
     exit::{Exit, usage_error},
 };
+use anyhow::Context as _;
 use konsul_api::{
     cluster::{JoinClusterRequest, JoinedResponse},
     join_token::{JoinTokenRequest, JoinTokenResponse, JoinTokenRevoked},
     token::{Token, is_contact_address},
 };
 use std::time::Duration;
+use tokio::time::{sleep, timeout};
 
 /// Timeout of forming and joining a cluster, which take a few elections, or a copy of the data.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) async fn init(context: &Context) -> anyhow::Result<Exit> {
-    let request = ApiRequest::post("/v1/cluster/init").extend_timeout(JOIN_TIMEOUT);
+pub(super) async fn init(datacenter: Option<&str>, context: &Context) -> anyhow::Result<Exit> {
+    let path = Path::new("/v1/cluster/init").with_optional_param("datacenter", datacenter);
+    let request = ApiRequest::post(path).extend_timeout(JOIN_TIMEOUT);
     let text = |entered: &JoinedResponse| {
         let sudo = server::sudo_prefix();
         format!(
@@ -29,7 +33,23 @@ pub(super) async fn init(context: &Context) -> anyhow::Result<Exit> {
     };
     let entered: JoinedResponse = context.client.send_for_json(&request).await?;
     warn_if_host_was_renamed(&entered, context);
+    if let Some(name) = datacenter {
+        timeout(JOIN_TIMEOUT, until_named(name, context)).await.ok().with_context(|| {
+            format!(
+                "the cluster is formed, but does not answer as the datacenter {name}; see `systemctl status konsul`. A \
+                 konsuld before 1.1 takes the name only from http.datacenter"
+            )
+        })?;
+    }
     context.output.print_result(&entered, || text(&entered))
+}
+
+/// Waits until the node has restarted with this name of its datacenter, and leads again.
+async fn until_named(name: &str, context: &Context) {
+    let path = Path::new("/v1/catalog/nodes").with_param("dc", name);
+    while context.client.get::<serde_json::Value>(path.clone()).await.is_err() {
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// The daemon reads the name of its host at its start, and its unit hides later changes from it.

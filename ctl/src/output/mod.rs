@@ -385,6 +385,11 @@ pub(crate) fn with_age(time: &str, now_ms: u64) -> String {
     if ms > now_ms { format!("{time} (in {distance})") } else { format!("{time} ({distance} ago)") }
 }
 
+/// Formats milliseconds since 1970 in UTC, without the fraction of a second.
+pub(crate) fn to_second(ms: u64) -> String {
+    konsul_api::time::rfc3339_with_offset(ms - ms % 1_000, "")
+}
+
 /// Returns a text on one line for a table, shortened if it is long.
 pub(crate) fn shorten_for_cell(text: &str) -> String {
     let chars_max = if TableLayout::current().is_wide { usize::MAX } else { CELL_CHARS_MAX };

@@ -7,13 +7,18 @@ use clap::{
 use strsim::damerau_levenshtein;
 
 /// Commands of other tools, and the equivalent here.
-const COMMAND_EQUIVALENTS: [(&str, &str); 30] = [
+const COMMAND_EQUIVALENTS: [(&str, &str); 35] = [
     ("set", "konsulctl kv put"),
     ("del", "konsulctl kv delete"),
     ("rm", "konsulctl kv delete"),
     ("ls", "konsulctl kv list"),
     ("keys", "konsulctl kv list"),
-    ("members", "konsulctl cluster peers"),
+    ("members", "konsulctl nodes"),
+    ("node", "konsulctl nodes"),
+    ("catalog nodes", "konsulctl nodes"),
+    ("catalog datacenters", "konsulctl cluster links"),
+    ("datacenters", "konsulctl cluster links"),
+    ("maint", "konsulctl maintenance"),
     ("member", "konsulctl cluster peers"),
     ("service", "konsulctl services"),
     ("catalog", "konsulctl services"),
@@ -50,7 +55,10 @@ const VERB_SYNONYMS: [&[&str]; 5] = [
 const SHOW_VERBS: &[&str] = &["show", "get", "info", "read", "inspect", "describe"];
 
 /// Options that users guess, an option that the command must have for the advice to apply, and the advice. The first match is used.
-const OPTION_ADVICE: [(&[&str], &str, &str); 7] = [
+const OPTION_ADVICE: [(&[&str], &str, &str); 10] = [
+    (&["policy-name", "policy-id"], "policy", "use --policy POLICY"),
+    (&["role-name", "role-id"], "role", "use --role ROLE"),
+    (&["service-identity"], "service", "use --service SERVICE"),
     (&["prefix", "recursive", "r"], "recurse", "use --recurse for all keys under a prefix"),
     (&["recurse", "recursive", "r"], "prefix", "use --prefix PREFIX for all keys under a prefix"),
     (&["o", "output", "format"], "json", "use --json for JSON output"),
@@ -137,6 +145,9 @@ fn suggest_command(word: &str, args: &[String], whole: &Command) -> Option<Strin
     if let Some((_, here)) = of_two_words.or_else(|| COMMAND_EQUIVALENTS.iter().find(is_meant)) {
         return Some(format!("did you mean `{here}`?"));
     }
+    if text == "keygen" {
+        return Some("Konsul needs no gossip key; hosts join with `konsulctl cluster generate-token`".to_owned());
+    }
     // The word is a command of a group, written without the group.
     let inside = |group: &Command| group.find_subcommand(word).map(|_| group.get_name().to_owned());
     if let Some(group) = whole.get_subcommands().find_map(inside).filter(|_| is_first) {
@@ -188,6 +199,9 @@ fn suggest_option(found: &str, args: &[String], whole: &Command) -> Option<Strin
     if has_option(&path, name) {
         return (!typed.starts_with("--")).then(|| format!("options begin with two dashes: --{name}"));
     }
+    if ["cas", "index"].contains(&name) && path.iter().skip(1).map(|command| command.get_name()).eq(["kv", "put"]) {
+        return Some("did you mean `konsulctl kv cas KEY VALUE --index N`?".to_owned());
+    }
     let advice = OPTION_ADVICE.iter().find(|(guesses, needed, _)| guesses.contains(&name) && has_option(&path, needed));
     advice.map(|(_, _, advice)| (*advice).to_owned())
 }
@@ -212,7 +226,14 @@ mod tests {
             ("konsulctl get a", "`konsulctl kv get`"),
             ("konsulctl put a b", "`konsulctl kv put`"),
             ("konsulctl join x", "`konsulctl cluster join`"),
-            ("konsulctl members", "`konsulctl cluster peers`"),
+            ("konsulctl members", "`konsulctl nodes`"),
+            ("konsulctl node list", "`konsulctl nodes`"),
+            ("konsulctl catalog datacenters", "`konsulctl cluster links`"),
+            ("konsulctl maint -enable", "`konsulctl maintenance`"),
+            ("konsulctl keygen", "needs no gossip key"),
+            ("konsulctl acl token create -policy-name web", "use --policy POLICY"),
+            ("konsulctl kv put -cas -modify-index=7 a b", "`konsulctl kv cas KEY VALUE --index N`"),
+            ("konsulctl kv put a b --cas", "`konsulctl kv cas KEY VALUE --index N`"),
             ("konsulctl version", "`konsulctl --version`"),
             ("konsulctl kv get -recurse app", "two dashes: --recurse"),
             ("konsulctl kv cas a b -modify-index=7", "two dashes: --index"),

@@ -25,7 +25,12 @@ fn konsulctl(server: &Server, args: &[&str]) -> Output {
 fn problem_lines(situation: &str) -> Vec<String> {
     let output = konsulctl(&server_in(situation), &["status"]);
     assert_code(&output, 0);
-    stdout(&output).lines().take_while(|line| !line.starts_with("Cluster ")).map(str::to_owned).collect()
+    stdout(&output).lines().take_while(|line| !line.starts_with("Cluster ")).map(without_age).collect()
+}
+
+/// The age of a recorded time depends on the day of the test.
+fn without_age(line: &str) -> String {
+    line.split_once("Z (").map_or_else(|| line.to_owned(), |(before, _)| format!("{before}Z"))
 }
 
 #[test]
@@ -35,6 +40,7 @@ fn the_headline_is_followed_by_the_cause_the_next_step_and_the_runbook() {
         problem_lines("all instances fail"),
         [
             "Status             web is down on n1, n2 and n3",
+            "  Since            2027-01-15T07:50:00Z",
             "  Cause            too many connections",
             "  Next step        konsulctl services web",
             "  Runbook          /usr/share/konsul/runbooks/services-failing.md",
@@ -49,13 +55,16 @@ fn each_of_several_problems_has_its_own_advice_unless_another_one_explains_it() 
         [
             "Status             a7 is silent: mail is down, and 2 more problems",
             "Problem            a7 is silent: mail is down",
+            "  Since            2027-01-15T07:50:00Z",
             "  Next step        konsulctl nodes a7",
             "  Runbook          /usr/share/konsul/runbooks/agent-silent.md",
             "Problem            db is down on n1",
+            "  Since            2027-01-15T07:50:00Z",
             "  Cause            too many connections",
             "  Next step        konsulctl services db",
             "  Runbook          /usr/share/konsul/runbooks/services-failing.md",
             "Problem            web is down on n1",
+            "  Since            2027-01-15T07:50:00Z",
             "  Cause            too many connections",
             "  Next step        konsulctl services web",
             "  Runbook          /usr/share/konsul/runbooks/services-failing.md",
@@ -69,9 +78,10 @@ fn a_client_without_permission_for_the_status_sees_its_problems_and_is_still_ref
     let output = konsulctl(&server, &["status"]);
     assert_code(&output, 1);
     assert_eq!(
-        stdout(&output).lines().collect::<Vec<_>>(),
+        stdout(&output).lines().map(without_age).collect::<Vec<_>>(),
         [
             "Status             web is down",
+            "  Since            2027-01-15T07:50:00Z",
             "  Next step        konsulctl services web",
             "  Runbook          /usr/share/konsul/runbooks/services-failing.md",
             "Servers            3 of 3 healthy",

@@ -20,6 +20,9 @@ pub struct ServiceOverview {
     /// Whether no instance and none of their hosts has a check, so that they only count as passing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unchecked: bool,
+    /// Since when its worst failing checks have had their status, in milliseconds since 1970. Absent if none fails, or it is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failing_since: Option<u64>,
     /// The tags of all instances together.
     pub tags: Vec<String>,
 }
@@ -229,6 +232,9 @@ pub struct Instance {
     pub service: Service,
     /// The checks of the host, followed by those of the service.
     pub checks: Vec<Check>,
+    /// With `?with-state`: since when its worst failing checks have had their status, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failing_since: Option<u64>,
 }
 
 /// A host with its services, in the format of `/v1/catalog/node-services`. Both are absent if there is no such host.

@@ -45,6 +45,8 @@ pub enum ProblemReason {
     DefinitionsIgnored,
     /// A member uses another name of the datacenter than the others.
     DatacenterDiffers,
+    /// Tokens, policies, roles or prepared queries refer to the datacenter by a name that it no longer has.
+    FormerDatacenterNamed,
     /// A voter has other values than the others for keys that should be equal.
     SettingsDiffer,
     /// The certificate of a node expires soon, or has expired.
@@ -196,6 +198,8 @@ impl ProblemReason {
             Self::DefinitionsIgnored => on_its_host(Host, "services-failing.md", "sudo konsulctl doctor"),
             Self::DatacenterDiffers => on_its_host(Host, "dns-failing.md", "sudo systemctl restart konsul")
                 .advice("set http.datacenter as on the other servers, then run"),
+            Self::FormerDatacenterNamed => on_any_server(Quorum, "access-denied.md", "sudo konsulctl status")
+                .advice("give them the new name as the runbook shows, then check"),
             Self::SettingsDiffer => on_its_host(Host, "replace-node.md", "sudo systemctl restart konsul")
                 .advice("set these keys in /etc/konsul/konsul.toml as on the other servers, then run"),
             Self::CertificateExpiring => on_its_host(Certificate, "certificates.md", "sudo journalctl --unit konsul"),

@@ -3,11 +3,30 @@
 use konsul_api::availability::{CheckFacts, InstanceState};
 use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_api::unit_report::UnitState;
-use konsul_state::{Check, Row, StateError, View};
+use konsul_state::{Check, CheckStatus, Row, StateError, View};
 
 /// Returns the state that these checks of an instance and of its host indicate.
 pub(crate) fn instance_state<'c, 'v: 'c>(checks: impl IntoIterator<Item = &'c Check<'v>>) -> InstanceState {
     InstanceState::of(checks.into_iter().map(check_facts))
+}
+
+/// Returns the checks that make an instance fail or warn. Those of a standby are critical by design.
+pub(crate) fn failing_checks<'c, 'v>(checks: &'c [Row<Check<'v>>]) -> Vec<&'c Check<'v>> {
+    let checks = checks.iter().map(|row| &row.value);
+    if instance_state(checks.clone()) == InstanceState::Standby {
+        return Vec::new();
+    }
+    checks.filter(|check| check.status != CheckStatus::Passing).collect()
+}
+
+/// Returns the earliest time at which one of the worst of these checks got its status, in milliseconds since 1970.
+pub(crate) fn failing_since_ms(view: &View, failing: &[&Check<'_>]) -> Result<Option<u64>, StateError> {
+    let worst = failing.iter().map(|check| check.status).max();
+    let mut times = Vec::new();
+    for check in failing.iter().filter(|check| Some(check.status) == worst) {
+        times.extend(view.status_changed_ms(check)?);
+    }
+    Ok(times.into_iter().min())
 }
 
 pub(crate) fn check_facts<'v>(check: &Check<'v>) -> CheckFacts<'v> {

@@ -42,7 +42,9 @@ pub(crate) use definition::{DefinitionFile, status_word};
 pub use definition_files::{DefinitionError, Definitions};
 pub use external::ExternalChecks;
 pub(crate) use external::{MASK_AS_PASSWORD, RunningExternalChecks, asks_for_checks, checked_hosts, external_job};
-pub(crate) use instance_state::{check_facts, checks_with_host, instance_state, without_drain_marks};
+pub(crate) use instance_state::{
+    check_facts, checks_with_host, failing_checks, failing_since_ms, instance_state, without_drain_marks,
+};
 pub(crate) use probe::may_descend_from_check;
 pub use probe::{CheckResult, SystemdClient};
 pub(crate) use recovery::awaits_rare_report;

@@ -1,9 +1,12 @@
 //! The name of the datacenter, which belongs to the cluster but is not in its log.
 //!
-//! A host without `http.datacenter` learns the name when it joins, and an agent also from the server that it uses. A configured name always
-//! applies. If it differs, a new server is refused, a member is reported as a problem, and an agent warns.
+//! A host without `http.datacenter` learns the name when it joins or from `cluster init --datacenter`, and an agent also from the
+//! server that it uses.
+//!
+//! A configured name always applies. If it differs, a new server is refused, a member is reported as a problem, and an agent warns.
 
 use crate::raft::{Consensus, MemberStatus};
+use crate::tls::is_node_name;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -15,6 +18,33 @@ use std::time::Duration;
 pub const MESSAGE_TAG: u8 = b'd';
 /// A member that does not answer must not delay the list of problems.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The labels of a DNS name that determine the type of the preceding labels. The last three are types of Consul that do not exist here.
+pub const LOOKUP_TYPE_LABELS: [&str; 7] = ["service", "node", "addr", "query", "connect", "ingress", "virtual"];
+
+/// The reason why `web.service.NAME.consul` cannot refer to a datacenter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum UnusableName {
+    #[error("it has to consist of 1 to 63 letters, digits, - and _")]
+    NotOneLabel,
+    #[error("a label that begins with _ names a service in DNS")]
+    ServiceLabel,
+    #[error("this word has a meaning of its own in DNS names")]
+    Reserved,
+}
+
+/// Checks that DNS names can contain this name of a datacenter.
+pub fn check_name(name: &str) -> Result<(), UnusableName> {
+    if !is_node_name(name) || name.contains('.') {
+        Err(UnusableName::NotOneLabel)
+    } else if name.starts_with('_') {
+        Err(UnusableName::ServiceLabel)
+    } else if LOOKUP_TYPE_LABELS.iter().any(|label| label.eq_ignore_ascii_case(name)) {
+        Err(UnusableName::Reserved)
+    } else {
+        Ok(())
+    }
+}
 
 /// The name at the end of a message about joining, where versions before 0.4.0 ignore it. `None`: the sender names none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -13,7 +13,10 @@ use tokio::sync::{mpsc, oneshot};
 #[derive(Debug)]
 pub enum InitOrJoin {
     /// Form a new cluster.
-    Init,
+    Init {
+        /// The name of its datacenter; `None`: the configured or the default name.
+        datacenter: Option<String>,
+    },
     /// Join the cluster that this token is for.
     Join {
         token: Box<Token>,
@@ -179,20 +182,20 @@ mod tests {
             used_admin_socket: true,
         };
         assert_eq!(
-            entry_handle.request(InitOrJoin::Init, by("a")).await,
+            entry_handle.request(InitOrJoin::Init { datacenter: None }, by("a")).await,
             Err(InitOrJoinError::Busy { activity: "starting".to_owned() })
         );
         entry_handle.set_activity("waiting", true);
         assert_eq!(entry_handle.requester(), None, "nothing was taken yet");
         let first = tokio::spawn({
             let (entry_handle, by) = (entry_handle.clone(), by("b"));
-            async move { entry_handle.request(InitOrJoin::Init, by).await }
+            async move { entry_handle.request(InitOrJoin::Init { datacenter: None }, by).await }
         });
         let requested = wishes.next().await;
         assert_eq!(entry_handle.requester(), Some(by("b")));
         entry_handle.set_activity("forming", false);
         assert_eq!(
-            entry_handle.request(InitOrJoin::Init, by("c")).await,
+            entry_handle.request(InitOrJoin::Init { datacenter: None }, by("c")).await,
             Err(InitOrJoinError::Busy { activity: "forming".to_owned() })
         );
         let entered = InitOrJoinOutcome { cluster_id: [7; 16], node_id: 1 };
@@ -200,6 +203,9 @@ mod tests {
         assert_eq!(first.await.unwrap(), Ok(entered));
         entry_handle.set_activity("waiting", true);
         drop(wishes);
-        assert!(matches!(entry_handle.request(InitOrJoin::Init, by("d")).await, Err(InitOrJoinError::Busy { .. })));
+        assert!(matches!(
+            entry_handle.request(InitOrJoin::Init { datacenter: None }, by("d")).await,
+            Err(InitOrJoinError::Busy { .. })
+        ));
     }
 }

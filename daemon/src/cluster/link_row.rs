@@ -11,7 +11,8 @@ const ATTEMPTS_MAX: usize = 5;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The remedy for two datacenters with one name.
 pub const RENAME_ADVICE: &str = "set `datacenter` in the section [http] of /etc/konsul/konsul.toml on each of its \
-                                 servers, and run `sudo systemctl restart konsul` on one server at a time";
+                                 servers, and run `sudo systemctl restart konsul` on one server at a time. Tokens, \
+                                 policies and DNS names that contain the former name have to change with it";
 
 /// The reason why a link was not changed.
 #[derive(Debug, thiserror::Error)]

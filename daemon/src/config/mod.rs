@@ -28,6 +28,7 @@ pub use settings::Problem;
 use crate::checks::AgentConfig;
 use crate::clock::rate::RateConfig;
 use crate::cluster::catalog_address::AddressSelector;
+use crate::cluster::datacenter;
 use crate::cluster::discovery::{AwsEnvironment, DiscoveryConfig};
 use crate::dns::DnsConfig;
 use crate::http::HttpConfig;
@@ -382,6 +383,10 @@ fn merge_layers(sources: UnparsedLayers<'_>) -> MergedLayers {
         let text = "this has no effect: without cluster.peers, nodes always use TLS as soon as others may join, because they \
                     know each other by their certificates; remove the variable";
         warnings.push(Problem::at(origin, text));
+    }
+    if let Err(why) = datacenter::check_name(&settings.get(&keys::HTTP_DATACENTER)) {
+        let text = format!("DNS names cannot contain this name, and other clusters cannot link to it: {why}");
+        warnings.push(Problem::for_key(&keys::HTTP_DATACENTER, &settings.origin(&keys::HTTP_DATACENTER), text));
     }
     MergedLayers { settings, problems, warnings, legacy_tls_off_origin, default_node_name: sources.host_name, aws }
 }

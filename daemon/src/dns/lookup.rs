@@ -8,6 +8,7 @@ use super::record_data::{
 };
 use super::records::{
     LinkQuestion, LinkTarget, OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix,
+    weighted_random_key,
 };
 use super::zone::{NameCategory, NameSubject, Zone};
 use crate::acl::{AccessError, AclGuard, AclResolver};
@@ -24,9 +25,9 @@ use hickory_proto::rr::{Name, RData, RecordType};
 use konsul_api::prepared_query::PreparedQuery;
 use konsul_api::sync::lock;
 use konsul_state::{Check, CheckStatus, Instance, Row, StateError, View, WatchKind};
-use rand::seq::IndexedRandom as _;
 use std::cell::OnceCell;
 use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
 use std::sync::Mutex;
 
 /// The service whose instances are the members of the cluster. They are the name servers of its domains.
@@ -423,7 +424,8 @@ impl Lookup<'_> {
     }
 
     /// Returns the addresses of a service without duplicates. An alias is returned only if there is no address, because a name with
-    /// an alias must not have other records. For the same reason each answer has the alias of only one instance.
+    /// an alias must not have other records. For the same reason each answer has the alias of only one instance. An address
+    /// of several instances has the greatest of their weights, so that equal weights give each address the same share.
     fn addresses_reply(
         &self,
         asked: DomainQuestion<'_>,
@@ -432,19 +434,32 @@ impl Lookup<'_> {
     ) -> Result<Reply, StateError> {
         let ttl = self.rules.service_ttl;
         let mut reply = Reply::empty(ResponseCode::NoError);
-        let mut seen = HashSet::new();
+        let mut positions: HashMap<IpAddr, usize> = HashMap::new();
         let mut aliases = Vec::new();
-        for UsableInstance { instance, .. } in usable {
+        for UsableInstance { instance, weight } in usable {
             match self.instance_target(asked, instance) {
-                Some(ServiceTarget::Address(address)) if seen.insert(address) => {
-                    reply.entries.extend(address_record(asked.kind, ttl, address).map(RecordGroup::from_record));
+                Some(ServiceTarget::Address(address)) => {
+                    if let Some(at) = positions.get(&address) {
+                        reply.weights[*at] = reply.weights[*at].max(*weight);
+                    } else if let Some(record) = address_record(asked.kind, ttl, address) {
+                        positions.insert(address, reply.entries.len());
+                        reply.entries.push(RecordGroup::from_record(record));
+                        reply.weights.push(*weight);
+                    }
                 }
-                Some(ServiceTarget::Name(name)) => aliases.push(name),
-                Some(ServiceTarget::Address(_)) | None => {}
+                Some(ServiceTarget::Name(name)) => aliases.push((name, *weight)),
+                None => {}
             }
         }
-        let alias = if is_ordered { aliases.first() } else { aliases.choose(&mut rand::rng()) };
-        if let Some(alias) = alias.filter(|_| reply.entries.is_empty()) {
+        if reply.weights.windows(2).all(|pair| pair[0] == pair[1]) {
+            reply.weights = Vec::new();
+        }
+        if !is_ordered {
+            aliases.sort_by_cached_key(|(_, weight)| weighted_random_key(*weight, &mut rand::rng()));
+        }
+        if reply.entries.is_empty()
+            && let Some((alias, _)) = aliases.first()
+        {
             reply.entries.extend(self.cname_entry(asked, alias, ttl)?);
             reply.is_cacheable = false;
         }

@@ -1,7 +1,9 @@
 //! Parses queries, and writes as much of the answer as the client accepts.
 
 use super::config::{DnsConfig, UdpLimits};
-use super::records::{OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix, put_name};
+use super::records::{
+    OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix, put_name, weighted_random_key,
+};
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
 use hickory_proto::rr::{DNSClass, RecordType};
@@ -185,7 +187,8 @@ fn refuse_edns_version(query: &[u8]) -> InvalidQuery {
 }
 
 /// Appends the reply to `out`, and returns whether answers are missing in it. `order`: a permutation of the entries. It is shuffled
-/// unless the reply has a fixed order, so that clients that use the first answer are spread over all of them.
+/// unless the reply has a fixed order, so that clients that use the first answer are spread over all of them, by
+/// their weights.
 pub(super) fn write_reply(
     out: &mut Vec<u8>,
     request: &Request,
@@ -198,7 +201,14 @@ pub(super) fn write_reply(
     let mut page = MessageWriter::begin(out, request, bytes_max);
     let complete_count = transport.complete_entry_count(&reply.entries);
     let picked_max = entries_max.min(complete_count).min(page.remaining_entries_max()).min(order.len());
-    let picked = if reply.is_ordered { &mut order[..picked_max] } else { order.partial_shuffle(random, picked_max).0 };
+    let picked = if reply.is_ordered {
+        &mut order[..picked_max]
+    } else if reply.weights.is_empty() {
+        order.partial_shuffle(random, picked_max).0
+    } else {
+        order.sort_by_cached_key(|number| weighted_random_key(reply.weights[to_usize(*number)], random));
+        &mut order[..picked_max]
+    };
     let mut answers = 0;
     for number in picked {
         let Some(count) = page.put_entry(&reply.entries[to_usize(*number)]) else { break };

@@ -4,6 +4,7 @@ use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, Record as Full, RecordType};
 use hickory_proto::serialize::binary::{BinEncodable as _, BinEncoder, NameEncoding};
 use konsul_api::prepared_query::PreparedQuery;
+use rand::{Rng, RngExt as _};
 
 /// A record without its owner name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,6 +66,8 @@ pub(super) struct Reply {
     pub(super) entries: Vec<RecordGroup>,
     /// Whether the order of the entries must be kept.
     pub(super) is_ordered: bool,
+    /// The weight of each entry in a random order; empty: all are equal.
+    pub(super) weights: Vec<u16>,
     pub(super) authority: Vec<RecordGroup>,
     /// Additional records that are sent only if everything fits.
     pub(super) optional_records: Vec<Record>,
@@ -124,6 +127,14 @@ pub(super) fn put_name(out: &mut Vec<u8>, name: &Name) {
     out.push(0);
 }
 
+/// Draws a key for sorting. Each element has the lowest key with a probability in proportion to its weight, because the keys are
+/// exponentially distributed. Elements with the weight 0 come last.
+pub(super) fn weighted_random_key(weight: u16, random: &mut impl Rng) -> (bool, u32) {
+    let key = (1.0 - random.random::<f32>()).ln().abs() / f32::from(weight.max(1));
+    // The bits of positive numbers have the order of their values.
+    (weight == 0, key.to_bits())
+}
+
 impl RecordGroup {
     pub(super) fn from_record(record: Record) -> RecordGroup {
         RecordGroup { record, alias_records: Vec::new(), target: None, glue: Vec::new() }
@@ -139,6 +150,7 @@ impl Reply {
             offers_recursion: false,
             entries: Vec::new(),
             is_ordered: false,
+            weights: Vec::new(),
             authority: Vec::new(),
             optional_records: Vec::new(),
             is_cacheable: true,
@@ -160,6 +172,6 @@ impl Reply {
             size_of::<RecordGroup>() + entry.record.body.len() + records(&entry.alias_records) + records(&entry.glue)
         };
         let entries: usize = self.entries.iter().chain(&self.authority).map(entry).sum();
-        size_of::<Reply>() + entries + records(&self.optional_records)
+        size_of::<Reply>() + entries + size_of_val(&self.weights[..]) + records(&self.optional_records)
     }
 }

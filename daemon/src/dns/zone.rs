@@ -1,5 +1,6 @@
 //! Parses names to determine the subject of a question.
 
+use crate::cluster::datacenter::LOOKUP_TYPE_LABELS;
 use hickory_proto::rr::Name;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -40,9 +41,6 @@ pub(super) enum NameSubject {
     /// A name that cannot exist in this datacenter.
     Nonexistent,
 }
-
-/// Labels that determine the type of the preceding labels. The last three are types of Consul that do not exist here.
-const LOOKUP_TYPE_LABELS: [&str; 7] = ["service", "node", "addr", "query", "connect", "ingress", "virtual"];
 
 impl Zone {
     /// Creates a zone whose main domain is the first one. Returns `None` if there is no domain, or one is not a DNS name.
@@ -278,6 +276,16 @@ mod tests {
         ];
         for (name, expected) in table {
             assert_eq!(subject(name), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_name_of_a_datacenter_is_accepted_exactly_if_it_resolves() {
+        for name in ["dc2", "EU-west_1", "dc", "ns", "consul", "eu.west", "Service", "virtual", "addr", "_eu"] {
+            let zone = zone().of_datacenter(name);
+            let asked = Name::from_ascii(format!("web.service.{name}.consul.")).unwrap();
+            let resolves = zone.parse_subject(&asked, zone.main_domain()) == service("web", None);
+            assert_eq!(crate::cluster::datacenter::check_name(name).is_ok(), resolves, "{name}");
         }
     }
 

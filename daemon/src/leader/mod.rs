@@ -34,6 +34,7 @@ use crate::cluster::identity::ClusterCa;
 use crate::cluster::liveness::AgentLiveness;
 use crate::issuer::Issuer;
 use crate::metrics::Metrics;
+use crate::problems::record_datacenter_name;
 use crate::raft::{Consensus, Role};
 use crate::tasks::TaskTracker;
 use std::time::Duration;
@@ -47,6 +48,8 @@ pub struct LeaderDeps {
     pub audit: Audit,
     pub clock: Clock,
     pub config: LeaderConfig,
+    /// The name that this node uses for its datacenter.
+    pub datacenter: String,
     /// The cluster's own CA; `None`: the nodes use certificates from the operator, or none.
     pub ca: Option<ClusterCa>,
     /// The issuer, whose signing keys are rotated.
@@ -100,6 +103,9 @@ impl LeaderTerm {
         term.tasks.spawn(restores::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(expiry::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(origin::run(term.deps.consensus.clone(), term.stop.clone()));
+        let LeaderDeps { consensus, datacenter, .. } = term.deps.clone();
+        let recording = Box::pin(async move { record_datacenter_name(&consensus, &datacenter).await });
+        term.tasks.spawn(term.stop.clone().run_until_cancelled_owned(recording));
         if let Some(ca) = term.deps.ca.clone() {
             term.tasks.spawn(ca::run(ca, term.stop.clone()));
             term.tasks.spawn(signing_keys::run(term.deps.issuer.clone(), term.stop.clone()));

@@ -5,7 +5,7 @@
 
 use super::connection::KEY_PURPOSE;
 use crate::cluster::ca;
-use crate::cluster::datacenter::ReportedDatacenter;
+use crate::cluster::datacenter::{ReportedDatacenter, check_name};
 use crate::cluster::enrol::{self, JoinOutcome, JoiningNode, LinkOrigin, RefusalCode};
 use crate::cluster::identity::{ClusterCa, SecretSealer};
 use crate::cluster::link_row::{self, LinkChangeError};
@@ -122,9 +122,15 @@ fn applicant(ca: &ClusterCa, own_datacenter: &str, key: KeyPair) -> JoiningNode 
 fn check_fits(known: &[Link], other: &OtherCluster) -> Result<(), String> {
     match known.iter().find(|link| link.datacenter.eq_ignore_ascii_case(&other.datacenter)) {
         Some(link) if link_row::is_of_other_cluster(link, other.cluster_id) => Err(name_clash(&link.datacenter)),
-        Some(_) => Ok(()),
-        None if to_u64(known.len()) < RowLimit::Links.rows_max() => Ok(()),
-        None => Err(format!("this cluster is linked with {} datacenters, which is the limit", known.len())),
+        // Earlier releases accepted any name, and such a link can still be renewed.
+        Some(link) if link.outgoing.is_some() => Ok(()),
+        None if to_u64(known.len()) >= RowLimit::Links.rows_max() => {
+            Err(format!("this cluster is linked with {} datacenters, which is the limit", known.len()))
+        }
+        Some(_) | None => check_name(&other.datacenter).map_err(|why| {
+            let name = &other.datacenter;
+            format!("{name:?} cannot be the name of a linked datacenter: {why}. Rename it: {}", link_row::RENAME_ADVICE)
+        }),
     }
 }
 

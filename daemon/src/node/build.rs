@@ -182,6 +182,7 @@ pub(super) fn leader_deps(
         metrics: metrics.clone(),
         audit: parts.audit.clone(),
         clock: parts.clock,
+        datacenter: config.http.datacenter.clone(),
         config: LeaderConfig {
             configured_voters: config.cluster.peers.len(),
             critical_after: config.cluster.critical_after,

@@ -1,4 +1,4 @@
-//! Stores the name of the datacenter that a server learned when it joined.
+//! Stores the name of the datacenter that a server learned when it joined, or with which it formed its cluster.
 
 use super::NodeError;
 use crate::cluster::datacenter::ReportedDatacenter;
@@ -33,4 +33,9 @@ pub(super) fn load_unless_configured(config: &Config) -> Result<Option<String>, 
         Err(error) if error.kind() == ErrorKind::NotFound || !path.exists() => Ok(None),
         Err(source) => Err(NodeError::ReadDatacenterFile { path, source }),
     }
+}
+
+/// Returns the stored name if this process has started with another one. Only a new process can use it.
+pub(super) fn load_if_changed(config: &Config) -> Result<Option<String>, NodeError> {
+    Ok(load_unless_configured(config)?.filter(|name| *name != config.http.datacenter))
 }

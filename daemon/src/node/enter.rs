@@ -133,14 +133,16 @@ impl Node {
         };
         init_or_join_handle.set_activity("joining or forming a cluster", false);
         let entered = match &requested.kind {
-            InitOrJoin::Init if token.is_some() => {
+            InitOrJoin::Init { .. } if token.is_some() => {
                 Err(InitOrJoinError::Busy { activity: "joining with a token".to_owned() })
             }
-            InitOrJoin::Init if !me.may_form_cluster => {
+            InitOrJoin::Init { .. } if !me.may_form_cluster => {
                 let why = "this node cannot form a cluster, because `cluster.form` is \"never\"".to_owned();
                 Err(InitOrJoinError::Refused { why })
             }
-            InitOrJoin::Init => init::form(me, discovery, self.clock.wall().as_millis()).await.map(JoinedAs::Member),
+            InitOrJoin::Init { datacenter } => {
+                init::form(me, discovery, datacenter.clone(), self.clock.wall().as_millis()).await.map(JoinedAs::Member)
+            }
             InitOrJoin::Join { token, preferred_contacts } => {
                 handler.set_join_token(Arc::new(Token::clone(token)));
                 self.join(me, handler, parameters(token, preferred_contacts, true)).await

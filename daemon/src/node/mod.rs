@@ -102,6 +102,8 @@ pub struct RunningNode {
     supervisor: Supervisor,
     admin_socket: Option<SocketFileGuard>,
     rejoin: RejoinMonitor,
+    /// The name that `cluster init` has given to the datacenter, if this process has started with another one.
+    new_name: Option<String>,
 }
 
 /// The HTTP server, which runs until `stop`.
@@ -133,7 +135,7 @@ impl HttpServer {
 pub enum ExitReason {
     /// The operator or the service manager requested it.
     Requested,
-    /// The next process joins a cluster.
+    /// The next process joins a cluster, or uses the name of the one that was just formed.
     RestartToJoin,
     /// The node or host left its cluster at the request of one of its clients.
     LeftCluster,
@@ -338,6 +340,10 @@ impl Node {
 impl RunningNode {
     /// Waits until there is a reason to stop, and logs it.
     pub async fn wait_for_exit_reason(&self, stop: &CancellationToken) -> ExitReason {
+        if let Some(name) = &self.new_name {
+            tracing::info!("this node has formed the datacenter {name}, and starts again with this name");
+            return ExitReason::RestartToJoin;
+        }
         let rejoins = |reason: String| {
             tracing::warn!(%reason, "this node restarts to join a cluster");
             ExitReason::RestartToJoin

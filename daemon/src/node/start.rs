@@ -276,11 +276,11 @@ impl Node {
                 None,
             )
         };
-        let Some(name) =
-            datacenter::load_unless_configured(&self.config)?.filter(|name| *name != self.config.http.datacenter)
-        else {
+        // A founder first forms its cluster, because only this process knows the client that has requested it.
+        if identity.is_founder {
             return Ok((identity, requested));
-        };
+        }
+        let Some(name) = datacenter::load_if_changed(&self.config)? else { return Ok((identity, requested)) };
         // The next start must not look like a start that has failed.
         self.supervisor.force_ready_for_operator();
         enter::reply_to_init_or_join(requested, &identity);
@@ -406,7 +406,7 @@ impl StartingMember {
         self,
         open: ListeningNode,
         files: ReloadableFiles,
-        work: TaskContext,
+        TaskContext { tasks, stop_peers, http_runtime: runtime }: TaskContext,
         (join_request, caught_up): (Option<InitOrJoinRequest>, ReadyCondition),
         stop: &CancellationToken,
     ) -> Result<RunningNode, NodeError> {
@@ -423,7 +423,6 @@ impl StartingMember {
             admin_socket,
             ..
         } = open;
-        let TaskContext { tasks, stop_peers, http_runtime: runtime } = work;
         let rejoin = RejoinMonitor {
             consensus: consensus.clone(),
             ca: ca.clone(),
@@ -470,6 +469,7 @@ impl StartingMember {
             bootstrap: open.peer_handler.forming.bootstrap.clone(),
         };
         Box::pin(opening.open_when_ready(&tasks, &stop_peers)).await;
-        Ok(RunningNode { consensus, peer_pool, tasks, http, stop_peers, supervisor, admin_socket, rejoin })
+        let new_name = datacenter::load_if_changed(&config)?;
+        Ok(RunningNode { consensus, peer_pool, tasks, http, stop_peers, supervisor, admin_socket, rejoin, new_name })
     }
 }

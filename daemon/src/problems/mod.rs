@@ -2,15 +2,18 @@
 //!
 //! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, `disks` a lack
 //! of space or speed, `settings` hosts with a wrong configuration, `jobs` failed jobs, `links` lost datacenters,
-//! `reboots` hosts that reboot or wait to, and `split_brain` a second cluster after a recovery.
+//! `former_names` what a rename of the datacenter has left behind, `reboots` hosts that reboot or wait to,
+//! and `split_brain` a second cluster after a recovery.
 //!
 //! `summary` says which one explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All
-//! are pure functions, except that `two_voters` and `shared_settings` keep records. Their limits are those of the alerts in `grafana/alerts`.
+//! are pure functions, except that `two_voters`, `former_names` and `shared_settings` keep records.
+//! Their limits are those of the alerts in `grafana/alerts`.
 
 mod backups;
 mod catalog;
 mod cluster;
 mod disks;
+mod former_names;
 mod jobs;
 mod limits;
 mod links;
@@ -40,6 +43,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use summary::{ALL_SERVICES_SCOPE, MissingInformation, Summary};
 
 pub(crate) use cluster::CertificateExpiries;
+pub(crate) use former_names::record_datacenter_name;
 pub(crate) use shared_settings::{SharedSetting, record_shared_settings};
 pub(crate) use two_voters::record_two_voters;
 
@@ -131,7 +135,7 @@ pub(crate) fn visible_in_metrics(problem: &Problem, guard: &AclGuard) -> Option<
     Some(visible)
 }
 
-/// `guard` only hides the names of keys and queries, for which the permission of operators is not enough.
+/// `guard` only hides the names of keys, queries and objects of access control, for which the permission of operators is not enough.
 fn all_problems(
     view: &View,
     guard: &AclGuard,
@@ -164,6 +168,7 @@ fn all_problems(
     found.extend(two_voters::find_problem(view, status)?);
     found.extend(split_brain::find_problem(view)?);
     found.extend(settings::datacenter_mismatches(&facts.member_datacenters));
+    found.extend(former_names::find_problems(view, guard)?);
     found.extend(shared_settings::find_problems(view, &status.members)?);
     found.extend(facts.links.iter().filter_map(links::problem));
     found.extend(links::failover_problems(view, guard, &facts.datacenter)?);

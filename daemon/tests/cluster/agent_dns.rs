@@ -1,8 +1,9 @@
 //! DNS on agents, which answer repeated queries themselves.
 
 use crate::support::agents::{NAME, addresses, agents, join, register, servers, token_of, wait_addresses};
+use crate::support::datacenters::{Datacenter, hosts};
 use crate::support::wait::ensure;
-use crate::support::{Node, wait_until};
+use crate::support::{Node, Options, wait_until};
 use serde_json::json;
 
 /// Returns how many DNS queries agents have forwarded to this one.
@@ -63,4 +64,22 @@ fn the_dns_settings_of_an_agent_apply_to_its_clients() {
     assert_eq!(addresses(agent, "web.service.corp."), Ok(vec!["10.7.7.7".to_owned()]));
     wait_cached(agent, server);
     assert_eq!(addresses(agent, NAME), Ok(vec!["10.7.7.7".to_owned()]));
+}
+
+#[test]
+fn the_first_address_follows_the_weights_on_servers_and_agents() {
+    let cluster = hosts(Options { nodes: 2, ..Options::default() });
+    let [server, agent] = [&cluster.nodes[0], &cluster.nodes[1]];
+    Datacenter::form("dc1", &cluster.nodes[..1], Some(agent));
+    for (address, weight) in [("10.7.7.1", 1), ("10.7.7.9", 9)] {
+        let weights = json!({ "Passing": weight, "Warning": 1 });
+        register(agent, &json!({ "ID": address, "Name": "web", "Address": address, "Weights": weights }));
+    }
+    wait_until("both are found", || ensure(addresses(agent, NAME)?.len() == 2, "one is missing"));
+    wait_cached(agent, server);
+    for host in [server, agent] {
+        let light = (0..1_000).filter(|_| addresses(host, NAME).unwrap()[0] == "10.7.7.1").count();
+        // Six standard deviations.
+        assert!((43..=157).contains(&light), "{light} of 1,000 at {}", host.name);
+    }
 }

@@ -3,8 +3,8 @@
 use crate::support::agents::{join, token_of, wait_ready};
 use crate::support::cluster::Formation;
 use crate::support::wait::ensure;
-use crate::support::{Cluster, Node, Options, konsulctl, wait_until};
-use serde_json::Value;
+use crate::support::{Cluster, Node, Options, datacenters, konsulctl, send_as, wait_until};
+use serde_json::{Value, json};
 
 fn configure(node: &Node, name: &str) {
     node.replace_in_config("[http]\n", &format!("[http]\ndatacenter = \"{name}\"\n"));
@@ -97,4 +97,46 @@ fn an_agent_adopts_the_datacenter_name_of_its_servers_or_warns_of_a_mismatch() {
     let output = konsulctl::run(agent, &format!("doctor --config {}", agent.config.display()));
     let report = String::from_utf8_lossy(&output.stdout);
     assert!(report.contains("remove http.datacenter from the configuration"), "{report}");
+}
+
+#[test]
+fn init_names_the_datacenter_and_a_rename_reports_what_has_the_former_name() {
+    let cluster = datacenters::hosts(Options { nodes: 1, ..Options::default() });
+    let server = &cluster.nodes[0];
+    server.start();
+    server.wait_joinable();
+    let refused = konsulctl::run_failing(server, "cluster init --datacenter eu.west");
+    assert!(refused.contains("cannot be the name of a datacenter"), "{refused}");
+    konsulctl::run_ok(server, "cluster init --datacenter eu1");
+    assert_eq!(read(server, "/v1/catalog/datacenters"), Ok(json!(["eu1"])));
+    let reply = send_as(server, "", "GET /v1/snapshot", "");
+    assert_eq!(reply.status, 403, "administration needs the admin socket, as after any other init");
+
+    let root = konsulctl::run_ok(server, "acl enable");
+    let send = |line: &str, body: Value| datacenters::ok(&send_as(server, &root, line, &body.to_string()));
+    let policy = send("PUT /v1/acl/policy", json!({ "Name": "old", "Datacenters": ["eu1"] }));
+    send("PUT /v1/acl/policy", json!({ "Name": "both", "Datacenters": ["eu1", "eu2"] }));
+    let token = send("PUT /v1/acl/token", json!({ "NodeIdentities": [{ "NodeName": "db1", "Datacenter": "eu1" }] }));
+    let query = send(
+        "POST /v1/query",
+        json!({ "Name": "q", "Service": { "Service": "web", "Failover": { "Datacenters": ["eu1"] } } }),
+    );
+    configure(server, "eu2");
+    restart(server);
+    let wait_status = |text: &str| {
+        wait_until(text, || {
+            let status = String::from_utf8(konsulctl::run(server, "status").stdout).unwrap();
+            ensure(status.contains(text), status)
+        });
+    };
+    let accessor = token["AccessorID"].as_str().unwrap();
+    wait_status(&format!("  policy old, token {accessor}, query q\n"));
+
+    // An object that is changed afterwards means the datacenter that has this name now.
+    let changed = json!({ "Name": "old", "Description": "for the other site", "Datacenters": ["eu1"] });
+    send(&format!("PUT /v1/acl/policy/{}", policy["ID"].as_str().unwrap()), changed);
+    konsulctl::run_ok(server, &format!("acl token delete {accessor}"));
+    let deletion = format!("DELETE /v1/query/{}", query["ID"].as_str().unwrap());
+    assert_eq!(send_as(server, &root, &deletion, "").status, 200);
+    wait_status("Everything works");
 }

@@ -31,6 +31,7 @@ fn clients_of_every_host_use_a_linked_datacenter_but_not_its_neighbours() {
         for mode in ["", "&stale", "&consistent", "&cached"] {
             assert_eq!(get(&format!("/v1/health/service/web?dc=dc2{mode}"))[0]["Node"]["Datacenter"], "dc2");
         }
+        assert_eq!(get("/v1/prometheus/targets?service=web&dc=dc2")[0]["labels"]["__meta_consul_dc"], "dc2");
         for name in ["web.service.dc2.consul.", "web.service.dc2.dc.consul.", "web.node.dc2.consul."] {
             assert_eq!(addresses(host, name).unwrap(), ["192.0.2.2"], "{name}");
         }

@@ -298,6 +298,7 @@ impl Node {
         let issuer = Issuer::new(consensus.clone(), Some(&ca), audit.clone(), clock, metrics.issuer.clone());
         let catalog = Arc::new(LocalCatalog::of_leader(consensus.clone()));
         let duties = LeaderDeps {
+            datacenter: "dc1".to_owned(),
             consensus: consensus.clone(),
             metrics: metrics.clone(),
             audit,

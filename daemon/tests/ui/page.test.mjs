@@ -2,6 +2,7 @@
 import { after, before, test } from 'node:test';
 import { backups } from './backups.mjs';
 import { conflict } from './conflict.mjs';
+import { datacenters } from './datacenters.mjs';
 import { deletion } from './deletion.mjs';
 import { edit } from './edit.mjs';
 import { failing_check } from './failing_check.mjs';
@@ -46,6 +47,7 @@ const journeys = {
   'the page works behind a proxy with a path, and over HTTPS': proxy,
   'a token signs in all tabs, and buttons that would not work are missing': sign_in,
   'tokens and policies are listed, and no secret reaches the browser': tokens,
+  'the menu shows what link and token allow of another datacenter, and its last data during a cut': datacenters,
   'without a majority the page shows old data with its time, accepts a token, and continues by itself': outage,
 };
 for (const [name, journey] of Object.entries(journeys)) {

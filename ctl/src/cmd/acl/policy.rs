@@ -2,7 +2,7 @@
 
 use super::object::ObjectNameArg;
 use crate::{
-    acl::POLICY_KIND,
+    acl::{POLICY_KIND, warn_about_patterns},
     client::{ApiRequest, Client},
     context::Context,
     exit::Exit,
@@ -31,7 +31,8 @@ pub(crate) enum PolicyCommand {
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Rules are HCL or JSON, as in Consul: KIND \"NAME\" { policy = \"read\" }, or KIND_prefix for all \
-                  names with this prefix. Kinds: key, service, node, session, event, query, agent; without a name: \
+                  names with this prefix. Names are no patterns: * is an ordinary \
+                  character. Kinds: key, service, node, session, event, query, agent; without a name: \
                   operator = \"read\", acl, keyring.\n\n\
                   Examples:\n  echo 'key_prefix \"app/\" { policy = \"write\" }' | konsulctl acl policy write app -\n  \
                   konsulctl acl policy write web web.hcl --description \"for the web servers\""
@@ -73,6 +74,7 @@ async fn write(args: &WritePolicyArgs, context: &Context) -> anyhow::Result<Exit
             "the file is empty, so the policy {name} was not changed; to remove all its rules, write a file with only a comment"
         );
     }
+    warn_about_patterns(&format!("policy {name}"), &rules, context);
     let description = description.as_deref().unwrap_or_else(|| str_field(&before, "Description"));
     // Without its datacenters, a policy for another datacenter would begin to apply here.
     let datacenters = before["Datacenters"].as_array().cloned().unwrap_or_default();

@@ -15,11 +15,14 @@ use konsul_api::{
     catalog::{Instance, ServiceOverview},
 };
 
+const SINCE: &str = "SINCE";
+
 /// `konsulctl services`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The status of an instance is the worst status of its checks and those of its host. Exit code 1 if \
-                  there is no such instance.\n\n\
+    after_help = "The status of an instance is the worst status of its checks and those of its host. SINCE is the \
+                  time at which the first check got that status; the column appears only if a check does not pass. Exit \
+                  code 1 if there is no such instance.\n\n\
                   Examples:\n  konsulctl services\n  konsulctl services web\n  \
                   konsulctl services web --passing --json\n  \
                   konsulctl services --watch"
@@ -50,7 +53,7 @@ pub(crate) async fn run(args: &ServicesArgs, context: &Context) -> anyhow::Resul
         let all = vec![Path::new("/v1/cluster/services")];
         return args.watch_flag.show_once_or_watch(all, context, |bodies| show_all(bodies, context)).await;
     };
-    let path = instances_path(name, args.passing, args.tag.as_deref());
+    let path = instances_path(name, args.passing, args.tag.as_deref()).with_flag("with-state", true);
     args.watch_flag.show_once_or_watch(vec![path], context, |bodies| show_one(args, name, bodies, context)).await
 }
 
@@ -68,10 +71,18 @@ fn show_all(bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> 
             standby if standby == service.critical && service.passing > 0 => Cell::new(format!("{standby} (standby)")),
             standby => output::problem_cell(format!("{} ({standby} standby)", service.critical)),
         };
-        output::row(&[&service.name, &service.passing, &warning, &critical, &service.tags.join(", ")])
+        output::row(&[
+            &service.name,
+            &service.passing,
+            &warning,
+            &critical,
+            &service.tags.join(", "),
+            &since(service.failing_since),
+        ])
     };
-    let header = ["SERVICE", "PASSING", "WARNING", "CRITICAL", "TAGS"];
-    let table = || output::table_with_optional_columns(&header, &["TAGS"], services.iter().map(row));
+    let header = vec!["SERVICE", "PASSING", "WARNING", "CRITICAL", "TAGS", SINCE];
+    let has_times = services.iter().any(|service| service.failing_since.is_some());
+    let table = || table(header, has_times, services.iter().map(row).collect());
     context.output.print_list(&services, "no services", table)
 }
 
@@ -84,8 +95,9 @@ fn show_one(args: &ServicesArgs, name: &str, bodies: &[OptionalBody], context: &
             (_, Some(tag)) => bail!("no such instance of {name} with the tag {tag}"),
         }
     }
-    let header = ["NODE", "ID", "ADDRESS", "STATUS", "TAGS", "PROBLEM"];
-    let table = || output::table_with_optional_columns(&header, &["TAGS", "ID"], found.iter().map(instance_row));
+    let header = vec!["NODE", "ID", "ADDRESS", "STATUS", "TAGS", SINCE, "PROBLEM"];
+    let has_times = found.iter().any(|instance| instance.failing_since.is_some());
+    let table = || table(header, has_times, found.iter().map(instance_row).collect());
     context.output.print_list(&found, &format!("no such instance of {name}"), table)
 }
 
@@ -104,5 +116,28 @@ fn instance_row(instance: &Instance) -> Vec<Cell> {
         output if output.is_empty() => check.name.clone(),
         output => format!("{}: {output}", check.name),
     });
-    output::row(&[&node.node, &service.id, &address, &status, &service.tags.join(", "), &problem])
+    output::row(&[
+        &node.node,
+        &service.id,
+        &address,
+        &status,
+        &service.tags.join(", "),
+        &since(instance.failing_since),
+        &problem,
+    ])
+}
+
+fn since(failing_since_ms: Option<u64>) -> String {
+    failing_since_ms.map(output::to_second).unwrap_or_default()
+}
+
+/// Renders a table, without the column [`SINCE`] if it would be empty.
+fn table(mut header: Vec<&str>, has_times: bool, mut rows: Vec<Vec<Cell>>) -> String {
+    if !has_times && let Some(at) = header.iter().position(|name| *name == SINCE) {
+        header.remove(at);
+        for row in &mut rows {
+            row.remove(at);
+        }
+    }
+    output::table_with_optional_columns(&header, &["TAGS", "ID"], rows)
 }

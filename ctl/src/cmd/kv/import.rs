@@ -5,7 +5,7 @@ use crate::{
     exit::{Exit, usage_error},
     file::display_name,
     host::interrupt,
-    import::kv::{EntryReader, Options, progress_file::ProgressFile, send_all},
+    import::kv::{EntryReader, Options, progress_file::ProgressFile, renaming::Renaming, send_all},
     keys::writes::split_into_batches,
     output::count_with_noun,
 };
@@ -22,7 +22,8 @@ use std::{
 #[command(after_help = "Reads the lines of `konsulctl kv export` or the array of `consul kv export`. If it is \
                   interrupted, FILE.import-state contains its progress, and --resume continues from there.\n\n\
                   Examples:\n  konsulctl kv import all.ndjson\n  konsulctl kv import all.ndjson --resume\n  \
-                  consul kv export app/ | konsulctl kv import --prefix copy/")]
+                  consul kv export app/ | konsulctl kv import --prefix copy/\n  \
+                  konsulctl kv export app/ | konsulctl kv import --strip-prefix app/ --prefix shop/")]
 pub(crate) struct ImportArgs {
     /// The file; - is stdin. An @ before its name, which Consul needs, is ignored
     #[arg(default_value = "-", value_parser = strip_at_sign)]
@@ -30,6 +31,9 @@ pub(crate) struct ImportArgs {
     /// Prefix to add to every key
     #[arg(long, default_value = "", hide_default_value = true, value_name = "P")]
     prefix: String,
+    /// Prefix to remove from every key first; the import stops at a key without it
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "P")]
+    strip_prefix: String,
     /// Maximum number of entries in a batch
     #[arg(long, default_value_t = 512, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
     batch: u32,
@@ -63,13 +67,14 @@ pub(super) async fn run(import: &ImportArgs, context: &Context) -> anyhow::Resul
     if length.is_none() && import.resume {
         return Err(usage_error(format!("{} cannot be resumed: use a file", display_name(&import.file))));
     }
+    let renaming = Renaming { stripped: import.strip_prefix.clone(), added: import.prefix.clone() };
     // A stream can be read only once, so its import cannot be resumed.
     let mut state = length
-        .map(|size| ProgressFile::open(&import.file, size, &import.prefix, context.client.datacenter(), import.resume))
+        .map(|size| ProgressFile::open(&import.file, size, &renaming, context.client.datacenter(), import.resume))
         .transpose()?;
     let skipped = state.as_ref().map_or(0, ProgressFile::confirmed_entries);
     let bar = context.output.progress_bar(length);
-    let entries = EntryReader::new(bar.wrap_read(source), skipped, import.prefix.clone());
+    let entries = EntryReader::new(bar.wrap_read(source), skipped, renaming);
     let batches = split_into_batches(entries, usize::try_from(import.batch).unwrap_or(usize::MAX));
     let options = Options { concurrent_batches: import.in_flight, retry_timeout: import.retry };
     let sending = send_all(batches, skipped, &mut state, options, context);

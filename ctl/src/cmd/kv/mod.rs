@@ -218,6 +218,9 @@ async fn run_get(get: &GetArgs, context: &Context) -> anyhow::Result<Exit> {
 }
 
 fn not_found_message(key: &Key) -> String {
+    if key.as_ref().ends_with(b"/") && key.normalized_if_different().is_none() {
+        return format!("no such key: {key}; use --recurse for all keys under this prefix");
+    }
     format!("no such key: {key}{}", key.not_found_hint())
 }
 

@@ -4,6 +4,7 @@
 //! the same time: the later line wins, as in the file.
 
 pub(crate) mod progress_file;
+pub(crate) mod renaming;
 
 use crate::{
     context::Context,
@@ -16,6 +17,7 @@ use anyhow::{Context as _, ensure};
 use futures_util::{FutureExt as _, StreamExt as _, future::LocalBoxFuture, stream::FuturesOrdered};
 use konsul_api::{number::to_u64, text::Decoder};
 use progress_file::ProgressFile;
+use renaming::Renaming;
 use std::{
     collections::{HashSet, VecDeque},
     io::Read,
@@ -80,7 +82,7 @@ pub(crate) struct EntryReader<R> {
     chunk: Vec<u8>,
     /// Number of entries to skip at the beginning.
     entries_to_skip: u64,
-    prefix: String,
+    renaming: Renaming,
 }
 
 impl<R: Read> Iterator for EntryReader<R> {
@@ -92,9 +94,9 @@ impl<R: Read> Iterator for EntryReader<R> {
 }
 
 impl<R: Read> EntryReader<R> {
-    pub(crate) fn new(source: R, entries_to_skip: u64, prefix: String) -> Self {
+    pub(crate) fn new(source: R, entries_to_skip: u64, renaming: Renaming) -> Self {
         let (decoder, chunk) = (Some(Decoder::default()), vec![0; READ_CHUNK_BYTES]);
-        Self { source, decoder, object_reader: JsonObjectReader::default(), chunk, entries_to_skip, prefix }
+        Self { source, decoder, object_reader: JsonObjectReader::default(), chunk, entries_to_skip, renaming }
     }
 
     fn next_entry(&mut self) -> anyhow::Result<Option<KeyWrite>> {
@@ -104,7 +106,7 @@ impl<R: Read> EntryReader<R> {
                 if number <= self.entries_to_skip {
                     continue;
                 }
-                return write_from_entry(&entry, &self.prefix)
+                return write_from_entry(&entry, &self.renaming)
                     .with_context(|| format!("read entry {number}"))
                     .map(Some);
             }
@@ -128,9 +130,9 @@ impl<R: Read> EntryReader<R> {
     }
 }
 
-fn write_from_entry(entry: &ExportedEntry<'_>, prefix: &str) -> anyhow::Result<KeyWrite> {
+fn write_from_entry(entry: &ExportedEntry<'_>, renaming: &Renaming) -> anyhow::Result<KeyWrite> {
     let value = entry.decode_value().context("the value is not base64")?;
-    let key = [prefix.as_bytes(), &entry.name()?].concat();
+    let key = renaming.apply(&entry.name()?)?;
     Ok(KeyWrite { key, value_and_flags: Some((value, entry.flags)), index: None })
 }
 

@@ -1,5 +1,6 @@
 //! The progress of an import, in a file beside the imported one, so that an interrupted import can continue.
 
+use super::renaming::Renaming;
 use crate::file::{self, AtomicFile};
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,8 @@ struct Progress {
     /// Size of the imported file. If it has changed, the import would continue at the wrong entry.
     size: u64,
     prefix: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    strip_prefix: String,
     /// The value of `--datacenter`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     datacenter: Option<String>,
@@ -39,7 +42,7 @@ impl ProgressFile {
     pub(crate) fn open(
         file: &str,
         size: u64,
-        prefix: &str,
+        renaming: &Renaming,
         datacenter: Option<&str>,
         resume: bool,
     ) -> anyhow::Result<Self> {
@@ -48,7 +51,8 @@ impl ProgressFile {
             version: 1,
             confirmed: 0,
             size,
-            prefix: prefix.to_owned(),
+            prefix: renaming.added.clone(),
+            strip_prefix: renaming.stripped.clone(),
             datacenter: datacenter.map(str::to_owned),
         };
         let old = if resume { read(&path)? } else { None };
@@ -57,8 +61,11 @@ impl ProgressFile {
             Some(old) if old.size != size => {
                 bail!("{file} has changed since the import stopped; start again without --resume")
             }
-            Some(old) if old.prefix != prefix => {
+            Some(old) if old.prefix != fresh.prefix => {
                 bail!("the interrupted import used --prefix '{}'; resume it with the same prefix", old.prefix)
+            }
+            Some(old) if old.strip_prefix != fresh.strip_prefix => {
+                bail!("the interrupted import used --strip-prefix '{}'; resume it with the same one", old.strip_prefix)
             }
             Some(old) if old.datacenter != fresh.datacenter => {
                 bail!("the interrupted import was for another datacenter; resume it with the same --datacenter")

@@ -1,5 +1,6 @@
 //! Forms a cluster of one at the request of an operator: `konsulctl cluster init`.
 
+use crate::cluster::datacenter::ReportedDatacenter;
 use crate::cluster::discovery::{ContactPoint, Discovery};
 use crate::cluster::init_or_join_requests::InitOrJoinError;
 use crate::cluster::new_node::{NewMembership, NewNodeConfig};
@@ -12,14 +13,28 @@ use std::time::Duration;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Forms the cluster, unless discovery finds an existing one.
-pub async fn form(me: &NewNodeConfig, discovery: &Discovery, now_ms: u64) -> Result<NewMembership, InitOrJoinError> {
+pub async fn form(
+    me: &NewNodeConfig,
+    discovery: &Discovery,
+    datacenter: Option<String>,
+    now_ms: u64,
+) -> Result<NewMembership, InitOrJoinError> {
+    if let (Some(configured), Some(wanted)) = (&me.datacenter.0, &datacenter)
+        && configured != wanted
+    {
+        let why = format!(
+            "this host has http.datacenter = {configured:?}; to call the datacenter {wanted}, remove this key and restart konsuld"
+        );
+        return Err(InitOrJoinError::Refused { why });
+    }
     let found = discovery.find_contact_points().await;
     if let Some(why) = describe_existing_member(&found, me.files().is_some()).await {
         return Err(InitOrJoinError::Refused { why });
     }
     let rpc_address = me.advertised_address(None).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })?;
     let formed = me.form_cluster(uuid::Uuid::new_v4().into_bytes(), rpc_address, now_ms);
-    formed.map_err(|error| InitOrJoinError::Failed { why: chain(&error) })
+    let formed = formed.map_err(|error| InitOrJoinError::Failed { why: chain(&error) })?;
+    Ok(NewMembership { datacenter: ReportedDatacenter(datacenter), ..formed })
 }
 
 /// Describes a member that answers at one of these contact points, and what to do. A node without a cluster has no certificate that names

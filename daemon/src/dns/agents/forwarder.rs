@@ -325,7 +325,7 @@ impl Forwarder {
 
     /// Receives the answers to these questions until the server ends.
     async fn receive_answers(&self, questions: &[Query], request: Vec<u8>) -> Result<(), SubscribeError> {
-        let path = format!("/v1/internal/agent/answers?{}", self.settings_parameters);
+        let path = format!("/v1/internal/agent/answers?weights&{}", self.settings_parameters);
         let request = upstream::build_request(Method::POST, &path, request)?;
         let upstream = self.upstream.for_blocking_queries();
         let response = self

@@ -62,6 +62,8 @@ pub struct RequestingAgent {
     pub supports_addresses_max: bool,
     /// That key, if its configuration sets it.
     pub addresses_max: Option<usize>,
+    /// Whether its version can read the weights of addresses.
+    pub supports_weights: bool,
 }
 
 /// The response to a forwarded query.
@@ -358,7 +360,7 @@ impl Subscription<'_> {
                 *due = Instant::now() + CONFIRM_INTERVAL;
                 let mut frames = Vec::new();
                 if let Some(source) = self.source(published) {
-                    put_answer(&mut frames, followed.len(), None, Some(source));
+                    put_answer(&mut frames, followed.len(), None, Some(source), &[]);
                 }
                 self.send(frames).await;
             }
@@ -418,7 +420,7 @@ impl Subscription<'_> {
             };
             let read_at_index = answer.read_at_index;
             let (reply, hash) = match &answer.content {
-                AnswerContent::Encoded { reply, hash }
+                AnswerContent::Encoded { reply, hash, .. }
                     if *round.subscription_bytes + reply.len() <= SUBSCRIPTION_BYTES_MAX =>
                 {
                     *round.subscription_bytes += reply.len();
@@ -435,7 +437,13 @@ impl Subscription<'_> {
                 }
             };
             if sent != Some(hash) {
-                put_answer(&mut frames, number, reply, self.source(answer.valid_since_index));
+                let weights = match &answer.content {
+                    AnswerContent::Encoded { weights, .. } if reply.is_some() && self.host.supports_weights => {
+                        &weights[..]
+                    }
+                    AnswerContent::Encoded { .. } | AnswerContent::NotWatchable | AnswerContent::TooLong => &[],
+                };
+                put_answer(&mut frames, number, reply, self.source(answer.valid_since_index), weights);
             }
             if frames.len() >= TIME_SLICE_BYTES || begun.elapsed() >= TIME_SLICE_DURATION {
                 break;

@@ -14,6 +14,7 @@ use hickory_proto::op::Query;
 use konsul_state::{Check, CheckStatus, Index, Row, StateError, View};
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::rc::Rc;
 
 /// Size of all answers and digests. When it is reached, they are removed: subscribed questions soon bring theirs back.
 const CACHE_BYTES_MAX: usize = 32 << 20;
@@ -56,6 +57,8 @@ pub(in crate::dns) struct Answer {
 pub(in crate::dns) enum AnswerContent {
     Encoded {
         reply: Bytes,
+        /// Apart from the reply, because older hosts cannot read them.
+        weights: Rc<[u16]>,
         hash: u64,
     },
     /// The answer depends on more than the topics of its question.
@@ -185,7 +188,9 @@ impl ServiceDigests {
 impl AnswerContent {
     fn memory_bytes(&self) -> usize {
         match self {
-            AnswerContent::Encoded { reply, .. } => ENTRY_OVERHEAD_BYTES + reply.len(),
+            AnswerContent::Encoded { reply, weights, .. } => {
+                ENTRY_OVERHEAD_BYTES + reply.len() + size_of_val(&**weights)
+            }
             AnswerContent::NotWatchable | AnswerContent::TooLong => ENTRY_OVERHEAD_BYTES,
         }
     }
@@ -197,8 +202,9 @@ fn compute_content(resolver: &Resolver, question: &Query, view: &View) -> Result
     Ok(if reply.memory_bytes() > ANSWER_BYTES_MAX {
         AnswerContent::TooLong
     } else if reply.is_cacheable {
+        let weights = Rc::from(&reply.weights[..]);
         let reply = Bytes::from(encode_reply(&reply));
-        AnswerContent::Encoded { hash: hash(&reply), reply }
+        AnswerContent::Encoded { hash: hash(&(&reply, &weights)), reply, weights }
     } else {
         AnswerContent::NotWatchable
     })

@@ -8,6 +8,8 @@
 //!
 //! Hosts since 0.6.0 send `dns.addresses_max` as a parameter of its own, because earlier servers would refuse longer overrides. Only they get
 //! the second format of the first frame.
+//!
+//! Hosts since 1.1.0 send the parameter `weights`. Only they get the weights of an answer's entries, after its source.
 
 use crate::dns::config::{DnsConfig, DnsOverrides};
 use crate::dns::message::{self, TransportLimits};
@@ -128,18 +130,22 @@ pub(in crate::dns) fn read_udp_limits(frame: &[u8], own_addresses_max: usize) ->
     Ok(TransportLimits::Udp { answers_max, bytes_max, marks_truncated, addresses_max })
 }
 
-/// Appends another frame. `reply`: from [`encode_reply`].
+/// Appends another frame. `reply`: from [`encode_reply`]. `weights`: those of its entries, which need a source.
 pub(in crate::dns) fn put_answer(
     out: &mut Vec<u8>,
     number: usize,
     reply: Option<&[u8]>,
     source: Option<ServerFreshness>,
+    weights: &[u16],
 ) {
     let mut frame = Writer::new();
     frame.usize(number);
     frame.bool(reply.is_some());
     frame.raw(reply.unwrap_or_default());
-    source.iter().for_each(|source| source.put(&mut frame));
+    if let Some(source) = source {
+        source.put(&mut frame);
+        weights.iter().for_each(|weight| frame.u16(*weight));
+    }
     put_frame(out, frame.into_vec());
 }
 
@@ -147,8 +153,13 @@ pub(in crate::dns) fn put_answer(
 pub(in crate::dns) fn read_answer(frame: &[u8]) -> Result<AnswerFrame, DecodeError> {
     let mut from = Reader::new(frame);
     let question_number = from.usize("number")?;
-    let reply = if from.bool("answer")? { Some(read_reply(&mut from)?) } else { None };
+    let mut reply = if from.bool("answer")? { Some(read_reply(&mut from)?) } else { None };
     let source = if from.rest().is_empty() { None } else { Some(Decode::get(&mut from, "source")?) };
+    if let Some(reply) = &mut reply
+        && !from.rest().is_empty()
+    {
+        reply.weights = reply.entries.iter().map(|_| from.u16("weight")).collect::<Result<_, _>>()?;
+    }
     from.expect_end("answer")?;
     Ok(AnswerFrame { question_number, reply, source })
 }
@@ -172,6 +183,7 @@ fn read_reply(from: &mut Reader<'_>) -> Result<Reply, DecodeError> {
         offers_recursion: from.bool("recursion")?,
         is_ordered: from.bool("order")?,
         entries: Decode::get(from, "entries")?,
+        weights: Vec::new(),
         authority: Decode::get(from, "authority")?,
         optional_records: Decode::get(from, "notes")?,
         is_cacheable: true,
@@ -251,7 +263,7 @@ mod tests {
             ServerFreshness { state_index: Index::new(9), has_leader: true, since_leader_ms: 3, max_stale_ms: Some(5) };
         let frames = [None, Some(source)].map(|source| {
             let mut out = Vec::new();
-            put_answer(&mut out, 7, Some(&encode_reply(&sample_reply())), source);
+            put_answer(&mut out, 7, Some(&encode_reply(&sample_reply())), source, &[]);
             let frame = out.split_off(LENGTH_PREFIX_BYTES);
             assert_eq!(
                 read_answer(&frame).unwrap(),

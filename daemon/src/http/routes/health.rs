@@ -36,7 +36,8 @@ const NODE: Param = Param::new("node", "Name of the host.");
 const STATE: Param = Param::new("state", "any, passing, warning or critical.");
 const WITH_STATE: Param = Param::new(
     "with-state",
-    "Add `State` to each instance: active, standby, failed, maintenance or stopped. Consul does not have this.",
+    "Add `State` to each instance: active, standby, failed, maintenance or stopped. If a check fails or warns, also \
+     `FailingSince`, in milliseconds since 1970. Consul does not have this.",
 );
 pub(crate) const PASSING: Param =
     Param::new("passing", "Only instances whose checks all pass, including those of their hosts.");

@@ -1,7 +1,7 @@
 //! `/v1/cluster/services` and `/v1/cluster/nodes`: the health of everything in the catalog, summarized for operators.
 
 use crate::acl::AclGuard;
-use crate::checks::{checks_with_host, instance_state};
+use crate::checks::{checks_with_host, failing_checks, failing_since_ms, instance_state};
 use crate::http::context::ApiRequest;
 use crate::http::read::Query;
 use crate::http::route::{
@@ -79,15 +79,19 @@ impl Lookup for OverviewLookup {
 fn service_overview(view: &View, service: ServiceSummary<'_>) -> Result<ServiceOverview, StateError> {
     let [passing, warning, critical] = service.instances_by_status;
     let mut standby = 0;
-    if critical > 0 {
+    let mut checks_by_instance = Vec::new();
+    if warning + critical > 0 {
         for instance in view.instances(service.name)? {
             let checks = checks_with_host(view, instance.node.value.name, instance.service.value.id)?;
             standby += u64::from(instance_state(checks.iter().map(|row| &row.value)) == InstanceState::Standby);
+            checks_by_instance.push(checks);
         }
     }
+    let failing: Vec<_> = checks_by_instance.iter().flat_map(|checks| failing_checks(checks)).collect();
+    let failing_since = failing_since_ms(view, &failing)?;
     let tags = service.tags.into_iter().map(str::to_owned).collect();
     let (name, unchecked) = (service.name.to_owned(), !service.is_checked);
-    Ok(ServiceOverview { name, passing, warning, critical, standby, unchecked, tags })
+    Ok(ServiceOverview { name, passing, warning, critical, standby, unchecked, failing_since, tags })
 }
 
 /// Describes a host. The leader gives only members and agents the check `serfHealth`.

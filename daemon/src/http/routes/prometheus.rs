@@ -6,7 +6,9 @@ use crate::http::context::ApiRequest;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json::write_string;
 use crate::http::read::Query;
-use crate::http::route::{DC, Handler, PRETTY, Param, ReadParamSupport, RequiredPermission, Route, RouteBuilder};
+use crate::http::route::{
+    Handler, LINKED_DC, PRETTY, Param, ReadParamSupport, RequiredPermission, Route, RouteBuilder,
+};
 use crate::http::routes::catalog::checks::{aggregated_status, for_each_with_checks};
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::query::{newest_index, service_index, service_topics};
@@ -24,7 +26,8 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::get(
 )
 .permission(RequiredPermission::CatalogRead)
 .read_params(ReadParamSupport::Blocking)
-.params(&[SERVICE, TAG, NODE_META, PASSING, DC, PRETTY])
+.params(&[SERVICE, TAG, NODE_META, PASSING, LINKED_DC, PRETTY])
+.crosses_links()
 .handler(Handler::StateQuery(targets_query))];
 
 const SERVICE: Param = Param::new("service", "Only this service; may be repeated. Default: all.");

@@ -77,6 +77,21 @@ fn a_renamed_cluster_keeps_its_policy_and_reports_a_name_that_a_link_has() {
 }
 
 #[test]
+fn a_link_to_a_name_that_cannot_resolve_is_refused_and_a_link_with_any_name_can_be_removed() {
+    let cluster = hosts(Options { nodes: 2, ..Options::default() });
+    let dc1 = Datacenter::form("dc1", &cluster.nodes[..1], None);
+    let dots = Datacenter::form("..", &cluster.nodes[1..], None);
+    dots.server().wait_log(&["other clusters cannot link to it"]);
+    let refused = konsulctl::run_failing(dc1.server(), &format!("cluster link {}", dots.link_token()));
+    assert!(refused.contains("cannot be the name of a linked datacenter"), "{refused}");
+    assert_eq!(dots.links(), []);
+
+    dots.link_to(&dc1);
+    dc1.run("cluster unlink ..");
+    assert_eq!(dc1.links(), []);
+}
+
+#[test]
 fn an_alias_and_a_failover_keep_their_meaning_in_the_other_datacenter() {
     let cluster = hosts(Options { nodes: 2, ..Options::default() });
     let dc1 = Datacenter::form("dc1", &cluster.nodes[..1], None);

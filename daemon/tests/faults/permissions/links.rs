@@ -15,7 +15,7 @@ const OTHER_RULES: &str = r#"node_prefix "" { policy = "write" } service_prefix 
     operator = "write" acl = "write""#;
 
 /// The routes that cross a link and return data of the other datacenter. All others that name it are refused.
-const CATALOG_READS: [&str; 11] = [
+const CATALOG_READS: [&str; 12] = [
     "/v1/catalog/nodes",
     "/v1/catalog/services",
     "/v1/catalog/service/{service}",
@@ -27,6 +27,7 @@ const CATALOG_READS: [&str; 11] = [
     "/v1/health/state/{state}",
     "/v1/cluster/services",
     "/v1/cluster/nodes",
+    "/v1/prometheus/targets",
 ];
 const KEY_ROUTES: [&str; 3] = ["/v1/kv/{key}", "/v1/txn", "/v1/batch"];
 

@@ -55,7 +55,7 @@ pub(crate) const ROUTES: &[Route] = &[
         "/v1/internal/agent/answers",
         "Send the answers to DNS queries, and each one again when it changes",
     )
-    .params(&[DNS_SETTINGS, ADDRESSES_MAX])
+    .params(&[DNS_SETTINGS, ADDRESSES_MAX, WEIGHTS])
     .body(RequestBody::Bytes { description: "The queries, each preceded by its length as over TCP." })
     .handler(Handler::OnMember(|context, request, body| Box::pin(stream_dns_answers(context, request, body)))),
     route(Method::Post, "/v1/internal/agent/leave", "Remove the host from the cluster")
@@ -78,6 +78,7 @@ const ENDED_PROCESSES: Param =
 const STALE: Param = Param::new("stale", "Accept the permissions that this server knows, which needs no leader.");
 const SERVICE: Param = Param::new("service", "The id of the service.");
 const CHECK: Param = Param::new("check", "The id of the check.");
+const WEIGHTS: Param = Param::new("weights", "The host can read the weights of addresses.");
 pub(crate) const TRANSPORT: Param = Param::new("transport", "The protocol of the client: udp or tcp.");
 pub(crate) const DNS_SETTINGS: Param =
     Param::new("settings", "The keys of the section dns that the host sets, in a binary format.");
@@ -179,6 +180,7 @@ fn requesting_agent(request: &ApiRequest<'_>) -> Result<RequestingAgent, ApiErro
         overrides,
         supports_addresses_max: request.query.has(ADDRESSES_MAX.name),
         addresses_max: request.query.text(ADDRESSES_MAX.name).parse().ok(),
+        supports_weights: request.query.has(WEIGHTS.name),
     })
 }
 

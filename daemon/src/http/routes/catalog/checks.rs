@@ -92,17 +92,19 @@ pub(crate) fn write_with_checks(
     out.push(b'}');
 }
 
-/// Like [`write_with_checks`], with the further field `State`.
+/// Like [`write_with_checks`], with the further fields `State` and `FailingSince`.
 pub(super) fn write_with_state(
     out: &mut Vec<u8>,
     instance: &Instance<'_>,
     checks: &[Row<Check<'_>>],
     datacenter: &str,
+    failing_since_ms: Option<u64>,
 ) {
     write_with_checks(out, instance, checks, datacenter);
     let state = instance_state(checks.iter().map(|row| &row.value));
     out.pop();
-    out.extend_from_slice(format!(",\"State\":\"{}\"}}", state.api_name()).as_bytes());
+    let since = failing_since_ms.map(|ms| format!(",\"FailingSince\":{ms}")).unwrap_or_default();
+    out.extend_from_slice(format!(",\"State\":\"{}\"{since}}}", state.api_name()).as_bytes());
 }
 
 /// Returns the worst status of these checks. A host or service in maintenance has the status `maintenance`.

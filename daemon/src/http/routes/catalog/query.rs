@@ -5,6 +5,7 @@ use super::json::{self, UnsetTagsFormat};
 use super::lookup::{Lookup, LookupError, ResponseWriter};
 use super::selection::CatalogSelector;
 use crate::acl::AclGuard;
+use crate::checks::{failing_checks, failing_since_ms};
 use crate::http::filter::Filter;
 use crate::http::protocol::json::{write_comma_separated, write_string};
 use crate::watch::Topic;
@@ -248,6 +249,22 @@ impl CatalogLookup {
         Ok(())
     }
 
+    fn write_instance(
+        &self,
+        view: &View,
+        instance: &Instance<'_>,
+        checks: &[Row<Check<'_>>],
+        with_state: bool,
+        page: &mut ResponseWriter,
+    ) -> Result<(), LookupError> {
+        let filter = self.filter.as_ref();
+        if !with_state {
+            return page.write_element(None, filter, |out| write_with_checks(out, instance, checks, &self.datacenter));
+        }
+        let since_ms = failing_since_ms(view, &failing_checks(checks))?;
+        page.write_element(None, filter, |out| write_with_state(out, instance, checks, &self.datacenter, since_ms))
+    }
+
     /// Writes checks, or instances with their checks.
     fn write_health(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         match &self.kind {
@@ -259,9 +276,7 @@ impl CatalogLookup {
                     let is_shown = guard.may_see_instance(instance) && self.selection.matches(instance);
                     let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
                     if is_shown && (!*only_passing || is_passing()) {
-                        let write_one = if *with_state { write_with_state } else { write_with_checks };
-                        let write = |out: &mut Vec<u8>| write_one(out, instance, checks, &self.datacenter);
-                        page.write_element(None, self.filter.as_ref(), write)?;
+                        self.write_instance(view, instance, checks, *with_state, page)?;
                     }
                     Ok::<_, LookupError>(page.written_bytes() > before)
                 };

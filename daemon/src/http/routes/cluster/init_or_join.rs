@@ -2,6 +2,7 @@
 
 use super::invite;
 use crate::audit::Requester;
+use crate::cluster::datacenter::check_name;
 use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome};
 use crate::cluster::token::{Purpose, Token, is_contact_address};
 use crate::go_format::object::{self, FieldVisitor, Object};
@@ -13,7 +14,9 @@ use crate::http::protocol::body::Body;
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, BodyLimit, Upload};
-use crate::http::route::{Handler, Method, RequestBody, RequiredPermission, Route, RouteBuilder, ready_future};
+use crate::http::route::{
+    Handler, Method, PRETTY, Param, RequestBody, RequiredPermission, Route, RouteBuilder, ready_future,
+};
 use hyper::Response;
 
 use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
@@ -24,10 +27,18 @@ pub(crate) const ROUTES: &[Route] = &[INIT_ROUTE, JOIN_ROUTE];
 /// Letting the answering host join another cluster takes the same permission as this route.
 const INIT_ROUTE: Route =
     RouteBuilder::cluster_api(Method::Post, "/v1/cluster/init", "Form a new cluster, on a node without a cluster")
+        .params(&[DATACENTER, PRETTY])
         .handler(Handler::OnAnyNode {
             on_member: |context, _, _| ready_future(Err(already_member_error(context))),
-            before_join: |waiting, request, _| Box::pin(init_or_join(waiting, request, InitOrJoin::Init)),
+            before_join: |waiting, request, _| {
+                Box::pin(async move { init_or_join(waiting, request, parse_init(request)?).await })
+            },
         });
+
+const DATACENTER: Param = Param::new(
+    "datacenter",
+    "The name of the new datacenter. The node restarts once to use it. Default: `http.datacenter`.",
+);
 
 const JOIN_ROUTE: Route = RouteBuilder::cluster_api(
     Method::Post,
@@ -143,6 +154,15 @@ fn parse_body(text: &[u8]) -> Result<JoinClusterRequest, ApiError> {
             "join request: send {\"token\": \"konsul-join-v1.…\"}, and \"via\": [\"host:port\"] if needed",
         )
     })
+}
+
+fn parse_init(request: &ApiRequest<'_>) -> Result<InitOrJoin, ApiError> {
+    let datacenter = request.query.all_texts(DATACENTER.name).next();
+    if let Some(name) = &datacenter {
+        check_name(name)
+            .map_err(|why| ApiError::bad_request(format!("{name:?} cannot be the name of a datacenter: {why}")))?;
+    }
+    Ok(InitOrJoin::Init { datacenter })
 }
 
 fn parse_join(request: JoinClusterRequest) -> Result<InitOrJoin, ApiError> {

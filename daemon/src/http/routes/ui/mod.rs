@@ -9,6 +9,7 @@ macro_rules! files {
     ($dir:literal: $($name:literal)*) => { &[$(($name, include_str!(concat!("../../../../../", $dir, "/", $name)))),*] };
 }
 
+mod bookmarks;
 mod runbooks;
 
 use crate::http::config::HostContext;
@@ -37,8 +38,11 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::AboutProcess(|node, request| Ok(root_response(node.host(), request)))),
 ];
 
-const PATH: Param =
-    Param::new("path", "Empty for the page; its files are below a hash, and the runbooks below `runbooks/`.");
+const PATH: Param = Param::new(
+    "path",
+    "Empty for the page; its files are below a hash, and the runbooks below `runbooks/`. An address of \
+     Consul's UI, such as `dc1/services`, is redirected to its view.",
+);
 
 const ROOT_RESPONSE_BODY: &[u8] = b"Consul Agent";
 
@@ -61,10 +65,10 @@ const DOMAIN_PLACEHOLDER: &str = "DOMAIN";
 
 /// The files that pages load, by name.
 const FILES: &[(&str, &str)] = files!["daemon/ui":
-    "access.js" "api.js" "app.js" "backups.js" "changes.js" "delete.js" "diff.js" "dom.js" "edit.js" "host.js"
-    "hosts.js" "icon.svg" "instance.js" "key.js" "live.js" "menu.js" "narrow.css" "overview.js" "parts.css" "prefix.js"
-    "runbook.js" "servers.js" "service.js" "services.js" "sessions.js" "sign_in.js" "style.css" "time.js" "tokens.js"
-    "value.js"
+    "access.js" "api.js" "app.js" "backups.js" "changes.js" "datacenter.js" "delete.js" "diff.js" "dom.js"
+    "edit.js" "host.js" "hosts.js" "icon.svg" "instance.js" "key.js" "live.js" "menu.js" "narrow.css"
+    "overview.js" "parts.css" "prefix.js" "runbook.js" "servers.js" "service.js" "services.js" "sessions.js"
+    "sign_in.js" "style.css" "time.js" "tokens.js" "value.js"
 ];
 
 static UI_ASSETS: LazyLock<UiAssets> = LazyLock::new(UiAssets::new);
@@ -140,6 +144,8 @@ fn serve_file(host: &HostContext, request: &ApiRequest<'_>) -> ApiResult {
     } else if let Some(name) = path.strip_prefix("runbooks/") {
         let absent = || ApiError::not_found("this version has no such runbook; /ui/runbooks/ lists all");
         (UI_ASSETS.runbook(name).ok_or_else(absent)?, value::MIME_HTML, value::NO_CACHE)
+    } else if let Some(view) = bookmarks::view_address(request.uri.path(), request.datacenter) {
+        return Ok(redirect(headers::text_value(&view)));
     } else {
         let found = UI_ASSETS.find(path);
         let (text, content_type) =
@@ -166,8 +172,12 @@ fn root_response(host: &HostContext, request: &ApiRequest<'_>) -> Response<Body>
     if !host.config.ui || !accepted.contains("text/html") {
         return headers::ok_response(value::MIME_TEXT, Body::Full(ROOT_RESPONSE_BODY.into()));
     }
+    redirect(HeaderValue::from_static("ui/"))
+}
+
+fn redirect(location: HeaderValue) -> Response<Body> {
     let mut response = headers::response(status::REDIRECT_TO_UI, Body::EMPTY);
-    response.headers_mut().insert(LOCATION, HeaderValue::from_static("ui/"));
+    response.headers_mut().insert(LOCATION, location);
     response
 }
 
