@@ -87,7 +87,7 @@ class WithBoth(consul_cli.WithServer):
         until("Konsul is in its catalog", lambda: self.new.ask("GET", "catalog/service/consul"))
 
     def konsulctl(self, cluster, *words, token=None, **options):
-        environment = dict(os.environ, KONSUL_HTTP_TOKEN=token or cluster.token)
+        environment = dict(os.environ, KONSUL_HTTP_TOKEN=token or cluster.token, PATH=f"{ROOT}/target/debug:{os.environ['PATH']}")
         return self.output(ROOT / "target/debug/konsulctl", "--server", cluster.url, *words, env=environment, **options)
 
     def copy(self, noun, source, destination, **options):
