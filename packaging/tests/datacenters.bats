@@ -174,6 +174,19 @@ start_template() {
   start_beside 4 template env --chdir="$HOSTS_DIR" ./consul-template -config web.hcl -kill-signal SIGTERM
 }
 
+# Lets a host take its settings from dc2, with the check that the manual recommends.
+start_settings_watch() {
+  put_file "$1" /etc/konsul/watch-shared.conf <<<'WATCH=prefix shared/ --datacenter dc2 --directory /etc/shared'
+  put_file "$1" /etc/konsul/services.d/shared.hcl \
+    <<<'service { name = "shared-settings" check { unit = "konsul-watch@shared.service" interval = "2s" success_before_passing = 2 } }'
+  on "$1" systemctl enable --now konsul-watch@shared
+  on "$1" systemctl reload konsul
+  wait_until "host $1 has its files" 30 on "$1" test -e /etc/shared/color
+  wait_until "its check passes" 30 resolves_to_among "$1" shared-settings.service.consul
+}
+
+resolves_to_among() { beside "$1" dig +short +tcp -p 8600 @127.0.0.1 "$2" | grep --line-regexp "$(address "$1")"; }
+
 now_ms() { echo $((${EPOCHREALTIME/[.,]/} / 1000)); }
 
 # print_time_until START_MS WHAT COMMAND...: waits for the command, and prints the time since the start. The polling adds to that time.
@@ -265,7 +278,7 @@ print_time_until() {
 @test "while the other site is lost, local requests work, and known names and consul-template keep the last response" {
   local start
   load_begin 4
-  # The new policy invalidates all cached answers with the next heartbeat, which nothing reports. HAProxy then asks again.
+  # The new policy invalidates the earlier answers with the next heartbeat, which nothing reports. HAProxy then asks again.
   sleep 5
   allow_port_8300_of
   start=$(now_ms)
@@ -291,6 +304,27 @@ print_time_until() {
   print_time_until "$start" "all servers use the link again" link_is "up, [0-9]* ms"
   on 8 systemctl stop web
   wait_until "consul-template follows dc2 again" 60 has_rendered ""
+}
+
+@test "while the other site is lost, all servers reboot in turn, and the agent still resolves the names that it knew" {
+  local n before
+  on_each "1 2 3" start_settings_watch
+  wait_until "the agent knows the name" 30 resolves_to 4 n8.node.dc2.consul 8
+  allow_port_8300_of
+  wait_until "all servers know of the cut" 30 link_is unreachable
+  for n in 1 2 3; do
+    before=$(init_of "$n")
+    wait_until "host $n may reboot" 120 on "$n" konsulctl reboot --dry-run
+    on "$n" systemd-run konsulctl reboot
+    wait_until "host $n has rebooted" 120 has_rebooted "$n" "$before"
+    wait_until "its watch waits" 60 journal_has "$n" "waiting for the current state" konsul-watch@shared.service
+    resolves_to 4 n8.node.dc2.consul 8
+  done
+  wait_until "the last reboot has ended" 120 on 1 konsulctl reboot --dry-run
+  resolves_to 4 n8.node.dc2.consul 8
+  allow_port_8300_of 5 6 7
+  on 8 konsulctl kv put shared/color yellow
+  for n in 1 2 3; do wait_until "host $n has the new value" 60 on "$n" grep --quiet yellow /etc/shared/color; done
 }
 
 @test "a link through a load balancer replaces the first one, and keeps its policy" {
