@@ -50,7 +50,7 @@ pub(super) enum Resolved {
         has_only_drained: bool,
     },
     /// Another datacenter has to complete it.
-    Deferred(DeferredQuery),
+    Deferred(Box<DeferredQuery>),
 }
 
 /// A query with the part of its reply that this datacenter has.
@@ -127,7 +127,7 @@ impl Resolver {
         };
         let reply = self.reply(&request.question, host, view)?;
         if reply.link_question.is_some() {
-            return Ok(Some(Resolved::Deferred(DeferredQuery { request, reply })));
+            return Ok(Some(Resolved::Deferred(Box::new(DeferredQuery { request, reply }))));
         }
         let mut out = Vec::new();
         message::write_reply(
