@@ -14,7 +14,7 @@ use crate::http::protocol::pace::marked_pace;
 use crate::http::protocol::query::QueryString;
 use crate::http::route::{Handler, Method, RequiredPermission, Route, WritesState};
 use crate::link;
-use crate::raft::{ClientPace, Committed, Consensus, Consistency, ProposeError};
+use crate::raft::{ClientPace, Committed, Consensus, Consistency, Grouping, ProposeError};
 use crate::storage::AclEnforcement;
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use konsul_state::{
@@ -491,11 +491,8 @@ impl ClientProposer {
         proposal: &P,
         may_share: bool,
     ) -> Result<Committed<P::Outcome>, ProposeError> {
-        if may_share {
-            self.consensus.propose_with_pace(proposal, self.pace).await
-        } else {
-            self.consensus.propose_ungrouped(proposal).await
-        }
+        let grouping = if may_share { Grouping::Shared(self.pace) } else { Grouping::Alone };
+        self.consensus.propose_with_grouping(proposal, grouping).await
     }
 }
 

@@ -48,7 +48,7 @@ pub use messages::{
     NotCommitted, Progress,
 };
 pub use propose_at::{is_original_running, propose_at_address};
-pub use proposer::ProposeError;
+pub use proposer::{Grouping, ProposeError};
 pub use quorum_contact::QuorumContact;
 pub use reachability::probe_member;
 pub use reads::{ReadError, ReadPermit};
@@ -152,18 +152,13 @@ impl Consensus {
         self.inner.proposer.propose(proposal).await
     }
 
-    /// Writes the command of a client whose pace is known.
-    pub async fn propose_with_pace<P: Proposal>(
+    /// Writes the command of a client, whose request decides whether it shares a log entry, and whether the next one waits for it.
+    pub async fn propose_with_grouping<P: Proposal>(
         &self,
         proposal: &P,
-        pace: ClientPace,
+        grouping: Grouping,
     ) -> Result<Committed<P::Outcome>, ProposeError> {
-        self.inner.proposer.propose_with_pace(proposal, pace).await
-    }
-
-    /// Writes a command in a log entry of its own, for a transaction that returns much data.
-    pub async fn propose_ungrouped<P: Proposal>(&self, proposal: &P) -> Result<Committed<P::Outcome>, ProposeError> {
-        self.inner.proposer.propose_ungrouped(proposal).await
+        self.inner.proposer.propose_with_grouping(proposal, grouping).await
     }
 
     /// Ends sessions that were not renewed in time, as the leader of this term only, because a later leader may have renewed them.

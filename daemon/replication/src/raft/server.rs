@@ -133,8 +133,9 @@ impl PeerServer {
         self.replica.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())
     }
 
-    async fn propose(&self, command: Bytes, part_of: &[Parent], pace: ClientPace) -> Bytes {
-        self.proposer.propose_for_peer(command, part_of, pace).await.encode()
+    /// `command`: a part of `request`.
+    async fn propose(&self, request: &Bytes, command: &[u8], part_of: &[Parent], pace: ClientPace) -> Bytes {
+        self.proposer.propose_for_peer(request.slice_ref(command), part_of, pace).await.encode()
     }
 
     /// Answers a request of a member. A request that is not about consensus goes to `others`, once that exists.
@@ -145,13 +146,9 @@ impl PeerServer {
         others: Option<&impl MemberRequestHandler>,
     ) -> Bytes {
         match Request::decode(&request) {
-            Ok(Request::Propose { command }) => self.propose(request.slice_ref(command), &[], Prompt).await,
-            Ok(Request::ProposeIndependent { command }) => {
-                self.propose(request.slice_ref(command), &[], Independent).await
-            }
-            Ok(Request::ProposeTraced { parents, command }) => {
-                self.propose(request.slice_ref(command), &parents, Prompt).await
-            }
+            Ok(Request::Propose { command }) => self.propose(&request, command, &[], Prompt).await,
+            Ok(Request::ProposeIndependent { command }) => self.propose(&request, command, &[], Independent).await,
+            Ok(Request::ProposeTraced { parents, command }) => self.propose(&request, command, &parents, Prompt).await,
             Ok(Request::ReadIndex { consistency, last_vote }) => {
                 let asker = last_vote.map(|last_vote| (from.node_id, last_vote));
                 let index = if self.replica.claims_leadership() {

@@ -59,12 +59,13 @@ pub(super) struct Proposer {
     queue: Arc<Queue>,
 }
 
-/// The log entry that a small command gets.
+/// Whether a small command shares its log entry.
 #[derive(Debug, Clone, Copy)]
-enum Entry {
-    /// That of a group, with the commands that wait at the same time.
+pub enum Grouping {
+    /// It joins the commands that wait at the same time.
     Shared(ClientPace),
-    Own,
+    /// It has an entry of its own, as a transaction that returns much data needs.
+    Alone,
 }
 
 /// The commands on their way into the log.
@@ -108,34 +109,19 @@ impl Proposer {
     ///
     /// Dropping the future discards the response, not the write: once the command was handed over, it is completed elsewhere.
     pub(super) async fn propose<P: Proposal>(&self, proposal: &P) -> Result<Committed<P::Outcome>, ProposeError> {
-        self.propose_with_pace(proposal, ClientPace::Prompt).await
+        self.propose_with_grouping(proposal, Grouping::Shared(ClientPace::Prompt)).await
     }
 
-    pub(super) async fn propose_with_pace<P: Proposal>(
+    pub(super) async fn propose_with_grouping<P: Proposal>(
         &self,
         proposal: &P,
-        pace: ClientPace,
+        grouping: Grouping,
     ) -> Result<Committed<P::Outcome>, ProposeError> {
-        self.encode_and_propose(proposal, if P::GROUPABLE { Entry::Shared(pace) } else { Entry::Own }).await
-    }
-
-    /// Writes a command in a log entry of its own, for a transaction that returns much data.
-    pub(super) async fn propose_ungrouped<P: Proposal>(
-        &self,
-        proposal: &P,
-    ) -> Result<Committed<P::Outcome>, ProposeError> {
-        self.encode_and_propose(proposal, Entry::Own).await
-    }
-
-    async fn encode_and_propose<P: Proposal>(
-        &self,
-        proposal: &P,
-        entry: Entry,
-    ) -> Result<Committed<P::Outcome>, ProposeError> {
+        let grouping = if P::GROUPABLE { grouping } else { Grouping::Alone };
         self.require_cluster_version(proposal.cluster_version_min())?;
         let mut command = Vec::new();
         proposal.encode(&mut command);
-        let Committed { index, outcome } = self.propose_with_metrics(command, entry, proposal.label()).await?;
+        let Committed { index, outcome } = self.propose_with_metrics(command, grouping, proposal.label()).await?;
         Ok(Committed { index, outcome: P::convert_outcome(outcome)? })
     }
 
@@ -175,14 +161,14 @@ impl Proposer {
     async fn propose_with_metrics(
         &self,
         command: Vec<u8>,
-        entry: Entry,
+        grouping: Grouping,
         label: &'static str,
     ) -> Result<Committed, NotCommitted> {
         let (bytes, max_bytes) = (command.len(), self.replica.settings.command_bytes_max);
         let result = if bytes > max_bytes {
             Err(NotCommitted::TooLarge { bytes, max_bytes })
         } else {
-            self.propose_encoded(Bytes::from(command), entry, trace::current()).await
+            self.propose_encoded(Bytes::from(command), grouping, trace::current()).await
         };
         if !matches!(result, Err(NotCommitted::NoLeader { .. })) {
             Requester::current().mark_started();
@@ -198,7 +184,7 @@ impl Proposer {
     async fn propose_encoded(
         &self,
         command: Bytes,
-        entry: Entry,
+        grouping: Grouping,
         part_of: Option<Parent>,
     ) -> Result<Committed, NotCommitted> {
         if self.replica.participation.has_departed() {
@@ -209,9 +195,9 @@ impl Proposer {
         }
         let share = self.queue.budget.admit(command.len(), &self.replica).await?;
         if command.len() <= GROUPABLE_BYTES_MAX {
-            return match entry {
-                Entry::Shared(pace) => self.propose_in_group(command, share, part_of, pace).await,
-                Entry::Own => self.propose_alone(command, share, part_of).await,
+            return match grouping {
+                Grouping::Shared(pace) => self.propose_in_group(command, share, part_of, pace).await,
+                Grouping::Alone => self.propose_alone(command, share, part_of).await,
             };
         }
         // A large command occupies the links until it is committed, so it keeps its share even if its client disconnects.
