@@ -121,8 +121,9 @@ def start_konsul(directory: pathlib.Path, cleanup: contextlib.ExitStack) -> Fede
         cluster, node = clusters[DATACENTERS[host]], Node(len(NAMES) + 1, directory)
         cluster.servers.append(node)
         cluster.enter(node, "voter", {"http.datacenter": DATACENTERS[host], "dns.listen": []} | server_settings(node))
-        assert node.process
-        return node.process
+        process: subprocess.Popen[bytes] | None = node.process
+        assert process
+        return process
 
     return Federation(ports, dc2.servers[0].rpc, add_voter)
 
