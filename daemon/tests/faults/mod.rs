@@ -66,6 +66,7 @@ mod progress;
 mod recovery;
 mod recovery_mistakes;
 mod refusals;
+mod released_backups;
 mod reload;
 mod replacing;
 mod request_path;
