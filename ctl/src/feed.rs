@@ -95,7 +95,8 @@ pub(crate) async fn back_off(pause: &mut Duration, error: &anyhow::Error, contex
 /// Waits until the index differs. After an outage, it first reads without waiting: a recovery may have discarded the write that it knows, and
 /// a lower index wakes no query.
 async fn wait_for_change(source: &WatchedQuery, rejects_filtered: bool, context: &Context) -> anyhow::Result<()> {
-    let (mut after, mut pause) = (source.index, RETRY_DELAY_MIN);
+    let mut after = source.index;
+    let mut pause = RETRY_DELAY_MIN;
     loop {
         match blocking_query(&source.path, after, BLOCKING_WAIT, rejects_filtered, context).await {
             Ok((_, index)) if index != source.index => return Ok(()),

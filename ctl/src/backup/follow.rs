@@ -303,7 +303,8 @@ impl LogArchiver<'_> {
             return Ok(LogCursor::after(&waiting.info));
         }
         let status: ClusterStatus = self.context.client.get("/v1/cluster/status").await?;
-        let (destination, output) = (&self.args.destination, self.context.output);
+        let destination = &self.args.destination;
+        let output = self.context.output;
         // Otherwise the newest state would need both the former private key and the new one.
         if self.health.has_new_recipients.get() {
             self.save_archive().await?;

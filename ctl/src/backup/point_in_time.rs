@@ -126,8 +126,8 @@ impl PointInTime {
             let newest = saved.map(|saved| {
                 format!(". The cluster's newest reported backup was saved at {}, index {}", saved.time, saved.index)
             });
-            let (newest, elsewhere) =
-                (newest.unwrap_or_default(), other_destinations_hint(source.destination, present.as_ref()));
+            let newest = newest.unwrap_or_default();
+            let elsewhere = other_destinations_hint(source.destination, present.as_ref());
             return Err(precondition_error(format!("{} contains no archive{newest}{elsewhere}", source.destination)));
         }
         let cluster = Box::pin(self.choose_cluster_id(&all.0, present.as_ref(), source, context)).await?;
@@ -397,7 +397,8 @@ impl PointInTimeSearch<'_> {
         // The directory is deleted now, so that Ctrl-C at the prompt leaves no decrypted data.
         let file = fs::File::open(&out).with_context(|| format!("open {}", out.display()))?;
         let archive = ArchiveFile::from_scratch_file(name, ScratchFile::from_file(file));
-        let (base_archive, segment_count) = (base_archive.file.clone(), log.segments.len());
+        let base_archive = base_archive.file.clone();
+        let segment_count = log.segments.len();
         let selection = vec!["--at-index".to_owned(), index.to_string()];
         Ok(RestoredState { replay: reply, archive, base_archive, segment_count, predecessor: None, selection })
     }

@@ -331,8 +331,10 @@ pub(crate) async fn save_consul_archive(
     })?;
     let is_stdout = draft.is_stdout();
     draft.finish().await?;
-    let (kind, took_ms) = (BackupOperation::Saved, millis(began.elapsed()));
-    let (index, bytes) = (saved.index, saved.file_bytes);
+    let kind = BackupOperation::Saved;
+    let took_ms = millis(began.elapsed());
+    let index = saved.index;
+    let bytes = saved.file_bytes;
     let destination = Some(BackupLocation::Path(file.to_owned()).to_report(&save.recipients));
     let done = BackupReport { kind, index, bytes, took_ms, destination, ..BackupReport::default() };
     report_backup(save, report::send_success(&done, context), context).await?;

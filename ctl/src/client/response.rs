@@ -94,9 +94,11 @@ impl ApiResponse<'_> {
     pub(crate) async fn into_error(self) -> ClientError {
         const PERMISSION_REMEDY: &str =
             "use sudo on a server, or set KONSUL_HTTP_TOKEN to a token with this permission";
-        let (call, status) = (self.call.clone(), self.status);
+        let call = self.call.clone();
+        let status = self.status;
         let moved = self.head.headers.get(header::LOCATION).and_then(|l| l.to_str().ok()).map(str::to_owned);
-        let (client, at) = (self.client, self.connection.server_index);
+        let client = self.client;
+        let at = self.connection.server_index;
         let missing = self.header(headers::MISSING_PERMISSION).map(str::to_owned);
         let bytes = match self.bytes().await {
             Ok(bytes) => bytes,

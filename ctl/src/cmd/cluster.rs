@@ -416,7 +416,8 @@ fn index(node: &NodeStatus) -> String {
 fn members_table(members: &[Member]) -> String {
     let has_problems = members.iter().any(|member| member.problem.is_some());
     let row = |m: &Member| {
-        let (role, voter) = (ApiNameCell(m.role), yes_no(m.voter));
+        let role = ApiNameCell(m.role);
+        let voter = yes_no(m.voter);
         let contact = m.last_contact_ms.map_or_else(unknown_placeholder, format_last_contact);
         let encryption = m.encryption.clone().unwrap_or_else(unknown_placeholder);
         let state = member_state_cell(m.state);

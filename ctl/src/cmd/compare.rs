@@ -34,7 +34,8 @@ pub(crate) fn describe(response: &StateComparisonResponse) -> String {
 
 fn comparison_summary(response: &StateComparisonResponse) -> String {
     let known = response.members.iter().filter(|member| member.digest.is_some()).count();
-    let (index, all) = (response.index, response.members.len());
+    let index = response.index;
+    let all = response.members.len();
     match (response.same, &response.agreed) {
         (true, _) if known == all => format!("All {all} hold the same state at index {index}."),
         (true, _) => format!("The {known} of {all} that answered hold the same state at index {index}."),

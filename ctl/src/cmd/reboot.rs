@@ -195,7 +195,8 @@ impl Candidate<'_> {
         let mut signals = StopSignals::listen()?.with_hangup()?;
         let end = self.args.wait.map(|wait| Instant::now() + wait);
         let is_over = || end.is_some_and(|end| Instant::now() >= end);
-        let (mut delay, mut shown) = (RETRY_DELAY_MIN, String::new());
+        let mut delay = RETRY_DELAY_MIN;
+        let mut shown = String::new();
         loop {
             // An attempt is never cut off, because its request could take the lock after this command has released it.
             let mut verdict = self.attempt().await?;

@@ -289,7 +289,8 @@ fn switch_thread_network(namespace: &Path) -> anyhow::Result<()> {
 fn switch_thread_user(status: &str) -> anyhow::Result<()> {
     let first = |name| ids_in_status(status, name).first().copied().context("the kernel does not report it");
     if geteuid().is_root() && first("Uid:")? != 0 {
-        let (gid, uid) = (Gid::from_raw(first("Gid:")?), Uid::from_raw(first("Uid:")?));
+        let gid = Gid::from_raw(first("Gid:")?);
+        let uid = Uid::from_raw(first("Uid:")?);
         set_thread_groups(&ids_in_status(status, "Groups:").into_iter().map(Gid::from_raw).collect::<Vec<_>>())?;
         set_thread_res_gid(gid, gid, gid)?;
         set_thread_res_uid(uid, uid, uid)?;

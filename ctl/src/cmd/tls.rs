@@ -133,7 +133,8 @@ fn run_node(node: &NodeCertificateArgs, context: &Context) -> anyhow::Result<Exi
 fn load_signing_ca(ca: &Path, key: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
     let hint = "create a CA with `konsulctl tls ca`, or specify one with --ca and --ca-key";
     let read = |path: &Path| read_any_encoding(path).with_context(|| format!("read {}; {hint}", path.display()));
-    let (ca_pem, key_pem) = (read(ca)?, read(key)?);
+    let ca_pem = read(ca)?;
+    let key_pem = read(key)?;
     let key_pair = KeyPair::from_pem(&key_pem).with_context(|| format!("{} is not a key", key.display()))?;
     Issuer::from_ca_cert_pem(&ca_pem, key_pair).with_context(|| format!("{} is not a certificate", ca.display()))
 }

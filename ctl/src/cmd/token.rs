@@ -98,7 +98,8 @@ pub(super) async fn generate(args: &GenerateTokenArgs, context: &Context) -> any
     let request = ApiRequest::post("/v1/cluster/join-token").json(&request)?;
     let response: JoinTokenResponse = context.client.send_for_json(&request).await?;
     context.output.print_result(&response, || response.token.clone())?;
-    let (who, id) = (format_node_count(response.uses, &ApiNameCell(response.role).to_string()), &response.id);
+    let who = format_node_count(response.uses, &ApiNameCell(response.role).to_string());
+    let id = &response.id;
     let until = response.expires_at.as_deref().unwrap_or("it is revoked");
     let next = match response.role {
         JoinRole::Voter | JoinRole::Learner | JoinRole::Agent => "On the new host: konsulctl cluster join -",

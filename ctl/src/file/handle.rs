@@ -74,7 +74,8 @@ impl DirHandle {
             self.resolve(&read_link(&link, OsStr::new(""))?, IfMissing::Fail, links)?
         };
         if !may_follow(found.uid(), target.metadata()?.uid()) {
-            let (name, uid) = (name.display(), found.uid());
+            let name = name.display();
+            let uid = found.uid();
             let text =
                 format!("{name} is a link of user {uid} to a directory of another user; name its target instead");
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));

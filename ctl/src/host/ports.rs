@@ -39,7 +39,8 @@ pub(crate) fn listening_sockets(process: &Path) -> Vec<(SocketAddr, String)> {
 /// Parses a line with `sl local_address rem_address st … inode` (proc(5)).
 fn parse_listening_socket(line: &str) -> Option<(SocketAddr, String)> {
     let mut fields = line.split_whitespace().skip(1);
-    let (local, state) = (fields.next()?, fields.nth(1)?);
+    let local = fields.next()?;
+    let state = fields.nth(1)?;
     let inode = fields.nth(5)?;
     let (ip, port) = local.split_once(':')?;
     let words = (0..ip.len() / 8).map(|at| u32::from_str_radix(ip.get(at * 8..at * 8 + 8)?, 16).ok());

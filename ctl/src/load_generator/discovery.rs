@@ -79,7 +79,8 @@ impl BenchService {
 
     /// Returns a request that reports the status of the check of one instance.
     pub(crate) fn set_status_request(&self, n: u64, status: &str) -> Vec<u8> {
-        let (name, check) = (&self.name, self.health_check_json(status));
+        let name = &self.name;
+        let check = self.health_check_json(status);
         let body = format!("{{\"Node\":\"{name}-{n:05}\",\"SkipNodeUpdate\":true,\"Check\":{check}}}");
         put_request("/v1/catalog/register", body.as_bytes())
     }

@@ -132,7 +132,8 @@ impl Report {
             pairs.push(("Longest gap", format!("{gap} ms")));
         }
         if let Some(watchers) = &self.watchers {
-            let (p50, p99) = (format_as_millis(watchers.each_p50_us), format_as_millis(watchers.each_p99_us));
+            let p50 = format_as_millis(watchers.each_p50_us);
+            let p99 = format_as_millis(watchers.each_p99_us);
             pairs.push(("Watchers", format!("{}, each p50 {p50} ms, p99 {p99} ms", watchers.watchers)));
         }
         let Latencies { p50_us, p90_us, p99_us, p999_us, max_us } = self.latencies;

@@ -122,7 +122,8 @@ impl WatchTarget {
     }
 
     fn blocking_request(&self, index: u64) -> Vec<u8> {
-        let (path, wait) = (self.path(), BLOCKING_WAIT.as_secs());
+        let path = self.path();
+        let wait = BLOCKING_WAIT.as_secs();
         format!("GET {path}?index={index}&wait={wait}s HTTP/1.1\r\nHost: konsul\r\n\r\n").into_bytes()
     }
 

@@ -183,7 +183,8 @@ impl HttpConnection {
                 }
                 Err(_) => return Err(OperationFailure::InvalidHttp),
             };
-            let (start, end) = (at + line, at + line + size);
+            let start = at + line;
+            let end = at + line + size;
             // The chunk and its line end. This API sends no trailers, so the last line end is the end of the reply.
             while self.filled_bytes < end + 2 {
                 self.fill_buffer().await?;

@@ -96,7 +96,8 @@ impl Worker {
             }
             Op::ReadHealth(mode) => {
                 self.request_buffer.clear();
-                let (name, query) = (&self.service.name, mode.query_string());
+                let name = &self.service.name;
+                let query = mode.query_string();
                 // Writing to a Vec cannot fail.
                 let _ = write!(
                     self.request_buffer,

@@ -39,7 +39,8 @@ pub(crate) struct AttemptOutcome {
 /// Checks that no client would keep using Konsul, and that none would use Consul before it has all data.
 pub(crate) async fn check_switch_back(options: &AttemptOptions, konsul: &Client) -> anyhow::Result<()> {
     let refuse = |why: String| Err(precondition_error(format!("{why}; nothing was changed")));
-    let (joined, prepared) = (record::joined_hosts(konsul).await?, record::reports_of_current_hosts(konsul).await?);
+    let joined = record::joined_hosts(konsul).await?;
+    let prepared = record::reports_of_current_hosts(konsul).await?;
     let remove = "remove it first with `sudo konsulctl cluster remove`";
     if let Some(name) = joined.iter().find(|name| !prepared.contains_key(*name)) {
         return refuse(format!("{name} has no Consul, so its clients would keep using Konsul; {remove}"));

@@ -163,7 +163,8 @@ struct Notifier<'c> {
 
 impl<'c> Notifier<'c> {
     fn new(settings: &'c Settings, context: &'c Context) -> Self {
-        let (debouncer, outage_tracker) = (ProblemDebouncer::default(), OutageTracker::new());
+        let debouncer = ProblemDebouncer::default();
+        let outage_tracker = OutageTracker::new();
         let retry = RetryState::default();
         Self {
             settings,
@@ -272,7 +273,8 @@ impl<'c> Notifier<'c> {
 
     /// Records what has failed or ended for long enough, together with the message about it. Returns whether it did.
     async fn queue_due_changes(&mut self, node: &str, is_leader: bool, found: &Problems) -> anyhow::Result<bool> {
-        let (client, now_ms) = (&self.context.client, now_ms());
+        let client = &self.context.client;
+        let now_ms = now_ms();
         let mut stored = StoredNotifierState::read(client).await?;
         let is_new = stored.record.record_heartbeat_if_due(node, now_ms);
         self.outage_tracker.set_notifying_nodes(stored.record.notifying_nodes(now_ms))?;
@@ -372,7 +374,8 @@ impl<'c> Notifier<'c> {
         let is_earlier =
             |member: &&Member| member.id < status.node.id && self.outage_tracker.is_notifying_node(&member.name);
         let node = &status.node.name;
-        let (reached, members) = (answering.len(), status.members.len());
+        let reached = answering.len();
+        let members = status.members.len();
         // Members that it does not reach may have a leader.
         let text = if reached < majority(members) {
             format!("no quorum: {node} reaches only {reached} of {members} members; writes on {node} fail")

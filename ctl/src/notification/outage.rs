@@ -147,7 +147,8 @@ impl OutageTracker {
 
     /// Ends the outage, if there was one, and notes the names of the cluster and the node.
     pub(super) fn clear_outage_and_save_names(&mut self, cluster: &str, node: &str) -> anyhow::Result<()> {
-        let (boot, notifying) = (self.persisted.boot.clone(), self.persisted.notifying.clone());
+        let boot = self.persisted.boot.clone();
+        let notifying = self.persisted.notifying.clone();
         let known = PersistedState {
             cluster: cluster.to_owned(),
             node: node.to_owned(),

@@ -19,7 +19,8 @@ pub fn format_like_go(duration: Duration) -> String {
 fn format_hours_minutes_seconds(duration: Duration) -> String {
     let whole = duration.as_secs();
     let seconds = format_decimal(u128::from(whole % 60), u128::from(duration.subsec_nanos()), 1_000_000_000);
-    let (hours, minutes) = (whole / 3600, whole / 60 % 60);
+    let hours = whole / 3600;
+    let minutes = whole / 60 % 60;
     match (hours, minutes) {
         (0, 0) => format!("{seconds}s"),
         (0, _) => format!("{minutes}m{seconds}s"),

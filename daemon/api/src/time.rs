@@ -9,9 +9,12 @@ pub fn millis(duration: Duration) -> u64 {
 
 /// Formats milliseconds since 1970 as `2026-01-31T12:00:00.123Z`.
 pub fn rfc3339(ms: u64) -> String {
-    let (days, of_day) = (ms / 86_400_000, ms % 86_400_000);
+    let days = ms / 86_400_000;
+    let of_day = ms % 86_400_000;
     let (year, month, day) = civil_from_days(days);
-    let (hours, minutes, seconds) = (of_day / 3_600_000, of_day / 60_000 % 60, of_day / 1_000 % 60);
+    let hours = of_day / 3_600_000;
+    let minutes = of_day / 60_000 % 60;
+    let seconds = of_day / 1_000 % 60;
     format!("{year:04}-{month:02}-{day:02}T{hours:02}:{minutes:02}:{seconds:02}.{:03}Z", of_day % 1_000)
 }
 
@@ -71,7 +74,8 @@ fn parse_separated_numbers<const COUNT: usize>(text: &str, separator: char) -> O
 fn days_from_civil(year: u64, month: u64, day: u64) -> Option<u64> {
     let year_from_march = if month > 2 { year } else { year.checked_sub(1)? };
     let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day.checked_sub(1)?;
-    let (era, of_era) = (year_from_march / 400, year_from_march % 400);
+    let era = year_from_march / 400;
+    let of_era = year_from_march % 400;
     let days = era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year;
     days.checked_sub(719_468).filter(|days| civil_from_days(*days) == (year, month, day))
 }
@@ -80,7 +84,8 @@ fn days_from_civil(year: u64, month: u64, day: u64) -> Option<u64> {
 /// that begin in March, so that the leap day is the last day of its year.
 fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let since_era = days + 719_468;
-    let (era, of_era) = (since_era / 146_097, since_era % 146_097);
+    let era = since_era / 146_097;
+    let of_era = since_era % 146_097;
     let year_of_era = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;
     let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let from_march = (5 * of_year + 2) / 153;

@@ -138,7 +138,8 @@ impl<F> SegmentIndex<F> {
                 }
             }
             Some(_) | None => {
-                let (first_index, last_index) = (record.index, record.index);
+                let first_index = record.index;
+                let last_index = record.index;
                 self.runs.push_back(EntryRun {
                     segment: segment.clone(),
                     first_index,

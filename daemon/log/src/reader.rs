@@ -92,7 +92,8 @@ fn visit_run_entries<F: DiskFile>(
     each: &mut impl FnMut(u64, &[u8]) -> ControlFlow<()>,
 ) -> Result<ControlFlow<()>, ReadError> {
     let mut window = ReadWindow { segment: &found.segment, start_offset: 0, bytes: Vec::new() };
-    let (mut offset, mut batch_end) = (found.seek_point.offset, found.seek_point.batch_end);
+    let mut offset = found.seek_point.offset;
+    let mut batch_end = found.seek_point.batch_end;
     let mut expected = found.seek_point.index;
     while expected <= last {
         if offset == batch_end {

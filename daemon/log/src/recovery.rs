@@ -223,7 +223,8 @@ impl<F: DiskFile> Replay<F> {
                 header.first_batch_number
             )));
         }
-        let (mut offset, mut next_batch_number) = (to_u64(SEGMENT_HEADER_BYTES), header.first_batch_number);
+        let mut offset = to_u64(SEGMENT_HEADER_BYTES);
+        let mut next_batch_number = header.first_batch_number;
         while let Some(batch) =
             (BatchPosition { salt: header.salt, segment_number: number, offset }).read_valid_batch(content)
             && batch.number == next_batch_number

@@ -20,7 +20,8 @@ fn parse_total_memory_bytes(meminfo: &str) -> Option<u64> {
 fn cgroup_limit_bytes(root: &Path, groups: &str) -> Option<u64> {
     let limits = groups.lines().flat_map(|line| {
         let mut fields = line.splitn(3, ':').skip(1);
-        let (controllers, path) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
+        let controllers = fields.next().unwrap_or_default();
+        let path = fields.next().unwrap_or_default();
         let (mount, files): (_, &[&str]) = match controllers {
             "" => (root.to_owned(), &["memory.max", "memory.high"]),
             named if named.split(',').any(|name| name == "memory") => (root.join("memory"), &["memory.limit_in_bytes"]),

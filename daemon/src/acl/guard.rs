@@ -299,7 +299,8 @@ impl AclGuard {
             return Ok(());
         }
         let lacking = link_policy.as_ref().filter(|policy| !is_allowed(&policy.permissions)).unwrap_or(token);
-        let (accessor, missing) = (lacking.accessor, missing());
+        let accessor = lacking.accessor;
+        let missing = missing();
         match watch_mode {
             None => Err(Denied { accessor, missing }),
             Some(WatchModeRecorder { refusals, client_address, clock }) => {

@@ -233,7 +233,8 @@ impl Audit {
     /// Records that a node joined. `by` describes what admitted it. The node id of an agent is 0.
     pub fn join_granted(&self, client_address: &str, name: &str, by: &str, node_id: u64) {
         self.shared.metrics.count_join(JoinMetric::Granted);
-        let (actor, client_address) = (name.to_owned(), client_address.to_owned());
+        let actor = name.to_owned();
+        let client_address = client_address.to_owned();
         let target = if node_id == 0 { format!("agent {by}") } else { format!("node {node_id} {by}") };
         self.record(Event { kind: event::JOIN, actor, client_address, target, outcome: Outcome::Done });
     }
@@ -241,8 +242,9 @@ impl Audit {
     /// Records that an unknown client tried to join. Every attempt is counted, and the first ones are logged.
     pub fn join_refused(&self, client_address: &str, name: &str, token: Option<TokenId>, why: JoinRefusalReason) {
         self.shared.metrics.count_join(why.metric());
-        let (actor, client_address, outcome) =
-            (name.to_owned(), client_address.to_owned(), Outcome::Refused(why.label().to_owned()));
+        let actor = name.to_owned();
+        let client_address = client_address.to_owned();
+        let outcome = Outcome::Refused(why.label().to_owned());
         let event = Event { kind: event::JOIN, actor, client_address, target: describe_token(token), outcome };
         // A host with an old token tries again and again.
         let has_row = self.lock().denied_attempts.try_claim_row(&event, why.label());
@@ -255,8 +257,9 @@ impl Audit {
 
     /// Records that a connection to the peer port was refused. The first ones are logged; the node's own metrics count all.
     pub fn peer_rejected(&self, client_address: &str, why: &str) {
-        let (actor, client_address, outcome) =
-            (String::new(), client_address.to_owned(), Outcome::Refused(why.to_owned()));
+        let actor = String::new();
+        let client_address = client_address.to_owned();
+        let outcome = Outcome::Refused(why.to_owned());
         let event =
             Event { kind: event::PEER_REFUSED, actor, client_address, target: "connection".to_owned(), outcome };
         let has_row = self.lock().rejected_peers.try_claim_row(&event, why);
@@ -267,8 +270,9 @@ impl Audit {
 
     /// Records that an unknown client failed to log in, or to get a signed token. The first attempts are logged; metrics count all.
     pub fn login_failed(&self, kind: &'static str, client_address: &str, target: &str, why: &str) {
-        let (client_address, target, outcome) =
-            (client_address.to_owned(), target.to_owned(), Outcome::Refused(why.to_owned()));
+        let client_address = client_address.to_owned();
+        let target = target.to_owned();
+        let outcome = Outcome::Refused(why.to_owned());
         let kind = Event { kind, actor: String::new(), client_address, target, outcome };
         let is_logged = self.lock().failed_logins.try_claim_row(&kind, &kind.target);
         if is_logged {
@@ -354,15 +358,16 @@ impl Audit {
         let mut queue = self.lock();
         let lost = std::mem::take(&mut queue.dropped_event_count);
         let now = self.shared.clock.now();
-        let (denied, turned_away) =
-            (queue.denied_attempts.take_due_summaries(now), queue.rejected_peers.take_due_summaries(now));
+        let denied = queue.denied_attempts.take_due_summaries(now);
+        let turned_away = queue.rejected_peers.take_due_summaries(now);
         let not_logged_in = queue.failed_logins.take_due_summaries(now);
         drop(queue);
         denied.into_iter().chain(turned_away).for_each(|event| self.record(event));
         not_logged_in.iter().for_each(log);
         if lost > 0 {
-            let (actor, client_address, outcome) =
-                (String::new(), String::new(), Outcome::Refused("left out".to_owned()));
+            let actor = String::new();
+            let client_address = String::new();
+            let outcome = Outcome::Refused("left out".to_owned());
             let target = format!("and {lost} more events while the audit could not be written");
             self.record(Event { kind: event::SUPPRESSED_SUMMARY, actor, client_address, target, outcome });
         }
@@ -415,8 +420,8 @@ impl Row {
 fn duplicate_process_event(
     DuplicateProcess { id, name, rpc_address, original_rpc_address }: DuplicateProcess,
 ) -> Event {
-    let (target, why) =
-        (format!("node {id}"), format!("another process with this identity runs at {original_rpc_address}"));
+    let target = format!("node {id}");
+    let why = format!("another process with this identity runs at {original_rpc_address}");
     Event {
         kind: event::MEMBER_DUPLICATE,
         actor: name,

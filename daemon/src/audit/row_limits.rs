@@ -72,12 +72,15 @@ impl RefusalRowLimiter {
         }
         self.last_summary_at = now;
         let sum = |AttemptKey { event_kind, actor, client_ip, .. }: AttemptKey, count: u64| {
-            let (target, outcome) = (format!("and {count} more attempts"), Outcome::Refused("left out".to_owned()));
+            let target = format!("and {count} more attempts");
+            let outcome = Outcome::Refused("left out".to_owned());
             Event { kind: event_kind, actor, client_address: client_ip, target, outcome }
         };
         let clients = std::mem::take(&mut self.attempts_by_client).into_iter();
         let counted = clients.filter_map(|(origin, tried)| Some((origin, tried.checked_sub(ROWS_PER_CLIENT)?)));
-        let (actor, client_ip, refusal_kind) = ("other clients".to_owned(), String::new(), String::new());
+        let actor = "other clients".to_owned();
+        let client_ip = String::new();
+        let refusal_kind = String::new();
         let other = AttemptKey { event_kind: super::event::SUPPRESSED_SUMMARY, actor, client_ip, refusal_kind };
         let all = counted.chain([(other, std::mem::take(&mut self.untracked_attempts))]);
         all.filter(|(_, count)| *count > 0).map(|(origin, count)| sum(origin, count)).collect()

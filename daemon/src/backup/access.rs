@@ -68,7 +68,8 @@ impl AclRestorePlan {
                 "the enforcement of access control, so every client can read the keys until `konsulctl acl enable`";
             left.push(open.to_owned());
         }
-        let (mut methods, mut rules) = (0, 0);
+        let mut methods = 0;
+        let mut rules = 0;
         for row in archive.acl_auth_methods()? {
             methods += usize::from(here.acl_auth_method(row.value.name)?.is_none());
         }
@@ -142,7 +143,9 @@ impl Proposal for EncodedCommand {
 
 /// Returns the changes that build the access control of an archive. Each step depends on the one before it.
 fn acl_restore_steps(archive: &View) -> Result<[Vec<EncodedCommand>; 3], StateError> {
-    let (mut rules, mut holders, mut begin) = (Vec::new(), Vec::new(), Vec::new());
+    let mut rules = Vec::new();
+    let mut holders = Vec::new();
+    let mut begin = Vec::new();
     rules.extend(archive.acl_policies()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Policy(row.value))));
     rules.extend(archive.acl_roles()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Role(row.value))));
     rules.extend(

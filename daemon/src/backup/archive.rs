@@ -130,8 +130,10 @@ pub fn create(view: &View, creator: CreatorInfo, content: File) -> Result<Create
     let (last, membership) = position_of(view)?;
     let mut out = HashingWriter::new(BufWriter::with_capacity(CHUNK_BYTES, content));
     let mut stream = zstd::Encoder::new(&mut out, ZSTD_LEVEL)?;
-    let (mut lines, mut digester) = (RecordWriter::default(), Digester::default());
-    let (mut record_count, mut uncompressed_bytes) = (0, 0);
+    let mut lines = RecordWriter::default();
+    let mut digester = Digester::default();
+    let mut record_count = 0;
+    let mut uncompressed_bytes = 0;
     view.each_record(|record| {
         digester.add(&record);
         uncompressed_bytes += to_u64(lines.put(&record, &mut stream)?);

@@ -16,7 +16,8 @@ pub struct EphemeralKeys {
 impl EphemeralKeys {
     /// Finds these keys in the state of an archive.
     pub fn find_in(archive: &View) -> Result<EphemeralKeys, StateError> {
-        let (mut holder_sessions, mut count) = (BTreeSet::new(), 0);
+        let mut holder_sessions = BTreeSet::new();
+        let mut count = 0;
         for session in archive.sessions_after(None)? {
             let session = session?.value;
             if session.behavior == SessionBehavior::Delete {

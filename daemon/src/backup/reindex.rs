@@ -50,7 +50,8 @@ pub fn reindex_restored_state(
     log.repeat_until_swept(Restore::Begin { id })?;
     let view = store.view()?;
     let entries = view.key_count()?;
-    let (mut chunk, mut bytes) = (Vec::new(), 0);
+    let mut chunk = Vec::new();
+    let mut bytes = 0;
     view.kv_each(b"", |entry| {
         bytes += entry.key.len() + entry.value.len();
         chunk.push(OwnedKvEntry::of(&entry));

@@ -63,7 +63,8 @@ impl CheckScheduler {
         unrecorded_boot: Option<NewBoot>,
     ) -> CheckScheduler {
         let registrar = DefinitionRegistrar::new(resources.host_catalog.clone(), host_checks.local_removals.clone());
-        let (running, tasks) = (RunningChecks::default(), TaskTracker::new());
+        let running = RunningChecks::default();
+        let tasks = TaskTracker::new();
         CheckScheduler {
             host_checks,
             resources,
@@ -85,7 +86,8 @@ impl CheckScheduler {
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<RefreshRequest>, stop: CancellationToken) {
         let mut changes = self.resources.host_catalog.catalog.watch_host(&self.resources.host_catalog.node);
         // The time of the next read, and the earliest time of a read that a change causes.
-        let (mut next, mut earliest) = (Instant::now(), Instant::now());
+        let mut next = Instant::now();
+        let mut earliest = Instant::now();
         while !stop.is_cancelled() {
             if next <= Instant::now() {
                 let begun = Instant::now();
@@ -243,15 +245,18 @@ impl CheckScheduler {
             Some(agent_run_spec) => self.script_refusal(&agent_run_spec).map_or(Ok(agent_run_spec), Err),
             None => Err("this version does not support this type of check; upgrade konsuld on this host".to_owned()),
         };
-        let (is_new, is_script_refused) = (self.has_started_checks, allowed.is_err());
+        let is_new = self.has_started_checks;
+        let is_script_refused = allowed.is_err();
         let ends = match &allowed {
             Ok(Job { probe: Probe::Ttl(ttl), .. }) => self.host_checks.ttl_deadline(&id, *ttl, is_new),
             Ok(_) | Err(_) => Instant::now(),
         };
         // A check that is not run is no evidence that its service is dead.
         let deregister_after = allowed.as_ref().map_or(Duration::ZERO, |job| job.deregister_after);
-        let (live, stop) = (Arc::new(CheckState::new(row, ends, deregister_after)), CancellationToken::new());
-        let (resources, to) = (self.resources.clone(), Arc::clone(&live));
+        let live = Arc::new(CheckState::new(row, ends, deregister_after));
+        let stop = CancellationToken::new();
+        let resources = self.resources.clone();
+        let to = Arc::clone(&live);
         if self.pre_reboot_check_ids.as_mut().is_some_and(|outdated| outdated.remove(&id)) {
             let reset = Arc::clone(&live).reset_to_critical(resources.host_catalog.clone());
             drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(reset)));

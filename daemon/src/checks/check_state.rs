@@ -271,7 +271,8 @@ impl CheckState {
             CheckReport { node: &home.node, check_id: &self.id, status: result.status, output: &result.output };
         let WriteOutcome { index, .. } = home.catalog.write(&CatalogWrite::ReportCheck(report)).await?;
         if result.status != written.result.status {
-            let (before, now) = (written.result.status.api_name(), result.status.api_name());
+            let before = written.result.status.api_name();
+            let now = result.status.api_name();
             tracing::info!(
                 host = &*home.node,
                 check = self.id,

@@ -208,7 +208,8 @@ impl HostChecks {
         let (definitions, _) = watch::channel(None);
         let host_catalog = HostCatalog { catalog, node: node.into() };
         let resources = ProbeResources::new(host_catalog.clone(), metrics.clone(), config.tls.clone());
-        let (state_by_check_id, deadlines_path) = (Mutex::default(), TtlDeadlines::read(deadlines_path));
+        let state_by_check_id = Mutex::default();
+        let deadlines_path = TtlDeadlines::read(deadlines_path);
         let shared = HostChecksState {
             host_catalog,
             config,

@@ -140,7 +140,8 @@ async fn run_interval_check(task: CheckRunner) {
     // The first probes are spread out, so that they do not all run at once after a start.
     let within = FIRST_PROBE_DELAY_MAX.min(interval);
     let mut next = Instant::now() + rand::rng().random_range(Duration::ZERO..=within);
-    let (mut seen, mut is_hindered) = (Instant::now(), false);
+    let mut seen = Instant::now();
+    let mut is_hindered = false;
     // The second interval is shortened at random, so that checks that started together spread out.
     let mut pause = rand::rng().random_range(interval / 2..=interval);
     loop {

@@ -142,7 +142,8 @@ pub async fn join(parameters: &JoinParameters<'_>, me: &NewNodeConfig) -> Result
     let JoinParameters { token, preferred_contacts, discovery, is_interactive, .. } = parameters;
     let mut candidate = JoiningAgent::new(token, &me.name, &me.data_dir)?;
     let started = Instant::now();
-    let (mut pause, mut reported) = (RETRY_DELAY_MIN, None);
+    let mut pause = RETRY_DELAY_MIN;
+    let mut reported = None;
     loop {
         let found = discovery.find_contact_points().await.into_iter().map(|point| point.address);
         let contacts: Vec<String> = preferred_contacts.iter().chain(token.contacts()).cloned().chain(found).collect();
@@ -180,7 +181,9 @@ impl JoiningAgent<'_> {
             let why = "this token is for members; create one with `konsulctl cluster generate-token --role agent`";
             return Err(InitOrJoinError::Refused { why: why.to_owned() });
         };
-        let (name, rpc_address, http_url) = (name.to_owned(), String::new(), String::new());
+        let name = name.to_owned();
+        let rpc_address = String::new();
+        let http_url = String::new();
         // An agent with another name is admitted and warns, because servers decide about permissions and DNS names.
         let datacenter = ReportedDatacenter(None);
         let applicant = JoiningNode {
@@ -213,7 +216,8 @@ impl JoiningAgent<'_> {
                 }) => {
                     let cluster = uuid::Uuid::from_bytes(cluster_id);
                     tracing::info!(%cluster, "the cluster admitted the agent of this host");
-                    let (name, key_pem) = (self.applicant.name.clone(), self.applicant.key.serialize_pem());
+                    let name = self.applicant.name.clone();
+                    let key_pem = self.applicant.key.serialize_pem();
                     return Ok(AgentIdentity {
                         cluster_id,
                         name,

@@ -183,7 +183,8 @@ impl AgentLiveness {
 
     /// Reports to the leader which hosts this server heard, until `stop`.
     pub async fn run(self, consensus: Consensus, stop: CancellationToken) {
-        let (mut reported, mut rounds) = (self.clock.now(), self.ticker());
+        let mut reported = self.clock.now();
+        let mut rounds = self.ticker();
         // The id of the leader, and since when it has answered every report.
         let mut led_since: Option<(u64, Timestamp)> = None;
         while stop.run_until_cancelled(rounds.tick()).await.is_some() {

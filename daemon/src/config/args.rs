@@ -221,7 +221,8 @@ impl Args {
 
     /// Returns the settings that flags give, and the problems with them.
     pub(super) fn settings(&self) -> (Vec<Assignment>, Vec<Problem>) {
-        let (mut given, mut problems) = (Vec::new(), Vec::new());
+        let mut given = Vec::new();
+        let mut problems = Vec::new();
         for (flag, path, text) in self.settings_from_dedicated_flags().into_iter().chain(self.settings_from_set_flags())
         {
             let origin = Origin::Flag { name: flag };

@@ -89,7 +89,8 @@ impl LoadedConfig {
 
     fn plan_reload(&self, mut layers: MergedLayers) -> Result<ReloadPlan, ConfigError> {
         layers.build().map_err(|problems| ConfigError::Invalid { problems })?;
-        let (mut changed_keys, mut keys_needing_restart) = (Vec::new(), Vec::new());
+        let mut changed_keys = Vec::new();
+        let mut keys_needing_restart = Vec::new();
         for key in self.settings.differing_keys(&layers.settings) {
             // Adding or removing the certificate files changes how the node connects to others, which needs a restart.
             let there = self.settings.value(key).is_some() && layers.settings.value(key).is_some();
@@ -106,7 +107,8 @@ impl LoadedConfig {
                 .map(|problem| Problem::with_pending_restart_note(problem, &keys_needing_restart))
                 .collect(),
         })?;
-        let (settings, warnings) = (layers.settings, layers.warnings);
+        let settings = layers.settings;
+        let warnings = layers.warnings;
         let new_config = LoadedConfig { config, args: self.args.clone(), settings, warnings };
         Ok(ReloadPlan { new_config, changed_keys, keys_needing_restart })
     }

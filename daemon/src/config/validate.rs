@@ -106,7 +106,9 @@ impl Validator<'_> {
                 format!("`cluster.peers` names {} nodes, the limit is {PEERS_MAX}; three or five is best", peers.len());
             self.report_problem(&keys::CLUSTER_PEERS, text);
         }
-        let (mut ids, mut names, mut addresses) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut ids = BTreeMap::new();
+        let mut names = BTreeMap::new();
+        let mut addresses = BTreeMap::new();
         for peer in &peers {
             let same = [
                 ("id", peer.id.to_string(), ids.insert(peer.id, &peer.name)),
@@ -315,7 +317,8 @@ impl Validator<'_> {
         for key in [&keys::HTTP_VALUE_BYTES_MAX, &keys::HTTP_TXN_BYTES_MAX, &keys::HTTP_BATCH_BYTES_MAX] {
             let bytes = self.get(key);
             if bytes > inflight_bytes_max {
-                let (bytes, limit) = (format_size(bytes), format_size(inflight_bytes_max));
+                let bytes = format_size(bytes);
+                let limit = format_size(inflight_bytes_max);
                 let text = format!(
                     "`{}` is {bytes}, more than `raft.inflight_bytes_max`, {limit}, so the largest requests would \
                      always be refused; lower the first or raise the second",

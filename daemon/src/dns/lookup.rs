@@ -122,7 +122,8 @@ impl Lookup<'_> {
         let NameCategory::InOwnDomain(domain) = self.zone.category(question.name()) else {
             return Ok(Reply::non_authoritative(ResponseCode::Refused));
         };
-        let (name, kind) = (question.name(), question.query_type());
+        let name = question.name();
+        let kind = question.query_type();
         let asked = DomainQuestion { name, domain, kind, aliases_left: ALIAS_DEPTH_MAX };
         self.selection_reply(asked, query, self.select_for_query(query)?)
     }
@@ -249,7 +250,8 @@ impl Lookup<'_> {
         if !matches!(asked.kind, T::A | T::AAAA | T::ANY | T::TXT) {
             return Ok(self.negative_reply(asked.domain, ResponseCode::NoError));
         }
-        let (node, ttl) = (node.value, self.rules.node_ttl);
+        let node = node.value;
+        let ttl = self.rules.node_ttl;
         let notes = metadata_records(&node, &OwnerName::Question, ttl);
         let mut reply = Reply::empty(ResponseCode::NoError);
         if asked.kind != T::TXT {
@@ -470,11 +472,13 @@ impl Lookup<'_> {
     fn srv_reply(&self, asked: DomainQuestion<'_>, usable: &[UsableInstance<'_>]) -> Result<Reply, StateError> {
         let ttl = self.rules.service_ttl;
         let mut reply = Reply::empty(ResponseCode::NoError);
-        let (mut seen, mut noted) = (HashSet::new(), HashSet::new());
+        let mut seen = HashSet::new();
+        let mut noted = HashSet::new();
         // Many instances may have the same name as their address, so each name is resolved once.
         let mut resolved: HashMap<Name, Vec<Record>> = HashMap::new();
         for UsableInstance { instance, weight } in usable {
-            let (node, service) = (&instance.node.value, &instance.service.value);
+            let node = &instance.node.value;
+            let service = &instance.service.value;
             if !seen.insert((node.name, service.address, service.port)) {
                 continue;
             }

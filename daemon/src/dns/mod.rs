@@ -104,7 +104,8 @@ fn spawn_runtime_thread(
     work: impl AsyncFnOnce() + Send + 'static,
 ) -> io::Result<impl Future<Output = ()> + Send> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let (handle, (end, ended)) = (runtime.handle().clone(), oneshot::channel::<()>());
+    let handle = runtime.handle().clone();
+    let (end, ended) = oneshot::channel::<()>();
     thread::Builder::new().name(name.to_owned()).spawn(move || {
         LocalSet::new().block_on(&runtime, work());
         drop(end);

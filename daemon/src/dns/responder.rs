@@ -248,7 +248,8 @@ impl Responder {
         if place == NameCategory::Foreign {
             return Some((Reply::non_authoritative(ResponseCode::Refused), None));
         }
-        let (consensus, permit) = (self.consensus.get()?, permit?);
+        let consensus = self.consensus.get()?;
+        let permit = permit?;
         let compute_started_at = Instant::now();
         let watch = match place {
             NameCategory::InOwnDomain(_) => {

@@ -50,7 +50,8 @@ async fn serve_socket(
     let is_wildcard = enable_pktinfo(&socket)?;
     let socket = Rc::new(UdpSocket::from_std(socket)?);
     let replies = ReplySender { socket: Rc::clone(&socket), tasks: TaskTracker::new() };
-    let (mut query, mut reply) = (vec![0; QUERY_BYTES_MAX], Vec::new());
+    let mut query = vec![0; QUERY_BYTES_MAX];
+    let mut reply = Vec::new();
     while let Some(ready) = stop.run_until_cancelled(socket.readable()).await {
         ready?;
         let permit = responder.permit().await;
@@ -67,12 +68,15 @@ async fn serve_socket(
                 }
             };
             reply.clear();
-            let (query, client) = (&query[..arrived.len], Client::Udp(arrived.client));
+            let query = &query[..arrived.len];
+            let client = Client::Udp(arrived.client);
             let Some(deferred) = responder.respond(query, client, permit.as_ref(), &mut reply) else {
                 replies.send(&responder.admission, query, &mut reply, arrived).await;
                 continue;
             };
-            let (query, sender, responder) = (query.to_vec(), replies.clone(), Rc::clone(responder));
+            let query = query.to_vec();
+            let sender = replies.clone();
+            let responder = Rc::clone(responder);
             replies.tasks.spawn_local(async move {
                 let mut reply = responder.complete(deferred, &query, client).await;
                 sender.send(&responder.admission, &query, &mut reply, arrived).await;
@@ -164,7 +168,9 @@ fn pktinfo_destination(message: &ControlMessageOwned) -> Option<IpAddr> {
 
 /// Sends a reply from the address that was queried.
 fn send(socket: &UdpSocket, reply: &[u8], arrived: &Datagram) -> io::Result<()> {
-    let (socket, slices, flags) = (socket.as_raw_fd(), [IoSlice::new(reply)], MsgFlags::MSG_DONTWAIT);
+    let socket = socket.as_raw_fd();
+    let slices = [IoSlice::new(reply)];
+    let flags = MsgFlags::MSG_DONTWAIT;
     let sent = match arrived.destination_ip {
         None => sendmsg(socket, &slices, &[], flags, Some(&arrived.source_address)),
         Some(IpAddr::V4(from)) => {

@@ -335,7 +335,8 @@ pub(crate) fn read_default_scope_name(value: Value<'_>, context: FieldContext) -
     if matches!(part.as_str(), "" | "default") {
         return Ok(part);
     }
-    let (kind, part) = (context.name.to_ascii_lowercase(), quoted(part.as_bytes()));
+    let kind = context.name.to_ascii_lowercase();
+    let part = quoted(part.as_bytes());
     Err(JsonError::invalid(value, format!("unknown {kind} {part}; there is only \"default\"")))
 }
 

@@ -33,7 +33,8 @@ impl AuditedOperation {
         kind: &'static str,
         target: String,
     ) -> AuditedOperation {
-        let (actor, client_address) = (context.audit_name(request), request.client.to_string());
+        let actor = context.audit_name(request);
+        let client_address = request.client.to_string();
         let outcome = Outcome::Unknown("the client disconnected before the response".to_owned());
         AuditedOperation {
             audit: context.cluster.audit.clone(),
@@ -112,7 +113,8 @@ pub(crate) fn log_without_audit_row(
     kind: &'static str,
     target: String,
 ) {
-    let (actor, client_address) = (context.audit_name(request), request.client.to_string());
+    let actor = context.audit_name(request);
+    let client_address = request.client.to_string();
     context.cluster.audit.log_only(&Event { kind, actor, client_address, target, outcome: Outcome::Done });
 }
 

@@ -50,7 +50,8 @@ impl RequestedChange {
         let mut parts = path.strip_prefix("/v1/agent/").ok_or(ApiError::UnknownPath)?.splitn(3, '/');
         let [noun, verb, id] = [(); 3].map(|()| parts.next().unwrap_or_default());
         let report = |status| {
-            let (check_id, output) = (id.to_owned(), query.text("note"));
+            let check_id = id.to_owned();
+            let output = query.text("note");
             RequestedChange::Report { check_id, status, output }
         };
         let change = match (noun, verb) {

@@ -285,7 +285,8 @@ impl MemberContext {
 
     /// Returns a proposer for the changes of this client.
     pub(crate) fn client_proposer(&self, request: &ApiRequest<'_>) -> ClientProposer {
-        let (consensus, acl) = (self.cluster.consensus.clone(), self.cluster.acl.clone());
+        let consensus = self.cluster.consensus.clone();
+        let acl = self.cluster.acl.clone();
         let has_persons = || consensus.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_ISOLATION;
         let origin = match (request.person().filter(|_| has_persons()), request.client) {
             (Some(name), client) => {

@@ -16,7 +16,8 @@ pub(crate) fn log_registration(host: &HostContext, request: &ApiRequest<'_>, bod
     if error.may_succeed_later() || error.is_unavailable() || matches!(error, ApiError::NoServerReachable { .. }) {
         return;
     }
-    let (mut logged, now) = (lock(&host.refused_registrations), host.clock.now());
+    let mut logged = lock(&host.refused_registrations);
+    let now = host.clock.now();
     if !logged.may_try(&(), now) {
         return;
     }

@@ -43,7 +43,8 @@ impl Issuer {
     /// Adds a tenant and generates its keys.
     pub async fn create_tenant(&self, new: &NewTenant<'_>) -> Result<(), IssuerError> {
         self.inner.signer.sealer()?;
-        let (lifetime, now_ms) = (new.token_lifetime.unwrap_or(TOKEN_TTL_DEFAULT), self.now_ms());
+        let lifetime = new.token_lifetime.unwrap_or(TOKEN_TTL_DEFAULT);
+        let now_ms = self.now_ms();
         let tenant = Tenant::new(new.name, new.issuer_url, lifetime, now_ms, new.api_host_names)
             .map_err(IssuerError::InvalidRequest)?;
         let with = |tenants: &Tenants| tenants.with_tenant(tenant.clone()).map_err(IssuerError::Conflict);

@@ -168,7 +168,9 @@ impl Issuer {
             Err(SigningError::Unseal(error)) => return Err(IssuerError::Sealing(error)),
             Err(error) => return Ok(Err(unavailable_error(&error))),
         };
-        let (now_s, client, lifetime) = (self.now_ms() / 1000, grant.client.clone(), tenant.token_lifetime);
+        let now_s = self.now_ms() / 1000;
+        let client = grant.client.clone();
+        let lifetime = tenant.token_lifetime;
         let signed = self.inner.signer.threads.run(move || {
             let claims = Claims {
                 iss: &tenant.issuer_url,

@@ -80,7 +80,8 @@ pub(super) fn generate() -> Result<KeyPair, KeyPairError> {
 /// Reads the private key from the bytes of [`KeyPair::private_key`].
 pub(super) fn parse_private_key(secret: &[u8]) -> Result<SigningKey, JwtError> {
     let unreadable = |error: DecodeError| JwtError::InvalidPrivateKey(error.to_string());
-    let (mut from, mut numbers) = (Reader::new(secret), [&[][..]; 8]);
+    let mut from = Reader::new(secret);
+    let mut numbers = [&[][..]; 8];
     for number in &mut numbers {
         *number = from.bytes("number of a key").map_err(unreadable)?;
     }

@@ -73,7 +73,8 @@ struct Jwk {
 impl StoredSigningKey {
     /// Returns the key id that tokens name: the thumbprint of RFC 7638.
     pub fn id(&self) -> String {
-        let (e, n) = (URL_SAFE_NO_PAD.encode(&self.exponent), URL_SAFE_NO_PAD.encode(&self.modulus));
+        let e = URL_SAFE_NO_PAD.encode(&self.exponent);
+        let n = URL_SAFE_NO_PAD.encode(&self.modulus);
         URL_SAFE_NO_PAD.encode(Sha256::digest(format!(r#"{{"e":"{e}","kty":"RSA","n":"{n}"}}"#)))
     }
 }

@@ -100,7 +100,8 @@ impl Issuer {
         clock: Clock,
         metrics: IssuerMetrics,
     ) -> Issuer {
-        let (tenant_store, signer) = (TenantStore::new(consensus.clone()), Signer::new(ca.map(SecretSealer::of)));
+        let tenant_store = TenantStore::new(consensus.clone());
+        let signer = Signer::new(ca.map(SecretSealer::of));
         let failed_attempts = Mutex::default();
         Issuer { inner: Arc::new(Inner { consensus, tenant_store, signer, audit, clock, metrics, failed_attempts }) }
     }

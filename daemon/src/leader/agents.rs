@@ -233,7 +233,8 @@ impl AgentMonitor {
 /// Reads all hosts, and returns their health and the changes that are due. `wall_ms`: the time, in milliseconds since 1970.
 fn scan_hosts(view: &View, agents: &AgentLiveness, times: HealthTiming, wall_ms: u64) -> Result<HostScan, StateError> {
     let rows = view.agent_hosts()?;
-    let (mut known, mut seen) = (Vec::new(), Vec::new());
+    let mut known = Vec::new();
+    let mut seen = Vec::new();
     for row in &rows {
         let name = row.value.name;
         let host = CatalogRows::read(view, name)?;
@@ -339,11 +340,13 @@ fn plan_health(hosts: &[ObservedHost], times: HealthTiming) -> HealthPlan {
 
 /// Removes a host of an autoscaling group. The state machine writes the row of the audit.
 async fn remove_autoscaled_host(deps: &LeaderDeps, name: &str) -> Result<(), String> {
-    let (requested_by, client_address) = ("autoscaling", deps.consensus.identity().name.as_str());
+    let requested_by = "autoscaling";
+    let client_address = deps.consensus.identity().name.as_str();
     let remove = RemoveAgent { name, now_ms: deps.clock.wall().as_millis(), requested_by, client_address };
     deps.consensus.propose(&remove).await.map_err(|error| chain(&error))?;
     let target = format!("agent {name}: silent for {} s", AUTOSCALED_REMOVAL_DELAY.as_secs());
-    let (actor, client_address) = (requested_by.to_owned(), client_address.to_owned());
+    let actor = requested_by.to_owned();
+    let client_address = client_address.to_owned();
     deps.audit.log_only(&Event { kind: event::AGENT_REMOVE, actor, client_address, target, outcome: Outcome::Done });
     Ok(())
 }

@@ -23,7 +23,8 @@ struct HostScan {
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, clock: LeaderClock, stop: CancellationToken) {
     let follow = async {
-        let (mut scan, mut running) = (HostScan::default(), RunningExternalChecks::default());
+        let mut scan = HostScan::default();
+        let mut running = RunningExternalChecks::default();
         loop {
             let begun = Instant::now();
             if !clock.is_running() {

@@ -280,7 +280,8 @@ impl DesiredHost {
     }
 
     fn service_row(&self) -> Option<Service<'_>> {
-        let (port, origin) = (self.consul_service_port?, RegistrationOrigin::Cluster);
+        let port = self.consul_service_port?;
+        let origin = RegistrationOrigin::Cluster;
         let meta = Some(SERVICE_META.into());
         Some(Service { id: CONSUL_SERVICE_NAME, name: CONSUL_SERVICE_NAME, port, meta, origin, ..Service::default() })
     }

@@ -56,7 +56,8 @@ async fn run_loop(deps: &LeaderDeps, term: u64) {
 
 /// Reads the sessions on a blocking thread, so that the threads of consensus are not delayed.
 async fn load_sessions(deps: &LeaderDeps, clock: LeaderClock) -> Result<(), String> {
-    let (state, metrics) = (Arc::clone(deps.consensus.state()), deps.metrics.cluster.sessions.clone());
+    let state = Arc::clone(deps.consensus.state());
+    let metrics = deps.metrics.cluster.sessions.clone();
     let read = tokio::task::spawn_blocking(move || state.session_expiry().track_term(clock, &metrics, || state.view()));
     read.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }

@@ -177,7 +177,8 @@ impl Connection<'_> {
                 sleep(HEARTBEAT_INTERVAL).await;
             }
         };
-        let (near, with_leader) = (upstream.clone().prefer_near_servers(), upstream.clone().seek_server_with_leader());
+        let near = upstream.clone().prefer_near_servers();
+        let with_leader = upstream.clone().seek_server_with_leader();
         let behind_gateway = async {
             if self.stored().is_some_and(|link| link.has_fixed_addresses) {
                 upstream::seek_channel_with_leader(upstream).await;

@@ -122,7 +122,8 @@ impl Links {
     /// Keeps a connection open for each link in the state. Never returns.
     pub async fn run(self, deps: LinkDeps) {
         let mut changes = deps.consensus.watches().subscribe(vec![all_links_topic()]);
-        let (mut open, mut connections) = (BTreeSet::new(), FuturesUnordered::new());
+        let mut open = BTreeSet::new();
+        let mut connections = FuturesUnordered::new();
         loop {
             match deps.consensus.state().view().and_then(|view| outgoing_ids(&view)) {
                 Ok(wanted) => {

@@ -24,7 +24,8 @@ fn observe(links: &Links, consensus: &Consensus) -> Observations {
     let health = |id: LinkId| {
         let status = links.status(&id);
         let LinkStatus { state, cause, since_ms, round_trip, .. } = &*status.borrow();
-        let (server, round_trip_ms) = (consensus.identity().name.clone(), round_trip.map(millis));
+        let server = consensus.identity().name.clone();
+        let round_trip_ms = round_trip.map(millis);
         (id.datacenter, LinkHealth { server, state: *state, cause: cause.clone(), since: *since_ms, round_trip_ms })
     };
     let ids = consensus.state().view().and_then(|view| outgoing_ids(&view));

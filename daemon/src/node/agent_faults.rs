@@ -42,7 +42,8 @@ async fn write_if_changed(catalog: &RemoteCatalog, host: &str, faults: &LocalFau
     let checks = rows.checks().map_err(unreadable)?;
     let known = checks.first().map(|row| (row.value.name, row.value.output));
     let (texts, causes): (Vec<_>, Vec<_>) = faults.all().into_values().map(|fault| (fault.text, fault.cause)).unzip();
-    let (name, output) = (texts.join(" and "), causes.join("\n"));
+    let name = texts.join(" and ");
+    let output = causes.join("\n");
     if known.unwrap_or_default() == (&name, &output) || rows.node().map_err(unreadable)?.is_none() {
         return Ok(());
     }
@@ -50,7 +51,8 @@ async fn write_if_changed(catalog: &RemoteCatalog, host: &str, faults: &LocalFau
         CatalogWrite::Deregister(Deregistration { node: host, service_id: "", check_id: LOCAL_FAULTS_CHECK_ID })
     } else {
         // Any other status would withdraw the services of the host. Earlier versions remove the row like that of a deleted file.
-        let (status, origin) = (CheckStatus::Passing, RegistrationOrigin::ConfigFile);
+        let status = CheckStatus::Passing;
+        let origin = RegistrationOrigin::ConfigFile;
         let check =
             Check { id: LOCAL_FAULTS_CHECK_ID, name: &name, output: &output, status, origin, ..Check::default() };
         let node = Node { name: host, ..Node::default() };

@@ -146,7 +146,8 @@ impl AdmittedAgent {
         data_dir::warn_if_other_owner(&config.storage.data_dir);
         let ports = BoundSockets::open(&config, passed)?;
         listening.mark_met();
-        let (clock, metrics) = (Clock::start(), Metrics::for_agent(&config.node.name, &config.http.datacenter));
+        let clock = Clock::start();
+        let metrics = Metrics::for_agent(&config.node.name, &config.http.datacenter);
         let is_new_identity = std::mem::take(&mut identity.is_unused);
         if is_new_identity {
             let stored = identity.store(&config.storage.data_dir);
@@ -187,7 +188,9 @@ impl StartingAgent {
     ) -> Result<RunningAgent, NodeError> {
         let Self { config, loaded_config, clock, metrics, supervisor, identity, is_new_identity, data_dir_lock } = self;
         let configured = Box::new(loaded_config.config().clone());
-        let (tasks, stop, stop_http) = (TaskTracker::new(), CancellationToken::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let stop = CancellationToken::new();
+        let stop_http = CancellationToken::new();
         supervise::monitor_runtimes(&tasks, http_runtime, &metrics.supervision, AGENT_LAG_PROBE_INTERVAL, &stop);
         let host = build::http_host_context(&config, &metrics, clock, ports.listen_addresses)?;
         let own = build::agent_tls(&config, &identity)?;
@@ -203,8 +206,10 @@ impl StartingAgent {
         let (host_checks, checks) = build::host_checks(&config, catalog.clone(), &metrics, &reload);
         let usable = |listeners| usable_https_listeners(&host, &config, listeners, &tasks, &stop);
         let tls = tls_ports(&host, own.files(), usable(ports.https), usable(ports.issuer_https), &tasks, &stop)?;
-        let (datacenter, has_rebooted) = (host.datacenter.clone(), host_checks.has_rebooted());
-        let (pending_changes, is_leaving) = (build::load_pending_changes(&config, &host_checks), Arc::default());
+        let datacenter = host.datacenter.clone();
+        let has_rebooted = host_checks.has_rebooted();
+        let pending_changes = build::load_pending_changes(&config, &host_checks);
+        let is_leaving = Arc::default();
         let (init_or_join, join_requests) = init_or_join_requests::init_or_join_channel();
         init_or_join.set_activity("using a cluster through its agent", true);
         let parts = AgentResources {
@@ -275,7 +280,8 @@ fn start_dns(
     http_runtime: &Handle,
     stop: &CancellationToken,
 ) -> Result<impl Future<Output = ()> + Send + use<>, NodeError> {
-    let (metrics, faults) = (host.metrics.dns.clone(), host.faults.clone());
+    let metrics = host.metrics.dns.clone();
+    let faults = host.faults.clone();
     let parts = ForwarderResources { sockets, config: config.dns.clone(), metrics, faults, upstream: upstream.clone() };
     forwarder::start(parts, http_runtime.clone(), stop.clone()).map_err(|source| NodeError::StartDnsThread { source })
 }

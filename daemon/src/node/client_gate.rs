@@ -63,7 +63,8 @@ impl ClientGate {
         }
         self.init_or_join_handle.set_joined();
         // Runs in a task, because a node that is removed before it has received the state must be able to stop.
-        let (work, stop) = (tasks.clone(), stop.clone());
+        let work = tasks.clone();
+        let stop = stop.clone();
         tasks.spawn(async move {
             if let Some(opening) = self.wait_for_state(&stop).await {
                 opening.open(&work, &stop).await;

@@ -59,7 +59,8 @@ pub(super) fn open_error_advice(dir: &Path, error: &(dyn Error + 'static)) -> St
     {
         return " (set storage.state_dir to a writable directory)".to_owned();
     }
-    let (own, owner) = (geteuid().as_raw(), std::fs::metadata(dir).map(|found| found.uid()));
+    let own = geteuid().as_raw();
+    let owner = std::fs::metadata(dir).map(|found| found.uid());
     match (kind, owner) {
         (Some(io::ErrorKind::PermissionDenied), Ok(owner)) if owner != own => format!(
             " (it belongs to user {owner}, but this process runs as {own}: run konsuld as {owner}, or use another \

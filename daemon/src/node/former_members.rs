@@ -68,7 +68,8 @@ impl FormerMemberMonitor {
     async fn probe_all(&mut self) -> Result<(), ProbeError> {
         let record = self.consensus.state().view().and_then(|view| QuorumLossRecovery::read_record(&view))?;
         let Some((before, index)) = record else { return Ok(()) };
-        let (members, now_ms) = (self.consensus.status().members, self.clock.wall().as_millis());
+        let members = self.consensus.status().members;
+        let now_ms = self.clock.wall().as_millis();
         let is_recent = now_ms.saturating_sub(before.time_ms) < PROBING_DURATION_MS_MAX;
         let is_back =
             |former: &ExcludedMember| members.iter().any(|member| member.peer.info.peer_address == former.peer_address);
@@ -86,7 +87,8 @@ impl FormerMemberMonitor {
             *older_rounds = if reply == SurveyReply::OlderEpoch { older_rounds.saturating_add(1) } else { 0 };
             let since_ms = updated_split_brain_since_ms(former.split_brain_since_ms, &reply, *older_rounds, now_ms);
             if since_ms.is_some() && former.split_brain_since_ms.is_none() {
-                let (name, rpc) = (&former.name, &former.peer_address);
+                let name = &former.name;
+                let rpc = &former.peer_address;
                 tracing::error!(%name, %rpc, "a former member continues this cluster separately; see the runbook split-brain");
             }
             former.split_brain_since_ms = since_ms;

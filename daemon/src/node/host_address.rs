@@ -138,7 +138,8 @@ async fn write_address_if_changed(
 async fn replacement_address(known: &str, server: Option<String>) -> Option<String> {
     let ip: IpAddr = known.parse().ok()?;
     // The port has no meaning here.
-    let (before, any) = (SocketAddr::new(ip, 1), SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 1));
+    let before = SocketAddr::new(ip, 1);
+    let any = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 1);
     let resolved = timeout(POLL_INTERVAL, lookup_host(server?)).await.ok()?.ok()?;
     let servers: Vec<String> = resolved.map(|address| address.to_string()).collect();
     let now: SocketAddr = local_address::current_address(&before.to_string(), any, &servers).parse().ok()?;

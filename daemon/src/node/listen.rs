@@ -259,7 +259,8 @@ fn dns_sockets(
         );
         return Ok(dns::Sockets::default());
     }
-    let (udp, tcp) = (passed.take_udp(DNS_FD_NAME)?, passed.take_tcp(DNS_FD_NAME)?);
+    let udp = passed.take_udp(DNS_FD_NAME)?;
+    let tcp = passed.take_tcp(DNS_FD_NAME)?;
     let is_from_systemd = !udp.is_empty() || !tcp.is_empty();
     let mut sockets = dns::Sockets { udp, tcp };
     if !is_from_systemd {

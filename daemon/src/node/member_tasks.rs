@@ -15,7 +15,9 @@ use tokio_util::sync::CancellationToken;
 
 /// Starts all background tasks, which run until `stop`.
 pub(super) fn spawn_all(duties: LeaderDeps, config: &Config, tasks: &TaskTracker, stop: &CancellationToken) {
-    let (consensus, metrics, clock) = (duties.consensus.clone(), duties.metrics.clone(), duties.clock);
+    let consensus = duties.consensus.clone();
+    let metrics = duties.metrics.clone();
+    let clock = duties.clock;
     tasks.spawn(duties.agent_liveness.clone().run(consensus.clone(), stop.clone()));
     let data_dir = config.storage.data_dir.clone();
     let writer = MemberFileWriter { consensus: consensus.clone(), ca: duties.ca.clone(), data_dir };

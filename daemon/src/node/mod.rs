@@ -256,7 +256,8 @@ impl Node {
         let data_dir = config.storage.data_dir.clone();
         storage::settle_interrupted_draft(&data_dir).map_err(|source| NodeError::OpenStorage { data_dir, source })?;
         config.learn_datacenter(datacenter::load_unless_configured(&config)?);
-        let (clock, status_sources) = (Clock::start(), StatusSources::default());
+        let clock = Clock::start();
+        let status_sources = StatusSources::default();
         let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
         status_sources.attach_to_supervisor(&supervisor, &metrics);
         let wanted = storage_config(&config, &mut passed_sockets)?;
@@ -515,7 +516,8 @@ async fn open_storage(
             let aside = match moved.ok_or(NodeError::StoppedBeforeJoin)? {
                 Ok(aside) => aside,
                 Err(clone @ damaged_log::QuarantineError::OriginalRuns { .. }) => {
-                    let (data_dir, why) = (wanted.data_dir.clone(), clone.to_string());
+                    let data_dir = wanted.data_dir.clone();
+                    let why = clone.to_string();
                     return Err(NodeError::ExcludedFromCluster { data_dir, why });
                 }
                 Err(error) => {

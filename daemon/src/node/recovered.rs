@@ -97,7 +97,8 @@ async fn record_recovery(consensus: &Consensus, take_over: &QuorumLossRecovery) 
         excluded_members.len()
     );
     let from = format_origin("", &consensus.identity().name);
-    let (time_ms, event) = (*time_ms, event::CLUSTER_RECOVER);
+    let time_ms = *time_ms;
+    let event = event::CLUSTER_RECOVER;
     let row =
         AuditEvent { time_ms, event, client: "offline recovery", client_address: &from, target: &what, outcome: "ok" };
     consensus.propose(&vec![row]).await?;

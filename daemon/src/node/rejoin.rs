@@ -129,7 +129,8 @@ impl RejoinMonitor {
 
     async fn prepare_rejoin(&self, how: &str) -> Result<(), PrepareRejoinError> {
         let identity = self.consensus.identity();
-        let (name, now_ms) = (identity.name.as_str(), self.clock.wall().as_millis());
+        let name = identity.name.as_str();
+        let now_ms = self.clock.wall().as_millis();
         let what = format!("node {}: {how}", identity.node_id);
         let row = AuditEvent {
             time_ms: now_ms,
@@ -205,7 +206,8 @@ pub(super) fn quarantine_data_if_marked(wanted: &StorageConfig) -> Result<(), No
     let moved = storage::quarantine_if_requested(wanted, &name);
     let moved = moved.map_err(|source| NodeError::OpenStorage { data_dir: wanted.data_dir.clone(), source })?;
     if let Some((aside, why)) = moved {
-        let (message_id, moved_to) = (events::DISK_PUT_BACK, aside.display());
+        let message_id = events::DISK_PUT_BACK;
+        let moved_to = aside.display();
         tracing::warn!(message_id, %why, %moved_to, "the outdated data was moved aside; this node joins the cluster \
                                                      again, under another id");
     }

@@ -97,7 +97,8 @@ impl Reloader {
         supervisor: Supervisor,
     ) -> Reloader {
         let shared_settings = watch::Sender::new(loaded_config.shared_settings());
-        let (host, host_checks) = (host.clone(), Arc::default());
+        let host = host.clone();
+        let host_checks = Arc::default();
         Reloader { loaded_config, host, cert_files, metrics, supervisor, host_checks, shared_settings }
     }
 

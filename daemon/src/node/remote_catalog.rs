@@ -160,7 +160,8 @@ impl RemoteCatalog {
         datacenter: &Datacenter,
         has_rebooted: bool,
     ) -> bool {
-        let (mut pause, mut is_reported) = (RETRY_DELAY_MIN, false);
+        let mut pause = RETRY_DELAY_MIN;
+        let mut is_reported = false;
         loop {
             let error = match self.poll(has_rebooted).await {
                 Ok(headers) => {

@@ -34,9 +34,11 @@ pub(super) fn watch_host(
     data_dir: &Path,
     stop: &CancellationToken,
 ) -> impl Future<Output = Option<()>> + use<> {
-    let (faults, refusals) = (host.faults.clone(), host.metrics.http.refusals.clone());
+    let faults = host.faults.clone();
+    let refusals = host.metrics.http.refusals.clone();
     let limits = host.limits.clone();
-    let (http_runtime, data_dir) = (http_runtime.clone(), data_dir.to_owned());
+    let http_runtime = http_runtime.clone();
+    let data_dir = data_dir.to_owned();
     stop.clone().run_until_cancelled_owned(Box::pin(async move {
         tokio::join!(
             faults.watch_thread("http", "answer HTTP requests", &http_runtime),
@@ -149,7 +151,8 @@ async fn watch_blocking_queries(faults: &LocalFaults, limits: &LiveLimits) {
 async fn watch_refusals(faults: &LocalFaults, subject: &str, limits: &str, mut count: impl FnMut() -> u64) {
     let text = format!("refuses {} of clients", subject.replace('-', " "));
     let cause = format!("they exceed {limits}");
-    let (mut known_count, mut refused_at) = (0, None);
+    let mut known_count = 0;
+    let mut refused_at = None;
     loop {
         let count = count();
         if std::mem::replace(&mut known_count, count) != count {

@@ -168,7 +168,8 @@ impl Node {
         }
         let ports = BoundSockets::open(&self.config, std::mem::take(&mut self.passed_sockets))?;
         let peer_port = self.serve_peers(ports.rpc, ports.unused_rpc_socket, &peer_handler, work)?;
-        let (stop, (joined_sender, member)) = (CancellationToken::new(), oneshot::channel());
+        let stop = CancellationToken::new();
+        let (joined_sender, member) = oneshot::channel();
         let was_member = self.storage.identity.is_some();
         let host = build::http_host_context(&self.config, &self.metrics, self.clock, ports.listen_addresses)?;
         let membership_wait_max = was_member.then_some(self.config.raft.hold);
@@ -192,8 +193,9 @@ impl Node {
         };
         let answering = dns::start(parts, state, work.stop_peers.clone());
         work.tasks.spawn(answering.map_err(|source| NodeError::StartDnsThread { source })?);
-        let (http, dns_state_sender, admin_socket) =
-            (HttpServer { task, stop, host: host.clone() }, Some(dns_state_sender), ports.admin_socket_file);
+        let http = HttpServer { task, stop, host: host.clone() };
+        let dns_state_sender = Some(dns_state_sender);
+        let admin_socket = ports.admin_socket_file;
         Ok(ListeningNode {
             access: ClientAccess { acl, links },
             peer_pool,
@@ -223,11 +225,15 @@ impl Node {
             let bound = listener.local_addr().map_err(|source| NodeError::AdoptSocket { name: "rpc", source })?;
             self.config.peer.listen = Some(bound);
         }
-        let (tasks, served, transport) = (work.tasks.clone(), Arc::clone(handler), self.transport.clone());
-        let (counted, stop) = (self.metrics.peer.clone(), work.stop_peers.clone());
+        let tasks = work.tasks.clone();
+        let served = Arc::clone(handler);
+        let transport = self.transport.clone();
+        let counted = self.metrics.peer.clone();
+        let stop = work.stop_peers.clone();
         let serve = move |listener| {
             let limits = Limits { connections_max: PEER_CONNECTIONS_MAX };
-            let (served, transport) = (Arc::clone(&served), transport.clone());
+            let served = Arc::clone(&served);
+            let transport = transport.clone();
             tasks.spawn(peer::serve(listener, transport, served, limits, counted.clone(), stop.clone()));
         };
         listeners.into_iter().for_each(&serve);
@@ -249,7 +255,8 @@ impl Node {
         if let Some(cert_files) = &cert_files {
             work.tasks.spawn(cert_files.clone().run(work.stop_peers.clone()));
         }
-        let (loaded, counted) = (self.loaded_config.clone(), self.metrics.supervision.reload.clone());
+        let loaded = self.loaded_config.clone();
+        let counted = self.metrics.supervision.reload.clone();
         let reloader = Reloader::new(loaded, host, cert_files.clone(), counted, self.supervisor.clone());
         let reload = reloader.create_handle(&hangups);
         work.tasks.spawn(reloader.run(hangups, work.stop_peers.clone()));
@@ -368,7 +375,8 @@ impl StartingMember {
         let duties = build::leader_deps(config, &parts, metrics, issuer, liveness);
         let address_resolver = duties.address_resolver.clone();
         member_tasks::spawn_all(duties, config, &work.tasks, &work.stop_peers);
-        let (tasks, datacenter) = (work.tasks.clone(), config.http.datacenter.clone());
+        let tasks = work.tasks.clone();
+        let datacenter = config.http.datacenter.clone();
         let deps = LinkDeps { consensus: consensus.clone(), ca: ca.clone(), clock: *clock, datacenter, tasks };
         let linking = work.stop_peers.clone().run_until_cancelled_owned(open.access.links.clone().run(deps));
         work.tasks.spawn_on(linking, &work.http_runtime);
@@ -431,7 +439,8 @@ impl StartingMember {
             join_requests: Mutex::new(init_or_join_requests),
         };
         let join_prerequisites = ca_setup::deferred_join_setup(&config, ca.as_ref(), peer_port, &tasks, stop).await?;
-        let (tls, cert_files) = (transport.tls().cloned(), files.cert_files);
+        let tls = transport.tls().cloned();
+        let cert_files = files.cert_files;
         let certificates =
             CertificateStatus { tls, ca, cert_files, join_prerequisites, pool: peer_pool.clone(), clock };
         let catalog = Arc::new(LocalCatalog::of_host(consensus.clone()));

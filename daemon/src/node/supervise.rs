@@ -54,13 +54,15 @@ pub(super) fn start() -> io::Result<(Supervisor, ReadyConditions)> {
 fn log_thread_state(thread: &'static str, verdict: ThreadHealth) {
     match verdict {
         ThreadHealth::Stalled { duration } => {
-            let (message_id, waiting_s) = (events::STALLED, duration.as_secs());
+            let message_id = events::STALLED;
+            let waiting_s = duration.as_secs();
             tracing::error!(message_id, thread, waiting_s, "a thread makes no progress; the node has to be restarted");
             // The watchdog ends the process next, so the log must be written now.
             telemetry::flush();
         }
         ThreadHealth::WaitingForDisk { duration } => {
-            let (message_id, waiting_s) = (events::DISK_SLOW, duration.as_secs());
+            let message_id = events::DISK_SLOW;
+            let waiting_s = duration.as_secs();
             tracing::warn!(message_id, thread, waiting_s, "the disk is slow: a flush or a read takes seconds");
         }
         ThreadHealth::Alive => tracing::info!(thread, "the thread makes progress again"),
@@ -70,7 +72,9 @@ fn log_thread_state(thread: &'static str, verdict: ThreadHealth) {
 impl StatusSources {
     /// Connects the supervisor with the description of this node, the log and the metrics.
     pub(super) fn attach_to_supervisor(&self, supervisor: &Supervisor, metrics: &Metrics) {
-        let (sight, storage, of_threads) = (self.clone(), metrics.storage.clone(), metrics.supervision.clone());
+        let sight = self.clone();
+        let storage = metrics.storage.clone();
+        let of_threads = metrics.supervision.clone();
         supervisor.set_status_provider(move || sight.describe(&storage));
         let mut reported = BTreeMap::new();
         supervisor.set_health_observer(move |thread, verdict| {

@@ -33,7 +33,8 @@ pub(crate) fn decode_stored(row: &Row<konsul_state::PreparedQuery<'_>>) -> Resul
     let id = Uuid::from_bytes(row.value.id);
     let query: PreparedQuery =
         serde_json::from_str(row.value.definition).map_err(|source| QueryError::DamagedDefinition { id, source })?;
-    let (create_index, modify_index) = (row.create_index.get(), row.modify_index.get());
+    let create_index = row.create_index.get();
+    let modify_index = row.modify_index.get();
     Ok(PreparedQuery { id: id.to_string(), create_index, modify_index, ..query })
 }
 

@@ -70,7 +70,8 @@ struct TemplateVariables<'n> {
 
 impl TemplateVariables<'_> {
     fn interpolate(&self, text: &str) -> Result<String, String> {
-        let (mut out, mut rest) = (String::new(), text);
+        let mut out = String::new();
+        let mut rest = text;
         while let Some((before, behind)) = rest.split_once("${") {
             let (inside, behind) = behind.split_once('}').ok_or_else(|| format!("no }} behind ${{ in '{text}'"))?;
             out.push_str(before);

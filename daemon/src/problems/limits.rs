@@ -15,7 +15,8 @@ pub(super) fn find_problems(view: &View, now_ms: u64) -> Result<Vec<Problem>, St
 }
 
 fn problem(limit: RowLimit, count: u64) -> Option<Problem> {
-    let (rows_max, noun) = (limit.rows_max(), limit.noun());
+    let rows_max = limit.rows_max();
+    let noun = limit.noun();
     let (severity, text) = if count >= rows_max {
         (Severity::Critical, format!("the limit of {rows_max} {noun} is reached: new ones are refused"))
     } else if count * 100 >= rows_max * WARNING_PERCENT {

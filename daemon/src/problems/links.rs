@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the problem of a link on which requests fail. A server that does not answer has a problem of its own.
 pub(super) fn problem(link: &LinkInfo) -> Option<Problem> {
-    let (name, servers) = (&link.datacenter, &link.outgoing.as_ref()?.servers);
+    let name = &link.datacenter;
+    let servers = &link.outgoing.as_ref()?.servers;
     let down: Vec<&LinkHealth> = servers.iter().filter(|server| server.state.is_down()).collect();
     let first = down.iter().min_by_key(|server| server.since)?;
     let hosts: Vec<String> = down.iter().map(|server| server.server.clone()).collect();

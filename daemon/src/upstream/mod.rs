@@ -475,7 +475,8 @@ impl Upstream {
         let mut outdated_server = None;
         let mut untried = self.state().servers.all().len();
         while untried > 0 {
-            let (moved, limit) = (self.server_switch_token(), self.state().connect_timeout());
+            let moved = self.server_switch_token();
+            let limit = self.state().connect_timeout();
             let Some(server) = self.current_server() else { break };
             let opened = moved.run_until_cancelled(Box::pin(open_channel(&self, &server, limit))).await;
             let mut state = self.state();
@@ -525,7 +526,8 @@ impl Upstream {
         {
             return Ok((server.clone(), kept));
         }
-        let (limit, mut why) = (self.state().connect_timeout(), "no server is known".to_owned());
+        let limit = self.state().connect_timeout();
+        let mut why = "no server is known".to_owned();
         for server in servers {
             match self.dialer(&server).connect(limit).await {
                 Ok(connection) => {

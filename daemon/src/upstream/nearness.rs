@@ -37,7 +37,8 @@ impl Upstream {
     pub async fn prefer_near_servers(self) {
         let mut backoff = 1;
         loop {
-            let (servers, mut checks) = (self.state().servers.all(), CHECKS_PER_MEASUREMENT_MAX);
+            let servers = self.state().servers.all();
+            let mut checks = CHECKS_PER_MEASUREMENT_MAX;
             if servers.len() > 1 {
                 let times = join_all(servers.into_iter().map(|server| self.measure_connect_time(server))).await;
                 let mut state = self.state();

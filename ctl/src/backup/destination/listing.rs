@@ -132,7 +132,9 @@ pub(crate) struct StoredArchive {
 pub(crate) fn name(facts: &ArchiveInfo, encrypted: bool) -> anyhow::Result<String> {
     let time = compact_time(&facts.created);
     let id = facts.id.get(..8).context("the archive has no id")?;
-    let (cluster, epoch, index) = (&facts.cluster_id, facts.epoch, facts.index);
+    let cluster = &facts.cluster_id;
+    let epoch = facts.epoch;
+    let index = facts.index;
     let encrypted = if encrypted { age::ENCRYPTED_SUFFIX } else { "" };
     check_path_parts(&[("cluster id", cluster), ("time", &time), ("id", id)])?;
     Ok(format!("{cluster}/e{epoch}/base/{index:020}-{time}Z-{id}{ARCHIVE_SUFFIX}{encrypted}"))
@@ -246,7 +248,8 @@ pub(crate) fn parse_and_sort(
     destination: &BackupLocation,
     files: Vec<(String, u64)>,
 ) -> (Vec<StoredArchive>, Vec<StoredSegment>) {
-    let (mut archives, mut segments) = (Vec::new(), Vec::new());
+    let mut archives = Vec::new();
+    let mut segments = Vec::new();
     for (name, bytes) in files {
         archives.extend(parse_archive(destination, name.clone(), bytes));
         segments.extend(parse_segment(destination, name, bytes));
@@ -336,9 +339,12 @@ fn parse_archive(destination: &BackupLocation, name: String, bytes: u64) -> Opti
     let levels: Vec<&str> = name.split('/').collect();
     let [cluster, epoch, "base", file] = levels[..] else { return None };
     let mut parts = file.strip_suffix(age::ENCRYPTED_SUFFIX).unwrap_or(file).strip_suffix(ARCHIVE_SUFFIX)?.split('-');
-    let (index, created, id) = (parts.next()?.parse().ok()?, parts.next()?.to_owned(), parts.next()?.to_owned());
+    let index = parts.next()?.parse().ok()?;
+    let created = parts.next()?.to_owned();
+    let id = parts.next()?.to_owned();
     let day = NaiveDate::parse_from_str(created.get(..8)?, "%Y%m%d").ok()?;
-    let (cluster_id, epoch) = (cluster.to_owned(), epoch.strip_prefix('e')?.parse().ok()?);
+    let cluster_id = cluster.to_owned();
+    let epoch = epoch.strip_prefix('e')?.parse().ok()?;
     Some(StoredArchive {
         file: destination.display_file(&name),
         cluster_id,
@@ -357,9 +363,12 @@ fn parse_segment(destination: &BackupLocation, name: String, bytes: u64) -> Opti
     let [cluster, epoch, "log", file] = levels[..] else { return None };
     let one = || file.strip_suffix(age::ENCRYPTED_SUFFIX).unwrap_or(file).strip_suffix(SEGMENT_SUFFIX);
     let mut parts = file.strip_suffix(BUNDLE_SUFFIX).or_else(one)?.split('-');
-    let (first, last) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
-    let (until_ms, id) = (parse_time_ms(parts.next()?)?, parts.next()?.to_owned());
-    let (cluster_id, epoch) = (cluster.to_owned(), epoch.strip_prefix('e')?.parse().ok()?);
+    let first = parts.next()?.parse().ok()?;
+    let last = parts.next()?.parse().ok()?;
+    let until_ms = parse_time_ms(parts.next()?)?;
+    let id = parts.next()?.to_owned();
+    let cluster_id = cluster.to_owned();
+    let epoch = epoch.strip_prefix('e')?.parse().ok()?;
     Some(StoredSegment {
         file: destination.display_file(&name),
         cluster_id,

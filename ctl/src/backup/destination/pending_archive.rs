@@ -53,7 +53,8 @@ impl PendingArchive {
                 Self::File { file, path }
             }
             BackupLocation::Bucket(address) => {
-                let (scratch, bucket) = (ScratchFile::create()?, super::bucket::Bucket::open(address, output).await?);
+                let scratch = ScratchFile::create()?;
+                let bucket = super::bucket::Bucket::open(address, output).await?;
                 Self::Bucket { scratch, bucket, destination: destination.clone(), name }
             }
         })

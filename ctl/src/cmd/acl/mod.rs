@@ -180,7 +180,8 @@ async fn set_mode(mode: Mode, key_list: Option<bool>, client: &Client) -> anyhow
 async fn enable(args: &EnableArgs, context: &Context) -> anyhow::Result<Exit> {
     let wanted = if args.watch { Mode::Watch } else { Mode::On };
     let before = fetch_mode(context).await?;
-    let (mut now, mut secret) = (before.clone(), None);
+    let mut now = before.clone();
+    let mut secret = None;
     // Access control is enforced only after clients have the permissions that they need.
     if !before.bootstrapped {
         now.mode = if before.mode == Mode::Off { Mode::Watch } else { before.mode };

@@ -221,7 +221,8 @@ async fn try_apply(
         let is_repeated = !progress.shown_steps.is_empty();
         if apply.yes && is_repeated {
             let names: Vec<String> = new.iter().map(|step| text::escape_single_line(step.kind_and_name().1)).collect();
-            let (made, names) = (progress.describe(), names.join(", "));
+            let made = progress.describe();
+            let names = names.join(", ");
             let why = format!("another client changed this meanwhile, so it was not overwritten: {names}; {made}");
             return Err(precondition_error(why));
         }

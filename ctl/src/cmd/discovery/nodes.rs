@@ -132,8 +132,8 @@ fn nodes_table(nodes: &[NodeOverview], servers: Option<&UpgradeStatus>) -> Strin
         known(member.map_or(&node.version, |member| &member.version))
     };
     let row = |node: &NodeOverview| {
-        let (kind, status) =
-            (node.kind.map_or_else(|| "-".to_owned(), |kind| ApiNameCell(kind).to_string()), status_cell(&node.status));
+        let kind = node.kind.map_or_else(|| "-".to_owned(), |kind| ApiNameCell(kind).to_string());
+        let status = status_cell(&node.status);
         let mut cells = output::row(&[&node.name, &node.address, &kind, &status, &node.services]);
         cells.extend(has_versions.then(|| version(node)));
         cells.extend(has_times.then(|| known(&node.heard)));

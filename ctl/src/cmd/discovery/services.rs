@@ -102,7 +102,8 @@ fn show_one(args: &ServicesArgs, name: &str, bodies: &[OptionalBody], context: &
 }
 
 fn instance_row(instance: &Instance) -> Vec<Cell> {
-    let (node, service) = (&instance.node, &instance.service);
+    let node = &instance.node;
+    let service = &instance.service;
     let address = if service.address.is_empty() { &node.address } else { &service.address };
     let address = format_address(address, service.port);
     let (state, cause) = InstanceState::with_cause(&instance.checks);

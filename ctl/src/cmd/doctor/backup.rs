@@ -64,7 +64,8 @@ async fn check_unpruned(conf: &BackupConf, context: &Context) -> Vec<Finding> {
         let listed = tokio::time::timeout(LIST_TIMEOUT, listing::archives(location, context.output)).await;
         listed.ok().and_then(Result::ok).unwrap_or_default()
     };
-    let (destination, own) = (destination(conf), History::of_node(&status));
+    let destination = destination(conf);
+    let own = History::of_node(&status);
     let mut others = list(&destination).await;
     others.retain(|it| it.cluster_id == own.cluster_id && !own.contains(&it.cluster_id, it.epoch));
     let of_epoch = |archives: &[StoredArchive]| {
@@ -178,7 +179,8 @@ fn restorable_period_finding(
         (Some(span), None)
             if span.last_index < status.node.applied_index && span.until_ms + LOG_LAG_MS_MAX < now_ms =>
         {
-            let (from, until) = (rfc3339(span.from_ms), rfc3339(span.until_ms));
+            let from = rfc3339(span.from_ms);
+            let until = rfc3339(span.until_ms);
             warning(
                 CHECK_NAME,
                 format!("any point in time from {from} to {until} can be restored, but no later one"),
@@ -190,7 +192,8 @@ fn restorable_period_finding(
             ok(CHECK_NAME, format!("any point in time since {from} can be restored"))
         }
         (Some(span), Some(leader)) => {
-            let (from, until) = (rfc3339(span.from_ms), rfc3339(span.until_ms));
+            let from = rfc3339(span.from_ms);
+            let until = rfc3339(span.until_ms);
             let found =
                 format!("any point in time from {from} to {until} can be restored here, later ones on {}", leader.name);
             ok(CHECK_NAME, found)

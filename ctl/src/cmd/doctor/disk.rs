@@ -114,7 +114,8 @@ fn check_flush_time(directory: &Path) -> Finding {
         }
     };
     took.sort_unstable();
-    let (median, worst) = (took[took.len() / 2], took[took.len() - 1]);
+    let median = took[took.len() / 2];
+    let worst = took[took.len() - 1];
     let ms = |time: Duration| format!("{:.1} ms", time.as_secs_f64() * 1e3);
     let found = format!("a flush takes {}, at most {} ({} measured)", ms(median), ms(worst), took.len());
     let remedy = "use a local SSD, preferably with power-loss protection, that other processes do not write to heavily";
@@ -130,7 +131,8 @@ fn check_flush_time(directory: &Path) -> Finding {
 /// Uses a file without a name, so that nothing is left behind in any case.
 fn measure_flushes(directory: &Path) -> io::Result<Vec<Duration>> {
     let file: OwnedFd = rustix::fs::open(directory, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RUSR)?;
-    let (mut took, began) = (Vec::with_capacity(FLUSH_SAMPLES), Instant::now());
+    let mut took = Vec::with_capacity(FLUSH_SAMPLES);
+    let began = Instant::now();
     let mut at = 0;
     while took.len() < FLUSH_SAMPLES && (took.is_empty() || began.elapsed() < MEASUREMENT_TIMEOUT) {
         let before = Instant::now();

@@ -163,7 +163,8 @@ async fn list(of: &TenantArg, context: &Context) -> anyhow::Result<Exit> {
     let row = |client: &TenantClient| {
         let secrets = client.secrets.last().map(|newest| format!("{}, newest {newest}", client.secrets.len()));
         let secrets = secrets.as_deref().unwrap_or("none");
-        let (audiences, scopes) = (client.audiences.join(" "), client.scopes.join(" "));
+        let audiences = client.audiences.join(" ");
+        let scopes = client.scopes.join(" ");
         output::row(&[&client.id, &output::yes_no(client.enabled), &audiences, &scopes, &secrets])
     };
     let columns = ["CLIENT", "ENABLED", "AUDIENCES", "SCOPES", "SECRETS"];

@@ -72,7 +72,8 @@ impl Format {
                         "the key '{name}' is not UTF-8 text, which Consul's format cannot hold; export without --format consul"
                     );
                 };
-                let (key, value) = (encoded(key)?, encoded(entry.value.as_deref().unwrap_or_default())?);
+                let key = encoded(key)?;
+                let value = encoded(entry.value.as_deref().unwrap_or_default())?;
                 let before = if is_first { "[" } else { "," };
                 let flags = entry.flags;
                 Ok(format!(

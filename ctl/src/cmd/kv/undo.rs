@@ -92,7 +92,8 @@ async fn undo_change(undo: &UndoArgs, context: &Context) -> anyhow::Result<Exit>
 /// Returns the change that the command line names, or the last one. The last one is refused if it was an undo itself: of two operators who
 /// undo a mistake at the same time, the second one would make it again.
 fn change_to_undo<'h>(undo: &UndoArgs, now: Option<&KvEntry>, history: &'h History) -> anyhow::Result<&'h KeyChange> {
-    let (key, changes) = (&undo.key, &history.changes);
+    let key = &undo.key;
+    let changes = &history.changes;
     let Some(last) = changes.first() else {
         bail!(
             "{}{}",

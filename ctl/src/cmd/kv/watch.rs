@@ -146,7 +146,8 @@ fn print(event: KeyEventKind, key: &[u8], entry: Option<&KvEntry>, context: &Con
     if context.output.is_json() {
         let value = entry.map(|e| STANDARD.encode(&e.value));
         let key_base64 = std::str::from_utf8(key).is_err().then(|| STANDARD.encode(key));
-        let (flags, index) = (entry.map(|e| e.flags), entry.map(|e| e.modify_index));
+        let flags = entry.map(|e| e.flags);
+        let index = entry.map(|e| e.modify_index);
         let line = JsonEventLine { event, key: String::from_utf8_lossy(key), key_base64, value, flags, index };
         return context.output.print_json_line(&line);
     }

@@ -41,13 +41,15 @@ pub(super) fn server_installation() -> anyhow::Result<ConsulInstallation> {
 }
 
 pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
-    let (host, konsul) = (server_installation()?, &context.client);
+    let host = server_installation()?;
+    let konsul = &context.client;
     let StoredMigrationState { state, .. } = StoredMigrationState::read(konsul).await?;
     let reports = record::reports_of_current_hosts(konsul).await?;
     let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
     let mut names = record::joined_hosts(konsul).await?;
     names.extend(nodes.iter().map(|node| &node.name).filter(|name| state.without.contains(*name)).cloned());
-    let (step, failure) = (state.step, state.failure.clone());
+    let step = state.step;
+    let failure = state.failure.clone();
     let mut status = MigrationStatus {
         step,
         failure,

@@ -79,7 +79,8 @@ impl SwitchAttemptArgs {
 }
 
 pub(super) async fn switch_to_konsul(args: &SwitchArgs, context: &Context) -> anyhow::Result<Exit> {
-    let (host, konsul) = (server_installation()?, &context.client);
+    let host = server_installation()?;
+    let konsul = &context.client;
     let options = args.options.options();
     let mut record = read_state(konsul).await?;
     if record.state.step == Step::Prepared {
@@ -103,7 +104,8 @@ pub(super) async fn switch_to_konsul(args: &SwitchArgs, context: &Context) -> an
 }
 
 pub(super) async fn switch_back_to_consul(args: &SwitchBackArgs, context: &Context) -> anyhow::Result<Exit> {
-    let (host, konsul) = (server_installation()?, &context.client);
+    let host = server_installation()?;
+    let konsul = &context.client;
     let options = args.options.options();
     let mut record = read_state(konsul).await?;
     record.state.refuse_finished()?;
@@ -120,14 +122,17 @@ pub(super) async fn switch_back_to_consul(args: &SwitchBackArgs, context: &Conte
 
 /// Shows the steps until the attempt is over, and then waits for the hosts to finish.
 async fn watch_attempt(mut state: MigrationState, goal: Step, context: &Context) -> anyhow::Result<Exit> {
-    let (konsul, output) = (&context.client, context.output);
+    let konsul = &context.client;
+    let output = context.output;
     if state.step.is_transient() && state.step.rollback_step() == goal {
         return Err(precondition_error(format!(
             "an attempt in the other direction is running: {}",
             state.step.describe()
         )));
     }
-    let (mut seen, mut shown, mut has_paused) = (0, None, false);
+    let mut seen = 0;
+    let mut shown = None;
+    let mut has_paused = false;
     let was_over = !state.step.is_transient();
     while state.step.is_transient() {
         if shown.replace(state.step) != Some(state.step) {

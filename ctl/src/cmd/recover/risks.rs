@@ -163,7 +163,8 @@ impl AcceptedRisks {
         is_known: impl Fn(&str) -> bool,
     ) -> anyhow::Result<()> {
         let why = survey.members.iter().find_map(|member| {
-            let (name, why) = (&member.name, unreachable_reason(member)?);
+            let name = &member.name;
+            let why = unreachable_reason(member)?;
             let is_up = !matches!(member.reply, SurveyReply::Unreachable(_));
             (is_up && !is_known(name) && !self.allow_two_clusters).then(|| {
                 format!(

@@ -192,7 +192,8 @@ impl RecoverRunArgs {
         let mut all = vec![here.clone()];
         all.extend(self.node.inspect_sources(&self.sources)?);
         let plan = plan::plan(all)?;
-        let (name, survivor) = (&here.name, &plan.survivor.name);
+        let name = &here.name;
+        let survivor = &plan.survivor.name;
         if name != survivor {
             return Err(precondition_error(format!(
                 "{survivor} has more of the log than {name}: run this on the host of {survivor}"

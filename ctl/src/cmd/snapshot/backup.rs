@@ -173,7 +173,8 @@ impl BackupArgs {
     /// Verifies an encrypted archive by reading it back from its destination.
     async fn verify(&self, saved: &SavedArchive, context: &Context) -> anyhow::Result<()> {
         let file: BackupLocation = saved.file.parse().map_err(anyhow::Error::msg)?;
-        let (decryption_key, konsuld) = (self.decryption_key.options(), self.konsuld.runner());
+        let decryption_key = self.decryption_key.options();
+        let konsuld = self.konsuld.runner();
         let verify = VerifyOptions {
             file: Some(file),
             reports_to_cluster: true,

@@ -63,7 +63,8 @@ impl PruneArgs {
             (named, _) => named.or(own).filter(|id| clusters.contains(id)),
         };
         let unclear = || {
-            let (destination, ids) = (&self.destination, clusters.join(", "));
+            let destination = &self.destination;
+            let ids = clusters.join(", ");
             precondition_error(format!("choose one of the clusters in {destination} with --of-cluster: {ids}"))
         };
         Ok(Some(chosen.ok_or_else(unclear)?.to_owned()))

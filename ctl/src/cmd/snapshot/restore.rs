@@ -92,7 +92,8 @@ pub(crate) async fn run(restore: RestoreArgs, context: &Context) -> anyhow::Resu
     let mut exact = None;
     let fetched;
     let readable = if point_in_time.is_given() || file.is_directory(context).await? {
-        let (decryption_key, konsuld) = (&decryption_key, &konsuld);
+        let decryption_key = &decryption_key;
+        let konsuld = &konsuld;
         // If all nodes are lost, there is no node to ask.
         let may_query_node = !empty_host;
         let source = RestoreSource {

@@ -39,7 +39,8 @@ pub(super) async fn require_reachable(
 ) -> anyhow::Result<()> {
     match (change, &nodes.ssh) {
         (InstallMethod::Packages { new, old }, Some(hosts)) => {
-            let (new, old) = (install_method::package_version(new).await?, install_method::package_version(old).await?);
+            let new = install_method::package_version(new).await?;
+            let old = install_method::package_version(old).await?;
             if new == old {
                 return Err(precondition_error(format!("both packages are of version {new}")));
             }
@@ -131,7 +132,8 @@ pub(super) async fn require_recent_backup(age_max: Duration, nodes: &NodeQueryRu
     if age_ms.is_some_and(|age_ms| age_ms <= millis(age_max)) {
         return Ok(());
     }
-    let (within, last) = (age_max.as_secs(), verified.as_deref().unwrap_or("never"));
+    let within = age_max.as_secs();
+    let last = verified.as_deref().unwrap_or("never");
     Err(precondition_error(format!(
         "no backup was verified within {within} s (the last: {last}); run: konsulctl snapshot backup; or skip this \
          check with --backup-age 0"

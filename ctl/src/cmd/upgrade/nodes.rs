@@ -55,7 +55,8 @@ impl QueryOutput {
 
     /// Returns everything that was printed, on one line.
     pub(super) fn one_line_text(&self) -> String {
-        let (stdout, stderr) = (String::from_utf8_lossy(&self.0.stdout), String::from_utf8_lossy(&self.0.stderr));
+        let stdout = String::from_utf8_lossy(&self.0.stdout);
+        let stderr = String::from_utf8_lossy(&self.0.stderr);
         let stderr = match serde_json::from_str(&stderr) {
             Ok(ErrorResponse { error }) => error,
             Err(_) => stderr.into_owned(),

@@ -79,7 +79,8 @@ struct RollingUpgrade<'a> {
 }
 
 pub(super) async fn run(run: UpgradeRunArgs, context: &Context) -> anyhow::Result<Exit> {
-    let (yes, dry_run) = (run.yes, run.dry_run);
+    let yes = run.yes;
+    let dry_run = run.dry_run;
     let mut upgrade = RollingUpgrade::prepare(run, context).await?;
     upgrade.show_plan(dry_run)?;
     upgrade.show_agents().await?;
@@ -281,7 +282,8 @@ impl<'a> RollingUpgrade<'a> {
         self.install_method.install(binary, node, &self.query_runner, self.context.output).await?;
         let busy = self.context.output.spinner(format!("{}: waiting until it is healthy", node.name));
         if !self.is_healthy_within(self.health_timeout, node).await? {
-            let (gate, why) = (self.health_timeout.as_secs(), self.reported_problems(node).await?);
+            let gate = self.health_timeout.as_secs();
+            let why = self.reported_problems(node).await?;
             anyhow::bail!("it is not healthy after {gate} s: {why}");
         }
         busy.set_message(format!("{}: watching it for {soak:?}", node.name));

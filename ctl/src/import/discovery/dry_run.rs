@@ -45,7 +45,8 @@ pub(crate) async fn predict_import(source: &Client) -> anyhow::Result<Vec<DryRun
     for PlanItem { label, decision } in
         plan::plan(&inventory, &DestinationState { datacenter, ..DestinationState::default() }).items
     {
-        let (mut parts, mut how) = (Vec::new(), UNCHANGED_NOTE);
+        let mut parts = Vec::new();
+        let mut how = UNCHANGED_NOTE;
         let refusal = match &decision {
             ImportDecision::Copied(DiscoveryObject::Host { copy, .. }) => {
                 (parts, how) = (predict_host_import(copy), "without its id");

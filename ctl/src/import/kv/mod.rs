@@ -95,7 +95,8 @@ impl<R: Read> Iterator for EntryReader<R> {
 
 impl<R: Read> EntryReader<R> {
     pub(crate) fn new(source: R, entries_to_skip: u64, renaming: Renaming) -> Self {
-        let (decoder, chunk) = (Some(Decoder::default()), vec![0; READ_CHUNK_BYTES]);
+        let decoder = Some(Decoder::default());
+        let chunk = vec![0; READ_CHUNK_BYTES];
         Self { source, decoder, object_reader: JsonObjectReader::default(), chunk, entries_to_skip, renaming }
     }
 

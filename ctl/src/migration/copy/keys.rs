@@ -71,7 +71,8 @@ async fn run_concurrently<T>(
 }
 
 fn txn_op(verb: &str, entry: &KvEntry, session: &str) -> TxnOp {
-    let (key, value) = (entry.key.clone(), entry.value.clone());
+    let key = entry.key.clone();
+    let value = entry.value.clone();
     TxnOp { kv: KvOp { verb: verb.to_owned(), key, value, flags: entry.flags, index: 0, session: session.to_owned() } }
 }
 
@@ -187,7 +188,9 @@ pub(super) async fn sync_sessions(konsul: &Client, consul: &Client) -> anyhow::R
 pub(super) async fn copy_to_consul(konsul: &Client, consul: &Client) -> anyhow::Result<(Vec<KvEntry>, Vec<String>)> {
     let existing = read_all_entries(consul).await?.into_iter().map(|entry| (entry.key.clone(), entry));
     let mut existing: BTreeMap<String, KvEntry> = existing.collect();
-    let (mut held, mut losses, mut ops) = (Vec::new(), Vec::new(), Vec::new());
+    let mut held = Vec::new();
+    let mut losses = Vec::new();
+    let mut ops = Vec::new();
     for entry in read_all_entries(konsul).await?.into_iter().filter(|entry| entry.key != NOTIFICATIONS_KEY) {
         if !entry.key_bytes.is_empty() {
             losses.push(format!("key {}: its name is not UTF-8", shorten_for_cell(&entry.key)));
@@ -206,7 +209,8 @@ pub(super) async fn copy_to_consul(konsul: &Client, consul: &Client) -> anyhow::
     }
     let gone = existing.into_values().filter(|entry| unsupported_key_item(&entry.key).is_none());
     ops.extend(gone.map(|entry| txn_op("delete", &KvEntry { value: Vec::new(), ..entry }, "")));
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     let size = |op: &TxnOp| op.kv.key.len() + op.kv.value.len();
     let batches = ops.chunk_by(|last, next| {
         (count, bytes) = (count + 1, bytes + size(last));
@@ -247,7 +251,8 @@ pub(super) async fn locks_of_ending_sessions(
     konsul: &Client,
     consul: &Client,
 ) -> anyhow::Result<Losses> {
-    let (own, known) = (read_sessions(konsul).await?, read_sessions(consul).await?);
+    let own = read_sessions(konsul).await?;
+    let known = read_sessions(consul).await?;
     let loss = |entry: &KvEntry| {
         let session = own.get(entry.session.as_ref()?).filter(|session| !known.contains_key(&session.id))?;
         let effect = if has_ttl(session) {

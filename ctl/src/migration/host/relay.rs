@@ -202,7 +202,9 @@ async fn receive_udp_queries(socket: Arc<UdpSocket>, port: ClientPort, routes: w
     let mut buffer = vec![0; usize::from(u16::MAX)];
     while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
         let Ok((length, client)) = socket.recv_from(&mut buffer).await else { continue };
-        let (socket, query, mut routes) = (Arc::clone(&socket), buffer[..length].to_vec(), routes.clone());
+        let socket = Arc::clone(&socket);
+        let query = buffer[..length].to_vec();
+        let mut routes = routes.clone();
         // After a failure, the resolver repeats its query.
         drop(tokio::spawn(timeout(DNS_TIMEOUT, async move {
             let _slot = slot;

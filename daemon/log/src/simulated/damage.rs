@@ -30,7 +30,8 @@ fn open_with_changed_byte(history: &mut RandomWorkload, name: &str, at: usize) -
 #[test]
 fn a_log_with_a_changed_byte_fails_to_open_or_returns_the_acknowledged_data() {
     let mut history = closed_log(3);
-    let (mut refused, mut unused) = (0, 0);
+    let mut refused = 0;
+    let mut unused = 0;
     for name in history.disk.file_names() {
         let length = history.disk.content(&name).len();
         for at in (0..length).step_by(37) {

@@ -195,7 +195,8 @@ impl SimulatedDisk {
                 content.durable.resize(content.cached.len(), 0);
             }
             for sector in std::mem::take(&mut content.dirty_sectors) {
-                let (begin, end) = (sector * SECTOR_BYTES, ((sector + 1) * SECTOR_BYTES).min(content.cached.len()));
+                let begin = sector * SECTOR_BYTES;
+                let end = ((sector + 1) * SECTOR_BYTES).min(content.cached.len());
                 if end > content.durable.len() || !machine.random.random_bool(keeps) {
                     continue;
                 }
@@ -374,7 +375,8 @@ impl DiskFile for SimulatedFile {
             machine.flush_count += 1;
             content.durable.resize(content.cached.len(), 0);
             let fails = machine.flush_fails_one_in.is_some_and(|one_in| machine.random.random_ratio(1, one_in));
-            let (mut is_full, mut has_written) = (false, false);
+            let mut is_full = false;
+            let mut has_written = false;
             for sector in std::mem::take(&mut content.dirty_sectors) {
                 is_full |= machine.device_free_sectors == 0 && !content.allocated_sectors.contains(&sector);
                 if is_full || (fails && machine.random.random_bool(0.5)) {
@@ -385,7 +387,8 @@ impl DiskFile for SimulatedFile {
                 if content.allocated_sectors.insert(sector) {
                     machine.device_free_sectors -= 1;
                 }
-                let (begin, end) = (sector * SECTOR_BYTES, ((sector + 1) * SECTOR_BYTES).min(content.cached.len()));
+                let begin = sector * SECTOR_BYTES;
+                let end = ((sector + 1) * SECTOR_BYTES).min(content.cached.len());
                 content.durable[begin..end].copy_from_slice(&content.cached[begin..end]);
             }
             let is_refused = is_full && !has_written;
@@ -396,7 +399,8 @@ impl DiskFile for SimulatedFile {
     fn drop_cache(&self) -> io::Result<()> {
         self.with_content(|_, content| {
             for sector in std::mem::take(&mut content.lost_sectors) {
-                let (begin, end) = (sector * SECTOR_BYTES, ((sector + 1) * SECTOR_BYTES).min(content.durable.len()));
+                let begin = sector * SECTOR_BYTES;
+                let end = ((sector + 1) * SECTOR_BYTES).min(content.durable.len());
                 if begin < end {
                     content.cached[begin..end].copy_from_slice(&content.durable[begin..end]);
                 }

@@ -73,7 +73,8 @@ fn the_log_finds_the_first_index_from_which_its_tail_fits_a_byte_limit() {
 fn the_disk_usage_is_known_while_the_rename_of_a_segment_waits_for_a_stalled_disk() {
     let mut history = RandomWorkload::new(9);
     let mut running = history.open_log().unwrap();
-    let (reader, before) = (running.reader.clone(), running.reader.disk_usage());
+    let reader = running.reader.clone();
+    let before = running.reader.disk_usage();
     let (report, reported) = mpsc::channel();
     history.disk.stall_directory_flush(move || {
         let (send, usage) = mpsc::channel();

@@ -154,7 +154,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let limit_min = if heartbeat { RESPONSE_TIMEOUT_MIN } else { APPEND_TIMEOUT_MIN };
         let limit = option.soft_ttl().max(limit_min);
         let interval = if heartbeat { option.hard_ttl() } else { limit };
-        let (mut sent, began) = (0, Instant::now());
+        let mut sent = 0;
+        let began = Instant::now();
         self.pool.record_sent_commit(rpc.leader_commit.map_or(0, |id| id.index));
         self.refresh_address();
         let standing = self.pool.quorum_status();
@@ -189,7 +190,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     {
         let pool = self.pool.clone();
         // `sent`: when the last entries were sent. `wait`: how long their commit index waits.
-        let (sent, wait) = (None::<Instant>, COMMIT_PIGGYBACK_WAIT);
+        let sent = None::<Instant>;
+        let wait = COMMIT_PIGGYBACK_WAIT;
         let fewer =
             unfold((requests.fuse(), pool, sent, wait), |(mut requests, pool, mut sent, mut wait)| async move {
                 let mut request = requests.next().await?;

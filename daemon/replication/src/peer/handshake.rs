@@ -394,7 +394,8 @@ fn peer_identity(
 ) -> PeerIdentity {
     let certificate = wire.cert_identity.as_ref().and_then(|certified| certified.member);
     let is_id_certified = certificate == Some(MemberId { cluster_id, node_id });
-    let (address, encryption) = (wire.address, wire.encryption);
+    let address = wire.address;
+    let encryption = wire.encryption;
     PeerIdentity { node_id, name, cluster_id, address, encryption, is_id_certified, greeting, _handshake_proof: () }
 }
 

@@ -170,7 +170,9 @@ impl Link {
     }
 
     fn start_connecting(&self) -> AbortOnDropHandle<DialResult> {
-        let (dialer, target, purpose) = (self.dialer.clone(), self.target.clone(), self.purpose);
+        let dialer = self.dialer.clone();
+        let target = self.target.clone();
+        let purpose = self.purpose;
         let stop = self.spawner.stop.clone();
         let dial = async move {
             tokio::select! {

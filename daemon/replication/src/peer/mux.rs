@@ -145,7 +145,8 @@ impl Mux {
     /// Starts the task that connects.
     pub(super) fn start(dialer: Dialer, target: DialTarget, tasks: &TaskSpawner) -> Mux {
         let (queue, calls) = mpsc::channel(QUEUED_REQUESTS_MAX);
-        let (pending, metrics) = (PendingCalls::default(), dialer.metrics.clone());
+        let pending = PendingCalls::default();
+        let metrics = dialer.metrics.clone();
         let driver = ConnectionDriver { dialer, target: target.clone(), calls, pending: pending.clone() };
         let stop = tasks.stop.clone();
         tasks.tracker.spawn_on(async move { driver.run(stop.cancelled_owned()).await }, &tasks.request_runtime);
@@ -241,7 +242,8 @@ impl ConnectionDriver {
         let (mut read, write) = match dialed {
             Ok((wire, _)) => wire.split(),
             Err(error) => {
-                let (peer, why) = (self.target.display_name(), chain(&error));
+                let peer = self.target.display_name();
+                let why = chain(&error);
                 if self.dialer.log_throttle.should_log(&peer, &why, Instant::now().into_std()) {
                     info!(peer, error = why, "peer not reached");
                 }

@@ -80,7 +80,8 @@ impl Pool {
         request_runtime: &Handle,
     ) -> Pool {
         let stop = CancellationToken::new();
-        let (raft_runtime, request_runtime) = (Handle::current(), request_runtime.clone());
+        let raft_runtime = Handle::current();
+        let request_runtime = request_runtime.clone();
         let spawner = TaskSpawner { tracker: TaskTracker::new(), stop: stop.clone(), raft_runtime, request_runtime };
         let (
             muxes_by_node,
@@ -94,7 +95,8 @@ impl Pool {
         ) = Default::default();
         let outdated_epoch_reason = watch::Sender::new(None);
         let local_identity = Arc::new(ArcSwap::from_pointee(local_identity));
-        let (log_throttle, disk_states) = (Arc::default(), DiskStateTracker::default());
+        let log_throttle = Arc::default();
+        let disk_states = DiskStateTracker::default();
         let dialer = Dialer {
             transport,
             local_identity,

@@ -456,7 +456,9 @@ impl<H: PeerHandler> ConnectionServer<H> {
                 permit = in_flight.acquire(&request.payload) => permit,
             };
             let counted = GaugeGuard::new(&self.metrics.incoming_in_flight);
-            let (handler, peer, responses) = (Arc::clone(&self.handler), peer.clone(), responses.clone());
+            let handler = Arc::clone(&self.handler);
+            let peer = peer.clone();
+            let responses = responses.clone();
             running.spawn(async move {
                 let response = handler.handle_member_request(peer, request.payload).await;
                 // This fails if the connection is gone. Then no caller waits for the response.

@@ -45,7 +45,8 @@ impl DiskRollbackMonitor {
 
     /// Starts comparing the disk of this node with what other members saw of it. This must be called before the first connection.
     pub(super) fn enable_detection(&self) {
-        let (log, state) = (self.replica.storage.log.clone(), Arc::clone(self.replica.state()));
+        let log = self.replica.storage.log.clone();
+        let state = Arc::clone(self.replica.state());
         self.replica.pool.disk_states().set_own_state_reader(move || {
             let mut log = log.clone();
             // The log answers from memory, so the result is available at once.
@@ -57,7 +58,8 @@ impl DiskRollbackMonitor {
         if let Ok((_, stored)) = self.replica.state().view().and_then(|view| position_of(&view)) {
             self.mark_indispensable_voters(stored.membership());
         }
-        let (fence, report) = (self.clone(), self.clone());
+        let fence = self.clone();
+        let report = self.clone();
         self.replica.tasks.spawn(async move { fence.fence_on_own_rollback().await });
         self.replica.tasks.spawn(async move { report.run_disk_state_reports().await });
     }

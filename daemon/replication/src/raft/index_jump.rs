@@ -165,14 +165,16 @@ impl IndexJump<'_> {
 
     /// Returns the votes when a majority has the snapshot. A voter that is away also gets its vote back, and receives the snapshot later.
     async fn restore_voters(&self, voters: &BTreeSet<u64>) -> Result<(), IndexJumpError> {
-        let (started, metrics) = (Instant::now(), self.replica.raft.metrics());
+        let started = Instant::now();
+        let metrics = self.replica.raft.metrics();
         loop {
             let now = metrics.borrow_watched().clone();
             let ends = now.replication.unwrap_or_default();
             let from = now.snapshot.map_or(0, |id| id.index);
             let has =
                 |id: &&u64| **id == now.id || ends.get(*id).copied().flatten().is_some_and(|end| end.index >= from);
-            let (with, waited) = (voters.iter().filter(has).count(), started.elapsed());
+            let with = voters.iter().filter(has).count();
+            let waited = started.elapsed();
             if with == voters.len() || (with > voters.len() / 2 && waited > STEP_TIMEOUT / 4) {
                 return self.set_voters(voters).await;
             }
@@ -193,7 +195,8 @@ impl IndexJump<'_> {
         let term = self.replica.raft.metrics().borrow_watched().current_term + 1;
         let last = LogId::new(CommittedLeaderId { term, node_id: PLACEHOLDER_LEADER_ID }, to.get());
         let meta = SnapshotMeta { last_log_id: Some(last), last_membership };
-        let (state, of_snapshot) = (self.replica.state().clone(), meta.clone());
+        let state = self.replica.state().clone();
+        let of_snapshot = meta.clone();
         let written =
             tokio::task::spawn_blocking(move || state.snapshots().write_for_index_jump(&of_snapshot, &view)).await;
         let written = written.map_err(io::Error::other).and_then(|written| written.map_err(io::Error::other));
@@ -214,7 +217,8 @@ impl IndexJump<'_> {
 
     /// Returns the state once it includes every entry of the log.
     async fn fully_applied_view(&self) -> Result<(View, crate::raft_types::StoredMembership), IndexJumpError> {
-        let (started, mut log) = (Instant::now(), self.replica.storage.log.clone());
+        let started = Instant::now();
+        let mut log = self.replica.storage.log.clone();
         loop {
             let end = log.get_log_state().await.map_err(|_| IndexJumpError::Stopping)?.last_log_id;
             let view = self.replica.state().view()?;

@@ -60,8 +60,8 @@ impl PeerServer {
         }
         let has_entries = !request.entries.is_empty();
         self.replica.leadership.record_heard_leader(request.vote.leader_id);
-        let (election_grace, is_working) =
-            (self.replica.storage.log.election_grace(), || self.replica.disk_meter().is_flush_within_limit());
+        let election_grace = self.replica.storage.log.election_grace();
+        let is_working = || self.replica.disk_meter().is_flush_within_limit();
         let response = handlers::handle_append_entries(&self.replica.raft, election_grace, request, is_working).await;
         let response = response.map_err(|e| e.to_string())?;
         self.rollback_monitor.track_append_conflicts(response, has_entries);
@@ -112,8 +112,8 @@ impl PeerServer {
         if self.replica.participation.is_draining() && *request.to_node_id() == self.replica.identity.node_id {
             return Err(STOPPING.to_owned());
         }
-        let (election_grace, flush) =
-            (self.replica.storage.log.election_grace(), self.replica.disk_meter().expected_flush_time());
+        let election_grace = self.replica.storage.log.election_grace();
+        let flush = self.replica.disk_meter().expected_flush_time();
         handlers::handle_leader_transfer(&self.replica.raft, election_grace, request, flush)
             .await
             .map_err(|e| e.to_string())

@@ -89,7 +89,9 @@ pub async fn upgrade_state(consensus: &Consensus) -> Result<UpgradeState, StateE
 /// Raises the cluster version to the newest one, if every member supports it. Returns the old and the new version.
 pub async fn finalize_upgrade(consensus: &Consensus) -> Result<(u32, u32), UpgradeError> {
     let state = upgrade_state(consensus).await.map_err(|source| UpgradeError::StateUnreadable { source })?;
-    let (from, to, reasons) = (state.cluster_version, state.newest_supported_version(), state.blockers());
+    let from = state.cluster_version;
+    let to = state.newest_supported_version();
+    let reasons = state.blockers();
     if !reasons.is_empty() {
         return Err(UpgradeError::Blocked { version: from, reasons });
     }

@@ -41,7 +41,8 @@ impl ClusterClock {
 
     /// Takes the times and the cluster version from a view of the state.
     pub(super) fn load_from_view(&self, view: &View) -> Result<(), StateError> {
-        let (version, times) = (view.cluster_version()?, view.last_command_times()?);
+        let version = view.cluster_version()?;
+        let times = view.last_command_times()?;
         self.last_applied().cluster_version = version;
         self.advance_to(times);
         Ok(())

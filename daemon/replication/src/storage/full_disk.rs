@@ -74,7 +74,8 @@ impl FullDiskRetrier {
         mut write: impl FnMut(u32) -> Result<T, StateError>,
     ) -> Result<T, StateError> {
         let mut written = self.write_unless_closed(|| write(0));
-        let (mut had_room, mut failed) = (false, 0);
+        let mut had_room = false;
+        let mut failed = 0;
         while let Err(error) = &written {
             let is_full = self.record_if_unwritable(error);
             // Space may have become free since the attempt. So an I/O error beside free space counts only the second time.

@@ -75,7 +75,11 @@ pub fn inspect_node(data_dir: &Path) -> Result<OfflineNodeSummary, InspectError>
         Ok(found) => found,
         Err(OpenError::DamagedLog { why, .. }) => {
             let none = StoredMembership::default();
-            let (identity, vote, committed, last_purged, last) = (None, None, None, None, None);
+            let identity = None;
+            let vote = None;
+            let committed = None;
+            let last_purged = None;
+            let last = None;
             return Ok(OfflineNodeSummary {
                 identity,
                 vote,
@@ -93,7 +97,8 @@ pub fn inspect_node(data_dir: &Path) -> Result<OfflineNodeSummary, InspectError>
     let of_snapshot = snapshots.map(|meta| meta.last_membership).unwrap_or_default();
     let last_purged = found.last_purged;
     if last_purged > newest {
-        let (last_purged, newest) = (last_purged.map_or(0, |id| id.index), newest.map_or(0, |id| id.index));
+        let last_purged = last_purged.map_or(0, |id| id.index);
+        let newest = newest.map_or(0, |id| id.index);
         damage =
             Some(format!("the log begins after {last_purged}, but the newest undamaged snapshot ends at {newest}"));
     }

@@ -455,7 +455,8 @@ impl SpaceMonitor {
 
     /// Creates the ballast. A failure is only logged, because the ballast matters only when the disk is full.
     fn ensure_ballast(&self) {
-        let (path, bytes) = (self.ballast_path(), self.config.ballast_bytes);
+        let path = self.ballast_path();
+        let bytes = self.config.ballast_bytes;
         if bytes == 0 || self.has_ballast_failed.load(Ordering::Relaxed) || has_len(&path, bytes) {
             return;
         }

@@ -307,10 +307,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     /// Waits while the disk is full, because openraft would stop the node after an error here.
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
         self.jobs.until_committed().await?;
-        let (store, meta) = (Arc::clone(&self.store), meta.clone());
+        let store = Arc::clone(&self.store);
+        let meta = meta.clone();
         let verified = run_blocking(move || store.verify_and_publish(&meta, snapshot)).await?;
         loop {
-            let (store, verified) = (Arc::clone(&self.store), verified.clone());
+            let store = Arc::clone(&self.store);
+            let verified = verified.clone();
             if run_blocking(move || store.install_if_space(verified)).await? {
                 return Ok(());
             }
@@ -332,7 +334,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<CurrentSnapshot, io::Error> {
         let mut view = self.view.get_mut().expect("nothing panics while it holds the lock").take();
         let verified = loop {
-            let (store, taken) = (Arc::clone(&self.store), view.take());
+            let store = Arc::clone(&self.store);
+            let taken = view.take();
             let built = run_blocking(move || {
                 let view = taken.unwrap_or_else(|| store.view()).map_err(io::Error::other)?;
                 Ok(store.build_snapshot(view))

@@ -136,7 +136,8 @@ impl PassedSockets {
         let owned = |socket: Socket| match socket.kind {
             found if found == wanted => Ok(socket.fd),
             found => {
-                let (found, wanted) = (found.to_string(), wanted.to_string());
+                let found = found.to_string();
+                let wanted = wanted.to_string();
                 Err(SocketsError::WrongKind { name: name.to_owned(), found, wanted })
             }
         };

@@ -265,7 +265,8 @@ impl SupervisorThread {
 
     /// Checks the progress of all threads. Returns whether they are all alive, and a description of the trouble.
     fn check_threads(&self, now: Instant) -> (bool, Option<String>) {
-        let (mut alive, mut trouble) = (true, None);
+        let mut alive = true;
+        let mut trouble = None;
         let mut watched = self.shared.watched_threads();
         watched.retain(|(watched, _)| !watched.progress.has_exited());
         for (watched, judge) in watched.iter_mut() {

@@ -182,7 +182,8 @@ pub fn sent_spans() -> u64 {
 fn parse_traceparent(traceparent: Option<&[u8]>) -> SamplingRequest {
     let parsed = || {
         let text = traceparent?;
-        let (version, rest) = (from_hex::<1>(text.get(..2)?)?[0], text.get(2..)?);
+        let version = from_hex::<1>(text.get(..2)?)?[0];
+        let rest = text.get(2..)?;
         // Later versions may have more fields after the flags. Version 0 does not.
         let ends = if version == 0 { rest.len() == 53 } else { rest.len() == 53 || rest.get(53) == Some(&b'-') };
         let dashes = [rest.first(), rest.get(33), rest.get(50)] == [Some(&b'-'); 3];

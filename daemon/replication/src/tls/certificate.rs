@@ -103,7 +103,8 @@ impl CertInfo {
         // Before 1970 is long ago, whatever the exact second.
         let ms = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1_000);
         let validity = parsed.validity();
-        let (mut issuer_key_id, mut key_id) = (None, None);
+        let mut issuer_key_id = None;
+        let mut key_id = None;
         for extension in parsed.extensions() {
             use x509_parser::extensions::ParsedExtension;
             if let ParsedExtension::AuthorityKeyIdentifier(id) = extension.parsed_extension() {

@@ -95,7 +95,8 @@ impl Sources {
     }
 
     fn build_for(&self, own: &TlsCredentials) -> Result<(Arc<ServerConfig>, MemberConfigs), TlsError> {
-        let (config, provider) = (&self.config, &crypto_provider());
+        let config = &self.config;
+        let provider = &crypto_provider();
         let identity = self.identity_in(own)?;
         let roots = root_store_of(own.roots.iter().cloned());
         let roots = Arc::new(roots.map_err(|source| TlsError::UnusableCa { path: config.ca_file.clone(), source })?);
@@ -207,7 +208,8 @@ impl PresentedChain<'_> {
 
     /// The client's end.
     fn client_config(&self, trust: Trust) -> Result<Arc<ClientConfig>, TlsError> {
-        let (min_version, algorithms) = (self.config.min_version, self.provider.signature_verification_algorithms);
+        let min_version = self.config.min_version;
+        let algorithms = self.provider.signature_verification_algorithms;
         let mut client = ClientConfig::builder_with_provider(Arc::clone(self.provider))
             .with_protocol_versions(min_version.and_newer())
             .map_err(|source| TlsError::UnsupportedVersion { min_version, source })?
@@ -220,7 +222,8 @@ impl PresentedChain<'_> {
     }
 
     fn unusable_error(&self, source: rustls::Error) -> TlsError {
-        let (cert, key) = (self.config.cert_file.clone(), self.config.key_file.clone());
+        let cert = self.config.cert_file.clone();
+        let key = self.config.key_file.clone();
         match source {
             rustls::Error::InconsistentKeys(_) => TlsError::KeyMismatch { key, cert },
             source => TlsError::UnusableCertOrKey { cert, key, source },

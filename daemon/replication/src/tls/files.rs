@@ -180,7 +180,8 @@ fn check_dates(file_kind: &'static str, path: &Path, certificate: &CertificateDe
         Err(error) => return Err(TlsError::NotX509 { file_kind, path, reason: error.reason }),
     };
     let now = x509_parser::time::ASN1Time::now();
-    let (validity, now_ms) = (facts.validity, u64::try_from(now.timestamp()).unwrap_or(0).saturating_mul(1_000));
+    let validity = facts.validity;
+    let now_ms = u64::try_from(now.timestamp()).unwrap_or(0).saturating_mul(1_000);
     if now_ms > validity.not_after_ms {
         return Err(TlsError::Expired { file_kind, path, not_after: super::format_date(validity.not_after_ms) });
     }

@@ -373,7 +373,8 @@ impl PeerTls {
         let is_agent = offers_one_of(agents::AGENT_ALPN);
         if is_agent || offers_one_of(DATACENTER_ALPN) {
             let config = if is_agent { &ends.agent_server } else { &ends.datacenter_server };
-            let (runtime, config) = (takes_agent().map_err(io::Error::other)?, Arc::clone(config));
+            let runtime = takes_agent().map_err(io::Error::other)?;
+            let config = Arc::clone(config);
             // `into_stream` computes the key exchange before it returns its future.
             let stream =
                 AbortOnDropHandle::new(runtime.spawn(async move { start.into_stream(config).await })).await??;
@@ -429,14 +430,16 @@ impl StagedTls {
         let sources = Sources::of_host(files.clone(), config.clone(), name, usage);
         let member = sources.build()?.member.expect("there are files");
         // Peers believe the same CAs: they would turn this node away.
-        let (leaf, between) = (&files.chain[0], &files.chain[1..]);
+        let leaf = &files.chain[0];
+        let between = &files.chain[1..];
         let verified = verify_chain(leaf, between, &files.roots).and_then(|()| match usage {
             CertUsage::Server => Ok(()),
             CertUsage::ServerAndClient => {
                 member.client_verifier.verify_client_cert(leaf, between, UnixTime::now()).map(drop)
             }
         });
-        let (cert, ca) = (config.cert_file.clone(), config.ca_file.clone());
+        let cert = config.cert_file.clone();
+        let ca = config.ca_file.clone();
         verified.map_err(|source| match source {
             rustls::Error::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. }) => {
                 TlsError::WrongKeyUsage { cert }

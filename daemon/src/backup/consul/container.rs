@@ -185,7 +185,9 @@ pub(crate) fn unpack(
     check_magic(&mut archive)?;
     archive.seek(SeekFrom::Start(0)).map_err(read)?;
     let mut tar = tar::Archive::new(GzDecoder::new(BufReader::with_capacity(CHUNK_BYTES, archive)));
-    let (mut meta, mut state, mut sums) = (None, None, None);
+    let mut meta = None;
+    let mut state = None;
+    let mut sums = None;
     // In raw mode, because otherwise the library reads extension headers completely, and 1 MB of them can unpack to more than the available
     // memory.
     for entry in tar.entries().map_err(read)?.raw(true) {

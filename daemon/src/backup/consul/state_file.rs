@@ -171,7 +171,8 @@ impl<R: Read> StateReader<R> {
             return Err(self.damage_error("order of the keys"));
         }
         self.last_key.clone_from(&key);
-        let (bytes, max) = (self.read_length()?, self.value_bytes_max);
+        let bytes = self.read_length()?;
+        let max = self.value_bytes_max;
         if bytes > max {
             return Err(StateFileError::ValueTooLong { record: self.records_read, bytes, max });
         }

@@ -250,7 +250,8 @@ impl WeightFields {
     /// Returns the weights, or Consul's error. As in Consul, a missing weight counts as 1 in a file, and as 0 in a request.
     fn validated(&self, is_in_file: bool) -> Result<Weights, &'static str> {
         let missing = i64::from(is_in_file);
-        let (passing, warning) = (self.passing.unwrap_or(missing), self.warning.unwrap_or(missing));
+        let passing = self.passing.unwrap_or(missing);
+        let warning = self.warning.unwrap_or(missing);
         if passing < 1 {
             return Err("Passing must be greater than 0");
         }

@@ -53,7 +53,8 @@ impl<'t> Dialer<'t> {
 
 /// Returns the addresses of a host, in the order of the system's resolver.
 async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
-    let (host, port) = (address.host.clone(), address.port.clone());
+    let host = address.host.clone();
+    let port = address.port.clone();
     let here = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
     if let Ok(port) = port.parse() {
         if let Ok(ip) = host.parse::<IpAddr>() {
@@ -88,7 +89,8 @@ fn port_of_service(name: &str) -> io::Result<u16> {
     let services = std::fs::read_to_string("/etc/services").unwrap_or_default();
     let port_in = |line: &str| {
         let mut words = line.split('#').next()?.split_whitespace();
-        let (first, port) = (words.next()?, words.next()?.split('/').next()?);
+        let first = words.next()?;
+        let port = words.next()?.split('/').next()?;
         std::iter::once(first).chain(words).any(|known| known.eq_ignore_ascii_case(name)).then_some(port)?.parse().ok()
     };
     let usual = match name.to_ascii_lowercase().as_str() {

@@ -24,7 +24,8 @@ pub(crate) fn may_descend_from_check(uid: u32, pid: Option<i32>) -> bool {
 
 /// Asks the kernel, because the sandbox of the service hides the processes of other units in `/proc`.
 fn has_rlimit_mark(pid: i32) -> io::Result<bool> {
-    let (mut soft, mut hard) = (0, 0);
+    let mut soft = 0;
+    let mut hard = 0;
     rlimit::prlimit(pid, Resource::LOCKS, None, Some((&mut soft, &mut hard)))?;
     Ok(hard == 0)
 }

@@ -91,7 +91,8 @@ async fn query_health(
         decode_serving_status(&reply)
     };
     // The connection is polled here and dropped with this future, so no task is left behind.
-    let (mut talk, mut connection) = (std::pin::pin!(talk), std::pin::pin!(connection));
+    let mut talk = std::pin::pin!(talk);
+    let mut connection = std::pin::pin!(connection);
     tokio::select! {
         reply = &mut talk => reply,
         _ended = &mut connection => talk.await,

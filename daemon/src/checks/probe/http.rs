@@ -218,7 +218,8 @@ impl ProbeRequest {
 async fn read_response(reply: Response<Incoming>, limits: BodyLimits) -> ProbeResponse {
     let status = reply.status();
     let location = reply.headers().get(LOCATION).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-    let (mut body, mut output) = (reply.into_body(), OutputTail::new(limits.output_bytes_max));
+    let mut body = reply.into_body();
+    let mut output = OutputTail::new(limits.output_bytes_max);
     while let Ok(Some(Ok(frame))) = timeout_at(limits.deadline, body.frame()).await {
         frame.data_ref().into_iter().for_each(|data| output.push(data));
     }

@@ -127,7 +127,8 @@ impl Unit {
     async fn status(&self) -> zbus::Result<CheckResult> {
         // Read before and after the state, because the unit may start or end between two calls.
         let earlier_text = self.service_property("StatusText").await?;
-        let (active, sub) = (self.property("ActiveState").await?, self.property("SubState").await?);
+        let active = self.property("ActiveState").await?;
+        let sub = self.property("SubState").await?;
         let text = self.service_property("StatusText").await?;
         let own = UnitReport::parse(&text);
         let waiting = [own, UnitReport::parse(&earlier_text)].into_iter().flatten().find(|it| it.state.is_waiting());
@@ -220,7 +221,8 @@ impl Unit {
     /// `postgresql@15-main.service`.
     async fn template_instances(&self) -> zbus::Result<Vec<ListedUnit>> {
         let stem = self.name.rsplit_once('.').map_or(self.name.as_str(), |(stem, _)| stem);
-        let (states, patterns) = ([""; 0], [format!("{stem}@*.service")]);
+        let states = [""; 0];
+        let patterns = [format!("{stem}@*.service")];
         let listed = match call_manager(&self.connection, "ListUnitsByPatterns", &(&states[..], &patterns[..])).await {
             Ok(response) => response.body().deserialize::<Vec<ListedUnit>>()?,
             Err(zbus::Error::MethodError(..)) => Vec::new(),

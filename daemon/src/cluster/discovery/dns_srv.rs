@@ -117,7 +117,8 @@ fn contact_points(addresses: &[IpAddr], port: u16) -> Vec<String> {
 
 /// Separates usable records from those that lead nowhere.
 fn partition_usable(name: &str, records: impl Iterator<Item = Srv>) -> (Vec<Srv>, Vec<String>) {
-    let (mut usable, mut wrong) = (Vec::new(), Vec::new());
+    let mut usable = Vec::new();
+    let mut wrong = Vec::new();
     for srv in records {
         if srv.target == "." {
             wrong.push(format!("{name} reports that the service does not exist (its target is the root)"));

@@ -63,7 +63,8 @@ impl AgentNameArbiter {
     }
 
     pub(super) fn decide(&self, consensus: &Consensus, host: NameRequest<'_>) -> Result<NameDecision, StateError> {
-        let (view, name) = (consensus.state().view()?, host.name);
+        let view = consensus.state().view()?;
+        let name = host.name;
         match ClusterHost::find(consensus, &view, name)? {
             Some(ClusterHost::Member) => {
                 Ok(NameDecision::Refused(format!("a member of the cluster is named {name:?}; {RENAME_ADVICE}")))

@@ -100,7 +100,9 @@ pub enum JoinCallError {
 impl JoiningNode {
     fn enrol_request(&self, token: &Token) -> Result<EnrolRequest, JoinCallError> {
         let csr = ca::csr_for(&self.key).map_err(JoinCallError::CreateCsr)?;
-        let (name, rpc_address, http_url) = (self.name.clone(), self.rpc_address.clone(), self.http_url.clone());
+        let name = self.name.clone();
+        let rpc_address = self.rpc_address.clone();
+        let http_url = self.http_url.clone();
         let datacenter = self.datacenter.clone();
         Ok(EnrolRequest {
             token_id: token.id().bytes(),
@@ -228,7 +230,8 @@ async fn why_leader_unreachable(
             return None;
         }
     }
-    let (name, addresses) = (leader.map_or("the leader", |leader| &leader.name), others.join(", "));
+    let name = leader.map_or("the leader", |leader| &leader.name);
+    let addresses = others.join(", ");
     Some(format!(
         "it does not reach {name} at an advertised address ({addresses}); {UNREACHABLE_SERVER_ADVICE}. \
          The cluster lists this node as a learner until it joins again, or until `konsulctl cluster remove`"

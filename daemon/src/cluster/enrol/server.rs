@@ -136,7 +136,8 @@ impl Enroller {
         envelope: &TokenProofEnvelope<'_>,
         request: &EnrolRequest,
     ) -> EnrolResponse {
-        let (from, token) = (joiner.address, token_id(request));
+        let from = joiner.address;
+        let token = token_id(request);
         match self.verify_and_admit(joiner, envelope, request).await {
             Ok(granted) => {
                 // The command that creates a link has its own row.
@@ -165,7 +166,8 @@ impl Enroller {
         envelope: &TokenProofEnvelope<'_>,
         request: &EnrolRequest,
     ) -> Result<JoinGrant, GrantFailure> {
-        let (consensus, from) = (&self.deps.consensus, joiner.address);
+        let consensus = &self.deps.consensus;
+        let from = joiner.address;
         // Another datacenter has its own CA, and may reach only some of the servers. Its request never admits a host.
         if request.link.0.is_none() {
             check_certificate(&joiner.certificate, &request.name)?;
@@ -220,7 +222,8 @@ impl Enroller {
         let consensus = &self.deps.consensus;
         let member_addresses =
             consensus.status().members.into_iter().map(|member| member.peer.info.peer_address).collect();
-        let (cluster_id, epoch) = (consensus.identity().cluster_id, self.deps.epoch);
+        let cluster_id = consensus.identity().cluster_id;
+        let epoch = self.deps.epoch;
         let cluster_version = consensus.cluster_version().map_err(|error| try_later(chain(&error)))?;
         let cluster_version = ReportedClusterVersion(cluster_version);
         let datacenter = ReportedDatacenter(Some(self.deps.datacenter.clone()));
@@ -309,7 +312,8 @@ impl Enroller {
         spki: [u8; 32],
         now_ms: u64,
     ) -> Result<JoinGrant, GrantFailure> {
-        let (consensus, name) = (&self.deps.consensus, request.name.as_str());
+        let consensus = &self.deps.consensus;
+        let name = request.name.as_str();
         let host = agent_names::NameRequest { name, spki_sha256: &spki, address: from.ip() };
         let decision = self.agent_names.decide(consensus, host).map_err(|error| try_later(chain(&error)))?;
         if let NameDecision::Refused(why) = decision {
@@ -364,7 +368,8 @@ impl Enroller {
         spki_hash: [u8; 32],
         now_ms: u64,
     ) -> Result<JoinRole, GrantFailure> {
-        let (id, name) = (request.token_id, request.name.as_str());
+        let id = request.token_id;
+        let name = request.name.as_str();
         let address = format_origin(&from.ip().to_string(), &self.deps.consensus.identity().name);
         let used = UseJoinToken { id, now_ms, name, spki_hash, node_address: &address };
         let committed = self.deps.consensus.propose(&used).await.map_err(|error| try_later(error.to_string()))?;
@@ -384,8 +389,9 @@ impl Enroller {
 
     async fn admit(&self, request: &EnrolRequest, role: JoinRole) -> Result<u64, GrantFailure> {
         check_peer_reachable(&request.rpc_address).await?;
-        let (name, peer_address, http_url) =
-            (request.name.clone(), request.rpc_address.clone(), request.http_url.clone());
+        let name = request.name.clone();
+        let peer_address = request.rpc_address.clone();
+        let http_url = request.http_url.clone();
         match self.deps.consensus.membership().admit(0, NodeInfo { name, peer_address, http_url }, role).await {
             Ok(node_id) => Ok(node_id),
             Err(AdmitError::NotLeader) => Err(GrantFailure::NotLeader),

@@ -35,7 +35,8 @@ impl Enroller {
     /// Admits the node as a member, if this node leads.
     pub async fn admit_without_token(&self, from: &PeerIdentity, request: JoinRequest) -> JoinResponse {
         let response = self.decide_without_token(from, request).await;
-        let (audit, address) = (&self.deps.audit, from.address.ip().to_canonical().to_string());
+        let audit = &self.deps.audit;
+        let address = from.address.ip().to_canonical().to_string();
         match &response {
             JoinResponse::Granted { node_id, .. } => {
                 let by = if from.encryption == Encryption::Plain { "in the clear" } else { "by its certificate" };
@@ -82,7 +83,8 @@ impl Enroller {
         match consensus.membership().admit(request.preferred_id, info, JoinRole::Voter).await {
             Ok(node_id) => {
                 let identity = consensus.identity();
-                let (cluster_id, epoch) = (identity.cluster_id, identity.epoch);
+                let cluster_id = identity.cluster_id;
+                let epoch = identity.epoch;
                 match consensus.cluster_version() {
                     Ok(version) => {
                         let datacenter = ReportedDatacenter(Some(self.deps.datacenter.clone()));

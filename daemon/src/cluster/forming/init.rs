@@ -43,7 +43,9 @@ async fn describe_existing_member(points: &[ContactPoint], has_cert_files: bool)
     let requested = points.iter().map(|point| async move {
         match peer::fetch_server_identity(&point.address, PROBE_TIMEOUT).await {
             Ok(shown) => shown.filter(|certified| !has_cert_files || certified.member.is_some()).map(|certified| {
-                let (source, name, address) = (point.source.name(), certified.name, &point.address);
+                let source = point.source.name();
+                let name = certified.name;
+                let address = &point.address;
                 format!(
                     "discovery.methods {source:?} found {name}, a member of an existing cluster, at {address}: join \
                      that cluster with `konsulctl cluster join`, or remove the address from `discovery` to form a \

@@ -144,7 +144,8 @@ pub async fn join_or_form(
         let why = if promise.is_withheld() { CLUSTER_EXISTS_MESSAGE } else { NO_CLUSTER_MESSAGE };
         init_or_join_handle.set_activity(why, false);
         if reported != Some((reached, why)) {
-            let (of, former) = (node.peer_addresses.len(), node.may_form_cluster == MayFormCluster::Yes);
+            let of = node.peer_addresses.len();
+            let former = node.may_form_cluster == MayFormCluster::Yes;
             tracing::info!(reached, of, former, "{why}");
             reported = Some((reached, why));
         }

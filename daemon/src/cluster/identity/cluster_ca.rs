@@ -377,7 +377,8 @@ impl ClusterCa {
     pub async fn create_for_single_node(&self, files: &IdentityFiles) -> Result<(), ClusterCaError> {
         // Written before the certificate is stored: after a crash in between, the node has no certificate and starts again.
         let credentials = self.create_record(self.read_record()?.map_or(0, |stored| stored.index)).await?;
-        let (files, kept) = (files.clone(), credentials.clone());
+        let files = files.clone();
+        let kept = credentials.clone();
         run_blocking(move || files.store(&kept)).await?;
         Ok(self.inner.tls.replace_credentials(&credentials)?)
     }
@@ -436,7 +437,8 @@ impl ClusterCa {
     /// Keeps the way from earlier CAs, which tokens and agents that are off may still know. The next CA replaces the record that
     /// has the newest cross-certificate.
     async fn store_cross_certs(&self, record: &CaRecord) -> Result<(), ClusterCaError> {
-        let (key, value) = (CROSS_CERTS_KEY.as_bytes(), record.encode_cross_certs());
+        let key = CROSS_CERTS_KEY.as_bytes();
+        let value = record.encode_cross_certs();
         let index = self.inner.consensus.state().view()?.cluster_record(key)?.map_or(0, |(_, index)| index.get());
         let written = self.inner.consensus.propose(&WriteClusterRecord { key, value: &value, index }).await?;
         if written.outcome { Ok(()) } else { Err(ClusterCaError::ConcurrentChange) }

@@ -31,7 +31,9 @@ impl FileStamp {
     pub(super) fn of<'p>(paths: impl IntoIterator<Item = &'p PathBuf>) -> FileStamp {
         let of_file = |path| {
             let found = std::fs::metadata(path).ok()?;
-            let (dev, ino, size) = (found.dev(), found.ino(), found.size());
+            let dev = found.dev();
+            let ino = found.ino();
+            let size = found.size();
             let times = [found.mtime(), found.mtime_nsec(), found.ctime(), found.ctime_nsec()].map(i128::from);
             let [mtime, mtime_nsec, ctime, ctime_nsec] = times;
             Some([dev.into(), ino.into(), size.into(), mtime, mtime_nsec, ctime, ctime_nsec])

@@ -166,7 +166,9 @@ impl CertificateRenewer {
         if let Err(error) = withhold_cross_certs(&self.ca, record) {
             self.log_error(&error);
         }
-        let (tls, roots, bridges) = (self.ca.tls(), record.roots(), record.cross_cert_chain());
+        let tls = self.ca.tls();
+        let roots = record.roots();
+        let bridges = record.cross_cert_chain();
         let Some(mut material) = tls.credentials() else { return };
         if material.roots == roots && material.cross_signed == bridges {
             return;
@@ -339,7 +341,8 @@ impl CertificateRenewer {
             return Err(RenewError::WrongCertificate);
         }
         let tls = self.ca.tls();
-        let (roots, cross_signed) = (record.roots(), record.cross_cert_chain());
+        let roots = record.roots();
+        let cross_signed = record.cross_cert_chain();
         let material = TlsCredentials { chain: signed.chain, key, roots, cross_signed };
         // Used before it is stored, so that a key that does not match never ends up in the files.
         tls.replace_credentials(&material).map_err(RenewError::Install)?;

@@ -72,7 +72,8 @@ impl ClusterCa {
                 Ok(other) => Err(format!("it answered {other:?}")),
                 Err(error) => Err(chain(&error)),
             };
-            let (node_id, name) = (member.peer.id, member.peer.info.name.clone());
+            let node_id = member.peer.id;
+            let name = member.peer.info.name.clone();
             MemberTrustReport { node_id, name, state }
         });
         futures_util::future::join_all(requested).await

@@ -142,7 +142,8 @@ async fn answer_udp_queries(
                 continue;
             }
         };
-        let (query, mut reply) = (&query[..arrived.len], Vec::new());
+        let query = &query[..arrived.len];
+        let mut reply = Vec::new();
         let Some(request) = forwarder.answer_locally(query, Client::Udp(arrived.client), &mut reply) else {
             replies.send(&forwarder.admission, query, &mut reply, arrived).await;
             continue;
@@ -154,7 +155,9 @@ async fn answer_udp_queries(
                 .await;
             continue;
         };
-        let (query, replies, forwarder) = (query.to_vec(), replies.clone(), Rc::clone(forwarder));
+        let query = query.to_vec();
+        let replies = replies.clone();
+        let forwarder = Rc::clone(forwarder);
         tasks.spawn_local(async move {
             let mut reply = forwarder.answer_by_forwarding(&request, &query, false).await;
             replies.send(&forwarder.admission, &query, &mut reply, arrived).await;
@@ -335,7 +338,9 @@ impl Forwarder {
         if response.status() != StatusCode::OK {
             return Err(SubscribeError::Refused(response.status()));
         }
-        let (mut body, mut received, mut has_limits) = (response.into_body(), BytesMut::new(), false);
+        let mut body = response.into_body();
+        let mut received = BytesMut::new();
+        let mut has_limits = false;
         while let Some(part) = body.frame().await {
             received.extend_from_slice(part?.data_ref().map_or(&[][..], |data| data));
             while let Some(frame) = take_frame(&mut received)? {

@@ -154,7 +154,8 @@ impl ServiceDigests {
     /// Adds everything of the instances of a service on which answers depend.
     fn add_instances(mut self, service: &str, view: &View, guard: &AclGuard) -> Result<ServiceDigests, StateError> {
         for instance in view.instances(service)?.iter().filter(|instance| guard.may_see_instance(instance)) {
-            let (node, service) = (&instance.node, &instance.service);
+            let node = &instance.node;
+            let service = &instance.service;
             let checks = checks_with_host(view, node.value.name, service.value.id)?;
             let status = |checks: &[Row<Check<'_>>]| {
                 checks.iter().map(|check| check.value.status).max().unwrap_or(CheckStatus::Passing)

@@ -30,7 +30,8 @@ impl Exchange {
     /// Returns the reply of a server. A query changes nothing, so it is sent again if its connection was lost.
     pub(in crate::dns) async fn run(self) -> Option<UpstreamReply> {
         let Exchange { upstream, request, may_cross_link, acl_version, time_limit } = self;
-        let (upstream, again) = (&upstream, clone_if_buffered(&request)?);
+        let upstream = &upstream;
+        let again = clone_if_buffered(&request)?;
         let send = |request| async move {
             if may_cross_link {
                 read_full_response(upstream.send(request).await?).await
@@ -68,7 +69,8 @@ pub(in crate::dns) fn settings_parameters(overrides: &DnsOverrides, addresses_ma
 }
 
 pub(in crate::dns) fn server_failure(request: &Request) -> Vec<u8> {
-    let (mut reply, failed) = (Vec::new(), Reply::non_authoritative(ResponseCode::ServFail));
+    let mut reply = Vec::new();
+    let failed = Reply::non_authoritative(ResponseCode::ServFail);
     message::write_reply(&mut reply, request, &failed, &mut [], TransportLimits::UNLIMITED, &mut rand::rng());
     reply
 }

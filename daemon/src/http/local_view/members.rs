@@ -102,7 +102,8 @@ pub(super) fn describe_self(context: &MemberContext) -> Result<AgentSelf, ApiErr
 
 /// Counts the services and checks that are registered on this host.
 fn registration_stats(context: &MemberContext) -> Result<[(&'static str, &'static str, String); 4], ApiError> {
-    let (view, node) = (context.cluster.consensus.state().view()?, &context.host.node_name);
+    let view = context.cluster.consensus.state().view()?;
+    let node = &context.host.node_name;
     let is_own = |origin| matches!(origin, RegistrationOrigin::Agent | RegistrationOrigin::ConfigFile);
     let services = view.services_of_node(node)?.iter().filter(|row| is_own(row.value.origin)).count();
     let checks = view.checks_of_node(node)?;

@@ -124,7 +124,8 @@ fn refuse_if_on_other_host(
     request: &ApiRequest<'_>,
     target: ServiceOrCheck<'_>,
 ) -> Result<(), ApiError> {
-    let (view, own) = (context.cluster.consensus.state().view()?, request.node_name);
+    let view = context.cluster.consensus.state().view()?;
+    let own = request.node_name;
     let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
     let mut hosts = Vec::new();
     for node in view.nodes()? {
@@ -139,7 +140,8 @@ fn refuse_if_on_other_host(
     if hosts.is_empty() {
         return Ok(());
     }
-    let ((what, id), hosts) = (target.kind_and_id(), hosts.join(", "));
+    let (what, id) = target.kind_and_id();
+    let hosts = hosts.join(", ");
     let text = format!(
         "Unknown {what} ID {id:?} on host {own}. It is registered on: {hosts}. Send the request to the node there."
     );

@@ -39,7 +39,8 @@ impl<R: RegisteredRows> PermissionChecker<'_, R> {
     /// Checks the permission to change the service with this id. A client that may change no service does not learn whether a hidden one
     /// exists.
     fn authorize_existing_service(&self, id: &str) -> Result<(), ApiError> {
-        let (guard, name) = (&self.guard, self.host_registrations.service_name(self.host, id)?);
+        let guard = &self.guard;
+        let name = self.host_registrations.service_name(self.host, id)?;
         let is_guess = guard.hides_id(Resource::Service, name) && !guard.allows_writing_any(Resource::Service);
         let name = if is_guess { Some(id) } else { name };
         Ok(name.map_or(Ok(()), |name| guard.require(Resource::Service, name.as_bytes(), Level::Write))?)

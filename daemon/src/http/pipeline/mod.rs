@@ -249,7 +249,8 @@ async fn handle_route_match(
             let node_name = client.agent().map_or(node_name.as_str(), |host| &host.name);
             let datacenter = &datacenter.name();
             let with_token = permissions::with_default_token(&node, route, client, &query, &parts.headers);
-            let (uri, headers) = (&parts.uri, with_token.as_deref().unwrap_or(&parts.headers));
+            let uri = &parts.uri;
+            let headers = with_token.as_deref().unwrap_or(&parts.headers);
             let caller = permissions::identify_caller(client, &query, headers);
             let mut request =
                 ApiRequest { client, caller, uri, headers, path_suffix: suffix, query, datacenter, node_name, options };

@@ -29,7 +29,8 @@ pub(super) fn require_default_scope(query: &QueryString<'_>, headers: &HeaderMap
                 "partition" | "X-Consul-Partition" => "Partitions are a Consul Enterprise feature: ",
                 _ => "",
             };
-            let (name, part) = (quoted(name.as_bytes()), quoted(part));
+            let name = quoted(name.as_bytes());
+            let part = quoted(part);
             let text =
                 format!("Invalid {kind}: {name} - {about}there is no {part}, only \"default\"; leave {name} out");
             Err(ApiError::bad_request(text))

@@ -100,13 +100,16 @@ impl Upload {
     /// Creates an upload whose time begins now. `unread_body`: receives the part of the body that is not read.
     pub(crate) fn new(body: Incoming, limits: &LiveLimits, unread_body: Option<UnreadBody>) -> Upload {
         let timeout = limits.current().transfer_timeout;
-        let (body, limits, started_at) = (Some(body), Some(limits.clone()), Instant::now());
+        let body = Some(body);
+        let limits = Some(limits.clone());
+        let started_at = Instant::now();
         Upload { body, buffered_body: None, limits, timeout, started_at, received_bytes: 0, unread_body }
     }
 
     /// Creates the upload of a request without a body.
     pub(crate) fn empty() -> Upload {
-        let (timeout, started_at) = (Duration::ZERO, Instant::now());
+        let timeout = Duration::ZERO;
+        let started_at = Instant::now();
         Upload {
             body: None,
             buffered_body: None,

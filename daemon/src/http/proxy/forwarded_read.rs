@@ -107,7 +107,8 @@ pub(crate) fn filter_params(target: &Uri, keeps: impl Fn(&[u8]) -> bool) -> Stri
 
 /// Returns the path with the parameters whose names `drops` does not accept.
 pub(crate) fn without_params(target: &Uri, drops: impl Fn(&[u8]) -> bool) -> Uri {
-    let (path, rest) = (target.path(), filter_params(target, |name| !drops(name)));
+    let path = target.path();
+    let rest = filter_params(target, |name| !drops(name));
     let target = if rest.is_empty() { path.to_owned() } else { format!("{path}?{rest}") };
     target.parse().expect("a part of a valid target is valid")
 }

@@ -140,7 +140,8 @@ impl BlockingQueries {
         let leaderless_signal = Arc::<Notify>::default();
         let looking = monitor_leader(looker.consensus().clone(), leaderless_signal.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(looking));
-        let (waiting_clients, groups) = (AtomicUsize::new(0), Mutex::default());
+        let waiting_clients = AtomicUsize::new(0);
+        let groups = Mutex::default();
         BlockingQueries {
             reader: looker,
             metrics,

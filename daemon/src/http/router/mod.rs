@@ -67,7 +67,8 @@ const OPENAPI_ROUTES: &[Route] = &[RouteBuilder::get("/v1/openapi.json", "Read t
     .handler(Handler::AboutProcess(|_, request| Ok(request.respond_json(&openapi::build_document()))))];
 
 const ROUTE_COUNT: usize = {
-    let (mut count, mut family) = (0, 0);
+    let mut count = 0;
+    let mut family = 0;
     while family < ROUTE_TABLES.len() {
         count += ROUTE_TABLES[family].len();
         family += 1;
@@ -77,7 +78,8 @@ const ROUTE_COUNT: usize = {
 
 const fn concat_routes() -> [Route; ROUTE_COUNT] {
     let mut routes = [ROUTE_TABLES[0][0]; ROUTE_COUNT];
-    let (mut next, mut family) = (0, 0);
+    let mut next = 0;
+    let mut family = 0;
     while family < ROUTE_TABLES.len() {
         let mut at = 0;
         while at < ROUTE_TABLES[family].len() {

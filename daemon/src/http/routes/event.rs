@@ -104,7 +104,8 @@ impl EventListQuery {
 
     /// The index is that of the newest event in the list.
     fn read(&self, view: &View, guard: &AclGuard, seen: u64, limits: &LiveLimits) -> Result<ReadResult, ApiError> {
-        let (mut newest, mut events) = (Index::new(1), Vec::new());
+        let mut newest = Index::new(1);
+        let mut events = Vec::new();
         for row in view.events()? {
             if guard.may_see_event(row.value.name) && self.includes(&row.value, view)? {
                 newest = row.create_index;

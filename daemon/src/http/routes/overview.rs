@@ -90,7 +90,8 @@ fn service_overview(view: &View, service: ServiceSummary<'_>) -> Result<ServiceO
     let failing: Vec<_> = checks_by_instance.iter().flat_map(|checks| failing_checks(checks)).collect();
     let failing_since = failing_since_ms(view, &failing)?;
     let tags = service.tags.into_iter().map(str::to_owned).collect();
-    let (name, unchecked) = (service.name.to_owned(), !service.is_checked);
+    let name = service.name.to_owned();
+    let unchecked = !service.is_checked;
     Ok(ServiceOverview { name, passing, warning, critical, standby, unchecked, failing_since, tags })
 }
 

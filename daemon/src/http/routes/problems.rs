@@ -51,7 +51,8 @@ struct VisibleProblems {
 
 async fn list_problems(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let permit = context.permit(request.options).await?;
-    let (caller, access) = (request.caller.clone(), context.cluster.acl.clone());
+    let caller = request.caller.clone();
+    let access = context.cluster.acl.clone();
     if let Some(seen) = request.options.seen_index {
         let question =
             QueryWithCaller { query: Arc::new(CatalogChangeQuery), caller: caller.clone(), acl: access.clone() };

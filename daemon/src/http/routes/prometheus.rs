@@ -114,7 +114,8 @@ impl TargetsLookup {
 
 /// Writes one target with its labels.
 fn write_target(out: &mut Vec<u8>, instance: &Instance<'_>, checks: &[Row<Check<'_>>], datacenter: &str) {
-    let (node, service) = (&instance.node.value, &instance.service.value);
+    let node = &instance.node.value;
+    let service = &instance.service.value;
     let address = if service.address.is_empty() { node.address } else { service.address };
     let target = if address.contains(':') {
         format!("[{address}]:{}", service.port)

@@ -52,7 +52,8 @@ fn boot_request<'r>(context: &MemberContext, request: &'r ApiRequest<'_>) -> Res
 }
 
 fn audit(context: &MemberContext, request: &ApiRequest<'_>, kind: &'static str, target: String) {
-    let (actor, client_address) = (context.audit_name(request), request.client.to_string());
+    let actor = context.audit_name(request);
+    let client_address = request.client.to_string();
     context.cluster.audit.record(Event { kind, actor, client_address, target, outcome: Outcome::Done });
 }
 

@@ -138,7 +138,8 @@ impl ConnectionLimiter {
             }
             self.idle_closed_total.inc_by(to_u64(closed));
         }
-        let (sequence_number, activity) = (open.accepted_count, Arc::<ConnectionActivity>::default());
+        let sequence_number = open.accepted_count;
+        let activity = Arc::<ConnectionActivity>::default();
         open.accepted_count += 1;
         open.total += 1;
         open.connections_by_client.entry(client).or_default().insert(sequence_number, activity.clone());

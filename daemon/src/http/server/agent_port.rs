@@ -119,7 +119,8 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, quotas: Arc<Lin
             (Client::Agent(AgentClient { address, name, has_new_heartbeat: AtomicBool::new(false) }.into()), None)
         }
         Ok(Some(KeyOwner::Datacenter(datacenter))) => {
-            let (label, quota) = (format!("the link from {datacenter}").into(), quotas.of(spki_sha256));
+            let label = format!("the link from {datacenter}").into();
+            let quota = quotas.of(spki_sha256);
             let Some(slot) = quota.connection_slot() else {
                 server.refusal_metrics().connection_limit.inc();
                 return tracing::debug!(datacenter, "too many connections from a linked datacenter");

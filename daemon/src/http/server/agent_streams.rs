@@ -93,7 +93,8 @@ pub(super) async fn serve(
     writes: &TaskTracker,
 ) {
     let streams = TaskTracker::new();
-    let (shared, writes) = (Arc::clone(server), writes.clone());
+    let shared = Arc::clone(server);
+    let writes = writes.clone();
     let stream = SharedStream::new(stream, Arc::default());
     let backlog = Arc::<Backlog>::default();
     let of_requests = Arc::clone(&backlog);

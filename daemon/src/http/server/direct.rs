@@ -200,7 +200,8 @@ fn parse_supported_request(bytes: &[u8], served: AllowedRequests) -> Option<(Par
     if request.version != Some(1) {
         return None;
     }
-    let (mut headers, mut body_bytes) = (HeaderMap::with_capacity(request.headers.len()), None);
+    let mut headers = HeaderMap::with_capacity(request.headers.len());
+    let mut body_bytes = None;
     for header in request.headers.iter() {
         let asks_to_stay = || header.value.eq_ignore_ascii_case(b"keep-alive");
         let is_plain = !UNSUPPORTED_HEADERS.iter().any(|name| header.name.eq_ignore_ascii_case(name));

@@ -124,7 +124,8 @@ impl DirectStream for TlsConnection {
         if self.read_ahead.is_some() {
             return Ok(());
         }
-        let (stream, ahead) = (&mut self.stream, &mut self.read_ahead);
+        let stream = &mut self.stream;
+        let ahead = &mut self.read_ahead;
         poll_fn(|cx| {
             let mut chunk = [0; READ_CHUNK_BYTES];
             let mut read = ReadBuf::new(&mut chunk);

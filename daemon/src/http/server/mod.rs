@@ -159,12 +159,14 @@ async fn run(
     member: oneshot::Receiver<BecomeMemberRequest>,
     shutdown: CancellationToken,
 ) {
-    let (connections, work) = (TaskTracker::new(), TaskTracker::new());
+    let connections = TaskTracker::new();
+    let work = TaskTracker::new();
     let host = server.host();
     let grace = host.config.shutdown_grace;
     let admission = ConnectionLimiter::new(host.limits.clone(), host.refusal_metrics().idle_closed.clone());
     let probes = ProbeThread::start().expect("a process that starts may have one thread more");
-    let (faults, accepting) = (host.faults.clone(), probes.handle.clone());
+    let faults = host.faults.clone();
+    let accepting = probes.handle.clone();
     let watching = async move { faults.watch_thread("probes", "accept HTTP connections", &accepting).await };
     connections.spawn(shutdown.clone().run_until_cancelled_owned(watching));
     // These tasks only accept connections. The connections outlive them and are drained below.
@@ -395,7 +397,8 @@ async fn serve_probes(
         Ok(stream) => stream,
         Err(error) => return tracing::debug!(%client, %error, "connection ended"),
     };
-    let (activity, runtime) = (slot.activity.clone(), server.runtime.clone());
+    let activity = slot.activity.clone();
+    let runtime = server.runtime.clone();
     let serving = connections.spawn_on(serve_tcp_connection(server, stream, before, client, slot), &runtime);
     activity.set_task(serving.abort_handle());
 }
@@ -500,7 +503,8 @@ async fn serve_connection<S>(
 ) where
     S: AsyncRead + AsyncWrite + Unpin + ClientSocket + Send + 'static,
 {
-    let (clock, sending) = (RequestHeadTimer::new(), SendTimer::new());
+    let clock = RequestHeadTimer::new();
+    let sending = SendTimer::new();
     let io = TokioIo::new(TimedStream::new(before, stream.clone(), clock.clone(), sending.clone()));
     let allowed_requests = RequestHandler {
         server: &server,

@@ -19,7 +19,8 @@ pub(crate) struct ProbeThread {
 impl ProbeThread {
     pub(crate) fn start() -> io::Result<ProbeThread> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let (handle, end) = (runtime.handle().clone(), CancellationToken::new());
+        let handle = runtime.handle().clone();
+        let end = CancellationToken::new();
         let ended = end.clone();
         thread::Builder::new().name("probes".to_owned()).spawn(move || runtime.block_on(ended.cancelled()))?;
         Ok(ProbeThread { handle, _stop_on_drop: end.drop_guard() })

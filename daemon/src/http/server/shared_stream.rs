@@ -80,7 +80,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SharedStream<S> {
     /// with unread input, the kernel resets the connection, and the client may lose the response that was sent before.
     pub(crate) async fn linger(&self) {
         let end = Instant::now() + LINGER_TIMEOUT;
-        let (mut chunk, mut left) = (vec![0; DISCARD_CHUNK_BYTES], LINGER_BYTES_MAX);
+        let mut chunk = vec![0; DISCARD_CHUNK_BYTES];
+        let mut left = LINGER_BYTES_MAX;
         while left > 0 {
             let read = poll_fn(|cx| lock(&self.state).poll_discard(cx, &mut chunk));
             match tokio::time::timeout_at(end.min(Instant::now() + LINGER_IDLE_TIMEOUT), read).await {

@@ -80,7 +80,8 @@ fn count_step(deps: &LeaderDeps, seen: &ObservedMembership, step: &Step) {
     let name = |id: u64| seen.member(id).map(|member| member.peer.info.name.clone()).unwrap_or_default();
     let demoted = |id: u64| {
         metrics.demotions.inc();
-        let (name, why) = (name(id), "without contact to the leader; it votes again when it returns");
+        let name = name(id);
+        let why = "without contact to the leader; it votes again when it returns";
         tracing::warn!(node = id, %name, "a node without contact to the leader lost its vote until it returns");
         record_in_audit(deps, event::MEMBER_DEMOTE, format!("{name} (node {id}): {why}"));
     };

@@ -220,7 +220,8 @@ impl<'i> Planner<'i> {
             return true;
         }
         let rest: Vec<&Server> = self.inputs.voters().filter(|voter| voter.id != gone.id).collect();
-        let (healthy, needed) = (rest.iter().filter(|voter| voter.healthy).count(), majority(rest.len()));
+        let healthy = rest.iter().filter(|voter| voter.healthy).count();
+        let needed = majority(rest.len());
         let can = !rest.is_empty() && healthy >= needed;
         if !can {
             let left = rest.len();
@@ -304,7 +305,8 @@ impl<'i> Planner<'i> {
 
     /// Takes the votes of silent voters, and removes members that stay away.
     fn demote_or_remove_silent(&mut self) -> Option<Step> {
-        let (voters, fewest) = (self.inputs.voters().count(), voters_min(self.policy, self.inputs));
+        let voters = self.inputs.voters().count();
+        let fewest = voters_min(self.policy, self.inputs);
         for dead in self.silent_voters(self.policy.dead_server_after) {
             let silent_s = self.age(dead.heard_at).as_secs();
             if !self.policy.cleanup_dead_servers {

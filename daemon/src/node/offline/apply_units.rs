@@ -113,7 +113,8 @@ impl SocketUnit {
     /// Closes what a reload has left open. Returns whether there was something.
     fn close_unwanted(&mut self, is_wanted: bool) -> io::Result<bool> {
         let mut has_closed = false;
-        let (prefix, keeps_extras) = (format!("{}{NAME_INFIX}", self.name), is_wanted && self.is_active);
+        let prefix = format!("{}{NAME_INFIX}", self.name);
+        let keeps_extras = is_wanted && self.is_active;
         for file in std::fs::read_dir(RUNTIME_UNIT_DIR)? {
             let name = file?.file_name().to_string_lossy().into_owned();
             let is_kept = keeps_extras && self.listens.iter().any(|listen| self.extra_unit(*listen) == name);

@@ -95,7 +95,8 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> CommandResult<Re
         return Err(refused(format!("{} does not belong to a member of a cluster", dir.display())));
     };
     if identity.node_id != node_id || log_position(left.last) != last {
-        let (found, place) = (identity.node_id, log_position(left.last));
+        let found = identity.node_id;
+        let place = log_position(left.last);
         return Err(refused(format!(
             "the plan is for node {node_id} with its last entry at index {} of term {}, but {} contains node {found} \
              at index {} of term {}: create a new plan",

@@ -53,7 +53,8 @@ pub(super) fn rename(config: &Config, name: &str) -> CommandResult<RenameOutcome
         block_on(storage.close()).map_err(|why| (EXIT_FAILED, why))?;
         return Err(refused(format!("an agent of this cluster is called {name:?}")));
     }
-    let (node_id, before) = (identity.node_id, identity.name.clone());
+    let node_id = identity.node_id;
+    let before = identity.name.clone();
     write_new_name(config, storage, Identity { name: name.to_owned(), ..identity })
         .map_err(|why| (EXIT_FAILED, why))?;
     telemetry::print_before_logging(&format!(

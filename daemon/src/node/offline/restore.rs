@@ -64,8 +64,8 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
     let name = config.node.name.clone();
     let epoch = begin_epoch(&draft.dir(), header, &name)?;
     let datacenter = adopt_datacenter(config, &draft.dir(), ReportedDatacenter(archive.datacenter.clone()))?;
-    let (what, from) =
-        (format!("{keys} keys of archive {}, into an empty host", archive.info().id), format_origin("", &name));
+    let what = format!("{keys} keys of archive {}, into an empty host", archive.info().id);
+    let from = format_origin("", &name);
     let row = AuditEvent {
         time_ms: Clock::start().wall().as_millis(),
         event: event::KV_RESTORE,

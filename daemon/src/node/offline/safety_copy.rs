@@ -89,7 +89,8 @@ fn copy_recursively(from: &Path, to: &Path, one: &dyn Fn(&Path, &Path) -> io::Re
     }
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (kind, place) = (entry.file_type()?, to.join(entry.file_name()));
+        let kind = entry.file_type()?;
+        let place = to.join(entry.file_name());
         if kind.is_dir() {
             copy_recursively(&entry.path(), &place, one)?;
         } else if kind.is_file() {

@@ -93,8 +93,10 @@ impl<'a> LogCommand<'a> for CreateJoinToken<'a> {
         }
         let CreateJoinToken { id, public_key, role, uses_max, created_ms, expires_ms, requested_by, client_address } =
             *self;
-        let (requested_by, client_address) = (requested_by.to_owned(), client_address.to_owned());
-        let (revoked, uses) = (None, Vec::new());
+        let requested_by = requested_by.to_owned();
+        let client_address = client_address.to_owned();
+        let revoked = None;
+        let uses = Vec::new();
         create(
             w,
             index,
@@ -277,11 +279,13 @@ fn create(w: &mut Writes<'_>, index: Index, token: &JoinToken) -> Result<Outcome
         return Ok(Outcome::Refused(why));
     }
     put(w, token)?;
-    let (id, role) = (token.id_text(), token.role.api_name());
+    let id = token.id_text();
+    let role = token.role.api_name();
     let uses = if token.uses_max == JOIN_TOKEN_USES_UNLIMITED { "any".to_owned() } else { token.uses_max.to_string() };
     let end = if token.is_for_autoscaling() { "never".to_owned() } else { token.expires_ms.to_string() };
     let what = format!("token {id} role={role} uses={uses} expires_ms={end}");
-    let (client, client_address) = (token.created_by.as_str(), token.client_address.as_str());
+    let client = token.created_by.as_str();
+    let client_address = token.client_address.as_str();
     let event = AuditEvent {
         time_ms: token.created_ms,
         event: "token.create",

@@ -113,7 +113,8 @@ impl View {
         mut newest: Option<u64>,
         mut limit: ListLimit,
     ) -> Result<Option<Index>, StateError> {
-        let (tables, txn) = (&self.store.tables, &self.txn);
+        let tables = &self.store.tables;
+        let txn = &self.txn;
         if !prefix.is_empty() {
             for deletion in tombstone::list_under_prefix(tables, txn, prefix, None)? {
                 let (_, index) = deletion?;
@@ -200,7 +201,8 @@ impl ListIndexScan {
 
     /// Reads up to `records_max` more records. Returns the index when all records are read.
     pub fn step(&mut self, view: &View, records_max: usize) -> Result<Option<Index>, StateError> {
-        let (tables, txn) = (&view.store.tables, &view.txn);
+        let tables = &view.store.tables;
+        let txn = &view.txn;
         let mut left = records_max;
         if let ScanStage::Entries(after) = &mut self.stage {
             // The list of all keys has the index of the table. One entry is read only to find out whether the list is empty.

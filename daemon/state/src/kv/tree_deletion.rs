@@ -48,7 +48,8 @@ impl View {
         let entries = entries_under(&self.store.tables, &self.txn, prefix)?.take(keys_max + 1);
         let mut keys = entries.map(|entry| entry.map(|entry| entry.key)).collect::<Result<Vec<_>, _>>()?;
         let Some(rest) = keys.pop().filter(|_| keys.len() == keys_max) else { return Ok(None) };
-        let (mut parts, mut bytes): (Vec<DeletionTarget>, usize) = (Vec::new(), 0);
+        let mut parts: Vec<DeletionTarget> = Vec::new();
+        let mut bytes: usize = 0;
         for key in keys {
             if let Some(DeletionTarget::Tree(tree)) = parts.last()
                 && key.starts_with(tree)

@@ -180,7 +180,9 @@ fn op_failure_reason<'t>(run: &mut DryRun<'t>, op: &TxnOp<'t>) -> Result<Option<
             Some((head, _)) if head.session == session => None,
             Some((head, _)) => {
                 let text = |session: Option<[u8; 16]>| session.map(|id| SessionId(id).to_string()).unwrap_or_default();
-                let (key, holder, session) = (quoted(key), text(head.session), text(session));
+                let key = quoted(key);
+                let holder = text(head.session);
+                let session = text(session);
                 Some(format!("failed session check for key {key}, current session \"{holder}\" != \"{session}\""))
             }
             None => Some(format!("failed to check session, key {} doesn't exist", quoted(key))),
@@ -217,7 +219,8 @@ impl View {
     /// Returns the size of the results if a transaction from the log were applied to this view. Counting stops at the first result that
     /// exceeds `bytes_max`. Reads of the transaction's own writes are not taken into account.
     pub fn txn_result_bytes(&self, ops: &[TxnOp<'_>], bytes_max: usize) -> Result<usize, StateError> {
-        let (tables, txn) = (&self.store.tables, &self.txn);
+        let tables = &self.store.tables;
+        let txn = &self.txn;
         let mut bytes = 0;
         for op in ops {
             match *op {

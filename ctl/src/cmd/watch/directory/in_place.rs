@@ -28,7 +28,8 @@ pub(super) fn open_store(path: &Path, name: &OsStr) -> anyhow::Result<Store> {
     let open = |path: &Path| DirHandle::create_path(path).with_context(|| format!("open {}", path.display()));
     if versions::linked_version(&open(parent_dir(path))?, name).is_some() {
         let store = path.with_file_name(versions::store_name(name));
-        let (path, store) = (path.display(), store.display());
+        let path = path.display();
+        let store = store.display();
         return Err(usage_error(format!("{path} was written without --in-place; remove that link and {store} first")));
     }
     let dir = open(path)?;

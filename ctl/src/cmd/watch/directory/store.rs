@@ -46,7 +46,8 @@ impl Store {
             opened => opened.with_context(|| format!("create {shown}"))?,
         };
         // Another user could list files that the watch has not written, and so have them deleted.
-        let (owner, own) = (dir.metadata()?.uid(), rustix::process::geteuid().as_raw());
+        let owner = dir.metadata()?.uid();
+        let own = rustix::process::geteuid().as_raw();
         if owner != own {
             let remedy = format!("if chown has changed that, run `chown {own} {shown}`, and start the watch again");
             return Err(usage_error(format!("{shown} belongs to user {owner}, and not to this one; {remedy}")));

@@ -93,7 +93,8 @@ async fn send_refusal(wire: &mut FramedConnection, error: &HandshakeError) -> Re
 
 fn check_hello(hello: &Hello, certified: Option<&CertIdentity>, local: &LocalIdentity) -> Result<u8, HandshakeError> {
     let version = hello.common_version().ok_or_else(|| {
-        let (low, high) = (hello.version_min, hello.version_max);
+        let low = hello.version_min;
+        let high = hello.version_max;
         let text = format!(
             "the connecting node supports protocol versions {low} to {high}, this node {VERSION_MIN} to {VERSION_MAX}; \
              upgrade the older one"

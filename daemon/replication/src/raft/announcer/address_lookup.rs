@@ -18,7 +18,8 @@ pub(super) async fn look_up_silent_members(replica: &Replica) -> Vec<(Peer, Stri
     let others = replica.other_members();
     let requested =
         others.iter().map(|other| replica.call::<PeerAddresses>(other, &Request::PeerAddresses, RESPONSE_TIMEOUT));
-    let (mut lost, mut hints) = (Vec::new(), BTreeSet::new());
+    let mut lost = Vec::new();
+    let mut hints = BTreeSet::new();
     for (other, response) in others.iter().zip(join_all(requested).await) {
         match response {
             Ok(PeerAddresses(addresses)) => hints.extend(addresses),

@@ -189,7 +189,8 @@ impl Announcer {
                 .get(&other.info.name)
                 .filter(|rpc| **rpc != other.info.peer_address)
                 .cloned();
-            let (this, target) = (self.clone(), other.clone());
+            let this = self.clone();
+            let target = other.clone();
             greetings.spawn(async move { this.announce_to(target, None).await });
             if let Some(address) = elsewhere {
                 let this = self.clone();
@@ -221,7 +222,8 @@ impl Announcer {
         match standing {
             MembershipStatus::Member | MembershipStatus::Unknown => return false,
             MembershipStatus::Removed => {
-                let (myself, name) = (self.replica.identity.node_id, &self.replica.identity.name);
+                let myself = self.replica.identity.node_id;
+                let name = &self.replica.identity.name;
                 self.replica.depart(format!("node {myself} ({name}) was removed from the cluster, as {by} reports"));
             }
             MembershipStatus::Duplicate => self.depart_as_duplicate(by),
@@ -325,7 +327,8 @@ impl Announcer {
             .find(|member| member.peer.id != id && member.peer.info.name.eq_ignore_ascii_case(&info.name))
             && seen.member(id).is_some_and(|member| member.peer.info.name != info.name)
         {
-            let (name, other) = (&info.name, other.peer.id);
+            let name = &info.name;
+            let other = other.peer.id;
             tracing::warn!(
                 node = id,
                 name,
@@ -334,7 +337,9 @@ impl Announcer {
             );
             return;
         }
-        let (name, rpc, http) = (info.name.clone(), info.peer_address.clone(), info.http_url.clone());
+        let name = info.name.clone();
+        let rpc = info.peer_address.clone();
+        let http = info.http_url.clone();
         match self.membership.apply_change(&seen, &Change::Move { id, info }).await {
             Ok(()) => tracing::info!(node = id, %name, %rpc, %http, "the address or name of a member has changed"),
             Err(ChangeError::NotLeader | ChangeError::ConcurrentChange) => {}

@@ -45,7 +45,8 @@ pub(super) struct MemberProcessTracker {
 
 impl Default for MemberProcessTracker {
     fn default() -> MemberProcessTracker {
-        let (accepted_by_node, last_duplicate) = (Mutex::default(), watch::Sender::new(None));
+        let accepted_by_node = Mutex::default();
+        let last_duplicate = watch::Sender::new(None);
         MemberProcessTracker {
             own_id: ProcessRunId::random(),
             accepted_by_node,
@@ -74,7 +75,8 @@ impl Announcer {
     pub(super) fn depart_as_duplicate(&self, by: &str) {
         self.processes.is_own_process_rejected.store(true, Ordering::SeqCst);
         let identity = &self.replica.identity;
-        let (id, name) = (identity.node_id, &identity.name);
+        let id = identity.node_id;
+        let name = &identity.name;
         let at = self.replica.peer(id).map(|peer| format!(" at {}", peer.info.peer_address)).unwrap_or_default();
         self.replica
             .depart(format!("another process with the identity of node {id} ({name}) is running{at}, as {by} reports"));
@@ -93,7 +95,9 @@ impl Announcer {
             seated.insert(member.id, process);
             return true;
         }
-        let (id, name, original_rpc_address) = (member.id, member.info.name.clone(), member.info.peer_address.clone());
+        let id = member.id;
+        let name = member.info.name.clone();
+        let original_rpc_address = member.info.peer_address.clone();
         tracing::error!(
             message_id = events::DUPLICATE_PROCESS,
             node = id,

@@ -218,7 +218,8 @@ impl Membership {
     /// Returns the members, and checks again which of them answer: a voter that died a moment ago must not be counted on when another voter
     /// loses its vote. Waits for the next heartbeat, or until it is clear which members missed it.
     pub(super) async fn observe_fresh_as_leader(&self) -> Result<Option<ObservedMembership>, StateError> {
-        let (started, longest) = (Instant::now(), self.silence_threshold(SILENCE_THRESHOLD));
+        let started = Instant::now();
+        let longest = self.silence_threshold(SILENCE_THRESHOLD);
         loop {
             let waited = started.elapsed();
             let Some(mut seen) = self.observe_as_leader()? else { return Ok(None) };

@@ -38,7 +38,9 @@ fn count_alive(voters: &[Voter]) -> usize {
 pub(super) fn check_removal(voters: &[Voter], gone: u64, fewest: u64, force: bool) -> Result<(), RemovalRefusal> {
     let rest: Vec<Voter> = voters.iter().filter(|voter| voter.id != gone).cloned().collect();
     let name = voters.iter().find(|voter| voter.id == gone).map_or("the node", |voter| voter.name.as_str());
-    let (left, answering, needed) = (rest.len(), count_alive(&rest), majority(rest.len()));
+    let left = rest.len();
+    let answering = count_alive(&rest);
+    let needed = majority(rest.len());
     if rest.is_empty() {
         let reason = format!(
             "{name} is the only voter, so the cluster cannot continue without it. Add another node first, or, to end \
@@ -60,7 +62,8 @@ pub(super) fn check_removal(voters: &[Voter], gone: u64, fewest: u64, force: boo
     if force {
         return Ok(());
     }
-    let (before, after) = (failure_tolerance(voters), answering - needed);
+    let before = failure_tolerance(voters);
+    let after = answering - needed;
     if before > 0 && after == 0 {
         let reason = format!(
             "without {name}, {left} {} would be left, of which {answering} {} and {needed} have to: none of them could \

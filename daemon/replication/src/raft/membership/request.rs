@@ -116,7 +116,9 @@ impl Membership {
         &self,
         request: MembershipRequest,
     ) -> Result<MembershipOutcome, MembershipError> {
-        let (started, mut backoff, mut requested) = (Instant::now(), RETRY_BACKOFF_MIN, false);
+        let started = Instant::now();
+        let mut backoff = RETRY_BACKOFF_MIN;
+        let mut requested = false;
         loop {
             if !requested && Requester::current().has_given_up() {
                 return Err(MembershipError::NoLeader { waited_ms: millis(started.elapsed()) });
@@ -394,7 +396,8 @@ fn outcome_if_already_removed(
     if let Ok(id) = node.parse()
         && let Some(known) = view.member(id)?.filter(|known| known.retired)
     {
-        let (name, voters) = (known.name.to_owned(), observed_voters(seen));
+        let name = known.name.to_owned();
+        let voters = observed_voters(seen);
         let failure_tolerance = to_u64(removal_guard::failure_tolerance(&voters));
         return Ok(MembershipOutcome {
             id,

@@ -153,7 +153,8 @@ pub(in crate::raft) async fn begin_transfer(replica: &Replica, to: u64) -> PeerR
 
 /// Finds the voter with this name or id.
 fn find_voter(replica: &Replica, to: &str, from: &Peer) -> Result<Peer, TransferError> {
-    let (members, to) = (replica.status().members, to.to_owned());
+    let members = replica.status().members;
+    let to = to.to_owned();
     let by_id = || members.iter().find(|member| member.peer.id.to_string() == to);
     let found = find_by_name(&members, &to, |member| &member.peer.info.name).or_else(by_id);
     let Some(member) = found else {

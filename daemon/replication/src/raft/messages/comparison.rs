@@ -242,7 +242,9 @@ impl ComparisonResult {
 }
 
 fn read_member_digest(from: &mut Reader<'_>) -> Result<MemberDigest, DecodeError> {
-    let (id, name, is_voter) = (from.u64("node id")?, from.str("node name")?.to_owned(), from.bool("voter")?);
+    let id = from.u64("node id")?;
+    let name = from.str("node name")?.to_owned();
+    let is_voter = from.bool("voter")?;
     let digest = match from.bool("digest known")? {
         true => Ok(Digest(from.array("digest")?)),
         false => Err(from.str("reason")?.to_owned()),

@@ -144,7 +144,8 @@ pub(super) fn put_outcome(out: &mut Writer, done: &MembershipOutcome) {
 }
 
 pub(super) fn read_outcome(from: &mut Reader<'_>) -> Result<MembershipOutcome, DecodeError> {
-    let (id, name) = (from.u64("node id")?, from.str("node name")?.to_owned());
+    let id = from.u64("node id")?;
+    let name = from.str("node name")?.to_owned();
     let completion = match from.u8("how it was done")? {
         0 => Completion::Now,
         1 => Completion::Already,

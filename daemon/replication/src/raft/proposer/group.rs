@@ -205,7 +205,9 @@ impl CommandGrouper {
     /// Returns what waits, as the next group. `None` ends the writer.
     fn take_next_group(&self) -> Option<Vec<Submission>> {
         let mut state = lock(&self.state);
-        let (mut bytes, mut commands, mut count) = (0, 0, 0);
+        let mut bytes = 0;
+        let mut commands = 0;
+        let mut count = 0;
         for member in &state.waiting {
             bytes += member.bytes();
             commands += member.commands.len();

@@ -164,7 +164,8 @@ impl Proposer {
         grouping: Grouping,
         label: &'static str,
     ) -> Result<Committed, NotCommitted> {
-        let (bytes, max_bytes) = (command.len(), self.replica.settings.command_bytes_max);
+        let bytes = command.len();
+        let max_bytes = self.replica.settings.command_bytes_max;
         let result = if bytes > max_bytes {
             Err(NotCommitted::TooLarge { bytes, max_bytes })
         } else {

@@ -122,8 +122,8 @@ impl Status {
             Some(_) if self.contact.is_leader => {
                 let responses =
                     |m: &&MemberStatus| m.is_voter && m.last_contact.is_some_and(|age| age < SILENCE_THRESHOLD);
-                let (voters, response) =
-                    (self.members.iter().filter(|m| m.is_voter).count(), self.members.iter().filter(responses).count());
+                let voters = self.members.iter().filter(|m| m.is_voter).count();
+                let response = self.members.iter().filter(responses).count();
                 format!("leader, {response} of {voters} voters answer")
             }
             Some(leader) => format!("{role} of {}", leader.info.name),

@@ -49,7 +49,8 @@ impl CoreObserver {
         let mut server = self.replica.raft.server_metrics();
         let mut announced = None;
         let mut seen = LastObserved::default();
-        let (mut reported, mut ended) = (false, false);
+        let mut reported = false;
+        let mut ended = false;
         loop {
             // The guard is dropped at once, because the core waits for it.
             let now = metrics.borrow_watched().clone();
@@ -168,7 +169,8 @@ impl CoreObserver {
         let became_leader =
             now.state == ServerState::Leader && !self.replica.leadership.is_term_confirmed(now.current_term);
         if became_leader && (seen.state != Some(ServerState::Leader) || seen.term != now.current_term) {
-            let (this, term) = (self.clone(), now.current_term);
+            let this = self.clone();
+            let term = now.current_term;
             self.replica.tasks.spawn(async move { this.confirm_term(term).await });
         }
         if seen.state == Some(ServerState::Leader) && now.state != ServerState::Leader {

@@ -48,7 +48,8 @@ impl Gauges {
     }
 
     pub(super) fn set_from_raft_metrics(&self, now: &RaftMetrics<TypeConfig>) {
-        let (raft, storage) = (&self.replica.metrics.raft, &self.replica.metrics.storage);
+        let raft = &self.replica.metrics.raft;
+        let storage = &self.replica.metrics.storage;
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let membership = now.membership_config.membership();
         raft.term.set(now.current_term);
@@ -89,7 +90,8 @@ impl Gauges {
     }
 
     pub(super) fn set_peer_gauges(&self, now: &RaftMetrics<TypeConfig>) {
-        let (moment, end) = (self.replica.clock.now(), now.last_log_index.unwrap_or(0));
+        let moment = self.replica.clock.now();
+        let end = now.last_log_index.unwrap_or(0);
         let mut ends = lock(&self.log_ends);
         ends.record(moment, end);
         let purged = now.purged.map_or(0, |id| id.index);

@@ -22,7 +22,8 @@ pub(in crate::raft) struct CoreLiveness {
 impl CoreLiveness {
     /// Starts the task that answers the supervisor until the node stops.
     pub(in crate::raft) fn start(replica: &Arc<Replica>) -> CoreLiveness {
-        let (replica, progress) = (Arc::clone(replica), ProgressCounters::new("raft-core"));
+        let replica = Arc::clone(replica);
+        let progress = ProgressCounters::new("raft-core");
         let this = CoreLiveness { replica, progress, probe_requested: Arc::default(), probe_lock: Arc::default() };
         let beating = this.clone();
         this.replica.tasks.spawn(async move { beating.serve_probes().await });
@@ -31,7 +32,8 @@ impl CoreLiveness {
 
     /// Returns a handle with which the supervisor checks that the raft core makes progress.
     pub(in crate::raft) fn watched_thread(&self) -> WatchedThread {
-        let (progress, poked) = (Arc::clone(&self.progress), Arc::clone(&self.probe_requested));
+        let progress = Arc::clone(&self.progress);
+        let poked = Arc::clone(&self.probe_requested);
         let requested = Arc::clone(&progress);
         let poke = move || {
             requested.count_request();

@@ -20,11 +20,13 @@ use std::sync::Arc;
 
 /// Starts the tasks. `form` means that this node is the first of a new cluster.
 pub(super) fn start(replica: &Arc<Replica>, announcer: &Announcer, gauges: &Gauges, form: bool) {
-    let (left_behind, in_touch) = (announcer.clone(), announcer.clone());
+    let left_behind = announcer.clone();
+    let in_touch = announcer.clone();
     replica.tasks.spawn(async move { left_behind.depart_on_outdated_epoch().await });
     let follower = CoreObserver { replica: Arc::clone(replica), proposer: gauges.proposer.clone() };
     replica.tasks.spawn(async move { follower.run().await });
-    let (candidate, announcer) = (Arc::clone(replica), announcer.clone());
+    let candidate = Arc::clone(replica);
+    let announcer = announcer.clone();
     replica.tasks.spawn(async move { campaign::allow_campaign_when_safe(candidate, announcer, form).await });
     let housekeeper = Housekeeper { replica: Arc::clone(replica), gauges: gauges.clone() };
     replica.tasks.spawn(async move { housekeeper.run().await });

@@ -70,7 +70,9 @@ fn write_copy(
     let mut write = |changes: &[LogChange]| log.write(changes, &thread).map_err(file_error("write", place));
 
     let mut changes: Vec<LogChange> = opened.last_purged.into_iter().map(LogChange::Purge).collect();
-    let (mut entries, mut bytes, mut written) = (Vec::new(), 0, Ok(()));
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    let mut written = Ok(());
     let read = from.read(opened.first_index(), u64::MAX, &mut |entry| {
         bytes += tail::memory_bytes(&entry);
         entries.push(entry);

@@ -178,7 +178,8 @@ fn scan(
     let purged = purged.map_or(0, |id| id.index);
     let mut last: Option<(u64, &[u8])> = None;
     let mut membership = None;
-    let (mut entry_count, mut sizes) = (0, LogSizes::default());
+    let mut entry_count = 0;
+    let mut sizes = LogSizes::default();
     for found in tables.log.iter(txn).map_err(ScanError::Read)? {
         let (key, record) = found.map_err(ScanError::Read)?;
         let index = u64::from_be_bytes(key.try_into().map_err(|_| ScanError::BadKeyLength(key.len()))?);
@@ -209,7 +210,8 @@ fn index_of(key: &[u8]) -> u64 {
 impl LmdbReader {
     pub(super) fn read(&self, start: u64, end: u64, each: &mut dyn FnMut(Entry) -> ControlFlow<()>) -> io::Result<()> {
         let txn = self.env.read_txn().map_err(io::Error::other)?;
-        let (from, to) = (start.to_be_bytes(), end.to_be_bytes());
+        let from = start.to_be_bytes();
+        let to = end.to_be_bytes();
         let range = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
         for found in self.tables.log.range(&txn, &range).map_err(io::Error::other)? {
             let (key, record) = found.map_err(io::Error::other)?;

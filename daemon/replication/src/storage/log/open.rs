@@ -30,10 +30,13 @@ pub(in crate::storage) fn open(config: LogConfig, metrics: StorageMetrics) -> Re
     let path = config.path.clone();
     durable::ensure_private_dir(&path).map_err(file_error("make directory", &path))?;
     check_readable(&path)?;
-    let (tail_bytes_max, payload_bytes_max) = (config.tail_bytes_max, config.payload_bytes_max);
+    let tail_bytes_max = config.tail_bytes_max;
+    let payload_bytes_max = config.payload_bytes_max;
     let (log, reader, opened) = disk::open(config, &metrics)?;
-    let (identity, verified_entries) = (opened.identity.clone(), opened.entry_count);
-    let (last_purged, last) = (opened.last_purged, opened.last_or_purged_id());
+    let identity = opened.identity.clone();
+    let verified_entries = opened.entry_count;
+    let last_purged = opened.last_purged;
+    let last = opened.last_or_purged_id();
     let shared = Arc::new(SharedLog::new(opened, tail_bytes_max, metrics));
     if let Some(reader) = reader {
         shared.set_reader(reader);

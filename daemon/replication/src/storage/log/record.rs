@@ -44,7 +44,8 @@ pub(super) fn checked_record(index: u64, record: &[u8]) -> Result<&[u8], RecordE
     let Some((body, crc)) = record.split_last_chunk::<4>() else {
         return Err(RecordError::ChecksumMismatch { index, found: 0, expected: record_crc(index, &[]) });
     };
-    let (expected, found) = (record_crc(index, body), u32::from_le_bytes(*crc));
+    let expected = record_crc(index, body);
+    let found = u32::from_le_bytes(*crc);
     if expected == found { Ok(body) } else { Err(RecordError::ChecksumMismatch { index, found, expected }) }
 }
 

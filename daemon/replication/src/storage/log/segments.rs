@@ -198,7 +198,8 @@ impl SegmentLog {
         }
         changes.iter().for_each(|change| self.add_to_batch(change));
         thread.progress.track_disk_io(|| self.flush(thread))?;
-        let (usage, metrics) = (self.log.disk_usage(), &thread.metrics.log);
+        let usage = self.log.disk_usage();
+        let metrics = &thread.metrics.log;
         metrics.segments.set(to_u64(usage.segments_in_use + usage.prepared_segments));
         metrics.segments_prepared_late.set(usage.segments_prepared_late);
         Ok(())

@@ -53,7 +53,8 @@ pub(super) struct InMemoryLog {
 
 impl SharedLog {
     pub(super) fn new(opened: LogSummary, tail_bytes_max: usize, metrics: StorageMetrics) -> SharedLog {
-        let (durable_index, last) = (opened.last.map_or(0, |id| id.index), opened.last_or_purged_id());
+        let durable_index = opened.last.map_or(0, |id| id.index);
+        let last = opened.last_or_purged_id();
         let committed_index = AtomicU64::new(opened.committed.map_or(0, |id| id.index));
         SharedLog {
             committed_index,

@@ -136,7 +136,8 @@ impl LogStore {
 
     /// Returns a handle with which the supervisor checks that the writer thread makes progress.
     pub fn watched_thread(&self) -> WatchedThread {
-        let (progress, queue) = (Arc::clone(&self.shared.writer_status.progress), self.writer_queue.clone());
+        let progress = Arc::clone(&self.shared.writer_status.progress);
+        let queue = self.writer_queue.clone();
         let requested = Arc::clone(&progress);
         let poke = move || {
             requested.count_request();
@@ -279,7 +280,9 @@ impl LogReader {
 
     /// Reads from disk like [`LogReader::read`]. Also returns whether the byte budget was not exhausted.
     fn read_disk(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<(Vec<Entry>, bool)> {
-        let (mut entries, mut bytes, mut complete) = (Vec::new(), 0, true);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        let mut complete = true;
         let Some(disk) = self.shared.disk_reader.get() else { return Ok((entries, complete)) };
         let mut next = None;
         disk.read(start, end, &mut |entry: Entry| {

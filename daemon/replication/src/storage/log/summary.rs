@@ -43,7 +43,8 @@ impl LogSummary {
 /// Entries of one leader have the same order everywhere, so an earlier entry of the same leader is committed as well. For an entry of
 /// another leader this is unknown. Then the result is `None`, and the next leader sends the commit index.
 pub(super) fn committed_in_log(committed: Option<LogId>, end: Option<LogId>) -> Option<LogId> {
-    let (committed, end) = (committed?, end?);
+    let committed = committed?;
+    let end = end?;
     if committed.index <= end.index {
         return Some(committed);
     }

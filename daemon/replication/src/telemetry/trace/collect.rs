@@ -145,7 +145,8 @@ fn start_span(context: &Context, builder: SpanBuilder) -> Option<Span> {
 }
 
 fn context_of(parent: Parent) -> Context {
-    let (trace, span) = (TraceId::from_bytes(parent.trace), SpanId::from_bytes(parent.span));
+    let trace = TraceId::from_bytes(parent.trace);
+    let span = SpanId::from_bytes(parent.span);
     let parent = SpanContext::new(trace, span, TraceFlags::SAMPLED, parent.is_remote, TraceState::NONE);
     Context::new().with_remote_span_context(parent)
 }

@@ -171,7 +171,8 @@ impl ResponseCache {
             // The query that follows the read is about to receive the same change, and then continues.
             Some(cached) if cached.has_refresher() => {
                 if was_read_from_state(&response) && !cached.has_same_index_as(&response) {
-                    let (reads, refresher) = (cached.read_count, cached.refresher_drop_guard.take());
+                    let reads = cached.read_count;
+                    let refresher = cached.refresher_drop_guard.take();
                     replace_or_remove_entry(&mut entries, read, &response, reads, now);
                     entries.get_if_permitted(&read, now, |_| true).into_iter().zip(refresher).for_each(
                         |(cached, refresher)| {

@@ -114,7 +114,8 @@ impl ListDocument {
             }
             DocumentPart::Entries { prefix } => return self.write_entries(prefix, view, position, out),
             DocumentPart::Keys { prefix, separator } => {
-                let (after, mut last) = (position.last_key.take(), None);
+                let after = position.last_key.take();
+                let mut last = None;
                 let walked = view.kv_keys_after(prefix, separator, after.as_deref(), |key| {
                     last = Some(key);
                     if !self.guard.may_see_listed_key(key, prefix, separator) {

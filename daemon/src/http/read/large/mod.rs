@@ -102,8 +102,9 @@ impl LargeResponseSender {
     pub(crate) fn stream_body(&self, view: Arc<SharedListView>, gzip: bool) -> Result<Body, MemoryFull> {
         let share = self.limits.reserve(MEMORY_PER_TRANSFER_BYTES)?;
         view.add_reader();
-        let (workers, spill_dir, truncations) =
-            (self.workers.clone(), self.spill_dir.clone(), self.truncations.clone());
+        let workers = self.workers.clone();
+        let spill_dir = self.spill_dir.clone();
+        let truncations = self.truncations.clone();
         let transfer = ResponseTransfer {
             workers,
             spill_dir,

@@ -91,7 +91,8 @@ impl ResponseTransfer {
         let framing = if gzip { Framing::GzipHeader } else { Framing::Plain };
         let mut encoder = PieceEncoder { view, position: DocumentPosition::default(), framing };
         let mut turn = self.workers.begin_job();
-        let (mut waited, mut sent) = (Duration::ZERO, 0u64);
+        let mut waited = Duration::ZERO;
+        let mut sent = 0u64;
         loop {
             let began = Instant::now();
             let wait_max = self.wait_before_spill_max + Duration::from_secs(sent / BYTES_PER_GRACE_SECOND);

@@ -92,7 +92,8 @@ fn infer_schema(example: &Value, comment: &str) -> Value {
 }
 
 fn infer_object_schema(fields: &Map<String, Value>) -> Value {
-    let (mut properties, mut required) = (Map::new(), Vec::new());
+    let mut properties = Map::new();
+    let mut required = Vec::new();
     for (name, value) in fields {
         let (name, comment) = name_and_comment(name);
         let mut schema = infer_schema(value, comment);

@@ -52,7 +52,8 @@ pub(super) async fn bootstrap(context: &MemberContext, request: &ApiRequest<'_>,
     if mode.is_none() {
         drop(current_view_if_enabled(context).await?);
     }
-    let (accessor, secret_id) = (Uuid::new_v4(), given_or_random_secret(body).await?);
+    let accessor = Uuid::new_v4();
+    let secret_id = given_or_random_secret(body).await?;
     let row = AclToken {
         accessor: accessor.into_bytes(),
         secret_hash: permissions::hash_secret(secret_id.as_bytes()),

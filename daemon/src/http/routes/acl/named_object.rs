@@ -72,7 +72,8 @@ pub(super) async fn create<N: NamedObject>(
 ) -> ApiResult {
     let wanted = N::PARSE_BODY(&read_body(context, body).await?)?;
     if !wanted.id.is_empty() {
-        let (title, word) = (N::KIND_TITLE, N::KIND);
+        let title = N::KIND_TITLE;
+        let word = N::KIND;
         return Err(ApiError::refused_with_500(format!("Cannot specify the {title} ID when creating a new {word}")));
     }
     let id = {

@@ -86,8 +86,9 @@ fn find(view: &View, accessor: [u8; 16]) -> Result<Option<(Token, PreservedField
     let token = Token { create_index, modify_index, ..to_api(view, &value)? };
     let AclToken { secret_hash, sealed_secret, is_local, created_ms, expires_ms, expiry_offset, auth_method, .. } =
         value;
-    let (sealed_secret, expiry_offset, auth_method) =
-        (sealed_secret.to_vec(), expiry_offset.to_owned(), auth_method.to_owned());
+    let sealed_secret = sealed_secret.to_vec();
+    let expiry_offset = expiry_offset.to_owned();
+    let auth_method = auth_method.to_owned();
     let before = PreservedFields {
         secret_hash,
         sealed_secret,
@@ -149,7 +150,8 @@ fn token_response(context: &MemberContext, request: &ApiRequest<'_>, view: &View
             policies.extend(Policy::find(view, id(link)?)?);
         }
     }
-    let (default_policy, resolved_by) = ("deny".to_owned(), request.node_name.to_owned());
+    let default_policy = "deny".to_owned();
+    let resolved_by = request.node_name.to_owned();
     read_response(context, request, view, &ExpandedToken { policies, roles, default_policy, resolved_by, token })
 }
 

@@ -15,7 +15,9 @@ pub(super) async fn check_policy(context: &MemberContext, request: &ApiRequest<'
         return Err(ApiError::bad_request("the built-in policy cannot be changed"));
     }
     let datacenters = wanted.datacenters.iter().map(String::as_str).collect();
-    let (name, description, rules) = (&wanted.name, &wanted.description, &wanted.rules);
+    let name = &wanted.name;
+    let description = &wanted.description;
+    let rules = &wanted.rules;
     check_size(&AclPolicy { id: [0; 16], name, description, rules, datacenters })?;
     Rule::parse(rules).map_err(|why| ApiError::bad_request(format!("the rules are invalid: {why}")))?;
     Ok(request.respond_encoded_json(b"true".to_vec()))

@@ -109,7 +109,8 @@ pub(super) async fn read_by_name(context: AgentApiContext<'_>, request: &ApiRequ
     let own = context.host_checks.agent_managed_rows().await?;
     let guard = context.servers.permissions_to_read(request, &wanted).await?;
     guard.require(Resource::Service, wanted.as_bytes(), Level::Read)?;
-    let (services, checks) = (own.services()?, own.checks()?);
+    let services = own.services()?;
+    let checks = own.checks()?;
     let named = services.iter().map(|row| &row.value).filter(|service| service.name.eq_ignore_ascii_case(&wanted));
     let healths: Vec<AgentServiceHealth> =
         named.clone().map(|service| health_of(&checks, service, request.datacenter)).collect();

@@ -33,7 +33,8 @@ fn describe_memory(meminfo: &str) -> Value {
         let number = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
         number.unwrap_or(0).saturating_mul(1024)
     };
-    let (total, available) = (bytes("MemTotal"), bytes("MemAvailable"));
+    let total = bytes("MemTotal");
+    let available = bytes("MemAvailable");
     let used = total.saturating_sub(available);
     json!({ "total": total, "available": available, "used": used, "free": bytes("MemFree"), "usedPercent": percent(used, total) })
 }
@@ -74,7 +75,8 @@ fn describe_host(context: AgentApiContext<'_>) -> io::Result<Value> {
 fn describe_data_disk(context: AgentApiContext<'_>) -> io::Result<Value> {
     let path = context.host.work_dir.parent().unwrap_or(&context.host.work_dir);
     let found = statvfs(path)?;
-    let (total, free) = (found.f_blocks.saturating_mul(found.f_frsize), found.f_bavail.saturating_mul(found.f_frsize));
+    let total = found.f_blocks.saturating_mul(found.f_frsize);
+    let free = found.f_bavail.saturating_mul(found.f_frsize);
     let used = total.saturating_sub(found.f_bfree.saturating_mul(found.f_frsize));
     Ok(json!({ "path": path, "total": total, "free": free, "used": used, "usedPercent": percent(used, total) }))
 }

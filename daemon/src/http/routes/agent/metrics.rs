@@ -49,7 +49,8 @@ fn metric_types_by_name(openmetrics: &str) -> BTreeMap<&str, &str> {
 /// Converts to gauges, counters and histograms in three lists. A histogram is represented by its count and sum.
 fn to_consul_json(openmetrics: &str, now_ms: u64) -> Value {
     let kinds = metric_types_by_name(openmetrics);
-    let (mut gauges, mut counters) = (Vec::new(), Vec::new());
+    let mut gauges = Vec::new();
+    let mut counters = Vec::new();
     let mut samples: BTreeMap<(&str, &str), (f64, f64)> = BTreeMap::new();
     for line in openmetrics.lines().filter(|line| !line.starts_with('#')) {
         let Some((series, number)) = line.rsplit_once(' ') else { continue };

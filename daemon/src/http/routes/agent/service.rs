@@ -90,7 +90,8 @@ fn service_with_hash(own: &AgentManagedRows, id: &str) -> Result<Option<(String,
 
 /// Returns one service. With `?hash=`, waits as long as the content has this hash.
 pub(super) async fn read_service(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let (id, seen) = (String::from_utf8_lossy(request.path_suffix), request.query.text("hash"));
+    let id = String::from_utf8_lossy(request.path_suffix);
+    let seen = request.query.text("hash");
     let mut changes = context.host_checks.watch_host();
     let until = Instant::now() + with_jitter(request.options.wait);
     loop {
@@ -131,7 +132,8 @@ pub(super) async fn service_maintenance(context: AgentApiContext<'_>, request: &
 }
 
 pub(super) async fn node_maintenance(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let (enable, reason) = (enable_param(request)?, request.query.text("reason"));
+    let enable = enable_param(request)?;
+    let reason = request.query.text("reason");
     context.servers.authorize_changes(request, &[HostChange::Maintenance]).await?;
     context.host_checks.set_node_maintenance(enable.then_some(&reason)).await?;
     Ok(empty_ok())

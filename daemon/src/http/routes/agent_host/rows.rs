@@ -101,7 +101,8 @@ async fn until_clone_detected(context: &MemberContext, request: &ApiRequest<'_>,
 }
 
 async fn wait_for_changed_rows(context: &MemberContext, request: &ApiRequest<'_>, process: AgentProcess) -> ApiResult {
-    let (consensus, host) = (&context.cluster.consensus, request.node_name);
+    let consensus = &context.cluster.consensus;
+    let host = request.node_name;
     let hash = request.query.first("hash").unwrap_or_default();
     let mut changes = subscribe(consensus.watches(), host);
     let mut due = pin!(until_response_due(context, request, process));
@@ -131,7 +132,8 @@ async fn until_response_due(
     request: &ApiRequest<'_>,
     process: AgentProcess,
 ) -> Result<(), ApiError> {
-    let (consensus, began) = (&context.cluster.consensus, Instant::now());
+    let consensus = &context.cluster.consensus;
+    let began = Instant::now();
     let contacts = request.query.uint("contacts")?;
     let mut heard = began;
     loop {
@@ -164,7 +166,8 @@ async fn next_heartbeat(request: &ApiRequest<'_>) {
 
 /// Writes a change of the host, and returns its rows with this change.
 pub(super) async fn write(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let (consensus, host) = (&context.cluster.consensus, request.node_name);
+    let consensus = &context.cluster.consensus;
+    let host = request.node_name;
     let body = upload::read(body, WRITE_LIMIT).await?;
     let Ok(Command::Catalog(write)) = Command::decode(&body) else {
         return Err(ApiError::bad_request("the body is not a change of the catalog"));

@@ -31,7 +31,8 @@ pub(crate) fn for_each_with_checks(
 ) -> Result<(), LookupError> {
     let instances = sorted_instances(view, (name, near), instances_max)?;
     let mut checks: Vec<Row<Check<'_>>> = Vec::new();
-    let (mut host, mut of_host) = ("", 0);
+    let mut host = "";
+    let mut of_host = 0;
     for instance in &instances {
         let node = instance.node.value.name;
         // Instances on the same host usually follow each other, so the checks of the host are reused.

@@ -82,7 +82,9 @@ pub(super) fn refuse_identity_takeover(context: &MemberContext, view: &View, nod
     let other = view.node_with_id(node.id)?;
     for taken in known.iter().chain(&other).map(|row| &row.value) {
         if find_cluster_host(context, view, taken.name)?.is_some() {
-            let (name, id, member) = (node.name, taken.id, taken.name);
+            let name = node.name;
+            let id = taken.id;
+            let member = taken.name;
             let text = format!("Node name {name} is reserved by node {id} with name {member}, a member of the cluster");
             return Err(ApiError::conflict(text));
         }

@@ -221,7 +221,8 @@ impl RegisterBody {
         }
         let other = self.checks().find(|check| !check.node.is_empty() && !check.node.eq_ignore_ascii_case(&node.name));
         other.map(|check| {
-            let (other, name) = (quoted(check.node.as_bytes()), quoted(node.name.as_bytes()));
+            let other = quoted(check.node.as_bytes());
+            let name = quoted(node.name.as_bytes());
             format!("check node {other} does not match node {name}")
         })
     }

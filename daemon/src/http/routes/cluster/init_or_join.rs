@@ -226,6 +226,7 @@ fn joined_response(
     restarts: bool,
 ) -> Response<Body> {
     let cluster_id = uuid::Uuid::from_bytes(found.cluster_id).to_string();
-    let (node_id, name) = (found.node_id, host.node_name.clone());
+    let node_id = found.node_id;
+    let name = host.node_name.clone();
     request.respond_json(&JoinedResponse { cluster_id, node_id, name, restarts })
 }

@@ -160,7 +160,8 @@ async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload)
         .map_err(|error| ApiError::Unexpected { what: error.to_string() })?;
     let created_ms = context.host.clock.wall().as_millis();
     let expires_ms = options.ttl.map_or(JOIN_TOKEN_NO_EXPIRY, |ttl| created_ms.saturating_add(millis(ttl)));
-    let (who, from) = (context.audit_name(request), request.client.to_string());
+    let who = context.audit_name(request);
+    let from = request.client.to_string();
     let origin = audit::format_origin(&from, &context.host.node_name);
     let create = CreateJoinToken {
         id: token.id().bytes(),
@@ -234,7 +235,8 @@ async fn revoke(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
         );
         ApiError::bad_request(text)
     })?;
-    let (who, from) = (context.audit_name(request), request.client.to_string());
+    let who = context.audit_name(request);
+    let from = request.client.to_string();
     let now_ms = context.host.clock.wall().as_millis();
     let origin = audit::format_origin(&from, &context.host.node_name);
     let revoke = RevokeJoinToken { id: id.bytes(), now_ms, requested_by: &who, client_address: &origin };
@@ -251,7 +253,8 @@ async fn revoke(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
 async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = context.requested_view(request.options).await?;
     let now_ms = context.host.clock.wall().as_millis();
-    let (mut tokens, hosts) = (view.join_tokens()?, view.agent_hosts()?);
+    let mut tokens = view.join_tokens()?;
+    let hosts = view.agent_hosts()?;
     tokens.sort_by_key(|token| (token.created_ms, token.id));
     let infos: Vec<JoinTokenInfo> = tokens.iter().map(|token| describe_token(token, &hosts, now_ms)).collect();
     Ok(request.respond_json(&infos))

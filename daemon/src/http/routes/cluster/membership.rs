@@ -94,7 +94,8 @@ pub(crate) async fn remove_agent(
     request: &ApiRequest<'_>,
     name: &str,
 ) -> Result<(), ApiError> {
-    let (who, from) = (context.audit_name(request), request.client.to_string());
+    let who = context.audit_name(request);
+    let from = request.client.to_string();
     let origin = audit::format_origin(&from, &context.host.node_name);
     let remove = RemoveAgent {
         name,

@@ -159,7 +159,8 @@ fn listeners_to_api(listening: &[ListenSocket]) -> Vec<Listener> {
 
 /// Describes the cluster as this node sees it, with the data that the leader reports.
 pub(crate) async fn describe_cluster(context: &MemberContext) -> ClusterStatus {
-    let (consensus, certificates) = (&context.cluster.consensus, &context.cluster.certificates);
+    let consensus = &context.cluster.consensus;
+    let certificates = &context.cluster.certificates;
     let status = consensus.status();
     let conditions = ClusterHealth::fetch(consensus, &status).await;
     let mut described = cluster_status(status, &conditions);

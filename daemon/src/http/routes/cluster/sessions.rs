@@ -38,7 +38,9 @@ async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
         let given = request.query.non_empty(name).map(id::parse);
         given.transpose().map_err(|_| ApiError::bad_request(format!("{name} is not a UUID")))
     };
-    let (id, after, node) = (session("id")?, session("after")?, request.query.non_empty("node"));
+    let id = session("id")?;
+    let after = session("after")?;
+    let node = request.query.non_empty("node");
     let node = node.map(String::from_utf8_lossy);
     let mut page = match id {
         Some(id) => SessionPage { sessions: find_session(&view, id)?, ..SessionPage::default() },
@@ -71,7 +73,8 @@ fn find_session(view: &View, id: [u8; 16]) -> Result<Vec<SessionStatus>, StateEr
 
 /// Returns the sessions after the one with this id, which may all be of one host.
 fn read_page(view: &View, after: Option<[u8; 16]>, node: Option<&str>) -> Result<SessionPage, StateError> {
-    let (mut page, mut locks) = (SessionPage::default(), 0);
+    let mut page = SessionPage::default();
+    let mut locks = 0;
     for session in view.sessions_after(after.as_ref())? {
         let session = session?.value;
         if node.is_some_and(|node| !node.eq_ignore_ascii_case(session.node)) {

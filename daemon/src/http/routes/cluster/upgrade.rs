@@ -39,7 +39,8 @@ async fn status(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
         clock_skew::measure_skew_ms_by_node(consensus, context.host.clock)
     );
     let state = state?;
-    let (now, newest) = (state.cluster_version, state.newest_supported_version());
+    let now = state.cluster_version;
+    let newest = state.newest_supported_version();
     Ok(request.respond_json(&UpgradeStatus {
         cluster_version: now,
         newest,

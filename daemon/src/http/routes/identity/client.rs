@@ -75,7 +75,8 @@ fn describe_for_audit(change: &ClientChange) -> String {
 
 pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
     let change = to_change(parse_body(upload).await?);
-    let ((tenant, id), secret) = (tenant_and_client_in_path(request)?, new_secret()?);
+    let (tenant, id) = tenant_and_client_in_path(request)?;
+    let secret = new_secret()?;
     let what = format!("client {tenant}/{id} created {}", describe_for_audit(&change));
     let created =
         context.cluster.issuer.create_client(tenant, id, &change, permissions::hash_secret(secret.as_bytes()));
@@ -99,7 +100,8 @@ pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) ->
 }
 
 pub(super) async fn add_secret(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let ((tenant, id), secret) = (tenant_and_client_in_path(request)?, new_secret()?);
+    let (tenant, id) = tenant_and_client_in_path(request)?;
+    let secret = new_secret()?;
     let added = context.cluster.issuer.add_secret(tenant, id, permissions::hash_secret(secret.as_bytes()));
     apply_and_audit(context, request, format!("client {tenant}/{id}: new secret"), added).await?;
     client_response(context, request, Some(secret)).await

@@ -75,7 +75,8 @@ impl<'b> Object<'b> for BatchOpBody<'b> {
 impl BatchOpBody<'_> {
     /// Returns the write, or `None` if its fields are not those of its `op`.
     fn to_kv_write(&self) -> Option<KvWrite<'_>> {
-        let (value, flags) = (self.value.as_deref().unwrap_or_default(), self.flags.unwrap_or_default());
+        let value = self.value.as_deref().unwrap_or_default();
+        let flags = self.flags.unwrap_or_default();
         let has_value = self.value.is_some() || self.flags.is_some();
         match (&*self.op, self.key.as_deref(), self.prefix.as_deref(), self.index) {
             (b"set", Some(key), None, None) => Some(KvWrite::Set { key, value, flags }),

@@ -64,7 +64,8 @@ impl<'v> NewestChangeGroups<'v> {
 
 impl GroupedChanges<'_> {
     fn should_include(&self, change: &konsul_state::KeyChange<'_>) -> bool {
-        let (own, other) = (&self.newest.write_info, &change.write_info);
+        let own = &self.newest.write_info;
+        let other = &change.write_info;
         let is_deletion = |kind| kind == ChangeKind::Deleted;
         if own.author != other.author
             || own.author == Author::Unknown

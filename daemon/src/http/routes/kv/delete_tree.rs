@@ -20,7 +20,8 @@ const BUSY_TRIES_MAX: u32 = 100;
 
 /// Deletes the tree. Returns the outcome of the last command.
 pub(crate) async fn delete(context: &MemberContext, request: &ApiRequest<'_>, prefix: &[u8]) -> Result<bool, ApiError> {
-    let (consensus, proposer) = (&context.cluster.consensus, context.client_proposer(request));
+    let consensus = &context.cluster.consensus;
+    let proposer = context.client_proposer(request);
     let permit = consensus.permit(Consistency::Stale).await?;
     let count = consensus.view(&permit)?.kv_count(prefix, INLINE_KEYS_MAX)?;
     if count < INLINE_KEYS_MAX {
@@ -76,7 +77,8 @@ impl TreeDeletion {
     /// Returns what the next step deletes, or `None` if one command can delete the rest.
     async fn plan_next_step(&self) -> Result<Option<Vec<DeletionTarget>>, ApiError> {
         let permit = self.consensus.permit(Consistency::Stale).await?;
-        let (view, prefix) = (self.consensus.view(&permit)?, self.prefix.clone());
+        let view = self.consensus.view(&permit)?;
+        let prefix = self.prefix.clone();
         let mut turn = self.workers.begin_job();
         let found = self.workers.run_step(&mut turn, move || view.first_deletion_step(&prefix, STEP_KEYS_MAX));
         Ok(found.await.ok_or_else(ApiError::stopping)??)

@@ -174,7 +174,8 @@ impl HistoryQuery {
             guard.mark_filtered();
         }
         let before = list.before_change.as_ref().map(|(index, key)| (Index::new(*index), &**key));
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         let mut groups = NewestChangeGroups::new(list.limit);
         for change in view.kv_changes(before)? {
             let change = change?;
@@ -221,7 +222,8 @@ impl HistoryQuery {
 
 /// `DELETE`: removes old values.
 async fn forget_old_values(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let (path, is_tree) = (request.path_suffix, request.query.has("recurse"));
+    let path = request.path_suffix;
+    let is_tree = request.query.has("recurse");
     check_key(path, is_tree)?;
     let keeps_future_history = match request.query.first("always") {
         None => None,

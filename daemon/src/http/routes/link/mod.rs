@@ -137,7 +137,8 @@ async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload)
     // The key of a link is encrypted like that of the CA.
     let ca = context.cluster.certificates.ca.clone().ok_or_else(lacks_ca)?;
     super::cluster::join_token::ensure_own_ca(context).await?;
-    let (operator, own_datacenter) = (Operator::of(context, request), request.datacenter.to_owned());
+    let operator = Operator::of(context, request);
+    let own_datacenter = request.datacenter.to_owned();
     // In a task, so that a client that disconnects does not leave the link on one side only.
     let creating = context.tasks.spawn(async move {
         let event = operator.event(event::LINK_CREATE, "");

@@ -39,7 +39,8 @@ impl ExecuteQuery {
                 "connect is not supported, because Konsul has no service mesh; leave it out",
             ));
         }
-        let (name, near) = (String::from_utf8_lossy(name).into_owned(), request.query.text("near"));
+        let name = String::from_utf8_lossy(name).into_owned();
+        let near = request.query.text("near");
         let from = client_location(request);
         Ok(ExecuteQuery {
             name,

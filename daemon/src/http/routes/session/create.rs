@@ -152,7 +152,8 @@ fn parse_ttl_ms(text: &str, min: Duration) -> Result<u64, String> {
     let ttl_ns = duration::parse(text).map_err(|why| format!("Session TTL '{text}' invalid: {why}"))?;
     let ttl = u64::try_from(ttl_ns).ok().map(Duration::from_nanos);
     if ttl_ns != 0 && !ttl.is_some_and(|ttl| (min..=SESSION_TTL_MAX).contains(&ttl)) {
-        let (min, max) = (duration::format_like_go(min), duration::format_like_go(SESSION_TTL_MAX));
+        let min = duration::format_like_go(min);
+        let max = duration::format_like_go(SESSION_TTL_MAX);
         return Err(format!("Invalid Session TTL '{ttl_ns}', must be between [{min}={max}]"));
     }
     Ok(konsul_api::time::millis(ttl.unwrap_or_default()))

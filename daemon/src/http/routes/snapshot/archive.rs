@@ -342,7 +342,8 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
         return Err(context.admin_only_error(request, "restore the access control of an archive", ""));
     }
     let TrialRestore { archive_info, restored, .. } = trial;
-    let (key_count, archive) = (before.keys, &archive_info.id);
+    let key_count = before.keys;
+    let archive = &archive_info.id;
     let what = format!("{key_count} keys of archive {archive}, in place of {}", before.keys_before);
     let audited_operation = AuditedOperation::begin(context, request, event::KV_RESTORE, what);
     let prepared = PreparedRestore {

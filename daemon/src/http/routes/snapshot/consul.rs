@@ -144,7 +144,8 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
     let verified = verified.map_err(|error| to_api_error(&error))?;
     let what = format!("{} keys of a snapshot in the form of Consul, in place of all keys", verified.record_count);
     let attempt = AuditedOperation::begin(context, request, event::KV_RESTORE, what);
-    let (consensus, tasks) = (context.cluster.consensus.clone(), context.tasks.clone());
+    let consensus = context.cluster.consensus.clone();
+    let tasks = context.tasks.clone();
     let replacing = replace_state(consensus, tasks, verified, signals, attempt.success_row());
     run_audited(context, attempt, replacing).await?;
     Ok(headers::empty_ok())
@@ -181,7 +182,8 @@ async fn replace_state(
     signals: RestoreSignals,
     audit_row: SuccessRow,
 ) -> Result<RestoreOutcome, RestoreFailure> {
-    let (entries, origin) = (verified.record_count, verified.origin);
+    let entries = verified.record_count;
+    let origin = verified.origin;
     let (mut chunker, chunks) = ChunkSender::channel();
     let reading = tasks.spawn_blocking(move || {
         let read = verified.each_entry(|entry| chunker.put(entry));

@@ -91,7 +91,9 @@ async fn read_entries(context: &MemberContext, after: u64, bytes_max: usize) -> 
 
 /// Collects entries until the segment is large or old enough, or the node stops.
 async fn collect_segment_entries(context: &MemberContext, after: u64, every: Duration) -> Result<Vec<Entry>, ApiError> {
-    let (began, mut entries, mut bytes) = (Instant::now(), Vec::<Entry>::new(), 0);
+    let began = Instant::now();
+    let mut entries = Vec::<Entry>::new();
+    let mut bytes = 0;
     loop {
         // Entries that were read are kept, because the log is busy enough with the writes of clients.
         let last = entries.last().map_or(after, |entry| entry.log_id.index);

@@ -82,7 +82,8 @@ impl Op<'_> {
             Op::Catalog(op) => return op.to_txn_op().map(PlannedOp::Executable),
         };
         let KvOp { key, value, flags, index, session, .. } = op;
-        let (flags, index) = (*flags, *index);
+        let flags = *flags;
+        let index = *index;
         if key.is_empty() && *op.verb != *b"delete-tree" {
             return Err("Must provide key".to_owned());
         }

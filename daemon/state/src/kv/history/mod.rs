@@ -153,7 +153,8 @@ pub(super) fn record_tree_deletion(w: &mut Writes<'_>, index: Index, prefix: &[u
     }
     let mut after: Option<Vec<u8>> = None;
     loop {
-        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut bytes = 0;
         for record in w.tables.at(KV).scan_prefix_after(&w.txn, prefix, after.as_deref())? {
             let (key, record) = record?;
             chunk.push((key.to_vec(), record_to_keep(&w.tables, &decode_parts(&w.tables, record)?)));

@@ -146,7 +146,8 @@ impl View {
 
     /// Returns the changes of a key, newest first. The first one describes the current value, if the key exists.
     pub fn kv_history<'v>(&'v self, key: &'v [u8]) -> Result<Vec<KeyChange<'v>>, StateError> {
-        let (tables, txn) = (&self.store.tables, &self.txn);
+        let tables = &self.store.tables;
+        let txn = &self.txn;
         let mut changes = Vec::new();
         for index in change_indexes_of_key(tables, txn, key)?.into_iter().rev() {
             if let Some(record) = tables.at(KV_CHANGES).get(txn, &row_key(index, key))? {

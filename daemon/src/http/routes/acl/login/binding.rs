@@ -154,7 +154,8 @@ impl BindNamePart<'_> {
 }
 
 fn parse_bind_name(name: &str) -> Result<Vec<BindNamePart<'_>>, String> {
-    let (mut parts, mut rest) = (Vec::new(), name);
+    let mut parts = Vec::new();
+    let mut rest = name;
     while let Some((text, tail)) = rest.split_once("${") {
         let (inner, tail) = tail.split_once('}').ok_or_else(|| format!("{name:?} has a ${{ without its }}"))?;
         let claim = inner.trim().strip_prefix("value.").filter(|claim| !claim.is_empty());

@@ -99,7 +99,8 @@ async fn exchange_token(context: &MemberContext, request: &ApiRequest<'_>, wante
 
 /// Limits the logins with one signed token, because each login adds a row to the state. A client keeps its access token, so it needs few.
 fn check_rate(context: &MemberContext, token: &str) -> Result<(), ApiError> {
-    let (proof, now) = (permissions::hash_secret(token.as_bytes()), context.host.clock.now());
+    let proof = permissions::hash_secret(token.as_bytes());
+    let now = context.host.clock.now();
     let mut logins = lock(&context.login_rate_limiter);
     if !logins.may_try(&proof, now) {
         return Err(ApiError::TooManyLogins);
