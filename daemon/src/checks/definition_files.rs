@@ -29,20 +29,24 @@ pub struct DefinitionError {
     pub line: usize,
     /// The reason, and how to correct it.
     pub why: String,
+    kind: DefinitionErrorKind,
 }
 
-/// The beginnings of the reasons for which a file or the directory cannot be read.
-const FILE_READ_ERROR_PREFIX: &str = "read the file";
-const DIR_READ_ERROR_PREFIX: &str = "read the directory";
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DefinitionErrorKind {
+    /// The file or the directory cannot be read, so the reason contains nothing of its content.
+    Unreadable,
+    /// The content has a mistake, which the reason may quote.
+    Invalid,
+}
 
 impl DefinitionError {
     /// Describes the mistake for clients of the cluster. The reason is left out if it may quote the file, which may contain secrets.
     pub(super) fn redacted_message(&self) -> String {
-        let DefinitionError { path, line, why } = self;
-        if why.starts_with(FILE_READ_ERROR_PREFIX) || why.starts_with(DIR_READ_ERROR_PREFIX) {
-            format!("{}: cannot {why}", path.display())
-        } else {
-            format!("{}:{line}: the definition is not valid", path.display())
+        let DefinitionError { path, line, why, kind } = self;
+        match kind {
+            DefinitionErrorKind::Unreadable => format!("{}: cannot {why}", path.display()),
+            DefinitionErrorKind::Invalid => format!("{}:{line}: the definition is not valid", path.display()),
         }
     }
 }
@@ -55,7 +59,7 @@ impl Definitions {
         match list_files_sorted(dir) {
             Ok(files) => files.iter().for_each(|path| definitions.add_file(path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => definitions.add_error(dir, 1, format!("{DIR_READ_ERROR_PREFIX}: {error}")),
+            Err(error) => definitions.add_read_error(dir, format!("read the directory: {error}")),
         }
         definitions
     }
@@ -66,18 +70,27 @@ impl Definitions {
     }
 
     fn add_error(&mut self, path: &Path, line: usize, why: String) {
-        self.errors.push(DefinitionError { path: path.to_owned(), line, why });
+        self.errors.push(DefinitionError { path: path.to_owned(), line, why, kind: DefinitionErrorKind::Invalid });
+    }
+
+    fn add_read_error(&mut self, path: &Path, why: String) {
+        self.errors.push(DefinitionError {
+            path: path.to_owned(),
+            line: 1,
+            why,
+            kind: DefinitionErrorKind::Unreadable,
+        });
     }
 
     fn add_file(&mut self, path: &Path) {
         let Some(extension) = path.extension().and_then(|extension| extension.to_str()) else { return };
         // Opening it would wait for a writer.
         if path.metadata().is_ok_and(|file| file.file_type().is_fifo()) {
-            return self.add_error(path, 1, format!("{FILE_READ_ERROR_PREFIX}: it is a named pipe"));
+            return self.add_read_error(path, "read the file: it is a named pipe".to_owned());
         }
         let text = match text_file::read(path) {
             Ok(text) => text,
-            Err(error) => return self.add_error(path, 1, format!("{FILE_READ_ERROR_PREFIX}: {error}")),
+            Err(error) => return self.add_read_error(path, format!("read the file: {error}")),
         };
         match DefinitionFile::parse(extension, &text) {
             None => {}
@@ -90,24 +103,25 @@ impl Definitions {
     fn add(&mut self, path: &Path, document: DefinitionFile) {
         let services = document.services.iter().flat_map(service_and_check_ids);
         let checks = document.checks.iter().map(|check| format!("check {}", lowercase_id(&check.id)));
-        let mut own = HashSet::new();
+        let mut ids_in_file = HashSet::new();
         for id in services.chain(checks) {
             if RESERVED_IDS.contains(&id.as_str()) {
                 let why = format!("the id {id} is reserved for this host as a member of the cluster; use another `id`");
                 return self.add_error(path, 1, why);
             }
-            if self.defined_ids.contains(&id) || own.contains(&id) {
+            if self.defined_ids.contains(&id) || ids_in_file.contains(&id) {
                 let why = format!("the id of the {id} is defined twice; change one of them");
                 return self.add_error(path, 1, why);
             }
-            own.insert(id);
+            ids_in_file.insert(id);
         }
-        self.defined_ids.extend(own);
+        self.defined_ids.extend(ids_in_file);
         let checks = document.services.iter().flat_map(|service| &service.checks).chain(&document.checks);
-        self.script_commands.extend(checks.filter_map(|check| match &check.job.probe {
-            Probe::Script { args } => Some(args.clone()),
-            _other => None,
-        }));
+        for check in checks {
+            if let Probe::Script { args } = &check.job.probe {
+                self.script_commands.insert(args.clone());
+            }
+        }
         self.services.extend(document.services.into_iter().map(|service| (lowercase_id(&service.id), service)));
         self.checks.extend(document.checks.into_iter().map(|check| (lowercase_id(&check.id), check)));
     }

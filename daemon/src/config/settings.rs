@@ -67,7 +67,7 @@ impl Problem {
 
     /// Returns a mistake in a file that defines services.
     pub(crate) fn in_service_file(mistake: DefinitionError) -> Problem {
-        let DefinitionError { path, line, why } = mistake;
+        let DefinitionError { path, line, why, .. } = mistake;
         Problem::at(&Origin::File { path, line }, why)
     }
 
