@@ -91,33 +91,27 @@ impl PublicKeys {
     pub fn from_jwks(text: &[u8]) -> Result<PublicKeys, JwtError> {
         let set: JwksDocument =
             serde_json::from_slice(text).map_err(|error| JwtError::InvalidJwks(error.to_string()))?;
-        let keys: Vec<Jwk> = set.keys.into_iter().filter_map(|key| serde_json::from_value(key).ok()).collect();
-        // RFC 7517, section 4.2: an encryption key cannot verify a signature.
-        let signs = |jwk: &&Jwk| matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature));
-        let keys = keys.iter().filter(signs).filter_map(|jwk| {
-            let key = DecodingKey::from_jwk(jwk).ok().filter(|key| key.family() != AlgorithmFamily::Hmac)?;
-            Some((jwk.common.key_id.clone(), key))
-        });
-        Ok(PublicKeys(keys.collect()))
+        let mut keys = Vec::new();
+        for jwk in set.keys.into_iter().filter_map(|key| serde_json::from_value::<Jwk>(key).ok()) {
+            // RFC 7517, section 4.2: an encryption key cannot verify a signature.
+            if matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature))
+                && let Ok(key) = DecodingKey::from_jwk(&jwk)
+                && key.family() != AlgorithmFamily::Hmac
+            {
+                keys.push((jwk.common.key_id, key));
+            }
+        }
+        Ok(PublicKeys(keys))
     }
 
     /// Reads keys in PEM, which begin with `-----BEGIN PUBLIC KEY-----`.
     pub fn from_pem(texts: &[String]) -> Result<PublicKeys, JwtError> {
-        let key = |text: &String| {
-            let der = SubjectPublicKeyInfoDer::from_pem_slice(text.as_bytes()).map_err(|_| JwtError::InvalidPem)?;
-            let (_, info) = SubjectPublicKeyInfo::from_der(der.as_ref()).map_err(|_| JwtError::InvalidPem)?;
-            let bytes = &info.subject_public_key.data;
-            Ok((
-                None,
-                match info.parsed().map_err(|_| JwtError::InvalidPem)? {
-                    PublicKey::RSA(_) => DecodingKey::from_rsa_der(bytes),
-                    PublicKey::EC(_) => DecodingKey::from_ec_der(bytes),
-                    _ if bytes.len() == 32 => DecodingKey::from_ed_der(bytes),
-                    _ => return Err(JwtError::InvalidPem),
-                },
-            ))
-        };
-        Ok(PublicKeys(texts.iter().map(key).collect::<Result<_, JwtError>>()?))
+        let mut keys = Vec::new();
+        for text in texts {
+            let key_id = None;
+            keys.push((key_id, parse_pem_key(text)?));
+        }
+        Ok(PublicKeys(keys))
     }
 
     /// Returns whether there is a key with this id.
@@ -128,6 +122,18 @@ impl PublicKeys {
     /// Returns whether there are no keys.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+}
+
+fn parse_pem_key(text: &str) -> Result<DecodingKey, JwtError> {
+    let der = SubjectPublicKeyInfoDer::from_pem_slice(text.as_bytes()).map_err(|_| JwtError::InvalidPem)?;
+    let (_, info) = SubjectPublicKeyInfo::from_der(der.as_ref()).map_err(|_| JwtError::InvalidPem)?;
+    let bytes = &info.subject_public_key.data;
+    match info.parsed().map_err(|_| JwtError::InvalidPem)? {
+        PublicKey::RSA(_) => Ok(DecodingKey::from_rsa_der(bytes)),
+        PublicKey::EC(_) => Ok(DecodingKey::from_ec_der(bytes)),
+        _ if bytes.len() == 32 => Ok(DecodingKey::from_ed_der(bytes)),
+        _ => Err(JwtError::InvalidPem),
     }
 }
 
@@ -155,12 +161,15 @@ pub fn verify(token: &str, keys: &PublicKeys, expected: &JwtRequirements) -> Res
         validation.set_audience(&expected.audiences);
         validation.required_spec_claims.insert("aud".to_owned());
     }
-    let is_named = kid.as_deref().is_some_and(|kid| keys.has_key_id(kid));
-    let fitting = keys.0.iter().filter(|(known, key)| (!is_named || *known == kid) && key.family() == alg.family());
+    // If the token names no known key, all keys of its family are tried.
+    let names_known_key = kid.as_deref().is_some_and(|kid| keys.has_key_id(kid));
     let mut refused = JwtError::InvalidSignature;
-    for (_, key) in fitting {
+    for (id, key) in &keys.0 {
+        if key.family() != alg.family() || (names_known_key && *id != kid) {
+            continue;
+        }
         match jsonwebtoken::decode::<Map<String, Value>>(token, key, &validation) {
-            Ok(found) => return Ok(found.claims),
+            Ok(verified) => return Ok(verified.claims),
             Err(error) if *error.kind() == ErrorKind::InvalidSignature => {}
             Err(error) => refused = convert_error(&error),
         }

@@ -38,24 +38,29 @@ pub(super) const LINKED_CLIENT_ACCESSOR: [u8; 16] = [0xfe; 16];
 
 /// Converts permissions to the form in which they are sent to other hosts.
 pub fn to_api_rules(permissions: &Permissions) -> Vec<AgentEnforcedRule> {
-    let rule = |rule: Rule| AgentEnforcedRule {
+    permissions.rules().into_iter().map(to_api_rule).collect()
+}
+
+fn to_api_rule(rule: Rule) -> AgentEnforcedRule {
+    AgentEnforcedRule {
         resource: rule.resource.keyword().to_owned(),
         name: rule.name,
         is_prefix: rule.is_prefix,
         level: rule.level.keyword().to_owned(),
-    };
-    permissions.rules().into_iter().map(rule).collect()
+    }
 }
 
 /// Converts them back.
 pub fn from_api_rules(rules: &[AgentEnforcedRule]) -> Permissions {
-    let rule = |rule: &AgentEnforcedRule| {
-        // A newer server may have more kinds of resources, which nothing here needs, and more levels, which must not allow anything.
-        let resource = Resource::from_keyword(&rule.resource)?;
-        let level = Level::from_keyword(&rule.level).unwrap_or(Level::Deny);
-        Some(Rule { resource, name: rule.name.clone(), is_prefix: rule.is_prefix, level })
-    };
-    Permissions::from_rules(&rules.iter().filter_map(rule).collect::<Vec<_>>())
+    let rules: Vec<Rule> = rules.iter().filter_map(from_api_rule).collect();
+    Permissions::from_rules(&rules)
+}
+
+/// A newer server may have more kinds of resources, which nothing here needs, and more levels, which must not allow anything.
+fn from_api_rule(rule: &AgentEnforcedRule) -> Option<Rule> {
+    let resource = Resource::from_keyword(&rule.resource)?;
+    let level = Level::from_keyword(&rule.level).unwrap_or(Level::Deny);
+    Some(Rule { resource, name: rule.name.clone(), is_prefix: rule.is_prefix, level })
 }
 
 /// How much of a resource a client may see.
@@ -123,12 +128,12 @@ impl AclGuard {
         if permissions.open {
             return AclGuard::ALLOW_ALL;
         }
-        let holder = ResolvedToken {
+        let token = ResolvedToken {
             accessor: Uuid::try_parse(&permissions.accessor).unwrap_or_default().into_bytes(),
             permissions: from_api_rules(&permissions.rules).with_list_level(permissions.lists_apart),
             expires_ms: permissions.expires_ms,
         };
-        AclGuard::for_token(Arc::new(holder), Index::ZERO, None)
+        AclGuard::for_token(Arc::new(token), Index::ZERO, None)
     }
 
     /// Creates the guard for a client of an agent. In watch mode, missing permissions are recorded in `refusals`.
@@ -136,10 +141,14 @@ impl AclGuard {
         if !permissions.watched {
             return AclGuard::from_agent_permissions(permissions);
         }
-        let AclGuard(judging) =
-            AclGuard::from_agent_permissions(&AgentEnforcedPermissions { open: false, ..permissions.clone() });
-        let watch_mode = Some(WatchModeRecorder { refusals: refusals.clone(), client_address: None, clock });
-        AclGuard(judging.map(|judging| Enforcement { watch_mode, ..judging }))
+        // In watch mode `open` is set only for older hosts.
+        let enforced = AgentEnforcedPermissions { open: false, ..permissions.clone() };
+        let mut guard = AclGuard::from_agent_permissions(&enforced);
+        if let Some(enforcement) = &mut guard.0 {
+            enforcement.watch_mode =
+                Some(WatchModeRecorder { refusals: refusals.clone(), client_address: None, clock });
+        }
+        guard
     }
 
     /// Describes the permissions of the client for an agent, which checks them itself.
@@ -161,7 +170,10 @@ impl AclGuard {
     /// Returns a guard with the same decisions that records nothing in watch mode, for data that a client gets without needing it.
     #[must_use]
     pub fn without_recording(&self) -> AclGuard {
-        AclGuard(self.0.clone().filter(|judging| judging.watch_mode.is_none()))
+        match &self.0 {
+            Some(Enforcement { watch_mode: Some(_), .. }) => AclGuard::ALLOW_ALL,
+            Some(_) | None => self.clone(),
+        }
     }
 
     /// Returns whether this guard allows everything without a check.
@@ -172,35 +184,40 @@ impl AclGuard {
     /// Returns the index of the last change of the permissions; 0 if nothing is checked. A cached response remains valid for the same
     /// client as long as this index is the same.
     pub fn index(&self) -> Index {
-        self.0.as_ref().map_or(Index::ZERO, |judging| judging.index)
+        self.0.as_ref().map_or(Index::ZERO, |enforcement| enforcement.index)
     }
 
     /// Returns the accessor of the client's token, if that is a token of this cluster.
     pub fn accessor(&self) -> Option<[u8; 16]> {
-        self.0.as_ref().filter(|judging| judging.link_policy.is_none()).map(|judging| judging.token.accessor)
+        let Some(Enforcement { token, link_policy: None, .. }) = &self.0 else { return None };
+        Some(token.accessor)
     }
 
     /// Returns how long the client's token is still valid; `None`: it does not expire.
     pub fn remaining_validity(&self, now_ms: u64) -> Option<Duration> {
-        let expires_ms = self.0.as_ref().map(|judging| judging.token.expires_ms).filter(|at| *at != 0)?;
-        Some(Duration::from_millis(expires_ms.saturating_sub(now_ms)))
+        let Enforcement { token, .. } = self.0.as_ref()?;
+        if token.expires_ms == 0 {
+            return None;
+        }
+        Some(Duration::from_millis(token.expires_ms.saturating_sub(now_ms)))
     }
 
     /// Checks whether the client has this permission. The name is empty for a `Resource` without names.
     pub fn require(&self, resource: Resource, name: &[u8], level: Level) -> Result<(), Denied> {
-        let missing = || MissingPermission::of(resource, name, false, level);
+        let missing = || MissingPermission::for_name(resource, name, level);
         self.authorize(|permissions| permissions.allows(resource, name, level), missing)
     }
 
     /// Returns whether the client has this permission, without recording a missing one: for callers that also accept another permission.
     pub fn allows(&self, resource: Resource, name: &[u8], level: Level) -> bool {
-        self.0.as_ref().is_none_or(|judging| judging.token.permissions.allows(resource, name, level))
+        let Some(Enforcement { token, .. }) = &self.0 else { return true };
+        token.permissions.allows(resource, name, level)
     }
 
     /// Returns whether the client may write at least one resource of this kind, without recording a missing permission.
     pub fn allows_writing_any(&self, resource: Resource) -> bool {
-        let grants = |rule: &Rule| rule.resource == resource && rule.level == Level::Write;
-        self.0.as_ref().is_none_or(|judging| judging.token.permissions.rules().iter().any(grants))
+        let Some(Enforcement { token, .. }) = &self.0 else { return true };
+        token.permissions.rules().iter().any(|rule| rule.resource == resource && rule.level == Level::Write)
     }
 
     /// Like `require`, but for access control itself, and also enforced in watch mode. Otherwise any client could give itself permissions
@@ -215,12 +232,12 @@ impl AclGuard {
         if token.permissions.allows(resource, name, level) {
             return Ok(());
         }
-        Err(Denied { accessor: token.accessor, missing: MissingPermission::of(resource, name, false, level) })
+        Err(Denied { accessor: token.accessor, missing: MissingPermission::for_name(resource, name, level) })
     }
 
     /// Checks whether the client may delete all keys with this prefix.
     pub fn require_delete_tree(&self, prefix: &[u8]) -> Result<(), Denied> {
-        let missing = || MissingPermission::of(Resource::Key, prefix, true, Level::Write);
+        let missing = || MissingPermission::for_prefix(Resource::Key, prefix, Level::Write);
         self.authorize(|permissions| permissions.allows_deleting_tree(prefix), missing)
     }
 
@@ -230,10 +247,10 @@ impl AclGuard {
         if let Some(Enforcement { link_policy: Some(policy), .. }) = &self.0
             && !policy.permissions.may_read_any_under(Resource::Key, prefix)
         {
-            let missing = MissingPermission::of(Resource::Key, prefix, true, Level::Read);
+            let missing = MissingPermission::for_prefix(Resource::Key, prefix, Level::Read);
             return Err(Denied { accessor: policy.accessor, missing });
         }
-        let missing = || MissingPermission::of(Resource::Key, prefix, true, Level::List);
+        let missing = || MissingPermission::for_prefix(Resource::Key, prefix, Level::List);
         self.authorize(|permissions| permissions.allows_listing(prefix), missing)
     }
 
@@ -246,13 +263,12 @@ impl AclGuard {
     /// Returns how much of such a resource the client may see.
     pub fn visibility(&self, resource: Resource) -> Visibility {
         let Some(Enforcement { token, watch_mode: None, .. }) = &self.0 else { return Visibility::Everything };
-        match (
-            token.permissions.allows_reading_tree(resource, b""),
-            token.permissions.may_read_any_under(resource, b""),
-        ) {
-            (true, _) => Visibility::Everything,
-            (false, true) => Visibility::Part,
-            (false, false) => Visibility::Nothing,
+        if token.permissions.allows_reading_tree(resource, b"") {
+            Visibility::Everything
+        } else if token.permissions.may_read_any_under(resource, b"") {
+            Visibility::Part
+        } else {
+            Visibility::Nothing
         }
     }
 
@@ -264,7 +280,10 @@ impl AclGuard {
 
     /// Like `hides`, for a resource that the client has given by id. `name`: `None` if there is none. Such an id could belong to any name.
     pub fn hides_id(&self, resource: Resource, name: Option<&str>) -> bool {
-        name.map_or_else(|| self.visibility(resource) != Visibility::Everything, |name| self.hides(resource, name))
+        match name {
+            Some(name) => self.hides(resource, name),
+            None => self.visibility(resource) != Visibility::Everything,
+        }
     }
 
     /// Marks the response about a hidden resource, and returns its index. Neither depends on whether the resource exists or changes.
@@ -281,12 +300,14 @@ impl AclGuard {
 
     /// Marks the response as one that may lack elements which the client may not see.
     pub fn mark_filtered(&self) {
-        self.0.iter().for_each(|judging| judging.has_filtered_results.store(true, Ordering::Relaxed));
+        if let Some(enforcement) = &self.0 {
+            enforcement.has_filtered_results.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Returns whether a list that was written with this guard, or with a clone of it, lacks elements which the client may not see.
     pub fn has_filtered_results(&self) -> bool {
-        self.0.as_ref().is_some_and(|judging| judging.has_filtered_results.load(Ordering::Relaxed))
+        self.0.as_ref().is_some_and(|enforcement| enforcement.has_filtered_results.load(Ordering::Relaxed))
     }
 
     fn authorize(
@@ -298,8 +319,10 @@ impl AclGuard {
         if is_allowed(&token.permissions) {
             return Ok(());
         }
-        let lacking = link_policy.as_ref().filter(|policy| !is_allowed(&policy.permissions)).unwrap_or(token);
-        let accessor = lacking.accessor;
+        let accessor = match link_policy {
+            Some(policy) if !is_allowed(&policy.permissions) => policy.accessor,
+            Some(_) | None => token.accessor,
+        };
         let missing = missing();
         match watch_mode {
             None => Err(Denied { accessor, missing }),
@@ -314,13 +337,10 @@ impl AclGuard {
     /// Returns whether the client may see an element of a list. Leaving it out is not a refusal. In watch mode it is shown, and the missing
     /// permission is recorded for all resources of that kind, or for the key's top-level prefix.
     fn may_see(&self, resource: Resource, name: &[u8]) -> bool {
-        let missing = || {
-            let directory = name.iter().position(|byte| *byte == b'/').filter(|_| resource == Resource::Key);
-            MissingPermission::of(resource, &name[..directory.map_or(0, |at| at + 1)], true, Level::Read)
-        };
+        let missing = || MissingPermission::for_prefix(resource, top_level_prefix(resource, name), Level::Read);
         let is_shown = self.authorize(|permissions| permissions.allows(resource, name, Level::Read), missing).is_ok();
-        if let (false, Some(judging)) = (is_shown, &self.0) {
-            judging.has_filtered_results.store(true, Ordering::Relaxed);
+        if !is_shown {
+            self.mark_filtered();
         }
         is_shown
     }
@@ -329,8 +349,13 @@ impl AclGuard {
     /// for all keys under it, and is shown if the client may read any of them.
     pub fn may_see_listed_key(&self, key: &[u8], prefix: &[u8], separator: &[u8]) -> bool {
         let is_cut = !separator.is_empty() && key.get(prefix.len()..).is_some_and(|rest| rest.ends_with(separator));
-        let permissions = self.0.as_ref().map(|judging| &judging.token.permissions);
-        (is_cut && permissions.is_some_and(|it| it.may_read_any_under(Resource::Key, key))) || self.may_see_key(key)
+        if is_cut
+            && let Some(Enforcement { token, .. }) = &self.0
+            && token.permissions.may_read_any_under(Resource::Key, key)
+        {
+            return true;
+        }
+        self.may_see_key(key)
     }
 
     /// Returns whether the client may see this key in a list.
@@ -387,6 +412,16 @@ impl AclGuard {
     pub fn may_see_query(&self, name: &str) -> bool {
         self.may_see(Resource::Query, name.as_bytes())
     }
+}
+
+/// Returns a key up to and including its first slash. The prefix is empty for a key without one, and for other resources.
+fn top_level_prefix(resource: Resource, name: &[u8]) -> &[u8] {
+    if resource == Resource::Key
+        && let Some(slash) = name.iter().position(|byte| *byte == b'/')
+    {
+        return &name[..=slash];
+    }
+    &[]
 }
 
 #[cfg(test)]

@@ -114,17 +114,18 @@ impl IssuerKeyCache {
             KeySource::Inline(keys) => return Ok(Arc::new(keys.clone())),
             KeySource::Jwks(url, _) | KeySource::Discovery(url, _) => url,
         };
-        let slot = self.entry_for(url);
+        let entry = self.entry_for(url);
         // The lock is held during the fetch, so that other logins wait instead of fetching the same keys.
-        let mut known = slot.lock().await;
+        let mut cached = entry.lock().await;
         let now = self.clock.now();
-        if let Some(fetched) = &known.fetched_keys {
-            let is_enough = now.since(fetched.fetched_at) < KEYS_TTL && id.is_none_or(|id| fetched.keys.has_key_id(id));
-            if is_enough || now.since(fetched.last_attempt) < FETCH_INTERVAL_MIN {
+        if let Some(fetched) = &cached.fetched_keys {
+            let is_sufficient =
+                now.since(fetched.fetched_at) < KEYS_TTL && id.is_none_or(|id| fetched.keys.has_key_id(id));
+            if is_sufficient || now.since(fetched.last_attempt) < FETCH_INTERVAL_MIN {
                 return Ok(Arc::clone(&fetched.keys));
             }
         }
-        if let Some((at, why)) = &known.last_failure
+        if let Some((at, why)) = &cached.last_failure
             && now.since(*at) < FAILURE_TTL
         {
             return Err(KeyFetchError::CachedFailure(why.clone()));
@@ -132,34 +133,32 @@ impl IssuerKeyCache {
         match fetch_keys(source, &self.proxy).await {
             Ok(keys) => {
                 let keys = Arc::new(keys);
-                known.fetched_keys = Some(FetchedKeys { keys: Arc::clone(&keys), fetched_at: now, last_attempt: now });
+                cached.fetched_keys = Some(FetchedKeys { keys: Arc::clone(&keys), fetched_at: now, last_attempt: now });
                 Ok(keys)
             }
             Err(error) => {
-                match known.fetched_keys.as_mut().filter(|fetched| now.since(fetched.fetched_at) < STALE_KEYS_AGE_MAX) {
-                    Some(fetched) => {
-                        tracing::warn!(
-                            error = chain(&error),
-                            "the keys of an issuer cannot be fetched: the cached ones are used"
-                        );
-                        fetched.last_attempt = now;
-                        Ok(Arc::clone(&fetched.keys))
-                    }
-                    None => {
-                        known.last_failure = Some((self.clock.now(), chain(&error)));
-                        Err(error)
-                    }
+                if let Some(fetched) = &mut cached.fetched_keys
+                    && now.since(fetched.fetched_at) < STALE_KEYS_AGE_MAX
+                {
+                    tracing::warn!(
+                        error = chain(&error),
+                        "the keys of an issuer cannot be fetched: the cached ones are used"
+                    );
+                    fetched.last_attempt = now;
+                    return Ok(Arc::clone(&fetched.keys));
                 }
+                cached.last_failure = Some((self.clock.now(), chain(&error)));
+                Err(error)
             }
         }
     }
 
     fn entry_for(&self, url: &str) -> SharedCacheEntry {
-        let mut known = lock(&self.issuer_by_url);
-        if known.len() >= CACHED_ISSUERS_MAX && !known.contains_key(url) {
-            known.clear();
+        let mut cached = lock(&self.issuer_by_url);
+        if cached.len() >= CACHED_ISSUERS_MAX && !cached.contains_key(url) {
+            cached.clear();
         }
-        Arc::clone(known.entry(url.to_owned()).or_default())
+        Arc::clone(cached.entry(url.to_owned()).or_default())
     }
 }
 
@@ -168,14 +167,14 @@ async fn fetch_keys(source: &KeySource, proxy: &WebProxy) -> Result<PublicKeys, 
         KeySource::Inline(keys) => Ok(keys.clone()),
         KeySource::Jwks(url, authorities) => fetch_jwks(url, authorities, proxy).await,
         KeySource::Discovery(url, authorities) => {
-            let at = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
-            let text = http_get(&at, authorities, proxy).await?;
-            let wrong = |why: String| KeyFetchError::BadResponse { url: at.clone(), why };
-            let found: DiscoveryDocument = serde_json::from_slice(&text).map_err(|error| wrong(error.to_string()))?;
-            if found.issuer.trim_end_matches('/') != url.trim_end_matches('/') {
-                return Err(wrong(format!("it describes another issuer, {:?}", found.issuer)));
+            let document_url = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
+            let text = http_get(&document_url, authorities, proxy).await?;
+            let document: DiscoveryDocument =
+                serde_json::from_slice(&text).map_err(|error| bad_response(&document_url, error.to_string()))?;
+            if document.issuer.trim_end_matches('/') != url.trim_end_matches('/') {
+                return Err(bad_response(&document_url, format!("it describes another issuer, {:?}", document.issuer)));
             }
-            fetch_jwks(&found.jwks_uri, authorities, proxy).await
+            fetch_jwks(&document.jwks_uri, authorities, proxy).await
         }
     }
 }
@@ -186,9 +185,15 @@ async fn fetch_jwks(
     proxy: &WebProxy,
 ) -> Result<PublicKeys, KeyFetchError> {
     let text = http_get(url, authorities, proxy).await?;
-    let wrong = |why: String| KeyFetchError::BadResponse { url: url.to_owned(), why };
-    let keys = PublicKeys::from_jwks(&text).map_err(|error| wrong(error.to_string()))?;
-    if keys.is_empty() { Err(wrong("it has no key for signatures".to_owned())) } else { Ok(keys) }
+    let keys = PublicKeys::from_jwks(&text).map_err(|error| bad_response(url, error.to_string()))?;
+    if keys.is_empty() {
+        return Err(bad_response(url, "it has no key for signatures".to_owned()));
+    }
+    Ok(keys)
+}
+
+fn bad_response(url: &str, why: String) -> KeyFetchError {
+    KeyFetchError::BadResponse { url: url.to_owned(), why }
 }
 
 async fn http_get(

@@ -5,12 +5,7 @@ use konsul_state::{Level, Permissions, Resource, Rule};
 /// Parses the policy of a link. It may allow reading the catalog, and reading and writing keys. The error names the first other rule.
 pub fn parse_link_policy(text: &str) -> Result<Permissions, String> {
     let rules = Rule::parse(text)?;
-    let is_allowed = |rule: &&Rule| {
-        rule.level == Level::Deny
-            || rule.resource == Resource::Key
-            || (matches!(rule.resource, Resource::Node | Resource::Service) && rule.level == Level::Read)
-    };
-    match rules.iter().find(|rule| !is_allowed(rule)) {
+    match rules.iter().find(|rule| !is_allowed_for_link(rule)) {
         None => Ok(Permissions::from_rules(&rules)),
         Some(Rule { resource, level, .. }) => Err(format!(
             "a link cannot have {}:{}; its policy may allow reading hosts and services, and reading and writing keys",
@@ -18,6 +13,11 @@ pub fn parse_link_policy(text: &str) -> Result<Permissions, String> {
             level.keyword()
         )),
     }
+}
+
+fn is_allowed_for_link(rule: &Rule) -> bool {
+    let reads_catalog = matches!(rule.resource, Resource::Node | Resource::Service) && rule.level == Level::Read;
+    rule.level == Level::Deny || rule.resource == Resource::Key || reads_catalog
 }
 
 #[cfg(test)]

@@ -39,42 +39,20 @@ impl JwtLoginMethod {
         let text = config.to_string();
         let config: MethodConfig = object::parse_body(text.as_bytes())
             .map_err(|wrong| format!("{}; see `konsulctl acl method write --help`", wrong.human_readable_message()))?;
-        let pem = PublicKeys::from_pem(&config.keys).map_err(|error| format!("JWTValidationPubKeys: {error}"))?;
-        let given = |text: String| Some(text).filter(|text| !text.is_empty());
-        let mut issuers = Vec::from_iter(given(config.issuer));
-        let key_source = match (given(config.jwks_url), given(config.discovery_url), pem.is_empty()) {
-            (Some(jwks), None, true) => {
-                KeySource::Jwks(validate_url("JWKSURL", jwks)?, parse_certificates("JWKSCACert", &config.jwks_ca)?)
-            }
-            (None, Some(discovery), true) => {
-                if issuers.is_empty() {
-                    // An issuer may call itself https://a/ and publish its description at https://a. Some people write the one, some the other.
-                    let address = discovery.trim_end_matches('/');
-                    issuers = vec![address.to_owned(), format!("{address}/")];
-                }
-                let ca = parse_certificates("OIDCDiscoveryCACert", &config.discovery_ca)?;
-                KeySource::Discovery(validate_url("OIDCDiscoveryURL", discovery)?, ca)
-            }
-            (None, None, false) => KeySource::Inline(pem),
-            _ => {
-                let text = "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\"";
-                return Err(text.to_owned());
-            }
-        };
+        let key_source = config.key_source()?;
         let algorithm = |name: &String| name.parse().map_err(|_| format!("JWTSupportedAlgs: {name:?} is not known"));
         let requirements = JwtRequirements {
             algorithms: config.algorithms.iter().map(algorithm).collect::<Result<_, _>>()?,
-            issuers,
+            issuers: config.accepted_issuers(),
             audiences: config.audiences,
             // As in Consul, 0 means the default, and a negative value means no leeway.
             leeway: if config.leeway == Nanos(0) { DEFAULT_CLOCK_SKEW } else { config.leeway.into() },
         };
-        let pairs = |names: BTreeMap<String, String>| names.into_iter().collect();
         Ok(JwtLoginMethod {
             key_source,
             requirements,
-            claim_mappings: pairs(config.claim_mappings),
-            list_mappings: pairs(config.list_mappings),
+            claim_mappings: config.claim_mappings.into_iter().collect(),
+            list_mappings: config.list_mappings.into_iter().collect(),
         })
     }
 
@@ -108,26 +86,32 @@ impl JwtLoginMethod {
     /// Returns the values that binding rules can use, for a client with these claims.
     pub fn map_claims(&self, claims: &Map<String, Value>) -> Result<Value, String> {
         let claims = Value::Object(claims.clone());
-        // As in Consul, the name of a nested claim begins with a slash.
-        let claim = |name: &str| if name.starts_with('/') { claims.pointer(name) } else { claims.get(name) };
         let mut values = Map::new();
-        for (name, to) in &self.claim_mappings {
-            if let Some(found) = claim(name) {
-                let text =
-                    scalar_to_string(found).ok_or_else(|| format!("claim {name:?} is neither text nor a number"))?;
-                values.insert(to.clone(), text.into());
-            }
+        for (name, mapped_name) in &self.claim_mappings {
+            let Some(claim) = find_claim(&claims, name) else { continue };
+            let text = scalar_to_string(claim).ok_or_else(|| format!("claim {name:?} is neither text nor a number"))?;
+            values.insert(mapped_name.clone(), text.into());
         }
         let mut lists = Map::new();
-        for (name, to) in &self.list_mappings {
-            if let Some(found) = claim(name) {
-                let one = std::slice::from_ref(found);
-                let all = found.as_array().map_or(one, Vec::as_slice);
-                let texts: Option<Vec<String>> = all.iter().map(scalar_to_string).collect();
-                lists.insert(to.clone(), texts.ok_or_else(|| format!("claim {name:?} is not a list of texts"))?.into());
-            }
+        for (name, mapped_name) in &self.list_mappings {
+            let Some(claim) = find_claim(&claims, name) else { continue };
+            let texts = list_to_strings(claim).ok_or_else(|| format!("claim {name:?} is not a list of texts"))?;
+            lists.insert(mapped_name.clone(), texts.into());
         }
         Ok(json!({ "value": values, "list": lists }))
+    }
+}
+
+/// As in Consul, the name of a nested claim begins with a slash.
+fn find_claim<'c>(claims: &'c Value, name: &str) -> Option<&'c Value> {
+    if name.starts_with('/') { claims.pointer(name) } else { claims.get(name) }
+}
+
+/// A single value counts as a list of one.
+fn list_to_strings(value: &Value) -> Option<Vec<String>> {
+    match value.as_array() {
+        Some(elements) => elements.iter().map(scalar_to_string).collect(),
+        None => Some(vec![scalar_to_string(value)?]),
     }
 }
 
@@ -154,6 +138,43 @@ pub(crate) struct MethodConfig {
     claim_mappings: BTreeMap<String, String>,
     list_mappings: BTreeMap<String, String>,
     leeway: Nanos,
+}
+
+impl MethodConfig {
+    fn key_source(&self) -> Result<KeySource, String> {
+        let inline_keys = PublicKeys::from_pem(&self.keys).map_err(|error| format!("JWTValidationPubKeys: {error}"))?;
+        let has_inline_keys = !inline_keys.is_empty();
+        let has_jwks_url = !self.jwks_url.is_empty();
+        let has_discovery_url = !self.discovery_url.is_empty();
+        match (has_inline_keys, has_jwks_url, has_discovery_url) {
+            (true, false, false) => Ok(KeySource::Inline(inline_keys)),
+            (false, true, false) => {
+                let url = validate_url("JWKSURL", self.jwks_url.clone())?;
+                Ok(KeySource::Jwks(url, parse_certificates("JWKSCACert", &self.jwks_ca)?))
+            }
+            (false, false, true) => {
+                let ca = parse_certificates("OIDCDiscoveryCACert", &self.discovery_ca)?;
+                Ok(KeySource::Discovery(validate_url("OIDCDiscoveryURL", self.discovery_url.clone())?, ca))
+            }
+            _ => {
+                let text = "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\"";
+                Err(text.to_owned())
+            }
+        }
+    }
+
+    /// Returns the values that the claim `iss` may have; empty: any.
+    fn accepted_issuers(&self) -> Vec<String> {
+        if !self.issuer.is_empty() {
+            return vec![self.issuer.clone()];
+        }
+        if self.discovery_url.is_empty() {
+            return Vec::new();
+        }
+        // An issuer may call itself https://a/ and publish its description at https://a, so both spellings are accepted.
+        let address = self.discovery_url.trim_end_matches('/');
+        vec![address.to_owned(), format!("{address}/")]
+    }
 }
 
 impl Object<'_> for MethodConfig {
@@ -195,10 +216,12 @@ fn validate_url(name: &str, text: String) -> Result<String, String> {
 }
 
 fn parse_certificates(name: &str, pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
-    let is_given = !pem.trim().is_empty();
-    let all = all.ok().filter(|all| !is_given || !all.is_empty());
-    all.ok_or_else(|| format!("{name} is PEM text that begins with -----BEGIN CERTIFICATE-----"))
+    if let Ok(certificates) = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>()
+        && (pem.trim().is_empty() || !certificates.is_empty())
+    {
+        return Ok(certificates);
+    }
+    Err(format!("{name} is PEM text that begins with -----BEGIN CERTIFICATE-----"))
 }
 
 #[cfg(test)]

@@ -33,9 +33,17 @@ impl MissingPermission {
         MissingPermission { resource, name: String::from_utf8_lossy(name).into(), is_prefix, level }
     }
 
+    pub(super) fn for_name(resource: Resource, name: &[u8], level: Level) -> MissingPermission {
+        MissingPermission::of(resource, name, false, level)
+    }
+
+    pub(super) fn for_prefix(resource: Resource, prefix: &[u8], level: Level) -> MissingPermission {
+        MissingPermission::of(resource, prefix, true, level)
+    }
+
     /// Returns the value that is recorded for a client whose token was deleted, has expired or never existed.
     pub(super) fn unknown_token() -> MissingPermission {
-        MissingPermission::of(Resource::Acl, b"a token that exists", false, Level::Read)
+        MissingPermission::for_name(Resource::Acl, b"a token that exists", Level::Read)
     }
 
     /// Describes it as the errors of Consul do: `'key:write' on "app/a"`.
@@ -59,18 +67,44 @@ impl Refusal {
     /// Returns the same refusal for the prefix that contains this key or prefix.
     fn for_parent_prefix(&self) -> Option<Refusal> {
         let MissingPermission { resource, name, is_prefix, level } = &self.missing;
+        if *resource != Resource::Key {
+            return None;
+        }
         let name = if *is_prefix { name.strip_suffix('/').unwrap_or(name) } else { name };
-        let prefix = name.rfind('/').filter(|_| *resource == Resource::Key)?;
+        let last_slash = name.rfind('/')?;
         let missing =
-            MissingPermission { resource: *resource, name: name[..=prefix].into(), is_prefix: true, level: *level };
+            MissingPermission { resource: *resource, name: name[..=last_slash].into(), is_prefix: true, level: *level };
         Some(Refusal { missing, ..self.clone() })
     }
 
     fn is_below(&self, prefix: &Refusal) -> bool {
-        let same = |refusal: &Refusal| {
-            (refusal.accessor, refusal.client_address, refusal.missing.resource, refusal.missing.level)
-        };
-        same(self) == same(prefix) && self.missing.name.starts_with(&*prefix.missing.name)
+        self.accessor == prefix.accessor
+            && self.client_address == prefix.client_address
+            && self.missing.resource == prefix.missing.resource
+            && self.missing.level == prefix.missing.level
+            && self.missing.name.starts_with(&*prefix.missing.name)
+    }
+
+    fn has_unknown_token(&self) -> bool {
+        self.accessor == [0; 16]
+    }
+
+    fn into_api(self, times: u64, last_ms: u64) -> konsul_api::acl::PermissionDenial {
+        let accessor =
+            if self.has_unknown_token() { String::new() } else { Uuid::from_bytes(self.accessor).to_string() };
+        let missing = self.missing;
+        let resource = if missing.is_unknown_token() { "" } else { missing.resource.keyword() };
+        konsul_api::acl::PermissionDenial {
+            accessor,
+            from: self.client_address.map(|address| address.to_canonical().to_string()).unwrap_or_default(),
+            missing: missing.to_string(),
+            resource: resource.to_owned(),
+            name: missing.name.into(),
+            prefix: missing.is_prefix,
+            access: missing.level.keyword().to_owned(),
+            times,
+            last: rfc3339(last_ms),
+        }
     }
 }
 
@@ -120,33 +154,42 @@ struct RefusalTable {
 
 impl RefusalTable {
     fn add(&mut self, refusal: Refusal, new: Occurrences) {
-        let mut place = Some(refusal.clone());
-        while let Some(known) = place {
-            if let Some(noted) = self.entries.get_mut(&known) {
-                *noted = Occurrences {
-                    count: noted.count + new.count,
-                    last_seen_ms: noted.last_seen_ms.max(new.last_seen_ms),
-                };
+        // An entry for the refusal itself, or for a prefix that contains it, counts the new occurrences.
+        let mut next = Some(refusal.clone());
+        while let Some(covering) = next {
+            if let Some(occurrences) = self.entries.get_mut(&covering) {
+                occurrences.count += new.count;
+                occurrences.last_seen_ms = occurrences.last_seen_ms.max(new.last_seen_ms);
                 return;
             }
-            place = known.for_parent_prefix();
+            next = covering.for_parent_prefix();
         }
-        let mut prefix = refusal.for_parent_prefix();
-        while let Some(above) = prefix {
-            if self.entries.keys().filter(|other| other.is_below(&above)).count() >= KEYS_PER_PREFIX_MAX {
-                let gone = self.entries.extract_if(|other, _| other.is_below(&above));
-                let times: u64 = gone.map(|(_, noted)| noted.count).sum();
-                return self.add(above, Occurrences { count: times + new.count, ..new });
+        // Too many entries below one prefix are combined into it.
+        let mut next = refusal.for_parent_prefix();
+        while let Some(prefix) = next {
+            if self.entries.keys().filter(|other| other.is_below(&prefix)).count() >= KEYS_PER_PREFIX_MAX {
+                let combined = self.entries.extract_if(|other, _| other.is_below(&prefix));
+                let combined_count: u64 = combined.map(|(_, occurrences)| occurrences.count).sum();
+                return self.add(prefix, Occurrences { count: combined_count + new.count, ..new });
             }
-            prefix = above.for_parent_prefix();
+            next = prefix.for_parent_prefix();
         }
         if self.entries.len() >= DENIALS_MAX {
-            let age = |(refusal, noted): &(&Refusal, &Occurrences)| (refusal.accessor == [0; 16], noted.last_seen_ms);
-            let oldest = self.entries.iter().min_by_key(age).map(|(refusal, _)| refusal.clone());
-            oldest.and_then(|oldest| self.entries.remove(&oldest));
-            self.evicted_count += 1;
+            self.evict_oldest();
         }
         self.entries.insert(refusal, new);
+    }
+
+    /// Refusals without a known token are evicted last.
+    fn evict_oldest(&mut self) {
+        let oldest = self
+            .entries
+            .iter()
+            .min_by_key(|(refusal, occurrences)| (refusal.has_unknown_token(), occurrences.last_seen_ms));
+        if let Some(oldest) = oldest.map(|(refusal, _)| refusal.clone()) {
+            self.entries.remove(&oldest);
+        }
+        self.evicted_count += 1;
     }
 }
 
@@ -165,41 +208,26 @@ impl Refusals {
     /// Returns all refusals, oldest first, each with how often it happened and when it happened last (in milliseconds since 1970).
     pub fn all(&self) -> Vec<(Refusal, u64, u64)> {
         let table = self.table();
-        let mut all: Vec<_> =
-            table.entries.iter().map(|(refusal, noted)| (refusal.clone(), noted.count, noted.last_seen_ms)).collect();
+        let mut all: Vec<_> = table
+            .entries
+            .iter()
+            .map(|(refusal, occurrences)| (refusal.clone(), occurrences.count, occurrences.last_seen_ms))
+            .collect();
         all.sort_by_key(|(_, _, last_ms)| *last_ms);
         all
     }
 
     /// Returns all refusals as clients see them.
     pub fn to_api(&self) -> Vec<konsul_api::acl::PermissionDenial> {
-        let listed =
-            |(Refusal { accessor, client_address, missing }, times, last_ms)| konsul_api::acl::PermissionDenial {
-                accessor: if accessor == [0; 16] { String::new() } else { Uuid::from_bytes(accessor).to_string() },
-                from: client_address
-                    .map(|client_address| client_address.to_canonical().to_string())
-                    .unwrap_or_default(),
-                missing: missing.to_string(),
-                resource: if missing.is_unknown_token() {
-                    String::new()
-                } else {
-                    missing.resource.keyword().to_owned()
-                },
-                name: missing.name.into(),
-                prefix: missing.is_prefix,
-                access: missing.level.keyword().to_owned(),
-                times,
-                last: rfc3339(last_ms),
-            };
-        self.all().into_iter().map(listed).collect()
+        self.all().into_iter().map(|(refusal, times, last_ms)| refusal.into_api(times, last_ms)).collect()
     }
 
     /// Records what an agent has refused. `client_address`: its address.
     pub fn merge(&self, list: &[konsul_api::acl::PermissionDenial], client_address: Option<IpAddr>, now_ms: u64) {
         for refusal in list {
-            let kind = Resource::from_keyword(&refusal.resource).zip(Level::from_keyword(&refusal.access));
-            // A newer host may know more kinds.
-            let Some((resource, level)) = kind else { continue };
+            // A newer host may know more resources and levels.
+            let Some(resource) = Resource::from_keyword(&refusal.resource) else { continue };
+            let Some(level) = Level::from_keyword(&refusal.access) else { continue };
             let missing = MissingPermission::of(resource, refusal.name.as_bytes(), refusal.prefix, level);
             let accessor = Uuid::try_parse(&refusal.accessor).unwrap_or_default().into_bytes();
             self.table().add(

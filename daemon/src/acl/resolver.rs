@@ -95,7 +95,7 @@ struct TokenCache {
 
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct CacheKey {
-    who: Principal,
+    principal: Principal,
     /// The datacenter to which the permissions apply; `None`: this one.
     other_datacenter: Option<Box<str>>,
 }
@@ -137,7 +137,7 @@ impl AclResolver {
 
     /// Adds the address to a client, if the address matters (see [`Caller`]).
     pub fn add_address_in_watch_mode(&self, caller: &mut Caller, from: Option<IpAddr>) {
-        caller.address = from.filter(|_| self.0.is_watch_mode.load(Ordering::Relaxed));
+        caller.address = if self.0.is_watch_mode.load(Ordering::Relaxed) { from } else { None };
     }
 
     /// Records a request that was refused for lack of a permission.
@@ -164,7 +164,7 @@ impl AclResolver {
         }
         if caller.principal == Principal::EqualTokens {
             let permissions = caller.delegated.as_deref().cloned().unwrap_or_default();
-            let token = ResolvedToken { accessor: [0; 16], permissions, expires_ms: 0 };
+            let token = token_without_expiry([0; 16], permissions);
             return Ok(AclGuard::for_token(Arc::new(token), view.acl_index()?, None));
         }
         self.guard_in_datacenter(caller, None, view)
@@ -197,19 +197,18 @@ impl AclResolver {
             return Ok(AclGuard::ALLOW_ALL);
         }
         let index = view.acl_index()?;
-        let holder = self.unexpired_token(caller, datacenter, view)?;
-        if is_watched {
-            let nobody =
-                || Arc::new(ResolvedToken { accessor: [0; 16], permissions: Permissions::default(), expires_ms: 0 });
-            let holder = holder.unwrap_or_else(nobody);
-            let watch = WatchModeRecorder {
-                refusals: self.0.refusals.clone(),
-                client_address: caller.address,
-                clock: self.0.clock,
-            };
-            return Ok(AclGuard::for_token(holder, index, Some(watch)));
+        let token = self.unexpired_token(caller, datacenter, view)?;
+        if !is_watched {
+            return Ok(AclGuard::for_token(token.ok_or(AccessError::UnknownToken)?, index, None));
         }
-        Ok(AclGuard::for_token(holder.ok_or(AccessError::UnknownToken)?, index, None))
+        // In watch mode, an unknown token counts as one without permissions.
+        let token = token.unwrap_or_else(|| Arc::new(token_without_expiry([0; 16], Permissions::default())));
+        let recorder = WatchModeRecorder {
+            refusals: self.0.refusals.clone(),
+            client_address: caller.address,
+            clock: self.0.clock,
+        };
+        Ok(AclGuard::for_token(token, index, Some(recorder)))
     }
 
     /// Returns the token of a client with the permissions that it has in another datacenter; `None`: this cluster refuses it nothing.
@@ -226,7 +225,8 @@ impl AclResolver {
         if !needs_token(view, caller)? {
             return Ok(None);
         }
-        self.unexpired_token(caller, Some(datacenter), view)?.ok_or(AccessError::UnknownToken).map(Some)
+        let token = self.unexpired_token(caller, Some(datacenter), view)?.ok_or(AccessError::UnknownToken)?;
+        Ok(Some(token))
     }
 
     fn unexpired_token(
@@ -235,55 +235,55 @@ impl AclResolver {
         other_datacenter: Option<&str>,
         view: &View,
     ) -> Result<Option<Arc<ResolvedToken>>, StateError> {
-        let key = CacheKey { who: caller.principal, other_datacenter: other_datacenter.map(Box::from) };
+        let key = CacheKey { principal: caller.principal, other_datacenter: other_datacenter.map(Box::from) };
         let now_ms = self.0.clock.wall().as_millis();
         Ok(self.cached_token(key, view)?.filter(|token| token.expires_ms == 0 || now_ms < token.expires_ms))
     }
 
     fn cached_token(&self, key: CacheKey, view: &View) -> Result<Option<Arc<ResolvedToken>>, StateError> {
         let index = view.acl_index()?;
-        let known = || lock(&self.0.cache);
         {
-            let known = known();
-            if known.index == index
-                && let Some(holder) = known.token_by_principal.get(&key)
+            let cache = lock(&self.0.cache);
+            if cache.index == index
+                && let Some(token) = cache.token_by_principal.get(&key)
             {
-                return Ok(holder.clone());
+                return Ok(token.clone());
             }
         }
-        let holder = self.resolve_token(&key, view)?.map(Arc::new);
-        let mut known = known();
-        if known.index < index || known.token_by_principal.len() >= CACHED_TOKENS_MAX {
-            *known = TokenCache { index, token_by_principal: HashMap::new() };
+        let token = self.resolve_token(&key, view)?.map(Arc::new);
+        let mut cache = lock(&self.0.cache);
+        if cache.index < index || cache.token_by_principal.len() >= CACHED_TOKENS_MAX {
+            *cache = TokenCache { index, token_by_principal: HashMap::new() };
         }
         // The view may be older than the cached permissions.
-        if known.index == index {
-            known.token_by_principal.insert(key, holder.clone());
+        if cache.index == index {
+            cache.token_by_principal.insert(key, token.clone());
         }
-        Ok(holder)
+        Ok(token)
     }
 
     fn resolve_token(&self, key: &CacheKey, view: &View) -> Result<Option<ResolvedToken>, StateError> {
         let datacenter = key.other_datacenter.as_deref().unwrap_or(&self.0.datacenter);
-        let without_expiry = |accessor, permissions| ResolvedToken { accessor, permissions, expires_ms: 0 };
-        match &key.who {
+        match &key.principal {
             Principal::Link(spki_hash) => {
-                let link = view.link_from_key(spki_hash)?.and_then(|row| row.value.incoming);
+                let Some(link) = view.link_from_key(spki_hash)?.and_then(|row| row.value.incoming) else {
+                    return Ok(None);
+                };
                 // A policy is checked before it is stored.
-                let permissions = link.map(|link| parse_link_policy(&link.policy).unwrap_or_default());
-                Ok(permissions.map(|permissions| without_expiry(LINK_POLICY_ACCESSOR, permissions)))
+                let permissions = parse_link_policy(&link.policy).unwrap_or_default();
+                Ok(Some(token_without_expiry(LINK_POLICY_ACCESSOR, permissions)))
             }
             Principal::Dns => match view.acl_role_permissions(DNS_ROLE, datacenter)? {
-                Some(permissions) => Ok(Some(without_expiry(ANONYMOUS_ACCESSOR, permissions))),
+                Some(permissions) => Ok(Some(token_without_expiry(ANONYMOUS_ACCESSOR, permissions))),
                 None => view.resolve_acl_token(None, datacenter),
             },
             Principal::EqualTokens => Ok(None),
             Principal::Administrator | Principal::Anonymous => view.resolve_acl_token(None, datacenter),
             Principal::Bearer(secret) => {
                 let Some(token) = view.resolve_acl_token(Some(secret), datacenter)? else { return Ok(None) };
-                if key.other_datacenter.is_none()
-                    || view.acl_token(&token.accessor)?.is_none_or(|row| !row.value.is_local)
-                {
+                let is_local_token_elsewhere = key.other_datacenter.is_some()
+                    && view.acl_token(&token.accessor)?.is_some_and(|row| row.value.is_local);
+                if !is_local_token_elsewhere {
                     return Ok(Some(token));
                 }
                 // As in Consul, a local token counts as the anonymous one elsewhere.
@@ -292,4 +292,8 @@ impl AclResolver {
             }
         }
     }
+}
+
+fn token_without_expiry(accessor: [u8; 16], permissions: Permissions) -> ResolvedToken {
+    ResolvedToken { accessor, permissions, expires_ms: 0 }
 }

@@ -12,10 +12,14 @@ const WORD_BYTES_MIN: usize = 16;
 
 /// Returns the accessor of the token that has this text as its secret, also in another spelling of the same UUID.
 pub(crate) fn accessor_of_secret(view: &View, text: &[u8]) -> Result<Option<[u8; 16]>, StateError> {
-    let find = |secret: &[u8]| view.acl_accessor_of_secret(&Sha256::digest(secret).into());
-    let usual =
-        Uuid::try_parse_ascii(text).map_or_else(|_| text.to_ascii_lowercase(), |id| id.to_string().into_bytes());
-    find(text)?.map_or_else(|| find(&usual), |accessor| Ok(Some(accessor)))
+    if let Some(accessor) = view.acl_accessor_of_secret(&Sha256::digest(text).into())? {
+        return Ok(Some(accessor));
+    }
+    let usual_spelling = match Uuid::try_parse_ascii(text) {
+        Ok(uuid) => uuid.to_string().into_bytes(),
+        Err(_not_a_uuid) => text.to_ascii_lowercase(),
+    };
+    view.acl_accessor_of_secret(&Sha256::digest(&usual_spelling).into())
 }
 
 /// Returns a text for the log or the audit, without the secrets of tokens. If the state cannot be read, every UUID counts as one.
@@ -23,7 +27,15 @@ pub(crate) fn without_secrets(view: Result<View, StateError>, text: &str) -> Str
     let Ok(view) = view else { return without_uuids(text) };
     let words = text.split(|c: char| c.is_whitespace() || "\"'`/:,;()".contains(c));
     let candidates = uuids_in(text).chain(words.filter(|word| word.len() >= WORD_BYTES_MIN));
-    hide(text, candidates.filter(|word| !matches!(accessor_of_secret(&view, word.as_bytes()), Ok(None))))
+    hide(text, candidates.filter(|word| may_be_secret(&view, word)))
+}
+
+/// A word that cannot be looked up counts as a secret.
+fn may_be_secret(view: &View, word: &str) -> bool {
+    match accessor_of_secret(view, word.as_bytes()) {
+        Ok(accessor) => accessor.is_some(),
+        Err(_unreadable) => true,
+    }
 }
 
 /// Returns a text for the log without any UUID, for a host that does not know which of them are secrets.

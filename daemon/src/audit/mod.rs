@@ -273,10 +273,10 @@ impl Audit {
         let client_address = client_address.to_owned();
         let target = target.to_owned();
         let outcome = Outcome::Refused(why.to_owned());
-        let kind = Event { kind, actor: String::new(), client_address, target, outcome };
-        let is_logged = self.lock().failed_logins.try_claim_row(&kind, &kind.target);
+        let event = Event { kind, actor: String::new(), client_address, target, outcome };
+        let is_logged = self.lock().failed_logins.try_claim_row(&event, &event.target);
         if is_logged {
-            log(&kind);
+            log(&event);
         }
     }
 
@@ -288,8 +288,10 @@ impl Audit {
                 () = self.shared.wake_writer.notified() => {}
                 // `consensus` keeps the sender alive.
                 _ = duplicate_processes.changed() => {
-                    let second = duplicate_processes.borrow_and_update().clone();
-                    second.into_iter().for_each(|second| self.record(duplicate_process_event(second)));
+                    let duplicate = duplicate_processes.borrow_and_update().clone();
+                    if let Some(duplicate) = duplicate {
+                        self.record(duplicate_process_event(duplicate));
+                    }
                 }
                 // Also wakes up without a new event, to log the sums.
                 () = tokio::time::sleep(WRITE_INTERVAL) => {}
@@ -359,11 +361,11 @@ impl Audit {
         let lost = std::mem::take(&mut queue.dropped_event_count);
         let now = self.shared.clock.now();
         let denied = queue.denied_attempts.take_due_summaries(now);
-        let turned_away = queue.rejected_peers.take_due_summaries(now);
-        let not_logged_in = queue.failed_logins.take_due_summaries(now);
+        let rejected_peers = queue.rejected_peers.take_due_summaries(now);
+        let failed_logins = queue.failed_logins.take_due_summaries(now);
         drop(queue);
-        denied.into_iter().chain(turned_away).for_each(|event| self.record(event));
-        not_logged_in.iter().for_each(log);
+        denied.into_iter().chain(rejected_peers).for_each(|event| self.record(event));
+        failed_logins.iter().for_each(log);
         if lost > 0 {
             let actor = String::new();
             let client_address = String::new();

@@ -44,10 +44,10 @@ struct AttemptKey {
 
 impl AttemptKey {
     fn of(event: &Event, why: &str) -> AttemptKey {
-        let client_ip = event
-            .client_address
-            .parse::<SocketAddr>()
-            .map_or_else(|_| event.client_address.clone(), |client_ip| client_ip.ip().to_string());
+        let client_ip = match event.client_address.parse::<SocketAddr>() {
+            Ok(address) => address.ip().to_string(),
+            Err(_no_port) => event.client_address.clone(),
+        };
         AttemptKey { event_kind: event.kind, actor: event.actor.clone(), client_ip, refusal_kind: why.to_owned() }
     }
 }
@@ -55,14 +55,14 @@ impl AttemptKey {
 impl RefusalRowLimiter {
     /// Counts an attempt. Returns whether it gets a row of its own. `why`: the kind of the refusal; empty: all kinds count together.
     pub(super) fn try_claim_row(&mut self, event: &Event, why: &str) -> bool {
-        let origin = AttemptKey::of(event, why);
-        if self.attempts_by_client.len() >= TRACKED_CLIENTS_MAX && !self.attempts_by_client.contains_key(&origin) {
+        let key = AttemptKey::of(event, why);
+        if self.attempts_by_client.len() >= TRACKED_CLIENTS_MAX && !self.attempts_by_client.contains_key(&key) {
             self.untracked_attempts += 1;
             return false;
         }
-        let tried = self.attempts_by_client.entry(origin).or_default();
-        *tried += 1;
-        *tried <= ROWS_PER_CLIENT
+        let attempts = self.attempts_by_client.entry(key).or_default();
+        *attempts += 1;
+        *attempts <= ROWS_PER_CLIENT
     }
 
     /// Returns a row for each client with attempts that were only counted, once per [`SUMMARY_INTERVAL`].
@@ -71,20 +71,26 @@ impl RefusalRowLimiter {
             return Vec::new();
         }
         self.last_summary_at = now;
-        let sum = |AttemptKey { event_kind, actor, client_ip, .. }: AttemptKey, count: u64| {
-            let target = format!("and {count} more attempts");
-            let outcome = Outcome::Refused("left out".to_owned());
-            Event { kind: event_kind, actor, client_address: client_ip, target, outcome }
-        };
-        let clients = std::mem::take(&mut self.attempts_by_client).into_iter();
-        let counted = clients.filter_map(|(origin, tried)| Some((origin, tried.checked_sub(ROWS_PER_CLIENT)?)));
-        let actor = "other clients".to_owned();
-        let client_ip = String::new();
-        let refusal_kind = String::new();
-        let other = AttemptKey { event_kind: super::event::SUPPRESSED_SUMMARY, actor, client_ip, refusal_kind };
-        let all = counted.chain([(other, std::mem::take(&mut self.untracked_attempts))]);
-        all.filter(|(_, count)| *count > 0).map(|(origin, count)| sum(origin, count)).collect()
+        let mut summaries = Vec::new();
+        for (AttemptKey { event_kind, actor, client_ip, .. }, attempts) in std::mem::take(&mut self.attempts_by_client)
+        {
+            if attempts > ROWS_PER_CLIENT {
+                summaries.push(summary(event_kind, actor, client_ip, attempts - ROWS_PER_CLIENT));
+            }
+        }
+        let untracked_attempts = std::mem::take(&mut self.untracked_attempts);
+        if untracked_attempts > 0 {
+            let actor = "other clients".to_owned();
+            summaries.push(summary(super::event::SUPPRESSED_SUMMARY, actor, String::new(), untracked_attempts));
+        }
+        summaries
     }
+}
+
+/// Returns the event that stands for `count` attempts without a row.
+fn summary(kind: &'static str, actor: String, client_address: String, count: u64) -> Event {
+    let target = format!("and {count} more attempts");
+    Event { kind, actor, client_address, target, outcome: Outcome::Refused("left out".to_owned()) }
 }
 
 /// Number of clients and topics with a row in one day. More rows would push older ones of other kinds out of the table within weeks.
@@ -116,13 +122,17 @@ pub(super) fn drop_rows_over_quota(consensus: &Consensus, rows: Vec<Row>, now_ms
         return rows;
     }
     // If the state cannot be read, all rows are written.
-    let mut left = consensus.state().view().and_then(|view| refusal_rows_left(&view, now_ms)).unwrap_or(usize::MAX);
-    let has_room = |row: &Row| {
-        let is_kept = !is_attempt(row) || left > 0;
-        left = left.saturating_sub(usize::from(is_attempt(row)));
-        is_kept
-    };
-    rows.into_iter().filter(has_room).collect()
+    let mut quota = consensus.state().view().and_then(|view| refusal_rows_left(&view, now_ms)).unwrap_or(usize::MAX);
+    let mut kept = Vec::new();
+    for row in rows {
+        if !is_attempt(&row) {
+            kept.push(row);
+        } else if quota > 0 {
+            quota -= 1;
+            kept.push(row);
+        }
+    }
+    kept
 }
 
 /// Returns whether the event is an unsuccessful attempt of a client. `STATE_DIFFERS` is a finding of the cluster itself.

@@ -12,8 +12,8 @@ use crate::telemetry::chain;
 use konsul_state::{StateError, Store, VERSION_OF_SESSIONS, View};
 
 fn read_archived_tenants(view: &View) -> Result<Tenants, StateError> {
-    let record = view.cluster_record(TENANTS_KEY.as_bytes())?;
-    record.map_or_else(|| Ok(Tenants::default()), |(value, _)| Tenants::decode(value).map_err(damaged_record_error))
+    let Some((record, _)) = view.cluster_record(TENANTS_KEY.as_bytes())? else { return Ok(Tenants::default()) };
+    Tenants::decode(record).map_err(damaged_record_error)
 }
 
 impl Issuer {
@@ -43,7 +43,7 @@ impl Issuer {
                 let view = archive.view()?;
                 (self.inner.tenant_store.keys_in(&view, name)?, clients_in(&view, name)?)
             };
-            let keys = self.reseal_keys(name, &old, (archive, cluster_id)).await?;
+            let keys = self.reseal_keys(name, &old, archive, cluster_id).await?;
             self.inner.tenant_store.update_record(&key_set_record_key(name), |_, _| Ok(keys.encode())).await?;
             for (id, client) in &clients {
                 self.inner.tenant_store.update_record(&client_record_key(name, id), |_, _| Ok(client.encode())).await?;
@@ -67,22 +67,21 @@ impl Issuer {
         &self,
         tenant: &str,
         old: &KeySet,
-        (archive, cluster_id): (&Store, [u8; 16]),
+        archive: &Store,
+        cluster_id: [u8; 16],
     ) -> Result<KeySet, IssuerError> {
-        let vault = self.inner.signer.sealer()?;
+        let sealer = self.inner.signer.sealer()?;
         let mut keys = Vec::new();
         for key in old.keys() {
+            if key.stage == SigningKeyStage::Retired {
+                keys.push(StoredSigningKey { sealed_private_key: Vec::new(), ..key.clone() });
+                continue;
+            }
             let purpose = sealing_purpose(tenant, &key.modulus);
-            let opened = match key.stage {
-                SigningKeyStage::Retired => None,
-                SigningKeyStage::Active | SigningKeyStage::Next => {
-                    Some(vault.unseal_archived((&archive.view()?, cluster_id), &key.sealed_private_key, &purpose))
-                }
-            };
-            let sealed_private_key = match opened {
-                None => Vec::new(),
-                Some(Ok(secret)) => vault.seal(&secret, &purpose).await.map_err(IssuerError::Sealing)?,
-                Some(Err(error)) => {
+            let unsealed = sealer.unseal_archived((&archive.view()?, cluster_id), &key.sealed_private_key, &purpose);
+            let secret = match unsealed {
+                Ok(secret) => secret,
+                Err(error) => {
                     let why = chain(&error);
                     tracing::warn!(
                         tenant,
@@ -96,6 +95,7 @@ impl Issuer {
                     return Ok(old.with_lost_keys_replaced(fresh, self.now_ms()));
                 }
             };
+            let sealed_private_key = sealer.seal(&secret, &purpose).await.map_err(IssuerError::Sealing)?;
             keys.push(StoredSigningKey { sealed_private_key, ..key.clone() });
         }
         Ok(KeySet::from_sorted(keys))

@@ -47,34 +47,36 @@ impl Issuer {
         let now_ms = self.now_ms();
         let tenant = Tenant::new(new.name, new.issuer_url, lifetime, now_ms, new.api_host_names)
             .map_err(IssuerError::InvalidRequest)?;
-        let with = |tenants: &Tenants| tenants.with_tenant(tenant.clone()).map_err(IssuerError::Conflict);
+        let add_tenant = |tenants: &Tenants| tenants.with_tenant(tenant.clone()).map_err(IssuerError::Conflict);
         {
+            // A trial, so that a conflict is found before any key is written.
             let view = self.inner.tenant_store.consistent_view().await?;
-            with(&*self.inner.tenant_store.tenants_in(&view)?)?;
+            add_tenant(&*self.inner.tenant_store.tenants_in(&view)?)?;
         }
         // The keys are written before the tenant, so that no reader finds a tenant without keys.
         self.rotate(new.name, RotationReason::NewTenant).await?;
-        self.inner.tenant_store.change_tenants(with).await
+        self.inner.tenant_store.change_tenants(add_tenant).await
     }
 
     /// Sets how long tokens of this tenant are valid. It applies to new tokens.
     pub async fn set_token_lifetime(&self, name: &str, lifetime: Duration) -> Result<(), IssuerError> {
-        let with_life = |tenants: &Tenants| {
+        let set_lifetime = |tenants: &Tenants| {
             tenants.find_by_name(name).ok_or_else(|| unknown_tenant_error(name))?;
             tenants.with_lifetime(name, lifetime).map_err(IssuerError::InvalidRequest)
         };
-        self.inner.tenant_store.change_tenants(with_life).await
+        self.inner.tenant_store.change_tenants(set_lifetime).await
     }
 
     /// Deletes a tenant with its keys and clients. Its name cannot be used again.
     pub async fn delete_tenant(&self, name: &str) -> Result<(), IssuerError> {
-        let without = |tenants: &Tenants| {
+        let remove_tenant = |tenants: &Tenants| {
             tenants.find_by_name(name).ok_or_else(|| unknown_tenant_error(name))?;
             tenants.without_tenant(name).map_err(IssuerError::Conflict)
         };
         let clients = {
             let view = self.inner.tenant_store.consistent_view().await?;
-            drop(without(&*self.inner.tenant_store.tenants_in(&view)?)?);
+            // A trial, so that a conflict is found before anything is deleted.
+            remove_tenant(&*self.inner.tenant_store.tenants_in(&view)?)?;
             clients_in(&view, name)?
         };
         // The tenant itself is deleted last, so that an interrupted deletion can be repeated.
@@ -82,7 +84,7 @@ impl Issuer {
         for (id, _) in clients {
             self.inner.tenant_store.update_record(&client_record_key(name, &id), |_, _| Ok(Vec::new())).await?;
         }
-        self.inner.tenant_store.change_tenants(without).await
+        self.inner.tenant_store.change_tenants(remove_tenant).await
     }
 
     /// Adds a client; `secret` is the hash of its first secret.
@@ -90,32 +92,43 @@ impl Issuer {
         &self,
         tenant: &str,
         id: &str,
-        what: &ClientChange,
+        options: &ClientChange,
         secret: [u8; 32],
     ) -> Result<(), IssuerError> {
         let created_ms = self.now_ms();
         let empty = Client { is_enabled: true, created_ms, ..Client::default() };
-        let client = what.clone().apply_to(empty).with_secret(HashedSecret { hash: secret, created_ms });
-        let client =
-            client.and_then(|client| client.validate(id).map(|()| client)).map_err(IssuerError::InvalidRequest)?;
+        let client = options.clone().apply_to(empty).with_secret(HashedSecret { hash: secret, created_ms });
+        let client = client.map_err(IssuerError::InvalidRequest)?;
+        client.validate(id).map_err(IssuerError::InvalidRequest)?;
         let create = |view: &View, before: &[u8]| {
-            self.inner.tenant_store.tenant_in(view, tenant)?;
-            let is_gone = before.is_empty() && view.cluster_record(client_record_key(tenant, id).as_bytes())?.is_some();
-            if is_gone || !before.is_empty() {
-                let was = if is_gone {
-                    "had a client with this name, which verifiers may still trust"
-                } else {
-                    "already has this client"
-                };
-                return Err(IssuerError::Conflict(format!("the tenant {tenant:?} {was}: {id:?}")));
-            }
-            if clients_in(view, tenant)?.len() >= CLIENTS_MAX {
-                let text = format!("the tenant {tenant:?} already has {CLIENTS_MAX} clients, which is the limit");
-                return Err(IssuerError::Conflict(text));
-            }
+            self.check_client_can_be_created(view, tenant, id, before)?;
             Ok(client.encode())
         };
         self.inner.tenant_store.update_record(&client_record_key(tenant, id), create).await
+    }
+
+    /// `record`: the present content of the client's record. It is empty if the client never existed, or was deleted.
+    fn check_client_can_be_created(
+        &self,
+        view: &View,
+        tenant: &str,
+        id: &str,
+        record: &[u8],
+    ) -> Result<(), IssuerError> {
+        self.inner.tenant_store.tenant_in(view, tenant)?;
+        if !record.is_empty() {
+            return Err(IssuerError::Conflict(format!("the tenant {tenant:?} already has this client: {id:?}")));
+        }
+        if view.cluster_record(client_record_key(tenant, id).as_bytes())?.is_some() {
+            return Err(IssuerError::Conflict(format!(
+                "the tenant {tenant:?} had a client with this name, which verifiers may still trust: {id:?}"
+            )));
+        }
+        if clients_in(view, tenant)?.len() >= CLIENTS_MAX {
+            let text = format!("the tenant {tenant:?} already has {CLIENTS_MAX} clients, which is the limit");
+            return Err(IssuerError::Conflict(text));
+        }
+        Ok(())
     }
 
     async fn change_client(
@@ -135,9 +148,9 @@ impl Issuer {
     }
 
     /// Changes a client's audiences, its scopes, or whether it is enabled.
-    pub async fn set_client_options(&self, tenant: &str, id: &str, what: &ClientChange) -> Result<(), IssuerError> {
+    pub async fn set_client_options(&self, tenant: &str, id: &str, options: &ClientChange) -> Result<(), IssuerError> {
         let changed = |client| {
-            let client = what.clone().apply_to(client);
+            let client = options.clone().apply_to(client);
             client.validate(id).map_err(IssuerError::InvalidRequest)?;
             Ok(client)
         };

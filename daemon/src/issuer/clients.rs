@@ -39,9 +39,6 @@ fields!(Client { audiences, scopes, secrets, is_enabled, created_ms });
 impl Client {
     pub(super) fn validate(&self, id: &str) -> Result<(), String> {
         check_name("client", id)?;
-        let is_audience = |text: &String| {
-            !text.is_empty() && text.len() <= AUDIENCE_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic())
-        };
         if self.audiences.is_empty() || self.audiences.len() > AUDIENCES_MAX {
             return Err(format!(
                 "a client has 1 to {AUDIENCES_MAX} audiences: the applications that accept its tokens"
@@ -50,10 +47,6 @@ impl Client {
         if let Some(wrong) = self.audiences.iter().find(|text| !is_audience(text)) {
             return Err(format!("{wrong:?} is not an audience: 1 to {AUDIENCE_BYTES_MAX} characters without spaces"));
         }
-        // RFC 6749, section 3.3.
-        let is_scope = |text: &String| {
-            !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\'))
-        };
         if let Some(wrong) = self.scopes.iter().find(|text| !is_scope(text)) {
             return Err(format!("{wrong:?} is not a scope: a word without spaces, quotes and backslashes"));
         }
@@ -96,6 +89,15 @@ impl Client {
         }
         decode_versioned(RECORD_VERSION, "client record", record).map(Some)
     }
+}
+
+fn is_audience(text: &str) -> bool {
+    !text.is_empty() && text.len() <= AUDIENCE_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+/// RFC 6749, section 3.3.
+fn is_scope(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\'))
 }
 
 #[cfg(test)]

@@ -57,9 +57,12 @@ struct CheckedTokenRequest {
     audiences: Vec<String>,
 }
 
+/// Returns the scopes and the audiences of the token.
 fn authorize_request(client: Option<Client>, grant: &TokenRequest) -> Result<(Vec<String>, Vec<String>), GrantError> {
-    let has_secret = |client: &Client| client.secrets.iter().any(|secret| secret.hash == grant.secret_hash);
-    let client = client.filter(|client| client.is_enabled && has_secret(client)).ok_or(GrantError::InvalidClient)?;
+    let client = client.ok_or(GrantError::InvalidClient)?;
+    if !client.is_enabled || !client.secrets.iter().any(|secret| secret.hash == grant.secret_hash) {
+        return Err(GrantError::InvalidClient);
+    }
     let scopes = grant.scopes.clone().unwrap_or_else(|| client.scopes.clone());
     if let Some(scope) = scopes.iter().find(|scope| !client.scopes.contains(scope)) {
         return Err(GrantError::ScopeNotAllowed(scope.clone()));
@@ -67,8 +70,11 @@ fn authorize_request(client: Option<Client>, grant: &TokenRequest) -> Result<(Ve
     if let Some(audience) = grant.audiences.iter().find(|audience| !client.audiences.contains(audience)) {
         return Err(GrantError::AudienceNotAllowed(audience.clone()));
     }
-    let usual = || client.audiences.first().cloned().into_iter().collect();
-    let audiences = if grant.audiences.is_empty() { usual() } else { grant.audiences.clone() };
+    let audiences = if grant.audiences.is_empty() {
+        Vec::from_iter(client.audiences.first().cloned())
+    } else {
+        grant.audiences.clone()
+    };
     Ok((scopes, audiences))
 }
 
@@ -81,15 +87,15 @@ impl Issuer {
     /// always works: programs that share an address, for example behind a proxy, do not suffer from one that has an old secret.
     pub async fn issue(&self, from: Option<IpAddr>, grant: &TokenRequest) -> Result<IssuedToken, GrantError> {
         let origin = (from, format!("{}/{}", grant.tenant, grant.client));
-        let attempts = || lock(&self.inner.failed_attempts);
         let now = self.inner.clock.now();
         let mut issued = self.issue_or_forward(grant).await;
         if issued == Err(GrantError::InvalidClient) {
-            let may_try = attempts().may_try(&origin, now);
+            let may_try = lock(&self.inner.failed_attempts).may_try(&origin, now);
             if may_try {
-                let what = without_secrets(self.inner.consensus.state().view(), &origin.1);
-                let is_slowed = attempts().record_failure(origin, now);
-                self.record_refusal(from, what, is_slowed);
+                let (_, client_name) = &origin;
+                let target = without_secrets(self.inner.consensus.state().view(), client_name);
+                let is_slowed = lock(&self.inner.failed_attempts).record_failure(origin, now);
+                self.record_refusal(from, target, is_slowed);
             } else {
                 tokio::time::sleep(WRONG_SECRET_DELAY).await;
                 issued = Err(GrantError::TooManyWrongSecrets);
@@ -185,8 +191,11 @@ impl Issuer {
             };
             signing.sign(&key.id(), &claims).map(|token| IssuedToken { token, lifetime, scopes: scopes.clone() })
         });
-        let signed = signed.await.ok_or(GrantError::SignerBusy);
-        Ok(signed.and_then(|signed| signed.map_err(|error| unavailable_error(&error))))
+        match signed.await {
+            Some(Ok(issued)) => Ok(Ok(issued)),
+            Some(Err(error)) => Ok(Err(unavailable_error(&error))),
+            None => Ok(Err(GrantError::SignerBusy)),
+        }
     }
 }
 

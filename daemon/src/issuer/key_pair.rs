@@ -66,9 +66,10 @@ pub(super) fn generate() -> Result<KeyPair, KeyPairError> {
         key = PrivateKey::from_p_q(q.as_ref().clone(), p.as_ref().clone(), key.e().clone())
             .map_err(KeyPairError::Generate)?;
     }
-    let ([p, q], Some(dp), Some(dq), Some(qinv)) = (key.primes(), key.dp(), key.dq(), key.crt_coefficient()) else {
-        return Err(KeyPairError::IncompleteKey);
-    };
+    let [p, q] = key.primes() else { return Err(KeyPairError::IncompleteKey) };
+    let dp = key.dp().ok_or(KeyPairError::IncompleteKey)?;
+    let dq = key.dq().ok_or(KeyPairError::IncompleteKey)?;
+    let qinv = key.crt_coefficient().ok_or(KeyPairError::IncompleteKey)?;
     let numbers = [key.n().as_ref(), key.e(), key.d(), p.as_ref(), q.as_ref(), dp, dq, &qinv];
     let numbers = numbers.map(|number| strip_leading_zeros(&number.to_be_bytes()));
     let mut secret = Writer::new();

@@ -124,11 +124,8 @@ impl KeySet {
 
     /// Returns the keys without those whose tokens have all expired; `None`: no key is that old.
     pub(super) fn without_expired(&self, now_ms: u64) -> Option<KeySet> {
-        let is_kept = |key: &&StoredSigningKey| {
-            key.stage != SigningKeyStage::Retired || key.time_in_stage(now_ms) < RETIRED_KEY_RETENTION
-        };
-        let kept: Vec<StoredSigningKey> = self.0.iter().filter(is_kept).cloned().collect();
-        (kept.len() < self.0.len()).then_some(KeySet(kept))
+        let kept: Vec<StoredSigningKey> = self.0.iter().filter(|key| !key.is_expired(now_ms)).cloned().collect();
+        if kept.len() < self.0.len() { Some(KeySet(kept)) } else { None }
     }
 
     /// Returns for how long the next rotation has been due.
@@ -139,22 +136,16 @@ impl KeySet {
     /// Returns how long the next key must still wait, because verifiers may have fetched the keys before it was published.
     pub(super) fn propagation_time_left(&self, now_ms: u64) -> Option<Duration> {
         // Before the first rotation, verifiers have no older set of keys.
-        let is_first = self.0.iter().all(|key| key.stage != SigningKeyStage::Retired);
-        let next = self.0.iter().find(|key| key.stage == SigningKeyStage::Next).filter(|_| !is_first)?;
+        if self.0.iter().all(|key| key.stage != SigningKeyStage::Retired) {
+            return None;
+        }
+        let next = self.0.iter().find(|key| key.stage == SigningKeyStage::Next)?;
         PROPAGATION_DELAY.checked_sub(next.time_in_stage(now_ms)).filter(|left| !left.is_zero())
     }
 
     /// Returns the key set that verifiers fetch (JWKS).
     pub fn to_jwks(&self) -> String {
-        let jwk = |key: &StoredSigningKey| Jwk {
-            kty: "RSA",
-            purpose: "sig",
-            alg: "RS256",
-            kid: key.id(),
-            n: URL_SAFE_NO_PAD.encode(&key.modulus),
-            e: URL_SAFE_NO_PAD.encode(&key.exponent),
-        };
-        let keys: Vec<Jwk> = self.0.iter().map(jwk).collect();
+        let keys: Vec<Jwk> = self.0.iter().map(StoredSigningKey::to_jwk).collect();
         serde_json::json!({ "keys": keys }).to_string()
     }
 
@@ -174,6 +165,21 @@ impl KeySet {
 impl StoredSigningKey {
     fn time_in_stage(&self, now_ms: u64) -> Duration {
         Duration::from_millis(now_ms.saturating_sub(self.stage_since_ms))
+    }
+
+    fn is_expired(&self, now_ms: u64) -> bool {
+        self.stage == SigningKeyStage::Retired && self.time_in_stage(now_ms) >= RETIRED_KEY_RETENTION
+    }
+
+    fn to_jwk(&self) -> Jwk {
+        Jwk {
+            kty: "RSA",
+            purpose: "sig",
+            alg: "RS256",
+            kid: self.id(),
+            n: URL_SAFE_NO_PAD.encode(&self.modulus),
+            e: URL_SAFE_NO_PAD.encode(&self.exponent),
+        }
     }
 
     fn to_retired(&self, now_ms: u64) -> StoredSigningKey {

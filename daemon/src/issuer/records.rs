@@ -28,7 +28,10 @@ pub(super) fn damaged_record_error(source: DecodeError) -> StateError {
 
 /// Returns a record and the index of its last change; index 0 means that there is no such record.
 fn read_record_and_index(view: &View, key: &str) -> Result<(Vec<u8>, u64), StateError> {
-    Ok(view.cluster_record(key.as_bytes())?.map_or((Vec::new(), 0), |(value, index)| (value.to_vec(), index.get())))
+    match view.cluster_record(key.as_bytes())? {
+        Some((record, index)) => Ok((record.to_vec(), index.get())),
+        None => Ok((Vec::new(), 0)),
+    }
 }
 
 /// Reads and writes the records of tenants and their clients. Cheap to clone.
@@ -62,13 +65,14 @@ impl TenantStore {
 
     pub(super) fn tenants_in(&self, view: &View) -> Result<Arc<Tenants>, StateError> {
         let Some((value, index)) = view.cluster_record(TENANTS_KEY.as_bytes())? else { return Ok(Arc::default()) };
-        let known = self.tenant_cache.load();
-        if known.0 == index.get() {
-            return Ok(Arc::clone(&known.1));
+        let cached = self.tenant_cache.load();
+        let (cached_index, cached_tenants) = &**cached;
+        if *cached_index == index.get() {
+            return Ok(Arc::clone(cached_tenants));
         }
-        let read = Arc::new(Tenants::decode(value).map_err(damaged_record_error)?);
-        self.tenant_cache.store(Arc::new((index.get(), Arc::clone(&read))));
-        Ok(read)
+        let tenants = Arc::new(Tenants::decode(value).map_err(damaged_record_error)?);
+        self.tenant_cache.store(Arc::new((index.get(), Arc::clone(&tenants))));
+        Ok(tenants)
     }
 
     pub(super) fn tenant_in(&self, view: &View, name: &str) -> Result<Tenant, IssuerError> {
@@ -81,11 +85,13 @@ impl TenantStore {
     }
 
     pub(super) fn keys_in(&self, view: &View, tenant: &str) -> Result<KeySet, StateError> {
-        KeySet::decode(&read_record_and_index(view, &key_set_record_key(tenant))?.0).map_err(damaged_record_error)
+        let (record, _) = read_record_and_index(view, &key_set_record_key(tenant))?;
+        KeySet::decode(&record).map_err(damaged_record_error)
     }
 
     pub(super) fn client_in(&self, view: &View, tenant: &str, id: &str) -> Result<Option<Client>, StateError> {
-        Client::decode(&read_record_and_index(view, &client_record_key(tenant, id))?.0).map_err(damaged_record_error)
+        let (record, _) = read_record_and_index(view, &client_record_key(tenant, id))?;
+        Client::decode(&record).map_err(damaged_record_error)
     }
 
     /// Returns the name and keys of the tenant whose description or key set is at this address, if this cluster has one.
@@ -170,8 +176,8 @@ impl TenantStore {
                 let (before, index) = read_record_and_index(&view, key)?;
                 (change(&view, &before)?, index)
             };
-            let written = WriteClusterRecord { key: key.as_bytes(), value: &value, index };
-            let written = self.consensus.propose(&written).await?;
+            let write = WriteClusterRecord { key: key.as_bytes(), value: &value, index };
+            let written = self.consensus.propose(&write).await?;
             if written.outcome {
                 // Wait until this node has applied the change, so that its next read shows it.
                 self.consensus.watches().until_applied(written.index).await;

@@ -1,6 +1,6 @@
 //! Rotates signing keys. A voter generates new keys and writes them only if no other node did so meanwhile. The leader rotates every month.
 
-use super::keys::KeySet;
+use super::keys::{KeySet, NewKey, StoredSigningKey};
 use super::message::{MemberRequest, MemberResponse, RotationReason, call_leader, call_member};
 use super::records::{damaged_record_error, key_set_record_key, unknown_tenant_error};
 use super::signer::SigningError;
@@ -21,50 +21,49 @@ impl RotationReason {
 impl Issuer {
     /// Replaces keys of a tenant. A node that cannot seal private keys asks the leader to do it.
     pub async fn rotate(&self, tenant: &str, reason: RotationReason) -> Result<(), IssuerError> {
-        match self.rotate_locally(tenant, reason).await {
-            Err(IssuerError::Sealing(ClusterCaError::NoSealingKey { .. }))
-                if !self.inner.consensus.leader_contact().is_leader =>
-            {
-                match call_leader(&self.inner.consensus, &MemberRequest::Rotate { tenant: tenant.to_owned(), reason })
-                    .await?
-                {
-                    MemberResponse::Rotated => Ok(()),
-                    response => Err(IssuerError::RefusedByMember(response.into_error_text())),
-                }
-            }
-            rotated => rotated,
+        let rotated = self.rotate_locally(tenant, reason).await;
+        let lacks_sealing_key = matches!(rotated, Err(IssuerError::Sealing(ClusterCaError::NoSealingKey { .. })));
+        if !lacks_sealing_key || self.inner.consensus.leader_contact().is_leader {
+            return rotated;
+        }
+        let request = MemberRequest::Rotate { tenant: tenant.to_owned(), reason };
+        match call_leader(&self.inner.consensus, &request).await? {
+            MemberResponse::Rotated => Ok(()),
+            response => Err(IssuerError::RefusedByMember(response.into_error_text())),
         }
     }
 
-    pub(super) async fn rotate_locally(&self, tenant: &str, how: RotationReason) -> Result<(), IssuerError> {
+    pub(super) async fn rotate_locally(&self, tenant: &str, reason: RotationReason) -> Result<(), IssuerError> {
         let mut fresh = Vec::new();
-        for _ in 0..how.new_key_count() {
+        for _ in 0..reason.new_key_count() {
             fresh.push(self.inner.signer.generate_sealed_key(tenant).await?);
         }
         let now_ms = self.now_ms();
-        let changed = |view: &View, before: &[u8]| {
+        let rotate = |view: &View, before: &[u8]| {
             let keys = KeySet::decode(before).map_err(damaged_record_error)?;
-            let is_there = self.inner.tenant_store.tenants_in(view)?.find_by_name(tenant).is_some();
-            if is_there == (how == RotationReason::NewTenant) {
-                // Another request created or deleted the tenant a moment ago.
-                return Err(if is_there { IssuerError::ConcurrentChange } else { unknown_tenant_error(tenant) });
-            }
-            if let Some(left) = keys.propagation_time_left(now_ms).filter(|_| how == RotationReason::Regular) {
-                return Err(IssuerError::Conflict(format!(
-                    "verifiers may not know the next key yet; rotate in {} min, or, if the keys were stolen, with --compromised",
-                    left.as_secs().div_ceil(60)
-                )));
-            }
-            let both = || [fresh[0].clone(), fresh[fresh.len() - 1].clone()];
-            let after = match how {
-                RotationReason::NewTenant => KeySet::new(1, both(), now_ms),
-                RotationReason::Regular => keys.rotated(fresh[0].clone(), now_ms),
-                RotationReason::Compromised => KeySet::new(keys.next_sequence_number(), both(), now_ms),
-                RotationReason::Lost => keys.with_lost_keys_replaced(both(), now_ms),
-            };
-            Ok(after.encode())
+            self.check_tenant_fits_reason(view, tenant, reason)?;
+            Ok(keys_after_rotation(&keys, reason, &fresh, now_ms)?.encode())
         };
-        self.inner.tenant_store.update_record(&key_set_record_key(tenant), changed).await
+        self.inner.tenant_store.update_record(&key_set_record_key(tenant), rotate).await
+    }
+
+    /// Fails if another request has created or deleted the tenant a moment ago.
+    fn check_tenant_fits_reason(&self, view: &View, tenant: &str, reason: RotationReason) -> Result<(), IssuerError> {
+        let exists = self.inner.tenant_store.tenants_in(view)?.find_by_name(tenant).is_some();
+        let is_new = reason == RotationReason::NewTenant;
+        if is_new && exists {
+            return Err(IssuerError::ConcurrentChange);
+        }
+        if !is_new && !exists {
+            return Err(unknown_tenant_error(tenant));
+        }
+        Ok(())
+    }
+
+    /// Returns whether no node can unseal this key any more.
+    fn is_key_lost(&self, tenant: &str, key: &StoredSigningKey) -> bool {
+        let unsealed = self.inner.signer.unseal_key(tenant, key);
+        matches!(unsealed, Err(SigningError::Unseal(ClusterCaError::NoDataKey { .. })))
     }
 
     /// Rotates and removes keys of all tenants where that is due. Runs on the leader.
@@ -75,11 +74,7 @@ impl Issuer {
         self.inner.metrics.set_rotation_overdue(overdue.unwrap_or_default());
         for (tenant, keys) in tenants {
             let name = &tenant.name;
-            let is_lost = |key| {
-                let opened = self.inner.signer.unseal_key(name, key);
-                matches!(opened, Err(SigningError::Unseal(ClusterCaError::NoDataKey { .. })))
-            };
-            if keys.active().is_some_and(is_lost) {
+            if keys.active().is_some_and(|key| self.is_key_lost(name, key)) {
                 tracing::warn!(
                     tenant = name,
                     "the signing keys cannot be decrypted, because their sealing key is lost; new ones are created"
@@ -108,18 +103,18 @@ impl Issuer {
     }
 
     async fn remove_expired_keys(&self, tenant: &str, now_ms: u64) -> Result<(), IssuerError> {
-        let without = |_: &_, before: &[u8]| {
+        let remove_expired = |_: &_, before: &[u8]| {
             let keys = KeySet::decode(before).map_err(damaged_record_error)?;
             Ok(keys.without_expired(now_ms).unwrap_or(keys).encode())
         };
-        self.inner.tenant_store.update_record(&key_set_record_key(tenant), without).await
+        self.inner.tenant_store.update_record(&key_set_record_key(tenant), remove_expired).await
     }
 
     /// Returns the name of a voter whose clock differs from this node's. Voters that do not answer are ignored.
     async fn voter_with_clock_skew(&self) -> Option<String> {
-        let own = self.inner.consensus.identity().node_id;
+        let own_id = self.inner.consensus.identity().node_id;
         let members = self.inner.consensus.status().members;
-        for voter in members.into_iter().filter(|member| member.is_voter && member.peer.id != own) {
+        for voter in members.into_iter().filter(|member| member.is_voter && member.peer.id != own_id) {
             if let Ok(MemberResponse::Time { now_ms }) =
                 call_member(&self.inner.consensus, &voter.peer, &MemberRequest::ReadClock).await
                 && Duration::from_millis(now_ms.abs_diff(self.now_ms())) > CLOCK_SKEW_MAX
@@ -128,5 +123,27 @@ impl Issuer {
             }
         }
         None
+    }
+}
+
+/// `fresh`: as many new keys as the reason needs.
+fn keys_after_rotation(
+    keys: &KeySet,
+    reason: RotationReason,
+    fresh: &[NewKey],
+    now_ms: u64,
+) -> Result<KeySet, IssuerError> {
+    let active_and_next = || [fresh[0].clone(), fresh[1].clone()];
+    match reason {
+        RotationReason::NewTenant => Ok(KeySet::new(1, active_and_next(), now_ms)),
+        RotationReason::Compromised => Ok(KeySet::new(keys.next_sequence_number(), active_and_next(), now_ms)),
+        RotationReason::Lost => Ok(keys.with_lost_keys_replaced(active_and_next(), now_ms)),
+        RotationReason::Regular => match keys.propagation_time_left(now_ms) {
+            Some(left) => Err(IssuerError::Conflict(format!(
+                "verifiers may not know the next key yet; rotate in {} min, or, if the keys were stolen, with --compromised",
+                left.as_secs().div_ceil(60)
+            ))),
+            None => Ok(keys.rotated(fresh[0].clone(), now_ms)),
+        },
     }
 }

@@ -49,28 +49,26 @@ impl Signer {
         let sealer = self.sealer()?;
         let pair =
             tokio::task::spawn_blocking(key_pair::generate).await.expect("it neither panics nor is it cancelled")?;
-        let sealed_private_key = sealer
-            .seal(&pair.private_key, &sealing_purpose(tenant, &pair.modulus_and_exponent.0))
-            .await
-            .map_err(IssuerError::Sealing)?;
+        let (modulus, _) = &pair.modulus_and_exponent;
+        let purpose = sealing_purpose(tenant, modulus);
+        let sealed_private_key = sealer.seal(&pair.private_key, &purpose).await.map_err(IssuerError::Sealing)?;
         Ok(NewKey { modulus_and_exponent: pair.modulus_and_exponent, sealed_private_key })
     }
 
     /// Returns the private key if this node can open it.
     pub(super) fn unseal_key(&self, tenant: &str, key: &StoredSigningKey) -> Result<Arc<SigningKey>, SigningError> {
         let id = key.id();
-        let opened = || lock(&self.unsealed_keys_by_id);
-        if let Some(known) = opened().get(&id) {
+        if let Some(known) = lock(&self.unsealed_keys_by_id).get(&id) {
             return Ok(Arc::clone(known));
         }
         let sealer = self.sealer.as_ref().ok_or(ClusterCaError::NoCa)?;
         let secret = sealer.unseal(&key.sealed_private_key, &sealing_purpose(tenant, &key.modulus))?;
-        let fresh = Arc::new(key_pair::parse_private_key(&secret)?);
-        let mut opened = opened();
-        if opened.len() >= UNSEALED_KEYS_MAX {
-            opened.clear();
+        let signing_key = Arc::new(key_pair::parse_private_key(&secret)?);
+        let mut unsealed_keys = lock(&self.unsealed_keys_by_id);
+        if unsealed_keys.len() >= UNSEALED_KEYS_MAX {
+            unsealed_keys.clear();
         }
-        opened.insert(id, Arc::clone(&fresh));
-        Ok(fresh)
+        unsealed_keys.insert(id, Arc::clone(&signing_key));
+        Ok(signing_key)
     }
 }

@@ -53,23 +53,25 @@ impl Tenant {
         let example = format!("it is https://HOST{PATH_PREFIX}{name}, or https://HOST for a host name of its own");
         let wrong = |why: &str| Err(format!("the issuer {issuer:?} {why}; {example}"));
         let Ok(uri) = issuer.parse::<Uri>() else { return wrong("is not an address") };
-        let Some(host) = uri.host().filter(|_| issuer.is_ascii() && issuer.len() <= ISSUER_URL_BYTES_MAX) else {
-            return wrong("is not an address of at most 255 characters");
+        let host = match uri.host() {
+            Some(host) if issuer.is_ascii() && issuer.len() <= ISSUER_URL_BYTES_MAX => host,
+            Some(_) | None => return wrong("is not an address of at most 255 characters"),
         };
         if host.bytes().any(|byte| byte.is_ascii_uppercase()) || issuer.contains(['@', '?', '#']) {
             return wrong("contains capital letters in its host name, a user, a query or a fragment");
         }
-        if uri.scheme_str() != Some("https") && !(uri.scheme_str() == Some("http") && is_loopback(host)) {
+        let is_secure = uri.scheme_str() == Some("https") || (uri.scheme_str() == Some("http") && is_loopback(host));
+        if !is_secure {
             return wrong("does not begin with https://, which verifiers need");
         }
-        let is_own = tenant.reserved_domain().is_some();
-        if !is_own && uri.path() != format!("{PATH_PREFIX}{name}") {
+        let has_own_host = tenant.reserved_domain().is_some();
+        if !has_own_host && uri.path() != format!("{PATH_PREFIX}{name}") {
             return wrong("has another path");
         }
-        if is_own && (!host.contains('.') || is_loopback(host) || host.parse::<IpAddr>().is_ok()) {
+        if has_own_host && (!host.contains('.') || is_loopback(host) || host.parse::<IpAddr>().is_ok()) {
             return wrong("is not a full host name");
         }
-        if is_own && own_hosts.iter().any(|own| own.eq_ignore_ascii_case(host)) {
+        if has_own_host && own_hosts.iter().any(|api_host| api_host.eq_ignore_ascii_case(host)) {
             return wrong("is the address of the API, which clients could no longer reach");
         }
         Ok(tenant)
@@ -77,14 +79,18 @@ impl Tenant {
 
     /// Returns the host name that is reserved for this tenant, if it has one.
     pub fn reserved_domain(&self) -> Option<&str> {
-        let (_, at) = self.issuer_url.split_once("://")?;
-        (!at.contains('/')).then(|| host_of(at))
+        let (_, host_and_path) = self.issuer_url.split_once("://")?;
+        if host_and_path.contains('/') { None } else { Some(host_of(host_and_path)) }
     }
 
     /// Returns the host name of the issuer's address.
     pub fn issuer_host(&self) -> &str {
-        let at = self.issuer_url.split_once("://").map_or("", |(_, at)| at);
-        host_of(at.split('/').next().unwrap_or_default())
+        let host_and_path = self.issuer_url.split_once("://").map_or("", |(_, host_and_path)| host_and_path);
+        host_of(host_and_path.split('/').next().unwrap_or_default())
+    }
+
+    fn uses_reserved_domain_of(&self, other: &Tenant) -> bool {
+        other.reserved_domain() == Some(self.issuer_host())
     }
 }
 
@@ -147,10 +153,11 @@ impl Tenants {
         if let Some(other) = self.list.iter().find(|other| other.issuer_url == *issuer_url) {
             return Err(format!("the tenant {:?} already has the issuer {issuer_url:?}", other.name));
         }
-        if let Some(other) = self.list.iter().find(|other| {
-            tenant.reserved_domain().is_some_and(|domain| other.issuer_host() == domain)
-                || other.reserved_domain() == Some(tenant.issuer_host())
-        }) {
+        if let Some(other) = self
+            .list
+            .iter()
+            .find(|other| other.uses_reserved_domain_of(&tenant) || tenant.uses_reserved_domain_of(other))
+        {
             return Err(format!("the tenant {:?} already uses the host name {:?}", other.name, tenant.issuer_host()));
         }
         if self.list.len() >= TENANTS_MAX {
@@ -165,7 +172,9 @@ impl Tenants {
     pub(super) fn with_lifetime(&self, name: &str, lifetime: Duration) -> Result<Tenants, String> {
         check_lifetime(lifetime)?;
         let mut all = self.clone();
-        all.list.iter_mut().filter(|tenant| tenant.name == name).for_each(|tenant| tenant.token_lifetime = lifetime);
+        for tenant in all.list.iter_mut().filter(|tenant| tenant.name == name) {
+            tenant.token_lifetime = lifetime;
+        }
         Ok(all)
     }
 

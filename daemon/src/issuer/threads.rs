@@ -27,18 +27,18 @@ impl SigningThreads {
     /// could not be started.
     pub(super) async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let turn = timeout(QUEUE_TIMEOUT, Arc::clone(&self.0).acquire_owned()).await.ok()?.ok()?;
-        let (tell, reported) = oneshot::channel();
+        let (result_sender, result) = oneshot::channel();
         let started = Builder::new().name("sign".to_owned()).spawn(move || {
             if let Err(error) = rustix::process::nice(THREAD_NICENESS) {
                 tracing::debug!(%error, "signing has the same priority as other work");
             }
             // Fails if the client has disconnected.
-            drop(tell.send(work()));
+            drop(result_sender.send(work()));
             drop(turn);
         });
         if let Err(error) = started {
             tracing::warn!(%error, "a thread that signs tokens cannot be started");
         }
-        reported.await.ok()
+        result.await.ok()
     }
 }

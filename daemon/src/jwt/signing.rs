@@ -30,14 +30,16 @@ impl SigningKey {
 
     /// A signed token (RFC 9068) that names the key with which it is verified.
     pub fn sign(&self, key_id: &str, claims: &impl Serialize) -> Result<String, JwtError> {
-        let part = |json: Result<Vec<u8>, serde_json::Error>| {
-            json.map(|json| URL_SAFE_NO_PAD.encode(json)).map_err(|error| JwtError::InvalidClaim(error.to_string()))
-        };
-        let head = part(serde_json::to_vec(&JwtHeader { alg: "RS256", typ: "at+jwt", kid: key_id }))?;
-        let message = format!("{head}.{}", part(serde_json::to_vec(claims))?);
+        let header = encode_part(&JwtHeader { alg: "RS256", typ: "at+jwt", kid: key_id })?;
+        let message = format!("{header}.{}", encode_part(claims)?);
         let mut signature = vec![0; self.0.public().modulus_len()];
         let signed = self.0.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), message.as_bytes(), &mut signature);
         signed.map_err(|_| JwtError::InvalidPrivateKey("it cannot sign".to_owned()))?;
         Ok(format!("{message}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
+}
+
+fn encode_part(part: &impl Serialize) -> Result<String, JwtError> {
+    let json = serde_json::to_vec(part).map_err(|error| JwtError::InvalidClaim(error.to_string()))?;
+    Ok(URL_SAFE_NO_PAD.encode(json))
 }
