@@ -29,14 +29,19 @@ impl AgentManagedRows {
     pub fn checks(&self) -> Result<Vec<Row<Check<'_>>>, ChecksError> {
         let mut rows = self.host.checks()?;
         rows.retain(|row| is_agent_managed(row.value.origin));
-        let newest_result =
-            |row: &Row<Check<'_>>| Some(self.host_checks.check_state(&lowercase_id(row.value.id))?.newest_result());
-        let results = self.newest_results.get_or_init(|| rows.iter().map(newest_result).collect());
+        let results =
+            self.newest_results.get_or_init(|| rows.iter().map(|row| self.newest_result(row.value.id)).collect());
         for (row, result) in rows.iter_mut().zip(results) {
             if let Some(result) = result {
-                (row.value.status, row.value.output) = (result.status, &result.output);
+                row.value.status = result.status;
+                row.value.output = &result.output;
             }
         }
         Ok(rows)
+    }
+
+    fn newest_result(&self, check_id: &str) -> Option<CheckResult> {
+        let state = self.host_checks.check_state(&lowercase_id(check_id))?;
+        Some(state.newest_result())
     }
 }

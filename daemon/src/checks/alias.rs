@@ -10,22 +10,22 @@ pub(super) fn service_name(host: &HostRows, service_id: &str) -> Option<String> 
     Some(service.value.name.to_owned())
 }
 
-/// Returns the worst status among the checks of a service and of its host. The alias check `own` does not count itself. Other alias
+/// Returns the worst status among the checks of a service and of its host. The alias check `alias_id` does not count itself. Other alias
 /// checks of the host do not count either: two of them would keep each other critical for ever.
-pub(super) fn worst_status(host: &HostRows, node: &str, service_id: &str, own: &str) -> CheckResult {
+pub(super) fn worst_status(host: &HostRows, node: &str, service_id: &str, alias_id: &str) -> CheckResult {
     let (services, checks) = match (host.services(), host.checks()) {
         (Ok(services), Ok(checks)) => (services, checks),
         (Err(error), _) | (_, Err(error)) => return CheckResult::critical(format!("read the rows of {node}: {error}")),
     };
-    let is_there = service_id.is_empty() || services.iter().any(|row| row.value.id.eq_ignore_ascii_case(service_id));
-    if !is_there {
+    let exists = service_id.is_empty() || services.iter().any(|row| row.value.id.eq_ignore_ascii_case(service_id));
+    if !exists {
         return CheckResult::critical(format!("Service {service_id} could not be found on node {node}"));
     }
-    let counts = |check: &Check<'_>| match check.service_id {
+    let is_aliased = |check: &Check<'_>| match check.service_id {
         "" => check.kind != "alias",
         id => id.eq_ignore_ascii_case(service_id),
     };
-    let counted = checks.iter().map(|row| &row.value).filter(|check| counts(check) && check.id != own);
+    let counted = checks.iter().map(|row| &row.value).filter(|check| is_aliased(check) && check.id != alias_id);
     match counted.max_by_key(|check| check.status) {
         None => CheckResult::passing("No checks found."),
         Some(worst) if worst.status == CheckStatus::Passing => CheckResult::passing("All checks passing."),

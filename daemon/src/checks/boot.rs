@@ -31,8 +31,8 @@ impl NewBoot {
         let mark = match fs::metadata(boot_mark) {
             // Stored too, so that the first mark counts as a reboot.
             Err(error) if error.kind() == ErrorKind::NotFound => Some(Vec::new()),
-            found => {
-                read_or_warn(boot_mark, found).map(|mark| format!("{}.{}", mark.mtime(), mark.mtime_nsec()).into())
+            metadata => {
+                read_or_warn(boot_mark, metadata).map(|mark| format!("{}.{}", mark.mtime(), mark.mtime_nsec()).into())
             }
         };
         let mut boot = NewBoot { signs: Vec::new(), is_reboot: false };
@@ -43,11 +43,13 @@ impl NewBoot {
                 read => read_or_warn(&path, read),
             };
             if stored.as_ref() != Some(&sign) {
-                boot.is_reboot |= stored.is_some() && !sign.is_empty();
+                if stored.is_some() && !sign.is_empty() {
+                    boot.is_reboot = true;
+                }
                 boot.signs.push((path, sign));
             }
         }
-        (!boot.signs.is_empty()).then_some(boot)
+        if boot.signs.is_empty() { None } else { Some(boot) }
     }
 
     /// Records that the catalog has no status from an earlier boot any more.
@@ -63,10 +65,10 @@ impl NewBoot {
 }
 
 fn read_or_warn<T>(path: &Path, read: io::Result<T>) -> Option<T> {
-    let warn = |error: &io::Error| {
+    if let Err(error) = &read {
         tracing::warn!(path = %path.display(), %error, "cannot detect a reboot; checks keep their status until they run");
-    };
-    read.inspect_err(warn).ok()
+    }
+    read.ok()
 }
 
 #[cfg(test)]

@@ -74,20 +74,17 @@ impl RowSelection {
 
     /// Reads this part of a host.
     pub fn read(&self, view: &View, host: &str) -> Result<HostRows, StateError> {
-        let [services, checks] = self.service_and_check_ids();
-        view.host_rows_subset(host, &services, &checks)
+        view.host_rows_subset(host, &as_strs(&self.service_ids), &as_strs(&self.check_ids))
     }
 
     /// Reads this part from the complete rows of a host.
     pub fn read_from(&self, host: &HostRows) -> Result<HostRows, DecodeError> {
-        let [services, checks] = self.service_and_check_ids();
-        host.subset(&services, &checks)
+        host.subset(&as_strs(&self.service_ids), &as_strs(&self.check_ids))
     }
+}
 
-    /// Returns the ids of the services, and those of the single checks.
-    fn service_and_check_ids(&self) -> [Vec<&str>; 2] {
-        [&self.service_ids, &self.check_ids].map(|ids| ids.iter().map(String::as_str).collect())
-    }
+fn as_strs(ids: &[String]) -> Vec<&str> {
+    ids.iter().map(String::as_str).collect()
 }
 
 /// A subscription to changes of the catalog.

@@ -65,6 +65,7 @@ impl CheckScheduler {
         let registrar = DefinitionRegistrar::new(resources.host_catalog.clone(), host_checks.local_removals.clone());
         let running = RunningChecks::default();
         let tasks = TaskTracker::new();
+        let has_rebooted = unrecorded_boot.as_ref().is_some_and(|boot| boot.is_reboot);
         CheckScheduler {
             host_checks,
             resources,
@@ -73,10 +74,7 @@ impl CheckScheduler {
             definitions,
             registrar,
             has_started_checks: false,
-            pre_reboot_check_ids: unrecorded_boot
-                .as_ref()
-                .is_none_or(|unrecorded_boot| !unrecorded_boot.is_reboot)
-                .then(HashSet::new),
+            pre_reboot_check_ids: if has_rebooted { None } else { Some(HashSet::new()) },
             unrecorded_boot,
             last_error: None,
         }
@@ -86,15 +84,14 @@ impl CheckScheduler {
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<RefreshRequest>, stop: CancellationToken) {
         let mut changes = self.resources.host_catalog.catalog.watch_host(&self.resources.host_catalog.node);
         // The time of the next read, and the earliest time of a read that a change causes.
-        let mut next = Instant::now();
-        let mut earliest = Instant::now();
+        let mut next_read = Instant::now();
+        let mut earliest_read = Instant::now();
         while !stop.is_cancelled() {
-            if next <= Instant::now() {
+            if next_read <= Instant::now() {
                 let begun = Instant::now();
-                next = begun + self.poll().await;
-                earliest = Instant::now()
-                    + (begun.elapsed() * PAUSE_TO_READ_TIME_RATIO)
-                        .clamp(CATALOG_READ_INTERVAL_MIN, CATALOG_READ_INTERVAL_MAX);
+                next_read = begun + self.poll().await;
+                let pause = begun.elapsed() * PAUSE_TO_READ_TIME_RATIO;
+                earliest_read = Instant::now() + pause.clamp(CATALOG_READ_INTERVAL_MIN, CATALOG_READ_INTERVAL_MAX);
             }
             // Requests of clients are served first, even if the next read is already due.
             for _ in 0..REFRESH_QUEUE_CAPACITY {
@@ -110,10 +107,10 @@ impl CheckScheduler {
                     }
                     self.registrar.reset();
                     self.stop_checks(None, |_, running| running.is_script_refused);
-                    next = Instant::now();
+                    next_read = Instant::now();
                 }
-                () = changes.next(), if next > earliest => next = earliest,
-                () = sleep_until(next) => {}
+                () = changes.next(), if next_read > earliest_read => next_read = earliest_read,
+                () = sleep_until(next_read) => {}
             }
         }
         self.store_boot_id_if_ready().await;
@@ -124,40 +121,39 @@ impl CheckScheduler {
 
     async fn handle_refresh(&mut self, RefreshRequest { changed_rows, done }: RefreshRequest) {
         // After a reboot, the first read has to find all checks.
-        match changed_rows.as_ref().filter(|_| self.pre_reboot_check_ids.is_some()) {
-            Some(changed_rows) => {
-                let looked = match self
-                    .resources
-                    .host_catalog
-                    .catalog
-                    .selected_rows(&self.resources.host_catalog.node, changed_rows)
-                    .await
-                {
-                    Ok(host) => self.sync_running_checks(&host, Some(changed_rows)),
-                    Err(error) => Err(error.into()),
-                };
-                if let Err(error) = looked {
-                    tracing::debug!(%error, "the checks of a service could not be read; the node tries again");
-                }
+        if let Some(changed_rows) = changed_rows
+            && self.pre_reboot_check_ids.is_some()
+        {
+            if let Err(error) = self.sync_changed_rows(&changed_rows).await {
+                tracing::debug!(%error, "the checks of a service could not be read; the node tries again");
             }
-            None => drop(self.poll().await),
+        } else {
+            self.poll().await;
         }
         // A caller that gave up needs no response.
         done.send(()).unwrap_or(());
     }
 
+    async fn sync_changed_rows(&mut self, changed_rows: &RowSelection) -> Result<(), ChecksError> {
+        let host_catalog = &self.resources.host_catalog;
+        let host = host_catalog.catalog.selected_rows(&host_catalog.node, changed_rows).await?;
+        self.sync_running_checks(&host, Some(changed_rows))
+    }
+
     /// Reads the catalog and acts on it. Returns the time until the next read.
     async fn poll(&mut self) -> Duration {
-        let settled = self.reconcile().await;
-        let failed = settled.as_ref().err().map(ToString::to_string);
-        if let Some(error) = failed.as_ref().filter(|_| failed != self.last_error) {
+        let outcome = self.reconcile().await;
+        let new_error = outcome.as_ref().err().map(ToString::to_string);
+        if let Some(error) = &new_error
+            && new_error != self.last_error
+        {
             tracing::warn!(error, "the services and checks of this host are not all in the catalog yet; trying again");
         }
-        self.last_error = failed;
+        self.last_error = new_error;
         // Decided first, so that one more read follows the last reset, and removes the mark of the shutdown.
         let pause_max = if self.unrecorded_boot.is_some() { RETRY_DELAY } else { POLL_INTERVAL };
         self.store_boot_id_if_ready().await;
-        settled.unwrap_or(RETRY_DELAY).min(pause_max)
+        outcome.unwrap_or(RETRY_DELAY).min(pause_max)
     }
 
     /// Stores the id of this boot when all outdated statuses are replaced. Until then, a restart has to replace them again.
@@ -171,8 +167,8 @@ impl CheckScheduler {
     }
 
     fn has_pre_reboot_statuses(&self) -> bool {
-        !self.pre_reboot_check_ids.as_ref().is_some_and(HashSet::is_empty)
-            || self.host_checks.check_states().values().any(|live| live.has_pre_reboot_status())
+        let Some(unstarted_ids) = &self.pre_reboot_check_ids else { return true };
+        !unstarted_ids.is_empty() || self.host_checks.check_states().values().any(|state| state.has_pre_reboot_status())
     }
 
     async fn reconcile(&mut self) -> Result<Duration, ChecksError> {
@@ -185,8 +181,7 @@ impl CheckScheduler {
         self.has_started_checks = true;
         let writes = self.registrar.sync_definitions(&host, &definitions).await?;
         // Files that were read again in the meantime have not been compared yet.
-        if writes == 0 && host.node()?.is_some() && self.definitions.has_changed().is_ok_and(|has_changed| !has_changed)
-        {
+        if writes == 0 && host.node()?.is_some() && matches!(self.definitions.has_changed(), Ok(false)) {
             self.host_checks.shared.registered_definitions.send_replace(Some(definitions));
         }
         // Otherwise an instance would return to DNS with its status from before the shutdown.
@@ -209,27 +204,26 @@ impl CheckScheduler {
     /// Starts and stops checks until exactly those of the catalog run. With `part`, `host` contains only that part.
     fn sync_running_checks(&mut self, host: &HostRows, part: Option<&RowSelection>) -> Result<(), ChecksError> {
         let rows = host.checks()?;
-        let own: HashMap<String, &Row<Check<'_>>> = rows
+        let wanted: HashMap<String, &Row<Check<'_>>> = rows
             .iter()
             .filter(|row| is_agent_managed(row.value.origin) && !row.value.agent_run_spec.is_empty())
             .map(|row| (lowercase_id(row.value.id), row))
             .collect();
         if part.is_none() {
-            self.pre_reboot_check_ids
-                .get_or_insert_with(|| own.keys().cloned().collect())
-                .retain(|id| own.contains_key(id));
+            let pre_reboot_ids = self.pre_reboot_check_ids.get_or_insert_with(|| wanted.keys().cloned().collect());
+            pre_reboot_ids.retain(|id| wanted.contains_key(id));
         }
-        let agent = self.host_checks.clone();
+        let host_checks = self.host_checks.clone();
         self.stop_checks(part, |id, running| {
-            let is_over = !own.get(id).is_some_and(|row| running.matches(&row.value));
+            let is_over = !wanted.get(id).is_some_and(|row| running.matches(&row.value));
             if is_over {
-                agent.shared.deadlines.forget(id);
+                host_checks.shared.deadlines.forget(id);
             }
             is_over
         });
-        for (id, row) in own {
+        for (id, row) in wanted {
             match self.host_checks.check_state(&id) {
-                Some(live) => live.adopt_catalog_result(row),
+                Some(state) => state.adopt_catalog_result(row),
                 None => self.start_check(id, row),
             }
         }
@@ -242,34 +236,38 @@ impl CheckScheduler {
         let allowed = match Job::decode(agent_run_spec) {
             // Whether a file allows this program is unknown until the files have been read.
             Some(Job { probe: Probe::Script { .. }, .. }) if self.definitions.borrow().is_none() => return,
-            Some(agent_run_spec) => self.script_refusal(&agent_run_spec).map_or(Ok(agent_run_spec), Err),
+            Some(job) => match self.script_refusal(&job) {
+                Some(refusal) => Err(refusal),
+                None => Ok(job),
+            },
             None => Err("this version does not support this type of check; upgrade konsuld on this host".to_owned()),
         };
         let is_new = self.has_started_checks;
         let is_script_refused = allowed.is_err();
-        let ends = match &allowed {
+        let ttl_deadline = match &allowed {
             Ok(Job { probe: Probe::Ttl(ttl), .. }) => self.host_checks.ttl_deadline(&id, *ttl, is_new),
             Ok(_) | Err(_) => Instant::now(),
         };
         // A check that is not run is no evidence that its service is dead.
         let deregister_after = allowed.as_ref().map_or(Duration::ZERO, |job| job.deregister_after);
-        let live = Arc::new(CheckState::new(row, ends, deregister_after));
+        let state = Arc::new(CheckState::new(row, ttl_deadline, deregister_after));
         let stop = CancellationToken::new();
         let resources = self.resources.clone();
-        let to = Arc::clone(&live);
-        if self.pre_reboot_check_ids.as_mut().is_some_and(|outdated| outdated.remove(&id)) {
-            let reset = Arc::clone(&live).reset_to_critical(resources.host_catalog.clone());
+        if let Some(pre_reboot_ids) = &mut self.pre_reboot_check_ids
+            && pre_reboot_ids.remove(&id)
+        {
+            let reset = Arc::clone(&state).reset_to_critical(resources.host_catalog.clone());
             drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(reset)));
         }
-        let carried_out = match allowed {
-            Ok(agent_run_spec) => runner::run_check(CheckRunner { resources, state: to, job: agent_run_spec }),
+        let task = match allowed {
+            Ok(job) => runner::run_check(CheckRunner { resources, state: Arc::clone(&state), job }),
             // A check that cannot be run must not pass.
             Err(why) => {
-                tracing::warn!(check = live.id(), why, "a check is not executed");
-                runner::report_constant_result(resources.host_catalog, to, CheckResult::critical(why))
+                tracing::warn!(check = state.id(), why, "a check is not executed");
+                runner::report_constant_result(resources.host_catalog, Arc::clone(&state), CheckResult::critical(why))
             }
         };
-        drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(carried_out)));
+        drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(task)));
         let running = RunningCheck {
             encoded_job: agent_run_spec.to_owned(),
             service_id: service_id.to_owned(),
@@ -277,7 +275,7 @@ impl CheckScheduler {
             is_script_refused,
         };
         self.running.insert(id.clone(), running);
-        self.host_checks.check_states().insert(id, live);
+        self.host_checks.check_states().insert(id, state);
     }
 
     /// Returns the reason why this host does not run a program. It is checked here as well, because other hosts can write to the
@@ -291,6 +289,6 @@ impl CheckScheduler {
             }
             ScriptChecks::All => true,
         };
-        (!is_allowed).then(|| ChecksError::ScriptsDisabled.to_string())
+        if is_allowed { None } else { Some(ChecksError::ScriptsDisabled.to_string()) }
     }
 }

@@ -76,11 +76,11 @@ fn result_from_row(row: &Row<Check<'_>>) -> CheckResult {
 }
 
 /// Returns whether a new output has to be written at once, because the state of an instance or its cause follows from it.
-fn changes_unit_state(stored: &str, found: &str) -> bool {
-    match (UnitState::of(stored), UnitState::of(found)) {
+fn changes_unit_state(stored: &str, new: &str) -> bool {
+    match (UnitState::of(stored), UnitState::of(new)) {
         // The crash says more than the next attempt to start, and a unit may alternate between both for days.
         (Some(UnitState::Crashed), None) => false,
-        (_, Some(UnitState::Failed)) => stored != found,
+        (_, Some(UnitState::Failed)) => stored != new,
         (before, now) => before != now,
     }
 }
@@ -88,7 +88,7 @@ fn changes_unit_state(stored: &str, found: &str) -> bool {
 impl CheckState {
     /// Starts with the result in the catalog. `end`: the deadline of a TTL check.
     pub(super) fn new(row: &Row<Check<'_>>, end: Instant, deregister_after: Duration) -> CheckState {
-        let written = StoredResult {
+        let stored = StoredResult {
             result: result_from_row(row),
             index: row.modify_index.get(),
             next_write_at: None,
@@ -101,7 +101,7 @@ impl CheckState {
             deregister_after,
             newest_result: Mutex::default(),
             critical_timer: Mutex::default(),
-            stored_result: tokio::sync::Mutex::new(written),
+            stored_result: tokio::sync::Mutex::new(stored),
             ttl_deadline: Mutex::new(end),
             succeeded_at: Mutex::new(None),
             client_result_signal: Notify::new(),
@@ -145,7 +145,7 @@ impl CheckState {
     /// Returns the id of the service if this check has been critical for too long.
     pub(super) fn overdue_service(&self, period: LeaderPeriod) -> Option<&str> {
         let is_overdue = lock(&self.critical_timer).has_reached(self.deregister_after, period);
-        (is_overdue && !self.service_id.is_empty()).then_some(self.service_id.as_str())
+        if is_overdue && !self.service_id.is_empty() { Some(&self.service_id) } else { None }
     }
 
     /// Starts the critical time again, and requests a probe.
@@ -160,8 +160,8 @@ impl CheckState {
     }
 
     /// Records a probe or a report, even one that a threshold keeps from changing the status.
-    pub(super) fn record_attempt(&self, found: CheckStatus, begun: Instant) {
-        *lock(&self.succeeded_at) = (found != CheckStatus::Critical).then_some(begun);
+    pub(super) fn record_attempt(&self, status: CheckStatus, begun: Instant) {
+        *lock(&self.succeeded_at) = if status == CheckStatus::Critical { None } else { Some(begun) };
     }
 
     pub(super) fn succeeded_at(&self) -> Option<Instant> {
@@ -173,17 +173,17 @@ impl CheckState {
     }
 
     /// Makes the check critical until its first result. The returned future writes this independently of the first probe, which may hang.
-    pub(super) fn reset_to_critical(self: Arc<Self>, home: HostCatalog) -> impl Future<Output = ()> {
+    pub(super) fn reset_to_critical(self: Arc<Self>, host_catalog: HostCatalog) -> impl Future<Output = ()> {
         self.set_newest_result(&CheckResult::critical(OUTPUT_AFTER_REBOOT));
         self.has_pre_reboot_status.store(true, Ordering::Relaxed);
         async move {
             loop {
-                let mut written = self.stored_result.lock().await;
+                let mut stored = self.stored_result.lock().await;
                 if !self.has_pre_reboot_status() {
                     return;
                 }
-                let Err(error) = self.write(&home, &mut written, self.newest_result()).await else { return };
-                drop(written);
+                let Err(error) = self.write(&host_catalog, &mut stored, self.newest_result()).await else { return };
+                drop(stored);
                 tracing::debug!(check = self.id, %error, "a check was not reset after the reboot; the node tries again");
                 sleep(RETRY_DELAY).await;
             }
@@ -193,15 +193,16 @@ impl CheckState {
     /// Adopts the result in the catalog, which another client may have changed. The task of the check corrects it if it is wrong.
     pub(super) fn adopt_catalog_result(&self, row: &Row<Check<'_>>) {
         // If a write is in progress, it is newer than this row.
-        let Ok(mut written) = self.stored_result.try_lock() else { return };
-        if row.modify_index.get() <= written.index || self.has_pre_reboot_status() {
+        let Ok(mut stored) = self.stored_result.try_lock() else { return };
+        if row.modify_index.get() <= stored.index || self.has_pre_reboot_status() {
             return;
         }
-        written.index = row.modify_index.get();
+        stored.index = row.modify_index.get();
         let result = result_from_row(row);
-        if result != written.result {
+        if result != stored.result {
             self.set_newest_result(&result);
-            (written.result, written.next_write_at) = (result, None);
+            stored.result = result;
+            stored.next_write_at = None;
             self.client_result_signal.notify_one();
         }
     }
@@ -223,58 +224,70 @@ impl CheckState {
     }
 
     /// Records the result of a probe. Returns when the catalog has its status.
-    pub(super) async fn report_probe(&self, home: &HostCatalog, found: CheckResult) -> Result<(), CatalogError> {
-        let is_new_cause = found.status == CheckStatus::Critical && found != self.newest_result();
-        self.report_result(home, found).await?;
-        let mut written = self.stored_result.lock().await;
+    pub(super) async fn report_probe(
+        &self,
+        host_catalog: &HostCatalog,
+        result: CheckResult,
+    ) -> Result<(), CatalogError> {
+        let is_new_cause = result.status == CheckStatus::Critical && result != self.newest_result();
+        self.report_result(host_catalog, result).await?;
+        let mut stored = self.stored_result.lock().await;
         // A crash remains the cause, as in `changes_unit_state`.
-        if !is_new_cause || UnitState::of(&written.result.output) == Some(UnitState::Crashed) {
-            written.changing_since = None;
+        if !is_new_cause || UnitState::of(&stored.result.output) == Some(UnitState::Crashed) {
+            stored.changing_since = None;
             return Ok(());
         }
         let now = Instant::now();
-        let changing_for = now - *written.changing_since.get_or_insert(now);
-        written.next_write_at = written.next_write_at.map(|due| due.min(now + changing_for));
+        let changing_since = *stored.changing_since.get_or_insert(now);
+        let changing_for = now - changing_since;
+        if let Some(due) = stored.next_write_at {
+            stored.next_write_at = Some(due.min(now + changing_for));
+        }
         Ok(())
     }
 
     /// Records a new result. Returns when the catalog has its status.
-    pub(super) async fn report_result(&self, home: &HostCatalog, found: CheckResult) -> Result<(), CatalogError> {
-        let mut written = self.stored_result.lock().await;
-        self.set_newest_result(&found);
+    pub(super) async fn report_result(
+        &self,
+        host_catalog: &HostCatalog,
+        result: CheckResult,
+    ) -> Result<(), CatalogError> {
+        let mut stored = self.stored_result.lock().await;
+        self.set_newest_result(&result);
         // The first output is written at once as well, because it explains why a new check fails.
-        let is_first = ["", OUTPUT_AFTER_REBOOT].contains(&written.result.output.as_str())
-            && found.output != written.result.output;
-        let may_differ = found.status != written.result.status || written.is_uncertain || self.has_pre_reboot_status();
-        if may_differ || is_first || changes_unit_state(&written.result.output, &found.output) {
+        let is_first_output =
+            ["", OUTPUT_AFTER_REBOOT].contains(&stored.result.output.as_str()) && result.output != stored.result.output;
+        let may_differ = result.status != stored.result.status || stored.is_uncertain || self.has_pre_reboot_status();
+        if may_differ || is_first_output || changes_unit_state(&stored.result.output, &result.output) {
             // On the heap, because thousands of checks only wait.
-            return Box::pin(self.write(home, &mut written, found)).await;
+            return Box::pin(self.write(host_catalog, &mut stored, result)).await;
         }
-        if found.output == written.result.output {
-            written.next_write_at = None;
-        } else if written.next_write_at.is_none() {
-            let more = rand::rng().random_range(Duration::ZERO..=OUTPUT_SYNC_DELAY / 2);
-            written.next_write_at = Some(Instant::now() + OUTPUT_SYNC_DELAY + more);
+        if result.output == stored.result.output {
+            stored.next_write_at = None;
+        } else if stored.next_write_at.is_none() {
+            let jitter = rand::rng().random_range(Duration::ZERO..=OUTPUT_SYNC_DELAY / 2);
+            stored.next_write_at = Some(Instant::now() + OUTPUT_SYNC_DELAY + jitter);
         }
         Ok(())
     }
 
     async fn write(
         &self,
-        home: &HostCatalog,
-        written: &mut StoredResult,
+        host_catalog: &HostCatalog,
+        stored: &mut StoredResult,
         result: CheckResult,
     ) -> Result<(), CatalogError> {
         // Set until the write succeeds: if the caller gives up, the task of the check writes the result later.
-        (written.next_write_at, written.is_uncertain) = (Some(Instant::now() + RETRY_DELAY), true);
+        stored.next_write_at = Some(Instant::now() + RETRY_DELAY);
+        stored.is_uncertain = true;
         let report =
-            CheckReport { node: &home.node, check_id: &self.id, status: result.status, output: &result.output };
-        let WriteOutcome { index, .. } = home.catalog.write(&CatalogWrite::ReportCheck(report)).await?;
-        if result.status != written.result.status {
-            let before = written.result.status.api_name();
+            CheckReport { node: &host_catalog.node, check_id: &self.id, status: result.status, output: &result.output };
+        let WriteOutcome { index, .. } = host_catalog.catalog.write(&CatalogWrite::ReportCheck(report)).await?;
+        if result.status != stored.result.status {
+            let before = stored.result.status.api_name();
             let now = result.status.api_name();
             tracing::info!(
-                host = &*home.node,
+                host = &*host_catalog.node,
                 check = self.id,
                 before,
                 now,
@@ -282,24 +295,24 @@ impl CheckState {
                 "the status of a check changed"
             );
         }
-        *written = StoredResult { result, index: index.get(), next_write_at: None, is_uncertain: false, ..*written };
+        *stored = StoredResult { result, index: index.get(), next_write_at: None, is_uncertain: false, ..*stored };
         self.has_pre_reboot_status.store(false, Ordering::Relaxed);
         Ok(())
     }
 
     /// Waits until `end`. Meanwhile it writes results when they are due.
-    pub(super) async fn write_results_until(&self, home: &HostCatalog, end: Instant) {
+    pub(super) async fn write_results_until(&self, host_catalog: &HostCatalog, end: Instant) {
         loop {
             let due = self.stored_result.lock().await.next_write_at;
             sleep_until(due.map_or(end, |due| due.min(end))).await;
             if Instant::now() >= end {
                 return;
             }
-            let mut written = self.stored_result.lock().await;
-            if written.next_write_at.is_some_and(|due| due <= Instant::now()) {
+            let mut stored = self.stored_result.lock().await;
+            if stored.next_write_at.is_some_and(|due| due <= Instant::now()) {
                 let newest = self.newest_result();
                 // Without a leader this write blocks, and it must not delay the next probe.
-                match timeout_at(end, Box::pin(self.write(home, &mut written, newest))).await {
+                match timeout_at(end, Box::pin(self.write(host_catalog, &mut stored, newest))).await {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {
                         tracing::debug!(check = self.id, %error, "the result of a check was not written; the node \
@@ -312,9 +325,9 @@ impl CheckState {
     }
 
     /// Writes results when they are due, and never returns.
-    pub(super) async fn write_loop(&self, home: &HostCatalog) {
+    pub(super) async fn write_loop(&self, host_catalog: &HostCatalog) {
         loop {
-            self.write_results_until(home, Instant::now() + IDLE_WAIT).await;
+            self.write_results_until(host_catalog, Instant::now() + IDLE_WAIT).await;
         }
     }
 }

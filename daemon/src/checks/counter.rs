@@ -20,20 +20,24 @@ impl ThresholdCounter {
     }
 
     /// Counts a result. Returns the new status, or `None` if the status does not change.
-    pub(super) fn record_result(&mut self, found: CheckStatus) -> Option<CheckStatus> {
+    pub(super) fn record_result(&mut self, status: CheckStatus) -> Option<CheckStatus> {
         let Thresholds { success_before_passing, failures_before_warning, failures_before_critical } = self.thresholds;
-        if found == CheckStatus::Critical {
-            (self.successes, self.failures) = (0, self.failures.saturating_add(1));
-            // Without `FailuresBeforeWarning`, the check does not warn before it is critical.
-            let warns = failures_before_warning > 0 && self.failures >= failures_before_warning;
-            return if self.failures >= failures_before_critical {
-                Some(CheckStatus::Critical)
-            } else {
-                warns.then_some(CheckStatus::Warning)
-            };
+        if status != CheckStatus::Critical {
+            self.successes = self.successes.saturating_add(1);
+            self.failures = 0;
+            return if self.successes >= success_before_passing { Some(status) } else { None };
         }
-        (self.successes, self.failures) = (self.successes.saturating_add(1), 0);
-        (self.successes >= success_before_passing).then_some(found)
+        self.successes = 0;
+        self.failures = self.failures.saturating_add(1);
+        // Without `FailuresBeforeWarning`, the check does not warn before it is critical.
+        let may_warn = failures_before_warning > 0;
+        if self.failures >= failures_before_critical {
+            Some(CheckStatus::Critical)
+        } else if may_warn && self.failures >= failures_before_warning {
+            Some(CheckStatus::Warning)
+        } else {
+            None
+        }
     }
 }
 

@@ -21,18 +21,25 @@ pub(super) struct CriticalTimer {
 impl CriticalTimer {
     /// Records a result of the check.
     pub(super) fn record(&mut self, has_failed: bool, now: Instant) {
-        self.since = has_failed.then(|| self.since.unwrap_or(now));
+        if !has_failed {
+            self.since = None;
+        } else if self.since.is_none() {
+            self.since = Some(now);
+        }
     }
 
     /// Starts the time again, because the check was registered.
     pub(super) fn restart(&mut self, now: Instant) {
-        self.since = self.since.map(|_| now);
+        if self.since.is_some() {
+            self.since = Some(now);
+        }
     }
 
     /// Returns whether the check had failed for `limit` when this host last saw a leader. A limit of zero is never reached.
     pub(super) fn has_reached(self, limit: Duration, period: LeaderPeriod) -> bool {
-        let failed_for = |since: Instant| period.last_seen.saturating_duration_since(since.max(period.began));
-        !limit.is_zero() && self.since.is_some_and(|since| failed_for(since) >= limit.max(CRITICAL_TIME_MIN))
+        let Some(since) = self.since else { return false };
+        let failed_for = period.last_seen.saturating_duration_since(since.max(period.began));
+        !limit.is_zero() && failed_for >= limit.max(CRITICAL_TIME_MIN)
     }
 }
 

@@ -33,16 +33,16 @@ fn unix_time() -> Duration {
 impl TtlDeadlines {
     /// Reads the file. If it cannot be read, each TTL starts again.
     pub(super) fn read(path: PathBuf) -> TtlDeadlines {
-        let ends = match std::fs::read(&path) {
+        let deadlines = match std::fs::read(&path) {
             Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DeadlineMsByCheck::new()),
             Err(error) => Err(error),
         };
-        let ends = ends.unwrap_or_else(|error| {
+        let deadlines = deadlines.unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), %error, "cannot read when TTL checks expire; each TTL starts again");
             DeadlineMsByCheck::new()
         });
-        TtlDeadlines { path, by_check: Mutex::new(ends), changed: Notify::new() }
+        TtlDeadlines { path, by_check: Mutex::new(deadlines), changed: Notify::new() }
     }
 
     fn by_check(&self) -> MutexGuard<'_, DeadlineMsByCheck> {
@@ -51,18 +51,19 @@ impl TtlDeadlines {
 
     /// Returns the deadline of a check that existed before the start. A clock that was set back does not prolong it.
     pub(super) fn restored_deadline(&self, id: &str, ttl: Duration) -> Instant {
-        let known = self.by_check().get(id).copied();
-        let Some(end) = known else {
+        let stored = self.by_check().get(id).copied();
+        let Some(deadline_ms) = stored else {
             self.extend(id, ttl);
             return Instant::now() + ttl;
         };
-        Instant::now() + Duration::from_millis(end).saturating_sub(unix_time()).max(STARTUP_GRACE_PERIOD).min(ttl)
+        let remaining = Duration::from_millis(deadline_ms).saturating_sub(unix_time());
+        Instant::now() + remaining.max(STARTUP_GRACE_PERIOD).min(ttl)
     }
 
     /// Starts the TTL again, because a client has reported or the check is new.
     pub(super) fn extend(&self, id: &str, ttl: Duration) {
-        let end = millis(unix_time() + ttl);
-        self.by_check().insert(id.to_owned(), end);
+        let deadline_ms = millis(unix_time() + ttl);
+        self.by_check().insert(id.to_owned(), deadline_ms);
         self.changed.notify_one();
     }
 

@@ -12,7 +12,11 @@ use konsul_state::{
 };
 
 /// Sets or removes the mark, if these rows of the host differ.
-pub(super) async fn set_mark(home: &HostCatalog, rows: &HostRows, is_draining: bool) -> Result<(), ChecksError> {
+pub(super) async fn set_mark(
+    host_catalog: &HostCatalog,
+    rows: &HostRows,
+    is_draining: bool,
+) -> Result<(), ChecksError> {
     let is_marked = rows.checks()?.iter().any(|row| row.value.id == SHUTDOWN_CHECK_ID);
     if is_marked == is_draining || rows.node()?.is_none() {
         return Ok(());
@@ -26,12 +30,16 @@ pub(super) async fn set_mark(home: &HostCatalog, rows: &HostRows, is_draining: b
             origin: RegistrationOrigin::ConfigFile,
             ..Check::default()
         };
-        let node = Node { name: &home.node, ..Node::default() };
+        let node = Node { name: &host_catalog.node, ..Node::default() };
         let checks = vec![check];
         CatalogWrite::Register(Registration { node, skip_node_update: true, checks, ..Registration::default() })
     } else {
-        CatalogWrite::Deregister(Deregistration { node: &home.node, service_id: "", check_id: SHUTDOWN_CHECK_ID })
+        CatalogWrite::Deregister(Deregistration {
+            node: &host_catalog.node,
+            service_id: "",
+            check_id: SHUTDOWN_CHECK_ID,
+        })
     };
-    home.catalog.write(&write).await?;
+    host_catalog.catalog.write(&write).await?;
     Ok(())
 }

@@ -45,8 +45,13 @@ pub(crate) fn asks_for_checks(host: &Node<'_>) -> bool {
 /// Returns the names of the hosts whose checks the servers run. A server or an agent runs its own, whatever its metadata says.
 pub(crate) fn checked_hosts(view: &View) -> Result<Vec<String>, StateError> {
     let mut names = Vec::new();
-    for Row { value: host, .. } in view.nodes()?.into_iter().filter(|row| asks_for_checks(&row.value)) {
-        if view.check(host.name, SERF_HEALTH)?.is_none_or(|row| row.value.origin != RegistrationOrigin::Cluster) {
+    for Row { value: host, .. } in view.nodes()? {
+        if !asks_for_checks(&host) {
+            continue;
+        }
+        let is_server_or_agent =
+            view.check(host.name, SERF_HEALTH)?.is_some_and(|row| row.value.origin == RegistrationOrigin::Cluster);
+        if !is_server_or_agent {
             names.push(host.name.to_owned());
         }
     }
@@ -83,14 +88,14 @@ impl ExternalChecks {
 
     /// Starts and stops checks until exactly those of these hosts run that have a definition.
     pub(crate) fn sync(&self, running: &mut RunningExternalChecks, hosts: &[HostRows]) -> Result<(), DecodeError> {
-        let mut before = std::mem::take(&mut running.by_place);
+        let mut previous = std::mem::take(&mut running.by_place);
         for host in hosts {
             for row in host.checks()?.iter().filter(|row| !row.value.definition.is_empty()) {
-                let place = [row.value.node, row.value.id].map(lowercase_id);
-                let known = before.remove(&place).filter(|known| known.definition == row.value.definition);
-                let check = known.unwrap_or_else(|| self.start(row, &running.tasks));
+                let key = [row.value.node, row.value.id].map(lowercase_id);
+                let unchanged = previous.remove(&key).filter(|check| check.definition == row.value.definition);
+                let check = unchanged.unwrap_or_else(|| self.start(row, &running.tasks));
                 check.state.adopt_catalog_result(row);
-                running.by_place.insert(place, check);
+                running.by_place.insert(key, check);
             }
         }
         Ok(())

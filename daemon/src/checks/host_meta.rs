@@ -19,14 +19,17 @@ pub(super) async fn write_missing_meta(
 
 /// Returns the host with this metadata added, or `None` if the host already has it.
 fn with_meta<'v>(known: &Node<'v>, wanted: &'v [(String, String)]) -> Option<Node<'v>> {
+    if wanted.is_empty() {
+        return None;
+    }
     let mut meta = known.meta.clone().unwrap_or_default();
     for (name, value) in wanted {
-        meta.retain(|(known, _)| *known != name.as_str());
+        meta.retain(|(known_name, _)| *known_name != name.as_str());
         meta.push((name.as_str(), value.as_str()));
     }
     meta.sort_unstable();
     let node = Node { meta: Some(meta), ..known.clone() };
-    (node != *known && !wanted.is_empty()).then_some(node)
+    if node == *known { None } else { Some(node) }
 }
 
 #[cfg(test)]

@@ -50,8 +50,12 @@ pub(crate) fn checks_with_host<'v>(view: &'v View, host: &str, id: &str) -> Resu
 /// A lookup that finds no usable instance tries again with these. The drain moves clients to other instances, and where there are none, it
 /// would only lengthen the outage.
 pub(crate) fn without_drain_marks<'v>(checks: &[Row<Check<'v>>]) -> Option<Vec<Row<Check<'v>>>> {
-    let is_mark = |check: &Row<Check<'_>>| {
-        check.value.id == SHUTDOWN_CHECK_ID || UnitState::of(check.value.output) == Some(UnitState::Draining)
-    };
-    checks.iter().any(is_mark).then(|| checks.iter().filter(|check| !is_mark(check)).cloned().collect())
+    if !checks.iter().any(is_drain_mark) {
+        return None;
+    }
+    Some(checks.iter().filter(|check| !is_drain_mark(check)).cloned().collect())
+}
+
+fn is_drain_mark(check: &Row<Check<'_>>) -> bool {
+    check.value.id == SHUTDOWN_CHECK_ID || UnitState::of(check.value.output) == Some(UnitState::Draining)
 }

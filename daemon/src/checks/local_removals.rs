@@ -1,7 +1,6 @@
 //! Remembers which definitions of files this host has removed from the catalog itself, for its clients or because they stayed critical.
 //! As in Consul, they stay away until the files are read again. The host restores what others remove.
 
-use super::definition::CheckDefinition;
 use super::definition_files::{Definitions, lowercase_id};
 use konsul_api::sync::lock;
 use konsul_state::CatalogWrite;
@@ -23,19 +22,21 @@ impl LocalRemovals {
     /// Called before the write, so that its effect never looks like that of another client.
     pub(super) fn record(&self, write: &CatalogWrite<'_>, definitions: &Definitions) {
         let mut removed = lock(&self.0);
-        let mut remove_checks = |is_removed: &dyn Fn(&CheckDefinition) -> bool| {
-            let checks = definitions.all_checks().filter(|check| is_removed(check));
-            removed.checks.extend(checks.map(|check| lowercase_id(&check.id)));
-        };
         if let CatalogWrite::Register(registration) = write
-            && let Some(service) = registration.service.as_ref().filter(|_| registration.replace_checks)
+            && registration.replace_checks
+            && let Some(service) = &registration.service
         {
-            remove_checks(&|check| check.service_id.eq_ignore_ascii_case(service.id));
+            let replaced = definitions.all_checks().filter(|check| check.service_id.eq_ignore_ascii_case(service.id));
+            removed.checks.extend(replaced.map(|check| lowercase_id(&check.id)));
         }
-        if let CatalogWrite::Deregister(gone) = write {
-            remove_checks(&|check| check.id.eq_ignore_ascii_case(gone.check_id));
-            let id = lowercase_id(gone.service_id);
-            removed.services.extend(definitions.services.contains_key(&id).then_some(id));
+        if let CatalogWrite::Deregister(deregistration) = write {
+            if definitions.all_checks().any(|check| check.id.eq_ignore_ascii_case(deregistration.check_id)) {
+                removed.checks.insert(lowercase_id(deregistration.check_id));
+            }
+            let service_id = lowercase_id(deregistration.service_id);
+            if definitions.services.contains_key(&service_id) {
+                removed.services.insert(service_id);
+            }
         }
     }
 

@@ -64,7 +64,6 @@ use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
 use konsul_state::{
     CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, Registration, RegistrationOrigin,
-    Service,
 };
 use local_removals::LocalRemovals;
 use probe::truncated;
@@ -191,10 +190,12 @@ impl ChecksTask {
     pub async fn run(self, stop: CancellationToken) {
         let ChecksTask { host_checks, scheduler, requests } = self;
         let reader = host_checks.clone();
-        let read = tokio::task::spawn_blocking(move || drop(reader.reload_definitions()));
-        let kept = stop.run_until_cancelled(host_checks.shared.deadlines.write_loop());
+        let reading_files = tokio::task::spawn_blocking(move || drop(reader.reload_definitions()));
+        let writing_deadlines = stop.run_until_cancelled(host_checks.shared.deadlines.write_loop());
         let deregistering = stop.run_until_cancelled(Box::pin(deregistration::run(&host_checks)));
-        tokio::join!(scheduler.run(requests, stop.clone()), kept, deregistering, async { drop(read.await) });
+        tokio::join!(scheduler.run(requests, stop.clone()), writing_deadlines, deregistering, async {
+            drop(reading_files.await)
+        });
         host_checks.shared.deadlines.write().await;
     }
 }
@@ -209,7 +210,7 @@ impl HostChecks {
         let host_catalog = HostCatalog { catalog, node: node.into() };
         let resources = ProbeResources::new(host_catalog.clone(), metrics.clone(), config.tls.clone());
         let state_by_check_id = Mutex::default();
-        let deadlines_path = TtlDeadlines::read(deadlines_path);
+        let deadlines = TtlDeadlines::read(deadlines_path);
         let shared = HostChecksState {
             host_catalog,
             config,
@@ -220,7 +221,7 @@ impl HostChecks {
             refresh_requests,
             definitions,
             registered_definitions: watch::Sender::new(None),
-            deadlines: deadlines_path,
+            deadlines,
             is_draining: AtomicBool::new(false),
             metrics,
         };
@@ -285,10 +286,10 @@ impl HostChecks {
 
     /// Returns when the checks that the catalog has now are running. `changed_rows`: what has changed; `None`: anything.
     async fn refresh_running_checks(&self, changed_rows: Option<RowSelection>) {
-        let (done, looked) = oneshot::channel();
+        let (done, refreshed) = oneshot::channel();
         // Both calls fail only if the node is stopping.
         if self.shared.refresh_requests.send(RefreshRequest { changed_rows, done }).await.is_ok() {
-            drop(looked.await);
+            drop(refreshed.await);
         }
     }
 
@@ -315,7 +316,7 @@ impl HostChecks {
 
     /// Returns whether the status of this check may stem from a result that is older than `age_max`, or has failed since.
     pub fn lacks_recent_success(&self, check: &Check<'_>, age_max: Duration) -> bool {
-        let succeeded_at = self.check_state(&lowercase_id(check.id)).and_then(|live| live.succeeded_at());
+        let succeeded_at = self.check_state(&lowercase_id(check.id)).and_then(|state| state.succeeded_at());
         recovery::needs_new_result(check) && succeeded_at.is_none_or(|at| at.elapsed() > age_max)
     }
 
@@ -356,62 +357,69 @@ impl HostChecks {
         if services.iter().any(|row| is_reserved_by_leader(row.value.origin, row.value.id, &definition.id)) {
             return Err(ChecksError::ReservedId { id: definition.id.clone() });
         }
-        let known = CatalogChecks::of(&host)?;
+        let catalog_checks = CatalogChecks::of(&host)?;
         for check in &definition.checks {
-            refuse_reserved(&known, &check.id)?;
+            refuse_reserved(&catalog_checks, &check.id)?;
         }
         let jobs = ChecksWithEncodedJobs::of(&definition.checks);
-        let mut checks = jobs.rows(&known, RegistrationOrigin::Agent);
+        let mut checks = jobs.rows(&catalog_checks, RegistrationOrigin::Agent);
         if replace_checks {
-            checks
-                .extend(known.0.get(&lowercase_id(&format!("{SERVICE_MAINTENANCE_PREFIX}{}", definition.id))).cloned());
+            let maintenance_id = lowercase_id(&format!("{SERVICE_MAINTENANCE_PREFIX}{}", definition.id));
+            checks.extend(catalog_checks.0.get(&maintenance_id).cloned());
         }
         let service = rows::service_row(definition, RegistrationOrigin::Agent);
-        let running: Vec<Arc<CheckState>> = known.0.keys().filter_map(|id| self.check_state(id)).collect();
-        self.register(Some(service), checks, replace_checks, part).await?;
-        self.start_again(&running, &definition.checks).await
+        let running: Vec<Arc<CheckState>> = catalog_checks.0.keys().filter_map(|id| self.check_state(id)).collect();
+        let registration = Registration { service: Some(service), replace_checks, ..self.registration_of(checks) };
+        self.write_and_refresh(&CatalogWrite::Register(registration), part).await?;
+        self.restart_checks(&running, &definition.checks).await
     }
 
     /// Registers a check of the host, or of a service on it.
     pub async fn register_check(&self, definition: &CheckDefinition) -> Result<(), ChecksError> {
         self.require_runnable(definition)?;
-        let id = &definition.service_id;
+        let service_id = &definition.service_id;
         let mut part = RowSelection::check(&definition.id);
-        part.service_ids.extend((!id.is_empty()).then(|| id.clone()));
+        if !service_id.is_empty() {
+            part.service_ids.push(service_id.clone());
+        }
         let _shared = self.shared.registration_lock.read().await;
         let host = self.wait_until_host_registered(&part).await?;
-        if !id.is_empty() && !has_service(&host, id)? {
-            return Err(ChecksError::NoService { id: id.clone() });
+        if !service_id.is_empty() && !has_service(&host, service_id)? {
+            return Err(ChecksError::NoService { id: service_id.clone() });
         }
-        let mut known = CatalogChecks::of(&host)?;
-        refuse_reserved(&known, &definition.id)?;
+        let mut catalog_checks = CatalogChecks::of(&host)?;
+        refuse_reserved(&catalog_checks, &definition.id)?;
         let running = self.check_state(&lowercase_id(&definition.id));
         if definition.status.is_some() {
             let id = lowercase_id(&definition.id);
-            known.0.remove(&id);
+            catalog_checks.0.remove(&id);
             // The status counts as a report, so it lasts for the TTL.
-            if let (Probe::Ttl(ttl), Some(live)) = (&definition.job.probe, &running) {
+            if let Probe::Ttl(ttl) = &definition.job.probe
+                && let Some(state) = &running
+            {
                 self.shared.deadlines.extend(&id, *ttl);
-                live.renew_ttl(*ttl);
+                state.renew_ttl(*ttl);
             }
         }
         let jobs = ChecksWithEncodedJobs::of([definition]);
-        self.register(None, jobs.rows(&known, RegistrationOrigin::Agent), false, part).await?;
-        self.start_again(running.as_slice(), std::slice::from_ref(definition)).await
+        let registration = self.registration_of(jobs.rows(&catalog_checks, RegistrationOrigin::Agent));
+        self.write_and_refresh(&CatalogWrite::Register(registration), part).await?;
+        self.restart_checks(running.as_slice(), std::slice::from_ref(definition)).await
     }
 
     /// Treats a registration as a new start of its application. The checks that were `running` probe at once and count their critical time
     /// again, and those without a result since a reboot get their initial status. This follows the write, which has the former statuses.
-    async fn start_again(&self, running: &[Arc<CheckState>], checks: &[CheckDefinition]) -> Result<(), ChecksError> {
+    async fn restart_checks(&self, running: &[Arc<CheckState>], checks: &[CheckDefinition]) -> Result<(), ChecksError> {
         for check in checks {
-            let live = self
-                .check_state(&lowercase_id(&check.id))
-                .filter(|live| live.newest_result().output == OUTPUT_AFTER_REBOOT);
-            let (Some(live), Some(status)) = (live, check.status) else { continue };
+            let Some(status) = check.status else { continue };
+            let Some(state) = self.check_state(&lowercase_id(&check.id)) else { continue };
+            if state.newest_result().output != OUTPUT_AFTER_REBOOT {
+                continue;
+            }
             if let Probe::Ttl(_) = check.job.probe {
                 self.report_ttl_result(&check.id, status, "").await?;
             } else {
-                live.report_result(&self.shared.host_catalog, CheckResult { status, output: String::new() }).await?;
+                state.report_result(&self.shared.host_catalog, CheckResult { status, output: String::new() }).await?;
             }
         }
         for state in running {
@@ -422,31 +430,26 @@ impl HostChecks {
 
     /// Refuses a check that this host may not or cannot run.
     pub(crate) fn require_runnable(&self, check: &CheckDefinition) -> Result<(), ChecksError> {
-        let HostCatalog { catalog, node: own } = &self.shared.host_catalog;
+        let HostCatalog { catalog, node: own_name } = &self.shared.host_catalog;
         match &check.job.probe {
             Probe::Script { .. } if self.shared.config.scripts != ScriptChecks::All => {
                 Err(ChecksError::ScriptsDisabled)
             }
-            Probe::Alias { node, .. }
-                if !(node.is_empty() || node.eq_ignore_ascii_case(own) || catalog.can_read_other_hosts()) =>
-            {
+            Probe::Alias { node, .. } => {
+                let is_this_host = node.is_empty() || node.eq_ignore_ascii_case(own_name);
+                if is_this_host || catalog.can_read_other_hosts() {
+                    return Ok(());
+                }
                 Err(ChecksError::AliasOnOtherHost { node: node.clone() })
             }
             _available => Ok(()),
         }
     }
 
-    async fn register(
-        &self,
-        service: Option<Service<'_>>,
-        checks: Vec<Check<'_>>,
-        replace_checks: bool,
-        part: RowSelection,
-    ) -> Result<(), ChecksError> {
+    /// Returns the registration of these checks on this host.
+    fn registration_of<'r>(&'r self, checks: Vec<Check<'r>>) -> Registration<'r> {
         let node = Node { name: &self.shared.host_catalog.node, ..Node::default() };
-        let registration = Registration { node, skip_node_update: true, service, checks, replace_checks };
-        self.write_and_refresh(&CatalogWrite::Register(registration), part).await?;
-        Ok(())
+        Registration { node, skip_node_update: true, service: None, checks, replace_checks: false }
     }
 
     /// Writes to the catalog, then updates the running checks. `part`: what the write changes.
@@ -497,14 +500,14 @@ impl HostChecks {
         let no_ttl = || ChecksError::NotTtlCheck { id: id.to_owned() };
         let job = Job::decode(check.value.agent_run_spec).ok_or_else(no_ttl)?;
         let Probe::Ttl(ttl) = job.probe else { return Err(no_ttl()) };
-        let live = self.check_state(&key).ok_or_else(no_ttl)?;
+        let state = self.check_state(&key).ok_or_else(no_ttl)?;
         self.shared.deadlines.extend(&key, ttl);
-        live.renew_ttl(ttl);
-        live.record_attempt(status, Instant::now());
-        let found = CheckResult { status, output: truncated(output, job.output_bytes_max) };
-        let reported = live.report_result(&self.shared.host_catalog, found).await;
+        state.renew_ttl(ttl);
+        state.record_attempt(status, Instant::now());
+        let result = CheckResult { status, output: truncated(output, job.output_bytes_max) };
+        let reported = state.report_result(&self.shared.host_catalog, result).await;
         // Wakes the task of the check again, so that it notices output that is to be written later.
-        live.renew_ttl(ttl);
+        state.renew_ttl(ttl);
         Ok(reported?)
     }
 
@@ -535,7 +538,8 @@ impl HostChecks {
         let is_on = !self.wait_until_host_registered(&part).await?.checks()?.is_empty();
         match reason {
             Some(reason) if !is_on => {
-                self.register(None, vec![maintenance_check(id, service_id, reason)], false, part).await
+                let registration = self.registration_of(vec![maintenance_check(id, service_id, reason)]);
+                self.write_and_refresh(&CatalogWrite::Register(registration), part).await.map(drop)
             }
             None if is_on => self.deregister_check(id).await.map(drop),
             Some(_) | None => Ok(()),

@@ -105,22 +105,22 @@ impl DefinitionRegistrar {
             self.host_create_index = node.create_index.get();
         }
         let services = host.services()?.into_iter().map(|row| (lowercase_id(row.value.id), row)).collect();
-        let found = CatalogRows { services, checks: CatalogChecks::of(host)? };
-        let mut writes = self.write_services(definitions, &found).await?;
-        writes += self.write_checks(definitions, &found).await?;
-        // Otherwise `found` lacks the checks that were just written.
+        let rows = CatalogRows { services, checks: CatalogChecks::of(host)? };
+        let mut writes = self.write_services(definitions, &rows).await?;
+        writes += self.write_checks(definitions, &rows).await?;
+        // Otherwise `rows` lacks the checks that were just written.
         if writes == 0 {
-            writes += self.restore_lost_checks(definitions, &found).await?;
+            writes += self.restore_lost_checks(definitions, &rows).await?;
         }
         if definitions.errors.is_empty() && !self.has_removed_undefined {
-            writes += self.remove_undefined(definitions, &found).await?;
+            writes += self.remove_undefined(definitions, &rows).await?;
             self.has_removed_undefined = true;
         }
         if writes > 0 {
             let services = definitions.services.len();
             tracing::info!(services, writes, "the definitions in files were registered in the catalog");
         }
-        Ok(writes + self.publish_definition_errors(&definitions.errors, &found).await?)
+        Ok(writes + self.publish_definition_errors(&definitions.errors, &rows).await?)
     }
 
     /// Describes the refused definitions.
@@ -128,108 +128,118 @@ impl DefinitionRegistrar {
         let of_files = self
             .refusal_by_definition
             .iter()
-            .filter(|(what, _)| what.strip_prefix("check ") != Some(DEFINITION_ERRORS_CHECK_ID));
-        of_files.map(|(what, refusal)| format!("the cluster refuses the {what}: {}", refusal.why))
+            .filter(|(key, _)| key.strip_prefix("check ") != Some(DEFINITION_ERRORS_CHECK_ID));
+        of_files.map(|(key, refusal)| format!("the cluster refuses the {key}: {}", refusal.why))
     }
 
     /// Reports the mistakes and the refusals in the catalog, where operators see them without the log of this host.
     async fn publish_definition_errors(
         &mut self,
         mistakes: &[DefinitionError],
-        found: &CatalogRows<'_>,
+        rows: &CatalogRows<'_>,
     ) -> Result<usize, ChecksError> {
         let lines: Vec<String> =
             mistakes.iter().map(DefinitionError::redacted_message).chain(self.refusals()).collect();
         let output = truncated(&lines.join("\n"), ERROR_OUTPUT_BYTES_MAX);
         let check = definition_errors_check(&output);
-        let what = format!("check {}", check.id);
-        if lines.is_empty() || found.checks.contains_equal(&check) || !self.is_attempt_due(&what) {
+        let key = format!("check {}", check.id);
+        if lines.is_empty() || rows.checks.contains_equal(&check) || !self.is_attempt_due(&key) {
             return Ok(0);
         }
         let outcome = self.register(None, vec![check]).await?;
-        Ok(usize::from(self.record_outcome(what, &outcome)))
+        Ok(usize::from(self.record_outcome(key, &outcome)))
     }
 
-    fn is_attempt_due(&self, what: &str) -> bool {
-        self.refusal_by_definition.get(what).is_none_or(|refusal| Instant::now() >= refusal.retry_at)
+    fn is_attempt_due(&self, key: &str) -> bool {
+        self.refusal_by_definition.get(key).is_none_or(|refusal| Instant::now() >= refusal.retry_at)
     }
 
     async fn write_services(
         &mut self,
         definitions: &Definitions,
-        found: &CatalogRows<'_>,
+        rows: &CatalogRows<'_>,
     ) -> Result<usize, ChecksError> {
         let mut due = Vec::new();
         for (id, definition) in &definitions.services {
-            let created = found.create_index(id);
-            let is_known = match self.create_index_by_service.get(id).copied() {
-                Some(_) if created.is_none() => {
-                    self.create_index_by_service.insert(id.clone(), Some(DEREGISTERED_CREATE_INDEX));
-                    self.local_removals.has_service(id)
-                }
-                Some(None) => {
-                    self.create_index_by_service.insert(id.clone(), created);
-                    true
-                }
-                Some(seen) if seen == created => true,
-                Some(Some(_)) => {
-                    self.local_removals.forget_service(id);
-                    false
-                }
-                None => false,
-            };
-            if !is_known && self.is_attempt_due(&format!("service {id}")) {
+            let is_up_to_date = self.record_service_create_index(id, rows.create_index(id));
+            if !is_up_to_date && self.is_attempt_due(&format!("service {id}")) {
                 due.push((id, definition));
             }
         }
         due.truncate(WRITES_PER_PASS_MAX);
         let mut writes = 0;
-        for due in due.chunks(CONCURRENT_WRITES) {
-            let outcomes = join_all(due.iter().map(|(_, definition)| self.write_service(definition, found))).await;
-            for ((id, _), outcome) in due.iter().zip(outcomes) {
+        for batch in due.chunks(CONCURRENT_WRITES) {
+            let outcomes = join_all(batch.iter().map(|(_, definition)| self.write_service(definition, rows))).await;
+            for ((id, _), outcome) in batch.iter().zip(outcomes) {
                 let outcome = outcome?;
-                let created = if let Outcome::Unchanged = outcome { found.create_index(id) } else { None };
+                let create_index = if let Outcome::Unchanged = outcome { rows.create_index(id) } else { None };
                 if self.record_outcome(format!("service {id}"), &outcome) {
-                    self.create_index_by_service.insert((*id).clone(), created);
+                    self.create_index_by_service.insert((*id).clone(), create_index);
                 }
-                writes += usize::from(matches!(outcome, Outcome::Written));
+                if let Outcome::Written = outcome {
+                    writes += 1;
+                }
             }
         }
         Ok(writes)
     }
 
-    async fn write_checks(&mut self, definitions: &Definitions, found: &CatalogRows<'_>) -> Result<usize, ChecksError> {
+    /// Records the create index that a service has in the catalog; `None`: it is not there. Returns whether its definition needs no new
+    /// comparison.
+    fn record_service_create_index(&mut self, id: &str, create_index: Option<u64>) -> bool {
+        let Some(recorded) = self.create_index_by_service.get_mut(id) else { return false };
+        if create_index.is_none() {
+            *recorded = Some(DEREGISTERED_CREATE_INDEX);
+            return self.local_removals.has_service(id);
+        }
+        if recorded.is_none() {
+            // This host has written the service, and reads it back now.
+            *recorded = create_index;
+        }
+        if *recorded == create_index {
+            return true;
+        }
+        // A client has registered the service again.
+        self.local_removals.forget_service(id);
+        false
+    }
+
+    async fn write_checks(&mut self, definitions: &Definitions, rows: &CatalogRows<'_>) -> Result<usize, ChecksError> {
         let mut due = Vec::new();
         for (id, definition) in &definitions.checks {
-            let of = &definition.service_id;
-            let Some(owner) = (if of.is_empty() { Some(0) } else { found.create_index(&lowercase_id(of)) }) else {
-                if !definitions.services.contains_key(&lowercase_id(of))
+            let service_id = &definition.service_id;
+            let service_create_index =
+                if service_id.is_empty() { Some(0) } else { rows.create_index(&lowercase_id(service_id)) };
+            let Some(service_create_index) = service_create_index else {
+                if !definitions.services.contains_key(&lowercase_id(service_id))
                     && self.checks_awaiting_service.insert(id.clone())
                 {
                     tracing::info!(
                         check = id,
-                        service = of,
+                        service = service_id,
                         "a check from a file waits until its service is registered"
                     );
                 }
                 continue;
             };
             self.checks_awaiting_service.remove(id);
-            if self.service_create_index_by_check.get(id) != Some(&owner) && self.is_attempt_due(&format!("check {id}"))
-            {
-                due.push((id, owner, definition));
+            let is_up_to_date = self.service_create_index_by_check.get(id) == Some(&service_create_index);
+            if !is_up_to_date && self.is_attempt_due(&format!("check {id}")) {
+                due.push((id, service_create_index, definition));
             }
         }
         due.truncate(WRITES_PER_PASS_MAX);
         let mut writes = 0;
-        for due in due.chunks(CONCURRENT_WRITES) {
-            let outcomes = join_all(due.iter().map(|(_, _, definition)| self.write_check(definition, found))).await;
-            for ((id, owner, _), outcome) in due.iter().zip(outcomes) {
+        for batch in due.chunks(CONCURRENT_WRITES) {
+            let outcomes = join_all(batch.iter().map(|(_, _, definition)| self.write_check(definition, rows))).await;
+            for ((id, service_create_index, _), outcome) in batch.iter().zip(outcomes) {
                 let outcome = outcome?;
                 if self.record_outcome(format!("check {id}"), &outcome) {
-                    self.service_create_index_by_check.insert((*id).clone(), *owner);
+                    self.service_create_index_by_check.insert((*id).clone(), *service_create_index);
                 }
-                writes += usize::from(matches!(outcome, Outcome::Written));
+                if let Outcome::Written = outcome {
+                    writes += 1;
+                }
             }
         }
         Ok(writes)
@@ -240,25 +250,35 @@ impl DefinitionRegistrar {
     async fn restore_lost_checks(
         &mut self,
         definitions: &Definitions,
-        found: &CatalogRows<'_>,
+        rows: &CatalogRows<'_>,
     ) -> Result<usize, ChecksError> {
-        let is_lost = |check: &&CheckDefinition| {
-            let id = lowercase_id(&check.id);
-            !found.checks.0.contains_key(&id)
-                && (check.service_id.is_empty() || found.services.contains_key(&lowercase_id(&check.service_id)))
-                && !self.local_removals.has_check(&id)
-                && self.is_attempt_due(&format!("check {id}"))
-                && self.is_attempt_due(&format!("service {}", lowercase_id(&check.service_id)))
-        };
-        let critical =
-            |check: &CheckDefinition| CheckDefinition { status: Some(CheckStatus::Critical), ..check.clone() };
-        let lost: Vec<_> = definitions.all_checks().filter(is_lost).take(CONCURRENT_WRITES).map(critical).collect();
-        let outcomes = join_all(lost.iter().map(|check| self.write_check(check, found))).await;
+        let lost: Vec<_> = definitions
+            .all_checks()
+            .filter(|check| self.should_restore(check, rows))
+            .take(CONCURRENT_WRITES)
+            .map(|check| CheckDefinition { status: Some(CheckStatus::Critical), ..check.clone() })
+            .collect();
+        let outcomes = join_all(lost.iter().map(|check| self.write_check(check, rows))).await;
         let mut writes = 0;
         for (check, outcome) in lost.iter().zip(outcomes) {
-            writes += usize::from(self.record_outcome(format!("check {}", lowercase_id(&check.id)), &outcome?));
+            if self.record_outcome(format!("check {}", lowercase_id(&check.id)), &outcome?) {
+                writes += 1;
+            }
         }
         Ok(writes)
+    }
+
+    fn should_restore(&self, check: &CheckDefinition, rows: &CatalogRows<'_>) -> bool {
+        let id = lowercase_id(&check.id);
+        if rows.checks.0.contains_key(&id) {
+            return false;
+        }
+        let service_id = lowercase_id(&check.service_id);
+        let has_owner = service_id.is_empty() || rows.services.contains_key(&service_id);
+        has_owner
+            && !self.local_removals.has_check(&id)
+            && self.is_attempt_due(&format!("check {id}"))
+            && self.is_attempt_due(&format!("service {service_id}"))
     }
 
     /// Returns whether the catalog now has the definition. A refused one is tried again later, because each attempt is an entry in
@@ -266,7 +286,9 @@ impl DefinitionRegistrar {
     fn record_outcome(&mut self, what: String, outcome: &Outcome) -> bool {
         let Outcome::Refused(why) = outcome else {
             // The report of the last refusal is removed like a deleted definition.
-            self.has_removed_undefined &= self.refusal_by_definition.remove(&what).is_none();
+            if self.refusal_by_definition.remove(&what).is_some() {
+                self.has_removed_undefined = false;
+            }
             return true;
         };
         if !self.refusal_by_definition.contains_key(&what) {
@@ -279,10 +301,10 @@ impl DefinitionRegistrar {
     async fn write_service(
         &self,
         definition: &ServiceDefinition,
-        found: &CatalogRows<'_>,
+        rows: &CatalogRows<'_>,
     ) -> Result<Outcome, ChecksError> {
         let mut wanted = service_row(definition, RegistrationOrigin::ConfigFile);
-        let before = found.services.get(&lowercase_id(&definition.id)).map(|row| &row.value);
+        let before = rows.services.get(&lowercase_id(&definition.id)).map(|row| &row.value);
         if definition.enable_tag_override
             && let Some(before) = before
         {
@@ -290,18 +312,18 @@ impl DefinitionRegistrar {
         }
         definition.checks.iter().for_each(|check| self.local_removals.forget_check(&lowercase_id(&check.id)));
         let jobs = ChecksWithEncodedJobs::of(&definition.checks);
-        let checks = jobs.rows(&found.checks, RegistrationOrigin::ConfigFile);
-        if before == Some(&wanted) && checks.iter().all(|check| found.checks.contains_equal(check)) {
+        let checks = jobs.rows(&rows.checks, RegistrationOrigin::ConfigFile);
+        if before == Some(&wanted) && checks.iter().all(|check| rows.checks.contains_equal(check)) {
             return Ok(Outcome::Unchanged);
         }
         self.register(Some(wanted), checks).await
     }
 
-    async fn write_check(&self, definition: &CheckDefinition, found: &CatalogRows<'_>) -> Result<Outcome, ChecksError> {
+    async fn write_check(&self, definition: &CheckDefinition, rows: &CatalogRows<'_>) -> Result<Outcome, ChecksError> {
         self.local_removals.forget_check(&lowercase_id(&definition.id));
         let jobs = ChecksWithEncodedJobs::of([definition]);
-        let checks = jobs.rows(&found.checks, RegistrationOrigin::ConfigFile);
-        if checks.iter().all(|check| found.checks.contains_equal(check)) {
+        let checks = jobs.rows(&rows.checks, RegistrationOrigin::ConfigFile);
+        if checks.iter().all(|check| rows.checks.contains_equal(check)) {
             return Ok(Outcome::Unchanged);
         }
         self.register(None, checks).await
@@ -320,33 +342,49 @@ impl DefinitionRegistrar {
     }
 
     /// Removes the rows of deleted definitions. Not called while a file has a mistake, because its definitions are unknown then.
-    async fn remove_undefined(&self, definitions: &Definitions, found: &CatalogRows<'_>) -> Result<usize, ChecksError> {
-        let is_defined = |id: &String, check: &Check<'_>| {
-            let of_service = definitions.services.get(&lowercase_id(check.service_id));
-            definitions.checks.contains_key(id)
-                || id == LOCAL_FAULTS_CHECK_ID
-                || id == SHUTDOWN_CHECK_ID
-                || (id == DEFINITION_ERRORS_CHECK_ID && self.refusals().next().is_some())
-                || of_service.is_some_and(|service| service.checks.iter().any(|check| lowercase_id(&check.id) == *id))
-        };
-        let services = found.services.iter().filter(|(_, row)| row.value.origin == RegistrationOrigin::ConfigFile);
-        let gone_services: HashMap<&String, &str> = services
-            .filter(|(id, _)| !definitions.services.contains_key(*id))
-            .map(|(id, row)| (id, row.value.id))
-            .collect();
-        let checks = found.checks.0.iter().filter(|(_, check)| check.origin == RegistrationOrigin::ConfigFile);
-        let gone_checks = checks.filter(|(id, check)| {
-            !is_defined(id, check) && !gone_services.contains_key(&lowercase_id(check.service_id))
-        });
-        let gone: Vec<(&str, &str)> =
-            gone_services.values().map(|id| (*id, "")).chain(gone_checks.map(|(_, check)| ("", check.id))).collect();
-        for together in gone.chunks(CONCURRENT_WRITES) {
-            let removed = together.iter().map(|(service_id, check_id)| async move {
-                let deregistration = Deregistration { node: &self.host_catalog.node, service_id, check_id };
-                self.host_catalog.catalog.write(&CatalogWrite::Deregister(deregistration)).await
-            });
-            join_all(removed).await.into_iter().collect::<Result<Vec<_>, _>>()?;
+    async fn remove_undefined(&self, definitions: &Definitions, rows: &CatalogRows<'_>) -> Result<usize, ChecksError> {
+        let node = &*self.host_catalog.node;
+        let mut deregistrations = Vec::new();
+        let mut removed_services = HashSet::new();
+        for (id, row) in &rows.services {
+            if row.value.origin == RegistrationOrigin::ConfigFile && !definitions.services.contains_key(id) {
+                removed_services.insert(id);
+                deregistrations.push(CatalogWrite::Deregister(Deregistration {
+                    node,
+                    service_id: row.value.id,
+                    check_id: "",
+                }));
+            }
         }
-        Ok(gone.len())
+        for (id, check) in &rows.checks.0 {
+            if check.origin == RegistrationOrigin::ConfigFile
+                && !self.is_check_defined(definitions, id, check.service_id)
+                && !removed_services.contains(&lowercase_id(check.service_id))
+            {
+                deregistrations.push(CatalogWrite::Deregister(Deregistration {
+                    node,
+                    service_id: "",
+                    check_id: check.id,
+                }));
+            }
+        }
+        for batch in deregistrations.chunks(CONCURRENT_WRITES) {
+            for outcome in join_all(batch.iter().map(|write| self.host_catalog.catalog.write(write))).await {
+                outcome?;
+            }
+        }
+        Ok(deregistrations.len())
+    }
+
+    /// Returns whether a file defines this check, or this host maintains it itself. `id`: in lower case.
+    fn is_check_defined(&self, definitions: &Definitions, id: &str, service_id: &str) -> bool {
+        let is_own_check = id == LOCAL_FAULTS_CHECK_ID
+            || id == SHUTDOWN_CHECK_ID
+            || (id == DEFINITION_ERRORS_CHECK_ID && self.refusals().next().is_some());
+        if is_own_check || definitions.checks.contains_key(id) {
+            return true;
+        }
+        let Some(service) = definitions.services.get(&lowercase_id(service_id)) else { return false };
+        service.checks.iter().any(|check| lowercase_id(&check.id) == id)
     }
 }

@@ -21,15 +21,18 @@ pub(crate) fn is_agent_managed(origin: RegistrationOrigin) -> bool {
 }
 
 pub(super) fn service_row(definition: &ServiceDefinition, origin: RegistrationOrigin) -> Service<'_> {
-    let addresses = definition.tagged_addresses.iter();
+    let tagged_addresses: Vec<_> = definition
+        .tagged_addresses
+        .iter()
+        .map(|(name, tagged)| (name.as_str(), tagged.address.as_str(), tagged.port))
+        .collect();
     Service {
         id: &definition.id,
         name: &definition.name,
         tags: definition.tags.as_ref().map(|tags| tags.iter().map(String::as_str).collect()),
         address: &definition.address,
         port: definition.port,
-        tagged_addresses: (!definition.tagged_addresses.is_empty())
-            .then(|| addresses.map(|(name, tagged)| (name.as_str(), tagged.address.as_str(), tagged.port)).collect()),
+        tagged_addresses: if tagged_addresses.is_empty() { None } else { Some(tagged_addresses) },
         meta: Some(definition.meta.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()),
         weight_passing: definition.weights.passing,
         weight_warning: definition.weights.warning,
@@ -54,14 +57,15 @@ impl<'d> ChecksWithEncodedJobs<'d> {
 
     /// Returns the rows. An existing check keeps its status, because registering a service again does not change its health.
     pub(super) fn rows<'r>(&'r self, known: &CatalogChecks<'r>, origin: RegistrationOrigin) -> Vec<Check<'r>> {
-        let row = |(definition, agent_run_spec): &'r (&'d CheckDefinition, String)| {
-            let before = known.0.get(&lowercase_id(&definition.id));
-            let before = before.filter(|check| check.service_id.eq_ignore_ascii_case(&definition.service_id));
-            let (status, output) = match before {
-                Some(check) => (check.status, check.output),
-                None => (definition.status.unwrap_or(CheckStatus::Critical), ""),
+        let mut rows = Vec::with_capacity(self.0.len());
+        for (definition, agent_run_spec) in &self.0 {
+            let (status, output) = match known.0.get(&lowercase_id(&definition.id)) {
+                Some(check) if check.service_id.eq_ignore_ascii_case(&definition.service_id) => {
+                    (check.status, check.output)
+                }
+                Some(_) | None => (definition.status.unwrap_or(CheckStatus::Critical), ""),
             };
-            Check {
+            rows.push(Check {
                 id: &definition.id,
                 name: &definition.name,
                 status,
@@ -72,9 +76,9 @@ impl<'d> ChecksWithEncodedJobs<'d> {
                 agent_run_spec,
                 origin,
                 ..Check::default()
-            }
-        };
-        self.0.iter().map(row).collect()
+            });
+        }
+        rows
     }
 }
 
@@ -88,22 +92,21 @@ impl<'r> CatalogChecks<'r> {
 
     /// Returns whether the catalog already has an equal check.
     pub(super) fn contains_equal(&self, check: &Check<'_>) -> bool {
-        self.0.get(&lowercase_id(check.id)).is_some_and(|known| {
-            // The catalog fills in these fields from the service.
-            let filled = Check {
-                node: known.node,
-                service_name: known.service_name,
-                service_tags: known.service_tags.clone(),
-                ..check.clone()
-            };
-            *known == filled
-        })
+        let Some(known) = self.0.get(&lowercase_id(check.id)) else { return false };
+        // The catalog fills in these fields from the service.
+        let filled = Check {
+            node: known.node,
+            service_name: known.service_name,
+            service_tags: known.service_tags.clone(),
+            ..check.clone()
+        };
+        *known == filled
     }
 }
 
 /// Returns the check that marks a service as in maintenance, or the host if `service_id` is empty.
 pub(super) fn maintenance_check<'r>(id: &'r str, service_id: &'r str, reason: &'r str) -> Check<'r> {
-    let (name, usual) = if service_id.is_empty() {
+    let (name, default_reason) = if service_id.is_empty() {
         (
             "Node Maintenance Mode",
             "Maintenance mode is enabled for this node, but no reason was provided. This is a default message.",
@@ -118,7 +121,7 @@ pub(super) fn maintenance_check<'r>(id: &'r str, service_id: &'r str, reason: &'
         id,
         name,
         status: CheckStatus::Critical,
-        notes: if reason.is_empty() { usual } else { reason },
+        notes: if reason.is_empty() { default_reason } else { reason },
         service_id,
         kind: "maintenance",
         origin: RegistrationOrigin::Agent,

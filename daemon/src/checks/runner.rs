@@ -78,9 +78,9 @@ impl ProbeResources {
         if let Probe::Script { .. } = probe { &self.script_permits } else { &self.socket_permits }
     }
 
-    async fn report(&self, state: &CheckState, found: CheckResult) {
-        self.metrics.count_run(found.status.api_name());
-        log_failure(state.report_probe(&self.host_catalog, found).await);
+    async fn report(&self, state: &CheckState, result: CheckResult) {
+        self.metrics.count_run(result.status.api_name());
+        log_failure(state.report_probe(&self.host_catalog, result).await);
     }
 }
 
@@ -93,16 +93,16 @@ fn log_failure(reported: Result<(), CatalogError>) {
 
 /// Reports a fixed result, for a check that is not run.
 pub(super) fn report_constant_result(
-    home: HostCatalog,
+    host_catalog: HostCatalog,
     state: Arc<CheckState>,
-    found: CheckResult,
+    result: CheckResult,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         loop {
-            log_failure(state.report_result(&home, found.clone()).await);
+            log_failure(state.report_result(&host_catalog, result.clone()).await);
             tokio::select! {
                 () = state.wait_for_client_result() => {}
-                () = state.write_loop(&home) => {}
+                () = state.write_loop(&host_catalog) => {}
             }
         }
     })
@@ -138,64 +138,65 @@ async fn run_interval_check(task: CheckRunner) {
     let interval = if job.interval.is_zero() { UNIT_POLL_INTERVAL } else { job.interval };
     let mut counter = ThresholdCounter::new(job.thresholds);
     // The first probes are spread out, so that they do not all run at once after a start.
-    let within = FIRST_PROBE_DELAY_MAX.min(interval);
-    let mut next = Instant::now() + rand::rng().random_range(Duration::ZERO..=within);
-    let mut seen = Instant::now();
+    let first_delay_max = FIRST_PROBE_DELAY_MAX.min(interval);
+    let mut next_probe = Instant::now() + rand::rng().random_range(Duration::ZERO..=first_delay_max);
+    let mut last_result_at = Instant::now();
     let mut is_hindered = false;
     // The second interval is shortened at random, so that checks that started together spread out.
     let mut pause = rand::rng().random_range(interval / 2..=interval);
     loop {
         tokio::select! {
-            () = state.write_results_until(&resources.host_catalog, next) => {}
+            () = state.write_results_until(&resources.host_catalog, next_probe) => {}
             () = state.wait_for_registration() => {
-                next = Instant::now();
+                next_probe = Instant::now();
                 // The failures belong to the former process, so the first result of the new one counts, as for a new check.
                 if state.newest_result().status == CheckStatus::Critical {
                     counter = ThresholdCounter::new(job.thresholds);
                 }
             }
         }
-        let Ok(place) = resources.permits(&job.probe).acquire().await else { return };
-        if next.elapsed() > LATE_PROBE_THRESHOLD {
+        let Ok(permit) = resources.permits(&job.probe).acquire().await else { return };
+        if next_probe.elapsed() > LATE_PROBE_THRESHOLD {
             resources.metrics.late_check_runs.inc();
         }
         let begun = Instant::now();
         // On the heap, because a probe needs much more memory than the pause between two of them.
-        let Some(looked) = Box::pin(probe::run_probe(job, &resources.systemd, &resources.tls)).await else { return };
-        drop(place);
-        next = Instant::now() + pause;
+        let Some(outcome) = Box::pin(probe::run_probe(job, &resources.systemd, &resources.tls)).await else { return };
+        drop(permit);
+        next_probe = Instant::now() + pause;
         pause = interval;
-        let found = match looked {
-            Ok(found) => found,
-            Err(hindered) if seen.elapsed() < EXHAUSTION_GRACE_PERIOD => {
+        let result = match outcome {
+            Ok(result) => result,
+            Err(hindered) if last_result_at.elapsed() < EXHAUSTION_GRACE_PERIOD => {
                 if !is_hindered {
                     tracing::warn!(check = state.id(), %hindered, "the status of a check could not be updated; the node \
                                                                   tries again");
                 }
                 is_hindered = true;
                 resources.metrics.late_check_runs.inc();
-                next = next.min(Instant::now() + RETRY_DELAY);
+                next_probe = next_probe.min(Instant::now() + RETRY_DELAY);
                 continue;
             }
             Err(hindered) => CheckResult::critical(hindered.to_string()),
         };
-        (seen, is_hindered) = (Instant::now(), false);
-        state.record_attempt(found.status, begun);
-        if let Some(status) = counter.record_result(found.status) {
+        last_result_at = Instant::now();
+        is_hindered = false;
+        state.record_attempt(result.status, begun);
+        if let Some(status) = counter.record_result(result.status) {
             // Without a leader a report blocks. It must not delay the next probe; `write_results_until` writes the result later.
-            let reported = resources.report(state, CheckResult { status, ..found });
-            let _elapsed = tokio::time::timeout_at(next, reported).await;
+            let reported = resources.report(state, CheckResult { status, ..result });
+            let _elapsed = tokio::time::timeout_at(next_probe, reported).await;
         }
     }
 }
 
 /// Runs a TTL check: it becomes critical when no client reports in time.
-async fn run_ttl_check(home: HostCatalog, state: Arc<CheckState>) {
+async fn run_ttl_check(host_catalog: HostCatalog, state: Arc<CheckState>) {
     loop {
         let end = state.ttl_deadline();
         let is_expired = tokio::select! {
             () = state.wait_for_client_result() => false,
-            () = state.write_results_until(&home, end) => true,
+            () = state.write_results_until(&host_catalog, end) => true,
         };
         if !is_expired {
             continue;
@@ -206,10 +207,10 @@ async fn run_ttl_check(home: HostCatalog, state: Arc<CheckState>) {
         } else {
             format!("TTL expired (last output before timeout follows): {last}")
         };
-        log_failure(state.report_result(&home, CheckResult::critical(output)).await);
+        log_failure(state.report_result(&host_catalog, CheckResult::critical(output)).await);
         tokio::select! {
             () = state.wait_for_client_result() => {}
-            () = state.write_loop(&home) => {}
+            () = state.write_loop(&host_catalog) => {}
         }
     }
 }
@@ -217,10 +218,10 @@ async fn run_ttl_check(home: HostCatalog, state: Arc<CheckState>) {
 /// Follows the state of a unit through systemd's signals. If systemd does not answer, a known unit keeps its status for a moment,
 /// because upgrades restart the bus.
 async fn follow_unit(resources: &ProbeResources, state: &CheckState, unit: &str) {
-    let mut seen: Option<Instant> = None;
+    let mut known_at: Option<Instant> = None;
     loop {
-        let Err(error) = follow_until_disconnect(resources, state, unit, &mut seen).await;
-        if seen.is_none_or(|seen| seen.elapsed() >= EXHAUSTION_GRACE_PERIOD) {
+        let Err(error) = follow_until_disconnect(resources, state, unit, &mut known_at).await;
+        if known_at.is_none_or(|known_at| known_at.elapsed() >= EXHAUSTION_GRACE_PERIOD) {
             let output = format!("{unit}: systemd cannot be queried: {error}");
             resources.report(state, CheckResult::critical(output)).await;
         }
@@ -228,19 +229,19 @@ async fn follow_unit(resources: &ProbeResources, state: &CheckState, unit: &str)
     }
 }
 
-/// Follows a unit until the connection to the bus fails. `seen`: when the state was last known.
+/// Follows a unit until the connection to the bus fails. `known_at`: when the state was last known.
 async fn follow_until_disconnect(
     resources: &ProbeResources,
     state: &CheckState,
     unit: &str,
-    seen: &mut Option<Instant>,
+    known_at: &mut Option<Instant>,
 ) -> zbus::Result<Infallible> {
     let mut watched = resources.systemd.watch(unit).await?;
     loop {
-        let found = watched.status().await?;
-        *seen = Some(Instant::now());
+        let result = watched.status().await?;
+        *known_at = Some(Instant::now());
         let changed = tokio::select! {
-            () = resources.report(state, found) => None,
+            () = resources.report(state, result) => None,
             // Without a leader the report blocks. A change in the meantime replaces it with a newer one.
             changed = watched.changed() => Some(changed),
         };
@@ -253,7 +254,7 @@ async fn follow_until_disconnect(
             },
         };
         // Until now every change was reported, so the last result was still valid.
-        *seen = Some(Instant::now());
+        *known_at = Some(Instant::now());
         changed?;
     }
 }
@@ -261,29 +262,29 @@ async fn follow_until_disconnect(
 /// Follows another service through the changes that the catalog reports for it and its host.
 async fn follow_alias(resources: &ProbeResources, state: &CheckState, node: &str, service_id: &str) {
     let part = RowSelection::service_and_host_checks(service_id);
-    let mut name = None;
+    let mut watched_name = None;
     let mut changes = resources.host_catalog.catalog.watch_health(node, None);
     loop {
-        let looked = Instant::now();
-        let found = match resources.host_catalog.catalog.selected_rows(node, &part).await {
+        let read_at = Instant::now();
+        let result = match resources.host_catalog.catalog.selected_rows(node, &part).await {
             Ok(host) => {
-                let now = alias::service_name(&host, service_id);
-                if now != name {
+                let current_name = alias::service_name(&host, service_id);
+                if current_name != watched_name {
                     // The host is read again after subscribing, so that no change is missed.
-                    changes = resources.host_catalog.catalog.watch_health(node, now.as_deref());
-                    name = now;
+                    changes = resources.host_catalog.catalog.watch_health(node, current_name.as_deref());
+                    watched_name = current_name;
                     continue;
                 }
                 alias::worst_status(&host, node, service_id, state.id())
             }
             Err(error) => CheckResult::critical(format!("read the checks of {node}: {error}")),
         };
-        if found != state.newest_result() {
-            resources.report(state, found).await;
+        if result != state.newest_result() {
+            resources.report(state, result).await;
         }
-        let pause = if name.is_none() { ABSENT_ALIAS_READ_INTERVAL } else { ALIAS_READ_INTERVAL_MIN };
+        let pause = if watched_name.is_none() { ABSENT_ALIAS_READ_INTERVAL } else { ALIAS_READ_INTERVAL_MIN };
         tokio::select! {
-            () = async { changes.next().await; sleep_until(looked + pause).await } => {}
+            () = async { changes.next().await; sleep_until(read_at + pause).await } => {}
             () = state.wait_for_client_result() => {}
             () = state.write_loop(&resources.host_catalog) => {}
         }

@@ -48,7 +48,7 @@ impl RunningChecks {
         part: Option<&RowSelection>,
         is_over: impl Fn(&str, &RunningCheck) -> bool,
     ) -> Vec<(String, RunningCheck)> {
-        let over: Vec<String> = match part {
+        let ended_ids: Vec<String> = match part {
             None => self.checks.iter().filter(|(id, running)| is_over(id, running)).map(|(id, _)| id.clone()).collect(),
             Some(part) => {
                 let of_services =
@@ -58,7 +58,7 @@ impl RunningChecks {
             }
         };
         // A part may name a check and also its service. Such a check is removed once.
-        over.into_iter().filter_map(|id| self.remove(&id).map(|running| (id, running))).collect()
+        ended_ids.into_iter().filter_map(|id| self.remove(&id).map(|running| (id, running))).collect()
     }
 
     fn remove(&mut self, id: &str) -> Option<RunningCheck> {

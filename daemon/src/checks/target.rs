@@ -17,7 +17,7 @@ pub(super) struct Address {
 impl Address {
     /// Parses `host:port`, `:port` or `[address]:port`.
     pub(super) fn parse(text: &str) -> Result<Address, String> {
-        let (host, port) = text.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((text, ""));
+        let (host, port) = split_port(text);
         let is_enclosed = host.starts_with('[') && host.ends_with(']');
         if port.is_empty() {
             return Err(format!("{text:?} contains no port; write host:port"));
@@ -40,9 +40,12 @@ impl Address {
         if host.contains(|c: char| c.is_whitespace() || c.is_control() || c == '/') {
             return Err(format!("{host:?} is not a host name"));
         }
-        let host = match Name::from_utf8(host) {
-            Ok(name) if !host.is_ascii() => name.to_ascii(),
-            Ok(_) | Err(_) => host.to_owned(),
+        let host = if !host.is_ascii()
+            && let Ok(name) = Name::from_utf8(host)
+        {
+            name.to_ascii()
+        } else {
+            host.to_owned()
         };
         Ok(Address { host, port: port.to_owned() })
     }
@@ -88,12 +91,12 @@ impl Url {
     }
 
     fn parse_with_quoting_error(text: &str) -> Result<Url, String> {
-        let wrong = || format!("{text:?} is not an http or https URL");
-        let (scheme, rest) = text.split_once("://").ok_or_else(wrong)?;
+        let not_http_error = || format!("{text:?} is not an http or https URL");
+        let (scheme, rest) = text.split_once("://").ok_or_else(not_http_error)?;
         let is_tls = match scheme.to_ascii_lowercase().as_str() {
             "http" => false,
             "https" => true,
-            _other => return Err(wrong()),
+            _other => return Err(not_http_error()),
         };
         if text.contains(|c: char| c.is_ascii_control()) {
             return Err(format!("{text:?} contains a control character"));
@@ -107,23 +110,17 @@ impl Url {
         if host.is_empty() {
             return Err(format!("{text:?} contains no host"));
         }
-        let (name, port) = match host.rsplit_once(':') {
-            Some((name, port)) if !port.ends_with(']') => (name, port),
-            Some(_) | None => (host, ""),
-        };
+        let (name, port) = split_port(host);
         if !port.bytes().all(|byte| byte.is_ascii_digit()) {
             return Err(format!("{text:?} has the port {port:?}, which is not a number"));
         }
-        let usual = if is_tls { "443" } else { "80" };
+        let default_port = if is_tls { "443" } else { "80" };
         let name = name.replace("%25", "%");
         Ok(Url {
             is_tls,
-            address: Address::of(&name, if port.is_empty() { usual } else { port })?,
+            address: Address::of(&name, if port.is_empty() { default_port } else { port })?,
             has_port: !port.is_empty(),
-            credentials: credentials.map(|text| {
-                let (user, password) = text.split_once(':').unwrap_or((text, ""));
-                [user, password].map(|text| percent_decode_str(text).collect::<Vec<u8>>()).join(&b':')
-            }),
+            credentials: credentials.map(decode_credentials),
             path: percent_encode_path(path),
         })
     }
@@ -137,23 +134,41 @@ impl Url {
 
     /// Resolves the target of a redirect against this URL.
     pub(super) fn join(&self, location: &str) -> Result<Url, String> {
-        // A path or a query may contain another URL, so the text before `://` must be a scheme.
-        let is_whole = |(scheme, _): (&str, &str)| scheme.bytes().all(|byte| byte.is_ascii_alphanumeric());
         if location.starts_with("//") {
             return Url::parse(&format!("{}:{location}", if self.is_tls { "https" } else { "http" }));
         }
-        if location.split_once("://").is_some_and(is_whole) {
+        // A path or a query may contain another URL, so the text before `://` must be a scheme.
+        if let Some((scheme, _)) = location.split_once("://")
+            && scheme.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        {
             return Url::parse(location);
         }
         let location = location.split('#').next().unwrap_or_default();
-        let own = self.path.split('?').next().unwrap_or_default();
+        let own_path = self.path.split('?').next().unwrap_or_default();
         let path = match location.as_bytes().first() {
             Some(b'/') => location.to_owned(),
-            Some(b'?') | None => format!("{own}{location}"),
-            Some(_) => format!("{}/{location}", own.rsplit_once('/').map_or("", |(dir, _)| dir)),
+            Some(b'?') | None => format!("{own_path}{location}"),
+            Some(_) => format!("{}/{location}", own_path.rsplit_once('/').map_or("", |(dir, _)| dir)),
         };
         Ok(Url { path: percent_encode_path(&remove_dot_segments(&path)), credentials: None, ..self.clone() })
     }
+}
+
+/// Splits `host:port`. The port is empty if there is none; a colon in `[::1]` does not begin one.
+fn split_port(text: &str) -> (&str, &str) {
+    match text.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => (host, port),
+        Some(_) | None => (text, ""),
+    }
+}
+
+/// Decodes the part of a URL before the `@` to `user:password`.
+fn decode_credentials(text: &str) -> Vec<u8> {
+    let (user, password) = text.split_once(':').unwrap_or((text, ""));
+    let mut credentials: Vec<u8> = percent_decode_str(user).collect();
+    credentials.push(b':');
+    credentials.extend(percent_decode_str(password));
+    credentials
 }
 
 fn percent_encode_path(path: &str) -> String {

@@ -1,8 +1,8 @@
 //! The definition of a check.
 
 use super::{
-    FieldsWithSource, HttpProbe, Job, JsonError, Probe, Thresholds, TlsVerification, feasibility, invalid_field_error,
-    status_word,
+    DefinedIn, FieldsWithSource, HttpProbe, Job, JsonError, Probe, Thresholds, TlsVerification, feasibility,
+    invalid_field_error, status_word,
 };
 use crate::go_format::json::Value;
 use crate::go_format::object::{self, FieldContext, FieldVisitor, JsonType as _, NameMatching, Nanos, Object};
@@ -159,10 +159,8 @@ const OUTPUT_BYTES_MAX: usize = 4096;
 impl CheckDefinition {
     /// Reads a check from the body of a request.
     pub fn parse(text: &[u8]) -> Result<CheckDefinition, JsonError> {
-        CheckDefinition::validate_standalone(
-            object::parse_with_matching(text, NameMatching::DefinitionInRequest)?,
-            false,
-        )
+        let fields = object::parse_with_matching(text, NameMatching::DefinitionInRequest)?;
+        CheckDefinition::validate_standalone(fields, DefinedIn::Request)
     }
 
     /// Returns the JSON schema of this body.
@@ -173,13 +171,13 @@ impl CheckDefinition {
     /// Checks the values of a check that is not defined inside a service.
     pub(super) fn validate_standalone(
         written: FieldsWithSource<'_, StandaloneCheck>,
-        is_in_file: bool,
+        defined_in: DefinedIn,
     ) -> Result<CheckDefinition, JsonError> {
         let FieldsWithSource { fields: StandaloneCheck(fields), source_object } = written;
         if fields.name.is_empty() {
             return Err(invalid_field_error(source_object, "Name", "Missing check name"));
         }
-        if !is_in_file {
+        if defined_in == DefinedIn::Request {
             fields.reject_unknown_status(source_object, "Bad check status")?;
         }
         let check = fields.to_definition(source_object)?;
@@ -242,11 +240,11 @@ impl CheckFields {
         if let Some(why) = feasibility::why_probe_cannot_pass(&probe) {
             return Err(format!("{why}; this check could never pass"));
         }
-        let usual = if let Probe::Script { .. } = probe { SCRIPT_TIMEOUT } else { DEFAULT_TIMEOUT };
+        let default_timeout = if let Probe::Script { .. } = probe { SCRIPT_TIMEOUT } else { DEFAULT_TIMEOUT };
         Ok(Job {
             probe,
             interval: if interval.is_zero() { interval } else { interval.max(CHECK_INTERVAL_MIN) },
-            timeout: if timeout.is_zero() { usual } else { timeout },
+            timeout: if timeout.is_zero() { default_timeout } else { timeout },
             thresholds: self.thresholds,
             deregister_after: self.deregister_after.into(),
             output_bytes_max: if output_bytes == 0 { OUTPUT_BYTES_MAX } else { output_bytes.min(OUTPUT_BYTES_MAX) },
@@ -256,40 +254,57 @@ impl CheckFields {
     /// Returns a probe for every target.
     fn probes(&self) -> Vec<Probe> {
         let tls = &self.tls;
-        let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+        let mut probes = Vec::new();
         let args = if self.script_args.is_empty() { &self.args } else { &self.script_args };
-        let http = given(&self.http.url).map(|_url| {
-            let method = given(&self.http.method).unwrap_or_else(|| "GET".to_owned());
-            let tls_server_name = tls.server_name.clone();
-            Box::new(HttpProbe { method, tls_skip_verify: tls.skip_verify, tls_server_name, ..self.http.clone() })
-        });
-        let grpc = given(&self.grpc).map(|target| {
-            let (address, service) = target.split_once('/').unwrap_or((&target, ""));
-            Probe::Grpc {
-                address: address.to_owned(),
-                service: service.to_owned(),
-                tls: self.grpc_uses_tls,
-                tls_skip_verify: tls.skip_verify,
-                tls_server_name: tls.server_name.clone(),
-            }
-        });
-        let is_alias = !(self.alias_node.is_empty() && self.alias_service.is_empty());
-        let alias = || Probe::Alias { node: self.alias_node.clone(), service_id: self.alias_service.clone() };
-        // Only this type of check uses TLS by default, as in Consul.
-        let pings_with_tls = self.h2ping_uses_tls.unwrap_or(true);
-        let found = [
-            (!args.is_empty()).then(|| Probe::Script { args: args.clone() }),
-            http.map(Probe::Http),
-            given(&self.tcp).map(|address| Probe::Tcp { address, tls: self.tcp_uses_tls.then(|| tls.clone()) }),
-            given(&self.udp).map(|address| Probe::Udp { address }),
-            grpc,
-            given(&self.h2ping).map(|address| Probe::H2Ping { address, tls: pings_with_tls.then(|| tls.clone()) }),
-            is_alias.then(alias),
-            given(&self.unit)
-                .or_else(|| given(&self.os_service))
-                .map(|unit| Probe::Unit { unit: with_unit_suffix(unit) }),
-        ];
-        found.into_iter().flatten().collect()
+        if !args.is_empty() {
+            probes.push(Probe::Script { args: args.clone() });
+        }
+        if !self.http.url.is_empty() {
+            probes.push(self.http_probe());
+        }
+        if !self.tcp.is_empty() {
+            probes.push(Probe::Tcp { address: self.tcp.clone(), tls: self.tcp_uses_tls.then(|| tls.clone()) });
+        }
+        if !self.udp.is_empty() {
+            probes.push(Probe::Udp { address: self.udp.clone() });
+        }
+        if !self.grpc.is_empty() {
+            probes.push(self.grpc_probe());
+        }
+        if !self.h2ping.is_empty() {
+            // Only this type of check uses TLS by default, as in Consul.
+            let uses_tls = self.h2ping_uses_tls.unwrap_or(true);
+            probes.push(Probe::H2Ping { address: self.h2ping.clone(), tls: uses_tls.then(|| tls.clone()) });
+        }
+        if !self.alias_node.is_empty() || !self.alias_service.is_empty() {
+            probes.push(Probe::Alias { node: self.alias_node.clone(), service_id: self.alias_service.clone() });
+        }
+        let unit = if self.unit.is_empty() { &self.os_service } else { &self.unit };
+        if !unit.is_empty() {
+            probes.push(Probe::Unit { unit: with_unit_suffix(unit.clone()) });
+        }
+        probes
+    }
+
+    fn http_probe(&self) -> Probe {
+        let method = if self.http.method.is_empty() { "GET" } else { &self.http.method };
+        Probe::Http(Box::new(HttpProbe {
+            method: method.to_owned(),
+            tls_skip_verify: self.tls.skip_verify,
+            tls_server_name: self.tls.server_name.clone(),
+            ..self.http.clone()
+        }))
+    }
+
+    fn grpc_probe(&self) -> Probe {
+        let (address, service) = self.grpc.split_once('/').unwrap_or((&self.grpc, ""));
+        Probe::Grpc {
+            address: address.to_owned(),
+            service: service.to_owned(),
+            tls: self.grpc_uses_tls,
+            tls_skip_verify: self.tls.skip_verify,
+            tls_server_name: self.tls.server_name.clone(),
+        }
     }
 }
 

@@ -3,11 +3,10 @@
 
 use super::check::StandaloneCheck;
 use super::service::ServiceFields;
-use super::{CheckDefinition, FieldsWithSource, JsonError, ServiceDefinition};
+use super::{CheckDefinition, DefinedIn, FieldsWithSource, JsonError, ServiceDefinition};
 use crate::go_format::object::{self, FieldVisitor, NameMatching, Object};
 use konsul_api::hcl;
 use std::collections::BTreeMap;
-use std::ops::Range;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -33,8 +32,7 @@ impl DefinitionFile {
     /// Parses a file by its extension: `json`, `toml` or `hcl`. Returns `None` for any other extension.
     pub(crate) fn parse(extension: &str, text: &str) -> Option<Result<DefinitionFile, DefinitionFileError>> {
         // A comment would otherwise continue to the end of a file whose lines end with a carriage return alone.
-        let with_line_feeds = (!text.contains('\n')).then(|| text.replace('\r', "\n"));
-        let text = with_line_feeds.as_deref().unwrap_or(text);
+        let text = if text.contains('\n') { text } else { &text.replace('\r', "\n") };
         let converted = match extension.to_ascii_lowercase().as_str() {
             "json" | "toml" | "hcl" if text.trim().is_empty() => return Some(Ok(DefinitionFile::default())),
             "json" => from_json(text),
@@ -44,12 +42,7 @@ impl DefinitionFile {
             "hcl" => from_hcl(text),
             _other => return None,
         };
-        Some(converted.and_then(|converted| {
-            parse_json_document(&converted.json).map_err(|wrong| {
-                let line = converted.source_line_at(text, wrong.offset(&converted.json));
-                DefinitionFileError { line, why: error_message(&wrong) }
-            })
-        }))
+        Some(converted.and_then(|converted| converted.parse_definitions(text)))
     }
 }
 
@@ -78,16 +71,18 @@ const SETTINGS_HINT: &str =
 
 fn parse_json_document(json: &[u8]) -> Result<DefinitionFile, JsonError> {
     let file: FileFields<'_> = object::parse_with_matching(json, NameMatching::DefinitionInFile)?;
-    let services = file.services.into_iter().flatten().map(|service| ServiceDefinition::validated(service, true));
-    let checks = file.checks.into_iter().flatten().map(|check| CheckDefinition::validate_standalone(check, true));
+    let services =
+        file.services.into_iter().flatten().map(|service| ServiceDefinition::validated(service, DefinedIn::File));
+    let checks =
+        file.checks.into_iter().flatten().map(|check| CheckDefinition::validate_standalone(check, DefinedIn::File));
     Ok(DefinitionFile { services: services.collect::<Result<_, _>>()?, checks: checks.collect::<Result<_, _>>()? })
 }
 
 /// Returns the message for a mistake in a file.
-fn error_message(wrong: &JsonError) -> String {
-    let why = wrong.human_readable_message();
+fn error_message(error: &JsonError) -> String {
+    let message = error.human_readable_message();
     // Files for Consul may also contain settings of its agent.
-    if wrong.is_unknown_field_of(FileFields::GO_NAME) { format!("{why}; {SETTINGS_HINT}") } else { why }
+    if error.is_unknown_field_of(FileFields::GO_NAME) { format!("{message}; {SETTINGS_HINT}") } else { message }
 }
 
 /// A file that was converted to JSON.
@@ -99,15 +94,25 @@ struct ConvertedJson {
 }
 
 impl ConvertedJson {
-    /// Returns the line of the file from which this part of the JSON comes.
-    fn source_line_at(&self, text: &str, at: usize) -> usize {
-        let behind = self.json_to_source_offsets.partition_point(|(json, _)| *json <= at);
-        let offset = behind.checked_sub(1).map_or(0, |last| self.json_to_source_offsets[last].1);
-        line_of(text, offset)
+    /// `text`: the file from which the JSON was converted, for the line of a mistake.
+    fn parse_definitions(&self, text: &str) -> Result<DefinitionFile, DefinitionFileError> {
+        parse_json_document(&self.json).map_err(|error| {
+            let line = self.source_line_at(text, error.offset(&self.json));
+            DefinitionFileError { line, why: error_message(&error) }
+        })
     }
 
-    fn record_offset(&mut self, span: Option<Range<usize>>) {
-        self.json_to_source_offsets.push((self.json.len(), span.map_or(0, |span| span.start)));
+    /// Returns the line of the file from which this part of the JSON comes.
+    fn source_line_at(&self, text: &str, at: usize) -> usize {
+        let values_before = self.json_to_source_offsets.partition_point(|(json_offset, _)| *json_offset <= at);
+        match self.json_to_source_offsets[..values_before].last() {
+            Some((_, source_offset)) => line_of(text, *source_offset),
+            None => 1,
+        }
+    }
+
+    fn record_offset(&mut self, source_offset: usize) {
+        self.json_to_source_offsets.push((self.json.len(), source_offset));
     }
 
     fn write_scalar(&mut self, value: &(impl serde::Serialize + ?Sized)) {
@@ -159,32 +164,32 @@ fn from_toml(text: &str) -> Result<ConvertedJson, DefinitionFileError> {
         line: line_of(text, error.span().map_or(0, |span| span.start)),
         why: format!("not valid TOML: {}", error.message().replace('\n', "; ")),
     })?;
-    let mut to = ConvertedJson::default();
-    convert_toml_table(&mut to, document.get_ref())?;
-    Ok(to)
+    let mut converted = ConvertedJson::default();
+    convert_toml_table(&mut converted, document.get_ref())?;
+    Ok(converted)
 }
 
-fn convert_toml_table(to: &mut ConvertedJson, table: &DeTable<'_>) -> Result<(), DefinitionFileError> {
-    to.write_bracketed(*b"{}", table, |to, (name, value)| {
-        to.name(name.get_ref());
-        convert_toml_value(to, value)
+fn convert_toml_table(converted: &mut ConvertedJson, table: &DeTable<'_>) -> Result<(), DefinitionFileError> {
+    converted.write_bracketed(*b"{}", table, |converted, (name, value)| {
+        converted.name(name.get_ref());
+        convert_toml_value(converted, value)
     })
 }
 
-fn convert_toml_value(to: &mut ConvertedJson, value: &Spanned<DeValue<'_>>) -> Result<(), DefinitionFileError> {
-    to.record_offset(Some(value.span()));
+fn convert_toml_value(converted: &mut ConvertedJson, value: &Spanned<DeValue<'_>>) -> Result<(), DefinitionFileError> {
+    converted.record_offset(value.span().start);
     match value.get_ref() {
-        DeValue::String(text) => to.write_scalar(text.as_ref()),
-        DeValue::Boolean(flag) => to.write_scalar(flag),
+        DeValue::String(text) => converted.write_scalar(text.as_ref()),
+        DeValue::Boolean(flag) => converted.write_scalar(flag),
         // A number that does not fit into 64 bits stays a string, which numeric fields reject.
         DeValue::Integer(number) => match i64::from_str_radix(number.as_str(), number.radix()) {
-            Ok(number) => to.write_scalar(&number),
-            Err(_too_large) => to.write_scalar(&number.to_string()),
+            Ok(number) => converted.write_scalar(&number),
+            Err(_too_large) => converted.write_scalar(&number.to_string()),
         },
-        DeValue::Float(number) => to.write_scalar(&number.to_string()),
-        DeValue::Datetime(date) => to.write_scalar(&date.to_string()),
-        DeValue::Array(items) => return to.write_bracketed(*b"[]", items.iter(), convert_toml_value),
-        DeValue::Table(table) => return convert_toml_table(to, table),
+        DeValue::Float(number) => converted.write_scalar(&number.to_string()),
+        DeValue::Datetime(date) => converted.write_scalar(&date.to_string()),
+        DeValue::Array(items) => return converted.write_bracketed(*b"[]", items.iter(), convert_toml_value),
+        DeValue::Table(table) => return convert_toml_table(converted, table),
     }
     Ok(())
 }
@@ -193,24 +198,30 @@ fn from_hcl(text: &str) -> Result<ConvertedJson, DefinitionFileError> {
     let fields = hcl::parse(text, hcl::Dialect::StrictDefinitions).map_err(|hcl::SyntaxError { offset, reason }| {
         DefinitionFileError { line: line_of(text, offset), why: format!("not valid HCL: {reason}") }
     })?;
-    let mut to = ConvertedJson::default();
-    convert_hcl_object(&mut to, &fields)?;
-    Ok(to)
+    let mut converted = ConvertedJson::default();
+    convert_hcl_object(&mut converted, &fields)?;
+    Ok(converted)
 }
 
 /// Writes an object. Blocks and lists with the same name are joined into one list. If other values share a name, the last one counts.
-fn convert_hcl_object(to: &mut ConvertedJson, fields: &[(String, hcl::Value)]) -> Result<(), DefinitionFileError> {
+fn convert_hcl_object(
+    converted: &mut ConvertedJson,
+    fields: &[(String, hcl::Value)],
+) -> Result<(), DefinitionFileError> {
     let mut named: BTreeMap<&str, Vec<&hcl::Value>> = BTreeMap::new();
     for (name, value) in fields {
         named.entry(name).or_default().push(value);
     }
-    to.write_bracketed(*b"{}", named, |to, (name, values)| {
-        to.name(name);
-        let parts: Option<Vec<_>> = values.iter().copied().map(hcl_elements).collect();
-        match (values.as_slice(), parts) {
-            ([last], _) | ([.., last], None) => convert_hcl_value(to, last),
-            (_, parts) => to.write_bracketed(*b"[]", parts.into_iter().flatten().flatten(), convert_hcl_value),
+    converted.write_bracketed(*b"{}", named, |converted, (name, values)| {
+        converted.name(name);
+        let lists: Option<Vec<_>> = values.iter().copied().map(hcl_elements).collect();
+        if let Some(lists) = lists
+            && lists.len() > 1
+        {
+            return converted.write_bracketed(*b"[]", lists.into_iter().flatten(), convert_hcl_value);
         }
+        let last = values.last().expect("a name is listed together with its first value");
+        convert_hcl_value(converted, last)
     })
 }
 
@@ -227,16 +238,16 @@ fn hcl_elements(value: &hcl::Value) -> Option<&[hcl::Value]> {
     }
 }
 
-fn convert_hcl_value(to: &mut ConvertedJson, value: &hcl::Value) -> Result<(), DefinitionFileError> {
-    to.record_offset(Some(value.offset..value.offset));
+fn convert_hcl_value(converted: &mut ConvertedJson, value: &hcl::Value) -> Result<(), DefinitionFileError> {
+    converted.record_offset(value.offset);
     match &value.kind {
-        hcl::ValueKind::Null => to.json.extend_from_slice(b"null"),
-        hcl::ValueKind::Bool(flag) => to.write_scalar(flag),
-        hcl::ValueKind::Integer(number) => to.write_scalar(number),
-        hcl::ValueKind::Float(number) => to.write_scalar(number),
-        hcl::ValueKind::Text(text) => to.write_scalar(text),
-        hcl::ValueKind::List(elements) => return to.write_bracketed(*b"[]", elements, convert_hcl_value),
-        hcl::ValueKind::Object(fields) => return convert_hcl_object(to, fields),
+        hcl::ValueKind::Null => converted.json.extend_from_slice(b"null"),
+        hcl::ValueKind::Bool(flag) => converted.write_scalar(flag),
+        hcl::ValueKind::Integer(number) => converted.write_scalar(number),
+        hcl::ValueKind::Float(number) => converted.write_scalar(number),
+        hcl::ValueKind::Text(text) => converted.write_scalar(text),
+        hcl::ValueKind::List(elements) => return converted.write_bracketed(*b"[]", elements, convert_hcl_value),
+        hcl::ValueKind::Object(fields) => return convert_hcl_object(converted, fields),
     }
     Ok(())
 }

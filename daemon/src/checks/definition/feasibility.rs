@@ -13,10 +13,8 @@ pub(super) fn why_probe_cannot_pass(probe: &Probe) -> Option<String> {
         | Probe::Udp { address }
         | Probe::Grpc { address, .. }
         | Probe::H2Ping { address, .. } => Address::parse(address).err(),
-        Probe::Script { args } => {
-            args.first().filter(|program| program.is_empty()).map(|_| "Args contains no command".into())
-        }
-        Probe::Ttl(_) | Probe::Alias { .. } | Probe::Unit { .. } => None,
+        Probe::Script { args } if args.first().is_some_and(String::is_empty) => Some("Args contains no command".into()),
+        Probe::Script { .. } | Probe::Ttl(_) | Probe::Alias { .. } | Probe::Unit { .. } => None,
     }
 }
 
@@ -27,13 +25,12 @@ fn why_http_cannot_pass(probe: &HttpProbe) -> Option<String> {
     if Method::from_bytes(probe.method.as_bytes()).is_err() {
         return Some(format!("{:?} is not an HTTP method", probe.method));
     }
-    let is_value = |value: &String| HeaderValue::from_bytes(value.trim().as_bytes()).is_ok();
-    let is_wrong = |(name, values): &(&String, &Vec<String>)| {
-        HeaderName::from_bytes(name.as_bytes()).is_err() || !values.iter().all(is_value)
-    };
-    probe
-        .header
-        .iter()
-        .find(is_wrong)
-        .map(|(name, _)| format!("{name:?} is not a valid HTTP header, or has an invalid value"))
+    for (name, values) in &probe.header {
+        let is_valid = HeaderName::from_bytes(name.as_bytes()).is_ok()
+            && values.iter().all(|value| HeaderValue::from_bytes(value.trim().as_bytes()).is_ok());
+        if !is_valid {
+            return Some(format!("{name:?} is not a valid HTTP header, or has an invalid value"));
+        }
+    }
+    None
 }

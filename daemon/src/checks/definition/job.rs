@@ -124,8 +124,7 @@ impl Job {
     /// Returns the interval and the timeout in a stored job, as Go durations. Both are empty if the check is not polled. Every list of
     /// checks has them, so the job is not decoded: they follow the probe, and no later field has a text.
     pub(crate) fn stored_times(text: &str) -> [&str; 2] {
-        let find = |name: &str| text.rsplit_once(name)?.1.split('"').next();
-        match (find("\"interval\":\""), find("\"timeout\":\"")) {
+        match (last_text_after(text, "\"interval\":\""), last_text_after(text, "\"timeout\":\"")) {
             (Some(interval), Some(timeout)) if interval != "0s" => [interval, timeout],
             _ => ["", ""],
         }
@@ -163,12 +162,6 @@ impl Probe {
     }
 
     fn to_consul_json(&self) -> Value {
-        let with_tls = |mut definition: Value, flag: &str, tls: &Option<TlsVerification>| {
-            definition[flag] = tls.is_some().into();
-            definition["TLSSkipVerify"] = tls.as_ref().map(|tls| tls.skip_verify).into();
-            definition["TLSServerName"] = tls.as_ref().map(|tls| tls.server_name.as_str()).into();
-            definition
-        };
         match self {
             Probe::Ttl(ttl) => json!({ "TTL": go::format_like_go(*ttl) }),
             Probe::Http(http) => json!({ "HTTP": http.url, "Method": http.method, "Header": http.header,
@@ -187,6 +180,20 @@ impl Probe {
             Probe::Unit { unit } => json!({ "OSService": unit }),
         }
     }
+}
+
+/// Returns the text between the last `opening` and the quote that follows it.
+fn last_text_after<'j>(json: &'j str, opening: &str) -> Option<&'j str> {
+    let (_, rest) = json.rsplit_once(opening)?;
+    rest.split('"').next()
+}
+
+/// Adds the fields for TLS to a definition. `flag`: the name of the field that enables it.
+fn with_tls(mut definition: Value, flag: &str, tls: &Option<TlsVerification>) -> Value {
+    definition[flag] = tls.is_some().into();
+    definition["TLSSkipVerify"] = tls.as_ref().map(|tls| tls.skip_verify).into();
+    definition["TLSServerName"] = tls.as_ref().map(|tls| tls.server_name.as_str()).into();
+    definition
 }
 
 /// Stores durations in Go's notation, because people read them.

@@ -18,6 +18,13 @@ use crate::go_format::object::{FieldContext, JsonType, NameMatching, is_zero_val
 use serde_json::Value as Schema;
 use std::borrow::Cow;
 
+/// Where a definition is written. As in Consul, some rules differ between both.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DefinedIn {
+    Request,
+    File,
+}
+
 /// A table of a definition, and where it stands, so that later errors can name the line in a file.
 #[derive(Debug, Clone, Copy)]
 struct FieldsWithSource<'j, T> {
@@ -50,5 +57,8 @@ fn object_fields(table: Value<'_>) -> impl Iterator<Item = (Cow<'_, [u8]>, Value
 /// Returns an error for a value that is well-formed but invalid. It points at the field, or at the table if the field is missing.
 fn invalid_field_error(table: Value<'_>, name: &str, text: impl Into<String>) -> JsonError {
     let field = object_fields(table).filter(|(given, _)| NameMatching::DefinitionInFile.are_same(name, given)).last();
-    JsonError::invalid(field.map_or(table, |(_, value)| value), text)
+    match field {
+        Some((_, value)) => JsonError::invalid(value, text),
+        None => JsonError::invalid(table, text),
+    }
 }

@@ -1,7 +1,7 @@
 //! The definition of a service, with its checks.
 
 use super::check::CheckOfService;
-use super::{CheckDefinition, FieldsWithSource, JsonError, invalid_field_error, object_fields};
+use super::{CheckDefinition, DefinedIn, FieldsWithSource, JsonError, invalid_field_error, object_fields};
 use crate::go_format::json::Value;
 use crate::go_format::object::{self, FieldContext, FieldVisitor, JsonType as _, NameMatching, Object};
 use konsul_api::catalog::Locality;
@@ -157,7 +157,8 @@ const META_VALUE_CHARS_MAX: usize = 512;
 impl ServiceDefinition {
     /// Reads a service from the body of a request.
     pub fn parse(text: &[u8]) -> Result<ServiceDefinition, JsonError> {
-        ServiceDefinition::validated(object::parse_with_matching(text, NameMatching::DefinitionInRequest)?, false)
+        let fields = object::parse_with_matching(text, NameMatching::DefinitionInRequest)?;
+        ServiceDefinition::validated(fields, DefinedIn::Request)
     }
 
     /// Returns the JSON schema of this body.
@@ -168,10 +169,10 @@ impl ServiceDefinition {
     /// Checks the values. The order is Consul's, because clients see the first error.
     pub(super) fn validated(
         written: FieldsWithSource<'_, ServiceFields<'_>>,
-        is_in_file: bool,
+        defined_in: DefinedIn,
     ) -> Result<ServiceDefinition, JsonError> {
-        let FieldsWithSource { fields: ServiceFields { mut service, kind, weights, mut check, checks }, source_object } =
-            written;
+        let FieldsWithSource { fields, source_object } = written;
+        let ServiceFields { mut service, kind, weights, check: single_checks, checks: listed_checks } = fields;
         if !matches!(kind.as_str(), "" | "typical") {
             return Err(invalid_field_error(
                 source_object,
@@ -190,19 +191,24 @@ impl ServiceDefinition {
         }
         service.add_tagged_addresses();
         if let Some(weights) = weights {
-            let why = |why: &str| invalid_field_error(source_object, "Weights", format!("Invalid Weights: {why}"));
-            service.weights = weights.validated(is_in_file).map_err(why)?;
+            service.weights = weights
+                .validated(defined_in)
+                .map_err(|why| invalid_field_error(source_object, "Weights", format!("Invalid Weights: {why}")))?;
         }
         if let Some(why) = why_meta_is_invalid(&service.meta) {
             return Err(invalid_field_error(source_object, "Meta", format!("Invalid Service Meta: {why}")));
         }
-        check.retain(|check| !check.is_empty());
-        check.extend(checks);
-        let definitions =
-            check.iter().map(|check| check.fields.0.to_definition(check.source_object)).collect::<Result<_, _>>()?;
+        let checks: Vec<_> = single_checks.into_iter().filter(|check| !check.is_empty()).chain(listed_checks).collect();
+        let mut definitions = Vec::new();
+        for FieldsWithSource { fields: CheckOfService(fields), source_object } in &checks {
+            definitions.push(fields.to_definition(*source_object)?);
+        }
         // Consul accepts any word in a file. Such a check begins as critical.
-        for FieldsWithSource { fields: CheckOfService(fields), source_object } in check.iter().filter(|_| !is_in_file) {
-            fields.reject_unknown_status(*source_object, "Status for checks must 'passing', 'warning', 'critical'")?;
+        if defined_in == DefinedIn::Request {
+            for FieldsWithSource { fields: CheckOfService(fields), source_object } in &checks {
+                fields
+                    .reject_unknown_status(*source_object, "Status for checks must 'passing', 'warning', 'critical'")?;
+            }
         }
         if asks_for_sidecar(source_object) {
             tracing::warn!(service = service.id, "the service gets no sidecar, because there is no service mesh");
@@ -218,8 +224,8 @@ impl ServiceDefinition {
             Err(_no_ip) => return,
         };
         for name in names {
-            let own = TaggedAddress { address: self.address.clone(), port: self.port };
-            self.tagged_addresses.entry(name.to_owned()).or_insert(own);
+            let address = TaggedAddress { address: self.address.clone(), port: self.port };
+            self.tagged_addresses.entry(name.to_owned()).or_insert(address);
         }
     }
 
@@ -248,8 +254,11 @@ fn is_unspecified(address: &str) -> bool {
 
 impl WeightFields {
     /// Returns the weights, or Consul's error. As in Consul, a missing weight counts as 1 in a file, and as 0 in a request.
-    fn validated(&self, is_in_file: bool) -> Result<Weights, &'static str> {
-        let missing = i64::from(is_in_file);
+    fn validated(&self, defined_in: DefinedIn) -> Result<Weights, &'static str> {
+        let missing = match defined_in {
+            DefinedIn::File => 1,
+            DefinedIn::Request => 0,
+        };
         let passing = self.passing.unwrap_or(missing);
         let warning = self.warning.unwrap_or(missing);
         if passing < 1 {
@@ -268,7 +277,7 @@ fn why_meta_is_invalid(meta: &BTreeMap<String, String>) -> Option<String> {
     if meta.len() > META_PAIRS_MAX {
         return Some(format!("Node metadata cannot contain more than {META_PAIRS_MAX} key/value pairs"));
     }
-    meta.iter().find_map(|(name, value)| {
+    for (name, value) in meta {
         let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
         let why = if name.is_empty() {
             "Key cannot be blank".to_owned()
@@ -279,10 +288,11 @@ fn why_meta_is_invalid(meta: &BTreeMap<String, String>) -> Option<String> {
         } else if value.len() > META_VALUE_CHARS_MAX {
             format!("Value is too long (limit: {META_VALUE_CHARS_MAX} characters)")
         } else {
-            return None;
+            continue;
         };
-        Some(format!("Couldn't load metadata pair ('{name}', '{value}'): {why}"))
-    })
+        return Some(format!("Couldn't load metadata pair ('{name}', '{value}'): {why}"));
+    }
+    None
 }
 
 #[cfg(test)]

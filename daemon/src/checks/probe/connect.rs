@@ -29,25 +29,34 @@ impl<'t> Dialer<'t> {
     /// Looks up the address before the time of the probe begins, because a silent name server says nothing about the service.
     pub(super) async fn look_up(address: Option<Address>, tls: &'t CheckTls) -> Dialer<'t> {
         let Some(address) = address else { return Dialer { tls, looked_up: None } };
-        let found = timeout(LOOKUP_TIMEOUT, resolve(&address)).await;
-        let found = found.unwrap_or_else(|_elapsed| Err(io::Error::other("the lookup of the name timed out")));
-        Dialer { tls, looked_up: Some((address, found)) }
+        let addresses = timeout(LOOKUP_TIMEOUT, resolve(&address)).await;
+        let addresses = addresses.unwrap_or_else(|_elapsed| Err(io::Error::other("the lookup of the name timed out")));
+        Dialer { tls, looked_up: Some((address, addresses)) }
     }
 
     pub(super) async fn resolve(&self, address: &Address) -> io::Result<Vec<SocketAddr>> {
-        match self.looked_up.as_ref().filter(|(known, _)| known == address) {
-            Some((_, Ok(found))) => Ok(found.clone()),
-            Some((_, Err(error))) => Err(error
-                .raw_os_error()
-                .map_or_else(|| io::Error::other(error.to_string()), io::Error::from_raw_os_error)),
+        match &self.looked_up {
+            Some((known, lookup)) if known == address => match lookup {
+                Ok(addresses) => Ok(addresses.clone()),
+                Err(error) => Err(copy_error(error)),
+            },
             // A redirect leads to another host.
-            None => resolve(address).await,
+            Some(_) | None => resolve(address).await,
         }
     }
 
     /// Opens a connection to the first address that accepts one. The probe has the time limit.
     pub(super) async fn connect(&self, address: &Address) -> io::Result<TcpStream> {
-        Ok(konsul_net::connect_after(self.resolve(address), Duration::MAX).await?.0)
+        let (stream, _) = konsul_net::connect_after(self.resolve(address), Duration::MAX).await?;
+        Ok(stream)
+    }
+}
+
+/// Keeps the code of the operating system, which shows whether this host has run out of resources.
+fn copy_error(error: &io::Error) -> io::Error {
+    match error.raw_os_error() {
+        Some(code) => io::Error::from_raw_os_error(code),
+        None => io::Error::other(error.to_string()),
     }
 }
 
@@ -55,12 +64,15 @@ impl<'t> Dialer<'t> {
 async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
     let host = address.host.clone();
     let port = address.port.clone();
-    let here = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+    let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
     if let Ok(port) = port.parse() {
         if let Ok(ip) = host.parse::<IpAddr>() {
+            let mut addresses = vec![SocketAddr::new(ip, port)];
             // A service that reports `[::]` as its address may listen on IPv4 only.
-            let ipv4 = (ip == Ipv6Addr::UNSPECIFIED).then_some(Ipv4Addr::LOCALHOST.into());
-            return Ok([ip].into_iter().chain(ipv4).map(|ip| SocketAddr::new(ip, port)).collect());
+            if ip == Ipv6Addr::UNSPECIFIED {
+                addresses.push(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port));
+            }
+            return Ok(addresses);
         }
         // The resolver of the system accepts the name of an interface only with link-local addresses.
         if let Some((ip, zone)) = host.split_once('%')
@@ -70,34 +82,38 @@ async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
             return Ok(vec![SocketAddrV6::new(ip, port, 0, zone).into()]);
         }
         if host.is_empty() || host.eq_ignore_ascii_case("localhost") {
-            return Ok(here.map(|ip| SocketAddr::new(ip, port)).into());
+            return Ok(loopback.map(|ip| SocketAddr::new(ip, port)).into());
         }
     }
-    let place = LOOKUP_PERMITS.acquire().await.map_err(io::Error::other)?;
-    let looked = tokio::task::spawn_blocking(move || {
+    let permit = LOOKUP_PERMITS.acquire().await.map_err(io::Error::other)?;
+    let lookup = tokio::task::spawn_blocking(move || {
         // Held until the thread is free, even if the check has given up.
-        let _place = place;
-        let port = port.parse().map_or_else(|_not_a_number| port_of_service(&port), Ok)?;
+        let _permit = permit;
+        let port = port.parse().or_else(|_not_a_number| port_of_service(&port))?;
         let host = if host.is_empty() { "localhost" } else { &host };
         (host, port).to_socket_addrs().map(Iterator::collect::<Vec<_>>)
     });
-    let found = looked.await.map_err(io::Error::other)??;
-    if found.is_empty() { Err(io::Error::other("the name has no address")) } else { Ok(found) }
+    let addresses = lookup.await.map_err(io::Error::other)??;
+    if addresses.is_empty() { Err(io::Error::other("the name has no address")) } else { Ok(addresses) }
 }
 
 fn port_of_service(name: &str) -> io::Result<u16> {
     let services = std::fs::read_to_string("/etc/services").unwrap_or_default();
-    let port_in = |line: &str| {
-        let mut words = line.split('#').next()?.split_whitespace();
-        let first = words.next()?;
-        let port = words.next()?.split('/').next()?;
-        std::iter::once(first).chain(words).any(|known| known.eq_ignore_ascii_case(name)).then_some(port)?.parse().ok()
-    };
-    let usual = match name.to_ascii_lowercase().as_str() {
-        "http" => Some(80),
-        "https" => Some(443),
-        _other => None,
-    };
-    let port = services.lines().find_map(port_in).or(usual);
-    port.ok_or_else(|| io::Error::other(format!("port {name:?} is not in /etc/services")))
+    if let Some(port) = services.lines().find_map(|line| port_in_line(line, name)) {
+        return Ok(port);
+    }
+    match name.to_ascii_lowercase().as_str() {
+        "http" => Ok(80),
+        "https" => Ok(443),
+        _other => Err(io::Error::other(format!("port {name:?} is not in /etc/services"))),
+    }
+}
+
+/// Returns the port in a line such as `http 80/tcp www # comment`, if the line has this name or alias.
+fn port_in_line(line: &str, name: &str) -> Option<u16> {
+    let mut words = line.split('#').next()?.split_whitespace();
+    let official_name = words.next()?;
+    let port = words.next()?.split('/').next()?;
+    let has_name = official_name.eq_ignore_ascii_case(name) || words.any(|alias| alias.eq_ignore_ascii_case(name));
+    if has_name { port.parse().ok() } else { None }
 }

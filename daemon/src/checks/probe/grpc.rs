@@ -50,7 +50,10 @@ async fn send_ping(address: &str, tls: Option<&TlsVerification>, dialer: &Dialer
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
         response = ping.ping(h2::Ping::opaque()) => response.map(drop).map_err(io::Error::other),
-        ended = &mut connection => Err(ended.err().map_or_else(|| io::Error::other("the server ended the connection"), io::Error::other)),
+        ended = &mut connection => match ended {
+            Ok(()) => Err(io::Error::other("the server ended the connection")),
+            Err(error) => Err(io::Error::other(error)),
+        },
     }
 }
 
@@ -70,33 +73,39 @@ async fn query_health(
         .header(TE, "trailers")
         .body(())
         .map_err(io::Error::other)?;
-    let talk = async {
-        let mut sender = sender.ready().await.map_err(io::Error::other)?;
-        let (response, mut body) = sender.send_request(request, false).map_err(io::Error::other)?;
-        body.send_data(encode_request(service), true).map_err(io::Error::other)?;
-        let (head, mut body) = response.await.map_err(io::Error::other)?.into_parts();
-        check_grpc_status(&head.headers)?;
-        let mut reply = BytesMut::new();
-        while let Some(data) = body.data().await {
-            let data = data.map_err(io::Error::other)?;
-            if reply.len() + data.len() > RESPONSE_BYTES_MAX {
-                return Err(io::Error::other("the response is too long for a health service"));
-            }
-            body.flow_control().release_capacity(data.len()).map_err(io::Error::other)?;
-            reply.extend_from_slice(&data);
-        }
-        if let Some(trailers) = body.trailers().await.map_err(io::Error::other)? {
-            check_grpc_status(&trailers)?;
-        }
-        decode_serving_status(&reply)
-    };
     // The connection is polled here and dropped with this future, so no task is left behind.
-    let mut talk = std::pin::pin!(talk);
+    let mut call = std::pin::pin!(call_health_service(sender, request, service));
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
-        reply = &mut talk => reply,
-        _ended = &mut connection => talk.await,
+        status = &mut call => status,
+        _ended = &mut connection => call.await,
     }
+}
+
+/// Sends the request for `service`, and returns the serving status in the response.
+async fn call_health_service(
+    sender: h2::client::SendRequest<Bytes>,
+    request: Request<()>,
+    service: &str,
+) -> io::Result<u8> {
+    let mut sender = sender.ready().await.map_err(io::Error::other)?;
+    let (response, mut body) = sender.send_request(request, false).map_err(io::Error::other)?;
+    body.send_data(encode_request(service), true).map_err(io::Error::other)?;
+    let (head, mut body) = response.await.map_err(io::Error::other)?.into_parts();
+    check_grpc_status(&head.headers)?;
+    let mut reply = BytesMut::new();
+    while let Some(data) = body.data().await {
+        let data = data.map_err(io::Error::other)?;
+        if reply.len() + data.len() > RESPONSE_BYTES_MAX {
+            return Err(io::Error::other("the response is too long for a health service"));
+        }
+        body.flow_control().release_capacity(data.len()).map_err(io::Error::other)?;
+        reply.extend_from_slice(&data);
+    }
+    if let Some(trailers) = body.trailers().await.map_err(io::Error::other)? {
+        check_grpc_status(&trailers)?;
+    }
+    decode_serving_status(&reply)
 }
 
 /// Encodes a `HealthCheckRequest` in a gRPC frame: no compression, the length, then field 1 if it is not empty.

@@ -83,7 +83,7 @@ pub(super) async fn run(
         }
         Ok(Err(error)) => Ok(CheckResult::critical(chain(&error))),
         Ok(Ok(ProbeResponse { status, output, .. })) => {
-            let found = if status.is_success() {
+            let check_status = if status.is_success() {
                 CheckStatus::Passing
             } else if status == StatusCode::TOO_MANY_REQUESTS {
                 CheckStatus::Warning
@@ -92,7 +92,7 @@ pub(super) async fn run(
             };
             let output =
                 format!("HTTP {} {}: {status} Output: {}", probe.method, mask_password(&probe.url), output.text());
-            Ok(CheckResult { status: found, output })
+            Ok(CheckResult { status: check_status, output })
         }
     }
 }
@@ -105,13 +105,14 @@ async fn follow_redirects(
 ) -> Result<ProbeResponse, HttpError> {
     // The last 5 % of the time is reserved for processing the response.
     let limits = BodyLimits { deadline: end - (end - Instant::now()) / 20, output_bytes_max };
-    let mut ask = ProbeRequest::of(probe)?;
+    let mut request = ProbeRequest::of(probe)?;
     for _ in 0..=REDIRECTS_MAX {
-        let response = ask.send(probe, dialer, limits).await?;
-        match response.location.as_deref().filter(|_| is_redirect(response.status) && !probe.disable_redirects) {
-            Some(location) => ask = ask.redirected(response.status, location)?,
-            None => return Ok(response),
+        let response = request.send(probe, dialer, limits).await?;
+        if probe.disable_redirects || !is_redirect(response.status) {
+            return Ok(response);
         }
+        let Some(location) = &response.location else { return Ok(response) };
+        request = request.redirected(response.status, location)?;
     }
     Err(HttpError::TooManyRedirects)
 }
@@ -130,17 +131,20 @@ fn is_redirect(status: StatusCode) -> bool {
 
 impl ProbeRequest {
     fn of(probe: &HttpProbe) -> Result<ProbeRequest, HttpError> {
-        let made = |what: String| HttpError::BuildRequest { what };
+        let build_error = |what: String| HttpError::BuildRequest { what };
         let mut headers = HeaderMap::new();
         for (name, values) in &probe.header {
-            let known =
-                HeaderName::try_from(name.as_str()).map_err(|error| made(format!("header {name:?}: {error}")))?;
-            if CLIENT_MANAGED_HEADERS.contains(&known) {
+            let header_name = HeaderName::try_from(name.as_str())
+                .map_err(|error| build_error(format!("header {name:?}: {error}")))?;
+            if CLIENT_MANAGED_HEADERS.contains(&header_name) {
                 continue;
             }
             for value in values {
                 let value = HeaderValue::from_bytes(value.trim().as_bytes());
-                headers.append(known.clone(), value.map_err(|error| made(format!("header {name:?}: {error}")))?);
+                headers.append(
+                    header_name.clone(),
+                    value.map_err(|error| build_error(format!("header {name:?}: {error}")))?,
+                );
             }
         }
         headers.entry(USER_AGENT).or_insert(CHECK_USER_AGENT);
@@ -148,16 +152,17 @@ impl ProbeRequest {
         // Otherwise a server that sends no length would be held until the timeout.
         headers.entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
         let method = Method::try_from(probe.method.to_ascii_uppercase().as_str());
-        let method = method.map_err(|_| made(format!("method {:?}", probe.method)))?;
+        let method = method.map_err(|_| build_error(format!("method {:?}", probe.method)))?;
         let url = Url::parse(&probe.url).map_err(|why| HttpError::InvalidUrl { why })?;
         if let Some(basic) = basic_authorization(&url)? {
             headers.entry(AUTHORIZATION).or_insert(basic);
         }
         // Only the first `Host` header is sent.
-        match headers.remove(HOST).filter(|host| !host.is_empty()) {
-            Some(host) => drop(headers.insert(HOST, host)),
-            None => drop(headers.insert(HOST, host_header(&url)?)),
-        }
+        let host = match headers.remove(HOST) {
+            Some(host) if !host.is_empty() => host,
+            Some(_) | None => host_header(&url)?,
+        };
+        headers.insert(HOST, host);
         Ok(ProbeRequest { url, method, headers, body: probe.body.clone() })
     }
 
@@ -221,15 +226,18 @@ async fn read_response(reply: Response<Incoming>, limits: BodyLimits) -> ProbeRe
     let mut body = reply.into_body();
     let mut output = OutputTail::new(limits.output_bytes_max);
     while let Ok(Some(Ok(frame))) = timeout_at(limits.deadline, body.frame()).await {
-        frame.data_ref().into_iter().for_each(|data| output.push(data));
+        if let Some(data) = frame.data_ref() {
+            output.push(data);
+        }
     }
     ProbeResponse { status, location, output }
 }
 
 /// Returns the `Authorization` header for the credentials in a URL, if it has any.
 fn basic_authorization(url: &Url) -> Result<Option<HeaderValue>, HttpError> {
-    let basic = url.credentials.as_ref().map(|credentials| format!("Basic {}", BASE64_STANDARD.encode(credentials)));
-    basic.map(HeaderValue::try_from).transpose().map_err(|error| HttpError::BuildRequest { what: error.to_string() })
+    let Some(credentials) = &url.credentials else { return Ok(None) };
+    let header = HeaderValue::try_from(format!("Basic {}", BASE64_STANDARD.encode(credentials)));
+    header.map(Some).map_err(|error| HttpError::BuildRequest { what: error.to_string() })
 }
 
 /// Returns the `Host` header for a URL.

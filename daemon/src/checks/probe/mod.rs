@@ -55,9 +55,8 @@ pub(crate) type ProbeResult = Result<CheckResult, ProbeResourcesExhausted>;
 
 /// Returns a critical result for `error`, unless this host caused it by running out of descriptors or memory.
 fn critical_or_exhausted(error: &io::Error, output: String) -> ProbeResult {
-    let own =
-        [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::AGAIN].map(|errno| Some(errno.raw_os_error()));
-    if own.contains(&error.raw_os_error()) {
+    let exhaustions = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::AGAIN];
+    if exhaustions.iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error())) {
         Err(ProbeResourcesExhausted(output))
     } else {
         Ok(CheckResult::critical(output))
@@ -77,10 +76,10 @@ fn address_of(probe: &Probe) -> Option<Address> {
 }
 
 /// Runs one probe. Returns `None` for types of checks that are not polled.
-pub(super) async fn run_probe(job: &Job, units: &SystemdClient, files: &CheckTls) -> Option<ProbeResult> {
-    let max = job.output_bytes_max;
-    let dialer = Dialer::look_up(address_of(&job.probe), files).await;
-    let look = async {
+pub(super) async fn run_probe(job: &Job, systemd: &SystemdClient, check_tls: &CheckTls) -> Option<ProbeResult> {
+    let output_bytes_max = job.output_bytes_max;
+    let dialer = Dialer::look_up(address_of(&job.probe), check_tls).await;
+    let probing = async {
         Some(match &job.probe {
             Probe::Tcp { address, tls } => socket::probe_tcp(address, tls.as_ref(), &dialer).await,
             Probe::Grpc { address, service, tls, tls_skip_verify, tls_server_name } => {
@@ -89,24 +88,26 @@ pub(super) async fn run_probe(job: &Job, units: &SystemdClient, files: &CheckTls
                 grpc::probe(address, service, tls.as_ref(), &dialer).await
             }
             Probe::H2Ping { address, tls } => grpc::probe_h2_ping(address, tls.as_ref(), &dialer).await,
-            Probe::Unit { unit } => match units.status(unit).await {
-                Ok(found) => Ok(found),
+            Probe::Unit { unit } => match systemd.status(unit).await {
+                Ok(result) => Ok(result),
                 Err(error) => Err(ProbeResourcesExhausted(format!("{unit}: systemd cannot be queried: {error}"))),
             },
             // These types use the time limit themselves, because a timeout does not always mean failure or has output.
-            Probe::Http(probe) => http::run(probe, &dialer, job.timeout, max).await,
+            Probe::Http(probe) => http::run(probe, &dialer, job.timeout, output_bytes_max).await,
             Probe::Udp { address } => socket::probe_udp(address, &dialer, job.timeout).await,
-            Probe::Script { args } => script::run(args, job.timeout, max).await,
+            Probe::Script { args } => script::run(args, job.timeout, output_bytes_max).await,
             Probe::Ttl(_) | Probe::Alias { .. } => return None,
         })
     };
     // Types that use the time limit themselves get some extra time.
-    let limit = job.timeout
-        + match &job.probe {
-            Probe::Http(_) | Probe::Udp { .. } | Probe::Script { .. } => Duration::from_secs(2),
-            _other => Duration::ZERO,
-        };
-    tokio::time::timeout(limit, look).await.unwrap_or_else(|_elapsed| Some(Ok(CheckResult::timed_out(job.timeout))))
+    let extra_time = match &job.probe {
+        Probe::Http(_) | Probe::Udp { .. } | Probe::Script { .. } => Duration::from_secs(2),
+        _other => Duration::ZERO,
+    };
+    match tokio::time::timeout(job.timeout + extra_time, probing).await {
+        Ok(result) => result,
+        Err(_elapsed) => Some(Ok(CheckResult::timed_out(job.timeout))),
+    }
 }
 
 #[cfg(test)]

@@ -71,7 +71,9 @@ impl ScriptProcess {
         let mut buffer = [0; 4096];
         let mut is_open = true;
         loop {
-            if let Some(status) = self.child.as_mut().map(Child::try_wait).transpose()?.flatten() {
+            if let Some(child) = &mut self.child
+                && let Some(status) = child.try_wait()?
+            {
                 self.child = None;
                 while is_open && let Ok(Ok(bytes @ 1..)) = timeout(DRAIN_TIMEOUT, self.output.read(&mut buffer)).await {
                     output.push(&buffer[..bytes]);

@@ -43,15 +43,19 @@ pub(super) async fn probe_udp(address: &str, dialer: &Dialer<'_>, timeout: Durat
     let end = Instant::now() + timeout;
     let exchange = async {
         let parsed = Address::parse(address).map_err(io::Error::other)?;
-        let found = dialer.resolve(&parsed).await?;
-        let mut refused = None;
-        for target in found {
+        let mut first_error = None;
+        for target in dialer.resolve(&parsed).await? {
             match timeout_at(end, send_datagram(target)).await {
-                Ok(Err(error)) => refused = refused.or(Some(error)),
+                Ok(Err(error)) => {
+                    first_error.get_or_insert(error);
+                }
                 Ok(Ok(())) | Err(_) => return Ok(()),
             }
         }
-        refused.map_or(Ok(()), Err)
+        match first_error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     };
     match exchange.await {
         Ok(()) => Ok(CheckResult::passing(format!("UDP connect {address}: Success"))),

@@ -62,8 +62,8 @@ impl SystemdClient {
     }
 
     async fn connection(&self) -> zbus::Result<Connection> {
-        let mut kept = self.connection.lock().await;
-        if let Some(connection) = kept.as_ref().filter(|connection| !connection.is_closed()) {
+        let mut cached = self.connection.lock().await;
+        if let Some(connection) = cached.as_ref().filter(|connection| !connection.is_closed()) {
             return Ok(connection.clone());
         }
         let bus = match &self.bus_address {
@@ -73,7 +73,7 @@ impl SystemdClient {
         let connection = bus.method_timeout(CALL_TIMEOUT).build().await?;
         // systemd sends signals about changes only after this call.
         call_manager(&connection, "Subscribe", &()).await?;
-        *kept = Some(connection.clone());
+        *cached = Some(connection.clone());
         Ok(connection)
     }
 
@@ -127,17 +127,18 @@ impl Unit {
     async fn status(&self) -> zbus::Result<CheckResult> {
         // Read before and after the state, because the unit may start or end between two calls.
         let earlier_text = self.service_property("StatusText").await?;
-        let active = self.property("ActiveState").await?;
-        let sub = self.property("SubState").await?;
+        let active_state = self.property("ActiveState").await?;
+        let sub_state = self.property("SubState").await?;
         let text = self.service_property("StatusText").await?;
-        let own = UnitReport::parse(&text);
-        let waiting = [own, UnitReport::parse(&earlier_text)].into_iter().flatten().find(|it| it.state.is_waiting());
+        let report = UnitReport::parse(&text);
+        let waiting =
+            [report, UnitReport::parse(&earlier_text)].into_iter().flatten().find(|report| report.state.is_waiting());
         let name = &self.name;
         // A unit that is starting or stopping does not serve.
-        let works = matches!(active.as_str(), "active" | "reloading" | "refreshing");
-        let is_restarting = sub.starts_with("auto-restart");
+        let is_running = matches!(active_state.as_str(), "active" | "reloading" | "refreshing");
+        let is_restarting = sub_state.starts_with("auto-restart");
         if let Some(waiting) = waiting
-            && (works || active == "activating")
+            && (is_running || active_state == "activating")
         {
             if waiting.state == UnitState::Failed {
                 return Ok(self.critical(UnitState::Failed, waiting.cause));
@@ -146,11 +147,11 @@ impl Unit {
                 return Ok(self.critical(UnitState::Standby, &format!("{STANDBY_TEXT} ({name})")));
             }
         }
-        if sub == "stop" && waiting.is_none() && self.runs_drain().await? {
+        if sub_state == "stop" && waiting.is_none() && self.runs_drain().await? {
             return Ok(self.critical(UnitState::Draining, &format!("{DRAINING_TEXT} ({name})")));
         }
-        if let Some(UnitReport { state: UnitState::Unapplied, text, .. }) = own
-            && active == "active"
+        if let Some(UnitReport { state: UnitState::Unapplied, text, .. }) = report
+            && active_state == "active"
         {
             return Ok(self.critical(UnitState::Unapplied, &format!("{name}: {text}")));
         }
@@ -158,34 +159,40 @@ impl Unit {
             return Ok(CheckResult::critical(format!("{name}: this unit does not exist")));
         }
         if let Some(service) = guarded_service(name)
-            && active == "inactive"
+            && active_state == "inactive"
         {
             return self.status_of_inactive_holder(service).await;
         }
-        let output = format!("{name}: {active} ({sub})");
-        if active == "failed" || is_restarting {
+        let output = format!("{name}: {active_state} ({sub_state})");
+        if active_state == "failed" || is_restarting {
             let result = self.service_property("Result").await?;
             if !["", "success"].contains(&result.as_str()) {
                 return Ok(self.critical(UnitState::Crashed, &format!("{output}, with the result {result}")));
             }
         }
-        if let Some(own @ UnitReport { state: UnitState::Active, .. }) = own
-            && works
+        if let Some(report @ UnitReport { state: UnitState::Active, .. }) = report
+            && is_running
         {
-            return Ok(CheckResult::passing(UnitReport { text: &output, unit: name, ..own }.to_string()));
+            return Ok(CheckResult::passing(UnitReport { text: &output, unit: name, ..report }.to_string()));
         }
-        if works && !self.has_process(&sub).await? {
-            let instances = self.template_instances().await?;
-            let names: Vec<&str> = instances.iter().map(|unit| unit.0.as_str()).take(LISTED_INSTANCES_MAX).collect();
-            let instead =
-                if names.is_empty() { "the unit that runs the program".to_owned() } else { names.join(" or ") };
-            let why = "runs no process, so its state does not show the health of a service";
-            // A critical check could make clients drop a service whose program runs under another unit.
-            let runs = instances.iter().any(|unit| unit.3 == "active" && unit.4 == "running");
-            let status = if runs { CheckStatus::Warning } else { CheckStatus::Critical };
-            return Ok(CheckResult { status, output: format!("{output}, but {why}; check {instead} instead") });
+        if is_running && !self.has_process(&sub_state).await? {
+            return self.status_without_process(&output).await;
         }
-        Ok(CheckResult { status: if works { CheckStatus::Passing } else { CheckStatus::Critical }, output })
+        Ok(CheckResult { status: if is_running { CheckStatus::Passing } else { CheckStatus::Critical }, output })
+    }
+
+    /// Returns the result for a unit that is active without a process. `state`: describes its state.
+    async fn status_without_process(&self, state: &str) -> zbus::Result<CheckResult> {
+        let instances = self.template_instances().await?;
+        let names: Vec<&str> = instances.iter().map(|(name, ..)| name.as_str()).take(LISTED_INSTANCES_MAX).collect();
+        let instead = if names.is_empty() { "the unit that runs the program".to_owned() } else { names.join(" or ") };
+        let why = "runs no process, so its state does not show the health of a service";
+        // A critical check could make clients drop a service whose program runs under another unit.
+        let has_running_instance = instances
+            .iter()
+            .any(|(_, _, _, active_state, sub_state, ..)| active_state == "active" && sub_state == "running");
+        let status = if has_running_instance { CheckStatus::Warning } else { CheckStatus::Critical };
+        Ok(CheckResult { status, output: format!("{state}, but {why}; check {instead} instead") })
     }
 
     async fn status_of_inactive_holder(&self, service: &str) -> zbus::Result<CheckResult> {
@@ -242,9 +249,8 @@ impl Unit {
     /// Returns whether the first `ExecStop=` of a service is `konsulctl drain`, and has not ended. Until then, the application still serves.
     async fn runs_drain(&self) -> zbus::Result<bool> {
         let commands: Vec<UnitCommand> = self.property_of(SERVICE_INTERFACE, "ExecStop").await?;
-        Ok(commands.first().is_some_and(|(program, arguments, _, _, started, _, ended, ..)| {
-            program.ends_with("konsulctl") && arguments.iter().any(|word| word == "drain") && started > ended
-        }))
+        let Some((program, arguments, _, _, started, _, ended, ..)) = commands.first() else { return Ok(false) };
+        Ok(program.ends_with("konsulctl") && arguments.iter().any(|word| word == "drain") && started > ended)
     }
 
     async fn property(&self, name: &str) -> zbus::Result<String> {
