@@ -54,34 +54,33 @@ pub(super) struct AnswerComputation {
 impl AnswerCache {
     /// Returns the answer to this question, if it is still valid.
     pub(super) fn find(&mut self, question: &Query) -> Option<CacheHit<'_>> {
-        let is_good = self.answers.get(question)?.is_valid();
-        if !is_good {
-            let gone = self.answers.remove(question)?;
-            self.used_bytes -= entry_bytes(&gone.reply);
+        if !self.answers.get(question)?.is_valid() {
+            let outdated = self.answers.remove(question)?;
+            self.used_bytes -= entry_bytes(&outdated.reply);
             return None;
         }
         self.answers.get_mut(question).map(CachedAnswer::as_cache_hit)
     }
 
-    pub(super) fn insert(&mut self, question: Query, reply: Reply, made: AnswerComputation) -> CacheHit<'_> {
+    pub(super) fn insert(&mut self, question: Query, reply: Reply, computation: AnswerComputation) -> CacheHit<'_> {
         let bytes = entry_bytes(&reply);
         if self.used_bytes + bytes > BYTES_MAX {
             self.answers.clear();
             self.used_bytes = 0;
         }
-        let took = made.compute_started_at.elapsed();
-        let reuse_until = (took > SLOW_ANSWER_THRESHOLD)
-            .then(|| Instant::now() + (took * REUSE_TO_COMPUTE_TIME_RATIO).min(STALE_PERIOD_MAX));
+        let took = computation.compute_started_at.elapsed();
+        let reuse_period = (took * REUSE_TO_COMPUTE_TIME_RATIO).min(STALE_PERIOD_MAX);
+        let reuse_until = if took > SLOW_ANSWER_THRESHOLD { Some(Instant::now() + reuse_period) } else { None };
         let answer = CachedAnswer {
             entry_order: initial_entry_order(&reply),
             reply,
-            read_at_index: made.read_at_index,
-            last_change: made.watch.last_change(),
+            read_at_index: computation.read_at_index,
+            last_change: computation.watch.last_change(),
             reuse_until,
-            _watch: made.watch,
+            _watch: computation.watch,
         };
-        if let Some(before) = self.answers.remove(&question) {
-            self.used_bytes -= entry_bytes(&before.reply);
+        if let Some(replaced) = self.answers.remove(&question) {
+            self.used_bytes -= entry_bytes(&replaced.reply);
         }
         self.used_bytes += bytes;
         self.answers.entry(question).or_insert(answer).as_cache_hit()

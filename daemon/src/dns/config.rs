@@ -77,7 +77,10 @@ impl DnsConfig {
     /// Returns the configuration for the clients of a host with these overrides, and with this value of `dns.addresses_max`.
     pub(super) fn with_overrides(&self, host: &DnsOverrides, addresses_max: Option<usize>) -> DnsConfig {
         let domain = host.domain.as_ref().or_else(|| self.domains.first());
-        let alt_domain = host.alt_domain.as_ref().map_or_else(|| self.domains.get(1), Option::as_ref);
+        let alt_domain = match &host.alt_domain {
+            Some(overridden) => overridden.as_ref(),
+            None => self.domains.get(1),
+        };
         let max_stale = host.max_stale_ms.map(Duration::from_millis).or(self.max_stale);
         DnsConfig {
             domains: domain.into_iter().chain(alt_domain).cloned().collect(),

@@ -3,20 +3,19 @@
 use super::config::RecordRules;
 use super::names::{CatalogNameIndex, DottedNameKind};
 use super::record_data::{
-    ServiceTarget, address_rdata, address_record, has_metadata, metadata_records, node_target, select_target,
-    srv_record,
+    ServiceTarget, address_record, glue_records, has_metadata, metadata_records, node_target, select_target, srv_record,
 };
 use super::records::{
     LinkQuestion, LinkTarget, OwnerName, Record, RecordGroup, Reply, TargetNamePosition, TargetNameSuffix,
     weighted_random_key,
 };
-use super::zone::{NameCategory, NameSubject, Zone};
+use super::selection::{Selection, UsableInstance};
+use super::zone::{NameCategory, NameSubject, Zone, subdomain};
 use crate::acl::{AccessError, AclGuard, AclResolver};
-use crate::checks::{checks_with_host, without_drain_marks};
 use crate::go_format::duration::parse_nanos;
 use crate::link::all_links_topic;
 use crate::prepared_query::near::{ClientLocation, Near};
-use crate::prepared_query::{QueryError, caller_of_stored_token, find_and_render, selects_instance};
+use crate::prepared_query::{QueryError, caller_of_stored_token, find_and_render};
 use crate::telemetry::chain;
 use crate::watch::Topic;
 use hickory_proto::op::{Query, ResponseCode};
@@ -24,7 +23,7 @@ use hickory_proto::rr::rdata::{CNAME, NS, SOA};
 use hickory_proto::rr::{Name, RData, RecordType};
 use konsul_api::prepared_query::PreparedQuery;
 use konsul_api::sync::lock;
-use konsul_state::{Check, CheckStatus, Instance, Row, StateError, View, WatchKind};
+use konsul_state::{Instance, Service, StateError, View, WatchKind};
 use std::cell::OnceCell;
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -72,11 +71,9 @@ pub(super) enum Reach<'a> {
 /// Returns the topics on which an answer depends, as far as the question determines them.
 pub(super) fn topics_to_watch(zone: &Zone, name: &Name, kind: RecordType) -> Vec<Topic> {
     let NameCategory::InOwnDomain(domain) = zone.category(name) else { return Vec::new() };
-    let of_service =
-        |name: &str| [WatchKind::Services, WatchKind::Checks].map(|it| Topic::key(it, name.as_bytes())).into();
     match (kind, zone.parse_subject(name, domain)) {
-        (RecordType::SOA | RecordType::NS, NameSubject::EmptyNonTerminal) => of_service(SERVER_SERVICE_NAME),
-        (_, NameSubject::Service { name, .. }) => of_service(&name),
+        (RecordType::SOA | RecordType::NS, NameSubject::EmptyNonTerminal) => service_topics(SERVER_SERVICE_NAME),
+        (_, NameSubject::Service { name, .. }) => service_topics(&name),
         (_, NameSubject::Node { name }) => vec![Topic::key(WatchKind::Nodes, name.as_bytes())],
         // A prepared query may select any service.
         (_, NameSubject::PreparedQuery { .. }) => {
@@ -89,6 +86,10 @@ pub(super) fn topics_to_watch(zone: &Zone, name: &Name, kind: RecordType) -> Vec
     }
 }
 
+fn service_topics(name: &str) -> Vec<Topic> {
+    vec![Topic::key(WatchKind::Services, name.as_bytes()), Topic::key(WatchKind::Checks, name.as_bytes())]
+}
+
 /// A question, with the domain to which its name belongs.
 #[derive(Clone, Copy)]
 struct DomainQuestion<'a> {
@@ -97,19 +98,6 @@ struct DomainQuestion<'a> {
     kind: RecordType,
     /// How many aliases may still be followed.
     aliases_left: u8,
-}
-
-/// An instance that clients may use.
-struct UsableInstance<'v> {
-    instance: Instance<'v>,
-    weight: u16,
-}
-
-/// The instances of a service that clients may use.
-struct Selection<'v> {
-    usable: Vec<UsableInstance<'v>>,
-    /// Instances that are being drained are selected only if there are no others.
-    has_only_drained: bool,
 }
 
 impl Lookup<'_> {
@@ -125,7 +113,7 @@ impl Lookup<'_> {
         let name = question.name();
         let kind = question.query_type();
         let asked = DomainQuestion { name, domain, kind, aliases_left: ALIAS_DEPTH_MAX };
-        self.selection_reply(asked, query, self.select_for_query(query)?)
+        self.selection_reply(asked, query, Selection::for_query(self.view, self.acl_guard, query)?)
     }
 
     fn answer_with_alias_limit(&self, name: &Name, kind: RecordType, aliases_left: u8) -> Result<Reply, StateError> {
@@ -205,12 +193,12 @@ impl Lookup<'_> {
     }
 
     fn has_subdomain(&self, kind: DottedNameKind, name: &str) -> Result<bool, StateError> {
-        lock(self.names).has_subdomain(self.view, self.acl_guard, self.zone, (kind, name))
+        lock(self.names).has_subdomain(self.view, self.acl_guard, self.zone, kind, name)
     }
 
     fn soa_entries(&self, domain: &Name) -> Vec<RecordGroup> {
-        let below = |label: &[u8]| Name::from_labels([label]).and_then(|name| name.append_domain(domain));
-        let (Ok(server), Ok(mailbox)) = (below(b"ns"), below(b"hostmaster")) else { return Vec::new() };
+        let Some(server) = subdomain([&b"ns"[..]], domain) else { return Vec::new() };
+        let Some(mailbox) = subdomain([&b"hostmaster"[..]], domain) else { return Vec::new() };
         let minimum = self.rules.soa_minimum;
         let data = RData::SOA(SOA::new(server, mailbox, self.zone_serial, 3_600, 600, 86_400, minimum));
         Record::new(OwnerName::name(domain), minimum, data).map(RecordGroup::from_record).into_iter().collect()
@@ -229,9 +217,10 @@ impl Lookup<'_> {
                 suffix: TargetNameSuffix::Node,
             };
             let Some(record) = Record::new(OwnerName::name(domain), ttl, RData::NS(NS(name))) else { continue };
-            let address = node.address.parse().ok().and_then(|address| address_rdata(RecordType::ANY, address));
-            let glue = address.and_then(|data| Record::new(OwnerName::Target, ttl, data));
-            let glue = glue.into_iter().collect();
+            let glue = match node.address.parse() {
+                Ok(address) => glue_records(ttl, address),
+                Err(_not_an_ip) => Vec::new(),
+            };
             servers.push(RecordGroup { record, alias_records: Vec::new(), target: Some(target), glue });
             if servers.len() == NAME_SERVERS_MAX {
                 break;
@@ -252,7 +241,7 @@ impl Lookup<'_> {
         }
         let node = node.value;
         let ttl = self.rules.node_ttl;
-        let notes = metadata_records(&node, &OwnerName::Question, ttl);
+        let metadata = metadata_records(&node, &OwnerName::Question, ttl);
         let mut reply = Reply::empty(ResponseCode::NoError);
         if asked.kind != T::TXT {
             match node_target(&node, asked.kind) {
@@ -267,9 +256,9 @@ impl Lookup<'_> {
             }
         }
         if matches!(asked.kind, T::TXT | T::ANY) {
-            reply.entries.extend(notes.into_iter().map(RecordGroup::from_record));
+            reply.entries.extend(metadata.into_iter().map(RecordGroup::from_record));
         } else {
-            reply.optional_records = notes;
+            reply.optional_records = metadata;
         }
         if reply.entries.is_empty() {
             reply.authority = self.soa_entries(asked.domain);
@@ -280,17 +269,16 @@ impl Lookup<'_> {
     fn service_reply(&self, asked: DomainQuestion<'_>, name: &str, tag: Option<&str>) -> Result<Reply, StateError> {
         let usable = self.usable_instances(name, tag)?;
         if !usable.is_empty() {
-            return self.instances_reply(asked, &usable, false);
+            let is_ordered = false;
+            return self.instances_reply(asked, &usable, is_ordered);
         }
         let has_below = match tag {
             // A name such as `_web._tcp.service.consul`.
             None => name.starts_with('_'),
-            // A tag may contain dots.
-            Some(tag) => self.usable_instances(name, None)?.iter().any(|usable| {
-                let ends =
-                    |own: &str| own.to_ascii_lowercase().strip_suffix(tag).is_some_and(|rest| rest.ends_with('.'));
-                usable.instance.service.value.tags.iter().flatten().any(|own| ends(own))
-            }),
+            Some(tag) => self
+                .usable_instances(name, None)?
+                .iter()
+                .any(|usable| has_tag_below(&usable.instance.service.value, tag)),
         };
         Ok(self.no_records_reply(asked, has_below))
     }
@@ -311,7 +299,7 @@ impl Lookup<'_> {
                 return Ok(Reply::empty(ResponseCode::ServFail));
             }
         };
-        let guard = match caller_of_stored_token(&query).map(|holder| self.acl.guard_for(&holder, self.view)) {
+        let guard = match caller_of_stored_token(&query).map(|caller| self.acl.guard_for(&caller, self.view)) {
             None => self.acl_guard.clone(),
             Some(Ok(guard)) => guard,
             Some(Err(AccessError::State(error))) => return Err(error),
@@ -321,32 +309,28 @@ impl Lookup<'_> {
             }
         };
         let lookup = Lookup { acl_guard: &guard, ..*self };
-        let selection = lookup.select_for_query(&query)?;
-        let failover = &query.service.failover;
-        let is_target = |name: &String| {
-            failover.nearest_n > 0 || failover.datacenters.iter().flatten().any(|it| it.eq_ignore_ascii_case(name))
-        };
+        let selection = Selection::for_query(self.view, &guard, &query)?;
         let lacks_instances = selection.usable.is_empty() || selection.has_only_drained;
-        if !lacks_instances || !self.view.linked_datacenters()?.iter().any(is_target) {
+        let fails_over = lacks_instances && self.has_failover_target(&query)?;
+        if !fails_over {
             return lookup.selection_reply(asked, &query, selection);
         }
         // An alias among the drained instances must not take the place of the failover as the question for other datacenters.
         let local =
             Lookup { reach: Reach::WithLinks(&OnceCell::new()), ..lookup }.selection_reply(asked, &query, selection)?;
-        let drained = local.has_only_drained.then(|| Box::new(local));
+        let drained = if local.has_only_drained { Some(Box::new(local)) } else { None };
         Ok(self.defer(asked, LinkTarget::Failover { query: Box::new(query), drained }))
     }
 
-    /// Returns the instances in this datacenter that a prepared query selects.
-    fn select_for_query(&self, query: &PreparedQuery) -> Result<Selection<'_>, StateError> {
-        self.weighted_instances(&query.service.service, |instance, checks| {
-            let is_found =
-                self.acl_guard.may_see_instance(instance) && selects_instance(&query.service, instance, checks);
-            is_found.then(|| match worst_status(checks) {
-                CheckStatus::Passing => instance.service.value.weight_passing,
-                CheckStatus::Warning | CheckStatus::Critical => instance.service.value.weight_warning,
-            })
-        })
+    /// Returns whether a datacenter is linked to which this query may fail over.
+    fn has_failover_target(&self, query: &PreparedQuery) -> Result<bool, StateError> {
+        let failover = &query.service.failover;
+        let linked = self.view.linked_datacenters()?;
+        if failover.nearest_n > 0 {
+            return Ok(!linked.is_empty());
+        }
+        let mut targets = failover.datacenters.iter().flatten();
+        Ok(targets.any(|target| linked.iter().any(|name| name.eq_ignore_ascii_case(target))))
     }
 
     /// Returns the records of the instances that a prepared query has selected. Without one, the name does not exist.
@@ -360,7 +344,9 @@ impl Lookup<'_> {
             return Ok(self.negative_reply(asked.domain, ResponseCode::NXDomain));
         }
         let near = Near::parse(&query.service.near, &ClientLocation { agent_name: self.node.into(), ip: None });
-        near.shuffle_near_first(&mut usable, |it| (it.instance.node.value.name, it.instance.node.value.address));
+        near.shuffle_near_first(&mut usable, |UsableInstance { instance, .. }| {
+            (instance.node.value.name, instance.node.value.address)
+        });
         let ttl = parse_nanos(query.dns.ttl.as_bytes()).and_then(|ttl| u32::try_from(ttl / 1_000_000_000).ok());
         let rules = RecordRules { service_ttl: ttl.unwrap_or(self.rules.service_ttl), ..*self.rules };
         let is_ordered = near != Near::NoPreference;
@@ -387,42 +373,7 @@ impl Lookup<'_> {
 
     /// Returns the instances with this tag that have no critical check, sorted by the name of their host.
     fn usable_instances(&self, name: &str, tag: Option<&str>) -> Result<Vec<UsableInstance<'_>>, StateError> {
-        let selection = self.weighted_instances(name, |instance, checks| {
-            let service = &instance.service.value;
-            let has = |tag: &str| service.tags.iter().flatten().any(|own| own.eq_ignore_ascii_case(tag));
-            if !tag.is_none_or(has) || !self.acl_guard.may_see_instance(instance) {
-                return None;
-            }
-            match worst_status(checks) {
-                CheckStatus::Passing => Some(service.weight_passing),
-                CheckStatus::Warning if !self.rules.only_passing => Some(service.weight_warning),
-                CheckStatus::Warning | CheckStatus::Critical => None,
-            }
-        })?;
-        Ok(selection.usable)
-    }
-
-    /// Returns the instances to which `weigh` gives a weight, sorted by the name of their host. `weigh` receives the checks of an
-    /// instance and of its host.
-    fn weighted_instances(
-        &self,
-        name: &str,
-        weigh: impl Fn(&Instance<'_>, &[Row<Check<'_>>]) -> Option<u32>,
-    ) -> Result<Selection<'_>, StateError> {
-        let mut usable = Vec::new();
-        let mut drained = Vec::new();
-        for instance in self.view.instances(name)? {
-            let checks = checks_with_host(self.view, instance.node.value.name, instance.service.value.id)?;
-            let (list, weight) = match weigh(&instance, &checks) {
-                Some(weight) => (&mut usable, Some(weight)),
-                None => (&mut drained, without_drain_marks(&checks).and_then(|checks| weigh(&instance, &checks))),
-            };
-            if let Some(weight) = weight {
-                list.push(UsableInstance { weight: u16::try_from(weight).unwrap_or(u16::MAX), instance });
-            }
-        }
-        let has_only_drained = usable.is_empty() && !drained.is_empty();
-        Ok(Selection { usable: if has_only_drained { drained } else { usable }, has_only_drained })
+        Ok(Selection::for_service(self.view, self.acl_guard, self.rules, name, tag)?.usable)
     }
 
     /// Returns the addresses of a service without duplicates. An alias is returned only if there is no address, because a name with
@@ -472,33 +423,22 @@ impl Lookup<'_> {
     fn srv_reply(&self, asked: DomainQuestion<'_>, usable: &[UsableInstance<'_>]) -> Result<Reply, StateError> {
         let ttl = self.rules.service_ttl;
         let mut reply = Reply::empty(ResponseCode::NoError);
-        let mut seen = HashSet::new();
-        let mut noted = HashSet::new();
+        let mut listed_endpoints = HashSet::new();
+        let mut described_hosts = HashSet::new();
         // Many instances may have the same name as their address, so each name is resolved once.
         let mut resolved: HashMap<Name, Vec<Record>> = HashMap::new();
         for UsableInstance { instance, weight } in usable {
             let node = &instance.node.value;
             let service = &instance.service.value;
-            if !seen.insert((node.name, service.address, service.port)) {
+            if !listed_endpoints.insert((node.name, service.address, service.port)) {
                 continue;
             }
             let entry = match self.instance_target(asked, instance) {
                 Some(ServiceTarget::Address(address)) => {
-                    // If the name of a host cannot be part of a DNS name, its address is used instead.
-                    let by_node = self.zone.node_name(node.name, asked.domain).filter(|_| service.address.is_empty());
-                    let (name, prefix_bytes, suffix) = match by_node {
-                        Some(name) => (name, label_bytes(node.name), TargetNameSuffix::Node),
-                        None => {
-                            let Some(name) = self.zone.address_name(address, asked.domain) else { continue };
-                            (name, if address.is_ipv4() { 9 } else { 33 }, TargetNameSuffix::Address)
-                        }
-                    };
-                    let glue = address_rdata(RecordType::ANY, address)
-                        .and_then(|data| Record::new(OwnerName::Target, ttl, data));
-                    let target = Some(TargetNamePosition { offset: SRV_TARGET_OFFSET, prefix_bytes, suffix });
-                    let glue = glue.into_iter().collect();
+                    let Some((name, target)) = self.srv_target_name(instance, address, asked.domain) else { continue };
+                    let glue = glue_records(ttl, address);
                     srv_record(ttl, *weight, service.port, name).map(|record| RecordGroup {
-                        target,
+                        target: Some(target),
                         glue,
                         ..RecordGroup::from_record(record)
                     })
@@ -519,13 +459,38 @@ impl Lookup<'_> {
                 None => None,
             };
             reply.entries.extend(entry);
-            if noted.insert(node.name)
-                && let Some(owner) = self.zone.node_name(node.name, asked.domain).filter(|_| has_metadata(node))
+            if described_hosts.insert(node.name)
+                && has_metadata(node)
+                && let Some(owner) = self.zone.node_name(node.name, asked.domain)
             {
                 reply.optional_records.extend(metadata_records(node, &OwnerName::name(&owner), ttl));
             }
         }
         Ok(reply)
+    }
+
+    /// Returns the name for the address of an instance, and its position in an SRV record. An instance without an address of its own gets
+    /// the name of its host, if that can be part of a DNS name.
+    fn srv_target_name(
+        &self,
+        instance: &Instance<'_>,
+        address: IpAddr,
+        domain: &Name,
+    ) -> Option<(Name, TargetNamePosition)> {
+        let offset = SRV_TARGET_OFFSET;
+        let host = instance.node.value.name;
+        if instance.service.value.address.is_empty()
+            && let Some(name) = self.zone.node_name(host, domain)
+        {
+            return Some((
+                name,
+                TargetNamePosition { offset, prefix_bytes: label_bytes(host), suffix: TargetNameSuffix::Node },
+            ));
+        }
+        let name = self.zone.address_name(address, domain)?;
+        // The label has its length, and two hexadecimal digits for each byte of the address.
+        let prefix_bytes = if address.is_ipv4() { 9 } else { 33 };
+        Some((name, TargetNamePosition { offset, prefix_bytes, suffix: TargetNameSuffix::Address }))
     }
 
     /// Returns where clients that ask for records of this type can reach an instance.
@@ -538,11 +503,11 @@ impl Lookup<'_> {
         if service.address.is_empty() {
             return select_target("", tagged, asked.kind).or_else(|| node_target(&instance.node.value, asked.kind));
         }
-        let spot = select_target(service.address, tagged, asked.kind)?;
+        let target = select_target(service.address, tagged, asked.kind)?;
         // If the address of a service is the queried name itself, the address of its host is used.
-        match spot {
+        match target {
             ServiceTarget::Name(name) if name == *asked.name => node_target(&instance.node.value, asked.kind),
-            spot => Some(spot),
+            target => Some(target),
         }
     }
 
@@ -580,18 +545,24 @@ impl Lookup<'_> {
         let kind = if kind == RecordType::AAAA { kind } else { RecordType::A };
         let reply = self.answer_with_alias_limit(name, kind, aliases_left)?;
         let owner = OwnerName::name(name);
-        let owned = |record: Record| match record.owner {
-            OwnerName::Question => Record { owner: owner.clone(), ..record },
-            OwnerName::Target | OwnerName::Encoded(_) => record,
-        };
-        let entries =
-            reply.entries.into_iter().flat_map(|entry| std::iter::once(entry.record).chain(entry.alias_records));
-        Ok(entries.map(owned).collect())
+        let mut records = Vec::new();
+        for entry in reply.entries {
+            for mut record in std::iter::once(entry.record).chain(entry.alias_records) {
+                // The client has asked for another name.
+                if record.owner == OwnerName::Question {
+                    record.owner = owner.clone();
+                }
+                records.push(record);
+            }
+        }
+        Ok(records)
     }
 }
 
-fn worst_status(checks: &[Row<Check<'_>>]) -> CheckStatus {
-    checks.iter().map(|check| check.value.status).max().unwrap_or(CheckStatus::Passing)
+/// Returns whether a service has a tag that ends with a dot and `suffix`, which is in lower case.
+fn has_tag_below(service: &Service<'_>, suffix: &str) -> bool {
+    let mut tags = service.tags.iter().flatten();
+    tags.any(|tag| tag.to_ascii_lowercase().strip_suffix(suffix).is_some_and(|rest| rest.ends_with('.')))
 }
 
 /// Returns the size of the labels of a host's name.

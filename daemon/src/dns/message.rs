@@ -21,6 +21,19 @@ const QUESTION_OFFSET: u16 = 12;
 const POINTER_OFFSET_MAX: usize = 0x3fff;
 const NAME_POINTER_FLAG: u16 = 0xc000;
 pub(super) const POINTER_BYTES: usize = 2;
+/// Bits in the third byte of a message.
+const FLAG_RESPONSE: u8 = 0x80;
+const OPCODE_MASK: u8 = 0x78;
+const FLAG_AUTHORITATIVE: u8 = 0x04;
+const FLAG_TRUNCATED: u8 = 0x02;
+const FLAG_RECURSION_DESIRED: u8 = 0x01;
+/// Bits in the fourth byte of a message.
+const FLAG_RECURSION_AVAILABLE: u8 = 0x80;
+const FLAG_CHECKING_DISABLED: u8 = 0x10;
+/// The sections of a message, as positions in [`MessageWriter::section_counts`].
+const ANSWER_SECTION: usize = 0;
+const AUTHORITY_SECTION: usize = 1;
+const ADDITIONAL_SECTION: usize = 2;
 
 /// A valid query.
 #[derive(Debug)]
@@ -92,10 +105,10 @@ impl TransportLimits {
 
 /// Parses a query.
 pub(super) fn parse_query(bytes: &[u8]) -> Result<Request, InvalidQuery> {
-    if bytes.len() < HEADER_BYTES || bytes[2] & 0x80 != 0 {
+    if bytes.len() < HEADER_BYTES || bytes[2] & FLAG_RESPONSE != 0 {
         return Err(InvalidQuery::Ignored);
     }
-    if bytes[2] & 0x78 != 0 {
+    if bytes[2] & OPCODE_MASK != 0 {
         return Err(refuse_query(bytes, ResponseCode::NotImp));
     }
     let Ok(message) = Message::from_vec(bytes) else { return Err(refuse_query(bytes, ResponseCode::FormErr)) };
@@ -133,8 +146,7 @@ fn refuse_query(query: &[u8], code: ResponseCode) -> InvalidQuery {
         reply[5] = 1;
         reply.extend_from_slice(question);
     }
-    // The flag of a reply, with the opcode and the RD flag of the query.
-    reply[2] = 0x80 | query[2] & 0x79;
+    reply[2] = FLAG_RESPONSE | (query[2] & (OPCODE_MASK | FLAG_RECURSION_DESIRED));
     reply[3] = code.low();
     InvalidQuery::Refused(code, reply)
 }
@@ -146,9 +158,12 @@ pub(super) fn raw_question(query: &[u8]) -> Option<&[u8]> {
     while let length @ 1..64 = *query.get(end)? {
         end += 1 + usize::from(length);
     }
-    let is_alone = query[4..6] == [0, 1] && query[end] == 0;
+    let has_one_question = query[4..6] == [0, 1];
+    if !has_one_question || query[end] != 0 {
+        return None;
+    }
     // The type and the class follow the name.
-    query.get(HEADER_BYTES..end + 5).filter(|_| is_alone)
+    query.get(HEADER_BYTES..end + 5)
 }
 
 /// Returns a label for metrics. Rare types share one, which limits the number of labels.
@@ -167,8 +182,9 @@ pub(super) fn type_metric_label(kind: RecordType) -> &'static str {
 
 /// Returns whether the first answer in a reply of this module is an alias, without parsing the others.
 pub(super) fn begins_with_alias(reply: &[u8]) -> bool {
-    let rest = raw_question(reply).and_then(|question| reply.get(HEADER_BYTES + question.len() + POINTER_BYTES..));
-    rest.is_some_and(|rest| rest.starts_with(&u16::from(RecordType::CNAME).to_be_bytes()))
+    let Some(question) = raw_question(reply) else { return false };
+    let type_offset = HEADER_BYTES + question.len() + POINTER_BYTES;
+    reply.get(type_offset..).is_some_and(|rest| rest.starts_with(&u16::from(RecordType::CNAME).to_be_bytes()))
 }
 
 /// Returns a message as it is sent over TCP.
@@ -198,43 +214,50 @@ pub(super) fn write_reply(
     random: &mut impl Rng,
 ) -> bool {
     let (bytes_max, entries_max) = request.reply_limits(transport);
-    let mut page = MessageWriter::begin(out, request, bytes_max);
+    let mut writer = MessageWriter::begin(out, request, bytes_max);
     let complete_count = transport.complete_entry_count(&reply.entries);
-    let picked_max = entries_max.min(complete_count).min(page.remaining_entries_max()).min(order.len());
-    let picked = if reply.is_ordered {
-        &mut order[..picked_max]
-    } else if reply.weights.is_empty() {
-        order.partial_shuffle(random, picked_max).0
-    } else {
-        order.sort_by_cached_key(|number| weighted_random_key(reply.weights[to_usize(*number)], random));
-        &mut order[..picked_max]
-    };
+    let picked_max = entries_max.min(complete_count).min(writer.remaining_entries_max()).min(order.len());
+    let picked = pick_entries(reply, order, picked_max, random);
     let mut answers = 0;
     for number in picked {
-        let Some(count) = page.put_entry(&reply.entries[to_usize(*number)]) else { break };
-        page.section_counts[0] += count;
+        let Some(count) = writer.put_entry(&reply.entries[to_usize(*number)]) else { break };
+        writer.section_counts[ANSWER_SECTION] += count;
         answers += 1;
     }
     let is_cut = answers < complete_count;
     for entry in &reply.authority {
-        page.section_counts[1] += page.put_entry(entry).unwrap_or(0);
+        writer.section_counts[AUTHORITY_SECTION] += writer.put_entry(entry).unwrap_or(0);
     }
-    page.put_glue();
-    let notes: usize = reply.optional_records.iter().map(|note| owner_bytes(&note.owner) + note.body.len()).sum();
-    if !is_cut && notes <= page.bytes_left() {
-        reply.optional_records.iter().for_each(|note| page.put_record(note, None));
-        page.section_counts[2] += to_u16(reply.optional_records.len());
+    writer.put_glue();
+    let optional_bytes: usize = reply.optional_records.iter().map(record_bytes).sum();
+    if !is_cut && optional_bytes <= writer.bytes_left() {
+        reply.optional_records.iter().for_each(|record| writer.put_record(record));
+        writer.section_counts[ADDITIONAL_SECTION] += to_u16(reply.optional_records.len());
     }
     let marks_truncated = matches!(transport, TransportLimits::Udp { marks_truncated: true, .. });
-    page.end(request, reply, is_cut && marks_truncated);
+    writer.end(request, reply, is_cut && marks_truncated);
     is_cut
+}
+
+/// Returns the numbers of `count` entries, in the order in which they are sent. `order`: a permutation of all entries.
+fn pick_entries<'o>(reply: &Reply, order: &'o mut [u32], count: usize, random: &mut impl Rng) -> &'o [u32] {
+    if reply.is_ordered {
+        return &order[..count];
+    }
+    if reply.weights.is_empty() {
+        let (shuffled, _rest) = order.partial_shuffle(random, count);
+        return shuffled;
+    }
+    order.sort_by_cached_key(|number| weighted_random_key(reply.weights[to_usize(*number)], random));
+    &order[..count]
 }
 
 /// Appends a reply that only asks the client to repeat the query over TCP.
 pub(super) fn write_truncated(out: &mut Vec<u8>, request: &Request) {
-    let mut page = MessageWriter::begin(out, request, NON_EDNS_UDP_BYTES_MAX);
-    page.put_glue();
-    page.end(request, &Reply::empty(ResponseCode::NoError), true);
+    let mut writer = MessageWriter::begin(out, request, NON_EDNS_UDP_BYTES_MAX);
+    writer.put_glue();
+    let is_truncated = true;
+    writer.end(request, &Reply::empty(ResponseCode::NoError), is_truncated);
 }
 
 impl Request {
@@ -244,7 +267,7 @@ impl Request {
             TransportLimits::Tcp { .. } => (MESSAGE_BYTES_MAX, usize::MAX),
             TransportLimits::Udp { answers_max, bytes_max, .. } => {
                 let accepted =
-                    self.edns.as_ref().map_or(NON_EDNS_UDP_BYTES_MAX, |it| usize::from(it.udp_reply_bytes_max));
+                    self.edns.as_ref().map_or(NON_EDNS_UDP_BYTES_MAX, |edns| usize::from(edns.udp_reply_bytes_max));
                 let bytes = accepted.min(bytes_max).max(NON_EDNS_UDP_BYTES_MAX);
                 let is_limited = bytes == NON_EDNS_UDP_BYTES_MAX && answers_max > 0;
                 (bytes, if is_limited { answers_max } else { usize::MAX })
@@ -303,65 +326,79 @@ impl<'p> MessageWriter<'p> {
 
     /// Writes an entry if all of it fits. Returns the number of its records.
     fn put_entry(&mut self, entry: &'p RecordGroup) -> Option<u16> {
-        let record = |record: &Record| owner_bytes(&record.owner) + record.body.len();
-        let at = self.offset() + owner_bytes(&entry.record.owner);
-        let tails = entry.target.map_or(self.suffix_offsets, |target| self.suffix_offsets_with(target, at));
-        let owner = |owner: &OwnerName| match (owner, entry.target) {
-            (OwnerName::Target, Some(target)) => target_bytes(tails, target, at, &entry.record.body),
-            (owner, _) => owner_bytes(owner),
+        let body_offset = self.offset() + owner_bytes(&entry.record.owner);
+        let suffix_offsets = match entry.target {
+            Some(target) => self.suffix_offsets_with(target, body_offset),
+            None => self.suffix_offsets,
         };
-        let glue: usize = entry.glue.iter().map(|glue| owner(&glue.owner) + glue.body.len()).sum();
-        let own: usize = record(&entry.record) + entry.alias_records.iter().map(record).sum::<usize>();
-        if own + glue > self.bytes_left() {
+        let mut glue_bytes = 0;
+        for glue in &entry.glue {
+            glue_bytes += match (&glue.owner, entry.target) {
+                (OwnerName::Target, Some(target)) => {
+                    target_bytes(suffix_offsets, target, body_offset, &entry.record.body) + glue.body.len()
+                }
+                _ => record_bytes(glue),
+            };
+        }
+        let alias_bytes: usize = entry.alias_records.iter().map(record_bytes).sum();
+        if record_bytes(&entry.record) + alias_bytes + glue_bytes > self.bytes_left() {
             return None;
         }
-        self.put_record(&entry.record, None);
-        entry.alias_records.iter().for_each(|record| self.put_record(record, None));
+        self.put_record(&entry.record);
+        entry.alias_records.iter().for_each(|record| self.put_record(record));
         if !entry.glue.is_empty() {
-            self.pending_glue.push((entry, at));
-            self.glue_bytes += glue;
+            self.pending_glue.push((entry, body_offset));
+            self.glue_bytes += glue_bytes;
         }
-        self.suffix_offsets = tails;
+        self.suffix_offsets = suffix_offsets;
         Some(1 + to_u16(entry.alias_records.len()))
     }
 
     /// Writes the addresses of all targets. Only the records in `optional_records` may follow.
     fn put_glue(&mut self) {
-        for (entry, at) in std::mem::take(&mut self.pending_glue) {
+        for (entry, body_offset) in std::mem::take(&mut self.pending_glue) {
             for glue in &entry.glue {
-                self.put_record(glue, entry.target.map(|target| (target, at, &*entry.record.body)));
+                if let OwnerName::Target = glue.owner
+                    && let Some(target) = entry.target
+                {
+                    self.put_target(target, body_offset, &entry.record.body);
+                    self.out.extend_from_slice(&glue.body);
+                } else {
+                    self.put_record(glue);
+                }
             }
-            self.section_counts[2] += to_u16(entry.glue.len());
+            self.section_counts[ADDITIONAL_SECTION] += to_u16(entry.glue.len());
         }
         self.glue_bytes = 0;
     }
 
-    /// Returns the known suffixes including that of this target, whose record has its body at `at`.
-    fn suffix_offsets_with(&self, target: TargetNamePosition, at: usize) -> [Option<u16>; 2] {
-        let mut tails = self.suffix_offsets;
-        let tail = &mut tails[suffix_index(target.suffix)];
-        *tail = tail.or_else(|| compression_pointer(at + target.offset + target.prefix_bytes));
-        tails
+    /// Returns the known suffixes including that of this target, whose record has its body at `body_offset`.
+    fn suffix_offsets_with(&self, target: TargetNamePosition, body_offset: usize) -> [Option<u16>; 2] {
+        let mut suffix_offsets = self.suffix_offsets;
+        let suffix_offset = &mut suffix_offsets[suffix_index(target.suffix)];
+        if suffix_offset.is_none() {
+            *suffix_offset = compression_pointer(body_offset + target.offset + target.prefix_bytes);
+        }
+        suffix_offsets
     }
 
-    fn put_record(&mut self, record: &Record, target: Option<(TargetNamePosition, usize, &[u8])>) {
-        match (&record.owner, target) {
-            (OwnerName::Encoded(name), _) => self.out.extend_from_slice(name),
-            (OwnerName::Target, Some((target, at, body))) => self.put_target(target, at, body),
-            (OwnerName::Question | OwnerName::Target, _) => self.put_pointer(QUESTION_OFFSET),
+    fn put_record(&mut self, record: &Record) {
+        match &record.owner {
+            OwnerName::Encoded(name) => self.out.extend_from_slice(name),
+            OwnerName::Question | OwnerName::Target => self.put_pointer(QUESTION_OFFSET),
         }
         self.out.extend_from_slice(&record.body);
     }
 
     /// Writes the target of a record again, as a pointer to it or to its common suffix.
-    fn put_target(&mut self, target: TargetNamePosition, at: usize, body: &[u8]) {
-        if let Some(pointer) = compression_pointer(at + target.offset) {
+    fn put_target(&mut self, target: TargetNamePosition, body_offset: usize, body: &[u8]) {
+        if let Some(pointer) = compression_pointer(body_offset + target.offset) {
             return self.put_pointer(pointer);
         }
         match self.suffix_offsets[suffix_index(target.suffix)] {
-            Some(tail) => {
+            Some(suffix_offset) => {
                 self.out.extend_from_slice(&body[target.offset..target.offset + target.prefix_bytes]);
-                self.put_pointer(tail);
+                self.put_pointer(suffix_offset);
             }
             None => self.out.extend_from_slice(&body[target.offset..]),
         }
@@ -375,14 +412,16 @@ impl<'p> MessageWriter<'p> {
         let MessageWriter { out, start_offset, mut section_counts, .. } = self;
         if let Some(extension) = &request.edns {
             put_opt_record(out, extension.udp_reply_bytes_max, reply.code.high(), extension.subnet);
-            section_counts[2] += 1;
+            section_counts[ADDITIONAL_SECTION] += 1;
         }
-        let flag = |is_set: bool, bit: u8| if is_set { 1 << bit } else { 0_u8 };
-        let first = flag(true, 7)
-            | flag(reply.is_authoritative, 2)
-            | flag(is_truncated, 1)
-            | flag(request.recursion_desired, 0);
-        let second = flag(reply.offers_recursion, 7) | flag(request.checking_disabled, 4) | reply.code.low();
+        let flag_if = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        let first = FLAG_RESPONSE
+            | flag_if(reply.is_authoritative, FLAG_AUTHORITATIVE)
+            | flag_if(is_truncated, FLAG_TRUNCATED)
+            | flag_if(request.recursion_desired, FLAG_RECURSION_DESIRED);
+        let second = flag_if(reply.offers_recursion, FLAG_RECURSION_AVAILABLE)
+            | flag_if(request.checking_disabled, FLAG_CHECKING_DISABLED)
+            | reply.code.low();
         let header = &mut out[start_offset..start_offset + HEADER_BYTES];
         header[..2].copy_from_slice(&request.id.to_be_bytes());
         header[2..4].copy_from_slice(&[first, second]);
@@ -393,6 +432,11 @@ impl<'p> MessageWriter<'p> {
     }
 }
 
+/// Returns the size of a record whose owner is not a target.
+fn record_bytes(record: &Record) -> usize {
+    owner_bytes(&record.owner) + record.body.len()
+}
+
 /// Returns the size of a record's owner, unless that is a target.
 fn owner_bytes(owner: &OwnerName) -> usize {
     match owner {
@@ -401,16 +445,21 @@ fn owner_bytes(owner: &OwnerName) -> usize {
     }
 }
 
-fn target_bytes(tails: [Option<u16>; 2], target: TargetNamePosition, at: usize, body: &[u8]) -> usize {
-    match (compression_pointer(at + target.offset), tails[suffix_index(target.suffix)]) {
+fn target_bytes(
+    suffix_offsets: [Option<u16>; 2],
+    target: TargetNamePosition,
+    body_offset: usize,
+    body: &[u8],
+) -> usize {
+    match (compression_pointer(body_offset + target.offset), suffix_offsets[suffix_index(target.suffix)]) {
         (Some(_), _) => POINTER_BYTES,
         (None, Some(_)) => target.prefix_bytes + POINTER_BYTES,
         (None, None) => body.len() - target.offset,
     }
 }
 
-fn suffix_index(tail: TargetNameSuffix) -> usize {
-    match tail {
+fn suffix_index(suffix: TargetNameSuffix) -> usize {
+    match suffix {
         TargetNameSuffix::Node => 0,
         TargetNameSuffix::Address => 1,
     }

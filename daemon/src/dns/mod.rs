@@ -20,6 +20,7 @@ mod records;
 mod recursor;
 mod resolver;
 mod responder;
+mod selection;
 mod tcp;
 mod udp;
 mod zone;
@@ -126,15 +127,15 @@ async fn serve(parts: DnsResources, member: oneshot::Receiver<Consensus>, stop: 
     let limits = config.tcp;
     let responder = Rc::new(Responder::new(config, acl, links, metrics, faults));
     let mut tasks = JoinSet::new();
-    let mut beginning = Box::pin(provide_state_when_recent(Rc::clone(&responder), member, was_member));
+    let mut providing_state = Box::pin(provide_state_when_recent(Rc::clone(&responder), member, was_member));
     // A new member has no state yet, so its clients get an error at once and can ask another server.
-    let hold = if was_member { STARTUP_WAIT_MAX } else { Duration::ZERO };
-    match stop.run_until_cancelled(timeout(hold, &mut beginning)).await {
+    let startup_wait = if was_member { STARTUP_WAIT_MAX } else { Duration::ZERO };
+    match stop.run_until_cancelled(timeout(startup_wait, &mut providing_state)).await {
         None => return,
         Some(Ok(())) => {}
         Some(Err(_)) => {
-            let beginning = stop.clone().run_until_cancelled_owned(beginning);
-            tasks.spawn_local(async { beginning.await.unwrap_or(()) });
+            let providing_state = stop.clone().run_until_cancelled_owned(providing_state);
+            tasks.spawn_local(async { providing_state.await.unwrap_or(()) });
         }
     }
     for socket in sockets.udp {

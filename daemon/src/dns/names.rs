@@ -59,7 +59,8 @@ impl CatalogNameIndex {
         view: &View,
         guard: &AclGuard,
         zone: &Zone,
-        (kind, name): (DottedNameKind, &str),
+        kind: DottedNameKind,
+        name: &str,
     ) -> Result<bool, StateError> {
         self.refresh(view, guard, zone)?;
         Ok(!self.name_suffixes.is_empty() && self.name_suffixes.contains(&(kind, name.to_owned())))
@@ -70,9 +71,10 @@ impl CatalogNameIndex {
         if self.reuse_until.is_some_and(|until| begun < until) {
             return Ok(());
         }
-        let of = |table| view.catalog_index(table);
-        let services = if self.includes_addresses { of(CatalogTable::Services)? } else { Index::ZERO };
-        let indexes = [of(CatalogTable::Nodes)?, services, view.prepared_query_index()?, guard.index()];
+        let services_index =
+            if self.includes_addresses { view.catalog_index(CatalogTable::Services)? } else { Index::ZERO };
+        let indexes =
+            [view.catalog_index(CatalogTable::Nodes)?, services_index, view.prepared_query_index()?, guard.index()];
         if self.read_at_indexes != Some(indexes) {
             self.name_suffixes = read_name_suffixes(view, guard)?;
             if self.includes_addresses {
@@ -87,24 +89,29 @@ impl CatalogNameIndex {
 }
 
 fn read_name_suffixes(view: &View, guard: &AclGuard) -> Result<HashSet<(DottedNameKind, String)>, StateError> {
-    let mut parents = HashSet::new();
-    let mut add = |kind, name: &str| {
-        let ends = name.match_indices('.').map(|(at, _)| name[at + 1..].to_ascii_lowercase());
-        parents.extend(ends.map(|end| (kind, end)));
-    };
+    let mut suffixes = HashSet::new();
     for node in view.nodes()?.iter().filter(|node| guard.may_see_node(node.value.name)) {
-        add(DottedNameKind::Node, node.value.name);
+        suffixes.extend(dotted_suffixes(node.value.name).map(|suffix| (DottedNameKind::Node, suffix)));
     }
     // Every client may run prepared queries, so access control does not filter their names.
-    view.prepared_queries()?.iter().for_each(|query| add(DottedNameKind::PreparedQuery, query.value.name));
-    Ok(parents)
+    for query in view.prepared_queries()? {
+        suffixes.extend(dotted_suffixes(query.value.name).map(|suffix| (DottedNameKind::PreparedQuery, suffix)));
+    }
+    Ok(suffixes)
+}
+
+/// Returns the rest of the name after each of its dots, in lower case.
+fn dotted_suffixes(name: &str) -> impl Iterator<Item = String> {
+    name.match_indices('.').map(|(dot, _)| name[dot + 1..].to_ascii_lowercase())
 }
 
 fn read_names_by_address(view: &View, guard: &AclGuard, zone: &Zone) -> Result<HashMap<IpAddr, Name>, StateError> {
     let domain = zone.main_domain();
     let mut names = HashMap::new();
     for node in view.nodes()?.into_iter().filter(|node| guard.may_see_node(node.value.name)) {
-        if let (Ok(address), Some(name)) = (node.value.address.parse(), zone.node_name(node.value.name, domain)) {
+        if let Ok(address) = node.value.address.parse()
+            && let Some(name) = zone.node_name(node.value.name, domain)
+        {
             names.entry(address).or_insert(name);
         }
     }

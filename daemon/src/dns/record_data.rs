@@ -55,6 +55,12 @@ pub(super) fn address_record(kind: RecordType, ttl: u32, address: IpAddr) -> Opt
     Record::new(OwnerName::Question, ttl, address_rdata(kind, address)?)
 }
 
+/// Returns the additional records for an entry whose target has this address.
+pub(super) fn glue_records(ttl: u32, address: IpAddr) -> Vec<Record> {
+    let record = address_rdata(RecordType::ANY, address).and_then(|data| Record::new(OwnerName::Target, ttl, data));
+    Vec::from_iter(record)
+}
+
 /// Returns the data of a record for this address, or `None` if questions of this type do not ask for it. TXT does, as in Consul.
 pub(super) fn address_rdata(kind: RecordType, address: IpAddr) -> Option<RData> {
     use RecordType as T;
@@ -71,14 +77,16 @@ pub(super) fn has_metadata(node: &Node<'_>) -> bool {
 
 /// Returns the metadata of a host as TXT records in the format of RFC 1464.
 pub(super) fn metadata_records(node: &Node<'_>, owner: &OwnerName, ttl: u32) -> Vec<Record> {
-    let text = |(key, value): &(&str, &str)| {
-        let is_plain = key.get(..8).is_some_and(|start| start.eq_ignore_ascii_case("rfc1035-"));
-        let text = if is_plain { (*value).to_owned() } else { format_txt_attribute(key, value) };
-        let parts: Vec<&[u8]> =
-            if text.is_empty() { vec![text.as_bytes()] } else { text.as_bytes().chunks(TXT_BYTES_MAX).collect() };
-        Record::new(owner.clone(), ttl, RData::TXT(TXT::try_new(parts.into_iter()).ok()?))
-    };
-    node.meta.iter().flatten().filter_map(text).collect()
+    let pairs = node.meta.iter().flatten();
+    pairs.filter_map(|(key, value)| Record::new(owner.clone(), ttl, metadata_rdata(key, value)?)).collect()
+}
+
+fn metadata_rdata(key: &str, value: &str) -> Option<RData> {
+    let is_plain = key.get(..8).is_some_and(|start| start.eq_ignore_ascii_case("rfc1035-"));
+    let text = if is_plain { value.to_owned() } else { format_txt_attribute(key, value) };
+    let parts: Vec<&[u8]> =
+        if text.is_empty() { vec![text.as_bytes()] } else { text.as_bytes().chunks(TXT_BYTES_MAX).collect() };
+    Some(RData::TXT(TXT::try_new(parts.into_iter()).ok()?))
 }
 
 /// Formats `key=value`. A backquote escapes special characters in the key.

@@ -139,6 +139,11 @@ impl RecordGroup {
     pub(super) fn from_record(record: Record) -> RecordGroup {
         RecordGroup { record, alias_records: Vec::new(), target: None, glue: Vec::new() }
     }
+
+    fn memory_bytes(&self) -> usize {
+        let own_bytes = size_of::<RecordGroup>() + self.record.body.len();
+        own_bytes + records_memory_bytes(&self.alias_records) + records_memory_bytes(&self.glue)
+    }
 }
 
 impl Reply {
@@ -166,12 +171,11 @@ impl Reply {
 
     /// Returns the approximate memory size.
     pub(super) fn memory_bytes(&self) -> usize {
-        let record = |record: &Record| record.body.len() + size_of::<Record>();
-        let records = |records: &[Record]| records.iter().map(record).sum::<usize>();
-        let entry = |entry: &RecordGroup| {
-            size_of::<RecordGroup>() + entry.record.body.len() + records(&entry.alias_records) + records(&entry.glue)
-        };
-        let entries: usize = self.entries.iter().chain(&self.authority).map(entry).sum();
-        size_of::<Reply>() + entries + size_of_val(&self.weights[..]) + records(&self.optional_records)
+        let entry_bytes: usize = self.entries.iter().chain(&self.authority).map(RecordGroup::memory_bytes).sum();
+        size_of::<Reply>() + entry_bytes + size_of_val(&self.weights[..]) + records_memory_bytes(&self.optional_records)
     }
+}
+
+fn records_memory_bytes(records: &[Record]) -> usize {
+    records.iter().map(|record| record.body.len() + size_of::<Record>()).sum()
 }

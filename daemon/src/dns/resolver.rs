@@ -100,10 +100,11 @@ impl Resolver {
 
     /// Returns the permit to answer queries from the state of this node.
     pub(super) async fn permit(&self, consensus: &Consensus) -> Result<ReadPermit, StateUnavailable> {
-        match consensus.permit(Consistency::Stale).await {
-            Ok(_) if self.exceeds_max_stale(consensus) => Err(StateUnavailable::Stale),
-            permit => permit.map_err(StateUnavailable::from),
+        let permit = consensus.permit(Consistency::Stale).await?;
+        if self.exceeds_max_stale(consensus) {
+            return Err(StateUnavailable::Stale);
         }
+        Ok(permit)
     }
 
     fn exceeds_max_stale(&self, consensus: &Consensus) -> bool {
@@ -138,11 +139,14 @@ impl Resolver {
             self.transport(protocol),
             &mut rand::rng(),
         );
-        let state = match self.instance_selector(&request.question).filter(|_| reply.is_cacheable) {
-            Some(selection) => view.service_index(&selection.service),
-            None => view.applied_index(),
+        let state_index = if reply.is_cacheable
+            && let Some(selection) = self.instance_selector(&request.question)
+        {
+            view.service_index(&selection.service)
+        } else {
+            view.applied_index()
         };
-        let state_index = state.map_err(|source| ReadError::StateUnreadable { source })?;
+        let state_index = state_index.map_err(|source| ReadError::StateUnreadable { source })?;
         Ok(Some(Resolved::Message { message: out, state_index, has_only_drained: reply.has_only_drained }))
     }
 
@@ -157,14 +161,16 @@ impl Resolver {
 
     /// Returns the category of the queried name. Addresses belong to others if this node answers no reverse lookups.
     pub(super) fn category(&self, question: &Query) -> Option<NameCategory<'_>> {
-        let place = self.zone.as_ref()?.category(question.name());
-        let is_reverse = matches!(place, NameCategory::Reverse(_));
-        Some(if is_reverse && !self.config.answers_reverse { NameCategory::Foreign } else { place })
+        match self.zone.as_ref()?.category(question.name()) {
+            NameCategory::Reverse(_) if !self.config.answers_reverse => Some(NameCategory::Foreign),
+            category => Some(category),
+        }
     }
 
     /// Returns the topics on which the answer depends, as far as the question determines them.
     pub(super) fn topics_to_watch(&self, question: &Query) -> Vec<Topic> {
-        self.zone.as_ref().map_or_else(Vec::new, |zone| topics_to_watch(zone, question.name(), question.query_type()))
+        let Some(zone) = &self.zone else { return Vec::new() };
+        topics_to_watch(zone, question.name(), question.query_type())
     }
 
     /// Returns the instances that a question is about, if it is about one service.
@@ -174,7 +180,10 @@ impl Resolver {
             return None;
         };
         let is_of_zone = matches!(question.query_type(), RecordType::SOA | RecordType::NS);
-        (!is_of_zone && !name.is_empty()).then_some(InstanceSelector { service: name, tag })
+        if is_of_zone || name.is_empty() {
+            return None;
+        }
+        Some(InstanceSelector { service: name, tag })
     }
 
     /// Returns what clients may see. Over DNS they never have a token.
@@ -190,17 +199,18 @@ impl Resolver {
 
     /// Computes the reply for a client on this host.
     pub(super) fn reply(&self, question: &Query, host: &str, view: &View) -> Result<Reply, ReadError> {
-        let (Some(zone), Some(place)) = (&self.zone, self.category(question)) else {
+        let Some(zone) = &self.zone else { return Ok(Reply::non_authoritative(ResponseCode::ServFail)) };
+        let Some(category) = self.category(question) else {
             return Ok(Reply::non_authoritative(ResponseCode::ServFail));
         };
-        let failed = |source| ReadError::StateUnreadable { source };
+        let unreadable = |source| ReadError::StateUnreadable { source };
         let guard = self.anonymous_guard(view)?;
-        match place {
+        match category {
             NameCategory::Foreign => Ok(Reply::non_authoritative(ResponseCode::Refused)),
-            NameCategory::Reverse(address) => {
+            NameCategory::Reverse(None) => Ok(ptr_reply(None)),
+            NameCategory::Reverse(Some(address)) => {
                 let mut names = lock(&self.names);
-                let name = address.map(|address| names.reverse_lookup(view, &guard, zone, address)).transpose();
-                Ok(ptr_reply(name.map_err(failed)?.flatten()))
+                Ok(ptr_reply(names.reverse_lookup(view, &guard, zone, address).map_err(unreadable)?))
             }
             NameCategory::InOwnDomain(_) => {
                 let deferred = OnceCell::new();
@@ -222,7 +232,7 @@ impl Resolver {
                         lookup.answer(question.name(), question.query_type())
                     }
                 };
-                Ok(with_link_question(reply.map_err(failed)?, question, deferred.into_inner()))
+                Ok(with_link_question(reply.map_err(unreadable)?, question, deferred.into_inner()))
             }
         }
     }
@@ -230,12 +240,12 @@ impl Resolver {
 
 /// Adds the question that other datacenters have to answer. They are not asked for the targets of SRV records, whose addresses are optional.
 fn with_link_question(reply: Reply, question: &Query, deferred: Option<LinkQuestion>) -> Reply {
-    let is_needed =
-        |it: &LinkQuestion| question.query_type() != RecordType::SRV || it.question.name() == question.name();
-    match deferred.filter(is_needed) {
-        Some(deferred) => Reply { link_question: Some(Box::new(deferred)), is_cacheable: false, ..reply },
-        None => reply,
+    let Some(deferred) = deferred else { return reply };
+    let is_for_srv_target = question.query_type() == RecordType::SRV && deferred.question.name() != question.name();
+    if is_for_srv_target {
+        return reply;
     }
+    Reply { link_question: Some(Box::new(deferred)), is_cacheable: false, ..reply }
 }
 
 /// Returns the reply to a reverse lookup. If the address is not in the catalog, the reply is an error, so that resolvers ask

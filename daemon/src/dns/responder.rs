@@ -18,6 +18,7 @@ use crate::standby;
 use crate::telemetry::chain;
 use hickory_proto::op::{Query, ResponseCode};
 use ipnet::IpNet;
+use konsul_state::Index;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use std::cell::{Cell, OnceCell, RefCell};
@@ -123,7 +124,11 @@ impl QueryAdmission {
 
     /// Returns the rest of the work if this reply needs a recursor. Every reply passes here before it is sent.
     pub(super) fn pending_recursion(&self, query: &[u8], reply: &mut [u8], client: IpAddr) -> Option<PendingReply> {
-        self.recursor.as_ref().filter(|_| standby::admits_dns_query(query))?.pending_reply(query, reply, client)
+        let recursor = self.recursor.as_ref()?;
+        if !standby::admits_dns_query(query) {
+            return None;
+        }
+        recursor.pending_reply(query, reply, client)
     }
 
     /// Returns whether the network of this address may receive another complete reply. The limit protects victims: an attacker can
@@ -172,10 +177,13 @@ impl Responder {
     pub(super) async fn permit(&self) -> Option<ReadPermit> {
         let consensus = self.consensus.get()?;
         let permit = self.resolver.permit(consensus).await;
-        match (&permit, self.was_state_available.replace(permit.is_ok())) {
-            (Err(error), true) => tracing::warn!(error = chain(error), "DNS queries are answered with SERVFAIL"),
-            (Ok(_), false) => tracing::info!("DNS queries are answered again"),
-            (Ok(_), true) | (Err(_), false) => {}
+        let was_available = self.was_state_available.replace(permit.is_ok());
+        match &permit {
+            Err(error) if was_available => {
+                tracing::warn!(error = chain(error), "DNS queries are answered with SERVFAIL")
+            }
+            Ok(_) if !was_available => tracing::info!("DNS queries are answered again"),
+            Ok(_) | Err(_) => {}
         }
         permit.ok()
     }
@@ -213,29 +221,32 @@ impl Responder {
     ) -> Written {
         let ResponderState { cache, random } = &mut *self.cache_and_rng.borrow_mut();
         let transport = self.resolver.transport(client.protocol());
-        let mut write = |found: CacheHit<'_>| {
-            if message::write_reply(out, request, found.reply, found.entry_order, transport, random) {
+        let mut write = |answer: CacheHit<'_>| {
+            if message::write_reply(out, request, answer.reply, answer.entry_order, transport, random) {
                 self.admission.metrics.truncated_replies.inc();
             }
-            Written::Complete(result_for_metrics(found.reply))
+            Written::Complete(result_for_metrics(answer.reply))
         };
         // The permit also covers cached answers, because computing them again would give the same result.
         if permit.is_some()
-            && let Some(found) = cache.find(&request.question)
+            && let Some(answer) = cache.find(&request.question)
         {
-            return write(found);
+            return write(answer);
         }
-        match self.compute_reply(&request.question, permit) {
-            Some((reply, _)) if reply.link_question.is_some() => Written::Nothing(reply),
-            Some((reply, Some(made))) if reply.is_cacheable && !reply.entries.is_empty() => {
-                write(cache.insert(request.question.clone(), reply, made))
-            }
-            Some((reply, _)) => write(CacheHit { entry_order: &mut initial_entry_order(&reply), reply: &reply }),
-            None => {
-                let reply = Reply::non_authoritative(ResponseCode::ServFail);
-                write(CacheHit { reply: &reply, entry_order: &mut [] })
-            }
+        let Some((reply, computation)) = self.compute_reply(&request.question, permit) else {
+            let reply = Reply::non_authoritative(ResponseCode::ServFail);
+            return write(CacheHit { reply: &reply, entry_order: &mut [] });
+        };
+        if reply.link_question.is_some() {
+            return Written::Nothing(reply);
         }
+        if let Some(computation) = computation
+            && reply.is_cacheable
+            && !reply.entries.is_empty()
+        {
+            return write(cache.insert(request.question.clone(), reply, computation));
+        }
+        write(CacheHit { entry_order: &mut initial_entry_order(&reply), reply: &reply })
     }
 
     /// Computes a reply. Returns `None` if the state may not be used.
@@ -244,35 +255,41 @@ impl Responder {
         question: &Query,
         permit: Option<&ReadPermit>,
     ) -> Option<(Reply, Option<AnswerComputation>)> {
-        let place = self.resolver.category(question)?;
-        if place == NameCategory::Foreign {
+        let category = self.resolver.category(question)?;
+        if category == NameCategory::Foreign {
             return Some((Reply::non_authoritative(ResponseCode::Refused), None));
         }
         let consensus = self.consensus.get()?;
         let permit = permit?;
         let compute_started_at = Instant::now();
-        let watch = match place {
+        let watch = match category {
             NameCategory::InOwnDomain(_) => {
                 Some(consensus.watches().subscribe(self.resolver.topics_to_watch(question)))
             }
             NameCategory::Reverse(_) | NameCategory::Foreign => None,
         };
-        let read = || {
-            let view = consensus.view(permit)?;
-            let read_at_index = view.applied_index().map_err(|source| ReadError::StateUnreadable { source })?;
-            let reply = self.resolver.reply(question, &self.resolver.config.node, &view)?;
-            Ok::<_, ReadError>((
-                reply,
-                watch.map(|watch| AnswerComputation { watch, read_at_index, compute_started_at }),
-            ))
-        };
-        match read() {
-            Ok(read) => Some(read),
+        match self.read_reply(consensus, permit, question) {
+            Ok((reply, read_at_index)) => {
+                Some((reply, watch.map(|watch| AnswerComputation { watch, read_at_index, compute_started_at })))
+            }
             Err(error) => {
                 tracing::debug!(error = chain(&error), "a DNS query was answered with SERVFAIL");
                 None
             }
         }
+    }
+
+    /// Returns the reply, and the index of the state from which it was computed.
+    fn read_reply(
+        &self,
+        consensus: &Consensus,
+        permit: &ReadPermit,
+        question: &Query,
+    ) -> Result<(Reply, Index), ReadError> {
+        let view = consensus.view(permit)?;
+        let read_at_index = view.applied_index().map_err(|source| ReadError::StateUnreadable { source })?;
+        let reply = self.resolver.reply(question, &self.resolver.config.node, &view)?;
+        Ok((reply, read_at_index))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::config::TcpLimits;
 use super::message::with_length_prefix;
+use super::resolver::Protocol;
 use super::responder::{Client, QueryAdmission, Responder};
 use crate::clock::rate::client_ip_prefix;
 use crate::clock::slots::ClientSlots;
@@ -89,34 +90,34 @@ pub(super) async fn serve<A: QueryHandler>(
     };
     let stop = connections.stop.clone();
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
-        match accepted {
-            Ok((stream, client)) if crate::open_files::uses_reserved_fd(&stream) => {
-                responder.metrics().refused_connections.inc();
-                tracing::debug!(%client, "too many DNS connections for the limit of open files");
-            }
-            Ok((stream, client)) => match connections.slots.try_acquire(client_ip_prefix(client.ip().to_canonical())) {
-                Some(place) => {
-                    let responder = Rc::clone(&responder);
-                    let stop = stop.clone();
-                    connections.tasks.spawn_local(async move {
-                        responder.metrics().connections.inc();
-                        if let Err(error) = serve_connection(stream, client.ip(), &*responder, &stop).await {
-                            tracing::debug!(%client, %error, "a DNS connection was closed");
-                        }
-                        responder.metrics().connections.dec();
-                        drop(place);
-                    });
-                }
-                None => {
-                    responder.metrics().refused_connections.inc();
-                    tracing::debug!(%client, "too many DNS connections: see dns.tcp_connections_max");
-                }
-            },
+        let (stream, client) = match accepted {
+            Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept DNS connections; the node tries again");
                 sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
             }
+        };
+        if crate::open_files::uses_reserved_fd(&stream) {
+            responder.metrics().refused_connections.inc();
+            tracing::debug!(%client, "too many DNS connections for the limit of open files");
+            continue;
         }
+        let Some(slot) = connections.slots.try_acquire(client_ip_prefix(client.ip().to_canonical())) else {
+            responder.metrics().refused_connections.inc();
+            tracing::debug!(%client, "too many DNS connections: see dns.tcp_connections_max");
+            continue;
+        };
+        let responder = Rc::clone(&responder);
+        let stop = stop.clone();
+        connections.tasks.spawn_local(async move {
+            responder.metrics().connections.inc();
+            if let Err(error) = serve_connection(stream, client.ip(), &*responder, &stop).await {
+                tracing::debug!(%client, %error, "a DNS connection was closed");
+            }
+            responder.metrics().connections.dec();
+            drop(slot);
+        });
     }
 }
 
@@ -132,23 +133,25 @@ async fn serve_connection(
     let mut query = Vec::new();
     let mut waiting = FuturesUnordered::new();
     loop {
-        let next = {
-            let mut next = pin!(stop.run_until_cancelled(timeout(IDLE_TIMEOUT, read_query(&mut reader, &mut query))));
+        let received = {
+            let mut reading =
+                pin!(stop.run_until_cancelled(timeout(IDLE_TIMEOUT, read_query(&mut reader, &mut query))));
             loop {
                 tokio::select! {
-                    next = &mut next => break next,
+                    received = &mut reading => break received,
                     Some(reply) = waiting.next() => write_reply(&mut writer, reply).await?,
                 }
             }
         };
         // This node is stopping, or the client was idle for too long.
-        let Some(Ok(next)) = next else { break };
+        let Some(Ok(received)) = received else { break };
+        let has_query = received?;
         let mut reply = Vec::new();
-        if !next? || !responder.answer(&query, &mut reply).await {
+        if !has_query || !responder.answer(&query, &mut reply).await {
             break;
         }
         match responder.admission().pending_recursion(&query, &mut reply, client) {
-            Some(unfinished) => waiting.push(async move { unfinished.finish(true).await }),
+            Some(unfinished) => waiting.push(async move { unfinished.finish(Protocol::Tcp).await }),
             None => write_reply(&mut writer, Some(reply)).await?,
         }
     }

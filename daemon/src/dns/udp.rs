@@ -1,5 +1,6 @@
 //! Answers queries over UDP.
 
+use super::resolver::Protocol;
 use super::responder::{Client, QueryAdmission, Responder};
 use nix::libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo};
 use nix::sys::socket::{
@@ -104,7 +105,7 @@ impl ReplySender {
         };
         let replies = self.clone();
         self.tasks.spawn_local(async move {
-            if let Some(reply) = unfinished.finish(false).await {
+            if let Some(reply) = unfinished.finish(Protocol::Udp).await {
                 replies.send_now(&reply, &arrived).await;
             }
         });
@@ -135,17 +136,11 @@ pub(super) fn enable_pktinfo(socket: &std::net::UdpSocket) -> io::Result<bool> {
 pub(super) fn receive(socket: &UdpSocket, query: &mut [u8], is_wildcard: bool) -> io::Result<Option<Datagram>> {
     let mut control = if is_wildcard { nix::cmsg_space!(in6_pktinfo) } else { Vec::new() };
     let mut slices = [IoSliceMut::new(query)];
-    let control = is_wildcard.then_some(&mut control);
-    let control = control.map(|control| {
-        control.resize(control.capacity(), 0);
-        control.as_mut_slice()
-    });
+    control.resize(control.capacity(), 0);
+    let control = if is_wildcard { Some(control.as_mut_slice()) } else { None };
     let message = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut slices, control, MsgFlags::MSG_DONTWAIT)?;
-    let Some((source_address, client)) =
-        message.address.and_then(|source_address| Some((source_address, ip_of(&source_address)?)))
-    else {
-        return Ok(None);
-    };
+    let Some(source_address) = message.address else { return Ok(None) };
+    let Some(client) = ip_of(&source_address) else { return Ok(None) };
     let destination_ip =
         if is_wildcard { message.cmsgs()?.find_map(|message| pktinfo_destination(&message)) } else { None };
     Ok(Some(Datagram { len: message.bytes, source_address, client, destination_ip }))

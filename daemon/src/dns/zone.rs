@@ -62,10 +62,12 @@ impl Zone {
             return NameCategory::InOwnDomain(domain);
         }
         if name.iter().next_back().is_some_and(|label| label.eq_ignore_ascii_case(b"arpa")) {
-            let network = name.parse_arpa_name().ok();
-            return NameCategory::Reverse(
-                network.filter(|it| it.prefix_len() == it.max_prefix_len()).map(|it| it.addr()),
-            );
+            return match name.parse_arpa_name() {
+                Ok(network) if network.prefix_len() == network.max_prefix_len() => {
+                    NameCategory::Reverse(Some(network.addr()))
+                }
+                Ok(_) | Err(_) => NameCategory::Reverse(None),
+            };
         }
         NameCategory::Foreign
     }
@@ -85,8 +87,10 @@ impl Zone {
     pub(super) fn with_datacenter(&self, name: Name) -> Name {
         let NameCategory::InOwnDomain(domain) = self.category(&name) else { return name };
         let labels = name.iter().take(name.iter().len() - domain.iter().len());
-        let qualified = subdomain(labels.chain([self.datacenter.as_bytes()]), domain);
-        qualified.filter(|qualified| self.is_local(&name) && self.is_local(qualified)).unwrap_or(name)
+        match subdomain(labels.chain([self.datacenter.as_bytes()]), domain) {
+            Some(qualified) if self.is_local(&name) && self.is_local(&qualified) => qualified,
+            Some(_) | None => name,
+        }
     }
 
     /// Returns the subject of a name below `domain`. In names in the format of RFC 2782, the label `service` is optional.
@@ -95,18 +99,21 @@ impl Zone {
             name.iter().map(|label| std::str::from_utf8(label).ok().map(str::to_ascii_lowercase)).collect();
         let Some(mut labels) = labels else { return NameSubject::Nonexistent };
         labels.truncate(labels.len() - usize::from(domain.num_labels()));
-        let is_short = |label: &str| label.starts_with('_');
-        let Some(at) = labels.iter().rposition(|label| LOOKUP_TYPE_LABELS.contains(&label.as_str()) || is_short(label))
-        else {
+        // The label with the type of the lookup. In RFC 2782, the protocol may take its place, as in `_web._tcp.consul`.
+        let type_position =
+            labels.iter().rposition(|label| LOOKUP_TYPE_LABELS.contains(&label.as_str()) || label.starts_with('_'));
+        let Some(at) = type_position else {
             return if self.is_valid_suffix(&labels) {
                 NameSubject::EmptyNonTerminal
             } else {
                 NameSubject::Nonexistent
             };
         };
+        if !self.is_own_datacenter(&labels[at + 1..]) {
+            return NameSubject::Nonexistent;
+        }
         let parts = &labels[..at];
         match labels[at].as_str() {
-            _ if !self.is_own_datacenter(&labels[at + 1..]) => NameSubject::Nonexistent,
             "service" | "node" | "addr" | "query" if parts.is_empty() => NameSubject::EmptyNonTerminal,
             "service" => service(parts),
             "query" => prepared_query(parts),
@@ -115,7 +122,7 @@ impl Zone {
                 [digits] => parse_hex_address(digits).map_or(NameSubject::Nonexistent, NameSubject::Address),
                 _ => NameSubject::Nonexistent,
             },
-            label if is_short(label) => service(&labels[..=at]),
+            label if label.starts_with('_') => service(&labels[..=at]),
             _ => NameSubject::Nonexistent,
         }
     }
@@ -124,27 +131,24 @@ impl Zone {
     /// `dc1.dc` as in newer versions of Consul. Consul Enterprise also has namespaces and partitions, which are always called
     /// `default` here.
     fn is_own_datacenter(&self, labels: &[String]) -> bool {
-        let is_ours = |datacenter: &str| self.datacenter.eq_ignore_ascii_case(datacenter);
-        match labels {
-            [datacenter] => is_ours(datacenter),
-            pairs => pairs.chunks(2).all(|pair| match pair {
-                [name, kind] => match kind.as_str() {
-                    "dc" => is_ours(name),
-                    "ns" | "ap" => name == "default",
-                    _ => false,
-                },
-                _ => false,
-            }),
+        if let [datacenter] = labels {
+            return self.datacenter.eq_ignore_ascii_case(datacenter);
         }
+        labels.chunks(2).all(|pair| match pair {
+            [name, kind] if kind == "dc" => self.datacenter.eq_ignore_ascii_case(name),
+            [name, kind] if kind == "ns" || kind == "ap" => name == "default",
+            _ => false,
+        })
     }
 
     /// Returns whether names with a type may end with these labels and the domain.
     fn is_valid_suffix(&self, labels: &[String]) -> bool {
-        let is_half_a_pair = |labels: &[String]| {
-            let is_kind = labels.first().is_some_and(|kind| ["dc", "ns", "ap"].contains(&kind.as_str()));
-            is_kind && labels.len() % 2 == 1 && (labels.len() == 1 || self.is_own_datacenter(&labels[1..]))
-        };
-        self.is_own_datacenter(labels) || is_half_a_pair(labels)
+        if self.is_own_datacenter(labels) {
+            return true;
+        }
+        // The labels may also begin with the second half of a pair such as `dc1.dc`.
+        let [kind, pairs @ ..] = labels else { return false };
+        ["dc", "ns", "ap"].contains(&kind.as_str()) && pairs.len() % 2 == 0 && self.is_own_datacenter(pairs)
     }
 
     /// Returns `<node>.node.<datacenter>.<domain>`, or `None` if the host's name cannot be part of a DNS name.
@@ -172,32 +176,36 @@ impl Zone {
     }
 }
 
-fn subdomain<'l>(labels: impl IntoIterator<Item = &'l [u8]>, domain: &Name) -> Option<Name> {
+pub(super) fn subdomain<'l>(labels: impl IntoIterator<Item = &'l [u8]>, domain: &Name) -> Option<Name> {
     Name::from_labels(labels).ok()?.append_domain(domain).ok()
 }
 
 fn service(parts: &[String]) -> NameSubject {
-    let plain = |label: &str| label.strip_prefix('_').map(str::to_owned);
     if let [name, tag] = parts
-        && let (Some(name), Some(tag)) = (plain(name), plain(tag))
+        && let Some(name) = name.strip_prefix('_')
+        && let Some(tag) = tag.strip_prefix('_')
     {
         // In names according to RFC 2782, `tcp` is the protocol and not a tag.
-        return NameSubject::Service { name, tag: Some(tag).filter(|tag| tag != "tcp") };
+        let tag = if tag == "tcp" { None } else { Some(tag.to_owned()) };
+        return NameSubject::Service { name: name.to_owned(), tag };
     }
-    match parts.split_last() {
+    match parts {
+        [] => NameSubject::Nonexistent,
+        [name] => NameSubject::Service { name: name.clone(), tag: None },
         // A tag may contain dots.
-        Some((name, tag)) => NameSubject::Service { name: name.clone(), tag: (!tag.is_empty()).then(|| tag.join(".")) },
-        None => NameSubject::Nonexistent,
+        [tag @ .., name] => NameSubject::Service { name: name.clone(), tag: Some(tag.join(".")) },
     }
 }
 
 /// Parses the labels in front of `query`: the name, or `_name._tcp` according to RFC 2782.
 fn prepared_query(parts: &[String]) -> NameSubject {
-    let name = match parts {
-        [name, protocol] if protocol == "_tcp" => name.strip_prefix('_').map(str::to_owned),
-        _ => None,
-    };
-    NameSubject::PreparedQuery { name: name.unwrap_or_else(|| parts.join(".")) }
+    if let [name, protocol] = parts
+        && protocol == "_tcp"
+        && let Some(name) = name.strip_prefix('_')
+    {
+        return NameSubject::PreparedQuery { name: name.to_owned() };
+    }
+    NameSubject::PreparedQuery { name: parts.join(".") }
 }
 
 fn parse_hex_address(digits: &str) -> Option<IpAddr> {

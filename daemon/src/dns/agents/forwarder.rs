@@ -128,7 +128,7 @@ async fn answer_udp_queries(
     let is_wildcard = udp::enable_pktinfo(&socket)?;
     let socket = Rc::new(UdpSocket::from_std(socket)?);
     let replies = udp::ReplySender { socket: Rc::clone(&socket), tasks: tasks.clone() };
-    let places = Arc::new(Semaphore::new(PENDING_UDP_QUERIES_MAX));
+    let permits = Arc::new(Semaphore::new(PENDING_UDP_QUERIES_MAX));
     let mut query = vec![0; udp::QUERY_BYTES_MAX];
     loop {
         let next = socket.async_io(Interest::READABLE, || udp::receive(&socket, &mut query, is_wildcard));
@@ -149,10 +149,9 @@ async fn answer_udp_queries(
             continue;
         };
         // Not waiting for a slot, because the next queries may need no server.
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-            replies
-                .send(&forwarder.admission, query, &mut forwarder.reply_or_fallback(&request, false, None), arrived)
-                .await;
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
+            let mut reply = forwarder.reply_or_fallback(&request, false, None);
+            replies.send(&forwarder.admission, query, &mut reply, arrived).await;
             continue;
         };
         let query = query.to_vec();
@@ -161,7 +160,7 @@ async fn answer_udp_queries(
         tasks.spawn_local(async move {
             let mut reply = forwarder.answer_by_forwarding(&request, &query, false).await;
             replies.send(&forwarder.admission, &query, &mut reply, arrived).await;
-            drop(place);
+            drop(permit);
         });
     }
 }
@@ -234,59 +233,54 @@ impl Forwarder {
     /// Returns the reply of a server, or else the last one that this host knows.
     async fn answer_by_forwarding(&self, request: &Request, query: &[u8], is_tcp: bool) -> Vec<u8> {
         let acl_version = self.status_for(&request.question).acl_version;
-        let forward = async {
-            let transport = if is_tcp { "tcp" } else { "udp" };
-            let path = format!("/v1/internal/agent/dns?transport={transport}&{}", self.settings_parameters);
-            let has_fallback = self.store.borrow().has_fallback(&request.question);
-            let exchange = Exchange {
-                upstream: self.upstream.clone(),
-                request: upstream::build_request(Method::POST, &path, query.to_vec()).ok()?,
-                may_cross_link: !self.zone.as_ref().is_some_and(|zone| zone.is_local(request.question.name())),
-                acl_version,
-                time_limit: if has_fallback { FAILOVER_TIMEOUT } else { REPLY_TIMEOUT },
-            };
-            let forwarded = self.spawn_on_runtime(exchange.run()).await.ok()??;
-            if forwarded.source.is_none() && self.should_warn_of_old_server.take() {
-                tracing::warn!(
-                    target: LOG_TARGET,
-                    "the server is older than 0.4.0, so its dns.* settings apply instead of those of this host"
-                );
-            }
-            self.store.borrow_mut().newer_of_stored_and_forwarded(
-                request,
-                is_tcp,
-                forwarded,
-                &self.status_for(&request.question),
-            )
-        };
-        let reply = self.coalescer.reply(query, is_tcp, acl_version, forward).await;
+        let forwarding = self.forward(request, query, is_tcp, acl_version);
+        let reply = self.coalescer.reply(query, is_tcp, acl_version, forwarding).await;
         self.reply_or_fallback(request, is_tcp, reply)
+    }
+
+    /// Sends a query to a server. Returns `None` if none replies in time.
+    async fn forward(&self, request: &Request, query: &[u8], is_tcp: bool, acl_version: u64) -> Option<Vec<u8>> {
+        let transport = if is_tcp { "tcp" } else { "udp" };
+        let path = format!("/v1/internal/agent/dns?transport={transport}&{}", self.settings_parameters);
+        let has_fallback = self.store.borrow().has_fallback(&request.question);
+        let is_local = self.zone.as_ref().is_some_and(|zone| zone.is_local(request.question.name()));
+        let exchange = Exchange {
+            upstream: self.upstream.clone(),
+            request: upstream::build_request(Method::POST, &path, query.to_vec()).ok()?,
+            may_cross_link: !is_local,
+            acl_version,
+            time_limit: if has_fallback { FAILOVER_TIMEOUT } else { REPLY_TIMEOUT },
+        };
+        let Ok(Some(forwarded)) = self.spawn_on_runtime(exchange.run()).await else { return None };
+        if forwarded.source.is_none() && self.should_warn_of_old_server.take() {
+            tracing::warn!(
+                target: LOG_TARGET,
+                "the server is older than 0.4.0, so its dns.* settings apply instead of those of this host"
+            );
+        }
+        let upstream_status = self.status_for(&request.question);
+        self.store.borrow_mut().newer_of_stored_and_forwarded(request, is_tcp, forwarded, &upstream_status)
     }
 
     /// Returns this reply of a server, or else the last one that this host knows, or else SERVFAIL.
     fn reply_or_fallback(&self, request: &Request, is_tcp: bool, reply: Option<Vec<u8>>) -> Vec<u8> {
-        let last =
-            || self.store.borrow_mut().reply_from_stored_answer(request, is_tcp, &self.status_for(&request.question));
-        let reply = reply.or_else(last).unwrap_or_else(|| server_failure(request));
+        let reply = reply.unwrap_or_else(|| {
+            let upstream_status = self.status_for(&request.question);
+            let stored = self.store.borrow_mut().reply_from_stored_answer(request, is_tcp, &upstream_status);
+            stored.unwrap_or_else(|| server_failure(request))
+        });
         self.admission.count_query(request, result_for_metrics(&reply));
         reply
     }
 
     /// Lets a server send the answers to repeated questions, and each one again when it changes.
     async fn run_subscription(&self) {
-        let mut gather = RESUBSCRIBE_DELAY_MIN;
+        let mut resubscribe_delay = RESUBSCRIBE_DELAY_MIN;
         loop {
             let (questions, request) = self.store.borrow_mut().subscribe(&self.status_for_anonymous_acl());
-            let more = async {
-                // Queries that arrived before the last request may have signalled as well.
-                while !self.store.borrow().needs_resubscribe(&self.status_for_anonymous_acl()) {
-                    // Nothing signals that a question is no longer asked.
-                    drop(timeout(IDLE_TIMEOUT, self.resubscribe.notified()).await);
-                }
-                sleep(gather).await;
-            };
+            let more_questions = self.wait_for_more_questions(resubscribe_delay);
             if questions.is_empty() {
-                more.await;
+                more_questions.await;
                 continue;
             }
             let receiving = self
@@ -295,8 +289,8 @@ impl Forwarder {
                 .run_until_cancelled_owned(self.receive_answers(&questions, request));
             let ended = tokio::select! {
                 ended = receiving => ended,
-                () = more => {
-                    gather = (gather * 2).min(RESUBSCRIBE_DELAY_MAX);
+                () = more_questions => {
+                    resubscribe_delay = (resubscribe_delay * 2).min(RESUBSCRIBE_DELAY_MAX);
                     continue;
                 }
             };
@@ -313,6 +307,16 @@ impl Forwarder {
                 }
             }
         }
+    }
+
+    /// Waits until the subscription needs other questions, and then collects further ones for `delay`.
+    async fn wait_for_more_questions(&self, delay: Duration) {
+        // Queries that arrived before the last request may have signalled as well.
+        while !self.store.borrow().needs_resubscribe(&self.status_for_anonymous_acl()) {
+            // Nothing signals that a question is no longer asked.
+            drop(timeout(IDLE_TIMEOUT, self.resubscribe.notified()).await);
+        }
+        sleep(delay).await;
     }
 
     /// Waits before the questions are sent again, at least until this host reaches a server. Its heartbeats look for one, and further attempts
@@ -342,20 +346,22 @@ impl Forwarder {
         let mut received = BytesMut::new();
         let mut has_limits = false;
         while let Some(part) = body.frame().await {
-            received.extend_from_slice(part?.data_ref().map_or(&[][..], |data| data));
+            if let Some(data) = part?.data_ref() {
+                received.extend_from_slice(data);
+            }
             while let Some(frame) = take_frame(&mut received)? {
                 let mut store = self.store.borrow_mut();
-                if !std::mem::replace(&mut has_limits, true) {
+                if !has_limits {
+                    has_limits = true;
                     store.set_udp_limits(read_udp_limits(&frame, self.addresses_max)?);
                     continue;
                 }
                 let AnswerFrame { question_number, reply, source } = read_answer(&frame)?;
-                match (questions.get(question_number), source) {
-                    (Some(question), _) => {
-                        store.store_answer(question, reply, source, &self.status_for_anonymous_acl())
-                    }
-                    (None, Some(source)) => store.confirm_up_to_date(source, &self.status_for_anonymous_acl()),
-                    (None, None) => {}
+                let upstream_status = self.status_for_anonymous_acl();
+                if let Some(question) = questions.get(question_number) {
+                    store.store_answer(question, reply, source, &upstream_status);
+                } else if let Some(source) = source {
+                    store.confirm_up_to_date(source, &upstream_status);
                 }
             }
         }
@@ -376,12 +382,11 @@ impl Forwarder {
     fn status_for_anonymous_acl(&self) -> UpstreamStatus {
         let upstream = &self.upstream;
         let since_leader_contact = upstream.leader_contact_age();
+        let has_searched_long = since_leader_contact.is_some_and(|age| age > SERVER_SEARCH_DURATION_MAX);
         UpstreamStatus {
             now: Instant::now(),
             connectivity: upstream.connectivity(),
-            have_all_servers_failed: since_leader_contact
-                .is_some_and(|since_leader_contact| since_leader_contact > SERVER_SEARCH_DURATION_MAX)
-                || upstream.servers_if_unreachable().is_some(),
+            have_all_servers_failed: has_searched_long || upstream.servers_if_unreachable().is_some(),
             since_leader_contact,
             acl_version: upstream.dns_acl_version(),
         }

@@ -22,12 +22,13 @@ impl HostTurns {
 
     fn queue_of(&self, host: &str) -> Rc<Mutex<()>> {
         let mut queues = self.0.borrow_mut();
-        queues.get(host).and_then(Weak::upgrade).unwrap_or_else(|| {
-            queues.retain(|_, queue| queue.strong_count() > 0);
-            let queue = Rc::default();
-            queues.insert(host.to_owned(), Rc::downgrade(&queue));
-            queue
-        })
+        if let Some(queue) = queues.get(host).and_then(Weak::upgrade) {
+            return queue;
+        }
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        let queue = Rc::default();
+        queues.insert(host.to_owned(), Rc::downgrade(&queue));
+        queue
     }
 }
 

@@ -5,7 +5,7 @@
 //! answers.
 
 use super::host_turns::HostTurns;
-use super::shared_answers::{AnswerContent, SharedAnswers};
+use super::shared_answers::{Answer, AnswerContent, SharedAnswers};
 use crate::acl::AclResolver;
 use crate::dns::config::{DnsConfig, DnsOverrides};
 use crate::dns::forwarding::links::LinkForwarder;
@@ -64,6 +64,16 @@ pub struct RequestingAgent {
     pub addresses_max: Option<usize>,
     /// Whether its version can read the weights of addresses.
     pub supports_weights: bool,
+}
+
+impl RequestingAgent {
+    fn can_read_source(&self) -> bool {
+        self.overrides.is_some()
+    }
+
+    fn response_body(&self, source: ServerFreshness, message: Vec<u8>) -> Vec<u8> {
+        if self.can_read_source() { subscription::with_freshness(source, &message) } else { message }
+    }
 }
 
 /// The response to a forwarded query.
@@ -197,13 +207,13 @@ impl Worker {
                     reply = self.resolve(&resolver, &host, &query, protocol) => drop(reply_sender.send(reply)),
                 }
             }
-            Job::Subscribe { questions, frame_sender: reply_sender, stop } => {
+            Job::Subscribe { questions, frame_sender, stop } => {
                 let resolver = self.resolver(settings);
                 let subscription =
-                    Subscription { worker: &self, resolver: &resolver.local, host: &host, frame_sender: &reply_sender };
+                    Subscription { worker: &self, resolver: &resolver.local, host: &host, frame_sender: &frame_sender };
                 tokio::select! {
                     () = stop.cancelled() => {}
-                    () = reply_sender.closed() => {}
+                    () = frame_sender.closed() => {}
                     error = Box::pin(subscription.stream_answers(questions)) => {
                         let error = chain(&error);
                         tracing::debug!(target: LOG_TARGET, host = host.name, error, "a host no longer receives the answers to its DNS queries");
@@ -218,7 +228,9 @@ impl Worker {
         if resolvers.len() > RESOLVERS_MAX {
             resolvers.clear();
         }
-        Rc::clone(resolvers.entry(settings).or_insert_with_key(|it| Rc::new(self.new_resolver(it, Resolver::new))))
+        let entry = resolvers.entry(settings);
+        let resolver = entry.or_insert_with_key(|settings| Rc::new(self.new_resolver(settings, Resolver::new)));
+        Rc::clone(resolver)
     }
 
     fn new_resolver(
@@ -239,31 +251,26 @@ impl Worker {
     ) -> Result<Option<ForwardedResponse>, StateUnavailable> {
         let permit = resolver.permit(&self.consensus).await?;
         let resolve = || resolver.resolve(query, protocol, &host.name, &self.consensus.view(&permit)?);
-        let body = |source, message: Vec<u8>| match host.overrides {
-            Some(_) => subscription::with_freshness(source, &message),
-            None => message,
-        };
-        Ok(match self.host_turns.run(&host.name, resolve).await? {
-            None => None,
-            Some(Resolved::Message { message, state_index, has_only_drained }) => {
-                let body = body(self.source(resolver, state_index), message);
-                Some(ForwardedResponse { body, link_grant: None, has_only_drained })
+        let Some(resolved) = self.host_turns.run(&host.name, resolve).await? else { return Ok(None) };
+        match resolved {
+            Resolved::Message { message, state_index, has_only_drained } => {
+                let body = host.response_body(self.source(resolver, state_index), message);
+                Ok(Some(ForwardedResponse { body, link_grant: None, has_only_drained }))
             }
-            Some(Resolved::Deferred(deferred)) => {
+            Resolved::Deferred(deferred) => {
                 let reply =
                     Box::pin(links.complete(&self.consensus, &deferred, query, protocol == Protocol::Tcp)).await;
-                let own = self.source(resolver, self.consensus.watches().applied_index());
+                let mut source = self.source(resolver, self.consensus.watches().applied_index());
                 // The agent may have a newer answer from another server.
-                let cached = |age| ServerFreshness {
-                    state_index: Index::ZERO,
-                    has_leader: false,
-                    since_leader_ms: millis(age),
-                    ..own
-                };
-                let body = body(reply.cached_age.map_or(own, cached), reply.message);
-                Some(ForwardedResponse { body, link_grant: reply.grant, has_only_drained: false })
+                if let Some(age) = reply.cached_age {
+                    source.state_index = Index::ZERO;
+                    source.has_leader = false;
+                    source.since_leader_ms = millis(age);
+                }
+                let body = host.response_body(source, reply.message);
+                Ok(Some(ForwardedResponse { body, link_grant: reply.grant, has_only_drained: false }))
             }
-        })
+        }
     }
 
     fn source(&self, resolver: &Resolver, state_index: Index) -> ServerFreshness {
@@ -320,6 +327,35 @@ enum AnswerDelivery {
     TooExpensive,
 }
 
+impl AnswerDelivery {
+    /// Decides how an answer is delivered to a host whose other answers have the size `other_bytes`.
+    fn of(answer: &Answer, other_bytes: usize) -> AnswerDelivery {
+        let read_at_index = answer.read_at_index;
+        match &answer.content {
+            AnswerContent::Encoded { reply, hash, .. } if other_bytes + reply.len() <= SUBSCRIPTION_BYTES_MAX => {
+                AnswerDelivery::Sent { read_at_index, hash: Some(*hash), bytes: reply.len() }
+            }
+            AnswerContent::NotWatchable => AnswerDelivery::Sent { read_at_index, hash: None, bytes: 0 },
+            AnswerContent::Encoded { .. } | AnswerContent::TooLong => AnswerDelivery::TooExpensive,
+        }
+    }
+
+    /// Returns the hash of the answer that the host has; `None`: it forwards the queries.
+    fn hash(self) -> Option<u64> {
+        match self {
+            AnswerDelivery::Sent { hash, .. } => hash,
+            AnswerDelivery::Unsent | AnswerDelivery::TooExpensive => None,
+        }
+    }
+
+    fn bytes(self) -> usize {
+        match self {
+            AnswerDelivery::Sent { bytes, .. } => bytes,
+            AnswerDelivery::Unsent | AnswerDelivery::TooExpensive => 0,
+        }
+    }
+}
+
 /// One pass over the questions of a host.
 struct UpdatePass<'r> {
     permit: ReadPermit,
@@ -339,20 +375,20 @@ impl Subscription<'_> {
         let topics: HashSet<_> =
             questions.iter().flat_map(|question| self.resolver.topics_to_watch(question)).collect();
         let mut changes = watches.subscribe(topics.into_iter().collect());
-        let followed = |question| {
+        let mut followed = Vec::with_capacity(questions.len());
+        for question in questions {
             let last_change = watches.subscribe(self.resolver.topics_to_watch(&question)).last_change();
-            SubscribedQuestion { question, last_change, delivery: AnswerDelivery::Unsent }
-        };
-        let mut followed: Vec<SubscribedQuestion> = questions.into_iter().map(followed).collect();
+            followed.push(SubscribedQuestion { question, last_change, delivery: AnswerDelivery::Unsent });
+        }
         let mut frames = Vec::new();
         put_udp_limits(&mut frames, &self.resolver.config, self.host.supports_addresses_max);
         self.send(frames).await;
-        let mut bytes = 0;
+        let mut subscription_bytes = 0;
         let mut confirm_at = None;
         loop {
             // Read first, because the topics show the changes up to this index only.
             let published = watches.applied_index();
-            if let Err(error) = self.send_changed_answers(&mut followed, &mut bytes).await {
+            if let Err(error) = self.send_changed_answers(&mut followed, &mut subscription_bytes).await {
                 return error;
             }
             let due = confirm_at.get_or_insert_with(|| Instant::now() + FIRST_CONFIRM_DELAY);
@@ -372,7 +408,7 @@ impl Subscription<'_> {
     }
 
     fn source(&self, state: Index) -> Option<ServerFreshness> {
-        self.host.overrides.is_some().then(|| self.worker.source(self.resolver, state))
+        if self.host.can_read_source() { Some(self.worker.source(self.resolver, state)) } else { None }
     }
 
     async fn send(&self, frames: Vec<u8>) {
@@ -392,58 +428,42 @@ impl Subscription<'_> {
         let permit = self.resolver.permit(consensus).await?;
         let state_index_min =
             consensus.view(&permit)?.applied_index().map_err(|source| ReadError::StateUnreadable { source })?;
-        let mut round = UpdatePass { permit, state_index_min, questions, next_question: 0, subscription_bytes };
-        while round.questions[round.next_question..].iter().any(SubscribedQuestion::needs_update) {
-            let frames = self.worker.run_throttled(|| self.encode_next_changes(&mut round)).await?;
+        let mut pass = UpdatePass { permit, state_index_min, questions, next_question: 0, subscription_bytes };
+        while pass.questions[pass.next_question..].iter().any(SubscribedQuestion::needs_update) {
+            let frames = self.worker.run_throttled(|| self.encode_next_changes(&mut pass)).await?;
             self.send(frames).await;
         }
         Ok(())
     }
 
     /// Returns the next answers that have changed.
-    fn encode_next_changes(&self, round: &mut UpdatePass<'_>) -> Result<Vec<u8>, ReadError> {
+    fn encode_next_changes(&self, pass: &mut UpdatePass<'_>) -> Result<Vec<u8>, ReadError> {
         let begun = Instant::now();
-        let view = self.worker.consensus.view(&round.permit)?;
+        let view = self.worker.consensus.view(&pass.permit)?;
         let mut shared = self.worker.shared_answers.borrow_mut();
         let mut frames = Vec::new();
-        for (number, followed) in
-            round.questions.iter_mut().enumerate().skip(round.next_question).filter(|(_, it)| it.needs_update())
-        {
-            round.next_question = number + 1;
-            let answer = shared.answer(self.resolver, &followed.question, &view, round.state_index_min)?;
-            let sent = match followed.delivery {
-                AnswerDelivery::Sent { hash, bytes, .. } => {
-                    *round.subscription_bytes -= bytes;
-                    Some(hash)
-                }
-                AnswerDelivery::Unsent | AnswerDelivery::TooExpensive => None,
-            };
-            let read_at_index = answer.read_at_index;
-            let (reply, hash) = match &answer.content {
-                AnswerContent::Encoded { reply, hash, .. }
-                    if *round.subscription_bytes + reply.len() <= SUBSCRIPTION_BYTES_MAX =>
+        for (number, followed) in pass.questions.iter_mut().enumerate().skip(pass.next_question) {
+            if !followed.needs_update() {
+                continue;
+            }
+            pass.next_question = number + 1;
+            let answer = shared.answer(self.resolver, &followed.question, &view, pass.state_index_min)?;
+            let previous = followed.delivery;
+            *pass.subscription_bytes -= previous.bytes();
+            followed.delivery = AnswerDelivery::of(&answer, *pass.subscription_bytes);
+            *pass.subscription_bytes += followed.delivery.bytes();
+            let is_unchanged =
+                matches!(previous, AnswerDelivery::Sent { hash, .. } if hash == followed.delivery.hash());
+            if !is_unchanged {
+                let source = self.source(answer.valid_since_index);
+                if let AnswerContent::Encoded { reply, weights, .. } = &answer.content
+                    && let AnswerDelivery::Sent { .. } = followed.delivery
                 {
-                    *round.subscription_bytes += reply.len();
-                    followed.delivery = AnswerDelivery::Sent { read_at_index, hash: Some(*hash), bytes: reply.len() };
-                    (Some(&reply[..]), Some(*hash))
+                    let weights = if self.host.supports_weights { &weights[..] } else { &[] };
+                    put_answer(&mut frames, number, Some(reply), source, weights);
+                } else {
+                    put_answer(&mut frames, number, None, source, &[]);
                 }
-                AnswerContent::NotWatchable => {
-                    followed.delivery = AnswerDelivery::Sent { read_at_index, hash: None, bytes: 0 };
-                    (None, None)
-                }
-                AnswerContent::Encoded { .. } | AnswerContent::TooLong => {
-                    followed.delivery = AnswerDelivery::TooExpensive;
-                    (None, None)
-                }
-            };
-            if sent != Some(hash) {
-                let weights = match &answer.content {
-                    AnswerContent::Encoded { weights, .. } if reply.is_some() && self.host.supports_weights => {
-                        &weights[..]
-                    }
-                    AnswerContent::Encoded { .. } | AnswerContent::NotWatchable | AnswerContent::TooLong => &[],
-                };
-                put_answer(&mut frames, number, reply, self.source(answer.valid_since_index), weights);
             }
             if frames.len() >= TIME_SLICE_BYTES || begun.elapsed() >= TIME_SLICE_DURATION {
                 break;

@@ -8,10 +8,11 @@ use crate::checks::{checks_with_host, without_drain_marks};
 use crate::dns::config::DnsOverrides;
 use crate::dns::forwarding::subscription::encode_reply;
 use crate::dns::resolver::{InstanceSelector, Resolver};
+use crate::dns::selection::worst_status;
 use crate::raft::ReadError;
 use bytes::Bytes;
 use hickory_proto::op::Query;
-use konsul_state::{Check, CheckStatus, Index, Row, StateError, View};
+use konsul_state::{Index, StateError, View};
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::rc::Rc;
@@ -37,7 +38,8 @@ pub(in crate::dns) struct SharedAnswers {
 /// The digests of a service.
 struct ServiceDigests {
     /// The indexes of the last changes of the service and of the permissions.
-    service_and_acl_indexes: [Index; 2],
+    service_index: Index,
+    acl_index: Index,
     read_at_index: Index,
     all_instances_digest: u64,
     /// A name also depends on the tags that end with a dot and its tag.
@@ -75,8 +77,8 @@ impl SharedAnswers {
         view: &View,
         not_before: Index,
     ) -> Result<Answer, ReadError> {
-        let failed = |source| ReadError::StateUnreadable { source };
-        let applied = view.applied_index().map_err(failed)?;
+        let unreadable = |source| ReadError::StateUnreadable { source };
+        let applied = view.applied_index().map_err(unreadable)?;
         // Other answers consist of a few rows.
         let Some(selection) = resolver.instance_selector(question) else {
             return Ok(Answer {
@@ -86,43 +88,40 @@ impl SharedAnswers {
             });
         };
         let guard = resolver.anonymous_guard(view)?;
-        let service_and_acl_indexes = [view.service_index(&selection.service).map_err(failed)?, guard.index()];
+        let service_index = view.service_index(&selection.service).map_err(unreadable)?;
         if self.used_bytes > CACHE_BYTES_MAX {
             *self = SharedAnswers::default();
         }
-        if let Some(scan) = self
-            .digests_by_service
-            .get_mut(&selection.service)
-            .filter(|scan| scan.service_and_acl_indexes == service_and_acl_indexes)
+        let mut are_digests_current = false;
+        if let Some(digests) = self.digests_by_service.get_mut(&selection.service)
+            && digests.service_index == service_index
+            && digests.acl_index == guard.index()
         {
-            scan.read_at_index = applied;
+            digests.read_at_index = applied;
+            are_digests_current = true;
         }
-        if let Some(known) =
-            self.cached_answer(resolver, question, &selection).filter(|known| known.read_at_index >= not_before)
+        if let Some(cached) = self.cached_answer(resolver, question, &selection)
+            && cached.read_at_index >= not_before
         {
-            return Ok(known);
+            return Ok(cached);
         }
         // The digest and the answer have to come from the same state.
-        if self
-            .digests_by_service
-            .get(&selection.service)
-            .is_none_or(|scan| scan.service_and_acl_indexes != service_and_acl_indexes)
-        {
+        if !are_digests_current {
             let empty = ServiceDigests {
-                service_and_acl_indexes,
+                service_index,
+                acl_index: guard.index(),
                 read_at_index: applied,
                 all_instances_digest: 0,
                 by_tag: HashMap::new(),
             };
-            let scan = empty.add_instances(&selection.service, view, &guard).map_err(failed)?;
-            self.used_bytes += scan.memory_bytes();
-            self.used_bytes -= self
-                .digests_by_service
-                .insert(selection.service.clone(), scan)
-                .map_or(0, |before| before.memory_bytes());
+            let digests = empty.add_instances(&selection.service, view, &guard).map_err(unreadable)?;
+            self.used_bytes += digests.memory_bytes();
+            if let Some(replaced) = self.digests_by_service.insert(selection.service.clone(), digests) {
+                self.used_bytes -= replaced.memory_bytes();
+            }
         }
-        if let Some(known) = self.cached_answer(resolver, question, &selection) {
-            return Ok(known);
+        if let Some(cached) = self.cached_answer(resolver, question, &selection) {
+            return Ok(cached);
         }
         let content = compute_content(resolver, question, view)?;
         #[cfg(test)]
@@ -132,21 +131,24 @@ impl SharedAnswers {
         let digest = self.digests_by_service[&selection.service].digest(&selection);
         let answers = self.answers.entry(resolver.config.overrides.clone()).or_default();
         self.used_bytes += content.memory_bytes();
-        self.used_bytes -=
-            answers.insert(question.clone(), (digest, content.clone())).map_or(0, |(_, it)| it.memory_bytes());
-        Ok(Answer { content, valid_since_index: service_and_acl_indexes[0], read_at_index: applied })
+        if let Some((_, replaced)) = answers.insert(question.clone(), (digest, content.clone())) {
+            self.used_bytes -= replaced.memory_bytes();
+        }
+        Ok(Answer { content, valid_since_index: service_index, read_at_index: applied })
     }
 
     /// Returns the answer that belongs to the last digests of the service.
     fn cached_answer(&self, resolver: &Resolver, question: &Query, selection: &InstanceSelector) -> Option<Answer> {
-        let scan = self.digests_by_service.get(&selection.service)?;
+        let digests = self.digests_by_service.get(&selection.service)?;
         let (digest, content) = self.answers.get(&resolver.config.overrides)?.get(question)?;
-        let answer = || Answer {
+        if *digest != digests.digest(selection) {
+            return None;
+        }
+        Some(Answer {
             content: content.clone(),
-            valid_since_index: scan.service_and_acl_indexes[0],
-            read_at_index: scan.read_at_index,
-        };
-        (*digest == scan.digest(selection)).then(answer)
+            valid_since_index: digests.service_index,
+            read_at_index: digests.read_at_index,
+        })
     }
 }
 
@@ -157,17 +159,15 @@ impl ServiceDigests {
             let node = &instance.node;
             let service = &instance.service;
             let checks = checks_with_host(view, node.value.name, service.value.id)?;
-            let status = |checks: &[Row<Check<'_>>]| {
-                checks.iter().map(|check| check.value.status).max().unwrap_or(CheckStatus::Passing)
-            };
+            let status_without_drain = without_drain_marks(&checks).as_deref().map(worst_status);
             let rows = (node.value.name, node.modify_index.get(), service.value.id, service.modify_index.get());
-            let own = hash(&(rows, status(&checks), without_drain_marks(&checks).as_deref().map(status)));
-            self.all_instances_digest = hash(&(self.all_instances_digest, own));
+            let instance_digest = hash(&(rows, worst_status(&checks), status_without_drain));
+            self.all_instances_digest = hash(&(self.all_instances_digest, instance_digest));
             for tag in service.value.tags.iter().flatten() {
-                let ends = tag.match_indices('.').map(|(at, _)| &tag[at + 1..]);
-                for end in std::iter::once(*tag).chain(ends) {
-                    let digest = self.by_tag.entry(end.to_ascii_lowercase()).or_default();
-                    *digest = hash(&(*digest, own));
+                let suffixes = tag.match_indices('.').map(|(at, _)| &tag[at + 1..]);
+                for suffix in std::iter::once(*tag).chain(suffixes) {
+                    let digest = self.by_tag.entry(suffix.to_ascii_lowercase()).or_default();
+                    *digest = hash(&(*digest, instance_digest));
                 }
             }
         }
@@ -175,10 +175,10 @@ impl ServiceDigests {
     }
 
     fn digest(&self, selection: &InstanceSelector) -> u64 {
-        selection
-            .tag
-            .as_ref()
-            .map_or(self.all_instances_digest, |tag| self.by_tag.get(tag).copied().unwrap_or_default())
+        match &selection.tag {
+            Some(tag) => self.by_tag.get(tag).copied().unwrap_or_default(),
+            None => self.all_instances_digest,
+        }
     }
 
     fn memory_bytes(&self) -> usize {

@@ -31,7 +31,7 @@ impl Exchange {
     pub(in crate::dns) async fn run(self) -> Option<UpstreamReply> {
         let Exchange { upstream, request, may_cross_link, acl_version, time_limit } = self;
         let upstream = &upstream;
-        let again = clone_if_buffered(&request)?;
+        let repetition = clone_if_buffered(&request)?;
         let send = |request| async move {
             if may_cross_link {
                 read_full_response(upstream.send(request).await?).await
@@ -39,18 +39,22 @@ impl Exchange {
                 upstream.send_own_request(request).await
             }
         };
-        let answered = timeout(time_limit, async {
+        let outcome = timeout(time_limit, async {
             match send(request).await {
-                Err(UpstreamError::LostAfterSend) => send(again).await,
-                answered => answered,
+                Err(UpstreamError::LostAfterSend) => send(repetition).await,
+                outcome => outcome,
             }
         });
-        let answer = answered.await.ok()?.ok().filter(|answer| answer.status() == StatusCode::OK)?;
+        let Ok(Ok(answer)) = outcome.await else { return None };
+        if answer.status() != StatusCode::OK {
+            return None;
+        }
         let headers = answer.headers();
         let (source, message) = if headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/dns-message") {
             (None, &answer.body()[..])
         } else {
-            split_freshness(answer.body()).map(|(source, message)| (Some(source), message)).ok()?
+            let (source, message) = split_freshness(answer.body()).ok()?;
+            (Some(source), message)
         };
         Some(UpstreamReply {
             message: message.to_vec(),

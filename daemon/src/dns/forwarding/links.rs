@@ -103,15 +103,15 @@ impl LinkForwarder {
         mut reply: Reply,
         LinkQuestion { question, target }: &LinkQuestion,
     ) -> Option<LinkReply> {
-        let mut own = Message::new(0, MessageType::Query, OpCode::Query);
-        own.add_query(question.clone());
-        let bytes = own.to_vec().ok()?;
+        let mut alias_query = Message::new(0, MessageType::Query, OpCode::Query);
+        alias_query.add_query(question.clone());
+        let bytes = alias_query.to_vec().ok()?;
         let request = message::parse_query(&bytes).ok()?;
         let answer =
             self.ask(consensus, ForwardedQuery { request: &request, bytes: &bytes, is_tcp: false }, target).await?;
         // With the client's question, the records keep their own name.
-        let found = parse_reply(&answer.message, &query.request.question)?.entries.into_iter();
-        let records = found.flat_map(|entry| std::iter::once(entry.record).chain(entry.alias_records));
+        let entries = parse_reply(&answer.message, &query.request.question)?.entries.into_iter();
+        let records = entries.flat_map(|entry| std::iter::once(entry.record).chain(entry.alias_records));
         reply.entries.first_mut()?.alias_records.extend(records);
         // The alias itself is local, and may change during an outage.
         Some(LinkReply { message: self.write(query, &reply), grant: None, ..answer })
@@ -136,13 +136,15 @@ impl LinkForwarder {
         match target {
             LinkTarget::Datacenter(name) => self.ask_datacenter(query, &self.route(consensus, name)?).await,
             LinkTarget::Failover { query: prepared, drained } => {
-                let message = match (self.fail_over(consensus, query, prepared).await, drained) {
-                    (Some(FailoverOutcome::Found(message)), _) => message,
-                    (_, Some(local)) => self.write(query, local),
-                    (Some(FailoverOutcome::OnlyDrained(message) | FailoverOutcome::NoInstances(message)), None) => {
-                        message
-                    }
-                    (Some(FailoverOutcome::Unknown(_)) | None, None) => return None,
+                let outcome = self.fail_over(consensus, query, prepared).await;
+                if let Some(FailoverOutcome::Found(message)) = outcome {
+                    return Some(message.into());
+                }
+                if let Some(local_reply) = drained {
+                    return Some(self.write(query, local_reply).into());
+                }
+                let (FailoverOutcome::OnlyDrained(message) | FailoverOutcome::NoInstances(message)) = outcome? else {
+                    return None;
                 };
                 Some(message.into())
             }
@@ -166,14 +168,14 @@ impl LinkForwarder {
     /// Returns the reply of a datacenter, or else its last one.
     async fn ask_datacenter(&self, query: ForwardedQuery<'_>, link: &LinkRoute) -> Option<LinkReply> {
         let ForwardedQuery { request, bytes, is_tcp } = query;
-        let before = link_status(link)?;
-        self.store.borrow_mut().record_query(request, bytes, &before);
+        let status_before = link_status(link)?;
+        self.store.borrow_mut().record_query(request, bytes, &status_before);
         let forward = async {
             let forwarded = self.exchange(query, link, None).await?;
             self.store.borrow_mut().newer_of_stored_and_forwarded(request, is_tcp, forwarded, &link_status(link)?)
         };
         let reply = match self.slots.try_acquire() {
-            Ok(_slot) => self.coalescer.reply(bytes, is_tcp, before.acl_version, forward).await,
+            Ok(_slot) => self.coalescer.reply(bytes, is_tcp, status_before.acl_version, forward).await,
             Err(_none_free) => None,
         };
         let mut store = self.store.borrow_mut();
@@ -218,21 +220,21 @@ impl LinkForwarder {
         let path = format!("/v1/internal/link/dns?transport={transport}&{}&{parameter}", self.settings);
         let mut request = upstream::build_request(Method::POST, &path, query.bytes.to_vec()).ok()?;
         request.headers_mut().clone_from(&link.headers);
-        let before = current_grant(link);
+        let grant = current_grant(link);
         let exchange = Exchange {
             upstream: link.upstream_for_request(true).ok()?,
             request,
             may_cross_link: true,
-            acl_version: before.rules_hash,
+            acl_version: grant.rules_hash,
             time_limit: REPLY_TIMEOUT,
         };
-        let is_error = |reply: &UpstreamReply| {
-            matches!(result_for_metrics(&reply.message), DnsResult::Failed | DnsResult::Refused)
-        };
-        let reply = Box::pin(exchange.run()).await.filter(|reply| !is_error(reply))?;
+        let reply = Box::pin(exchange.run()).await?;
+        if matches!(result_for_metrics(&reply.message), DnsResult::Failed | DnsResult::Refused) {
+            return None;
+        }
         // The reply may already follow a policy that no heartbeat has reported yet. Servers of 1.0.0 do not say so.
-        let policy_index = reply.link_grant.unwrap_or(before).policy_index;
-        Some(UpstreamReply { link_grant: Some(LinkGrant { policy_index, ..before }), ..reply })
+        let policy_index = reply.link_grant.unwrap_or(grant).policy_index;
+        Some(UpstreamReply { link_grant: Some(LinkGrant { policy_index, ..grant }), ..reply })
     }
 }
 

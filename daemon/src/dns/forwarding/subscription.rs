@@ -81,12 +81,16 @@ pub(in crate::dns) fn put_query(out: &mut Vec<u8>, query: &[u8]) {
 /// Returns the questions in the request of a host; `None`: one of them is not valid, or there are too many.
 pub fn decode_questions(mut request: &[u8]) -> Option<Vec<Query>> {
     let mut questions = Vec::new();
-    while let Some((length, rest)) = request.split_first_chunk().filter(|_| questions.len() < QUESTIONS_MAX) {
+    while !request.is_empty() {
+        if questions.len() >= QUESTIONS_MAX {
+            return None;
+        }
+        let (length, rest) = request.split_first_chunk()?;
         let (query, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
         questions.push(message::parse_query(query).ok()?.question);
         request = rest;
     }
-    request.is_empty().then_some(questions)
+    Some(questions)
 }
 
 fn put_frame(out: &mut Vec<u8>, frame: Vec<u8>) {
@@ -190,14 +194,15 @@ fn read_reply(from: &mut Reader<'_>) -> Result<Reply, DecodeError> {
         has_only_drained: false,
         link_question: None,
     };
-    let is_in_record = |entry: &RecordGroup| {
-        let end = entry.target.map_or(Some(0), |target| target.offset.checked_add(target.prefix_bytes));
-        end.is_some_and(|end| end <= entry.record.body.len())
-    };
-    if !reply.entries.iter().chain(&reply.authority).all(is_in_record) {
+    if !reply.entries.iter().chain(&reply.authority).all(is_target_within_record) {
         return Err(DecodeError::Invalid { what: "target" });
     }
     Ok(reply)
+}
+
+fn is_target_within_record(entry: &RecordGroup) -> bool {
+    let Some(target) = entry.target else { return true };
+    target.offset.checked_add(target.prefix_bytes).is_some_and(|end| end <= entry.record.body.len())
 }
 
 impl Encode for ServerFreshness {

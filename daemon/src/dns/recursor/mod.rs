@@ -8,6 +8,7 @@ mod servers;
 
 use super::config::DnsConfig;
 use super::message;
+use super::resolver::Protocol;
 use super::zone::{NameCategory, Zone};
 use crate::clock::rate::client_ip_prefix;
 use crate::clock::slots::{ClientSlot, ClientSlots};
@@ -112,10 +113,13 @@ impl Recursor {
             return None;
         }
         let local_reply = Message::from_vec(reply).ok()?;
-        let wanted = if is_error { local_reply.queries.first().cloned() } else { alias_target_question(&local_reply) };
+        let wanted = if is_error { local_reply.queries.first()?.clone() } else { alias_target_question(&local_reply)? };
+        if !self.may_recurse_for(&wanted) {
+            return None;
+        }
         let query = Message::from_vec(query).ok()?;
         let question = RecursorQuestion {
-            query: wanted.filter(|wanted| self.may_recurse_for(wanted))?,
+            query: wanted,
             dnssec_ok: query.edns.is_some_and(|edns| edns.flags().dnssec_ok),
             checking_disabled: query.metadata.checking_disabled,
             wants_authentic_data: query.metadata.authentic_data,
@@ -139,8 +143,11 @@ impl Recursor {
     /// Returns the lookup of this question, and starts it if necessary. Returns `None` if there are too many.
     fn join_or_start_lookup(self: &Rc<Self>, question: &RecursorQuestion) -> Option<LookupResultCell> {
         let mut lookups = self.lookups.borrow_mut();
-        if lookups.contains_key(question) || lookups.len() >= PENDING_QUERIES_MAX {
-            return lookups.get(question).cloned();
+        if let Some(running) = lookups.get(question) {
+            return Some(Rc::clone(running));
+        }
+        if lookups.len() >= PENDING_QUERIES_MAX {
+            return None;
         }
         let shared = LookupResultCell::default();
         lookups.insert(question.clone(), Rc::clone(&shared));
@@ -169,32 +176,41 @@ fn alias_target_question(reply: &Message) -> Option<Query> {
 
 impl PendingReply {
     /// Returns the complete reply. The query counts towards the limits until this value is dropped.
-    pub(super) async fn finish(&self, is_tcp: bool) -> Option<Vec<u8>> {
-        let answer = async { self.recursor.join_or_start_lookup(&self.question)?.wait().await.clone() };
-        let mut own = self.local_reply.clone();
-        if let Some(edns) = &mut own.edns {
+    pub(super) async fn finish(&self, protocol: Protocol) -> Option<Vec<u8>> {
+        let mut local_reply = self.local_reply.clone();
+        if let Some(edns) = &mut local_reply.edns {
             edns.set_dnssec_ok(self.question.dnssec_ok);
         }
-        let reply = if own.metadata.response_code == ResponseCode::NoError {
-            let answer = timeout(ALIAS_TIMEOUT, answer).await.ok().flatten();
-            own.answers.extend(answer.and_then(|answer| answer.decode()).into_iter().flat_map(|answer| answer.answers));
-            EncodedReply::encode(&own)?
-        } else if let Some(answer) = answer.await {
+        let reply = if local_reply.metadata.response_code == ResponseCode::NoError {
+            if let Ok(Some(answer)) = timeout(ALIAS_TIMEOUT, self.recursor_answer()).await
+                && let Some(answer) = answer.decode()
+            {
+                local_reply.answers.extend(answer.answers);
+            }
+            EncodedReply::encode(&local_reply)?
+        } else if let Some(answer) = self.recursor_answer().await {
             self.recursor.count_query(&self.question, DnsResult::Recursed);
-            answer.in_place_of(&own.to_vec().ok()?)?
+            answer.in_place_of(&local_reply.to_vec().ok()?)?
         } else {
             self.recursor.count_query(&self.question, DnsResult::RecursorFailed);
-            own.metadata.response_code = ResponseCode::ServFail;
-            EncodedReply::encode(&own)?
+            local_reply.metadata.response_code = ResponseCode::ServFail;
+            EncodedReply::encode(&local_reply)?
         };
         // The reply of this host repeats the size that the client accepts.
-        let bytes_max =
-            if is_tcp { usize::MAX } else { usize::from(own.max_payload()).min(self.recursor.udp_bytes_max) };
-        let has_edns = own.edns.is_some();
+        let bytes_max = match protocol {
+            Protocol::Tcp => usize::MAX,
+            Protocol::Udp => usize::from(local_reply.max_payload()).min(self.recursor.udp_bytes_max),
+        };
+        let has_edns = local_reply.edns.is_some();
         let bytes = reply.fit(ClientLimits { bytes_max, has_edns, dnssec_ok: self.question.dnssec_ok });
         if reply::is_truncated(&bytes) {
             self.recursor.metrics.truncated_replies.inc();
         }
         Some(bytes)
+    }
+
+    async fn recursor_answer(&self) -> Option<EncodedReply> {
+        let lookup = self.recursor.join_or_start_lookup(&self.question)?;
+        lookup.wait().await.clone()
     }
 }

@@ -46,16 +46,20 @@ pub(super) fn is_reply_to(query: &[u8], message: &[u8]) -> bool {
     if message.len() < HEADER_BYTES || message[..2] != query[..2] || message[2] & FLAG_RESPONSE == 0 {
         return false;
     }
-    match raw_question(message).zip(raw_question(query)) {
-        Some((repeated, asked)) => repeated.eq_ignore_ascii_case(asked),
-        None => message[QUESTION_COUNT] == [0, 0] && error_code(message).is_some(),
+    if let Some(repeated) = raw_question(message)
+        && let Some(asked) = raw_question(query)
+    {
+        return repeated.eq_ignore_ascii_case(asked);
     }
+    message[QUESTION_COUNT] == [0, 0] && error_code(message).is_some()
 }
 
 /// Returns the code in the header of a reply, unless the reply says what the name has, or that it does not exist.
 pub(super) fn error_code(reply: &[u8]) -> Option<ResponseCode> {
-    Some(ResponseCode::from_low(reply[3] & 0xf))
-        .filter(|code| !matches!(code, ResponseCode::NoError | ResponseCode::NXDomain))
+    match ResponseCode::from_low(reply[3] & 0xf) {
+        ResponseCode::NoError | ResponseCode::NXDomain => None,
+        code => Some(code),
+    }
 }
 
 pub(super) fn is_truncated(reply: &[u8]) -> bool {
@@ -83,13 +87,10 @@ impl EncodedReply {
             }
         }
         let has_extended_code = !opt_record.is_empty() && bytes[opt_record.start + EXTENDED_CODE_OFFSET] != 0;
-        (end <= bytes.len() && !has_extended_code).then_some(EncodedReply {
-            bytes,
-            ends,
-            answer_count,
-            authority_count,
-            opt_record,
-        })
+        if end > bytes.len() || has_extended_code {
+            return None;
+        }
+        Some(EncodedReply { bytes, ends, answer_count, authority_count, opt_record })
     }
 
     pub(super) fn encode(reply: &Message) -> Option<EncodedReply> {
@@ -100,13 +101,13 @@ impl EncodedReply {
         Message::from_vec(&self.bytes).ok()
     }
 
-    /// Addresses this reply to the client of `own`, which is this host's reply to the same question. Clients that share a lookup differ in
+    /// Addresses this reply to the client of `local_reply`, which is this host's reply to the same question. Clients that share a lookup differ in
     /// their id, and in the case of the letters in the name.
-    pub(super) fn in_place_of(mut self, own: &[u8]) -> Option<EncodedReply> {
+    pub(super) fn in_place_of(mut self, local_reply: &[u8]) -> Option<EncodedReply> {
         let question = HEADER_BYTES..self.ends[0];
-        self.bytes[question.clone()].copy_from_slice(own.get(question)?);
-        self.bytes[..2].copy_from_slice(&own[..2]);
-        self.bytes[2] = self.bytes[2] & !FLAG_RECURSION_DESIRED | own[2] & FLAG_RECURSION_DESIRED;
+        self.bytes[question.clone()].copy_from_slice(local_reply.get(question)?);
+        self.bytes[..2].copy_from_slice(&local_reply[..2]);
+        self.bytes[2] = (self.bytes[2] & !FLAG_RECURSION_DESIRED) | (local_reply[2] & FLAG_RECURSION_DESIRED);
         self.bytes[3] |= FLAG_RECURSION_AVAILABLE;
         Some(self)
     }
@@ -118,20 +119,22 @@ impl EncodedReply {
             return self.bytes;
         }
         let EncodedReply { bytes, ends, answer_count, authority_count, opt_record } = self;
-        let opt_record = Some(&bytes[opt_record]).filter(|record| client.has_edns && !record.is_empty());
-        let fits = |count: &usize| ends[*count] + opt_record.map_or(0, <[u8]>::len) <= client.bytes_max;
+        let opt_record = if client.has_edns { &bytes[opt_record] } else { &[] };
         let with_authority = answer_count + authority_count;
-        let kept = [ends.len() - 1, with_authority].into_iter().chain((0..=answer_count).rev()).find(fits).unwrap_or(0);
+        // The numbers of records to try: all, those without the additional section, and then ever fewer answers.
+        let mut candidates = [ends.len() - 1, with_authority].into_iter().chain((0..=answer_count).rev());
+        let kept = candidates.find(|count| ends[*count] + opt_record.len() <= client.bytes_max).unwrap_or(0);
         // The section has the lifetime of a negative answer, and the proofs of DNSSEC.
         let needs_authority = answer_count == 0 || client.dnssec_ok;
-        let mut cut = [&bytes[..ends[kept]], opt_record.unwrap_or_default()].concat();
-        if kept < if needs_authority { with_authority } else { answer_count } {
+        let required = if needs_authority { with_authority } else { answer_count };
+        let mut cut = [&bytes[..ends[kept]], opt_record].concat();
+        if kept < required {
             cut[2] |= FLAG_TRUNCATED;
         }
         let counts = [
             kept.min(answer_count),
             kept.min(with_authority).saturating_sub(answer_count),
-            kept.saturating_sub(with_authority) + usize::from(opt_record.is_some()),
+            kept.saturating_sub(with_authority) + usize::from(!opt_record.is_empty()),
         ];
         cut[RECORD_COUNTS].copy_from_slice(counts.map(|count| to_u16(count).to_be_bytes()).as_flattened());
         cut

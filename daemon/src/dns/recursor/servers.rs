@@ -106,10 +106,13 @@ impl RecursorServers {
 
     /// Returns the first answer; `None`: all recursors have failed.
     pub(super) async fn look_up(self: &Rc<Self>, question: &RecursorQuestion) -> Option<EncodedReply> {
-        timeout(LOOKUP_TIMEOUT, self.first_answer(question)).await.unwrap_or_else(|_elapsed| {
-            self.warn_of_timeout();
-            None
-        })
+        match timeout(LOOKUP_TIMEOUT, self.first_answer(question)).await {
+            Ok(answer) => answer,
+            Err(_elapsed) => {
+                self.warn_of_timeout();
+                None
+            }
+        }
     }
 
     fn warn_of_timeout(&self) {
@@ -131,21 +134,25 @@ impl RecursorServers {
         let mut attempts = FuturesUnordered::new();
         loop {
             let newest = servers.next();
-            attempts.extend(newest.map(|server| async move { (server, server.ask(question).await) }));
+            if let Some(server) = newest {
+                attempts.push(async move { (server, server.ask(question).await) });
+            }
             let failed = match timeout(NEXT_RECURSOR_DELAY, attempts.next()).await {
+                Ok(Some((server, Ok(answer)))) => {
+                    self.set_health(server, Health::Up);
+                    return Some(answer);
+                }
+                Ok(Some((server, Err(error)))) => {
+                    tracing::debug!(recursor = %server.address, %error, "a recursor has no answer");
+                    Some(server)
+                }
+                Ok(None) => return None,
                 Err(_elapsed) => newest,
-                Ok(ended) => match ended? {
-                    (server, Ok(answer)) => {
-                        self.set_health(server, Health::Up);
-                        return Some(answer);
-                    }
-                    (server, Err(error)) => {
-                        tracing::debug!(recursor = %server.address, %error, "a recursor has no answer");
-                        Some(server)
-                    }
-                },
             };
-            if let Some(server) = failed.filter(|server| !server.is_probed.replace(true)) {
+            if let Some(server) = failed
+                && !server.is_probed.get()
+            {
+                server.is_probed.set(true);
                 self.tasks.spawn_local(Rc::clone(self).probe_until_up(Rc::clone(server)));
             }
         }
@@ -198,7 +205,7 @@ impl RecursorServers {
         };
         let cause = format!("no answers from {}; check dns.recursors", failed.join(", "));
         let fault = LocalFault { text: text.to_owned(), cause, prevents_serving: false };
-        self.faults.set("recursors", (!failed.is_empty()).then_some(fault));
+        self.faults.set("recursors", if failed.is_empty() { None } else { Some(fault) });
     }
 }
 
@@ -250,9 +257,11 @@ async fn ask_over_udp(socket: UdpSocket, server: SocketAddr, query: &mut Message
     socket.connect(server).await?;
     loop {
         let reply = exchange_over_udp(&socket, &query.to_vec().map_err(io::Error::other)?).await?;
-        if reply::error_code(&reply) != Some(ResponseCode::FormErr) || query.edns.take().is_none() {
+        let may_reject_edns = query.edns.is_some() && reply::error_code(&reply) == Some(ResponseCode::FormErr);
+        if !may_reject_edns {
             return Ok(reply);
         }
+        query.edns = None;
     }
 }
 

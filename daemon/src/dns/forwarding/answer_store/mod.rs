@@ -167,10 +167,16 @@ impl QuestionEntry {
             || (self.is_in_last_subscription && matches!(self.subscription, SubscriptionState::Ended(_)))
     }
 
+    /// Returns whether the question should leave or join the subscription.
+    fn needs_resubscribe(&self, now: Instant) -> bool {
+        if self.is_in_last_subscription { self.is_unused(now) } else { self.is_repeated }
+    }
+
     /// Drops an answer that had been unused for too long when a server last responded. So none expires during an outage.
     fn expire_if_unused(&mut self, status: &UpstreamStatus) {
-        let heard = status.since_leader_contact.and_then(|silence| status.now.checked_sub(silence));
-        if !self.is_subscribed_or_resubscribing() && heard.is_some_and(|heard| self.is_unused(heard)) {
+        let Some(silence) = status.since_leader_contact else { return };
+        let Some(last_contact) = status.now.checked_sub(silence) else { return };
+        if !self.is_subscribed_or_resubscribing() && self.is_unused(last_contact) {
             self.answer = None;
         }
     }
@@ -186,7 +192,8 @@ impl QuestionEntry {
 
     fn age(&self, status: &UpstreamStatus) -> Option<Duration> {
         let freshness = self.answer.as_ref()?.freshness;
-        let silence = status.since_leader_contact.filter(|_| matches!(self.subscription, SubscriptionState::On));
+        // A contact to the leader confirms only an answer whose changes the server reports.
+        let silence = if let SubscriptionState::On = self.subscription { status.since_leader_contact } else { None };
         Some(freshness.renewed_by_leader_contact(status.now, silence).age(status.now))
     }
 }
@@ -269,14 +276,14 @@ impl AnswerStore {
         status: &UpstreamStatus,
     ) -> Option<Vec<u8>> {
         let is_outage = matches!(status.connectivity, Connectivity::Starting | Connectivity::NoServer);
-        let is_enough = match self.entries.get(&request.question)?.subscription {
+        let may_use_stored = match self.entries.get(&request.question)?.subscription {
             SubscriptionState::On | SubscriptionState::ServerBehind(_) => true,
             SubscriptionState::Ended(at) => {
                 is_outage || status.now.saturating_duration_since(at) < RESUBSCRIBE_GRACE_PERIOD
             }
             SubscriptionState::Off => is_outage,
         };
-        is_enough.then(|| self.reply_from_stored_answer(request, is_tcp, status))?
+        if may_use_stored { self.reply_from_stored_answer(request, is_tcp, status) } else { None }
     }
 
     /// Returns whether there is an answer that may only be used when all servers have failed.
@@ -304,10 +311,13 @@ impl AnswerStore {
         {
             return None;
         }
-        let is_followed = entry.is_subscribed();
+        let is_subscribed = entry.is_subscribed();
         let transport = if is_tcp { self.udp_limits.over_tcp() } else { self.udp_limits };
         let reply = entry.answer(status.acl_version)?.content.reply(request, transport, &mut self.random)?;
-        (is_followed || !is_name_error(&reply)).then_some(reply)
+        if !is_subscribed && is_name_error(&reply) {
+            return None;
+        }
+        Some(reply)
     }
 
     pub(in crate::dns) fn age_of_answer(&self, question: &Query, status: &UpstreamStatus) -> Option<Duration> {
@@ -318,7 +328,7 @@ impl AnswerStore {
     /// Returns the grant of an answer that remains.
     pub(in crate::dns) fn retain_if_granted(&mut self, question: &Query, current: LinkGrant) -> Option<LinkGrant> {
         let entry = self.entries.get_mut(question)?;
-        if !entry.link_grant().is_some_and(|own| own.still_applies(current)) {
+        if !entry.link_grant().is_some_and(|grant| grant.still_applies(current)) {
             entry.answer = None;
         }
         entry.link_grant()
@@ -341,20 +351,22 @@ impl AnswerStore {
             }
         }
         let freshness = self.freshness(source, status);
-        let Some(entry) = self.entries.get_mut(&request.question).filter(|_| acl_version == status.acl_version) else {
+        if acl_version != status.acl_version {
             return Some(message);
-        };
+        }
+        let Some(entry) = self.entries.get_mut(&request.question) else { return Some(message) };
         // A subscribed answer is not replaced: the server only sends one that differs from the last one that it has sent.
-        let is_followed = entry.is_subscribed();
-        if let Some(known) = entry.answer(acl_version) {
-            let is_known = !matches!(known.content, AnswerContent::Outdated);
-            if is_followed && is_known || freshness.is_behind(&known.freshness) {
+        let is_subscribed = entry.is_subscribed();
+        if let Some(stored) = entry.answer(acl_version) {
+            let is_known = !matches!(stored.content, AnswerContent::Outdated);
+            if (is_subscribed && is_known) || freshness.is_behind(&stored.freshness) {
                 let transport = if is_tcp { self.udp_limits.over_tcp() } else { self.udp_limits };
-                return known.content.reply(request, transport, &mut self.random);
+                return stored.content.reply(request, transport, &mut self.random);
             }
-            let is_same = freshness.state_index.is_some() && freshness.state_index == known.freshness.state_index;
-            if is_same && is_known && is_truncated(&message) {
-                known.freshness = freshness;
+            let is_same_state =
+                freshness.state_index.is_some() && freshness.state_index == stored.freshness.state_index;
+            if is_same_state && is_known && is_truncated(&message) {
+                stored.freshness = freshness;
                 return Some(message);
             }
         }
@@ -369,12 +381,13 @@ impl AnswerStore {
         let received_at = status.now;
         let Some(ServerFreshness { state_index, has_leader, since_leader_ms, max_stale_ms }) = source else {
             let has_leader = status.connectivity == Connectivity::ServerWithLeader;
-            let leader_contact_age = status.since_leader_contact.filter(|_| !has_leader).unwrap_or_default();
+            let leader_contact_age =
+                if has_leader { Duration::ZERO } else { status.since_leader_contact.unwrap_or_default() };
             return Freshness { state_index: None, has_leader, leader_contact_age, received_at };
         };
         self.max_stale = max_stale_ms.map(Duration::from_millis);
         Freshness {
-            state_index: Some(state_index).filter(|index| *index != Index::ZERO),
+            state_index: if state_index == Index::ZERO { None } else { Some(state_index) },
             has_leader,
             leader_contact_age: Duration::from_millis(since_leader_ms),
             received_at,
@@ -383,10 +396,7 @@ impl AnswerStore {
 
     /// Returns whether the questions should be sent again, because some are missing or no longer needed.
     pub(in crate::dns) fn needs_resubscribe(&self, status: &UpstreamStatus) -> bool {
-        let is_wrong = |entry: &QuestionEntry| {
-            if entry.is_in_last_subscription { entry.is_unused(status.now) } else { entry.is_repeated }
-        };
-        self.acl_version != status.acl_version || self.entries.values().any(|entry| is_wrong(entry))
+        self.acl_version != status.acl_version || self.entries.values().any(|entry| entry.needs_resubscribe(status.now))
     }
 
     /// Returns the questions whose answers are to be requested, and the request. Until it is answered, no answer is current.
@@ -399,7 +409,9 @@ impl AnswerStore {
         let mut latest_first: Vec<_> = self.entries.iter_mut().collect();
         latest_first.sort_by_cached_key(|(_, entry)| Reverse(entry.last_asked));
         for (question, entry) in latest_first {
-            entry.is_repeated &= !entry.is_unused(status.now) && questions.len() < QUESTIONS_MAX;
+            if entry.is_unused(status.now) || questions.len() >= QUESTIONS_MAX {
+                entry.is_repeated = false;
+            }
             entry.is_in_last_subscription = entry.is_repeated;
             if entry.is_in_last_subscription {
                 questions.push(question.clone());
@@ -430,13 +442,14 @@ impl AnswerStore {
         let Some(reply) = reply else {
             entry.subscription = SubscriptionState::Off;
             // The server would have sent the same answer again.
-            if let Some(answer) = entry.answer.as_mut().filter(|it| matches!(it.content, AnswerContent::Subscribed(..)))
+            if let Some(answer) = &mut entry.answer
+                && let AnswerContent::Subscribed(..) = answer.content
             {
                 answer.content = AnswerContent::Outdated;
             }
             return;
         };
-        if entry.answer(acl_version).is_some_and(|known| freshness.is_behind(&known.freshness)) {
+        if entry.answer(acl_version).is_some_and(|stored| freshness.is_behind(&stored.freshness)) {
             entry.subscription = SubscriptionState::ServerBehind(Box::new(reply));
         } else {
             let content = AnswerContent::subscribed(reply);
@@ -449,24 +462,27 @@ impl AnswerStore {
     pub(in crate::dns) fn confirm_up_to_date(&mut self, source: ServerFreshness, status: &UpstreamStatus) {
         let confirmed = self.freshness(Some(source), status);
         for entry in self.entries.values_mut().filter(|entry| entry.is_subscribed()) {
-            let Some(known) = entry.answer.as_mut().filter(|known| !confirmed.is_behind(&known.freshness)) else {
+            let Some(stored) = &mut entry.answer else { continue };
+            if confirmed.is_behind(&stored.freshness) {
                 continue;
-            };
+            }
             if let SubscriptionState::ServerBehind(reply) =
                 std::mem::replace(&mut entry.subscription, SubscriptionState::On)
             {
-                known.content = AnswerContent::subscribed(*reply);
+                stored.content = AnswerContent::subscribed(*reply);
             }
             // The state of an answer stays the earliest one that has it. Otherwise the same answer of the next server would seem older.
-            known.freshness =
-                Freshness { state_index: known.freshness.state_index.min(confirmed.state_index), ..confirmed };
+            stored.freshness =
+                Freshness { state_index: stored.freshness.state_index.min(confirmed.state_index), ..confirmed };
         }
     }
 
     /// Records that no server reports changes for now.
     pub(in crate::dns) fn unsubscribe(&mut self, status: &UpstreamStatus) {
         for entry in self.entries.values_mut().filter(|entry| entry.is_subscribed()) {
-            if let (SubscriptionState::On, Some(answer)) = (&entry.subscription, &mut entry.answer) {
+            if let SubscriptionState::On = entry.subscription
+                && let Some(answer) = &mut entry.answer
+            {
                 answer.freshness = answer.freshness.renewed_by_leader_contact(status.now, status.since_leader_contact);
             }
             entry.subscription = SubscriptionState::Ended(status.now);

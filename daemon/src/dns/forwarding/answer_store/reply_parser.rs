@@ -23,45 +23,52 @@ pub(super) fn is_server_failure(message: &[u8]) -> bool {
 /// Returns the answer in a message, or `None` if the message is not valid.
 pub(in crate::dns) fn parse_reply(message: &[u8], question: &Query) -> Option<Reply> {
     let message = Message::from_vec(message).ok()?;
-    let record = |full: &Full| {
-        let owner = if full.name == *question.name() { OwnerName::Question } else { OwnerName::name(&full.name) };
-        Record::new(owner, full.ttl, full.data.clone())
-    };
     let mut glue: HashMap<&Name, Vec<Record>> = HashMap::new();
     let mut optional_records = Vec::new();
     let targets = message.answers.iter().chain(&message.authorities).filter_map(glue_target_name);
     glue.extend(targets.map(|target| (target, Vec::new())));
     for full in &message.additionals {
-        let record = record(full)?;
-        match glue.get_mut(&full.name).filter(|_| !matches!(full.data, RData::TXT(_))) {
-            Some(addresses) if addresses.contains(&record) => {}
-            Some(addresses) => addresses.push(record),
-            None => optional_records.push(record),
+        let record = convert_record(full, question)?;
+        let is_metadata = matches!(full.data, RData::TXT(_));
+        if !is_metadata && let Some(addresses) = glue.get_mut(&full.name) {
+            if !addresses.contains(&record) {
+                addresses.push(record);
+            }
+        } else {
+            optional_records.push(record);
         }
     }
-    let entries = |section: &[Full]| {
-        let mut entries: Vec<RecordGroup> = Vec::new();
-        for full in section {
-            let record = record(full)?;
-            match entries.last_mut().filter(|last| last.record.owner != record.owner) {
-                // The records of an alias follow it.
-                Some(alias) => alias.alias_records.push(record),
-                None => {
-                    let glue = glue_target_name(full).and_then(|target| glue.get(target)).cloned().unwrap_or_default();
-                    entries.push(RecordGroup { glue, ..RecordGroup::from_record(record) });
-                }
-            }
-        }
-        Some(entries)
-    };
     Some(Reply {
         is_authoritative: message.metadata.authoritative,
         offers_recursion: message.metadata.recursion_available,
-        entries: entries(&message.answers)?,
-        authority: entries(&message.authorities)?,
+        entries: group_records(&message.answers, question, &glue)?,
+        authority: group_records(&message.authorities, question, &glue)?,
         optional_records,
         ..Reply::empty(message.metadata.response_code)
     })
+}
+
+fn convert_record(full: &Full, question: &Query) -> Option<Record> {
+    let owner = if full.name == *question.name() { OwnerName::Question } else { OwnerName::name(&full.name) };
+    Record::new(owner, full.ttl, full.data.clone())
+}
+
+/// Converts the records of a section to entries. `glue`: the addresses of the names to which records point.
+fn group_records(section: &[Full], question: &Query, glue: &HashMap<&Name, Vec<Record>>) -> Option<Vec<RecordGroup>> {
+    let mut entries: Vec<RecordGroup> = Vec::new();
+    for full in section {
+        let record = convert_record(full, question)?;
+        // The records of an alias follow it, and have another owner.
+        if let Some(alias) = entries.last_mut()
+            && alias.record.owner != record.owner
+        {
+            alias.alias_records.push(record);
+            continue;
+        }
+        let glue = glue_target_name(full).and_then(|target| glue.get(target)).cloned().unwrap_or_default();
+        entries.push(RecordGroup { glue, ..RecordGroup::from_record(record) });
+    }
+    Some(entries)
 }
 
 /// Returns the name whose addresses belong to a record.
