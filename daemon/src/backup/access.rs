@@ -36,31 +36,37 @@ impl AclRestorePlan {
         if !is_of_other || !has_access_control(archive)? {
             return Ok(AclRestorePlan::NothingToRestore);
         }
-        // The leader deletes expired tokens, so they are missing soon after a restore.
-        let is_counted =
-            |token: &AclToken<'_>| token.accessor != ANONYMOUS_ACCESSOR && !(1..=now_ms).contains(&token.expires_ms);
         let mut tokens = 0;
         let mut missing = 0;
-        for token in archive.acl_tokens()?.into_iter().map(|row| row.value).filter(is_counted) {
+        for token in archive.acl_tokens()?.into_iter().map(|row| row.value) {
+            // The leader deletes expired tokens, so they are missing soon after a restore.
+            if token.accessor == ANONYMOUS_ACCESSOR || has_expired(&token, now_ms) {
+                continue;
+            }
             tokens += 1;
-            let known = here.acl_token(&token.accessor)?;
-            missing += u64::from(known.is_none_or(|known| known.value.secret_hash != token.secret_hash));
+            let is_valid_here =
+                here.acl_token(&token.accessor)?.is_some_and(|row| row.value.secret_hash == token.secret_hash);
+            if !is_valid_here {
+                missing += 1;
+            }
         }
-        Ok(match (has_access_control(here)?, missing) {
+        if !has_access_control(here)? {
             // This includes the tokens that an interrupted restore has written.
-            (false, _) => AclRestorePlan::Restore { mode, tokens },
-            (true, 0) => AclRestorePlan::AlreadyRestored { tokens },
-            (true, _) => AclRestorePlan::SkipArchivedTokens { tokens: missing },
-        })
+            Ok(AclRestorePlan::Restore { mode, tokens })
+        } else if missing == 0 {
+            Ok(AclRestorePlan::AlreadyRestored { tokens })
+        } else {
+            Ok(AclRestorePlan::SkipArchivedTokens { tokens: missing })
+        }
     }
 
     /// Describes what the cluster does not get, apart from policies, roles and tokens, which can be restored one by one.
     pub fn left_behind(self, archive: &View, here: &View) -> Result<Vec<String>, StateError> {
         let mut left = Vec::new();
         if let AclRestorePlan::Restore { tokens, .. } = self {
-            left.extend(
-                (tokens > 0).then(|| "the readable copies of token secrets (the tokens stay valid)".to_owned()),
-            );
+            if tokens > 0 {
+                left.push("the readable copies of token secrets (the tokens stay valid)".to_owned());
+            }
             return Ok(left);
         }
         if archive.acl_mode()? == AclMode::On && here.acl_mode()? != AclMode::On {
@@ -81,6 +87,10 @@ impl AclRestorePlan {
         }
         Ok(left)
     }
+}
+
+pub(super) fn has_expired(token: &AclToken<'_>, now_ms: u64) -> bool {
+    token.expires_ms != 0 && token.expires_ms <= now_ms
 }
 
 fn has_access_control(view: &View) -> Result<bool, StateError> {
@@ -145,7 +155,6 @@ impl Proposal for EncodedCommand {
 fn acl_restore_steps(archive: &View) -> Result<[Vec<EncodedCommand>; 3], StateError> {
     let mut rules = Vec::new();
     let mut holders = Vec::new();
-    let mut begin = Vec::new();
     rules.extend(archive.acl_policies()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Policy(row.value))));
     rules.extend(archive.acl_roles()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Role(row.value))));
     rules.extend(
@@ -175,8 +184,8 @@ fn acl_restore_steps(archive: &View) -> Result<[Vec<EncodedCommand>; 3], StateEr
         holders.push(EncodedCommand::of(&AclWrite::RequireListLevel(true)));
     }
     // This is the last step, and a single log entry: after it, no client can create the first token by bootstrapping.
-    begin.push(EncodedCommand::of(&EnableAcl { mode: archive.acl_mode()?, token: anonymous }));
-    Ok([rules, holders, begin])
+    let enable = EncodedCommand::of(&EnableAcl { mode: archive.acl_mode()?, token: anonymous });
+    Ok([rules, holders, vec![enable]])
 }
 
 /// Returns the cluster version that the restore of this access control needs.

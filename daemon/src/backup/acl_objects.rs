@@ -3,7 +3,7 @@
 //! The operator names each one, because restoring all of them would also undo revocations. They keep their ids, so the links of other tokens
 //! and roles to them apply again.
 
-use super::access::{EncodedCommand, propose_concurrently};
+use super::access::{EncodedCommand, has_expired, propose_concurrently};
 use super::restore::RestoreError;
 use crate::raft::Consensus;
 use konsul_api::archive::AclDifference;
@@ -43,41 +43,44 @@ fn compare_with_cluster<'a>(
 ) -> Result<Vec<ComparedAclObject<'a>>, StateError> {
     let difference =
         |object, description: &str, missing| AclDifference { object, description: description.to_owned(), missing };
-    let mut all = Vec::new();
+    let mut objects = Vec::new();
     for policy in archive.acl_policies()?.into_iter().map(|row| row.value) {
-        let known = here.acl_policy(&policy.id)?;
-        all.push(ComparedAclObject {
-            difference: difference(format!("policy:{}", policy.name), policy.description, known.is_none()),
-            is_same_in_cluster: known.is_some_and(|known| known.value == policy),
+        let current = here.acl_policy(&policy.id)?;
+        objects.push(ComparedAclObject {
+            difference: difference(format!("policy:{}", policy.name), policy.description, current.is_none()),
+            is_same_in_cluster: current.is_some_and(|current| current.value == policy),
             is_name_in_use: here.acl_policy_id_by_name(policy.name)?.is_some_and(|id| id != policy.id),
             restore_command: AclWrite::Policy(policy),
         });
     }
     for role in archive.acl_roles()?.into_iter().map(|row| row.value) {
-        let known = here.acl_role(&role.id)?;
-        all.push(ComparedAclObject {
-            difference: difference(format!("role:{}", role.name), role.description, known.is_none()),
-            is_same_in_cluster: known.is_some_and(|known| known.value == role),
+        let current = here.acl_role(&role.id)?;
+        objects.push(ComparedAclObject {
+            difference: difference(format!("role:{}", role.name), role.description, current.is_none()),
+            is_same_in_cluster: current.is_some_and(|current| current.value == role),
             is_name_in_use: here.acl_role_id_by_name(role.name)?.is_some_and(|id| id != role.id),
             restore_command: AclWrite::Role(role),
         });
     }
     let is_of_other = archive.cluster_id()? != here.cluster_id()?;
-    let is_lasting = |token: &AclToken<'_>| token.auth_method.is_empty() && !(1..=now_ms).contains(&token.expires_ms);
-    for token in archive.acl_tokens()?.into_iter().map(|row| row.value).filter(is_lasting) {
-        let known = here.acl_token(&token.accessor)?;
+    for token in archive.acl_tokens()?.into_iter().map(|row| row.value) {
+        let is_from_login = !token.auth_method.is_empty();
+        if is_from_login || has_expired(&token, now_ms) {
+            continue;
+        }
+        let current = here.acl_token(&token.accessor)?;
         let accessor = uuid::Uuid::from_bytes(token.accessor);
         // Only the cluster that has sealed the copy of the secret can open it.
         let sealed_secret = if is_of_other { &[] } else { token.sealed_secret };
-        all.push(ComparedAclObject {
-            difference: difference(format!("token:{accessor}"), token.description, known.is_none()),
-            is_same_in_cluster: known
-                .is_some_and(|known| token == AclToken { sealed_secret: token.sealed_secret, ..known.value }),
+        objects.push(ComparedAclObject {
+            difference: difference(format!("token:{accessor}"), token.description, current.is_none()),
+            is_same_in_cluster: current
+                .is_some_and(|current| token == AclToken { sealed_secret: token.sealed_secret, ..current.value }),
             is_name_in_use: false,
             restore_command: AclWrite::Token(AclToken { sealed_secret, ..token }),
         });
     }
-    Ok(all)
+    Ok(objects)
 }
 
 /// Returns the policies and roles of a token or role that exist only in the archive.
@@ -107,8 +110,8 @@ fn missing_links(write: &AclWrite<'_>, archive: &View, here: &View) -> Result<Ve
 pub fn acl_differences(archive: &View, here: &View, now_ms: u64) -> Result<Vec<AclDifference>, StateError> {
     Ok(compare_with_cluster(archive, here, now_ms)?
         .into_iter()
-        .filter(|it| !it.is_same_in_cluster)
-        .map(|it| it.difference)
+        .filter(|compared| !compared.is_same_in_cluster)
+        .map(|compared| compared.difference)
         .collect())
 }
 
@@ -128,21 +131,21 @@ impl AclSelection {
         now_ms: u64,
     ) -> Result<AclSelection, AclSelectionError> {
         let mut named = compare_with_cluster(archive, here, now_ms)?;
-        named.retain(|it| names.contains(&it.difference.object));
-        if let Some(name) = names.iter().find(|name| named.iter().all(|it| it.difference.object != **name)) {
+        named.retain(|compared| names.contains(&compared.difference.object));
+        if let Some(name) = names.iter().find(|name| named.iter().all(|compared| compared.difference.object != **name))
+        {
             return Err(AclSelectionError::NotInArchive { object: name.clone() });
         }
         if !named.is_empty() && here.acl_mode()? == AclMode::Off {
             return Err(AclSelectionError::AclDisabled);
         }
         let mut selection = AclSelection::default();
-        for compared in named.into_iter().filter(|it| !it.is_same_in_cluster) {
+        for compared in named.into_iter().filter(|compared| !compared.is_same_in_cluster) {
             if compared.is_name_in_use {
                 return Err(AclSelectionError::NameInUse { object: compared.difference.object });
             }
-            if let Some(linked) =
-                missing_links(&compared.restore_command, archive, here)?.into_iter().find(|it| !names.contains(it))
-            {
+            let missing = missing_links(&compared.restore_command, archive, here)?;
+            if let Some(linked) = missing.into_iter().find(|linked| !names.contains(linked)) {
                 return Err(AclSelectionError::LinkedObjectMissing { object: compared.difference.object, linked });
             }
             selection.changes.push(EncodedCommand::of(&compared.restore_command));

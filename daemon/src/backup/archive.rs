@@ -229,9 +229,9 @@ impl Archive {
     /// Reads the whole archive and checks its hashes. Only `test_restore` shows whether its records produce the state that the header
     /// describes.
     pub fn open(mut file: File) -> Result<Archive, ArchiveError> {
-        let read = |source| ArchiveError::Read { source };
-        let len = file.metadata().map_err(read)?.len();
-        file.seek(SeekFrom::Start(0)).map_err(read)?;
+        let read_error = |source| ArchiveError::Read { source };
+        let len = file.metadata().map_err(read_error)?.len();
+        file.seek(SeekFrom::Start(0)).map_err(read_error)?;
         let mut head = vec![0; PREAMBLE_BYTES];
         read_exact(&mut file, &mut head, "the head")?;
         if head[..8] != MAGIC {
@@ -255,18 +255,19 @@ impl Archive {
         }
         let header = Header::decode(&head[PREAMBLE_BYTES..]).map_err(|source| ArchiveError::DecodeHeader { source })?;
         let content_offset = to_u64(head.len() + SHA256_BYTES);
-        let text = content_offset.saturating_add(header.content_bytes);
-        if len != text {
-            return Err(damage_error(format!("it has {len} bytes, but its header says {text}")));
+        let expected_len = content_offset.saturating_add(header.content_bytes);
+        if len != expected_len {
+            return Err(damage_error(format!("it has {len} bytes, but its header says {expected_len}")));
         }
         let mut whole = HashingWriter::new(io::sink());
-        [&head[..], &id].into_iter().try_for_each(|part| whole.write_all(part)).map_err(read)?;
-        let (content_sha256, sha256, bytes) = hash_content_and_archive(&mut file, whole).map_err(read)?;
-        if bytes != text || content_sha256 != header.content_sha256 {
+        whole.write_all(&head).map_err(read_error)?;
+        whole.write_all(&id).map_err(read_error)?;
+        let (content_sha256, sha256, bytes) = hash_content_and_archive(&mut file, whole).map_err(read_error)?;
+        if bytes != expected_len || content_sha256 != header.content_sha256 {
             return Err(damage_error("its content does not match its SHA-256".to_owned()));
         }
         let last_command_times = read_last_command_times(&file, content_offset).unwrap_or_default();
-        let datacenter = trailer::read_datacenter(&file, len).map_err(read)?;
+        let datacenter = trailer::read_datacenter(&file, len).map_err(read_error)?;
         Ok(Archive { header, id, sha256, last_command_times, datacenter, file, content_offset })
     }
 
@@ -284,9 +285,9 @@ impl Archive {
         }
         let scratch = ScratchState::create(scratch).map_err(|source| ArchiveError::ScratchDirectory { source })?;
         self.load_into(scratch.store())?;
-        let load = |source| ArchiveError::LoadRecords { source };
-        let view = scratch.store().view().map_err(load)?;
-        let digest = view.digest().map_err(load)?;
+        let load_error = |source| ArchiveError::LoadRecords { source };
+        let view = scratch.store().view().map_err(load_error)?;
+        let digest = view.digest().map_err(load_error)?;
         let header = &self.header;
         if digest != header.digest {
             return Err(damage_error(format!(
@@ -294,17 +295,17 @@ impl Archive {
                 header.digest
             )));
         }
-        let applied = view.applied_index().map_err(load)?.get();
+        let applied = view.applied_index().map_err(load_error)?.get();
         if applied != header.last_log_id.index {
             return Err(damage_error(format!(
                 "its restored state has index {applied}, but its header says {}",
                 header.last_log_id.index
             )));
         }
-        if view.cluster_id().map_err(load)?.is_some_and(|id| id != header.cluster_id) {
+        if view.cluster_id().map_err(load_error)?.is_some_and(|id| id != header.cluster_id) {
             return Err(damage_error("its state belongs to another cluster than its header says".to_owned()));
         }
-        let keys = view.key_count().map_err(load)?;
+        let keys = view.key_count().map_err(load_error)?;
         if keys != header.key_count {
             return Err(damage_error(format!(
                 "its restored state has {keys} keys, but its header says {}",
@@ -316,21 +317,21 @@ impl Archive {
     }
 
     fn load_into(&mut self, store: &Store) -> Result<(), ArchiveError> {
-        let load = |source| ArchiveError::LoadRecords { source };
+        let load_error = |source| ArchiveError::LoadRecords { source };
         self.file.seek(SeekFrom::Start(self.content_offset)).map_err(|source| ArchiveError::Read { source })?;
         let content = BufReader::with_capacity(CHUNK_BYTES, &self.file);
         let content = zstd::Decoder::with_buffer(content).map_err(unpack_error)?.single_frame();
         // A few bytes can unpack to any amount. So no more is read than the length in the header, which was checked against the limit.
         let content = content.take(self.header.uncompressed_bytes.saturating_add(1));
         let mut records = RecordReader::new(BufReader::with_capacity(CHUNK_BYTES, content));
-        let mut loader = RecordLoader::new(store).map_err(load)?;
+        let mut loader = RecordLoader::new(store).map_err(load_error)?;
         for _ in 0..self.header.record_count {
-            loader.put(records.read().map_err(unpack_error)?).map_err(load)?;
+            loader.put(records.read().map_err(unpack_error)?).map_err(load_error)?;
         }
         if !records.is_at_end().map_err(unpack_error)? {
             return Err(damage_error("there is data after its last record".to_owned()));
         }
-        loader.finish().map(drop).map_err(load)
+        loader.finish().map(drop).map_err(load_error)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The segment files of the log that follow an archive, in the order of their entries. Only one segment is in memory at a time.
 
 use super::archive::{Archive, ArchiveError};
-use super::segment::{SegmentSummary, read_segment, read_segment_summary};
+use super::segment::{Lineage, SegmentSummary, read_segment, read_segment_summary};
 use crate::raft_types::Entry;
 use std::fs;
 use std::io;
@@ -64,11 +64,11 @@ fn read_segment_file(path: &Path) -> Result<Vec<u8>, ChainError> {
 impl SegmentChain {
     /// Opens the segments in this directory that continue the archive.
     pub fn open(dir: &Path, archive: &Archive) -> Result<SegmentChain, ChainError> {
-        let unread = |source| ChainError::Read { path: dir.to_owned(), source };
+        let read_error = |source| ChainError::Read { path: dir.to_owned(), source };
         let mut segments = Vec::new();
         let mut damaged = None;
-        for entry in fs::read_dir(dir).map_err(unread)? {
-            let path = entry.map_err(unread)?.path();
+        for entry in fs::read_dir(dir).map_err(read_error)? {
+            let path = entry.map_err(read_error)?.path();
             if path.extension().is_some_and(|extension| extension == SEGMENT_EXTENSION) {
                 match read_segment_summary(&read_segment_file(&path)?) {
                     Ok(head) => segments.push(SegmentFile { path, head }),
@@ -79,9 +79,9 @@ impl SegmentChain {
         let header = &archive.header;
         let base =
             BaseArchive { cluster_id: header.cluster_id, epoch: header.epoch, last_index: header.last_log_id.index };
-        let (segments, broken) = sort_segments(base, segments)?;
+        let (segments, break_reason) = sort_segments(base, segments)?;
         // The entries of a damaged segment are also reported as a gap, so the damage takes precedence.
-        Ok(SegmentChain { base, segments, break_reason: damaged.or(broken) })
+        Ok(SegmentChain { base, segments, break_reason: damaged.or(break_reason) })
     }
 
     /// Passes the entries after the archive to `each`, segment by segment, until it returns false. A damaged segment ends the log.
@@ -89,21 +89,21 @@ impl SegmentChain {
         &mut self,
         mut each: impl FnMut(&[Entry]) -> Result<bool, E>,
     ) -> Result<(), E> {
-        let mut at = self.base.last_index;
-        for (number, link) in self.segments.iter().enumerate() {
-            let entries = match read_segment(&read_segment_file(&link.path)?) {
+        let mut reached_index = self.base.last_index;
+        for (number, segment) in self.segments.iter().enumerate() {
+            let entries = match read_segment(&read_segment_file(&segment.path)?) {
                 Ok(entries) => entries,
                 Err(source) => {
-                    self.break_reason = Some(ChainBreak::Damaged { file: name(&link.path), source });
+                    self.break_reason = Some(ChainBreak::Damaged { file: name(&segment.path), source });
                     self.segments.truncate(number);
                     return Ok(());
                 }
             };
-            let known = entries.iter().take_while(|entry| entry.log_id.index <= at).count();
-            if !each(&entries[known..])? {
+            let overlap = entries.iter().take_while(|entry| entry.log_id.index <= reached_index).count();
+            if !each(&entries[overlap..])? {
                 return Ok(());
             }
-            at = link.head.last_index;
+            reached_index = segment.head.last_index;
         }
         Ok(())
     }
@@ -118,40 +118,41 @@ impl SegmentChain {
 /// change of leader, both leaders may have written the same entries.
 fn sort_segments(
     base: BaseArchive,
-    mut links: Vec<SegmentFile>,
+    mut segments: Vec<SegmentFile>,
 ) -> Result<(Vec<SegmentFile>, Option<ChainBreak>), ChainError> {
-    let lineage = |link: &SegmentFile| (link.head.lineage.cluster_id, link.head.lineage.epoch);
-    if let Some(foreign) = links.iter().find(|link| lineage(link) != (base.cluster_id, base.epoch)) {
+    let is_foreign = |lineage: &Lineage| lineage.cluster_id != base.cluster_id || lineage.epoch != base.epoch;
+    if let Some(foreign) = segments.iter().find(|segment| is_foreign(&segment.head.lineage)) {
         return Err(ChainError::OtherCluster { file: name(&foreign.path) });
     }
-    links.sort_by_key(|link| (link.head.first_index, link.head.last_index));
-    let known: Vec<SegmentSummary> = links.iter().map(|link| link.head).collect();
-    let mut at = base.last_index;
-    let mut found = Vec::new();
-    for link in links {
-        let SegmentSummary { first_index, last_index, lineage, .. } = link.head;
-        if last_index <= at {
+    segments.sort_by_key(|segment| (segment.head.first_index, segment.head.last_index));
+    let summaries: Vec<SegmentSummary> = segments.iter().map(|segment| segment.head).collect();
+    let mut reached_index = base.last_index;
+    let mut chain = Vec::new();
+    for segment in segments {
+        let SegmentSummary { first_index, last_index, .. } = segment.head;
+        if last_index <= reached_index {
             continue;
         }
-        if first_index > at + 1 {
-            return Ok((found, Some(ChainBreak::Gap { first: at + 1, last: first_index - 1 })));
+        if first_index > reached_index + 1 {
+            return Ok((chain, Some(ChainBreak::Gap { first: reached_index + 1, last: first_index - 1 })));
         }
-        // The previous segment ends where this one begins, unless it was left out because the archive is newer.
-        let before = known.iter().find(|head| head.id == lineage.previous_segment_id);
-        let is_exchanged = match before {
-            Some(before) => before.last_index + 1 != first_index,
-            // The first segment after an archive names no previous segment.
-            None => {
-                lineage.previous_segment_id != [0; 32] && known.iter().any(|head| head.last_index + 1 == first_index)
-            }
-        };
-        if is_exchanged {
-            return Ok((found, Some(ChainBreak::PredecessorMismatch { file: name(&link.path) })));
+        if has_wrong_predecessor(&segment.head, &summaries) {
+            return Ok((chain, Some(ChainBreak::PredecessorMismatch { file: name(&segment.path) })));
         }
-        at = last_index;
-        found.push(link);
+        reached_index = last_index;
+        chain.push(segment);
     }
-    Ok((found, None))
+    Ok((chain, None))
+}
+
+/// Returns whether a segment names another predecessor than the one among `all` that ends where it begins.
+fn has_wrong_predecessor(segment: &SegmentSummary, all: &[SegmentSummary]) -> bool {
+    let previous_id = segment.lineage.previous_segment_id;
+    if let Some(previous) = all.iter().find(|other| other.id == previous_id) {
+        return previous.last_index + 1 != segment.first_index;
+    }
+    // The first segment after an archive names none. The named one may also have been left out because the archive is newer.
+    previous_id != [0; 32] && all.iter().any(|other| other.last_index + 1 == segment.first_index)
 }
 
 #[cfg(test)]

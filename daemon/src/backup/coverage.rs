@@ -87,15 +87,16 @@ impl SettingsRestore {
     ) -> Result<(Self, RestoreCoverage), StateError> {
         let mut plan = Self::default();
         let mut coverage = RestoreCoverage::default();
-        let mut note = |is_restored: bool, what: String| {
-            if is_restored { &mut coverage.settings_restored } else { &mut coverage.left_behind }.push(what);
-        };
         let archived = consensus.membership().autopilot_config_in(archive)?.config;
         let present = consensus.membership().autopilot_config_in(here)?;
         if archived != present.config {
             // Like access control, settings that an operator has made in this cluster stay.
-            plan.autopilot = (is_of_other && present.modify_index == 0).then_some(archived);
-            note(plan.autopilot.is_some(), AUTOPILOT_LABEL.to_owned());
+            if is_of_other && present.modify_index == 0 {
+                plan.autopilot = Some(archived);
+                coverage.settings_restored.push(AUTOPILOT_LABEL.to_owned());
+            } else {
+                coverage.left_behind.push(AUTOPILOT_LABEL.to_owned());
+            }
         }
         let mut missing = Vec::new();
         for ForgetHistory { path, is_tree, .. } in archive.kv_history_exclusions()? {
@@ -104,21 +105,25 @@ impl SettingsRestore {
             }
         }
         if !missing.is_empty() {
-            let fit =
-                to_u64(here.kv_history_exclusions()?.len() + missing.len()) <= RowLimit::HistoryExclusions.rows_max();
-            let is_restored = is_of_other && fit && here.has_kv_history()?;
-            let paths: Vec<String> = missing.iter().map(|it| format!("\"{}\"", it.path.escape_ascii())).collect();
-            note(is_restored, format!("the exclusion of {} from the history", paths.join(", ")));
-            plan.exclusions = if is_restored { missing } else { Vec::new() };
+            let rows = to_u64(here.kv_history_exclusions()?.len() + missing.len());
+            let paths: Vec<String> =
+                missing.iter().map(|exclusion| format!("\"{}\"", exclusion.path.escape_ascii())).collect();
+            let description = format!("the exclusion of {} from the history", paths.join(", "));
+            if is_of_other && rows <= RowLimit::HistoryExclusions.rows_max() && here.has_kv_history()? {
+                plan.exclusions = missing;
+                coverage.settings_restored.push(description);
+            } else {
+                coverage.left_behind.push(description);
+            }
         }
         for link in archive.links()? {
             if here.link(&link.value.datacenter)?.is_none() {
-                note(false, format!("the link with {}", link.value.datacenter));
+                coverage.left_behind.push(format!("the link with {}", link.value.datacenter));
             }
         }
         for table in archive.filled_tables()? {
             if let Treatment::LeftBehind(what) = treatment(table) {
-                note(false, what.to_owned());
+                coverage.left_behind.push(what.to_owned());
             }
         }
         Ok((plan, coverage))
@@ -131,15 +136,10 @@ impl SettingsRestore {
 
     /// Writes the settings. This precedes the keys, so that no excluded value enters the history.
     pub async fn apply(&self, consensus: &Consensus) -> Result<(), RestoreError> {
-        let refused = |what: &str, why: String| RestoreError::Refused { why: format!("restore {what}: {why}") };
         for Exclusion { path, is_tree } in &self.exclusions {
             let exclude = ForgetHistory { path, is_tree: *is_tree, keeps_future_history: Some(false) };
-            let failed = |error| match error {
-                ProposeError::NotApplied(NotApplied::Refused(why)) => refused("an exclusion from the history", why),
-                source => RestoreError::Propose { source },
-            };
             // One command removes only a limited number of old values.
-            while consensus.propose(&exclude).await.map_err(failed)?.outcome {}
+            while consensus.propose(&exclude).await.map_err(exclusion_error)?.outcome {}
         }
         let Some(config) = &self.autopilot else { return Ok(()) };
         let membership = consensus.membership();
@@ -149,5 +149,16 @@ impl SettingsRestore {
             Ok(false) => Err(refused(AUTOPILOT_LABEL, "another client has just changed them; try again".to_owned())),
             Err(error) => Err(refused(AUTOPILOT_LABEL, chain(&error))),
         }
+    }
+}
+
+fn refused(setting: &str, why: String) -> RestoreError {
+    RestoreError::Refused { why: format!("restore {setting}: {why}") }
+}
+
+fn exclusion_error(error: ProposeError) -> RestoreError {
+    match error {
+        ProposeError::NotApplied(NotApplied::Refused(why)) => refused("an exclusion from the history", why),
+        source => RestoreError::Propose { source },
     }
 }

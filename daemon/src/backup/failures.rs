@@ -57,12 +57,12 @@ fn decode_failures(record: Option<&[u8]>) -> Result<Vec<BackupJobFailure>, State
 
 /// Returns all failures, including those of nodes that have left the cluster since.
 pub fn read_failures(view: &View) -> Result<Vec<(BackupOperation, BackupJobFailure)>, StateError> {
-    let mut found = Vec::new();
+    let mut failures = Vec::new();
     for kind in BackupOperation::ALL {
         let of_kind = decode_failures(view.cluster_record(&record_key(kind))?.map(|(record, _)| record))?;
-        found.extend(of_kind.into_iter().map(|failure| (kind, failure)));
+        failures.extend(of_kind.into_iter().map(|failure| (kind, failure)));
     }
-    Ok(found)
+    Ok(failures)
 }
 
 /// Records the result of a job. Writes nothing to the log if the failures stay the same.
@@ -71,13 +71,13 @@ pub async fn record_result(
     kind: BackupOperation,
     result: &JobResult,
 ) -> Result<(), ReportError> {
-    let change = |record: Option<&[u8]>| {
+    update_record(consensus, &record_key(kind), |record| {
         let before = decode_failures(record)?;
         let mut after = result.applied_to(before.clone());
         after.retain(|failure| failure.survives_server_removal(kind) || consensus.member(failure.node_id).is_some());
         Ok((after != before).then(|| encode_versioned(RECORD_VERSION, &after)))
-    };
-    update_record(consensus, &record_key(kind), change).await
+    })
+    .await
 }
 
 impl JobResult {

@@ -44,12 +44,12 @@ pub(super) async fn read_lock_holders(consensus: &Consensus) -> Result<Vec<[u8; 
     let permit = consensus.permit(Consistency::Leader).await?;
     let reader = consensus.clone();
     // There may be many sessions, and the threads of consensus must not wait for them.
-    let found = tokio::task::spawn_blocking(move || {
+    let reading = tokio::task::spawn_blocking(move || {
         let view = reader.view(&permit)?;
         lock_holders_in(&view).map_err(|source| ReadError::StateUnreadable { source })
     });
     // Without a result, the runtime is stopping.
-    found.await.unwrap_or(Err(ReadError::Stopping))
+    reading.await.unwrap_or(Err(ReadError::Stopping))
 }
 
 fn lock_holders_in(view: &View) -> Result<Vec<[u8; 16]>, StateError> {

@@ -25,6 +25,42 @@ struct RecordedBackup {
 
 fields!(RecordedBackup { node_id, node, location, is_own_copy, is_on_local_disk, index, reported_at_ms });
 
+impl RecordedBackup {
+    fn to_api(&self) -> HostBackup {
+        HostBackup {
+            id: self.node_id,
+            node: self.node.clone(),
+            location: self.location.clone(),
+            own_copy: self.is_own_copy,
+            on_local_disk: self.is_on_local_disk,
+            index: self.index,
+            time: rfc3339(self.reported_at_ms),
+        }
+    }
+
+    fn is_in(&self, destination: &DestinationObservation) -> bool {
+        self.location == destination.location && self.is_own_copy == destination.own_copy
+    }
+
+    /// Returns whether this backup is forgotten when `saved` is recorded in the observed destination.
+    fn is_superseded_by(
+        &self,
+        saved: &RecordedBackup,
+        observed: &DestinationObservation,
+        is_member: impl Fn(u64) -> bool,
+    ) -> bool {
+        if self.node_id == saved.node_id {
+            return observed.reset || !self.is_in(observed);
+        }
+        // An own copy changes nothing for the cluster, whose last backup may be that of a removed server.
+        if saved.is_own_copy && !self.is_own_copy {
+            return false;
+        }
+        let was_reset = observed.reset && !self.is_own_copy && self.is_in(observed);
+        !is_member(self.node_id) || was_reset
+    }
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct HostBackups {
     /// In the order of the reports.
@@ -40,16 +76,7 @@ impl HostBackups {
     }
 
     pub(super) fn to_api(&self) -> Vec<HostBackup> {
-        let convert = |it: &RecordedBackup| HostBackup {
-            id: it.node_id,
-            node: it.node.clone(),
-            location: it.location.clone(),
-            own_copy: it.is_own_copy,
-            on_local_disk: it.is_on_local_disk,
-            index: it.index,
-            time: rfc3339(it.reported_at_ms),
-        };
-        self.backups.iter().map(convert).collect()
+        self.backups.iter().map(RecordedBackup::to_api).collect()
     }
 
     /// `saved`: the backup that the observation names.
@@ -59,28 +86,24 @@ impl HostBackups {
         saved: Option<RecordedBackup>,
         is_member: impl Fn(u64) -> bool,
     ) {
-        let is_there = |it: &RecordedBackup| it.location == observed.location && it.is_own_copy == observed.own_copy;
-        self.backups.retain(|it| !(is_there(it) && observed.removed_indexes.contains(&it.index)));
+        self.backups.retain(|backup| !(backup.is_in(observed) && observed.removed_indexes.contains(&backup.index)));
         if observed.shared {
             self.shared_directory = Some(observed.location.clone());
         }
         let Some(saved) = saved else { return };
-        self.backups.retain(|it| {
-            if it.node_id == saved.node_id {
-                return is_there(it) && !observed.reset;
-            }
-            // An own copy changes nothing for the cluster, whose last backup may be that of a removed server.
-            if saved.is_own_copy && !it.is_own_copy {
-                return true;
-            }
-            is_member(it.node_id) && (it.is_own_copy || !(observed.reset && is_there(it)))
-        });
+        self.backups.retain(|backup| !backup.is_superseded_by(&saved, observed, &is_member));
         self.backups.push(saved);
-        let has_later = |number: usize| {
-            self.backups[number + 1..].iter().any(|later| later.node_id == self.backups[number].node_id)
-        };
-        if let Some(oldest) = (0..self.backups.len().saturating_sub(RECENT_BACKUPS_MAX)).find(|it| has_later(*it)) {
-            self.backups.remove(oldest);
+        self.forget_one_old_backup();
+    }
+
+    /// Forgets the oldest backup before the recent ones that is not the last one of its server.
+    fn forget_one_old_backup(&mut self) {
+        for position in 0..self.backups.len().saturating_sub(RECENT_BACKUPS_MAX) {
+            let node_id = self.backups[position].node_id;
+            if self.backups[position + 1..].iter().any(|later| later.node_id == node_id) {
+                self.backups.remove(position);
+                return;
+            }
         }
     }
 }
@@ -100,13 +123,13 @@ pub async fn record_observation(
         index,
         reported_at_ms,
     });
-    let change = |record: Option<&[u8]>| {
+    update_record(consensus, RECORD_KEY, |record| {
         let before: HostBackups = decode_or_default(RECORD_VERSION, record)?;
         let mut after = before.clone();
         after.add(observed, saved.clone(), |id| consensus.member(id).is_some());
         Ok((after != before).then(|| encode_versioned(RECORD_VERSION, &after)))
-    };
-    update_record(consensus, RECORD_KEY, change).await
+    })
+    .await
 }
 
 #[cfg(test)]

@@ -23,7 +23,9 @@ pub async fn watch_archived_log(consensus: Consensus, metrics: BackupMetrics, cl
     let mut silent_since = Instant::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let has_reported = std::mem::replace(&mut reports, metrics.archived_log_reports()) != reports;
+        let previous_reports = reports;
+        reports = metrics.archived_log_reports();
+        let has_reported = reports != previous_reports;
         let is_leader = consensus.status().contact.is_leader;
         if has_reported || !is_leader {
             silent_since = Instant::now();
@@ -64,9 +66,10 @@ async fn resolve_silences(consensus: &Consensus) -> Result<(), ReportError> {
 /// Returns whether the service on the host of this leader archives the cluster's log, and no known failure explains its silence. If the
 /// host has other settings, another one may do that.
 fn is_expected_to_archive(status: &BackupStatus, leader: &str) -> bool {
-    let has_failed = status.failures.iter().any(|it| it.kind == BackupOperation::Log && it.node == leader);
-    let log = status.settings_of(leader).filter(|own| !own.own_copy).and_then(|own| own.log.as_ref());
-    !has_failed && log.is_some() && log == status.destination.as_ref()
+    let has_failed =
+        status.failures.iter().any(|failure| failure.kind == BackupOperation::Log && failure.node == leader);
+    let Some(settings) = status.settings_of(leader) else { return false };
+    !has_failed && !settings.own_copy && settings.log.is_some() && settings.log == status.destination
 }
 
 #[cfg(test)]

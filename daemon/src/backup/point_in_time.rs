@@ -142,7 +142,9 @@ impl RestorePointSearch {
             (RestoreTarget::Time(_), AcceptTime::RaftInternalEntry | AcceptTime::Unknown)
             | (RestoreTarget::EndOfLog, _) => false,
         };
-        if let (RestoreTarget::Time(wanted_ms), AcceptTime::At(times)) = (self.target, accepted) {
+        if let RestoreTarget::Time(wanted_ms) = self.target
+            && let AcceptTime::At(times) = accepted
+        {
             self.record_ambiguity(entry.index, times, wanted_ms);
         }
         if is_later || self.reached_point.later_entry_count > 0 {
@@ -151,8 +153,13 @@ impl RestorePointSearch {
         }
         self.reached_point.index = entry.index;
         match accepted {
-            AcceptTime::At(times) => (self.reached_point.time_ms, self.first_untimed_index) = (times.wall_ms, None),
-            AcceptTime::Unknown => drop(self.first_untimed_index.get_or_insert(entry.index)),
+            AcceptTime::At(times) => {
+                self.reached_point.time_ms = times.wall_ms;
+                self.first_untimed_index = None;
+            }
+            AcceptTime::Unknown => {
+                self.first_untimed_index.get_or_insert(entry.index);
+            }
             AcceptTime::RaftInternalEntry => {}
         }
     }
@@ -167,47 +174,46 @@ impl RestorePointSearch {
         }
         self.clock_offset_ms_max = self.clock_offset_ms_max.max(leader_clock_offset_ms(times));
         let latest_ms = times.cluster_ms.saturating_add(self.clock_offset_ms_max);
-        let follows_later = self.reached_point.later_entry_count > 0;
-        let entries =
-            if follows_later && times.wall_ms.saturating_add(PLAUSIBLE_CLOCK_LAG_MS_MAX) < self.reached_point.time_ms {
-                &mut self.lagging_clock_range
-            } else if follows_later || latest_ms > wanted_ms.saturating_add(TOLERATED_CLOCK_SKEW_MS) {
-                &mut self.ambiguous_range
-            } else {
-                return;
-            };
-        *entries = Some((entries.map_or(index, |(first, _)| first), index));
+        let follows_later_entry = self.reached_point.later_entry_count > 0;
+        let is_far_behind = times.wall_ms.saturating_add(PLAUSIBLE_CLOCK_LAG_MS_MAX) < self.reached_point.time_ms;
+        if follows_later_entry && is_far_behind {
+            extend_range(&mut self.lagging_clock_range, index);
+        } else if follows_later_entry || latest_ms > wanted_ms.saturating_add(TOLERATED_CLOCK_SKEW_MS) {
+            extend_range(&mut self.ambiguous_range, index);
+        }
     }
 
     /// Decides at the end of the available log. `present` is the last entry that the cluster has applied by now, if known.
     pub(super) fn decide(self, present: Option<u64>) -> Result<RestorePoint, RestorePointError> {
-        let RestorePointSearch {
-            target,
-            reached_point,
-            last_examined_index,
-            first_untimed_index,
-            ambiguous_range,
-            lagging_clock_range,
-            ..
-        } = self;
-        let ends =
-            Err(RestorePointError::AfterEndOfLog { last_index: last_examined_index, time_ms: reached_point.time_ms });
-        match (target, ambiguous_range.or(lagging_clock_range), first_untimed_index) {
-            (RestoreTarget::Index(wanted), _, _) if last_examined_index < wanted => ends,
-            (RestoreTarget::EndOfLog | RestoreTarget::Index(_), _, _) => Ok(reached_point),
-            (RestoreTarget::Time(_), Some((first_index, last_index)), _) => {
-                Err(RestorePointError::Ambiguous { first_index, last_index })
+        let point = self.reached_point;
+        let is_covered_by_log = match self.target {
+            RestoreTarget::EndOfLog => true,
+            RestoreTarget::Index(wanted) => self.last_examined_index >= wanted,
+            RestoreTarget::Time(_) => {
+                if let Some((first_index, last_index)) = self.ambiguous_range.or(self.lagging_clock_range) {
+                    return Err(RestorePointError::Ambiguous { first_index, last_index });
+                }
+                if let Some(first_index) = self.first_untimed_index {
+                    return Err(RestorePointError::EntriesWithoutTime { first_index, last_index: point.index });
+                }
+                point.later_entry_count > 0 || present.is_some_and(|present| self.last_examined_index >= present)
             }
-            (RestoreTarget::Time(_), None, Some(first_index)) => {
-                Err(RestorePointError::EntriesWithoutTime { first_index, last_index: reached_point.index })
-            }
-            _ if reached_point.later_entry_count > 0
-                || present.is_some_and(|present| last_examined_index >= present) =>
-            {
-                Ok(reached_point)
-            }
-            _ => ends,
+        };
+        if !is_covered_by_log {
+            return Err(RestorePointError::AfterEndOfLog {
+                last_index: self.last_examined_index,
+                time_ms: point.time_ms,
+            });
         }
+        Ok(point)
+    }
+}
+
+/// Makes `index` the last entry of a range, and also its first one if there is no range yet.
+fn extend_range(range: &mut Option<(u64, u64)>, index: u64) {
+    match range {
+        Some((_, last)) => *last = index,
+        None => *range = Some((index, index)),
     }
 }
 

@@ -25,7 +25,8 @@ pub fn missing_instances(archive: &View, here: &View) -> Result<Vec<RestoredInst
     let mut instances = Vec::new();
     for node in read_host_names(archive)? {
         let missing = missing_services(archive.services_of_node(&node)?, &here.services_of_node(&node)?);
-        instances.extend(missing.iter().map(|it| RestoredInstance { node: node.clone(), id: it.id.to_owned() }));
+        instances
+            .extend(missing.iter().map(|service| RestoredInstance { node: node.clone(), id: service.id.to_owned() }));
     }
     Ok(instances)
 }
@@ -39,9 +40,9 @@ pub fn catalog_cluster_version_min(archive: &View, here: &View, is_of_other: boo
     for name in read_host_names(archive).map_err(archive_read_error)? {
         let archived = archive.host_rows(&name).map_err(archive_read_error)?;
         let now = here.host_rows(&name).map_err(archive_read_error)?;
-        let writes = missing_registrations(&archived, &now, is_of_other)
-            .map_err(|error| RestoreError::ReadArchive { why: chain(&error) })?;
-        version = writes.into_iter().map(|it| CatalogWrite::Register(it).cluster_version_min()).fold(version, u32::max);
+        for registration in missing_registrations(&archived, &now, is_of_other).map_err(archive_decode_error)? {
+            version = version.max(CatalogWrite::Register(registration).cluster_version_min());
+        }
     }
     Ok(version)
 }
@@ -76,8 +77,8 @@ pub async fn restore_registrations(
     let hosts = hosts.buffer_unordered(CONCURRENT_HOSTS);
     let mut added = hosts.try_fold(nothing, |sum, more| async move { Ok(sum.plus(more)) }).await?;
     for query in archive.view().and_then(|view| read_prepared_queries(&view)).map_err(archive_read_error)? {
-        let known = consensus.state().view().and_then(|view| Ok(view.prepared_query(query.id)?.is_some()));
-        if !known.map_err(archive_read_error)? {
+        let exists = consensus.state().view().and_then(|view| Ok(view.prepared_query(query.id)?.is_some()));
+        if !exists.map_err(archive_read_error)? {
             propose_ignoring_refusal(consensus, &PreparedQueryWrite::Create(query.as_row())).await?;
             added.writes += 1;
         }
@@ -89,6 +90,10 @@ pub async fn restore_registrations(
 }
 
 fn archive_read_error(error: StateError) -> RestoreError {
+    RestoreError::ReadArchive { why: chain(&error) }
+}
+
+fn archive_decode_error(error: DecodeError) -> RestoreError {
     RestoreError::ReadArchive { why: chain(&error) }
 }
 
@@ -105,6 +110,11 @@ struct OwnedPreparedQuery {
 }
 
 impl OwnedPreparedQuery {
+    fn of(query: PreparedQuery<'_>) -> OwnedPreparedQuery {
+        let PreparedQuery { id, name, is_template, definition } = query;
+        OwnedPreparedQuery { id, name: name.to_owned(), is_template, definition: definition.to_owned() }
+    }
+
     fn as_row(&self) -> PreparedQuery<'_> {
         let OwnedPreparedQuery { id, name, is_template, definition } = self;
         PreparedQuery { id: *id, name, is_template: *is_template, definition }
@@ -112,13 +122,7 @@ impl OwnedPreparedQuery {
 }
 
 fn read_prepared_queries(view: &View) -> Result<Vec<OwnedPreparedQuery>, StateError> {
-    let owned = |query: PreparedQuery<'_>| OwnedPreparedQuery {
-        id: query.id,
-        name: query.name.to_owned(),
-        is_template: query.is_template,
-        definition: query.definition.to_owned(),
-    };
-    Ok(view.prepared_queries()?.into_iter().map(|row| owned(row.value)).collect())
+    Ok(view.prepared_queries()?.into_iter().map(|row| OwnedPreparedQuery::of(row.value)).collect())
 }
 
 /// Writes one registration. A refused one is skipped with a warning, for example because its name now belongs to another one.
@@ -141,8 +145,7 @@ async fn restore_host(
 ) -> Result<AddedRegistrations, RestoreError> {
     let archived = archive.view().and_then(|view| view.host_rows(name)).map_err(archive_read_error)?;
     let now = consensus.state().view().and_then(|view| view.host_rows(name)).map_err(archive_read_error)?;
-    let missing = missing_registrations(&archived, &now, is_of_other)
-        .map_err(|error| RestoreError::ReadArchive { why: chain(&error) })?;
+    let missing = missing_registrations(&archived, &now, is_of_other).map_err(archive_decode_error)?;
     let mut added = AddedRegistrations::default();
     for registration in missing {
         added.services += u64::from(registration.service.is_some());
@@ -178,60 +181,66 @@ fn missing_registrations<'h>(
     let Some(node) = archived.node()?.map(|row| row.value) else { return Ok(Vec::new()) };
     let is_host_present = now.node()?.is_some();
     let checks_now = lowercase_ids(now.checks()?.iter().map(|row| row.value.id));
-    let lacks_check = |id: &str| !checks_now.contains(&id.to_ascii_lowercase());
     let services = missing_services(archived.services()?, &now.services()?);
     let service_ids = lowercase_ids(services.iter().map(|service| service.id));
-    // An instance that still exists has lost its checks on purpose, and a host has ended its maintenance. One that is itself restored
-    // returns with both.
-    let is_obsolete = |check: &Check<'_>| {
-        !is_of_other
+    let archived_checks: Vec<Check<'_>> = archived.checks()?.into_iter().map(|row| row.value).collect();
+    let was_member = archived_checks.iter().any(|check| check.id == SERF_HEALTH && !is_restorable(check.origin));
+    let mut checks = Vec::new();
+    for check in archived_checks {
+        let is_missing = !checks_now.contains(&check.id.to_ascii_lowercase());
+        // An instance that still exists has lost its checks on purpose, and a host has ended its maintenance. One that is itself restored
+        // returns with both.
+        let is_obsolete = !is_of_other
             && is_host_present
-            && (is_maintenance(check) || !check.service_id.is_empty())
-            && !service_ids.contains(&check.service_id.to_ascii_lowercase())
-    };
-    let checks: Vec<Check<'_>> = archived.checks()?.into_iter().map(|row| row.value).collect();
-    let was_member = checks.iter().any(|check| check.id == SERF_HEALTH && !is_restorable(check.origin));
-    let mut checks: Vec<Check<'_>> = checks
-        .into_iter()
-        .filter(|check| is_restorable(check.origin) && check.id != SHUTDOWN_CHECK_ID && lacks_check(check.id))
-        .filter(|check| !is_obsolete(check))
-        .collect();
-    // The id is left out: it may belong to a host that has another name now, and that host would lose it.
-    let nameless = Node { id: "", ..node };
-    // An instance gets its checks in the same write, because the repetition of an interrupted restore would not add them.
-    let mut checks_by_service: HashMap<String, Vec<Check<'_>>> = HashMap::new();
-    checks.retain(|check| {
-        let service_id = check.service_id.to_ascii_lowercase();
-        if !service_ids.contains(&service_id) {
-            return true;
+            && (is_maintenance(&check) || !check.service_id.is_empty())
+            && !service_ids.contains(&check.service_id.to_ascii_lowercase());
+        if is_restorable(check.origin) && check.id != SHUTDOWN_CHECK_ID && is_missing && !is_obsolete {
+            checks.push(check);
         }
-        let own = checks_by_service.entry(service_id).or_default();
-        let is_full = own.len() == CHECKS_PER_WRITE;
-        own.extend((!is_full).then(|| check.clone()));
-        is_full
-    });
-    let with_checks = |service: Service<'h>| {
-        let checks = checks_by_service.remove(&service.id.to_ascii_lowercase()).unwrap_or_default();
-        Registration { node: nameless.clone(), service: Some(service), checks, ..Registration::default() }
-    };
-    let mut missing: Vec<Registration<'_>> = services.into_iter().map(with_checks).collect();
-    let parts = checks.chunks(CHECKS_PER_WRITE).map(|part| Registration {
-        node: nameless.clone(),
-        checks: part.to_vec(),
-        ..Registration::default()
-    });
-    missing.extend(parts);
+    }
+    // The id is left out: it may belong to a host that has another name now, and that host would lose it.
+    let node = Node { id: "", ..node };
+    let mut missing = group_into_registrations(&node, services, checks);
     if is_host_present {
         missing.iter_mut().for_each(|registration| registration.skip_node_update = true);
     } else if !was_member {
-        missing.insert(0, Registration { node: nameless, ..Registration::default() });
+        missing.insert(0, Registration { node, ..Registration::default() });
     } else if !missing.is_empty() {
-        missing.insert(
-            0,
-            Registration { checks: vec![absent_host_check(node.name)], node: nameless, ..Registration::default() },
-        );
+        missing.insert(0, Registration { checks: vec![absent_host_check(node.name)], node, ..Registration::default() });
     }
     Ok(missing)
+}
+
+/// Returns a registration for each service, followed by those of the remaining checks. An instance gets its checks in the same write,
+/// because the repetition of an interrupted restore would not add them.
+fn group_into_registrations<'h>(
+    node: &Node<'h>,
+    services: Vec<Service<'h>>,
+    checks: Vec<Check<'h>>,
+) -> Vec<Registration<'h>> {
+    let mut checks_by_service: HashMap<String, Vec<Check<'h>>> =
+        services.iter().map(|service| (service.id.to_ascii_lowercase(), Vec::new())).collect();
+    let mut remaining_checks = Vec::new();
+    for check in checks {
+        match checks_by_service.get_mut(&check.service_id.to_ascii_lowercase()) {
+            Some(of_service) if of_service.len() < CHECKS_PER_WRITE => of_service.push(check),
+            Some(_) | None => remaining_checks.push(check),
+        }
+    }
+    let mut registrations = Vec::new();
+    for service in services {
+        let checks = checks_by_service.remove(&service.id.to_ascii_lowercase()).unwrap_or_default();
+        registrations.push(Registration {
+            node: node.clone(),
+            service: Some(service),
+            checks,
+            ..Registration::default()
+        });
+    }
+    for checks in remaining_checks.chunks(CHECKS_PER_WRITE) {
+        registrations.push(Registration { node: node.clone(), checks: checks.to_vec(), ..Registration::default() });
+    }
+    registrations
 }
 
 /// Returns a critical check, which makes the services of a host unavailable until it joins again.
@@ -260,20 +269,18 @@ pub(super) fn member_hosts(view: &View) -> Result<Vec<HostRows>, StateError> {
 
 /// Returns the command that marks a host as absent.
 pub(super) fn absent_host_registration(host: &HostRows) -> Result<Option<Registration<'_>>, DecodeError> {
-    let node = host.node()?.map(|row| row.value);
-    Ok(node.map(|node| Registration {
-        checks: vec![absent_host_check(node.name)],
-        node: Node { id: "", ..node },
-        ..Registration::default()
-    }))
+    let Some(Row { value: node, .. }) = host.node()? else { return Ok(None) };
+    let checks = vec![absent_host_check(node.name)];
+    Ok(Some(Registration { checks, node: Node { id: "", ..node }, ..Registration::default() }))
 }
 
 /// Keeps the registrations of the members that a forced recovery has excluded. Their hosts count as absent until they join again.
 pub async fn mark_lost_members_absent(consensus: &Consensus) -> Result<(), RestoreError> {
-    let undecoded = |error: DecodeError| RestoreError::ReadArchive { why: chain(&error) };
     let lost = consensus.state().view().and_then(|view| other_servers(&view, &consensus.identity().name));
     for host in lost.map_err(archive_read_error)? {
-        let registrations = missing_registrations(&host, &HostRows::default(), false).map_err(undecoded)?;
+        let is_of_other = false;
+        let registrations =
+            missing_registrations(&host, &HostRows::default(), is_of_other).map_err(archive_decode_error)?;
         // The leader removes a host without registrations.
         let Some(node) = registrations.first().map(|first| first.node.name) else { continue };
         // This ends the sessions of the host, and removes the rows that described it as a member.
@@ -290,11 +297,11 @@ pub async fn mark_lost_members_absent(consensus: &Consensus) -> Result<(), Resto
 }
 
 /// Returns the hosts that the catalog has as members, except this one.
-fn other_servers(view: &View, own: &str) -> Result<Vec<HostRows>, StateError> {
+fn other_servers(view: &View, own_name: &str) -> Result<Vec<HostRows>, StateError> {
     let mut servers = Vec::new();
     for name in read_host_names(view)? {
-        let belongs = view.check(&name, SERF_HEALTH)?.is_some_and(|check| !is_restorable(check.value.origin));
-        if belongs && !name.eq_ignore_ascii_case(own) && view.agent_host(&name)?.is_none() {
+        let is_member = view.check(&name, SERF_HEALTH)?.is_some_and(|check| !is_restorable(check.value.origin));
+        if is_member && !name.eq_ignore_ascii_case(own_name) && view.agent_host(&name)?.is_none() {
             servers.push(view.host_rows(&name)?);
         }
     }

@@ -105,9 +105,9 @@ impl CommandApplier<'_> {
         let view = self.store.view()?;
         let sessions: Vec<[u8; 16]> = view.sessions()?.iter().map(|session| session.value.id).collect();
         drop(view);
-        for some in sessions.chunks(SESSIONS_PER_TXN) {
+        for batch in sessions.chunks(SESSIONS_PER_TXN) {
             let mut command = Vec::new();
-            ExpireSessions(some).encode(&mut command);
+            ExpireSessions(batch).encode(&mut command);
             self.apply_encoded(&command)?;
         }
         Ok(())

@@ -50,7 +50,7 @@ pub fn find_restore_point(
         (Err(point_error @ RestorePointError::AfterEndOfLog { .. }), Some(source)) => {
             Err(ReplayError::TargetAfterChainBreak { point_error, source })
         }
-        (found, _) => Ok(found?),
+        (decision, _) => Ok(decision?),
     }
 }
 
@@ -58,13 +58,16 @@ pub fn find_restore_point(
 pub fn replay(restored: &RestoredState, log: &mut SegmentChain, reached: RestorePoint) -> Result<(), ReplayError> {
     log.for_each_segment(|entries| {
         let wanted = entries.iter().take_while(|entry| entry.log_id.index <= reached.index).count();
-        for some in entries[..wanted].chunks(COMMANDS_PER_TXN) {
-            apply(restored.store(), some)?;
+        for batch in entries[..wanted].chunks(COMMANDS_PER_TXN) {
+            apply(restored.store(), batch)?;
         }
         Ok::<_, ReplayError>(wanted == entries.len())
     })?;
     // `find_restore_point` has already read these segments without an error, so a break here is new.
-    log.take_break_reason().map_or(Ok(()), |source| Err(ReplayError::IncompleteLog { source }))
+    match log.take_break_reason() {
+        Some(source) => Err(ReplayError::IncompleteLog { source }),
+        None => Ok(()),
+    }
 }
 
 fn apply(store: &Store, entries: &[Entry]) -> Result<(), StateError> {
@@ -95,12 +98,12 @@ pub fn create_archive_at_point(
     reached: RestorePoint,
     content: File,
 ) -> Result<CreatedArchive, ReplayError> {
-    let maker = CreatorInfo {
+    let creator = CreatorInfo {
         cluster_id: base.header.cluster_id,
         epoch: base.header.epoch,
         node: base.header.created_by.clone(),
         datacenter: base.datacenter.clone(),
         now_ms: if reached.time_ms == 0 { base.header.created_ms } else { reached.time_ms },
     };
-    Ok(create(&restored.store().view()?, maker, content)?)
+    Ok(create(&restored.store().view()?, creator, content)?)
 }

@@ -93,30 +93,25 @@ impl LastBackupRuns {
 pub(super) async fn record_backup_run(
     consensus: &Consensus,
     kind: BackupEvent,
-    done: BackupRun,
+    run: BackupRun,
     in_destination: bool,
 ) -> Result<(), ReportError> {
     if in_destination && kind == BackupEvent::Saved {
-        write_report(consensus, DESTINATION_REPORT_KEY, kind, done).await?;
+        write_report(consensus, DESTINATION_REPORT_KEY, kind, run).await?;
     }
-    write_report(consensus, LAST_REPORTS_KEY, kind, done).await
+    write_report(consensus, LAST_REPORTS_KEY, kind, run).await
 }
 
-async fn write_report(
-    consensus: &Consensus,
-    key: &[u8],
-    kind: BackupEvent,
-    done: BackupRun,
-) -> Result<(), ReportError> {
-    let change = |record: Option<&[u8]>| {
+async fn write_report(consensus: &Consensus, key: &[u8], kind: BackupEvent, run: BackupRun) -> Result<(), ReportError> {
+    update_record(consensus, key, |record| {
         let mut last: ReportRecord = decode_or_default(RECORD_VERSION, record)?;
         match kind {
-            BackupEvent::Saved => last.saved = Some(done),
-            BackupEvent::Verified => last.verified = Some(done),
+            BackupEvent::Saved => last.saved = Some(run),
+            BackupEvent::Verified => last.verified = Some(run),
         }
         Ok(Some(encode_versioned(RECORD_VERSION, &last)))
-    };
-    update_record(consensus, key, change).await
+    })
+    .await
 }
 
 /// Replaces a record by the result of `change`, unless that is `None`. Begins again if another report has changed the record first.
@@ -125,14 +120,8 @@ pub(crate) async fn update_record(
     key: &[u8],
     change: impl Fn(Option<&[u8]>) -> Result<Option<Vec<u8>>, StateError>,
 ) -> Result<(), ReportError> {
-    let prepare = || {
-        let view = consensus.state().view()?;
-        let record = view.cluster_record(key)?;
-        let index = record.map_or(0, |(_, index)| index.get());
-        Ok::<_, StateError>(change(record.map(|(record, _)| record))?.map(|value| (value, index)))
-    };
     for _ in 0..ATTEMPTS_MAX {
-        let Some((value, index)) = prepare()? else { return Ok(()) };
+        let Some((value, index)) = changed_record(consensus, key, &change)? else { return Ok(()) };
         let written = consensus.propose(&WriteClusterRecord { key, value: &value, index }).await?;
         // This node may not have applied the write yet, nor a concurrent report that came first.
         tokio::time::timeout(POLL_INTERVAL, consensus.watches().until_applied(written.index)).await.unwrap_or(());
@@ -143,14 +132,28 @@ pub(crate) async fn update_record(
     Err(ReportError::TooManyConflicts)
 }
 
+/// Returns the new value of a record, and the index of the version that it replaces; `None`: the record stays as it is.
+fn changed_record(
+    consensus: &Consensus,
+    key: &[u8],
+    change: impl Fn(Option<&[u8]>) -> Result<Option<Vec<u8>>, StateError>,
+) -> Result<Option<(Vec<u8>, u64)>, StateError> {
+    let view = consensus.state().view()?;
+    let (record, index) = match view.cluster_record(key)? {
+        Some((record, index)) => (Some(record), index.get()),
+        None => (None, 0),
+    };
+    Ok(change(record)?.map(|value| (value, index)))
+}
+
 /// Updates the metrics of this node from the record, until `stop`.
 pub async fn update_metrics(consensus: Consensus, metrics: BackupMetrics, stop: CancellationToken) {
     while !stop.is_cancelled() {
         match consensus.state().view().and_then(|view| LastBackupRuns::read(&view)) {
             Ok(LastBackupRuns { saved, verified, saved_in_destination: _ }) => {
-                for (kind, done) in [(BackupEvent::Saved, saved), (BackupEvent::Verified, verified)] {
-                    if let Some(done) = done {
-                        metrics.record_success(kind, (done.reported_at_ms, done.took_ms), done.index, done.bytes);
+                for (kind, run) in [(BackupEvent::Saved, saved), (BackupEvent::Verified, verified)] {
+                    if let Some(run) = run {
+                        metrics.record_success(kind, (run.reported_at_ms, run.took_ms), run.index, run.bytes);
                     }
                 }
             }

@@ -364,20 +364,22 @@ impl<'c> StagedKeys<'c> {
     /// Continues the log beyond the archive's. This changes the voters, so an abort does not interrupt it.
     async fn continue_log_after(&self, origin: ArchiveOrigin) -> Result<(), RestoreError> {
         self.signals.check_not_aborted()?;
-        let least = origin.required_log_index(self.consensus.identity().cluster_id)?;
-        if self.consensus.watches().applied_index() < least {
+        let required_index = origin.required_log_index(self.consensus.identity().cluster_id)?;
+        if self.consensus.watches().applied_index() < required_index {
             // This step is refused, but its entry has a time. So the archived log proves the state of every time before the restore.
             drop(self.propose_empty_step().await);
         }
         // The log jumps twice as far as needed, so that the next archive from the same cluster needs no jump if it is not much newer.
-        let leapt = raft::ensure_log_beyond(self.consensus, least, first_index_after_jump(least.get())).await;
-        leapt.map_err(|error| RestoreError::AdvanceLogIndex { why: chain(&error) })
+        let advanced =
+            raft::ensure_log_beyond(self.consensus, required_index, first_index_after_jump(required_index.get())).await;
+        advanced.map_err(|error| RestoreError::AdvanceLogIndex { why: chain(&error) })
     }
 
     /// Begins to stage, as soon as no key of an earlier restore is left. Returns the index that the log has reached.
     async fn begin(&self) -> Result<Index, RestoreError> {
         loop {
-            if let (0, reached) = propose_step(self.consensus, &Restore::Begin { id: self.id }).await? {
+            let (earlier_keys, reached) = propose_step(self.consensus, &Restore::Begin { id: self.id }).await?;
+            if earlier_keys == 0 {
                 tracing::info!(entries = self.entries, "the restore stages the keys");
                 return Ok(reached);
             }
@@ -386,21 +388,15 @@ impl<'c> StagedKeys<'c> {
 
     /// Stages all entries, and checks that their commit is possible. Returns the index of the last step.
     async fn stage_and_check(&self, mut chunks: ChunkReceiver) -> Result<Index, RestoreError> {
-        let StagedKeys { consensus, id, entries, .. } = *self;
+        let StagedKeys { consensus, entries, .. } = *self;
         let reached = self.begin().await?;
         let mut memory = CopyMemory::default();
-        let stage = |chunk: Result<Vec<OwnedKvEntry>, String>| {
-            chunk.iter().flatten().for_each(|entry| memory.add(&entry.key, &entry.value));
-            async move {
-                let chunk = chunk.map_err(|why| RestoreError::ReadArchive { why })?;
-                let chunk: Vec<OwnedKvEntry> = chunk.into_iter().map(|entry| entry.raise_lock_index(reached)).collect();
-                let entries = chunk.iter().map(OwnedKvEntry::as_staged).collect();
-                propose_step(consensus, &Restore::Stage { id, entries }).await
-            }
-        };
-        let steps = stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(stage).buffered(CHUNKS_IN_FLIGHT_MAX);
+        let steps = stream::poll_fn(move |cx| chunks.poll_recv(cx))
+            .inspect_ok(|chunk| chunk.iter().for_each(|entry| memory.add(&entry.key, &entry.value)))
+            .map(|chunk| self.stage_chunk(chunk, reached))
+            .buffered(CHUNKS_IN_FLIGHT_MAX);
         // Chunks may overtake each other.
-        let staged = steps.try_fold(0, |staged, (total, _)| std::future::ready(Ok(total.max(staged)))).await?;
+        let staged = steps.try_fold(0, |staged, total| std::future::ready(Ok(total.max(staged)))).await?;
         if staged != entries {
             return Err(RestoreError::Refused { why: format!("{staged} entries are staged instead of {entries}") });
         }
@@ -413,6 +409,15 @@ impl<'c> StagedKeys<'c> {
             }
         }
         self.propose_empty_step().await
+    }
+
+    /// Returns the number of all entries that are staged now. `reached`: the index of the log when the staging began.
+    async fn stage_chunk(&self, chunk: Result<Vec<OwnedKvEntry>, String>, reached: Index) -> Result<u64, RestoreError> {
+        let chunk = chunk.map_err(|why| RestoreError::ReadArchive { why })?;
+        let chunk: Vec<OwnedKvEntry> = chunk.into_iter().map(|entry| entry.raise_lock_index(reached)).collect();
+        let entries = chunk.iter().map(OwnedKvEntry::as_staged).collect();
+        let (total, _) = propose_step(self.consensus, &Restore::Stage { id: self.id, entries }).await?;
+        Ok(total)
     }
 
     /// This step is refused whenever the commit would be: the leader has lost its reserve, or another restore has begun.
@@ -429,15 +434,15 @@ impl<'c> StagedKeys<'c> {
         changes: &mut RestoreChanges,
         audit_row: &SuccessRow,
     ) -> Result<Index, RestoreError> {
-        let StagedKeys { consensus, id, entries, may_copy, staged_index, .. } = *self;
+        let StagedKeys { consensus, id, entries, may_copy, .. } = *self;
         let mut ending = read_lock_holders(consensus).await?;
         if !ending.is_empty() {
             changes.begin(RestorePart::LockHolders);
         }
         if ending.len() > ENDED_SESSIONS_PER_ENTRY {
-            let nothing = Restore::Stage { id, entries: Vec::new() };
-            for some in ending.chunks(ENDED_SESSIONS_PER_ENTRY) {
-                propose_step(consensus, &EndSessionsAndRestore { session_ids: some, step: &nothing }).await?;
+            let empty_step = Restore::Stage { id, entries: Vec::new() };
+            for batch in ending.chunks(ENDED_SESSIONS_PER_ENTRY) {
+                propose_step(consensus, &EndSessionsAndRestore { session_ids: batch, step: &empty_step }).await?;
             }
             // Without a lock delay, other sessions may have the keys already.
             ending = read_lock_holders(consensus).await?;
@@ -448,29 +453,21 @@ impl<'c> StagedKeys<'c> {
         } else {
             Restore::AuditedCommit { id, entries, event: audit_row.to_state_event() }
         };
-        let done = if ending.is_empty() {
+        let proposed = if ending.is_empty() {
             propose_step(consensus, &commit).await
         } else {
             propose_step(consensus, &EndSessionsAndRestore { session_ids: &ending, step: &commit }).await
         };
-        let index = match done {
+        let index = match proposed {
             Ok((_, index)) => index,
-            Err(error) => {
-                let outcome = if is_outcome_unknown(&error) {
-                    let commit = UnconfirmedCommit { id, confirmed_index: staged_index, may_copy };
-                    Box::pin(commit.settle(consensus, &self.signals.stop)).await
-                } else {
-                    CommitOutcome::Discarded
-                };
-                match outcome {
-                    CommitOutcome::Committed(index) => index,
-                    CommitOutcome::Discarded => {
-                        changes.end(RestorePart::Keys, false);
-                        return Err(error);
-                    }
-                    CommitOutcome::Unknown => return Err(error),
+            Err(error) => match self.outcome_after(&error).await {
+                CommitOutcome::Committed(index) => index,
+                CommitOutcome::Discarded => {
+                    changes.end(RestorePart::Keys, false);
+                    return Err(error);
                 }
-            }
+                CommitOutcome::Unknown => return Err(error),
+            },
         };
         if !ending.is_empty() {
             tracing::info!(
@@ -479,6 +476,15 @@ impl<'c> StagedKeys<'c> {
             );
         }
         Ok(index)
+    }
+
+    /// Finds out what became of a commit that has ended with this error.
+    async fn outcome_after(&self, error: &RestoreError) -> CommitOutcome {
+        if !is_outcome_unknown(error) {
+            return CommitOutcome::Discarded;
+        }
+        let commit = UnconfirmedCommit { id: self.id, confirmed_index: self.staged_index, may_copy: self.may_copy };
+        Box::pin(commit.settle(self.consensus, &self.signals.stop)).await
     }
 }
 

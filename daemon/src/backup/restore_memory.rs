@@ -51,9 +51,15 @@ impl CopyMemory {
     pub(super) async fn shortage(self, consensus: &Consensus) -> Option<String> {
         let members = consensus.status().members;
         let free = join_all(members.iter().map(|member| free_memory_of(consensus, &member.peer))).await;
-        let short =
-            members.iter().zip(free).filter_map(|(member, free)| self.shortage_of(&member.peer.info.name, free));
-        let short = short.reduce(|all, next| format!("{all}, {next}"))?;
+        let shortages: Vec<String> = members
+            .iter()
+            .zip(free)
+            .filter_map(|(member, free)| self.shortage_of(&member.peer.info.name, free))
+            .collect();
+        if shortages.is_empty() {
+            return None;
+        }
+        let short = shortages.join(", ");
         Some(format!("about {} MiB of free memory, but {short}", self.bytes().div_ceil(1 << 20)))
     }
 

@@ -74,7 +74,9 @@ impl UnconfirmedCommit {
         {
             for entry in &entries {
                 after = entry.log_id.index;
-                match command_of(entry).and_then(|entry| restore_step(command_of_entry(entry).ok()?)) {
+                let Some(payload) = command_of(entry) else { continue };
+                let Ok(command) = command_of_entry(payload) else { continue };
+                match restore_step(command) {
                     Some(Restore::Commit { id, .. } | Restore::AuditedCommit { id, .. }) if id == self.id => {
                         return CommitOutcome::Committed(Index::new(after));
                     }

@@ -62,7 +62,7 @@ pub fn create_segment(lineage: Lineage, entries: &[Entry]) -> io::Result<(Vec<u8
     };
     let (mut file, id) = frame_header(&encode_versioned(KIND_SEGMENT, &header));
     file.extend_from_slice(&content);
-    let facts = SegmentInfo {
+    let info = SegmentInfo {
         id: Digest(id).to_string(),
         cluster_id: uuid::Uuid::from_bytes(lineage.cluster_id).to_string(),
         epoch: lineage.epoch,
@@ -71,7 +71,7 @@ pub fn create_segment(lineage: Lineage, entries: &[Entry]) -> io::Result<(Vec<u8
         until: rfc3339(header.latest_time_ms),
         bytes: to_u64(file.len()),
     };
-    Ok((file, facts))
+    Ok((file, info))
 }
 
 /// Returns the entries of a segment, which have no gap. Reads all of it and checks the hashes.
@@ -86,21 +86,22 @@ pub(super) fn read_segment(file: &[u8]) -> Result<Vec<Entry>, ArchiveError> {
 
 /// Reads only the head, which has a hash of its own.
 pub(super) fn read_segment_summary(file: &[u8]) -> Result<SegmentSummary, ArchiveError> {
-    split_head_and_content(file).map(|(head, _, _)| head)
+    split_head_and_content(file).map(|(summary, _, _)| summary)
 }
 
 fn split_head_and_content(file: &[u8]) -> Result<(SegmentSummary, Header, &[u8]), ArchiveError> {
-    let cut = || damage_error("a segment is cut off".to_owned());
-    let fixed = file.get(..PREAMBLE_BYTES).ok_or_else(cut)?;
-    if fixed[..8] != MAGIC {
+    let cut_off_error = || damage_error("a segment is cut off".to_owned());
+    let preamble = file.get(..PREAMBLE_BYTES).ok_or_else(cut_off_error)?;
+    if preamble[..8] != MAGIC {
         return Err(ArchiveError::NotAnArchive);
     }
-    let len = usize::try_from(u32::from_le_bytes(fixed[9..].try_into().expect("four bytes"))).expect("32 bits fit");
-    if len > HEADER_BYTES_MAX {
-        return Err(damage_error(format!("the header of a segment has {len} bytes")));
+    let header_len =
+        usize::try_from(u32::from_le_bytes(preamble[9..].try_into().expect("four bytes"))).expect("32 bits fit");
+    if header_len > HEADER_BYTES_MAX {
+        return Err(damage_error(format!("the header of a segment has {header_len} bytes")));
     }
-    let head = file.get(..PREAMBLE_BYTES + len).ok_or_else(cut)?;
-    let (expected, content) = file[head.len()..].split_first_chunk::<32>().ok_or_else(cut)?;
+    let head = file.get(..PREAMBLE_BYTES + header_len).ok_or_else(cut_off_error)?;
+    let (expected, content) = file[head.len()..].split_first_chunk::<32>().ok_or_else(cut_off_error)?;
     let id: [u8; 32] = Sha256::digest(head).into();
     if id != *expected {
         return Err(damage_error("the head of a segment does not match its SHA-256".to_owned()));
@@ -110,9 +111,9 @@ fn split_head_and_content(file: &[u8]) -> Result<(SegmentSummary, Header, &[u8])
     }
     let header: Header = decode_versioned(KIND_SEGMENT, "kind of archive", &head[PREAMBLE_BYTES..])
         .map_err(|source| ArchiveError::DecodeHeader { source })?;
-    let head =
+    let summary =
         SegmentSummary { lineage: header.lineage, id, first_index: header.first_index, last_index: header.last_index };
-    Ok((head, header, content))
+    Ok((summary, header, content))
 }
 
 struct Header {
@@ -130,23 +131,26 @@ fields!(Lineage { cluster_id, epoch, previous_segment_id });
 fields!(Header { lineage, first_index, last_index, latest_time_ms, uncompressed_bytes, content_bytes, content_sha256 });
 
 fn unpack_entries(header: &Header, content: &[u8]) -> Result<Vec<Entry>, ArchiveError> {
-    let wrong = |why: &str| damage_error(format!("the content of a segment {why}"));
     if header.uncompressed_bytes > UNCOMPRESSED_BYTES_MAX {
         return Err(ArchiveError::TooLarge { bytes: header.uncompressed_bytes, max: UNCOMPRESSED_BYTES_MAX });
     }
-    let capacity = usize::try_from(header.uncompressed_bytes).map_err(|_| wrong("is too long"))?;
-    let plain =
-        zstd::bulk::decompress(content, capacity).map_err(|error| wrong(&format!("cannot be unpacked: {error}")))?;
+    let capacity = usize::try_from(header.uncompressed_bytes).map_err(|_| content_error("is too long"))?;
+    let plain = zstd::bulk::decompress(content, capacity)
+        .map_err(|error| content_error(&format!("cannot be unpacked: {error}")))?;
     let plain = Bytes::from(plain);
     let mut from = Reader::new(&plain);
     let mut entries = Vec::new();
     for index in header.first_index..=header.last_index {
-        let record = from.bytes("entry").map_err(|_| wrong("ends too soon"))?;
+        let record = from.bytes("entry").map_err(|_| content_error("ends too soon"))?;
         let record = plain.slice_ref(record);
         entries.push(codec::decode_entry(index, &record).map_err(|source| ArchiveError::DecodeHeader { source })?);
     }
-    from.expect_end("segment").map_err(|_| wrong("is longer than its header says"))?;
+    from.expect_end("segment").map_err(|_| content_error("is longer than its header says"))?;
     Ok(entries)
+}
+
+fn content_error(why: &str) -> ArchiveError {
+    damage_error(format!("the content of a segment {why}"))
 }
 
 /// Returns the command of an entry, or `None` for an internal entry of Raft.
@@ -159,9 +163,8 @@ pub(super) fn command_of(entry: &Entry) -> Option<&Bytes> {
 
 /// Returns the index and time of an entry, which the search for a point in time needs.
 pub(super) fn index_and_time_of(entry: &Entry) -> EntryIndexAndTime {
-    let accept_time = match command_of(entry).map(|command| times_of_entry(command)) {
-        Some(Some(times)) => AcceptTime::At(times),
-        Some(None) => AcceptTime::Unknown,
+    let accept_time = match command_of(entry) {
+        Some(command) => times_of_entry(command).map_or(AcceptTime::Unknown, AcceptTime::At),
         None => AcceptTime::RaftInternalEntry,
     };
     EntryIndexAndTime { index: entry.log_id.index, accept_time }

@@ -49,13 +49,32 @@ struct SettingsRecord {
 
 fields!(SettingsRecord { newest_id_at_first_report, servers });
 
+impl SettingsRecord {
+    /// Adds the settings that a server has reported, and forgets servers that are no longer members.
+    fn add_report(&mut self, node_id: u64, settings: &BackupSettings, is_member: impl Fn(u64) -> bool) {
+        let previous = self.servers.iter().find(|server| server.node_id == node_id);
+        let mut reporter = ServerSettings { node_id, ..previous.cloned().unwrap_or_default() };
+        reporter.merge(settings);
+        let has_member_with_destination = self
+            .servers
+            .iter()
+            .chain([&reporter])
+            .any(|server| is_member(server.node_id) && server.configured_destination().is_some());
+        self.servers.retain(|server| {
+            // The destination of a former member is remembered until a member has one, so that its loss stays a problem.
+            let is_remembered = server.configured_destination().is_some() && !has_member_with_destination;
+            server.node_id != node_id && (is_member(server.node_id) || is_remembered)
+        });
+        self.servers.push(reporter);
+        self.servers.sort_by_key(|server| server.node_id);
+    }
+}
+
 impl ServerSettings {
     /// Returns the destination that an operator has configured there for the cluster.
     fn configured_destination(&self) -> Option<BackupDestination> {
-        self.destination
-            .as_ref()
-            .map(StoredDestination::to_api)
-            .filter(|shown| shown.is_configured() && !self.is_extra_copy)
+        let destination = self.destination.as_ref()?.to_api();
+        if destination.is_configured() && !self.is_extra_copy { Some(destination) } else { None }
     }
 
     fn merge(&mut self, settings: &BackupSettings) {
@@ -64,7 +83,7 @@ impl ServerSettings {
             self.is_extra_copy = settings.own_copy;
         }
         if let Some(log) = &settings.log {
-            self.log_destination = (!log.location.is_empty()).then(|| StoredDestination::of(log));
+            self.log_destination = if log.location.is_empty() { None } else { Some(StoredDestination::of(log)) };
         }
         if settings.receiver.is_some() {
             self.notification_receiver.clone_from(&settings.receiver);
@@ -84,31 +103,17 @@ impl ServerSettings {
 /// Records the settings of this node's host. Writes nothing to the log if they are known.
 pub async fn record_settings(consensus: &Consensus, settings: &BackupSettings) -> Result<(), ReportError> {
     let node_id = consensus.identity().node_id;
-    let change = |record: Option<&[u8]>| {
+    update_record(consensus, SETTINGS_RECORD_KEY, |record| {
         let before: SettingsRecord = decode_or_default(RECORD_VERSION, record)?;
         let mut after = before.clone();
         if record.is_none() {
             after.newest_id_at_first_report =
                 consensus.status().members.iter().map(|member| member.peer.id).max().unwrap_or(node_id);
         }
-        let known = before.servers.iter().find(|server| server.node_id == node_id);
-        let mut own = ServerSettings { node_id, ..known.cloned().unwrap_or_default() };
-        own.merge(settings);
-        let is_member = |server: &ServerSettings| consensus.member(server.node_id).is_some();
-        // The destination of a former member is remembered until a member has one, so that its loss stays a problem.
-        let is_replaced = before
-            .servers
-            .iter()
-            .chain([&own])
-            .any(|server| is_member(server) && server.configured_destination().is_some());
-        let stays =
-            |server: &ServerSettings| is_member(server) || (server.configured_destination().is_some() && !is_replaced);
-        after.servers.retain(|server| server.node_id != node_id && stays(server));
-        after.servers.push(own);
-        after.servers.sort_by_key(|server| server.node_id);
+        after.add_report(node_id, settings, |id| consensus.member(id).is_some());
         Ok((after != before).then(|| encode_versioned(RECORD_VERSION, &after)))
-    };
-    update_record(consensus, SETTINGS_RECORD_KEY, change).await
+    })
+    .await
 }
 
 /// Adds their settings to the members, and sorts them by id. Returns nothing before the first report.
@@ -118,18 +123,14 @@ pub fn members_with_settings(
 ) -> Result<Vec<MemberBackupSettings>, StateError> {
     let Some((record, _)) = view.cluster_record(SETTINGS_RECORD_KEY)? else { return Ok(Vec::new()) };
     let SettingsRecord { newest_id_at_first_report, servers } = decode_or_default(RECORD_VERSION, Some(record))?;
-    let completed = |member: MemberBackupSettings| MemberBackupSettings {
-        must_report: member.id > newest_id_at_first_report,
-        settings: servers
-            .iter()
-            .find(|server| server.node_id == member.id)
-            .map(ServerSettings::settings)
-            .unwrap_or_default(),
-        ..member
-    };
-    let mut found: Vec<MemberBackupSettings> = members.map(completed).collect();
-    found.sort_by_key(|server| server.id);
-    Ok(found)
+    let mut members: Vec<MemberBackupSettings> = members.collect();
+    for member in &mut members {
+        let reported = servers.iter().find(|server| server.node_id == member.id);
+        member.must_report = member.id > newest_id_at_first_report;
+        member.settings = reported.map(ServerSettings::settings).unwrap_or_default();
+    }
+    members.sort_by_key(|member| member.id);
+    Ok(members)
 }
 
 /// Returns the configured destination of a former member.
@@ -147,11 +148,12 @@ pub fn former_member_destination(
 /// with the settings of the package never outvote a configured one. In a tie, the oldest voter decides.
 pub fn cluster_destination(servers: &[MemberBackupSettings]) -> Option<(&BackupDestination, &MemberBackupSettings)> {
     let voters = servers.iter().filter(|server| server.voter && !server.settings.own_copy);
-    let known: Vec<_> = voters.filter_map(|server| Some((server.settings.destination.as_ref()?, server))).collect();
+    let candidates: Vec<_> =
+        voters.filter_map(|server| Some((server.settings.destination.as_ref()?, server))).collect();
     // Of several maxima, the last one is returned.
-    known.iter().copied().rev().max_by_key(|(one, _)| {
-        let users = known.iter().filter(|(other, _)| other == one).count();
-        (one.is_configured(), one.is_bucket(), !one.encryption.is_empty(), users)
+    candidates.iter().copied().rev().max_by_key(|(destination, _)| {
+        let voter_count = candidates.iter().filter(|(other, _)| other == destination).count();
+        (destination.is_configured(), destination.is_bucket(), !destination.encryption.is_empty(), voter_count)
     })
 }
 

@@ -1,6 +1,6 @@
 //! Decides whether a report concerns the backup of the cluster or an extra copy, and describes all reports.
 
-use super::failures::{BackupJobFailure, FORMER_SERVER_LABEL, JobResult, read_failures};
+use super::failures::{FORMER_SERVER_LABEL, JobResult, read_failures};
 use super::host_backups::HostBackups;
 use super::report::{BackupRun, LastBackupRuns, ReportError, decode_or_default, record_backup_run, update_record};
 use super::server_settings::{StoredDestination, cluster_destination, members_with_settings};
@@ -61,8 +61,10 @@ enum ReportScope {
 
 impl ReportScope {
     fn classify(reported: &BackupReport, status: &BackupStatus) -> Self {
-        let Some((at, cluster)) = reported.destination.as_ref().zip(status.destination.as_ref()) else {
-            return if reported.on_shelf { Self::ClusterDestination } else { Self::CountsForAgeOnly };
+        let (at, cluster) = match (&reported.destination, &status.destination) {
+            (Some(at), Some(cluster)) => (at, cluster),
+            _ if reported.on_shelf => return Self::ClusterDestination,
+            _ => return Self::CountsForAgeOnly,
         };
         if reported.on_shelf && at.location == cluster.location {
             return Self::ClusterDestination;
@@ -81,20 +83,25 @@ impl ReportScope {
 impl BackupDetailsRecord {
     fn add(&mut self, source: BackupRunDetails, scope: ReportScope, reported: &BackupReport) {
         let location = source.destination.to_api().location;
-        if let Some(RestorablePeriod { from, from_index, until }) =
-            reported.restorable.clone().filter(|_| scope == ReportScope::ClusterDestination)
+        if scope == ReportScope::ClusterDestination
+            && let Some(RestorablePeriod { from, from_index, until }) = reported.restorable.clone()
         {
             self.restorable_period = Some(RestorablePeriodRecord { location, from, from_index, until });
         }
-        match (reported.kind == BackupOperation::Saved, scope) {
-            (true, ReportScope::ClusterDestination) => {
-                self.saved_in_destination = Some(source.clone());
-                self.saved = Some(source);
+        if reported.kind == BackupOperation::Saved {
+            match scope {
+                ReportScope::ClusterDestination => {
+                    self.saved_in_destination = Some(source.clone());
+                    self.saved = Some(source);
+                }
+                ReportScope::CountsForAgeOnly => self.saved = Some(source),
+                ReportScope::ExtraCopy => {}
             }
-            (true, ReportScope::CountsForAgeOnly) => self.saved = Some(source),
-            (true, ReportScope::ExtraCopy) => {}
-            (false, ReportScope::ClusterDestination | ReportScope::CountsForAgeOnly) => self.verified = Some(source),
-            (false, ReportScope::ExtraCopy) => self.verified_extra_copy = Some(source),
+        } else {
+            match scope {
+                ReportScope::ClusterDestination | ReportScope::CountsForAgeOnly => self.verified = Some(source),
+                ReportScope::ExtraCopy => self.verified_extra_copy = Some(source),
+            }
         }
     }
 }
@@ -116,66 +123,81 @@ pub async fn record_success(
     if let Some(destination) = &reported.destination {
         let source =
             BackupRunDetails { run, node: node.info.name.clone(), destination: StoredDestination::of(destination) };
-        let change = |record: Option<&[u8]>| {
+        update_record(consensus, DETAILS_RECORD_KEY, |record| {
             let mut details: BackupDetailsRecord = decode_or_default(RECORD_VERSION, record)?;
             details.add(source.clone(), scope, reported);
-            Ok(Some(encode_versioned(RECORD_VERSION, &details)).filter(|after| Some(after.as_slice()) != record))
-        };
-        update_record(consensus, DETAILS_RECORD_KEY, change).await?;
+            let after = encode_versioned(RECORD_VERSION, &details);
+            Ok(if record == Some(after.as_slice()) { None } else { Some(after) })
+        })
+        .await?;
     }
     if scope == ReportScope::ClusterDestination {
         return Ok(Some(JobResult::SucceededForCluster { node_id: node.id }));
     }
-    let own = before.settings_of(&node.info.name).and_then(|own| own.destination.as_ref());
-    let is_own = own.zip(reported.destination.as_ref()).is_some_and(|(own, at)| own.location == at.location);
-    Ok((reported.on_shelf && is_own).then_some(JobResult::ResolvedOnNode { node_id: node.id }))
+    if reported.on_shelf
+        && let Some(settings) = before.settings_of(&node.info.name)
+        && let Some(own_destination) = &settings.destination
+        && let Some(destination) = &reported.destination
+        && own_destination.location == destination.location
+    {
+        return Ok(Some(JobResult::ResolvedOnNode { node_id: node.id }));
+    }
+    Ok(None)
 }
 
-fn to_api(done: BackupRun, source: Option<BackupRunDetails>) -> CompletedBackup {
-    let source = source.filter(|source| source.run == done);
+fn to_api(run: BackupRun, source: Option<BackupRunDetails>) -> CompletedBackup {
+    let source = source.filter(|source| source.run == run);
     CompletedBackup {
-        time: rfc3339(done.reported_at_ms),
-        index: done.index,
-        bytes: done.bytes,
-        took_ms: done.took_ms,
+        time: rfc3339(run.reported_at_ms),
+        index: run.index,
+        bytes: run.bytes,
+        took_ms: run.took_ms,
         destination: source.as_ref().map(|source| source.destination.to_api()),
         node: source.map(|source| source.node),
     }
 }
 
+/// Returns the failures of members, and those that outlast the removal of their server.
+fn current_failures(view: &View, consensus: &Consensus) -> Result<Vec<BackupFailure>, StateError> {
+    let mut failures = Vec::new();
+    for (kind, failure) in read_failures(view)? {
+        let node = match consensus.member(failure.node_id) {
+            Some(member) => member.info.name,
+            None if failure.survives_server_removal(kind) => FORMER_SERVER_LABEL.to_owned(),
+            None => continue,
+        };
+        failures.push(BackupFailure { kind, node, since: rfc3339(failure.first_reported_ms), cause: failure.cause });
+    }
+    Ok(failures)
+}
+
+fn member_without_settings(MemberStatus { peer, is_voter, .. }: MemberStatus) -> MemberBackupSettings {
+    MemberBackupSettings { id: peer.id, node: peer.info.name, voter: is_voter, ..MemberBackupSettings::default() }
+}
+
 /// Returns everything that the replicated state has about backups.
 pub fn read_backup_status(view: &View, consensus: &Consensus) -> Result<BackupStatus, StateError> {
-    let of_member = |(kind, failure): (BackupOperation, BackupJobFailure)| {
-        let former = || failure.survives_server_removal(kind).then(|| FORMER_SERVER_LABEL.to_owned());
-        let node = consensus.member(failure.node_id).map(|peer| peer.info.name).or_else(former)?;
-        Some(BackupFailure { kind, node, since: rfc3339(failure.first_reported_ms), cause: failure.cause })
-    };
-    let server = |MemberStatus { peer, is_voter, .. }| MemberBackupSettings {
-        id: peer.id,
-        node: peer.info.name,
-        voter: is_voter,
-        ..MemberBackupSettings::default()
-    };
-    let servers = members_with_settings(view, consensus.status().members.into_iter().map(server))?;
-    let destination: Option<BackupDestination> = cluster_destination(&servers).map(|(found, _)| found.clone());
+    let servers = members_with_settings(view, consensus.status().members.into_iter().map(member_without_settings))?;
+    let destination: Option<BackupDestination> =
+        cluster_destination(&servers).map(|(destination, _)| destination.clone());
     let LastBackupRuns { saved, verified, saved_in_destination } = LastBackupRuns::read(view)?;
     let details: BackupDetailsRecord =
         decode_or_default(RECORD_VERSION, view.cluster_record(DETAILS_RECORD_KEY)?.map(|(record, _)| record))?;
     let period = details
         .restorable_period
-        .filter(|period| destination.as_ref().is_none_or(|now| now.location == period.location));
+        .filter(|period| destination.as_ref().is_none_or(|current| current.location == period.location));
     let hosts = HostBackups::read(view)?;
     Ok(BackupStatus {
-        saved: saved.map(|done| to_api(done, details.saved)),
-        verified: verified.map(|done| to_api(done, details.verified)),
-        on_shelf: saved_in_destination.map(|done| to_api(done, details.saved_in_destination)),
+        saved: saved.map(|run| to_api(run, details.saved)),
+        verified: verified.map(|run| to_api(run, details.verified)),
+        on_shelf: saved_in_destination.map(|run| to_api(run, details.saved_in_destination)),
         verified_copy: details.verified_extra_copy.map(|source| to_api(source.run, Some(source))),
         restorable: period.map(|RestorablePeriodRecord { from, from_index, until, .. }| RestorablePeriod {
             from,
             from_index,
             until,
         }),
-        failures: read_failures(view)?.into_iter().filter_map(of_member).collect(),
+        failures: current_failures(view, consensus)?,
         destination,
         servers,
         log_index: None,

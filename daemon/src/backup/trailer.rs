@@ -33,7 +33,8 @@ pub(super) fn read_datacenter(archive: &File, bytes: u64) -> io::Result<Option<S
 
 fn decode(end: &[u8]) -> Option<&str> {
     let (name_bytes, before) = end.strip_suffix(FRAME_END_MARKER)?.split_last()?;
-    let name = str::from_utf8(&before[before.len().checked_sub(usize::from(*name_bytes))?..]).ok()?;
+    let name_start = before.len().checked_sub(usize::from(*name_bytes))?;
+    let name = str::from_utf8(&before[name_start..]).ok()?;
     end.ends_with(&encode(name).ok()?).then_some(name)
 }
 

@@ -180,18 +180,18 @@ pub(crate) fn unpack(
     work_dir: &Path,
     limits: UnpackLimits,
 ) -> Result<VerifiedStateFile, ArchiveError> {
-    let read = |source| ArchiveError::Read { source };
-    archive.seek(SeekFrom::Start(0)).map_err(read)?;
+    let read_error = |source| ArchiveError::Read { source };
+    archive.seek(SeekFrom::Start(0)).map_err(read_error)?;
     check_magic(&mut archive)?;
-    archive.seek(SeekFrom::Start(0)).map_err(read)?;
+    archive.seek(SeekFrom::Start(0)).map_err(read_error)?;
     let mut tar = tar::Archive::new(GzDecoder::new(BufReader::with_capacity(CHUNK_BYTES, archive)));
     let mut meta = None;
     let mut state = None;
     let mut sums = None;
     // In raw mode, because otherwise the library reads extension headers completely, and 1 MB of them can unpack to more than the available
     // memory.
-    for entry in tar.entries().map_err(read)?.raw(true) {
-        let entry = entry.map_err(read)?;
+    for entry in tar.entries().map_err(read_error)?.raw(true) {
+        let entry = entry.map_err(read_error)?;
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
         let is_file = entry.header().entry_type().is_file();
         match name.as_str() {
@@ -206,7 +206,7 @@ pub(crate) fn unpack(
         }
     }
     // Reads to the end, because only there gzip verifies its checksum. Only padding may be left.
-    let padding = io::copy(&mut tar.into_inner().take(METADATA_BYTES_MAX + 1), &mut io::sink()).map_err(read)?;
+    let padding = io::copy(&mut tar.into_inner().take(METADATA_BYTES_MAX + 1), &mut io::sink()).map_err(read_error)?;
     if padding > METADATA_BYTES_MAX {
         return Err(ArchiveError::TooLarge { name: "padding".to_owned(), bytes: padding, max: METADATA_BYTES_MAX });
     }
@@ -274,20 +274,21 @@ fn spool_and_verify(entry: impl Read, dir: &Path, limits: UnpackLimits) -> Resul
     let mut state = create_unnamed_file(dir).map_err(temp_file)?;
     let mut entry = CrcReader::new(entry);
     let (from_spooler, to_verifier) = io::pipe().map_err(temp_file)?;
-    let verify = move || {
-        let mut input = BufReader::with_capacity(CHUNK_BYTES, from_spooler);
-        let verified = StateReader::start(&mut input, limits.value_bytes_max).and_then(StateReader::verify_to_end);
-        // The spooler continues, because its own errors explain more.
-        drop(io::copy(&mut input, &mut io::sink()));
-        verified
-    };
     let (record_count, sha256) = std::thread::scope(|scope| {
-        let verifying = scope.spawn(verify);
+        let verifying = scope.spawn(move || verify_and_drain(from_spooler, limits.value_bytes_max));
         spool(&mut entry, &mut state, to_verifier, limits.state_bytes_max)?;
         let verified = verifying.join().expect("the verification does not panic");
         verified.map_err(|source| ArchiveError::InvalidStateFile { source })
     })?;
     Ok(SpooledState { state, crc: entry.crc().sum(), record_count, sha256 })
+}
+
+/// Returns the number of records and the SHA-256. After an error it reads on, so that the spooler continues, whose own errors explain more.
+fn verify_and_drain(state: io::PipeReader, value_bytes_max: u64) -> Result<(u64, [u8; 32]), StateFileError> {
+    let mut input = BufReader::with_capacity(CHUNK_BYTES, state);
+    let verified = StateReader::start(&mut input, value_bytes_max).and_then(StateReader::verify_to_end);
+    drop(io::copy(&mut input, &mut io::sink()));
+    verified
 }
 
 fn spool(mut entry: impl Read, file: &mut File, mut copy: io::PipeWriter, bytes_max: u64) -> Result<(), ArchiveError> {

@@ -40,9 +40,12 @@ pub(crate) enum StateFileError {
 pub(crate) fn file_bytes<'e, E>(entries: impl IntoIterator<Item = Result<Entry<'e>, E>>) -> Result<u64, E> {
     const HEAD_AND_TRAILER_BYTES: u64 = (8 + 4) + (1 + 8 + 32);
     const FIXED_BYTES_PER_RECORD: usize = 1 + 2 * 4 + 4 * 8;
-    entries.into_iter().try_fold(HEAD_AND_TRAILER_BYTES, |sum, entry| {
-        entry.map(|entry| sum + to_u64(FIXED_BYTES_PER_RECORD + entry.key.len() + entry.value.len()))
-    })
+    let mut bytes = HEAD_AND_TRAILER_BYTES;
+    for entry in entries {
+        let entry = entry?;
+        bytes += to_u64(FIXED_BYTES_PER_RECORD + entry.key.len() + entry.value.len());
+    }
+    Ok(bytes)
 }
 
 /// Writes a state file and computes its hash.
