@@ -119,20 +119,21 @@ pub async fn send_via(
     limit: Duration,
 ) -> Result<Reply, FetchError> {
     let url = request.url.clone();
-    let bad = || FetchError::InvalidUrl { url: url.clone() };
-    let uri: Uri = url.parse().map_err(|_no_uri| bad())?;
-    let host = uri.host().ok_or_else(bad)?;
+    let invalid_url = || FetchError::InvalidUrl { url: url.clone() };
+    let uri: Uri = url.parse().map_err(|_no_uri| invalid_url())?;
+    let host = uri.host().ok_or_else(invalid_url)?;
     let is_encrypted = match uri.scheme_str() {
         Some("http") => false,
         Some("https") => true,
-        Some(_) | None => return Err(bad()),
+        Some(_) | None => return Err(invalid_url()),
     };
-    let failed = |source| FetchError::Connect { host: host.to_owned(), source };
-    let (stream, form) = connect_to_url(&uri, proxy, limit).await.map_err(failed)?;
+    let connect_error = |source| FetchError::Connect { host: host.to_owned(), source };
+    let (stream, form) = connect_to_url(&uri, proxy, limit).await.map_err(connect_error)?;
     let reply = async {
         if is_encrypted {
-            let bare = host.trim_start_matches('[').trim_end_matches(']');
-            let stream = tls::connect_to_server(bare, stream, trust, b"http/1.1").await.map_err(failed)?;
+            let server_name = host.trim_start_matches('[').trim_end_matches(']');
+            let stream =
+                tls::connect_to_server(server_name, stream, trust, b"http/1.1").await.map_err(connect_error)?;
             send_over_stream(stream, &form, request, bytes_max).await
         } else {
             send_over_stream(stream, &form, request, bytes_max).await

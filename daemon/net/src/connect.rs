@@ -49,7 +49,9 @@ pub async fn connect_after(
     let mut attempts = FuturesUnordered::new();
     let mut failure = ConnectError::NoAddress;
     loop {
-        attempts.extend(untried.next().map(|address| connect_to_address(address, limit)));
+        if let Some(address) = untried.next() {
+            attempts.push(connect_to_address(address, limit));
+        }
         tokio::select! {
             biased;
             ended = attempts.next() => match ended {
@@ -73,8 +75,14 @@ async fn connect_to_address(address: SocketAddr, limit: Duration) -> Result<(Tcp
 /// Keeps the resolver's order within IPv4 and IPv6, so that a family without a route costs one delay, however many addresses it has.
 fn alternate_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let prefers_ipv4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
-    let (preferred, others): (Vec<_>, Vec<_>) = addresses.iter().partition(|address| address.is_ipv4() == prefers_ipv4);
-    (0..addresses.len()).flat_map(|rank| [preferred.get(rank), others.get(rank)]).flatten().copied().collect()
+    let (preferred, others): (Vec<SocketAddr>, Vec<SocketAddr>) =
+        addresses.iter().partition(|address| address.is_ipv4() == prefers_ipv4);
+    let mut alternating = Vec::with_capacity(addresses.len());
+    for rank in 0..addresses.len() {
+        alternating.extend(preferred.get(rank));
+        alternating.extend(others.get(rank));
+    }
+    alternating
 }
 
 #[cfg(test)]

@@ -18,7 +18,6 @@ const NAMES_MAX: usize = 4_096;
 
 static KNOWN_NAMES: Mutex<BTreeMap<String, KnownName>> = Mutex::new(BTreeMap::new());
 
-#[derive(Clone)]
 struct KnownName {
     addresses: Vec<SocketAddr>,
     is_refreshing: bool,
@@ -36,22 +35,23 @@ async fn resolve_with(
     target: &str,
     look_up: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
 ) -> io::Result<Vec<SocketAddr>> {
-    let known = lock(&KNOWN_NAMES).get_mut(target).map(|known| {
-        let before = known.clone();
+    let mut known_addresses = None;
+    if let Some(known) = lock(&KNOWN_NAMES).get_mut(target) {
+        if known.is_refreshing {
+            return Ok(known.addresses.clone());
+        }
         known.is_refreshing = true;
-        before
-    });
-    if let Some(KnownName { addresses, is_refreshing: true }) = known {
-        return Ok(addresses);
+        known_addresses = Some(known.addresses.clone());
     }
     let target = target.to_owned();
     let lookup = spawn_blocking(move || {
         let found = look_up(&target);
         remember(target, found)
     });
-    match known {
-        Some(known) => timeout(REFRESH_WAIT, lookup).await.unwrap_or(Ok(Ok(known.addresses)))?,
-        None => lookup.await?,
+    let Some(known_addresses) = known_addresses else { return lookup.await? };
+    match timeout(REFRESH_WAIT, lookup).await {
+        Ok(looked_up) => looked_up?,
+        Err(_elapsed) => Ok(known_addresses),
     }
 }
 
@@ -59,7 +59,11 @@ async fn resolve_with(
 fn remember(target: String, found: io::Result<Vec<SocketAddr>>) -> io::Result<Vec<SocketAddr>> {
     let mut names = lock(&KNOWN_NAMES);
     let known = names.remove(&target);
-    let addresses = found.or_else(|error| known.map(|known| known.addresses).ok_or(error))?;
+    let addresses = match (found, known) {
+        (Ok(addresses), _) => addresses,
+        (Err(_), Some(known)) => known.addresses,
+        (Err(error), None) => return Err(error),
+    };
     if names.len() >= NAMES_MAX {
         names.pop_first();
     }

@@ -58,7 +58,8 @@ impl fmt::Debug for WebProxy {
 }
 
 fn is_supported(proxy: &Uri) -> bool {
-    let has_valid_port = proxy.port().is_some() || proxy.authority().map(|all| all.as_str()) == proxy.host();
+    let has_valid_port =
+        proxy.port().is_some() || proxy.authority().map(|authority| authority.as_str()) == proxy.host();
     proxy.scheme_str() == Some("http") && proxy.host().is_some_and(|host| !host.is_empty()) && has_valid_port
 }
 
@@ -84,7 +85,9 @@ impl RequestForm {
         match self {
             RequestForm::Origin => head.uri = head.uri.path_and_query().map_or("/", |path| path.as_str()).parse()?,
             RequestForm::Absolute { proxy_credentials } => {
-                head.headers.extend(proxy_credentials.clone().map(|value| (PROXY_AUTHORIZATION, value)));
+                if let Some(credentials) = proxy_credentials {
+                    head.headers.append(PROXY_AUTHORIZATION, credentials.clone());
+                }
             }
         }
         Ok(Request::from_parts(head, body))
@@ -94,7 +97,8 @@ impl RequestForm {
 /// Opens a connection for requests to an `http` or `https` URL. The caller starts TLS. `limit` is that of [`connect`].
 pub async fn connect_to_url(url: &Uri, proxy: &WebProxy, limit: Duration) -> io::Result<(TcpStream, RequestForm)> {
     let Some(proxy) = proxy.for_url(url) else {
-        return Ok((connect(&host_and_port(url), limit).await?.0, RequestForm::Origin));
+        let (stream, _) = connect(&host_and_port(url), limit).await?;
+        return Ok((stream, RequestForm::Origin));
     };
     let address = host_and_port(proxy.uri());
     let failed = |cause: &dyn fmt::Display| io::Error::other(format!("web proxy {address}: {cause}"));

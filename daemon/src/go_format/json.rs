@@ -7,14 +7,14 @@ use std::borrow::Cow;
 
 /// Parses the first value of `text`, and ignores the rest. The error is Go's message.
 pub(crate) fn parse(text: &[u8]) -> Result<Value<'_>, String> {
-    let mut check = SyntaxChecker { text, offset: 0 };
-    check.skip_blanks();
-    if check.offset == text.len() {
+    let mut checker = SyntaxChecker { text, offset: 0 };
+    checker.skip_blanks();
+    if checker.offset == text.len() {
         return Err("EOF".to_owned());
     }
-    let start = check.offset;
-    check.check_value()?;
-    Ok(Value { text: &text[start..check.offset] })
+    let start = checker.offset;
+    checker.check_value()?;
+    Ok(Value { text: &text[start..checker.offset] })
 }
 
 /// A value whose syntax is valid.
@@ -81,30 +81,39 @@ impl<'j> Value<'j> {
     fn children(self, kind: Kind) -> Option<ChildCursor<'j>> {
         match self.kind() {
             Kind::Null => Some(ChildCursor { rest: b"" }),
-            found => (found == kind).then(|| ChildCursor { rest: &self.text[1..self.text.len() - 1] }),
+            found if found == kind => Some(ChildCursor { rest: self.inner_text() }),
+            _other => None,
         }
+    }
+
+    /// Returns the text between the brackets or the quotes.
+    fn inner_text(self) -> &'j [u8] {
+        &self.text[1..self.text.len() - 1]
     }
 
     /// Returns a string, which is empty for `null`.
     pub(crate) fn string(self) -> Option<Cow<'j, [u8]>> {
         match self.kind() {
             Kind::Null => Some(Cow::Borrowed(b"")),
-            found => (found == Kind::String).then(|| unescape_string(&self.text[1..self.text.len() - 1])),
+            Kind::String => Some(unescape_string(self.inner_text())),
+            Kind::Object | Kind::Array | Kind::Number | Kind::Bool => None,
         }
     }
 
     /// Returns a boolean, which is `false` for `null`.
     pub(crate) fn bool(self) -> Option<bool> {
-        matches!(self.kind(), Kind::Bool | Kind::Null).then(|| self.text == b"true")
+        match self.kind() {
+            Kind::Null | Kind::Bool => Some(self.text == b"true"),
+            Kind::Object | Kind::Array | Kind::String | Kind::Number => None,
+        }
     }
 
     /// Returns the text of a number, which is 0 for `null`.
     pub(crate) fn number(self) -> Option<&'j str> {
         match self.kind() {
             Kind::Null => Some("0"),
-            found => {
-                (found == Kind::Number).then(|| std::str::from_utf8(self.text).expect("a checked number is ASCII"))
-            }
+            Kind::Number => Some(std::str::from_utf8(self.text).expect("a checked number is ASCII")),
+            Kind::Object | Kind::Array | Kind::String | Kind::Bool => None,
         }
     }
 }
@@ -118,15 +127,15 @@ pub(crate) struct ChildCursor<'j> {
 impl<'j> ChildCursor<'j> {
     /// Returns the next element of an array.
     pub(crate) fn next_element(&mut self) -> Option<Value<'j>> {
-        let mut check = SyntaxChecker { text: self.rest, offset: 0 };
-        check.skip_separators();
-        if check.offset == self.rest.len() {
+        let mut checker = SyntaxChecker { text: self.rest, offset: 0 };
+        checker.skip_separators();
+        if checker.offset == self.rest.len() {
             return None;
         }
-        let start = check.offset;
-        check.check_value().expect("checked before");
-        let value = Value { text: &self.rest[start..check.offset] };
-        self.rest = &self.rest[check.offset..];
+        let start = checker.offset;
+        checker.check_value().expect("checked before");
+        let value = Value { text: &self.rest[start..checker.offset] };
+        self.rest = &self.rest[checker.offset..];
         Some(value)
     }
 
@@ -174,19 +183,21 @@ fn unescape_string(inner: &[u8]) -> Cow<'_, [u8]> {
 
 /// Decodes the character after `\u`. Returns it with the number of bytes read: a surrogate pair consists of two escapes.
 fn decode_unicode_escape(rest: &[u8]) -> (char, usize) {
-    let unit = |at: usize| -> Option<u16> {
-        let digits = std::str::from_utf8(rest.get(at..at + 4)?).ok()?;
-        u16::from_str_radix(digits, 16).ok()
-    };
-    let first = unit(0).expect("checked: four hexadecimal digits");
-    let second = (rest.get(4..6) == Some(b"\\u")).then(|| unit(6)).flatten();
-    if let Some(Ok(pair)) = second.and_then(|second| {
-        let is_pair = (0xd800..0xdc00).contains(&first) && (0xdc00..0xe000).contains(&second);
-        is_pair.then(|| char::decode_utf16([first, second]).next()).flatten()
-    }) {
+    let first = code_unit(rest).expect("checked: four hexadecimal digits");
+    let is_high_surrogate = (0xd800..0xdc00).contains(&first);
+    if is_high_surrogate
+        && let Some(second) = rest[4..].strip_prefix(b"\\u").and_then(code_unit)
+        && let Some(Ok(pair)) = char::decode_utf16([first, second]).next()
+    {
         return (pair, 10);
     }
     (char::from_u32(u32::from(first)).unwrap_or(char::REPLACEMENT_CHARACTER), 4)
+}
+
+/// Reads the four hexadecimal digits at the beginning of the text.
+fn code_unit(text: &[u8]) -> Option<u16> {
+    let digits = std::str::from_utf8(text.get(..4)?).ok()?;
+    u16::from_str_radix(digits, 16).ok()
 }
 
 /// Checks the syntax of one value. Errors have Go's messages.
@@ -222,40 +233,40 @@ impl SyntaxChecker<'_> {
         let mut open: Vec<u8> = Vec::new();
         loop {
             self.skip_blanks();
-            let opened = match self.peek()? {
-                bracket @ (b'{' | b'[') => {
-                    self.offset += 1;
-                    self.skip_blanks();
-                    open.push(bracket);
-                    !self.try_close_bracket(&mut open)?
-                }
-                _ => {
-                    self.check_scalar()?;
-                    false
-                }
-            };
-            if opened {
-                self.check_key_if_in_object(&open)?;
-                continue;
-            }
-            // A value is complete. Close all brackets that end here.
-            loop {
-                let Some(bracket) = open.last().copied() else {
-                    return Ok(());
-                };
+            let first_byte = self.peek()?;
+            if matches!(first_byte, b'{' | b'[') {
+                self.offset += 1;
                 self.skip_blanks();
-                if self.peek()? == b',' {
-                    self.offset += 1;
-                    self.skip_blanks();
-                    self.check_key_if_in_object(&open)?;
-                    break;
-                }
+                open.push(first_byte);
                 if !self.try_close_bracket(&mut open)? {
-                    let what = if bracket == b'{' { "after object key:value pair" } else { "after array element" };
-                    return Err(self.invalid_char_error(what));
+                    self.check_key_if_in_object(&open)?;
+                    continue;
                 }
+            } else {
+                self.check_scalar()?;
+            }
+            self.advance_to_next_value(&mut open)?;
+            if open.is_empty() {
+                return Ok(());
             }
         }
+    }
+
+    /// After a complete value, closes all brackets that end here. If one stays open, moves to the beginning of its next value.
+    fn advance_to_next_value(&mut self, open: &mut Vec<u8>) -> Result<(), String> {
+        while let Some(bracket) = open.last().copied() {
+            self.skip_blanks();
+            if self.peek()? == b',' {
+                self.offset += 1;
+                self.skip_blanks();
+                return self.check_key_if_in_object(open);
+            }
+            if !self.try_close_bracket(open)? {
+                let context = if bracket == b'{' { "after object key:value pair" } else { "after array element" };
+                return Err(self.invalid_char_error(context));
+            }
+        }
+        Ok(())
     }
 
     /// Closes the innermost bracket if the next character ends it. Returns whether it did.
@@ -315,18 +326,7 @@ impl SyntaxChecker<'_> {
                 b'"' => break,
                 b'\\' => {
                     self.offset += 1;
-                    match self.peek()? {
-                        b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't' => {}
-                        b'u' => {
-                            for _ in 0..4 {
-                                self.offset += 1;
-                                if !self.peek()?.is_ascii_hexdigit() {
-                                    return Err(self.invalid_char_error("in \\u hexadecimal character escape"));
-                                }
-                            }
-                        }
-                        _ => return Err(self.invalid_char_error("in string escape code")),
-                    }
+                    self.check_escape()?;
                 }
                 0..=0x1f => return Err(self.invalid_char_error("in string literal")),
                 _ => {}
@@ -335,6 +335,23 @@ impl SyntaxChecker<'_> {
         }
         self.offset += 1;
         Ok(())
+    }
+
+    /// Checks the characters after a backslash, and stops at the last one.
+    fn check_escape(&mut self) -> Result<(), String> {
+        match self.peek()? {
+            b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't' => Ok(()),
+            b'u' => {
+                for _ in 0..4 {
+                    self.offset += 1;
+                    if !self.peek()?.is_ascii_hexdigit() {
+                        return Err(self.invalid_char_error("in \\u hexadecimal character escape"));
+                    }
+                }
+                Ok(())
+            }
+            _ => Err(self.invalid_char_error("in string escape code")),
+        }
     }
 
     fn check_number(&mut self) -> Result<(), String> {

@@ -248,11 +248,20 @@ impl<'j> FieldVisitor<'j> {
             self.schema_properties.push((name, schema));
             return;
         };
-        if self.read_result.is_none() && self.context.name_matching.are_same(name, given) {
-            let is_absent = value.is_null() && !D::NULL_REPLACES_DEFAULT;
-            let context = FieldContext { name, ..self.context };
-            self.read_result = Some(if is_absent { Ok(()) } else { read(*value, context).map(|value| *to = value) });
+        if self.read_result.is_some() || !self.context.name_matching.are_same(name, given) {
+            return;
         }
+        if value.is_null() && !D::NULL_REPLACES_DEFAULT {
+            self.read_result = Some(Ok(()));
+            return;
+        }
+        self.read_result = match read(*value, FieldContext { name, ..self.context }) {
+            Ok(value) => {
+                *to = value;
+                Some(Ok(()))
+            }
+            Err(error) => Some(Err(error)),
+        };
     }
 
     /// A text that is one of `choices`. The caller checks this, because each route has its own error.
@@ -306,9 +315,9 @@ impl<'j> FieldVisitor<'j> {
 
     /// Fields of newer releases or of Consul Enterprise. Only values that mean nothing are accepted.
     pub(crate) fn unsupported_fields(&mut self, names: &[&'static str]) {
-        names.iter().for_each(|name| {
-            self.field_with_reader::<(), ()>(name, &mut (), refuse_unless_zero_value, "Not supported; leave it out.")
-        });
+        for name in names {
+            self.field_with_reader::<(), ()>(name, &mut (), refuse_unless_zero_value, "Not supported; leave it out.");
+        }
     }
 
     /// The fields that select a part of Consul Enterprise. There is only one of each.
@@ -342,8 +351,10 @@ pub(crate) fn read_default_scope_name(value: Value<'_>, context: FieldContext) -
 
 /// Refuses every value but those that mean nothing: the zero values, the defaults, and objects of such values.
 pub(crate) fn refuse_unless_zero_value(value: Value<'_>, context: FieldContext) -> Result<(), JsonError> {
-    let refused = || JsonError::invalid(value, format!("{} is not supported; leave it out", context.name));
-    is_zero_text(value).then_some(()).ok_or_else(refused)
+    if is_zero_text(value) {
+        return Ok(());
+    }
+    Err(JsonError::invalid(value, format!("{} is not supported; leave it out", context.name)))
 }
 
 fn is_zero_text(value: Value<'_>) -> bool {
@@ -373,16 +384,15 @@ pub(crate) fn parse_with_matching<'j, T: JsonType<'j>>(text: &'j [u8], names: Na
 /// Reads the body of a request of Konsul's own API. An empty body has no fields. The error is for people.
 pub(crate) fn parse_konsul_body<'j, T: Object<'j>>(text: &'j [u8]) -> Result<T, String> {
     let text: &[u8] = if text.trim_ascii().is_empty() { b"{}" } else { text };
-    let object = parse_body(text).map_err(|wrong: JsonError| wrong.human_readable_message())?;
+    let object = parse_body(text).map_err(|error: JsonError| error.human_readable_message())?;
     let given: Map<String, Schema> = serde_json::from_slice(text).unwrap_or_default();
     let schema = T::schema();
-    let mut required = schema["required"].as_array().into_iter().flatten().filter_map(Schema::as_str);
-    let is_given =
-        |name: &&str| given.iter().any(|(given, value)| given.eq_ignore_ascii_case(name) && !value.is_null());
-    match required.find(|name| !is_given(name)) {
-        Some(name) => Err(format!("`{name}` is missing")),
-        None => Ok(object),
+    for required in schema["required"].as_array().into_iter().flatten().filter_map(Schema::as_str) {
+        if !given.iter().any(|(name, value)| name.eq_ignore_ascii_case(required) && !value.is_null()) {
+            return Err(format!("`{required}` is missing"));
+        }
     }
+    Ok(object)
 }
 
 fn parse_value(text: &[u8]) -> Result<Value<'_>, JsonError> {
@@ -398,13 +408,14 @@ impl<'j, T: Object<'j>> JsonType<'j> for T {
         while let Some((name, value)) = members.next_field() {
             let mut list = FieldVisitor::new(context, Some((name, value)));
             object.visit_fields(&mut list);
-            match (list.read_result, list.input_field) {
-                (Some(read), _) => read?,
-                (None, Some((name, _))) if !T::IGNORES_UNKNOWN && !value.is_null() => {
-                    let name = String::from_utf8_lossy(&name).into_owned();
-                    return Err(JsonError::new(value, JsonErrorKind::UnknownField { object: T::GO_NAME, name }));
-                }
-                (None, _) => {}
+            if let Some(read_result) = list.read_result {
+                read_result?;
+            } else if !T::IGNORES_UNKNOWN
+                && !value.is_null()
+                && let Some((name, _)) = list.input_field
+            {
+                let name = String::from_utf8_lossy(&name).into_owned();
+                return Err(JsonError::new(value, JsonErrorKind::UnknownField { object: T::GO_NAME, name }));
             }
         }
         Ok(object)
@@ -414,7 +425,7 @@ impl<'j, T: Object<'j>> JsonType<'j> for T {
         let mut list = FieldVisitor::new(FieldContext::for_whole_body(NameMatching::AnyCase), None);
         T::default().visit_fields(&mut list);
         let properties: Map<_, _> =
-            list.schema_properties.into_iter().map(|(name, it)| (name.to_owned(), it)).collect();
+            list.schema_properties.into_iter().map(|(name, schema)| (name.to_owned(), schema)).collect();
         let mut schema =
             json!({ "type": "object", "properties": properties, "additionalProperties": T::IGNORES_UNKNOWN });
         if !list.required_names.is_empty() {

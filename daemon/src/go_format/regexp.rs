@@ -85,10 +85,10 @@ impl Compiler {
             return Err(RegexpError::TooLarge);
         }
         let tree = ast::parse::Parser::new().parse(text).map_err(|error| RegexpError::invalid(&error))?;
-        let Ok(survey) = ast::visit(&tree, PatternAnalysis::default());
+        let Ok(analysis) = ast::visit(&tree, PatternAnalysis::default());
         self.large_classes_left =
-            self.large_classes_left.checked_sub(survey.large_class_cost()).ok_or(RegexpError::TooLarge)?;
-        let mut builder = RegexBuilder::new(&survey.apply_replacements(text));
+            self.large_classes_left.checked_sub(analysis.large_class_cost()).ok_or(RegexpError::TooLarge)?;
+        let mut builder = RegexBuilder::new(&analysis.apply_replacements(text));
         // The second limit is that of the cache for searches.
         builder.size_limit(self.compiled_bytes_max).dfa_size_limit(2 * self.compiled_bytes_max);
         let regex = builder.build().map_err(|error| match error {
@@ -125,7 +125,9 @@ impl PatternAnalysis {
     }
 
     fn record_flags(&mut self, flags: &Flags) {
-        self.ignores_case |= flags.flag_state(Flag::CaseInsensitive) == Some(true);
+        if flags.flag_state(Flag::CaseInsensitive) == Some(true) {
+            self.ignores_case = true;
+        }
     }
 
     /// The replacements are also valid inside of brackets.
@@ -153,7 +155,11 @@ impl ast::Visitor for PatternAnalysis {
     fn visit_pre(&mut self, part: &Ast) -> Result<(), Infallible> {
         match part {
             Ast::Flags(set) => self.record_flags(&set.flags),
-            Ast::Group(group) => group.flags().into_iter().for_each(|flags| self.record_flags(flags)),
+            Ast::Group(group) => {
+                if let Some(flags) = group.flags() {
+                    self.record_flags(flags);
+                }
+            }
             Ast::ClassUnicode(_) => self.large_classes += 1,
             Ast::ClassPerl(class) => self.record_escape(class),
             Ast::Assertion(assertion) if assertion.kind == AssertionKind::WordBoundary => {

@@ -156,17 +156,8 @@ impl Connection<'_> {
     }
 
     async fn keep_open(&self) {
-        let DisconnectGuard(upstream) = &loop {
-            match self.create_upstream() {
-                Ok(upstream) => break DisconnectGuard(upstream),
-                // A server that has just joined may not have the sealing key yet.
-                Err(cause) => self.set_state(
-                    LinkState::Unreachable,
-                    format!("cannot use the key of the link: {cause}; if that lasts, link again"),
-                ),
-            }
-            sleep(HEARTBEAT_INTERVAL).await;
-        };
+        let guard = DisconnectGuard(self.create_upstream_with_retries().await);
+        let DisconnectGuard(upstream) = &guard;
         self.status.send_if_modified(|status| {
             status.upstream = Some(upstream.clone());
             false
@@ -187,6 +178,20 @@ impl Connection<'_> {
         tokio::join!(heartbeats, near, with_leader, behind_gateway, self.follow_addresses(upstream));
     }
 
+    async fn create_upstream_with_retries(&self) -> Upstream {
+        loop {
+            match self.create_upstream() {
+                Ok(upstream) => return upstream,
+                // A server that has just joined may not have the sealing key yet.
+                Err(cause) => self.set_state(
+                    LinkState::Unreachable,
+                    format!("cannot use the key of the link: {cause}; if that lasts, link again"),
+                ),
+            }
+            sleep(HEARTBEAT_INTERVAL).await;
+        }
+    }
+
     fn create_upstream(&self) -> Result<Upstream, String> {
         let LinkDeps { consensus, ca, tasks, .. } = self.deps;
         let stored = self.stored().ok_or("the link was removed")?;
@@ -204,7 +209,9 @@ impl Connection<'_> {
         let mut known = None;
         loop {
             // Other changes must not undo what a heartbeat has reported while this cluster could not store it.
-            if let Some(stored) = self.stored().filter(|stored| known.as_ref() != Some(stored)) {
+            if let Some(stored) = self.stored()
+                && known.as_ref() != Some(&stored)
+            {
                 upstream.set_servers(stored.ca_pin, stored.addresses.clone());
                 known = Some(stored);
             }
@@ -251,7 +258,10 @@ impl Connection<'_> {
     fn record_response(&self, upstream: &Upstream, heartbeat: &LinkHeartbeat, took: Duration) {
         upstream.record_revocation_index(Index::new(heartbeat.policy_index));
         self.status.send_if_modified(|status| {
-            let round_trip = status.round_trip.map_or(took, |known| took.min(known + known / ROUND_TRIP_RISE_DIVISOR));
+            let round_trip = match status.round_trip {
+                Some(previous) => took.min(previous + previous / ROUND_TRIP_RISE_DIVISOR),
+                None => took,
+            };
             status.round_trip = Some(round_trip);
             self.metrics.set_round_trip(&self.id.datacenter, round_trip);
             let before = std::mem::replace(&mut status.policy_index, upstream.revocation_index());
@@ -280,7 +290,8 @@ impl Connection<'_> {
 
     /// Follows the members and the CA of the other cluster, and stores them for the next start and for new servers.
     fn learn_addresses(&self, upstream: &Upstream, heartbeat: LinkHeartbeat) {
-        let Some((stored, ca_pin)) = self.stored().zip(from_hex(heartbeat.ca_pin.as_bytes())) else { return };
+        let Some(stored) = self.stored() else { return };
+        let Some(ca_pin) = from_hex(heartbeat.ca_pin.as_bytes()) else { return };
         let reported = heartbeat.addresses.into_iter().filter(|address| is_contact_address(address));
         let mut addresses: Vec<String> = reported.take(CONTACTS_MAX).collect();
         addresses.sort();
@@ -297,7 +308,11 @@ impl Connection<'_> {
         // In a task, because heartbeats must not wait for this cluster. The next one repeats a write that has failed.
         self.deps.tasks.spawn(timeout(HEARTBEAT_INTERVAL, async move {
             let edit = |link: &mut Link| {
-                link.outgoing.iter_mut().filter(|link| **link == stored).for_each(|link| link.clone_from(&learned));
+                if let Some(outgoing) = &mut link.outgoing
+                    && *outgoing == stored
+                {
+                    outgoing.clone_from(&learned);
+                }
                 Ok(())
             };
             if let Err(error) = link_row::change(&consensus, &datacenter, None, edit).await {
@@ -325,14 +340,16 @@ async fn request_heartbeat(upstream: &Upstream) -> Result<(LinkHeartbeat, Durati
         UpstreamError::NoServer { why } => HeartbeatError::Failed(format!("none of its servers answers: {why}")),
         error => HeartbeatError::Failed(error.to_string()),
     })?;
-    let heartbeat = serde_json::from_slice(response.body()).ok().filter(|_| response.status() == StatusCode::OK);
-    heartbeat.zip(Some(took)).ok_or_else(|| {
-        upstream.switch_to_next_server();
-        match response.status() {
-            StatusCode::GONE => HeartbeatError::UnknownKey,
-            status => HeartbeatError::Failed(format!("{server} has answered {status}")),
-        }
-    })
+    if response.status() == StatusCode::OK
+        && let Ok(heartbeat) = serde_json::from_slice(response.body())
+    {
+        return Ok((heartbeat, took));
+    }
+    upstream.switch_to_next_server();
+    match response.status() {
+        StatusCode::GONE => Err(HeartbeatError::UnknownKey),
+        status => Err(HeartbeatError::Failed(format!("{server} has answered {status}"))),
+    }
 }
 
 /// Returns the topic of all changes of links. A loss of permissions wakes its watchers, too.

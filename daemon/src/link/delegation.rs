@@ -46,21 +46,28 @@ struct DelegatedPermissions {
 /// Returns the header for a client with this token; without one, the client may do everything. `None`: the header would be too long.
 pub(super) fn encode_permissions(token: Option<&ResolvedToken>, access: Access) -> Option<HeaderValue> {
     let needed = access.permissions_max();
-    let permissions = token.map(|token| token.permissions.intersection(&needed)).unwrap_or(needed);
+    let permissions = match token {
+        Some(token) => token.permissions.intersection(&needed),
+        None => needed,
+    };
     let delegated =
         DelegatedPermissions { needs_list_level: permissions.needs_list_level(), rules: to_api_rules(&permissions) };
     let text = STANDARD.encode(serde_json::to_vec(&delegated).expect("rules are JSON"));
-    (text.len() <= HEADER_BYTES_MAX).then(|| text.try_into().expect("Base64 is a header value"))
+    if text.len() > HEADER_BYTES_MAX {
+        return None;
+    }
+    Some(text.try_into().expect("Base64 is a header value"))
 }
 
 /// Returns the permissions in a request of a linked cluster. Without a valid header, its client has none.
 pub fn parse_permissions(headers: &HeaderMap) -> Permissions {
-    let parse = || {
-        let json = STANDARD.decode(headers.get(PERMISSIONS_HEADER)?).ok()?;
-        let DelegatedPermissions { needs_list_level, rules } = serde_json::from_slice(&json).ok()?;
-        Some(from_api_rules(&rules).with_list_level(needs_list_level))
-    };
-    parse().unwrap_or_default()
+    headers.get(PERMISSIONS_HEADER).and_then(decode_permissions).unwrap_or_default()
+}
+
+fn decode_permissions(header: &HeaderValue) -> Option<Permissions> {
+    let json = STANDARD.decode(header).ok()?;
+    let DelegatedPermissions { needs_list_level, rules } = serde_json::from_slice(&json).ok()?;
+    Some(from_api_rules(&rules).with_list_level(needs_list_level))
 }
 
 #[cfg(test)]

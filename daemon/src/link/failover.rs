@@ -23,16 +23,24 @@ pub(super) fn failover_order(mut linked: Vec<FailoverCandidate>, failover: &Fail
     let mut order = Vec::new();
     let mut missing = failover.nearest_n;
     for candidate in &linked {
-        if missing > 0 {
-            order.push(candidate.datacenter.clone());
-            missing -= u64::from(!candidate.state.is_down());
+        if missing == 0 {
+            break;
+        }
+        order.push(candidate.datacenter.clone());
+        if !candidate.state.is_down() {
+            missing -= 1;
         }
     }
     for named in failover.datacenters.iter().flatten() {
         let mut names = linked.iter().map(|candidate| &candidate.datacenter);
-        order.extend(names.find(|name| name.eq_ignore_ascii_case(named) && !order.contains(name)).cloned());
+        if let Some(name) = names.find(|name| name.eq_ignore_ascii_case(named) && !order.contains(name)) {
+            order.push(name.clone());
+        }
     }
-    order.sort_by_key(|name| linked.iter().any(|it| it.datacenter == *name && it.state == LinkState::NoLeader));
+    let lacks_leader = |name: &String| {
+        linked.iter().any(|candidate| candidate.datacenter == *name && candidate.state == LinkState::NoLeader)
+    };
+    order.sort_by_key(lacks_leader);
     order
 }
 

@@ -101,11 +101,11 @@ impl Links {
         failover: &Failover,
         caller: &Caller,
     ) -> Result<Vec<LinkRoute>, RouteError> {
-        let candidate = |id: LinkId| {
+        let mut linked = Vec::new();
+        for id in outgoing_ids(view).map_err(AccessError::from)? {
             let LinkStatus { state, round_trip, .. } = *self.status(&id).borrow();
-            FailoverCandidate { datacenter: id.datacenter, round_trip, state }
-        };
-        let linked = outgoing_ids(view).map_err(AccessError::from)?.into_iter().map(candidate).collect();
+            linked.push(FailoverCandidate { datacenter: id.datacenter, round_trip, state });
+        }
         let order = failover_order(linked, failover);
         order.iter().map(|datacenter| self.route(view, datacenter, caller, Access::ReadCatalog)).collect()
     }
@@ -156,9 +156,12 @@ impl LinkRoute {
     pub fn upstream_for_request(&self, accepts_stale: bool) -> Result<Upstream, LinkDown> {
         let LinkStatus { state, upstream, .. } = &*self.status.borrow();
         let is_usable = !state.is_down() || (*state == LinkState::NoLeader && accepts_stale);
-        let upstream = upstream.clone().filter(|_| is_usable);
-        self.metrics.count_request(self.datacenter(), if upstream.is_some() { "sent" } else { "not_sent" });
-        upstream.ok_or_else(|| LinkDown { datacenter: self.datacenter().to_owned(), state: *state })
+        if is_usable && let Some(upstream) = upstream {
+            self.metrics.count_request(self.datacenter(), "sent");
+            return Ok(upstream.clone());
+        }
+        self.metrics.count_request(self.datacenter(), "not_sent");
+        Err(LinkDown { datacenter: self.datacenter().to_owned(), state: *state })
     }
 
     /// Returns the connection whose last responses clients may get. They may not if the other cluster has ended the link.

@@ -1,8 +1,8 @@
 //! Describes the links for operators. Each server has connections of its own, so all of them are asked.
 
-use super::connection::{LinkId, LinkStatus};
+use super::connection::LinkStatus;
 use super::{Links, outgoing_ids};
-use crate::raft::{Consensus, MemberStatus};
+use crate::raft::{Consensus, Peer};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use konsul_api::link::{IncomingLinkInfo, LinkHealth, LinkInfo, OutgoingLinkInfo};
@@ -21,15 +21,17 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
 type Observations = BTreeMap<String, LinkHealth>;
 
 fn observe(links: &Links, consensus: &Consensus) -> Observations {
-    let health = |id: LinkId| {
+    let ids = consensus.state().view().and_then(|view| outgoing_ids(&view));
+    let mut observations = Observations::new();
+    for id in ids.unwrap_or_default() {
         let status = links.status(&id);
         let LinkStatus { state, cause, since_ms, round_trip, .. } = &*status.borrow();
         let server = consensus.identity().name.clone();
         let round_trip_ms = round_trip.map(millis);
-        (id.datacenter, LinkHealth { server, state: *state, cause: cause.clone(), since: *since_ms, round_trip_ms })
-    };
-    let ids = consensus.state().view().and_then(|view| outgoing_ids(&view));
-    ids.into_iter().flatten().map(health).collect()
+        let health = LinkHealth { server, state: *state, cause: cause.clone(), since: *since_ms, round_trip_ms };
+        observations.insert(id.datacenter, health);
+    }
+    observations
 }
 
 /// Answers the request of another member.
@@ -47,33 +49,41 @@ pub async fn describe_all(links: &Links, consensus: &Consensus) -> Result<Vec<Li
 
 /// Returns what each member observes, by its name.
 async fn observe_all(links: &Links, consensus: &Consensus) -> BTreeMap<String, Observations> {
-    let ask = async |MemberStatus { peer, .. }| {
-        let observed = if peer.id == consensus.identity().node_id {
-            Some(observe(links, consensus))
-        } else {
-            let response = consensus.call_member(&peer, &[MESSAGE_TAG], REQUEST_TIMEOUT).await;
-            response.ok().and_then(|response| serde_json::from_slice(&response).ok())
-        };
-        (peer.info.name, observed.unwrap_or_default())
-    };
-    let mut requests = Vec::new();
-    for member in consensus.status().members {
-        requests.push(ask(member));
+    let members = consensus.status().members;
+    let observed = join_all(members.iter().map(|member| observations_of(links, consensus, &member.peer))).await;
+    members.into_iter().map(|member| member.peer.info.name).zip(observed).collect()
+}
+
+/// Returns no observations if the member does not answer.
+async fn observations_of(links: &Links, consensus: &Consensus, member: &Peer) -> Observations {
+    if member.id == consensus.identity().node_id {
+        return observe(links, consensus);
     }
-    join_all(requests).await.into_iter().collect()
+    match consensus.call_member(member, &[MESSAGE_TAG], REQUEST_TIMEOUT).await {
+        Ok(response) => serde_json::from_slice(&response).unwrap_or_default(),
+        Err(_no_response) => Observations::new(),
+    }
+}
+
+/// Returns the health of the link to a datacenter on each server.
+fn health_by_server(observed: &BTreeMap<String, Observations>, datacenter: &str) -> Vec<LinkHealth> {
+    let mut servers = Vec::new();
+    for (server, observations) in observed {
+        servers.push(match observations.get(datacenter) {
+            Some(health) => health.clone(),
+            None => LinkHealth { server: server.clone(), ..LinkHealth::default() },
+        });
+    }
+    servers
 }
 
 fn describe(link: Link, observed: &BTreeMap<String, Observations>) -> LinkInfo {
     let Link { datacenter, cluster_id, outgoing, incoming } = link;
-    let health = |(server, observed): (&String, &Observations)| {
-        let unknown = || LinkHealth { server: server.clone(), ..LinkHealth::default() };
-        observed.get(&datacenter).cloned().unwrap_or_else(unknown)
-    };
     LinkInfo {
         outgoing: outgoing.map(|link| OutgoingLinkInfo {
             created_at: rfc3339(link.created_ms),
             addresses: link.addresses,
-            servers: observed.iter().map(health).collect(),
+            servers: health_by_server(observed, &datacenter),
         }),
         incoming: incoming.map(|link| IncomingLinkInfo { created_at: rfc3339(link.created_ms), policy: link.policy }),
         cluster_id: Uuid::from_bytes(cluster_id).to_string(),

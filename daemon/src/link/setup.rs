@@ -66,15 +66,19 @@ pub async fn create(ca: &ClusterCa, new: NewLink<'_>) -> Result<String, SetupErr
     let permit = consensus.permit(Consistency::Leader).await.map_err(LinkChangeError::from)?;
     let known = consensus.view(&permit).map_err(LinkChangeError::from)?.links().map_err(LinkChangeError::from)?;
     let known: Vec<Link> = known.into_iter().map(|row| row.value).collect();
-    if let Some(same) = known.iter().find(|link| link.outgoing.as_ref().is_some_and(|it| it.token_id == token_id)) {
-        if !new.via.is_empty() && same.outgoing.as_ref().is_some_and(|link| link.addresses != new.via) {
-            let why = format!(
-                "this token has already created the link to {}; other addresses need a new token",
-                same.datacenter
-            );
-            return Err(LinkChangeError::Refused(why).into());
+    for link in &known {
+        if let Some(outgoing) = &link.outgoing
+            && outgoing.token_id == token_id
+        {
+            if !new.via.is_empty() && outgoing.addresses != new.via {
+                let why = format!(
+                    "this token has already created the link to {}; other addresses need a new token",
+                    link.datacenter
+                );
+                return Err(LinkChangeError::Refused(why).into());
+            }
+            return Ok(link.datacenter.clone());
         }
-        return Ok(same.datacenter.clone());
     }
     let key = ca::new_key().map_err(|error| SetupError::Key(chain(&error)))?;
     let mut applicant = applicant(ca, new.own_datacenter, key);
@@ -82,7 +86,9 @@ pub async fn create(ca: &ClusterCa, new: NewLink<'_>) -> Result<String, SetupErr
     check_fits(&known, &other).map_err(LinkChangeError::Refused)?;
     let sealed = SecretSealer::of(ca).seal(applicant.key.serialize_pem().as_bytes(), KEY_PURPOSE).await;
     let sealed_key = sealed.map_err(|error| SetupError::Key(chain(&error)))?;
-    applicant.link = applicant.link.map(|origin| LinkOrigin { is_dry_run: false, ..origin });
+    if let Some(origin) = &mut applicant.link {
+        origin.is_dry_run = false;
+    }
     let OtherCluster { datacenter, cluster_id, mut addresses } = enrol_at_any_address(&new, &applicant).await?;
     addresses.sort();
     let has_fixed_addresses = !new.via.is_empty();

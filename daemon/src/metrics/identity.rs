@@ -57,7 +57,7 @@ impl IdentityMetrics {
     /// Publishes when the certificate for other nodes and its CAs end. Series of those that are not listed are removed.
     pub fn set_expiries(&self, expiries: &[(CertificateMetric, CertificateExpiry)]) {
         for which in CertificateMetric::ALL.into_iter().filter(|which| *which != CertificateMetric::Https) {
-            match expiries.iter().find(|(of, _)| *of == which) {
+            match expiries.iter().find(|(listed, _)| *listed == which) {
                 Some((_, expiry)) => self.set_expiry(which, *expiry),
                 None => {
                     self.not_after.remove(&[("cert", which.word())]);

@@ -46,17 +46,17 @@ impl ProblemMetrics {
     }
 
     /// Publishes these problems, of which the worst come first.
-    pub fn publish(&self, mut found: Vec<Problem>) {
+    pub fn publish(&self, mut problems: Vec<Problem>) {
         for reason in all_reasons() {
             let labels = [("reason", label(reason)), ("runbook", reason.runbook().to_owned())];
-            let count = found.iter().filter(|one| one.reason == Some(reason)).count();
+            let count = problems.iter().filter(|problem| problem.reason == Some(reason)).count();
             // Most reasons never occur, and get no series. One always has it, so that "none" differs from "unknown".
             if count > 0 || reason == ProblemReason::MemberDown || self.counts.get(&labels).is_some() {
                 self.counts.get_or_create(&labels).set(to_u64(count));
             }
         }
-        found.retain(|one| one.reason == Some(ProblemReason::ServiceFailing));
-        *lock(&self.failing_services) = found;
+        problems.retain(|problem| problem.reason == Some(ProblemReason::ServiceFailing));
+        *lock(&self.failing_services) = problems;
     }
 
     /// Runs `encode` with the series of the failing services. `visible` returns the part of a problem that the client may see.

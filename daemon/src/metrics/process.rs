@@ -18,57 +18,21 @@ pub(super) struct ProcessCollector;
 
 impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        let mut gauge = |name: &str, help: &str, value: Option<f64>| -> fmt::Result {
-            let Some(value) = value else { return Ok(()) };
-            let gauge = ConstGauge::new(value);
-            gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)
-        };
-        gauge(
+        encode_gauge(
+            &mut encoder,
             "konsul_node_time_seconds",
             "This host's clock at the scrape, in seconds since 1970; away from the time of the scrape, or of other nodes, means that a clock is wrong.",
             SystemTime::now().duration_since(UNIX_EPOCH).ok().map(|since| since.as_secs_f64()),
         )?;
-        gauge(
+        encode_gauge(
+            &mut encoder,
             "konsul_program_replaced",
             "1 if the running binary was replaced on disk; if it stays 1, the restart after an upgrade is missing.",
             binary_replaced(),
         )?;
         let stat = fs::read_to_string("/proc/self/stat").ok().and_then(|text| ProcStat::parse(&text));
-        let start = stat.as_ref().and_then(|stat| Some(boot_time()? + stat.start_ticks / TICKS_PER_SECOND));
-        gauge("process_start_time_seconds", "Start of the process, in seconds since 1970.", start)?;
-        gauge(
-            "process_resident_memory_bytes",
-            "Memory in RAM; includes the pages of the LMDB map in use.",
-            resident_bytes(),
-        )?;
-        gauge(
-            "process_virtual_memory_bytes",
-            "Address space; includes the whole LMDB map.",
-            stat.as_ref().map(|s| s.virtual_bytes),
-        )?;
-        gauge("process_open_fds", "Open file descriptors; near process_max_fds connections fail.", open_fds())?;
-        gauge("process_max_fds", "Limit of open file descriptors.", max_fds())?;
-        let dropped = ConstCounter::new(telemetry::dropped_lines());
-        let help = "Log lines that the journal did not accept; any rise means that it hangs.";
-        dropped.encode(encoder.encode_descriptor("konsul_log_dropped_lines", help, None, dropped.metric_type())?)?;
-        let spans = [
-            (
-                "konsul_otlp_spans_dropped",
-                "Spans that were not delivered; a rise means that the collector is down or refuses them, or that too \
-                 much is sampled.",
-                trace::dropped_spans(),
-            ),
-            (
-                "konsul_otlp_spans_sent",
-                "Spans that the collector accepted; none means that nothing is sampled, or that \
-                 telemetry.otlp_endpoint is not set.",
-                trace::sent_spans(),
-            ),
-        ];
-        for (name, help, count) in spans {
-            let count = ConstCounter::new(count);
-            count.encode(encoder.encode_descriptor(name, help, None, count.metric_type())?)?;
-        }
+        encode_process_gauges(&mut encoder, stat.as_ref())?;
+        encode_telemetry_counters(&mut encoder)?;
         if let Some(stat) = stat {
             let cpu = ConstCounter::new(stat.cpu_ticks / TICKS_PER_SECOND);
             let help = "CPU time, user and system.";
@@ -76,6 +40,64 @@ impl Collector for ProcessCollector {
         }
         Ok(())
     }
+}
+
+fn encode_process_gauges(encoder: &mut DescriptorEncoder, stat: Option<&ProcStat>) -> fmt::Result {
+    let start = stat.and_then(|stat| Some(boot_time()? + stat.start_ticks / TICKS_PER_SECOND));
+    encode_gauge(encoder, "process_start_time_seconds", "Start of the process, in seconds since 1970.", start)?;
+    encode_gauge(
+        encoder,
+        "process_resident_memory_bytes",
+        "Memory in RAM; includes the pages of the LMDB map in use.",
+        resident_bytes(),
+    )?;
+    encode_gauge(
+        encoder,
+        "process_virtual_memory_bytes",
+        "Address space; includes the whole LMDB map.",
+        stat.map(|stat| stat.virtual_bytes),
+    )?;
+    encode_gauge(
+        encoder,
+        "process_open_fds",
+        "Open file descriptors; near process_max_fds connections fail.",
+        open_fds(),
+    )?;
+    encode_gauge(encoder, "process_max_fds", "Limit of open file descriptors.", max_fds())
+}
+
+fn encode_telemetry_counters(encoder: &mut DescriptorEncoder) -> fmt::Result {
+    encode_counter(
+        encoder,
+        "konsul_log_dropped_lines",
+        "Log lines that the journal did not accept; any rise means that it hangs.",
+        telemetry::dropped_lines(),
+    )?;
+    encode_counter(
+        encoder,
+        "konsul_otlp_spans_dropped",
+        "Spans that were not delivered; a rise means that the collector is down or refuses them, or that too \
+         much is sampled.",
+        trace::dropped_spans(),
+    )?;
+    encode_counter(
+        encoder,
+        "konsul_otlp_spans_sent",
+        "Spans that the collector accepted; none means that nothing is sampled, or that \
+         telemetry.otlp_endpoint is not set.",
+        trace::sent_spans(),
+    )
+}
+
+fn encode_gauge(encoder: &mut DescriptorEncoder, name: &str, help: &str, value: Option<f64>) -> fmt::Result {
+    let Some(value) = value else { return Ok(()) };
+    let gauge = ConstGauge::new(value);
+    gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)
+}
+
+fn encode_counter(encoder: &mut DescriptorEncoder, name: &str, help: &str, count: u64) -> fmt::Result {
+    let counter = ConstCounter::new(count);
+    counter.encode(encoder.encode_descriptor(name, help, None, counter.metric_type())?)
 }
 
 /// The fields we need of `/proc/self/stat`.

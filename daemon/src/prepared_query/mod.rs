@@ -77,23 +77,28 @@ pub(crate) fn parse_for_failover(json: &[u8]) -> Result<PreparedQuery, String> {
 /// Returns whether the query selects this instance. `checks`: those of the instance and of its host.
 pub(crate) fn selects_instance(wanted: &ServiceQuery, instance: &Instance<'_>, checks: &[Row<Check<'_>>]) -> bool {
     let ignored = wanted.ignore_check_ids.as_deref().unwrap_or_default();
-    let counts = |check: &&Row<Check<'_>>| !ignored.iter().any(|id| id == check.value.id);
-    let status = checks.iter().filter(counts).map(|check| check.value.status).max().unwrap_or(CheckStatus::Passing);
-    let accepted = if wanted.only_passing { CheckStatus::Passing } else { CheckStatus::Warning };
+    let relevant_checks = checks.iter().map(|row| &row.value).filter(|check| !ignored.iter().any(|id| id == check.id));
+    let status = relevant_checks.map(|check| check.status).max().unwrap_or(CheckStatus::Passing);
+    let worst_accepted = if wanted.only_passing { CheckStatus::Passing } else { CheckStatus::Warning };
     let tags = instance.service.value.tags.as_deref().unwrap_or_default();
-    let has_tag = |wanted: &str| tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted));
-    let tags_fit = wanted.tags.iter().flatten().all(|tag| match tag.strip_prefix('!') {
-        Some(unwanted) => !has_tag(unwanted),
-        None => has_tag(tag),
-    });
-    let has_meta = |found: &Option<StringPairs<'_>>, wanted: &Option<BTreeMap<String, String>>| {
-        let found = found.as_deref().unwrap_or_default();
-        wanted.iter().flatten().all(|(name, value)| found.contains(&(name, value)))
-    };
-    status <= accepted
-        && tags_fit
+    status <= worst_accepted
+        && wanted.tags.iter().flatten().all(|condition| meets_tag_condition(tags, condition))
         && has_meta(&instance.node.value.meta, &wanted.node_meta)
         && has_meta(&instance.service.value.meta, &wanted.service_meta)
+}
+
+/// `condition`: a tag that is required, or `!` and a tag that is forbidden.
+fn meets_tag_condition(tags: &[&str], condition: &str) -> bool {
+    let has_tag = |wanted: &str| tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted));
+    match condition.strip_prefix('!') {
+        Some(forbidden) => !has_tag(forbidden),
+        None => has_tag(condition),
+    }
+}
+
+fn has_meta(meta: &Option<StringPairs<'_>>, wanted: &Option<BTreeMap<String, String>>) -> bool {
+    let meta = meta.as_deref().unwrap_or_default();
+    wanted.iter().flatten().all(|(name, value)| meta.contains(&(name, value)))
 }
 
 #[cfg(test)]

@@ -49,12 +49,18 @@ impl Near {
     }
 
     fn move_to_front<T>(&self, elements: &mut [T], host: impl Fn(&T) -> (&str, &str)) {
-        let is_near = |(name, address): (&str, &str)| match self {
+        elements.sort_by_key(|element| {
+            let (name, address) = host(element);
+            !self.is_host(name, address)
+        });
+    }
+
+    fn is_host(&self, name: &str, address: &str) -> bool {
+        match self {
             Near::Host(near) => near.eq_ignore_ascii_case(name),
             Near::Address(near) => address.parse() == Ok(*near),
             Near::NoPreference => false,
-        };
-        elements.sort_by_key(|element| !is_near(host(element)));
+        }
     }
 }
 
@@ -81,7 +87,8 @@ impl Order {
         let Some(client) = &self.stable_for else { return self.near.shuffle_near_first(elements, host) };
         elements.sort_by_cached_key(|element| {
             let mut hasher = DefaultHasher::new();
-            (client, host(element).0).hash(&mut hasher);
+            let (host_name, _) = host(element);
+            (client, host_name).hash(&mut hasher);
             hasher.finish()
         });
         self.near.move_to_front(elements, host);

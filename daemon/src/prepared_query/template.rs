@@ -27,28 +27,30 @@ pub(crate) fn rendered(query: &PreparedQuery, name: &str) -> Result<PreparedQuer
         return Err(format!("the name has {} bytes; at most {RENDERED_NAME_BYTES_MAX} are accepted", name.len()));
     }
     let expression = compile_regex(&query.template.regexp)?;
-    let captures = expression.as_ref().and_then(|expression| expression.captures(name));
-    let parts = TemplateVariables {
+    let regex_captures = match expression.as_ref().and_then(|expression| expression.captures(name)) {
+        Some(captures) => captures.iter().map(|group| group.map_or("", |group| group.as_str())).collect(),
+        None => Vec::new(),
+    };
+    let variables = TemplateVariables {
         full_name: name,
         // The prefix matches in any case, and names are ASCII, so the lengths are equal.
         prefix: name.get(..query.name.len()).unwrap_or(name),
         suffix: name.get(query.name.len()..).unwrap_or_default(),
-        regex_captures: captures
-            .iter()
-            .flat_map(|found| found.iter().map(|part| part.map_or("", |part| part.as_str())))
-            .collect(),
+        regex_captures,
     };
     let service = &mut query.service;
-    service.service = parts.interpolate(&service.service)?;
-    service.near = parts.interpolate(&service.near)?;
+    service.service = variables.interpolate(&service.service)?;
+    service.near = variables.interpolate(&service.near)?;
     for text in service.tags.iter_mut().chain(&mut service.ignore_check_ids).flatten() {
-        *text = parts.interpolate(text)?;
+        *text = variables.interpolate(text)?;
     }
-    let removes_empty = query.template.remove_empty_tags;
-    service.tags =
-        service.tags.take().map(|tags| tags.into_iter().filter(|tag| !removes_empty || !tag.is_empty()).collect());
+    if query.template.remove_empty_tags
+        && let Some(tags) = &mut service.tags
+    {
+        tags.retain(|tag| !tag.is_empty());
+    }
     for value in service.node_meta.iter_mut().chain(&mut service.service_meta).flat_map(|meta| meta.values_mut()) {
-        *value = parts.interpolate(value)?;
+        *value = variables.interpolate(value)?;
     }
     Ok(query)
 }
@@ -82,21 +84,26 @@ impl TemplateVariables<'_> {
         Ok(out)
     }
 
-    fn value_of(&self, what: &str) -> Result<&str, String> {
-        match what {
-            "name.full" => return Ok(self.full_name),
-            "name.prefix" => return Ok(self.prefix),
-            "name.suffix" => return Ok(self.suffix),
+    fn value_of(&self, variable: &str) -> Result<&str, String> {
+        match variable {
+            "name.full" => Ok(self.full_name),
+            "name.prefix" => Ok(self.prefix),
+            "name.suffix" => Ok(self.suffix),
             // Network segments do not exist here.
-            "agent.segment" => return Ok(""),
-            _ => {}
+            "agent.segment" => Ok(""),
+            _ => match capture_number(variable) {
+                Some(number) => Ok(self.regex_captures.get(number).copied().unwrap_or_default()),
+                None => Err(format!(
+                    "${{{variable}}} is not supported; there are name.full, name.prefix, name.suffix and match(N)"
+                )),
+            },
         }
-        let number = what.strip_prefix("match(").and_then(|rest| rest.strip_suffix(')')).map(str::trim);
-        let number: Option<usize> = number.and_then(|number| number.parse().ok());
-        let unknown =
-            || format!("${{{what}}} is not supported; there are name.full, name.prefix, name.suffix and match(N)");
-        number.map(|number| self.regex_captures.get(number).copied().unwrap_or_default()).ok_or_else(unknown)
     }
+}
+
+/// Returns the number in `match(N)`.
+fn capture_number(variable: &str) -> Option<usize> {
+    variable.strip_prefix("match(")?.strip_suffix(')')?.trim().parse().ok()
 }
 
 #[cfg(test)]

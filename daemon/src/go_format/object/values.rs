@@ -45,7 +45,9 @@ macro_rules! impl_json_integer {
             fn read(value: Value<'_>, field: FieldContext) -> Result<$type, JsonError> {
                 let number = field.number::<$type>(value)?;
                 number.try_into().map_err(|_| {
-                    let (name, min, max) = (field.name.to_ascii_lowercase(), <$type>::MIN, <$type>::MAX);
+                    let name = field.name.to_ascii_lowercase();
+                    let min = <$type>::MIN;
+                    let max = <$type>::MAX;
                     JsonError::invalid(value, format!("Invalid {name} {number}; use {min} to {max}"))
                 })
             }
