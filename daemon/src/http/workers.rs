@@ -64,12 +64,12 @@ impl QueuedJob {
 impl StepQueue {
     fn pop_step(&mut self) -> Option<JobStep> {
         let is_turn_of_short = self.short_steps_in_a_row < SHORT_STEPS_IN_A_ROW_MAX || self.long_job_steps.is_empty();
-        if is_turn_of_short && let Some(job) = self.short_job_steps.pop_front() {
+        if is_turn_of_short && let Some(step) = self.short_job_steps.pop_front() {
             self.short_steps_in_a_row += 1;
-            return Some(job);
+            return Some(step);
         }
         self.short_steps_in_a_row = 0;
-        self.long_job_steps.pop_first().map(|(_, job)| job)
+        self.long_job_steps.pop_first().map(|(_, step)| step)
     }
 }
 
@@ -77,9 +77,9 @@ impl SharedQueue {
     fn run_worker_loop(&self) {
         let mut queue = lock(&self.queue);
         loop {
-            if let Some(job) = queue.pop_step() {
+            if let Some(step) = queue.pop_step() {
                 drop(queue);
-                job();
+                step();
                 queue = lock(&self.queue);
             } else if queue.is_closed {
                 return;
@@ -133,32 +133,32 @@ impl Workers {
     /// Runs one step of the job, which should take at most a millisecond. Returns `None` if the node is stopping.
     pub(crate) async fn run_step<T: Send + 'static>(
         &self,
-        turn: &mut QueuedJob,
+        job: &mut QueuedJob,
         step: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let (tell, reported) = oneshot::channel();
-        let job: JobStep = Box::new(move || {
+        let (sender, receiver) = oneshot::channel();
+        let queued_step: JobStep = Box::new(move || {
             // The request that needed the result has ended.
-            if tell.is_closed() {
+            if sender.is_closed() {
                 return;
             }
             let began = Instant::now();
             let result = step();
-            drop(tell.send((result, began.elapsed())));
+            drop(sender.send((result, began.elapsed())));
         });
         {
             let mut queue = lock(&self.0.shared_queue.queue);
-            if turn.is_long() {
+            if job.is_long() {
                 queue.step_sequence += 1;
-                let step = queue.step_sequence;
-                queue.long_job_steps.insert((turn.arrival_number, step), job);
+                let step_number = queue.step_sequence;
+                queue.long_job_steps.insert((job.arrival_number, step_number), queued_step);
             } else {
-                queue.short_job_steps.push_back(job);
+                queue.short_job_steps.push_back(queued_step);
             }
         }
         self.0.shared_queue.changed.notify_one();
-        let (result, took) = reported.await.ok()?;
-        turn.time_used += took;
+        let (result, took) = receiver.await.ok()?;
+        job.time_used += took;
         Some(result)
     }
 }

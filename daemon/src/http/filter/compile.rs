@@ -67,7 +67,7 @@ fn count_comparisons(expression: &Expression, is_counted: fn(Operator) -> bool) 
         Expression::All(parts) | Expression::Any(parts) => {
             parts.iter().map(|part| count_comparisons(part, is_counted)).sum()
         }
-        Expression::Compare(found) => usize::from(is_counted(found.operator)),
+        Expression::Compare(comparison) => usize::from(is_counted(comparison.operator)),
     }
 }
 
@@ -80,36 +80,46 @@ fn compile_node(
     fields: &'static [Field],
     patterns: &mut Compiler,
 ) -> Result<Predicate, String> {
-    let mut parts = |all: Vec<Expression>| -> Result<Vec<Predicate>, String> {
-        all.into_iter().map(|each| compile_node(each, fields, patterns)).collect()
-    };
     Ok(match expression {
         Expression::Not(negated) => Predicate::Not(Box::new(compile_node(*negated, fields, patterns)?)),
-        Expression::All(all) => Predicate::All(parts(all)?),
-        Expression::Any(any) => Predicate::Any(parts(any)?),
-        Expression::Compare(found) => Predicate::Compare(compile_comparison(found, fields, patterns)?),
+        Expression::All(parts) => Predicate::All(compile_nodes(parts, fields, patterns)?),
+        Expression::Any(parts) => Predicate::Any(compile_nodes(parts, fields, patterns)?),
+        Expression::Compare(comparison) => Predicate::Compare(compile_comparison(comparison, fields, patterns)?),
     })
 }
 
+fn compile_nodes(
+    expressions: Vec<Expression>,
+    fields: &'static [Field],
+    patterns: &mut Compiler,
+) -> Result<Vec<Predicate>, String> {
+    expressions.into_iter().map(|expression| compile_node(expression, fields, patterns)).collect()
+}
+
 fn compile_comparison(
-    found: ParsedComparison,
+    comparison: ParsedComparison,
     fields: &'static [Field],
     patterns: &mut Compiler,
 ) -> Result<Comparison, String> {
-    let ParsedComparison { selector, operator, value } = found;
-    let whole = quoted(selector.join(".").as_bytes());
+    let ParsedComparison { selector, operator, value } = comparison;
+    let quoted_selector = quoted(selector.join(".").as_bytes());
     let (field_path, kind) = resolve_selector(&selector, fields)?;
     if !is_supported(kind, operator) {
-        return Err(format!("Invalid match operator {} for selector {whole}", quoted(name(operator).as_bytes())));
+        return Err(format!(
+            "Invalid match operator {} for selector {quoted_selector}",
+            quoted(name(operator).as_bytes())
+        ));
     }
-    let failed = |why: &str| {
+    let coercion_error = |go_function: &str| {
         let value = quoted(value.as_bytes());
-        format!("Failed to coerce value {value} for selector {whole}: strconv.{why}: parsing {value}: invalid syntax")
+        format!(
+            "Failed to coerce value {value} for selector {quoted_selector}: strconv.{go_function}: parsing {value}: invalid syntax"
+        )
     };
     let operand = match kind {
         _ if takes_pattern(operator) => Operand::Pattern(Box::new(compile_pattern(&value, patterns)?)),
-        FieldType::Number => Operand::Number(value.parse().map_err(|_| failed("ParseInt"))?),
-        FieldType::Flag => Operand::Flag(parse_bool(value.as_bytes()).ok_or_else(|| failed("ParseBool"))?),
+        FieldType::Number => Operand::Number(value.parse().map_err(|_| coercion_error("ParseInt"))?),
+        FieldType::Flag => Operand::Flag(parse_bool(value.as_bytes()).ok_or_else(|| coercion_error("ParseBool"))?),
         FieldType::Text | FieldType::TextList | FieldType::Map(_) | FieldType::Record(_) | FieldType::RecordList(_) => {
             Operand::Text(value)
         }
@@ -124,25 +134,27 @@ fn resolve_selector(
 ) -> Result<(Vec<FieldPathStep>, &'static FieldType), String> {
     let mut steps = Vec::with_capacity(selector.len());
     let mut kind: Option<&'static FieldType> = None;
-    for (at, name) in selector.iter().enumerate() {
-        let field =
-            |fields: &'static [Field]| fields.iter().find(|(known, _)| *known == name.as_str()).map(|(_, kind)| kind);
-        let (container, found) = match kind {
-            None => (ContainerKind::Record, field(fields)),
-            Some(FieldType::Record(fields)) => (ContainerKind::Record, field(fields)),
-            Some(FieldType::RecordList(fields)) => (ContainerKind::RecordList, field(fields)),
+    for (depth, name) in selector.iter().enumerate() {
+        let (container, selected_kind) = match kind {
+            None => (ContainerKind::Record, field_type(fields, name)),
+            Some(FieldType::Record(fields)) => (ContainerKind::Record, field_type(fields, name)),
+            Some(FieldType::RecordList(fields)) => (ContainerKind::RecordList, field_type(fields, name)),
             Some(FieldType::Map(values)) => (ContainerKind::Map, Some(*values)),
             Some(FieldType::Text | FieldType::Number | FieldType::Flag | FieldType::TextList) => {
                 (ContainerKind::Record, None)
             }
         };
-        let Some(found) = found else {
-            return Err(format!("Selector {} is not valid", quoted(selector[..=at].join(".").as_bytes())));
+        let Some(selected_kind) = selected_kind else {
+            return Err(format!("Selector {} is not valid", quoted(selector[..=depth].join(".").as_bytes())));
         };
         steps.push(FieldPathStep { name: name.clone(), container });
-        kind = Some(found);
+        kind = Some(selected_kind);
     }
     Ok((steps, kind.expect("a selector has a name")))
+}
+
+fn field_type(fields: &'static [Field], name: &str) -> Option<&'static FieldType> {
+    fields.iter().find(|(field_name, _)| *field_name == name).map(|(_, kind)| kind)
 }
 
 fn is_supported(kind: &FieldType, operator: Operator) -> bool {

@@ -10,7 +10,8 @@ use std::borrow::Cow;
 
 /// Returns whether the element passes the test.
 pub(super) fn evaluate(test: &Predicate, element: &[u8], budget: &mut RegexTimeBudget) -> Result<bool, BudgetExceeded> {
-    json::parse(element).map_or(Ok(false), |element| satisfies_predicate(test, element, budget))
+    let Ok(element) = json::parse(element) else { return Ok(false) };
+    satisfies_predicate(test, element, budget)
 }
 
 fn satisfies_predicate(
@@ -20,15 +21,30 @@ fn satisfies_predicate(
 ) -> Result<bool, BudgetExceeded> {
     Ok(match test {
         Predicate::Not(negated) => !satisfies_predicate(negated, element, budget)?,
-        Predicate::All(all) => !try_any(all.iter().map(|test| Ok(!satisfies_predicate(test, element, budget)?)))?,
+        Predicate::All(tests) => try_all(tests.iter().map(|test| satisfies_predicate(test, element, budget)))?,
         Predicate::Any(tests) => try_any(tests.iter().map(|test| satisfies_predicate(test, element, budget)))?,
         Predicate::Compare(comparison) => comparison.evaluate(Some(element), &comparison.field_path, budget)?,
     })
 }
 
 /// Stops at the first result that is true or an error.
-fn try_any(mut results: impl Iterator<Item = Result<bool, BudgetExceeded>>) -> Result<bool, BudgetExceeded> {
-    results.find(|result| *result != Ok(false)).unwrap_or(Ok(false))
+fn try_any(results: impl Iterator<Item = Result<bool, BudgetExceeded>>) -> Result<bool, BudgetExceeded> {
+    for result in results {
+        if result? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Stops at the first result that is false or an error.
+fn try_all(results: impl Iterator<Item = Result<bool, BudgetExceeded>>) -> Result<bool, BudgetExceeded> {
+    for result in results {
+        if !result? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 impl Comparison {
@@ -49,7 +65,7 @@ impl Comparison {
             ContainerKind::Map => match object_field(value, &step.name) {
                 // An absent value equals nothing and contains nothing, so only negated comparisons hold.
                 None => Ok(self.is_negated()),
-                found => self.evaluate(found, rest, budget),
+                Some(entry) => self.evaluate(Some(entry), rest, budget),
             },
         }
     }
@@ -120,8 +136,8 @@ fn array_elements(value: Option<Value<'_>>) -> impl Iterator<Item = Value<'_>> {
 
 fn object_field<'j>(value: Option<Value<'j>>, name: &str) -> Option<Value<'j>> {
     let mut members = value?.fields()?;
-    while let Some((found, value)) = members.next_field() {
-        if *found == *name.as_bytes() {
+    while let Some((field_name, value)) = members.next_field() {
+        if *field_name == *name.as_bytes() {
             return Some(value);
         }
     }

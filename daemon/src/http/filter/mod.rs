@@ -50,10 +50,12 @@ impl Filter {
     /// Returns the filter in the request, or `None` if there is none and every element is returned.
     pub(crate) fn from_request(request: &ApiRequest<'_>, fields: &'static [Field]) -> Result<Option<Filter>, ApiError> {
         let Some(text) = request.query.non_empty("filter") else { return Ok(None) };
-        let filter = Filter::new(&String::from_utf8_lossy(text), fields);
-        filter
-            .map(Some)
-            .map_err(|why| ApiError::refused_with_500(format!("Failed to create boolean expression evaluator: {why}")))
+        match Filter::new(&String::from_utf8_lossy(text), fields) {
+            Ok(filter) => Ok(Some(filter)),
+            Err(reason) => {
+                Err(ApiError::refused_with_500(format!("Failed to create boolean expression evaluator: {reason}")))
+            }
+        }
     }
 
     pub(crate) fn new(text: &str, fields: &'static [Field]) -> Result<Filter, String> {

@@ -74,34 +74,34 @@ enum ExpectedToken {
 const WHITESPACE_CLASS: ExpectedToken = ExpectedToken::CharacterClass("[ \\t\\r\\n]");
 
 impl<'t> Parser<'t> {
-    fn record_expected(&mut self, what: ExpectedToken) {
+    fn record_expected(&mut self, token: ExpectedToken) {
         if self.offset > self.farthest_error_offset {
             self.farthest_error_offset = self.offset;
             self.expected_tokens.clear();
         }
         if self.offset == self.farthest_error_offset {
-            self.expected_tokens.insert(what);
+            self.expected_tokens.insert(token);
         }
     }
 
-    fn next_is(&self, is_meant: impl Fn(u8) -> bool) -> bool {
-        self.text.as_bytes().get(self.offset).is_some_and(|byte| is_meant(*byte))
+    fn next_is(&self, is_in_class: impl Fn(u8) -> bool) -> bool {
+        self.text.as_bytes().get(self.offset).is_some_and(|byte| is_in_class(*byte))
     }
 
     fn take_word(&mut self, word: &'static str) -> bool {
-        let is_there = self.text[self.offset..].starts_with(word);
-        if is_there {
+        let is_next = self.text[self.offset..].starts_with(word);
+        if is_next {
             self.offset += word.len();
         } else {
             self.record_expected(ExpectedToken::Word(word));
         }
-        is_there
+        is_next
     }
 
     /// Consumes all following characters of this class. Returns whether there was at least one.
-    fn take_while(&mut self, class: ExpectedToken, is_meant: impl Fn(u8) -> bool) -> bool {
+    fn take_while(&mut self, class: ExpectedToken, is_in_class: impl Fn(u8) -> bool) -> bool {
         let start = self.offset;
-        while self.next_is(&is_meant) {
+        while self.next_is(&is_in_class) {
             self.offset += 1;
         }
         self.record_expected(class);
@@ -195,35 +195,45 @@ impl<'t> Parser<'t> {
     }
 
     fn comparison(&mut self) -> RuleResult<Expression> {
+        let comparison = match self.selector_first_comparison()? {
+            Some(comparison) => Some(comparison),
+            None => self.value_first_comparison()?,
+        };
+        Ok(comparison.map(Expression::Compare))
+    }
+
+    /// Parses a comparison such as `Port == 80` or `Tags is empty`.
+    fn selector_first_comparison(&mut self) -> RuleResult<ParsedComparison> {
         let start = self.offset;
-        if let Some(selector) = self.selector()? {
-            let after = self.offset;
-            if let Some(operator) = self.binary_operator()
-                && let Some(value) = self.value()?
-            {
-                return Ok(Some(Expression::Compare(ParsedComparison { selector, operator, value })));
-            }
-            for (words, operator) in
-                [(&["is", "empty"][..], Operator::IsEmpty), (&["is", "not", "empty"], Operator::IsNotEmpty)]
-            {
-                self.offset = after;
-                if self.take_words(words) {
-                    return Ok(Some(Expression::Compare(ParsedComparison {
-                        selector,
-                        operator,
-                        value: String::new(),
-                    })));
-                }
-            }
-            self.offset = start;
+        let Some(selector) = self.selector()? else { return Ok(None) };
+        let after_selector = self.offset;
+        if let Some(operator) = self.binary_operator()
+            && let Some(value) = self.value()?
+        {
+            return Ok(Some(ParsedComparison { selector, operator, value }));
         }
+        for (words, operator) in
+            [(&["is", "empty"][..], Operator::IsEmpty), (&["is", "not", "empty"], Operator::IsNotEmpty)]
+        {
+            self.offset = after_selector;
+            if self.take_words(words) {
+                return Ok(Some(ParsedComparison { selector, operator, value: String::new() }));
+            }
+        }
+        self.offset = start;
+        Ok(None)
+    }
+
+    /// Parses a comparison such as `"web" in Tags`.
+    fn value_first_comparison(&mut self) -> RuleResult<ParsedComparison> {
+        let start = self.offset;
         let Some(value) = self.value()? else { return Ok(None) };
-        let after = self.offset;
+        let after_value = self.offset;
         for (words, operator) in [(&["in"][..], Operator::In), (&["not", "in"], Operator::NotIn)] {
-            self.offset = after;
+            self.offset = after_value;
             if self.take_words(words) && self.take_blanks() {
                 let Some(selector) = self.selector()? else { return Err(self.error("match", "Invalid selector")) };
-                return Ok(Some(Expression::Compare(ParsedComparison { selector, operator, value })));
+                return Ok(Some(ParsedComparison { selector, operator, value }));
             }
         }
         self.offset = start;
@@ -318,14 +328,16 @@ impl<'t> Parser<'t> {
             }
             self.take_while(digits, |byte| byte.is_ascii_digit());
         }
-        let whole = self.offset;
-        if !(self.take_word(".") && self.take_while(digits, |byte| byte.is_ascii_digit())) {
-            self.offset = whole;
+        let integer_end = self.offset;
+        let has_fraction = self.take_word(".") && self.take_while(digits, |byte| byte.is_ascii_digit());
+        if !has_fraction {
+            self.offset = integer_end;
         }
+        // The delimiter is only looked at, not consumed.
         let end = self.offset;
-        let is_whole = self.take_blanks() || self.expect_end() || self.take_word(")");
+        let is_delimited = self.take_blanks() || self.expect_end() || self.take_word(")");
         self.offset = end;
-        if is_whole {
+        if is_delimited {
             Ok(Some(self.text[start..end].to_owned()))
         } else {
             Err(self.error("number", "Invalid number literal"))
@@ -354,14 +366,14 @@ impl<'t> Parser<'t> {
         Ok(text)
     }
 
-    fn error(&self, rule: &str, what: &str) -> String {
-        format!("{}: rule \"{rule}\": {what}", self.format_position(self.offset))
+    fn error(&self, rule: &str, message: &str) -> String {
+        format!("{}: rule \"{rule}\": {message}", self.format_position(self.offset))
     }
 
     fn no_match_error(&self) -> String {
         let mut expected: Vec<String> = Vec::new();
-        for what in &self.expected_tokens {
-            match what {
+        for token in &self.expected_tokens {
+            match token {
                 ExpectedToken::Word(word) => expected.push(quoted(word.as_bytes())),
                 ExpectedToken::CharacterClass(class) => expected.push((*class).to_owned()),
                 ExpectedToken::End => {}

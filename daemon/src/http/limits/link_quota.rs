@@ -44,7 +44,8 @@ impl LinkQuota {
         }
         let max = BLOCKING_QUERIES_MIN.max(watches_max / WATCHES_SHARE_DIVISOR);
         let slot = self.blocking_queries.try_acquire().or(Err(max))?;
-        if Semaphore::MAX_PERMITS - self.blocking_queries.available_permits() <= max { Ok(slot) } else { Err(max) }
+        let open_queries = Semaphore::MAX_PERMITS - self.blocking_queries.available_permits();
+        if open_queries <= max { Ok(slot) } else { Err(max) }
     }
 
     /// Counts a body or a response. `server_bytes_max`: the memory for those of all clients.

@@ -91,9 +91,13 @@ impl MemoryBudget {
     /// to the watchers of all tokens.
     pub(crate) fn reserve_response(&self, response: Bytes, bytes_max: Option<usize>) -> Result<Bytes, MemoryFull> {
         let mut last = lock(&self.last_response);
-        let reserved = match last.upgrade().filter(|last| std::ptr::eq(&*last.bytes, &*response)) {
-            Some(same) => same,
-            None => Arc::new(ReservedBytes { _reservation: self.reserve(response.len(), bytes_max)?, bytes: response }),
+        let reserved = if let Some(previous) = last.upgrade()
+            && std::ptr::eq(&*previous.bytes, &*response)
+        {
+            previous
+        } else {
+            let reservation = self.reserve(response.len(), bytes_max)?;
+            Arc::new(ReservedBytes { bytes: response, _reservation: reservation })
         };
         *last = Arc::downgrade(&reserved);
         Ok(Bytes::from_owner(SharedBytes(reserved)))
@@ -124,8 +128,10 @@ impl Drop for Reservation {
 }
 
 fn default_budget_bytes() -> u64 {
-    memory_limit::effective_bytes()
-        .map_or(DEFAULT_BUDGET_BYTES_MIN, |bytes| (bytes / 4).clamp(DEFAULT_BUDGET_BYTES_MIN, DEFAULT_BUDGET_BYTES_MAX))
+    match memory_limit::effective_bytes() {
+        Some(bytes) => (bytes / 4).clamp(DEFAULT_BUDGET_BYTES_MIN, DEFAULT_BUDGET_BYTES_MAX),
+        None => DEFAULT_BUDGET_BYTES_MIN,
+    }
 }
 
 #[cfg(test)]

@@ -149,8 +149,11 @@ impl LiveLimits {
 
     /// Reserves memory for a response that can also be streamed. It leaves half of the budget to requests that have no such choice.
     pub(crate) fn reserve_spare(&self, bytes: usize) -> Option<Reservation> {
-        let is_spare = self.reserved_bytes().saturating_add(bytes) <= self.memory_bytes_max() / 2;
-        is_spare.then(|| self.0.memory.force_reserve(bytes).0)
+        if self.reserved_bytes().saturating_add(bytes) > self.memory_bytes_max() / 2 {
+            return None;
+        }
+        let (reservation, _) = self.0.memory.force_reserve(bytes);
+        Some(reservation)
     }
 
     /// Returns the memory for the responses to which differences refer.
@@ -171,7 +174,8 @@ impl LiveLimits {
         if response.len() <= UNBUDGETED_BYTES_MAX {
             return response;
         }
-        self.0.memory.force_reserve(response.len()).0.attach(response)
+        let (reservation, _) = self.0.memory.force_reserve(response.len());
+        reservation.attach(response)
     }
 
     /// Counts metrics as a small response, because operators need them while memory is short.
@@ -193,6 +197,9 @@ impl LiveLimits {
     /// long the client should wait.
     pub(crate) fn check_rate(&self, from: IpAddr, host: Option<&Arc<str>>) -> Result<(), Duration> {
         let rate = self.0.rate.load();
-        host.map_or_else(|| rate.check(from), |name| rate.check_host(name, from))
+        match host {
+            Some(name) => rate.check_host(name, from),
+            None => rate.check(from),
+        }
     }
 }

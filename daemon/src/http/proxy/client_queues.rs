@@ -39,6 +39,7 @@ impl ClientQueues {
         let headers = names.map(|name| request.headers().get(name));
         let client = self.hasher.hash_one((headers, request.method(), family, datacenter));
         let mut queues = lock(&self.slots_by_client_hash);
+        // Unused queues are removed before the map would grow.
         if queues.len() == queues.capacity() {
             queues.retain(|_, queue| Arc::strong_count(queue) > 1);
         }

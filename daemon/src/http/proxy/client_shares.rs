@@ -56,7 +56,9 @@ impl ClientShares {
 impl Drop for ShareGuard {
     fn drop(&mut self) {
         let mut open = lock(&self.queries);
-        if let Some(count @ 2..) = open.remove(&self.query) {
+        if let Some(count) = open.remove(&self.query)
+            && count > 1
+        {
             open.insert(self.query, count - 1);
         }
     }

@@ -65,11 +65,10 @@ impl<A: Clone + Send + Sync + 'static> Coalescer<A> {
         groups.insert(digest, Arc::clone(&group));
         let (first_client, response) = oneshot::channel();
         // On the heap, because the task would hold the space of each twice.
-        self.tasks.spawn(self.clone().run(
-            InFlightQuery { digest, first_client, group },
-            Box::pin(waiting),
-            Box::pin(at_once),
-        ));
+        let waiting = Box::pin(waiting);
+        let at_once = Box::pin(at_once);
+        let query = InFlightQuery { digest, first_client, group };
+        self.tasks.spawn(self.clone().run(query, waiting, at_once));
         ResponseReceiver::FirstClient(response)
     }
 

@@ -30,9 +30,14 @@ pub(crate) struct ForwardedRead {
 
 impl ForwardedRead {
     pub(crate) fn from_request(uri: &Uri, headers: &HeaderMap) -> ForwardedRead {
-        let values = |name: HeaderName| headers.get_all(&name).iter().map(move |value| (name.clone(), value.clone()));
-        let target = uri.path_and_query().cloned().map_or_else(Uri::default, Uri::from);
-        ForwardedRead { target, headers: VARY_HEADERS.into_iter().flat_map(values).collect() }
+        let mut vary_headers = HeaderMap::new();
+        for name in VARY_HEADERS {
+            for value in headers.get_all(&name) {
+                vary_headers.append(name.clone(), value.clone());
+            }
+        }
+        let target = uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+        ForwardedRead { target, headers: vary_headers }
     }
 
     pub(crate) fn is_blocking(&self) -> bool {

@@ -125,7 +125,7 @@ impl RequestedChange {
         let mut touched = vec![self.subject()];
         match self {
             RequestedChange::RegisterService { service, .. } => {
-                touched.extend(service.checks.iter().map(|own| check_subject(&own.id)))
+                touched.extend(service.checks.iter().map(|check| check_subject(&check.id)))
             }
             RequestedChange::RegisterCheck(check) if !check.service_id.is_empty() => {
                 touched.push(service_subject(&check.service_id))
@@ -145,14 +145,14 @@ impl RequestedChange {
     /// Returns whether this removes what an earlier change has registered.
     fn undoes(&self, earlier: &RequestedChange) -> bool {
         let subject = self.subject();
-        let is_check_of_it =
+        let registers_check_of_subject =
             matches!(earlier, RequestedChange::RegisterCheck(check) if service_subject(&check.service_id) == subject);
-        earlier.subject() == subject || is_check_of_it
+        earlier.subject() == subject || registers_check_of_subject
     }
 
     /// Returns whether the result is the same if this change is made before a later one instead of after it.
     fn commutes_with_later(&self, later: &RequestedChange) -> bool {
-        let needs_this = match later {
+        let later_needs_this = match later {
             RequestedChange::Report { .. } => !self.is_check_update(),
             RequestedChange::RegisterCheck(_) => matches!(self, RequestedChange::RegisterService { .. }),
             RequestedChange::RegisterService { .. }
@@ -160,7 +160,8 @@ impl RequestedChange {
             | RequestedChange::DeregisterCheck(_) => false,
         };
         let touched = self.touched_subjects();
-        needs_this || !later.touched_subjects().iter().any(|subject| touched.contains(subject))
+        let is_independent = later.touched_subjects().iter().all(|subject| !touched.contains(subject));
+        later_needs_this || is_independent
     }
 
     /// Adds what remains of an earlier registration of the same service or check. Registering it again keeps its checks and their status.
@@ -189,58 +190,98 @@ impl RequestedChange {
 
 impl PendingChange {
     fn has_same_client(&self, other: &PendingChange) -> bool {
-        (&self.token, self.is_local) == (&other.token, other.is_local)
+        self.token == other.token && self.is_local == other.is_local
     }
 
     /// Returns whether both count for the same share.
     fn shares_quota_with(&self, other: &PendingChange) -> bool {
-        self.is_judged == other.is_judged && (!self.is_judged || self.has_same_client(other))
+        if self.is_judged { other.is_judged && self.has_same_client(other) } else { !other.is_judged }
     }
 }
 
 /// Adds a change, and removes those of the same client that have no effect any more.
-fn add_replacing_superseded(changes: &mut Vec<PendingChange>, mut new: PendingChange) {
+fn add_replacing_superseded(changes: &mut Vec<PendingChange>, new: PendingChange) {
+    match &new.change {
+        RequestedChange::DeregisterService(_) | RequestedChange::DeregisterCheck(_) => {
+            remove_undone(changes, &new);
+            changes.push(new);
+        }
+        RequestedChange::RegisterCheck(definition) if definition.status.is_some() => {
+            // The status in the definition replaces those of earlier reports.
+            let subject = new.change.subject();
+            changes.retain(|earlier| !(is_report_of_same_client(earlier, &new) && earlier.change.subject() == subject));
+            replace_or_append(changes, new);
+        }
+        RequestedChange::RegisterCheck(_)
+        | RequestedChange::RegisterService { .. }
+        | RequestedChange::Report { .. } => replace_or_append(changes, new),
+    }
+}
+
+fn is_report_of_same_client(earlier: &PendingChange, new: &PendingChange) -> bool {
+    earlier.has_same_client(new) && earlier.change.is_check_update()
+}
+
+/// Removes the changes of the same client that a deregistration undoes, and its reports about the checks in them.
+fn remove_undone(changes: &mut Vec<PendingChange>, deregistration: &PendingChange) {
+    let mut removed_subjects = HashSet::new();
+    changes.retain(|earlier| {
+        let is_undone = earlier.has_same_client(deregistration) && deregistration.change.undoes(&earlier.change);
+        if is_undone {
+            removed_subjects.extend(earlier.change.touched_subjects());
+        }
+        !is_undone
+    });
+    changes.retain(|earlier| {
+        let is_obsolete_report =
+            is_report_of_same_client(earlier, deregistration) && removed_subjects.contains(&earlier.change.subject());
+        !is_obsolete_report
+    });
+}
+
+/// Replaces the client's earlier change of the same kind and subject, if there is one. The new change takes its place, unless it has to
+/// follow one of the changes behind that.
+fn replace_or_append(changes: &mut Vec<PendingChange>, mut new: PendingChange) {
     let subject = new.change.subject();
-    if let RequestedChange::DeregisterService(_) | RequestedChange::DeregisterCheck(_) = new.change {
-        let is_undone = |known: &PendingChange| known.has_same_client(&new) && new.change.undoes(&known.change);
-        let undone = changes.iter().filter(|known| is_undone(known));
-        let gone: HashSet<ChangeSubject> = undone.flat_map(|known| known.change.touched_subjects()).collect();
-        let is_about_gone = |known: &PendingChange| {
-            known.has_same_client(&new) && known.change.is_check_update() && gone.contains(&known.change.subject())
-        };
-        changes.retain(|known| !is_undone(known) && !is_about_gone(known));
-        return changes.push(new);
-    }
-    if let RequestedChange::RegisterCheck(definition) = &new.change
-        && definition.status.is_some()
-    {
-        changes.retain(|known| {
-            !(known.has_same_client(&new) && known.change.is_check_update() && known.change.subject() == subject)
-        });
-    }
-    let is_same = |known: &PendingChange| {
-        let is_same_kind = std::mem::discriminant(&known.change) == std::mem::discriminant(&new.change);
-        is_same_kind && known.has_same_client(&new) && known.change.subject() == subject
+    let replaced_position = changes.iter().position(|earlier| {
+        let is_same_kind = std::mem::discriminant(&earlier.change) == std::mem::discriminant(&new.change);
+        is_same_kind && earlier.has_same_client(&new) && earlier.change.subject() == subject
+    });
+    let Some(position) = replaced_position else {
+        changes.push(new);
+        return;
     };
-    let Some(at) = changes.iter().position(is_same) else { return changes.push(new) };
-    let later = &changes[at + 1..];
-    let is_removed_since = later.iter().any(|later| {
+
+    let later_changes = &changes[position + 1..];
+    let is_deregistered_since = later_changes.iter().any(|later| {
         matches!(later.change, RequestedChange::DeregisterService(_)) && later.change.subject() == subject
     });
-    let stays = later.iter().all(|later| new.change.commutes_with_later(&later.change));
-    let before = changes.remove(at);
-    if !is_removed_since {
-        new.change.merge_earlier(before.change);
+    let keeps_position = later_changes.iter().all(|later| new.change.commutes_with_later(&later.change));
+
+    let replaced = changes.remove(position);
+    if !is_deregistered_since {
+        new.change.merge_earlier(replaced.change);
     }
-    changes.insert(if stays { at } else { changes.len() }, new);
+    if keeps_position {
+        changes.insert(position, new);
+    } else {
+        changes.push(new);
+    }
 }
 
 /// Returns the first changes whose order does not matter; at least one.
 fn first_independent_changes(changes: &[PendingChange]) -> &[PendingChange] {
     let mut touched = HashSet::new();
-    let is_apart =
-        |pending: &&PendingChange| pending.change.touched_subjects().into_iter().all(|subject| touched.insert(subject));
-    let count = changes.iter().take(CONCURRENT_CHANGES_MAX).take_while(is_apart).count();
+    let mut count = 0;
+    'changes: for pending in changes.iter().take(CONCURRENT_CHANGES_MAX) {
+        for subject in pending.change.touched_subjects() {
+            let is_new = touched.insert(subject);
+            if !is_new {
+                break 'changes;
+            }
+        }
+        count += 1;
+    }
     &changes[..count.max(1)]
 }
 
@@ -248,26 +289,15 @@ impl PendingChanges {
     /// Reads the changes that waited before the start. If the file cannot be read, it is moved aside, and its changes are lost.
     pub fn load(data_dir: &Path) -> PendingChanges {
         let path = data_dir.join(FILE_NAME);
-        let read: io::Result<Vec<FileEntry>> = match std::fs::read(&path) {
-            // The text of the error could contain a token.
-            Ok(text) => serde_json::from_slice(&text).map_err(|_damaged| ErrorKind::InvalidData.into()),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-            Err(error) => Err(error),
-        };
-        let stored = read.unwrap_or_else(|error| {
-            let moved = durable::rename(&path, &data_dir.join(DAMAGED_FILE_NAME));
-            tracing::error!(
-                path = %path.display(),
-                %error,
-                is_moved = moved.is_ok(),
-                "cannot read the changes that waited for a server; register the services of this host again"
-            );
-            Vec::new()
-        });
+
         let mut changes = Vec::new();
-        for stored in stored {
-            match stored.into_changes() {
-                Ok(stored) => stored.into_iter().for_each(|change| add_replacing_superseded(&mut changes, change)),
+        for entry in read_entries_or_move_aside(&path) {
+            match entry.into_changes() {
+                Ok(stored) => {
+                    for change in stored {
+                        add_replacing_superseded(&mut changes, change);
+                    }
+                }
                 Err(error) => tracing::warn!(error = chain(&error), "a change that waited for a server was dropped"),
             }
         }
@@ -325,8 +355,8 @@ impl PendingChanges {
     /// Waits until there is a change. Returns the first one, and those behind it that can be made at the same time.
     pub(crate) async fn next_batch(&self) -> Vec<PendingChange> {
         let mut changes = self.0.changes.subscribe();
-        let found = changes.wait_for(|changes| !changes.is_empty()).await.expect("the sender is in `self`");
-        first_independent_changes(&found).to_vec()
+        let waiting = changes.wait_for(|changes| !changes.is_empty()).await.expect("the sender is in `self`");
+        first_independent_changes(&waiting).to_vec()
     }
 
     /// Removes the changes that were made, unless the client has asked for another one in the meantime.
@@ -347,19 +377,22 @@ impl PersistentQueue {
             return Err(EnqueueError::HostRemoved);
         }
         let before = self.changes.borrow().clone();
-        let Some(client) = new.first().cloned() else { return Ok(()) };
+        let Some(first_new) = new.first().cloned() else { return Ok(()) };
         let mut changes = before.clone();
-        new.into_iter().for_each(|new| add_replacing_superseded(&mut changes, new));
+        for change in new {
+            add_replacing_superseded(&mut changes, change);
+        }
         // Programs repeat their reports again and again.
         if changes == before {
             return Ok(());
         }
-        let own: Vec<&PendingChange> = changes.iter().filter(|known| known.shares_quota_with(&client)).collect();
-        if changes.len() > PENDING_CHANGES_MAX || own.len() > PENDING_CHANGES_MAX / 2 {
+        let client_changes: Vec<&PendingChange> =
+            changes.iter().filter(|pending| pending.shares_quota_with(&first_new)).collect();
+        if changes.len() > PENDING_CHANGES_MAX || client_changes.len() > PENDING_CHANGES_MAX / 2 {
             return Err(EnqueueError::QueueFull);
         }
         let text = encode_json(&changes);
-        if text.len() > FILE_BYTES_MAX || encode_json(&own).len() > FILE_BYTES_MAX / 2 {
+        if text.len() > FILE_BYTES_MAX || encode_json(&client_changes).len() > FILE_BYTES_MAX / 2 {
             return Err(EnqueueError::TooLarge);
         }
         durable::write(&self.path, &text)?;
@@ -389,6 +422,27 @@ impl PersistentQueue {
         self.changes.send_replace(changes);
         written
     }
+}
+
+/// Returns the entries of the file, or none if it is missing or cannot be read.
+fn read_entries_or_move_aside(path: &Path) -> Vec<FileEntry> {
+    let error = match std::fs::read(path) {
+        Ok(text) => match serde_json::from_slice(&text) {
+            Ok(entries) => return entries,
+            // The text of the error could contain a token.
+            Err(_damaged) => io::Error::from(ErrorKind::InvalidData),
+        },
+        Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
+        Err(error) => error,
+    };
+    let moved = durable::rename(path, &path.with_file_name(DAMAGED_FILE_NAME));
+    tracing::error!(
+        path = %path.display(),
+        %error,
+        is_moved = moved.is_ok(),
+        "cannot read the changes that waited for a server; register the services of this host again"
+    );
+    Vec::new()
 }
 
 fn encode_json(changes: &impl Serialize) -> Vec<u8> {

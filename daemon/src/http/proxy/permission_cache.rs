@@ -30,33 +30,44 @@ struct CacheEntry {
     fetched_at: Instant,
 }
 
+impl CacheEntry {
+    fn is_valid(&self, revoked: Index, now_ms: u64) -> bool {
+        let expires_ms = self.permissions.expires_ms;
+        let has_expired = expires_ms != 0 && now_ms >= expires_ms;
+        !has_expired && self.revocation_index >= revoked
+    }
+}
+
 impl PermissionCache {
     /// Returns the permissions of a client and their age, unless its token has expired, or clients have lost permissions since. `revoked`:
     /// the index of the newest such change.
     pub(crate) fn get(
         &self,
-        who: Principal,
+        client: Principal,
         revoked: Index,
         now_ms: u64,
     ) -> Option<(Arc<AgentEnforcedPermissions>, Duration)> {
-        let mut known = lock(&self.by_client);
-        let is_valid =
-            |permissions: &AgentEnforcedPermissions| permissions.expires_ms == 0 || now_ms < permissions.expires_ms;
-        let holds = |known: &CacheEntry| is_valid(&known.permissions) && known.revocation_index >= revoked;
-        let CacheEntry { permissions, fetched_at, .. } = known.get_if_permitted(&who, Instant::now(), holds)?;
+        let mut entries = lock(&self.by_client);
+        let is_valid = |entry: &CacheEntry| entry.is_valid(revoked, now_ms);
+        let CacheEntry { permissions, fetched_at, .. } = entries.get_if_permitted(&client, Instant::now(), is_valid)?;
         Some((Arc::clone(permissions), fetched_at.elapsed()))
     }
 
     /// Keeps new permissions.
-    pub(crate) fn insert(&self, who: Principal, permissions: Arc<AgentEnforcedPermissions>, revocation_index: Index) {
+    pub(crate) fn insert(
+        &self,
+        client: Principal,
+        permissions: Arc<AgentEnforcedPermissions>,
+        revocation_index: Index,
+    ) {
         let now = Instant::now();
         let bytes = permissions.rules.iter().map(|rule| size_of_val(rule) + rule.name.len()).sum();
-        lock(&self.by_client).insert(who, CacheEntry { permissions, revocation_index, fetched_at: now }, bytes, now);
+        lock(&self.by_client).insert(client, CacheEntry { permissions, revocation_index, fetched_at: now }, bytes, now);
     }
 
     /// Forgets a client whose token is not valid any more.
-    pub(crate) fn remove(&self, who: Principal) {
-        lock(&self.by_client).remove(&who);
+    pub(crate) fn remove(&self, client: Principal) {
+        lock(&self.by_client).remove(&client);
     }
 }
 

@@ -87,7 +87,8 @@ impl Rebuilder {
         read: OfferedRead,
         headers: &mut HeaderMap,
         difference: Incoming,
-        (whole_max, tasks): (usize, &TaskTracker),
+        whole_max: usize,
+        tasks: &TaskTracker,
     ) -> Result<Body, Box<Request<upstream::Body>>> {
         let OfferedRead { exchange, fallback, is_blocking } = read;
         let coding = if gzip::is_accepted_by(fallback.headers()) { Coding::Gzip } else { Coding::Plain };
@@ -128,11 +129,11 @@ impl Rebuilder {
         let sent = async {
             let mut has_more = true;
             loop {
-                let before = decoder.position();
+                let position_before = decoder.position();
                 let piece = decoder.next_piece(&download.received).inspect_err(log_damage).ok()?;
                 if !piece.is_empty() {
                     pieces.send(Ok(piece.into())).await.ok()?;
-                } else if decoder.position() > before {
+                } else if decoder.position() > position_before {
                     continue;
                 } else if has_more {
                     has_more = download.receive_more().await?;

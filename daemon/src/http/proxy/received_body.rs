@@ -42,8 +42,11 @@ impl ReceivedBody {
     /// Decompresses the body if `headers` say that it needs that, and removes their coding.
     pub(super) fn decompressed(incoming: Incoming, headers: &mut HeaderMap) -> ReceivedBody {
         let is_compressed = headers.remove(CONTENT_ENCODING).is_some_and(|coding| coding == value::ENCODING_GZIP);
-        let decompressor = || Box::new(Decompressor { decoder: GzDecoder::new(Vec::new()), input: Bytes::new() });
-        ReceivedBody { incoming, decompressor: is_compressed.then(decompressor) }
+        if !is_compressed {
+            return ReceivedBody::unchanged(incoming);
+        }
+        let decompressor = Decompressor { decoder: GzDecoder::new(Vec::new()), input: Bytes::new() };
+        ReceivedBody { incoming, decompressor: Some(Box::new(decompressor)) }
     }
 
     /// Returns the next piece. No data is lost if the future is dropped.

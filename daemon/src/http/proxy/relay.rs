@@ -208,45 +208,31 @@ impl Relay {
             }
             let (mut head, body) = self.send_with_failover(request).await?.into_parts();
             self.record_contact(&head, is_read);
-            let Some(read) = offered.take().filter(|_| is_difference(&head.headers)) else {
-                let body = if self.crosses_link {
-                    ReceivedBody::decompressed(body, &mut head.headers)
-                } else {
-                    ReceivedBody::unchanged(body)
-                };
-                break (head, self.receive_body(body, whole_max, is_read).await?);
-            };
-            // On the heap, so that a query stays small while it waits.
-            match Box::pin(self.shared.rebuilder.rebuild(
-                read,
-                &mut head.headers,
-                body,
-                (whole_max, &self.shared.tasks),
-            ))
-            .await
+            // A fallback request has no offer.
+            if let Some(read) = offered.take()
+                && is_difference(&head.headers)
             {
-                Ok(body) => break (head, body),
-                Err(fallback) => request = *fallback,
+                let RelayResources { rebuilder, tasks, .. } = &*self.shared;
+                // On the heap, so that a query stays small while it waits.
+                match Box::pin(rebuilder.rebuild(read, &mut head.headers, body, whole_max, tasks)).await {
+                    Ok(body) => break (head, body),
+                    Err(fallback) => {
+                        request = *fallback;
+                        continue;
+                    }
+                }
             }
+            let body = if self.crosses_link {
+                ReceivedBody::decompressed(body, &mut head.headers)
+            } else {
+                ReceivedBody::unchanged(body)
+            };
+            break (head, self.receive_body(body, whole_max, is_read).await?);
         };
-        let validity = CacheValidity::from_headers(&head.headers);
-        let mut response = headers::response(head.status, body);
-        if let Some(grant) = LinkGrant::from_headers(&head.headers) {
-            response.extensions_mut().insert(FromOtherDatacenter(grant));
-        }
-        *response.headers_mut() = strip_hop_by_hop(head.headers);
-        if let Some(validity) = validity {
-            response.extensions_mut().insert(validity);
-        }
-        Ok(match cache_key {
-            Some(read) => self.shared.cache.store_and_return_newer(
-                read,
-                response,
-                self.upstream.revocation_index(),
-                Instant::now(),
-            ),
-            None => response,
-        })
+
+        let response = response_for_client(head, body);
+        let Some(read) = cache_key else { return Ok(response) };
+        Ok(self.shared.cache.store_and_return_newer(read, response, self.upstream.revocation_index(), Instant::now()))
     }
 
     fn record_contact(&self, head: &Parts, is_read: bool) {
@@ -255,7 +241,8 @@ impl Relay {
         }
         // The next request of this host itself may take seconds, and until then clients would get cached responses. A server may answer a
         // read without a leader, and not say so.
-        if has_leader(head) && (head.headers.contains_key(name::KNOWN_LEADER) || !is_read && head.status.is_success()) {
+        let is_successful_write = !is_read && head.status.is_success();
+        if has_leader(head) && (head.headers.contains_key(name::KNOWN_LEADER) || is_successful_write) {
             self.upstream.record_leader_contact();
         } else if !head.status.is_server_error() && head.status != StatusCode::GONE {
             self.upstream.record_leaderless_contact();
@@ -273,20 +260,19 @@ impl Relay {
         {
             is_whole = receive_body_up_to(&mut body, &mut whole, whole_max).await?;
         }
-        Ok(if is_whole {
+        if is_whole {
             // Such a response may be cached for long.
             whole.shrink_to_fit();
-            Body::from(whole)
-        } else {
-            let counted = Arc::clone(&self.shared.streaming_slots).try_acquire_owned().ok();
-            // A write was already made, and its client needs the result.
-            if counted.is_none() && is_read {
-                return Err(RelayError::TooManyInFlight(STREAMED_RESPONSES_MAX));
-            }
-            let (sender, receiver) = mpsc::channel(1);
-            self.shared.tasks.spawn(stream_remaining_body(Bytes::from(whole), body, sender, counted));
-            Body::Stream(receiver)
-        })
+            return Ok(Body::from(whole));
+        }
+        let slot = Arc::clone(&self.shared.streaming_slots).try_acquire_owned().ok();
+        // A write is streamed even without a slot: it was already made, and its client needs the result.
+        if slot.is_none() && is_read {
+            return Err(RelayError::TooManyInFlight(STREAMED_RESPONSES_MAX));
+        }
+        let (sender, receiver) = mpsc::channel(1);
+        self.shared.tasks.spawn(stream_remaining_body(Bytes::from(whole), body, sender, slot));
+        Ok(Body::Stream(receiver))
     }
 
     /// Returns the response of a server that processed the request. One that is stopping passes on what it has not begun.
@@ -295,10 +281,11 @@ impl Relay {
             let copy = clone_if_buffered(&request);
             let server = self.upstream.current_server();
             let response = self.upstream.send(request).await?;
-            match copy.filter(|_| response.headers().contains_key(name::REQUEST_UNPROCESSED)) {
-                Some(again) => request = again,
-                None => return Ok(response),
+            if !response.headers().contains_key(name::REQUEST_UNPROCESSED) {
+                return Ok(response);
             }
+            let Some(copy) = copy else { return Ok(response) };
+            request = copy;
             // Other requests may have left it already.
             if let Some(server) = server {
                 self.upstream.switch_away_from(&server);
@@ -316,6 +303,19 @@ impl From<UpstreamError> for RelayError {
             UpstreamError::NoServer { .. } => RelayError::NoServer,
         }
     }
+}
+
+/// Builds the response for the client from that of a server. What the server's headers say to this host moves into extensions.
+fn response_for_client(head: Parts, body: Body) -> Response<Body> {
+    let mut response = headers::response(head.status, body);
+    if let Some(grant) = LinkGrant::from_headers(&head.headers) {
+        response.extensions_mut().insert(FromOtherDatacenter(grant));
+    }
+    if let Some(validity) = CacheValidity::from_headers(&head.headers) {
+        response.extensions_mut().insert(validity);
+    }
+    *response.headers_mut() = strip_hop_by_hop(head.headers);
+    response
 }
 
 /// Returns whether the server that sent this response seems to know a leader, and still knows this host.
@@ -342,10 +342,12 @@ async fn receive_body_up_to(
 
 /// Returns the headers that are not about the connection on which they were received.
 fn strip_hop_by_hop(mut headers: HeaderMap) -> HeaderMap {
-    let named = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
-    let named = named.flat_map(|value| value.split(',')).filter_map(|name| name.trim().parse::<HeaderName>().ok());
-    let named: Vec<HeaderName> = named.collect();
-    named.into_iter().chain(HOP_BY_HOP_HEADERS).for_each(|name| drop(headers.remove(name)));
+    let connection_values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
+    let listed_names = connection_values.flat_map(|value| value.split(','));
+    let listed_headers: Vec<HeaderName> = listed_names.filter_map(|name| name.trim().parse().ok()).collect();
+    for name in listed_headers.into_iter().chain(HOP_BY_HOP_HEADERS) {
+        headers.remove(name);
+    }
     headers
 }
 
@@ -354,7 +356,7 @@ async fn stream_remaining_body(
     first: Bytes,
     mut body: ReceivedBody,
     sender: mpsc::Sender<io::Result<Bytes>>,
-    _counted: Option<OwnedSemaphorePermit>,
+    _slot: Option<OwnedSemaphorePermit>,
 ) {
     let mut piece = Ok(first);
     loop {

@@ -131,19 +131,19 @@ impl BlockingQueries {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> BlockingQueries {
-        let looker = GroupReader {
+        let group_reader = GroupReader {
             reader,
             throttles: Arc::default(),
             large_read_slots: Arc::new(Semaphore::new(LARGE_READS_MAX)),
         };
         let response_permits = Semaphore::new(CONCURRENT_RESPONSES_MAX);
         let leaderless_signal = Arc::<Notify>::default();
-        let looking = monitor_leader(looker.consensus().clone(), leaderless_signal.clone());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(looking));
+        let monitoring = monitor_leader(group_reader.consensus().clone(), leaderless_signal.clone());
+        tasks.spawn(stop.clone().run_until_cancelled_owned(monitoring));
         let waiting_clients = AtomicUsize::new(0);
         let groups = Mutex::default();
         BlockingQueries {
-            reader: looker,
+            reader: group_reader,
             metrics,
             waiting_clients,
             response_permits,
@@ -177,9 +177,9 @@ impl BlockingQueries {
         let consensus = self.reader.consensus();
         // A loss of permissions wakes every topic, and no key has this name.
         let mut revocations = consensus.watches().subscribe(vec![Topic::key(WatchKind::Kv, b"")]);
-        let for_equal_tokens = || Ok::<_, ApiError>(query.for_equal_tokens(&consensus.view(permit)?)?);
-        if let Some(shared) = for_equal_tokens()? {
-            let has_same_permissions = || for_equal_tokens().is_ok_and(|present| present.as_ref() == Some(&shared));
+        if let Some(shared) = self.query_for_equal_tokens(&query, permit)? {
+            let has_same_permissions =
+                || matches!(self.query_for_equal_tokens(&query, permit), Ok(Some(present)) if present == shared);
             let until_changed = async {
                 while has_same_permissions() {
                     revocations.changed().await;
@@ -200,6 +200,15 @@ impl BlockingQueries {
         self.wait_in_group(query, permit, seen, end).await
     }
 
+    /// Returns the query that the client shares with all tokens that have its present permissions, if it can share one.
+    fn query_for_equal_tokens(
+        &self,
+        query: &QueryWithCaller,
+        permit: &ReadPermit,
+    ) -> Result<Option<QueryWithCaller>, ApiError> {
+        Ok(query.for_equal_tokens(&self.reader.consensus().view(permit)?)?)
+    }
+
     async fn wait_in_group(
         &self,
         query: QueryWithCaller,
@@ -207,25 +216,25 @@ impl BlockingQueries {
         seen: u64,
         end: Instant,
     ) -> Result<FinishedRead, ApiError> {
-        let over = sleep_until(end);
-        tokio::pin!(over);
-        let member = self.admit_to_group(query)?;
-        if let Some(rested) = self.reader.throttled_until(&member.group.query) {
+        let wait_end = sleep_until(end);
+        tokio::pin!(wait_end);
+        let client = self.admit_to_group(query)?;
+        if let Some(throttle_end) = self.reader.throttled_until(&client.group.query) {
             tokio::select! {
-                () = sleep_until(rested) => {}
-                () = &mut over => {}
+                () = sleep_until(throttle_end) => {}
+                () = &mut wait_end => {}
                 () = self.stop.cancelled() => {}
             }
         }
-        let mut newest = member.first_read(permit, seen).await?;
-        let floor = newest.state_index;
+        let mut newest = client.first_read(permit, seen).await?;
+        let first_state_index = newest.state_index;
         loop {
-            let renewed = member.group.latest_result.updated.notified();
-            tokio::pin!(renewed);
+            let updated_signal = client.group.latest_result.updated.notified();
+            tokio::pin!(updated_signal);
             // Registered before the latest result is read, so that a later change is not missed.
-            renewed.as_mut().enable();
-            if let Some(latest) =
-                member.group.latest_result.get().filter(|latest| latest.state_index > newest.state_index)
+            updated_signal.as_mut().enable();
+            if let Some(latest) = client.group.latest_result.get()
+                && latest.state_index > newest.state_index
             {
                 newest = latest;
             }
@@ -233,29 +242,34 @@ impl BlockingQueries {
                 break;
             }
             tokio::select! {
-                () = &mut renewed => self.metrics.watch_wakeups.inc(),
-                () = &mut over => break,
+                () = &mut updated_signal => self.metrics.watch_wakeups.inc(),
+                () = &mut wait_end => break,
                 () = self.stop.cancelled() => break,
             };
-            if member.group.latest_result.get().is_none_or(|latest| latest.state_index < floor) {
+            if client.group.latest_result.get().is_none_or(|latest| latest.state_index < first_state_index) {
                 // The task of the group could not read the state. This client reads it itself, and gets the error.
-                newest = self.reader.read(&member.group, permit, seen, newest.state_index).await?;
+                newest = self.reader.read(&client.group, permit, seen, newest.state_index).await?;
             }
         }
-        match newest.result.response {
-            Some(response) => {
-                // Acquiring only fails if the semaphore is closed, and this one never is.
-                let _turn = self.response_permits.acquire().await;
-                Ok(FinishedRead { state_index: newest.state_index, index: newest.result.index, response })
-            }
-            // The wait is over, so the current data is returned regardless of `seen`.
-            None => {
-                let IndexedResult { state_index, result } =
-                    self.reader.read(&member.group, permit, 0, newest.state_index).await?;
-                let (index, response) = result.into_response();
-                Ok(FinishedRead { state_index, index, response })
-            }
+        self.finish_read(&client.group, permit, newest).await
+    }
+
+    /// Returns the response at the end of a client's wait. `newest`: the last result that the client has got.
+    async fn finish_read(
+        &self,
+        group: &EqualQueryGroup,
+        permit: &ReadPermit,
+        newest: IndexedResult,
+    ) -> Result<FinishedRead, ApiError> {
+        if let Some(response) = newest.result.response {
+            // Acquiring only fails if the semaphore is closed, and this one never is.
+            let _turn = self.response_permits.acquire().await;
+            return Ok(FinishedRead { state_index: newest.state_index, index: newest.result.index, response });
         }
+        // The wait is over, so the current data is returned regardless of the index that the client has seen.
+        let IndexedResult { state_index, result } = self.reader.read(group, permit, 0, newest.state_index).await?;
+        let (index, response) = result.into_response();
+        Ok(FinishedRead { state_index, index, response })
     }
 
     /// Returns when the index of access control is greater than `seen`, or after `wait`. These clients form no groups, because their
@@ -266,14 +280,14 @@ impl BlockingQueries {
         seen: u64,
         wait: Duration,
     ) -> Result<(), ApiError> {
-        let over = Instant::now() + wait;
+        let end = Instant::now() + wait;
         let _slot = self.acquire_slot()?;
         let consensus = self.reader.consensus();
         let mut changes = consensus.watches().subscribe_cluster();
         while consensus.view(permit)?.acl_index()?.get() <= seen {
             tokio::select! {
                 Ok(()) = changes.changed() => self.metrics.watch_wakeups.inc(),
-                () = sleep_until(over) => break,
+                () = sleep_until(end) => break,
                 () = self.stop.cancelled() => break,
             };
         }
@@ -345,10 +359,8 @@ impl GroupReader {
         }
         // On the heap, so that the future of a small response stays small.
         let FinishedRead { state_index, index, response } = Box::pin(self.open_large_response(group, since)).await?;
-        Ok(IndexedResult {
-            state_index,
-            result: ReadResult { index, response: (index.get() > seen).then_some(response) },
-        })
+        let response = if index.get() > seen { Some(response) } else { None };
+        Ok(IndexedResult { state_index, result: ReadResult { index, response } })
     }
 
     /// Returns a large response for the state at `since` or later: the last one of the group, or a new one.
@@ -387,18 +399,20 @@ impl GroupReader {
         slot
     }
 
-    /// Returns the total cost of responses to this query.
+    /// Returns the throttle that adds up the cost of the responses to this query.
     fn throttle_for(&self, query: &QueryWithCaller) -> Arc<QueryThrottle> {
-        let mut costs = lock(&self.throttles);
-        // Keeps the cost of queries that rest, and of those whose response is still being written.
-        costs.retain(|_, cost| Arc::strong_count(cost) > 1 || cost.throttled_until() > std::time::Instant::now());
-        costs.entry(query.clone()).or_default().clone()
+        let mut throttles = lock(&self.throttles);
+        // Keeps the throttles that still delay their query, and those whose response is still being written.
+        throttles.retain(|_, throttle| {
+            Arc::strong_count(throttle) > 1 || throttle.throttled_until() > std::time::Instant::now()
+        });
+        throttles.entry(query.clone()).or_default().clone()
     }
 
     /// Returns the time until which a query is throttled, if its last response was expensive.
     fn throttled_until(&self, query: &QueryWithCaller) -> Option<Instant> {
-        let rested = Instant::from_std(lock(&self.throttles).get(query)?.throttled_until());
-        (rested > Instant::now()).then_some(rested)
+        let end = Instant::from_std(lock(&self.throttles).get(query)?.throttled_until());
+        (end > Instant::now()).then_some(end)
     }
 }
 
@@ -407,25 +421,28 @@ impl EqualQueryGroup {
     async fn reread_on_changes(self: Arc<EqualQueryGroup>, mut watch: Watch, group_reader: GroupReader) {
         loop {
             watch.changed().await;
-            let changed = self.last_change.index();
+            let changed_at = self.last_change.index();
             // When a client loses permissions, every group is woken. Most responses are unchanged then, and need not be encoded.
-            let before = self.latest_result.get().map_or(0, |latest| latest.result.index.get());
+            let seen = self.latest_result.get().map_or(0, |latest| latest.result.index.get());
             // Each member has a permit, and the current state of this node is newer than all of them.
             let outcome = match group_reader.consensus().permit(Consistency::Stale).await {
-                Ok(permit) => group_reader.read(&self, &permit, before, changed).await,
+                Ok(permit) => group_reader.read(&self, &permit, seen, changed_at).await,
                 Err(error) => Err(error.into()),
             };
             // If the read fails, each member reads for itself and returns its own error.
             let mut outcome = outcome.ok();
-            let large =
-                outcome.as_mut().and_then(|outcome| outcome.result.response.take_if(|response| response.is_large()));
+            // A large response is not stored with the result, because it holds a view. It stays open only until the clients have begun to read.
+            let large_response = match &mut outcome {
+                Some(outcome) => outcome.result.response.take_if(|response| response.is_large()),
+                None => None,
+            };
             self.latest_result.replace(outcome);
-            if large.is_some() {
+            if large_response.is_some() {
                 sleep(LARGE_READ_START_TIMEOUT).await;
-                drop(large);
+                drop(large_response);
             }
-            if let Some(rested) = group_reader.throttled_until(&self.query) {
-                sleep_until(rested).await;
+            if let Some(throttle_end) = group_reader.throttled_until(&self.query) {
+                sleep_until(throttle_end).await;
             }
         }
     }
@@ -481,8 +498,8 @@ impl GroupClient<'_> {
         let group_reader = &self.slot.0.reader;
         // The permit covers at least this index.
         let since = group_reader.consensus().watches().applied_index();
-        if let Some(latest) =
-            self.group.latest_result.get().filter(|latest| self.group.is_unchanged_between(latest.state_index, since))
+        if let Some(latest) = self.group.latest_result.get()
+            && self.group.is_unchanged_between(latest.state_index, since)
         {
             return Ok(IndexedResult { state_index: latest.state_index.max(since), ..latest });
         }
@@ -526,8 +543,8 @@ async fn monitor_leader(consensus: Consensus, leaderless: Arc<Notify>) {
 /// Returns the wait of a client plus a random time of up to a sixteenth of it. Consul adds the same, and clients choose their timeouts
 /// accordingly.
 pub(crate) fn with_jitter(wait: Duration) -> Duration {
-    let most = wait / JITTER_DIVISOR;
-    if most.is_zero() { wait } else { wait + rand::random_range(Duration::ZERO..=most) }
+    let jitter_max = wait / JITTER_DIVISOR;
+    if jitter_max.is_zero() { wait } else { wait + rand::random_range(Duration::ZERO..=jitter_max) }
 }
 
 #[cfg(test)]

@@ -51,7 +51,8 @@ impl QueryWithCaller {
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
-        Ok(self.query.read_inline(view, guard, seen, limits)?.map(|look| look.mark_filtered(guard)))
+        let result = self.query.read_inline(view, guard, seen, limits)?;
+        Ok(result.map(|result| result.mark_filtered(guard)))
     }
 }
 

@@ -41,11 +41,11 @@ impl QueryCache {
     /// Returns the cached response if it has this stamp.
     pub(crate) fn get(&self, query: &QueryWithCaller, stamp: CacheVersion) -> Option<(Bytes, SharedDigest)> {
         let entries = lock(&self.entries);
-        entries
-            .responses
-            .get(query)
-            .filter(|(written_at, ..)| *written_at == stamp)
-            .map(|(_, response, digest)| (response.clone(), digest.clone()))
+        let (cached_stamp, response, digest) = entries.responses.get(query)?;
+        if *cached_stamp != stamp {
+            return None;
+        }
+        Some((response.clone(), digest.clone()))
     }
 
     /// Caches a response. `memory_max` is the memory for bodies and responses.

@@ -67,22 +67,23 @@ impl LargeQueryReader {
         view: &View,
         guard: &AclGuard,
     ) -> Result<CacheLookup, ApiError> {
-        let known = query.query.index(view)?.map(|index| CacheVersion { index, permissions_index: guard.index() });
-        let recent = known.and_then(|stamp| Some((stamp.index, self.cached.get(query, stamp)?)));
-        Ok(recent.map_or(CacheLookup::Miss(known), |(index, (json, digest))| {
-            CacheLookup::Hit(index, QueryResponse::Json(json, SharedCompressedBody::default(), digest))
-        }))
+        let Some(index) = query.query.index(view)? else { return Ok(CacheLookup::Miss(None)) };
+        let stamp = CacheVersion { index, permissions_index: guard.index() };
+        let Some((json, digest)) = self.cached.get(query, stamp) else { return Ok(CacheLookup::Miss(Some(stamp))) };
+        Ok(CacheLookup::Hit(index, QueryResponse::Json(json, SharedCompressedBody::default(), digest)))
     }
 
-    /// Caches a response for equal queries. `known` is the stamp that [`LargeQueryReader::cached`] returned.
+    /// Caches a response for equal queries. `stamp` comes from [`LargeQueryReader::cached`].
     pub(crate) fn store_in_cache(
         &self,
         query: &QueryWithCaller,
-        known: Option<CacheVersion>,
+        stamp: Option<CacheVersion>,
         response: &QueryResponse,
     ) {
-        if let (Some(known), QueryResponse::Json(bytes, _, digest)) = (known, response) {
-            self.cached.insert(query.clone(), known, bytes.clone(), digest.clone(), self.limits.memory_bytes_max());
+        if let Some(stamp) = stamp
+            && let QueryResponse::Json(bytes, _, digest) = response
+        {
+            self.cached.insert(query.clone(), stamp, bytes.clone(), digest.clone(), self.limits.memory_bytes_max());
         }
     }
 
@@ -93,25 +94,25 @@ impl LargeQueryReader {
         permit: ReadPermit,
         cost: Arc<QueryThrottle>,
     ) -> Result<FinishedRead, ApiError> {
-        let mut turn = self.large_responses.workers.begin_job();
-        let mut opening =
+        let mut job = self.large_responses.workers.begin_job();
+        let mut read =
             IncrementalRead { reader: self.clone(), permit, query, throttle: cost.clone(), list_in_progress: None };
         loop {
-            let was_short = !turn.is_long();
+            let was_short = !job.is_long();
             let step = move || {
-                let opened = opening.step();
-                (opening, opened)
+                let finished = read.step();
+                (read, finished)
             };
-            let (back, opened) =
-                self.large_responses.workers.run_step(&mut turn, step).await.ok_or_else(ApiError::stopping)?;
-            opening = back;
-            if let Some(opened) = opened? {
-                cost.record_time_spent(turn.time_used);
-                return Ok(opened);
+            let (returned_read, finished) =
+                self.large_responses.workers.run_step(&mut job, step).await.ok_or_else(ApiError::stopping)?;
+            read = returned_read;
+            if let Some(finished) = finished? {
+                cost.record_time_spent(job.time_used);
+                return Ok(finished);
             }
-            if was_short && turn.is_long() {
+            if was_short && job.is_long() {
                 // From now on, other jobs may go first for a long time, so the view is released meanwhile.
-                opening.list_in_progress = None;
+                read.list_in_progress = None;
             }
         }
     }
@@ -123,13 +124,13 @@ impl IncrementalRead {
         let mut list = match self.list_in_progress.take() {
             Some(list) => list,
             None => match self.begin()? {
-                FirstStepOutcome::Finished(opened) => return Ok(Some(opened)),
+                FirstStepOutcome::Finished(finished) => return Ok(Some(finished)),
                 FirstStepOutcome::ListStarted(list) => list,
             },
         };
         if list.is_hidden_by_acls && list.is_absent_if_empty {
             // Uses the index of a prefix without keys.
-            let index = list.view.kv_get(b"")?.1;
+            let (_, index) = list.view.kv_get(b"")?;
             let response = QueryResponse::FilteredByAcls(Box::new(QueryResponse::Absent));
             return Ok(Some(FinishedRead { state_index: list.state_index, index, response }));
         }
@@ -151,16 +152,16 @@ impl IncrementalRead {
         let state_index = view.applied_index()?;
         let guard = self.query.acl_guard(&view)?;
         // If many clients wait for the same list, only the first one writes it, and the others find it here.
-        let known = match self.reader.cached(&self.query, &view, &guard)? {
+        let stamp = match self.reader.cached(&self.query, &view, &guard)? {
             CacheLookup::Hit(index, response) => {
                 return Ok(FirstStepOutcome::Finished(FinishedRead { state_index, index, response }));
             }
-            CacheLookup::Miss(known) => known,
+            CacheLookup::Miss(stamp) => stamp,
         };
         Ok(match self.query.query.read_large(&view, &guard, limits)? {
-            LargeRead::Complete(look) => {
-                let (index, response) = look.mark_filtered(&guard).into_response();
-                self.reader.store_in_cache(&self.query, known, &response);
+            LargeRead::Complete(result) => {
+                let (index, response) = result.mark_filtered(&guard).into_response();
+                self.reader.store_in_cache(&self.query, stamp, &response);
                 FirstStepOutcome::Finished(FinishedRead { state_index, index, response })
             }
             LargeRead::List { index, document, is_absent_if_empty, is_hidden_by_acls } => {

@@ -79,22 +79,22 @@ pub(super) enum Presence {
 impl Presence {
     /// Returns the state of a client whose request begins now. `is_body_buffered`: the whole request fits into the kernel's buffer.
     pub(super) fn at_start(socket: BorrowedFd<'_>, is_body_buffered: bool) -> Presence {
-        match TcpInfo::of(socket) {
-            None => Presence::on_unix_socket(socket),
-            Some(tcp) if !tcp.has_data_waited() => Presence::Waiting,
-            Some(tcp) => match tcp.presence() {
-                Presence::Waiting if !is_body_buffered => Presence::Unknown,
-                presence => presence,
-            },
+        let Some(tcp) = TcpInfo::of(socket) else { return Presence::on_unix_socket(socket) };
+        if !tcp.has_data_waited() {
+            return Presence::Waiting;
+        }
+        match tcp.presence() {
+            Presence::Waiting if !is_body_buffered => Presence::Unknown,
+            presence => presence,
         }
     }
 
     fn while_waiting(socket: BorrowedFd<'_>) -> Presence {
-        match TcpInfo::of(socket).map(|tcp| tcp.presence()) {
-            None => Presence::on_unix_socket(socket),
+        let Some(tcp) = TcpInfo::of(socket) else { return Presence::on_unix_socket(socket) };
+        match tcp.presence() {
             // The body is not being read, and the end of the connection may wait behind it.
-            Some(Presence::Waiting) if has_backlog(socket) => Presence::Unknown,
-            Some(presence) => presence,
+            Presence::Waiting if has_backlog(socket) => Presence::Unknown,
+            presence => presence,
         }
     }
 
@@ -142,7 +142,8 @@ impl ClientProbe {
         let watching = async {
             sleep(WAITED_THRESHOLD).await;
             while !requester.is_started() {
-                if !self.is_waiting(client, client.with_socket(Presence::while_waiting)).await {
+                let presence = client.with_socket(Presence::while_waiting);
+                if !self.is_waiting(client, presence).await {
                     return requester.give_up();
                 }
                 sleep(PRESENCE_POLL_INTERVAL).await;

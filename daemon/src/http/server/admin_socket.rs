@@ -34,7 +34,7 @@ pub enum AdminSocketError {
 pub fn bind(path: &Path) -> Result<UnixListener, AdminSocketError> {
     let failed = |op| move |source| AdminSocketError::FileOperation { op, path: path.to_owned(), source };
     match fs::symlink_metadata(path) {
-        Ok(found) if !found.file_type().is_socket() => {
+        Ok(metadata) if !metadata.file_type().is_socket() => {
             return Err(AdminSocketError::NotASocket { path: path.to_owned() });
         }
         Ok(_) if with_short_path(path, |path| UnixStream::connect(path)).is_ok() => {
@@ -45,14 +45,14 @@ pub fn bind(path: &Path) -> Result<UnixListener, AdminSocketError> {
         Err(error) => return Err(failed("look at")(error)),
     }
     // Created under a temporary name and then renamed, so that the socket never has a wrong owner or mode at its final path.
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(format!(".{}", std::process::id()));
-    let beside = PathBuf::from(beside);
-    drop(fs::remove_file(&beside));
-    let listener = with_short_path(&beside, |path| UnixListener::bind(path)).map_err(failed("listen on"))?;
-    let placed = restrict_access(&beside).and_then(|()| fs::rename(&beside, path));
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(format!(".{}", std::process::id()));
+    let temporary = PathBuf::from(temporary);
+    drop(fs::remove_file(&temporary));
+    let listener = with_short_path(&temporary, |path| UnixListener::bind(path)).map_err(failed("listen on"))?;
+    let placed = restrict_access(&temporary).and_then(|()| fs::rename(&temporary, path));
     if let Err(source) = placed {
-        drop(fs::remove_file(&beside));
+        drop(fs::remove_file(&temporary));
         return Err(failed("make")(source));
     }
     listener.set_nonblocking(true).map_err(failed("make non-blocking"))?;
@@ -83,8 +83,14 @@ fn with_short_path<T>(path: &Path, with: impl FnOnce(&Path) -> io::Result<T>) ->
 /// Restricts access to this process's user, and to the group if it exists and this process may assign files to it.
 fn restrict_access(path: &Path) -> io::Result<()> {
     let group = Group::from_name(ADMIN_GROUP).ok().flatten().map(|group| group.gid.as_raw());
-    let given = group.is_some_and(|group| chown(path, None, Some(group)).is_ok());
-    fs::set_permissions(path, Permissions::from_mode(if given { 0o660 } else { 0o600 }))
+    let mode = if let Some(group) = group
+        && chown(path, None, Some(group)).is_ok()
+    {
+        0o660
+    } else {
+        0o600
+    };
+    fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
 #[cfg(test)]

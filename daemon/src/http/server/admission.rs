@@ -73,8 +73,8 @@ const STATE_CLOSED: u8 = 3;
 impl ConnectionActivity {
     /// Marks the begin of a request. Returns `false` if the connection is being closed; then the request must not be processed.
     pub(crate) fn try_begin_request(&self) -> bool {
-        let begun = |state| (state != STATE_CLOSED).then_some(STATE_BUSY);
-        self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, begun).is_ok()
+        let busy_unless_closed = |state| if state == STATE_CLOSED { None } else { Some(STATE_BUSY) };
+        self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, busy_unless_closed).is_ok()
     }
 
     /// Marks that the response to the last request is complete.
@@ -121,14 +121,14 @@ impl ConnectionLimiter {
 
     /// Reserves a slot for one more connection of this client.
     pub(crate) fn acquire(self: &Arc<ConnectionLimiter>, client: IpAddr) -> Result<ConnectionSlot, LimitReached> {
-        let (max, per_client_max) = {
-            let limits = self.limits.current();
-            (limits.connections_max.min(open_files::connections_max()), limits.connections_per_client_max)
-        };
+        let limits = self.limits.current();
+        let max = limits.connections_max.min(open_files::connections_max());
+        let per_client_max = limits.connections_per_client_max;
+        drop(limits);
         let client = client_ip_prefix(client.to_canonical());
         let mut open = lock(&self.open_connections);
-        let of_client = open.connections_by_client.get(&client).map_or(0, BTreeMap::len);
-        if per_client_max > 0 && of_client >= per_client_max.min(slots_per_client_max(max)) {
+        let client_count = open.connections_by_client.get(&client).map_or(0, BTreeMap::len);
+        if per_client_max > 0 && client_count >= per_client_max.min(slots_per_client_max(max)) {
             return Err(LimitReached::PerClient);
         }
         if open.total >= max {
@@ -160,20 +160,35 @@ impl OpenConnections {
             return 0;
         }
         let mut clients: Vec<(usize, IpAddr)> =
-            self.connections_by_client.iter().map(|(client, of)| (of.len(), *client)).collect();
+            self.connections_by_client.iter().map(|(client, connections)| (connections.len(), *client)).collect();
         clients.sort_unstable_by(|a, b| b.cmp(a));
         for (_, client) in clients {
-            let Some(connections) = self.connections_by_client.get(&client) else { continue };
-            let most = connections.len().div_ceil(EVICTED_SHARE_DIVISOR);
-            let idle = connections.iter().filter(|(_, activity)| activity.close_if_idle());
-            let closed: Vec<u64> = idle.take(most).map(|(number, _)| *number).collect();
-            closed.iter().for_each(|number| self.release(client, *number));
-            if !closed.is_empty() {
-                return closed.len();
+            let closed = self.close_idle_of(client);
+            if closed > 0 {
+                return closed;
             }
         }
         self.idle_search_failed_at = Some(Instant::now());
         0
+    }
+
+    /// Closes the oldest idle connections of one client, up to a share of all its connections. Returns how many were closed.
+    fn close_idle_of(&mut self, client: IpAddr) -> usize {
+        let Some(connections) = self.connections_by_client.get(&client) else { return 0 };
+        let closed_max = connections.len().div_ceil(EVICTED_SHARE_DIVISOR);
+        let mut closed = Vec::new();
+        for (number, activity) in connections {
+            if closed.len() == closed_max {
+                break;
+            }
+            if activity.close_if_idle() {
+                closed.push(*number);
+            }
+        }
+        for number in &closed {
+            self.release(client, *number);
+        }
+        closed.len()
     }
 
     fn release(&mut self, client: IpAddr, number: u64) {

@@ -46,16 +46,16 @@ const REMOVAL_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: Arc<Server>, connections: TaskTracker) {
     // Counted by the key and the name of their host, because all servers of a linked datacenter have one key.
-    let places = ClientSlots::new(CONNECTIONS_MAX, CONNECTIONS_PER_HOST_MAX);
-    let http2_places = ClientSlots::new(CONNECTIONS_MAX, HTTP2_CONNECTIONS_PER_HOST_MAX);
+    let slots = ClientSlots::new(CONNECTIONS_MAX, CONNECTIONS_PER_HOST_MAX);
+    let http2_slots = ClientSlots::new(CONNECTIONS_MAX, HTTP2_CONNECTIONS_PER_HOST_MAX);
     let hasher = RandomState::new();
     let quotas = Arc::new(LinkQuotas::default());
     while let Some(connection) = agents.recv().await {
-        let is_reserved = crate::open_files::uses_reserved_fd(connection.stream.get_ref().0);
-        let places = if is_http2(&connection.stream) { &http2_places } else { &places };
-        let Some(place) =
-            places.try_acquire(hasher.hash_one((connection.spki_sha256, &connection.name))).filter(|_| !is_reserved)
-        else {
+        let uses_reserved_fd = crate::open_files::uses_reserved_fd(connection.stream.get_ref().0);
+        let slots = if is_http2(&connection.stream) { &http2_slots } else { &slots };
+        let host_hash = hasher.hash_one((connection.spki_sha256, &connection.name));
+        let slot = if uses_reserved_fd { None } else { slots.try_acquire(host_hash) };
+        let Some(slot) = slot else {
             server.refusal_metrics().connection_limit.inc();
             tracing::debug!(host = connection.name, "too many connections from agents");
             continue;
@@ -63,14 +63,19 @@ pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: 
         let serving = serve(server.clone(), connection, Arc::clone(&quotas), connections.clone());
         connections.spawn(async move {
             serving.await;
-            drop(place);
+            drop(slot);
         });
     }
 }
 
 fn is_http2(stream: &TlsStream<TcpStream>) -> bool {
     let names = [AgentProtocol::Http2.name(), AgentProtocol::Http2.name_between_datacenters()];
-    stream.get_ref().1.alpn_protocol().is_some_and(|name| names.contains(&name))
+    negotiated_protocol(stream).is_some_and(|name| names.contains(&name))
+}
+
+fn negotiated_protocol(stream: &TlsStream<TcpStream>) -> Option<&[u8]> {
+    let (_, session) = stream.get_ref();
+    session.alpn_protocol()
 }
 
 /// The quotas of the links that have a connection, by their key.
@@ -78,7 +83,7 @@ fn is_http2(stream: &TlsStream<TcpStream>) -> bool {
 struct LinkQuotas(Mutex<HashMap<[u8; 32], Weak<LinkQuota>>>);
 
 impl LinkQuotas {
-    fn of(&self, spki: [u8; 32]) -> Arc<LinkQuota> {
+    fn get_or_create(&self, spki: [u8; 32]) -> Arc<LinkQuota> {
         let mut quotas = lock(&self.0);
         quotas.retain(|_, quota| quota.strong_count() > 0);
         let quota = quotas.get(&spki).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(LinkQuota::new()));
@@ -112,7 +117,7 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, quotas: Arc<Lin
     let ServedNode::MemberOrWaiting { waiting, context } = &server.backend else { return };
     // After a restart, this node is a member again shortly.
     let Some(context) = waiting.wait_for_membership(context).await else { return };
-    let is_link = stream.get_ref().1.alpn_protocol().is_some_and(|name| DATACENTER_ALPN.contains(&name));
+    let is_link = negotiated_protocol(&stream).is_some_and(|name| DATACENTER_ALPN.contains(&name));
     let claim = Claim { name: &name, spki: &spki_sha256, is_link };
     let (client, _link_slot) = match find_owner(context, claim).await {
         Ok(Some(KeyOwner::Agent(name))) => {
@@ -120,7 +125,7 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, quotas: Arc<Lin
         }
         Ok(Some(KeyOwner::Datacenter(datacenter))) => {
             let label = format!("the link from {datacenter}").into();
-            let quota = quotas.of(spki_sha256);
+            let quota = quotas.get_or_create(spki_sha256);
             let Some(slot) = quota.connection_slot() else {
                 server.refusal_metrics().connection_limit.inc();
                 return tracing::debug!(datacenter, "too many connections from a linked datacenter");
@@ -128,9 +133,10 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, quotas: Arc<Lin
             (Client::Link(LinkClient { address, label, spki_hash: spki_sha256, quota }.into()), Some(slot))
         }
         Ok(None) if is_http2(&stream) => {
-            return drop(
-                timeout(UNKNOWN_AGENT_TIMEOUT, Box::pin(agent_streams::serve(&server, stream, None, &tasks))).await,
-            );
+            // Without a client, every request is refused.
+            let refusing = Box::pin(agent_streams::serve(&server, stream, None, &tasks));
+            let _timed_out = timeout(UNKNOWN_AGENT_TIMEOUT, refusing).await;
+            return;
         }
         Ok(None) => return refuse_unknown_agent(&server, stream).await,
         // The host uses another server.
@@ -181,7 +187,7 @@ fn owner_in_view(view: &View, claim: Claim<'_>) -> Result<Option<KeyOwner>, Stat
 async fn until_removed(context: &MemberContext, claim: Claim<'_>) {
     let consensus = &context.cluster.consensus;
     let mut changes = subscribe(consensus.watches(), claim.name);
-    while consensus.state().view().and_then(|view| owner_in_view(&view, claim)).is_ok_and(|it| it.is_some()) {
+    while let Ok(Some(_)) = consensus.state().view().and_then(|view| owner_in_view(&view, claim)) {
         changes.next().await;
     }
     sleep(REMOVAL_GRACE_PERIOD).await;

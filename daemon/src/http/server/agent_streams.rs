@@ -93,14 +93,20 @@ pub(super) async fn serve(
     writes: &TaskTracker,
 ) {
     let streams = TaskTracker::new();
-    let shared = Arc::clone(server);
+    let service_server = Arc::clone(server);
     let writes = writes.clone();
     let stream = SharedStream::new(stream, Arc::default());
     let backlog = Arc::<Backlog>::default();
-    let of_requests = Arc::clone(&backlog);
+    let service_backlog = Arc::clone(&backlog);
     // On the heap, because the library holds several copies of a future's space.
     let service = service_fn(move |request| {
-        Box::pin(handle_request(shared.clone(), client.clone(), writes.clone(), of_requests.clone(), request))
+        Box::pin(handle_request(
+            service_server.clone(),
+            client.clone(),
+            writes.clone(),
+            service_backlog.clone(),
+            request,
+        ))
     });
     let connection =
         http2::Builder::new(ConnectionTasks { tracker: streams.clone(), stop: server.force_close.child_token() })
@@ -124,19 +130,22 @@ pub(super) async fn serve(
     // Requests that are on their way are still answered. The agent sends later ones to another server.
     connection.as_mut().graceful_shutdown();
     streams.close();
-    let idle = async {
-        loop {
-            streams.wait().await;
-            sleep(CLOSE_TIMEOUT).await;
-            if streams.is_empty() {
-                return;
-            }
-        }
-    };
+
     tokio::select! {
         _ended = backlog.watch(&stream, connection) => {}
-        () = idle => {}
+        () = until_idle(&streams) => {}
         () = server.force_close.cancelled() => {}
+    }
+}
+
+/// Returns when the connection still has no requests [`CLOSE_TIMEOUT`] after its last one has ended.
+async fn until_idle(streams: &TaskTracker) {
+    loop {
+        streams.wait().await;
+        sleep(CLOSE_TIMEOUT).await;
+        if streams.is_empty() {
+            return;
+        }
     }
 }
 

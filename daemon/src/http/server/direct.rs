@@ -106,7 +106,8 @@ pub(super) async fn serve<W: DirectStream>(
             return ServeOutcome::HandOff(stream, unread.freeze());
         };
         // The other path finds out whether the client has given up.
-        if parts.method == Method::PUT && Presence::at_start(stream.socket(), true) != Presence::Waiting {
+        let is_body_buffered = true;
+        if parts.method == Method::PUT && Presence::at_start(stream.socket(), is_body_buffered) != Presence::Waiting {
             return ServeOutcome::HandOff(stream, unread.freeze());
         }
         unread.advance(head_bytes);
@@ -119,17 +120,17 @@ pub(super) async fn serve<W: DirectStream>(
             return ServeOutcome::Closed;
         }
         pace.mark_request(&parts.method, &mut parts.headers);
-        let answered = await_response(server, &mut stream, client, (&parts, body), &mut unread).await;
+        let answered = await_response(server, &mut stream, client, &parts, body, &mut unread).await;
         let Some(response) = answered else { return ServeOutcome::Closed };
         pace.record_response(&parts.method);
         drop(parts);
-        let last = server.stop.is_cancelled();
-        if let Err(error) = send(server, &mut stream, response, last).await {
+        let is_last = server.stop.is_cancelled();
+        if let Err(error) = send(server, &mut stream, response, is_last).await {
             tracing::debug!(%client, %error, "connection ended");
             return ServeOutcome::Closed;
         }
         activity.mark_responded();
-        if last {
+        if is_last {
             return ServeOutcome::Closed;
         }
     }
@@ -140,7 +141,8 @@ async fn await_response(
     server: &Server,
     stream: &mut impl DirectStream,
     client: &Client,
-    (parts, body): (&Parts, Bytes),
+    parts: &Parts,
+    body: Bytes,
     unread: &mut BytesMut,
 ) -> Option<Response<Body>> {
     let reply = pipeline::handle_buffered(server.node(), &server.metrics, client, parts, body);
@@ -158,12 +160,15 @@ async fn await_response(
             biased;
             response = &mut reply => return Some(response),
             ready = stream.readable(), if is_open && unread.len() < READ_AHEAD_BYTES_MAX => {
-                let came = ready.and_then(|()| stream.read_available(unread));
-                match came {
+                let received = ready.and_then(|()| stream.read_available(unread));
+                match received {
                     Ok(0) if half_close::is_blocking_query(&parts.uri) => return Some(Box::pin(half_close::respond_after_close(reply)).await),
                     Ok(0) => is_open = false,
                     Ok(_) => {
-                        let Some(host) = client.agent().filter(|_| unread == HEARTBEAT_LINE) else { continue };
+                        let Some(host) = client.agent() else { continue };
+                        if unread != HEARTBEAT_LINE {
+                            continue;
+                        }
                         *unread = BytesMut::new();
                         host.has_new_heartbeat.store(true, Ordering::Relaxed);
                         // The response may be due now, for example because this server has no leader.
@@ -184,8 +189,8 @@ async fn await_response(
 
 /// Parses the first request if it is supported here. Also returns the lengths of its head and body.
 fn parse_supported_request(bytes: &[u8], served: AllowedRequests) -> Option<(Parts, usize, usize)> {
-    let mut found = [httparse::EMPTY_HEADER; HEADERS_MAX];
-    let mut request = httparse::Request::new(&mut found);
+    let mut header_slots = [httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut request = httparse::Request::new(&mut header_slots);
     let head_bytes = match request.parse(bytes) {
         Ok(httparse::Status::Complete(length)) => length,
         // The library handles incomplete and invalid requests, with its usual responses.
@@ -203,14 +208,15 @@ fn parse_supported_request(bytes: &[u8], served: AllowedRequests) -> Option<(Par
     let mut headers = HeaderMap::with_capacity(request.headers.len());
     let mut body_bytes = None;
     for header in request.headers.iter() {
-        let asks_to_stay = || header.value.eq_ignore_ascii_case(b"keep-alive");
-        let is_plain = !UNSUPPORTED_HEADERS.iter().any(|name| header.name.eq_ignore_ascii_case(name));
-        if !is_plain || (header.name.eq_ignore_ascii_case("connection") && !asks_to_stay()) {
+        if is_unsupported_header(header) {
             return None;
         }
         if header.name.eq_ignore_ascii_case("content-length") {
-            let length = body_length(header.value).filter(|_| method == Method::PUT && body_bytes.is_none())?;
-            body_bytes = Some(length);
+            let is_repeated = body_bytes.is_some();
+            if method != Method::PUT || is_repeated {
+                return None;
+            }
+            body_bytes = Some(body_length(header.value)?);
         }
         let name = HeaderName::from_bytes(header.name.as_bytes()).ok()?;
         headers.append(name, HeaderValue::from_bytes(header.value).ok()?);
@@ -220,11 +226,19 @@ fn parse_supported_request(bytes: &[u8], served: AllowedRequests) -> Option<(Par
     if bytes.len() - head_bytes < body_bytes {
         return None;
     }
-    let mut parts = Request::new(()).into_parts().0;
+    let (mut parts, ()) = Request::new(()).into_parts();
     parts.method = method;
     parts.uri = path.parse::<Uri>().ok()?;
     parts.headers = headers;
     Some((parts, head_bytes, body_bytes))
+}
+
+/// Returns whether a request with this header has to go to the library.
+fn is_unsupported_header(header: &httparse::Header<'_>) -> bool {
+    if header.name.eq_ignore_ascii_case("connection") {
+        return !header.value.eq_ignore_ascii_case(b"keep-alive");
+    }
+    UNSUPPORTED_HEADERS.iter().any(|name| header.name.eq_ignore_ascii_case(name))
 }
 
 /// Returns the length of a small body. Signs and spaces are left to the library.
@@ -234,31 +248,14 @@ fn body_length(text: &[u8]) -> Option<usize> {
 }
 
 /// Sends the response. The client may read slowly, within the time limit.
-async fn send(server: &Server, stream: &mut impl DirectStream, response: Response<Body>, last: bool) -> io::Result<()> {
-    let (head, body) = response.into_parts();
-    let (length, room) = match &body {
-        Body::Full(body) | Body::FullUnbudgeted(body) => (
-            Some(body.len()),
-            RESPONSE_HEAD_CAPACITY + if body.len() <= SINGLE_WRITE_BODY_BYTES_MAX { body.len() } else { 0 },
-        ),
-        Body::Stream(_) => (None, RESPONSE_HEAD_CAPACITY),
-    };
-    let mut out = Vec::with_capacity(room);
-    write!(out, "HTTP/1.1 {} {}\r\n", head.status.as_str(), head.status.canonical_reason().unwrap_or(""))?;
-    for (name, value) in &head.headers {
-        write_title_case(&mut out, name.as_str());
-        out.extend_from_slice(b": ");
-        out.extend_from_slice(value.as_bytes());
-        out.extend_from_slice(b"\r\n");
-    }
-    if last {
-        out.extend_from_slice(b"Connection: close\r\n");
-    }
-    match length {
-        Some(length) => write!(out, "Content-Length: {length}\r\n")?,
-        None => out.extend_from_slice(b"Transfer-Encoding: chunked\r\n"),
-    }
-    write!(out, "Date: {}\r\n\r\n", httpdate::HttpDate::from(SystemTime::now()))?;
+async fn send(
+    server: &Server,
+    stream: &mut impl DirectStream,
+    response: Response<Body>,
+    is_last: bool,
+) -> io::Result<()> {
+    let mut out = encode_head(&response, is_last)?;
+    let body = response.into_body();
     let mut timeout = SendTimeout::new(server.host().limits.current().transfer_timeout);
     let sent = match body {
         Body::Full(body) | Body::FullUnbudgeted(body) if body.len() <= SINGLE_WRITE_BODY_BYTES_MAX => {
@@ -279,6 +276,36 @@ async fn send(server: &Server, stream: &mut impl DirectStream, response: Respons
         server.refusal_metrics().slow_reader.inc();
     }
     sent
+}
+
+/// Returns the head of a response, with space behind it for a small body. `is_last`: the connection is closed after the response.
+fn encode_head(response: &Response<Body>, is_last: bool) -> io::Result<Vec<u8>> {
+    let body_length = match response.body() {
+        Body::Full(body) | Body::FullUnbudgeted(body) => Some(body.len()),
+        Body::Stream(_) => None,
+    };
+    let capacity = match body_length {
+        Some(length) if length <= SINGLE_WRITE_BODY_BYTES_MAX => RESPONSE_HEAD_CAPACITY + length,
+        Some(_) | None => RESPONSE_HEAD_CAPACITY,
+    };
+    let mut out = Vec::with_capacity(capacity);
+    let status = response.status();
+    write!(out, "HTTP/1.1 {} {}\r\n", status.as_str(), status.canonical_reason().unwrap_or(""))?;
+    for (name, value) in response.headers() {
+        write_title_case(&mut out, name.as_str());
+        out.extend_from_slice(b": ");
+        out.extend_from_slice(value.as_bytes());
+        out.extend_from_slice(b"\r\n");
+    }
+    if is_last {
+        out.extend_from_slice(b"Connection: close\r\n");
+    }
+    match body_length {
+        Some(length) => write!(out, "Content-Length: {length}\r\n")?,
+        None => out.extend_from_slice(b"Transfer-Encoding: chunked\r\n"),
+    }
+    write!(out, "Date: {}\r\n\r\n", httpdate::HttpDate::from(SystemTime::now()))?;
+    Ok(out)
 }
 
 /// Writes the content of `out`, then each piece as a chunk. If the last chunk is missing, the client knows that the response was truncated.
@@ -313,10 +340,10 @@ async fn send_chunked(
 
 /// Writes a header name in Consul's spelling, because some clients compare it case-sensitively.
 fn write_title_case(out: &mut Vec<u8>, name: &str) {
-    let mut first = true;
+    let mut begins_word = true;
     for byte in name.bytes() {
-        out.push(if first { byte.to_ascii_uppercase() } else { byte });
-        first = byte == b'-';
+        out.push(if begins_word { byte.to_ascii_uppercase() } else { byte });
+        begins_word = byte == b'-';
     }
 }
 

@@ -58,9 +58,9 @@ impl SendTimeout {
     }
 
     /// Waits for an operation that depends on the client, at most for the remaining time.
-    async fn wait<T>(&mut self, done: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-        let slow = |_| io::Error::new(ErrorKind::TimedOut, "the response was not read in time");
-        timeout(self.remaining(), done).await.map_err(slow)?
+    async fn wait<T>(&mut self, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        let timed_out = |_| io::Error::new(ErrorKind::TimedOut, "the response was not read in time");
+        timeout(self.remaining(), operation).await.map_err(timed_out)?
     }
 }
 
@@ -72,11 +72,11 @@ impl DirectStream for TcpStream {
     fn read_available(&mut self, unread: &mut BytesMut) -> io::Result<usize> {
         unread.reserve(READ_CHUNK_BYTES);
         // Unlike `try_read_buf`, this notices that everything was read, which saves another system call.
-        let came = self.read_buf(unread).now_or_never().unwrap_or_else(|| Err(ErrorKind::WouldBlock.into()));
+        let received = self.read_buf(unread).now_or_never().unwrap_or_else(|| Err(ErrorKind::WouldBlock.into()));
         if unread.is_empty() {
             *unread = BytesMut::new();
         }
-        came
+        received
     }
 
     async fn write_all(&mut self, bytes: &[u8], timeout: &mut SendTimeout) -> io::Result<()> {

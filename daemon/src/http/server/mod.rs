@@ -237,7 +237,7 @@ impl Server {
     }
 
     /// Answers every route from now on.
-    fn become_member(&self, agent: HostChecks, cluster: ClusterHandles, work: TaskTracker) {
+    fn become_member(&self, host_checks: HostChecks, cluster: ClusterHandles, work: TaskTracker) {
         let ServedNode::MemberOrWaiting { waiting, context } = &self.backend else { return };
         let host = waiting.host.clone();
         host.metrics.set_cluster_id(cluster.consensus.identity().cluster_id);
@@ -245,8 +245,8 @@ impl Server {
             tracing::warn!(dir = %host.work_dir.display(), %error, "cannot save or restore snapshots; restart this \
                                                                     node");
         }
-        let came = context.set(MemberContext::new(host, agent, cluster, work, self.stop.clone()));
-        assert!(came.is_ok(), "a node becomes a member once");
+        let stored = context.set(MemberContext::new(host, host_checks, cluster, work, self.stop.clone()));
+        assert!(stored.is_ok(), "a node becomes a member once");
     }
 
     /// Reserves a slot for a new connection. If there is none, the connection is closed at once, as in Consul: reading the request only to
@@ -257,12 +257,12 @@ impl Server {
         stream: &TcpStream,
         client: SocketAddr,
     ) -> Option<ConnectionSlot> {
-        let entered = if crate::open_files::uses_reserved_fd(stream) {
+        let acquired = if crate::open_files::uses_reserved_fd(stream) {
             Err(LimitReached::Total)
         } else {
             admission.acquire(client.ip())
         };
-        match entered {
+        match acquired {
             Ok(slot) => {
                 if let Err(error) = stream.set_nodelay(true) {
                     tracing::debug!(%client, %error, "large responses may be delayed");
@@ -289,9 +289,10 @@ impl Server {
 impl ServedNode {
     fn node(&self) -> NodeState<'_> {
         match self {
-            ServedNode::MemberOrWaiting { waiting, context } => {
-                context.get().map_or(NodeState::NotYetMember(waiting, context), NodeState::Member)
-            }
+            ServedNode::MemberOrWaiting { waiting, context } => match context.get() {
+                Some(member) => NodeState::Member(member),
+                None => NodeState::NotYetMember(waiting, context),
+            },
             ServedNode::Agent(agent) => NodeState::Agent(agent),
         }
     }
@@ -301,7 +302,7 @@ fn http1_settings() -> http1::Builder {
     let mut builder = http1::Builder::new();
     builder
         .keep_alive(true)
-        // A client may close its side after it has sent its request. `departure` handles this.
+        // A client may close its side after it has sent its request. `half_close` handles this.
         .half_close(true)
         .max_header_size(HEAD_BYTES_MAX)
         // Consul's spelling on the wire, because some clients compare it case-sensitively.
@@ -337,31 +338,32 @@ async fn accept(
 /// Accepts connections to the admin socket. Its owner and mode determine which users may administer this node. The audit records their user
 /// and process.
 async fn accept_admin(listener: UnixListener, server: Arc<Server>, connections: TaskTracker) {
-    let places = Arc::new(Semaphore::new(ADMIN_CONNECTIONS_MAX));
+    let slots = Arc::new(Semaphore::new(ADMIN_CONNECTIONS_MAX));
     loop {
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                let who = match stream.peer_cred() {
-                    Ok(who) => admin_socket::client_for_process(who.into()),
-                    Err(error) => {
-                        tracing::warn!(%error, "connection to the admin socket refused: the kernel does not report its process");
-                        continue;
-                    }
-                };
-                match Arc::clone(&places).try_acquire_owned() {
-                    Ok(slot) => {
-                        let stream = SharedStream::new(stream, Arc::default());
-                        let serving = serve_connection(server.clone(), stream, Bytes::new(), who, AllowedRequests::All);
-                        connections.spawn(async move {
-                            serving.await;
-                            drop(slot);
-                        });
-                    }
-                    Err(_) => tracing::warn!(who = who.audit_name(), "too many connections to the admin socket"),
-                }
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                handle_accept_error(&error).await;
+                continue;
             }
-            Err(error) => handle_accept_error(&error).await,
-        }
+        };
+        let client = match stream.peer_cred() {
+            Ok(process) => admin_socket::client_for_process(process.into()),
+            Err(error) => {
+                tracing::warn!(%error, "connection to the admin socket refused: the kernel does not report its process");
+                continue;
+            }
+        };
+        let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else {
+            tracing::warn!(who = client.audit_name(), "too many connections to the admin socket");
+            continue;
+        };
+        let stream = SharedStream::new(stream, Arc::default());
+        let serving = serve_connection(server.clone(), stream, Bytes::new(), client, AllowedRequests::All);
+        connections.spawn(async move {
+            serving.await;
+            drop(slot);
+        });
     }
 }
 
@@ -449,13 +451,16 @@ struct RequestHandler<'c, S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
+    fn presence_at_start(&self, request: &Request<Incoming>) -> Presence {
+        let is_body_buffered = request.body().size_hint().upper().is_some_and(|bytes| bytes <= BUFFERED_BODY_BYTES_MAX);
+        self.stream.with_socket(|socket| Presence::at_start(socket, is_body_buffered))
+    }
+
     async fn handle(&self, mut request: Request<Incoming>) -> Response<Body> {
         let _answering = self.head_timer.begin_request();
         let _busy = self.stream.begin_request().await;
-        let is_body_buffered = request.body().size_hint().upper().is_some_and(|bytes| bytes <= BUFFERED_BODY_BYTES_MAX);
         let is_write = !request.method().is_safe();
-        let presence = || self.stream.with_socket(|socket| Presence::at_start(socket, is_body_buffered));
-        if is_write && !self.probe.is_waiting(self.stream, presence()).await {
+        if is_write && !self.probe.is_waiting(self.stream, self.presence_at_start(&request)).await {
             tracing::debug!(client = %self.client, "a request was not started, because its client has given up");
             let mut response = ApiError::given_up().to_response(false);
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -466,11 +471,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
         let is_last = self.allowed_requests == AllowedRequests::Probes && !probe_thread::is_probe(request.uri().path());
         // Reading the body would ask the client to send it.
         let waits_to_send = request.headers().contains_key(EXPECT);
-        let rest = has_body.then(UnreadBody::default);
+        let unread_body = has_body.then(UnreadBody::default);
         let method = request.method().clone();
         self.pace.mark_request(&method, request.headers_mut());
         let reply =
-            pin!(pipeline::handle(self.server.node(), &self.server.metrics, self.client, request, rest.clone()));
+            pin!(pipeline::handle(self.server.node(), &self.server.metrics, self.client, request, unread_body.clone()));
         let mut response = if is_write {
             self.probe.watch_write(self.stream, reply).await
         } else if may_wait {
@@ -480,8 +485,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
         };
         self.pace.record_response(&method);
         // The body of a refused request may still be on its way. The next request on this connection begins after it.
-        let is_unread = match rest.and_then(|rest| rest.take()) {
-            Some(rest) => waits_to_send || !Box::pin(upload::drain_body(rest)).await,
+        let is_unread = match unread_body.and_then(|unread_body| unread_body.take()) {
+            Some(unread_body) => waits_to_send || !Box::pin(upload::drain_body(unread_body)).await,
             None => false,
         };
         let is_refused = has_body && !response.status().is_success();
@@ -503,43 +508,43 @@ async fn serve_connection<S>(
 ) where
     S: AsyncRead + AsyncWrite + Unpin + ClientSocket + Send + 'static,
 {
-    let clock = RequestHeadTimer::new();
-    let sending = SendTimer::new();
-    let io = TokioIo::new(TimedStream::new(before, stream.clone(), clock.clone(), sending.clone()));
-    let allowed_requests = RequestHandler {
+    let head_timer = RequestHeadTimer::new();
+    let send_timer = SendTimer::new();
+    let io = TokioIo::new(TimedStream::new(before, stream.clone(), head_timer.clone(), send_timer.clone()));
+    let handler = RequestHandler {
         server: &server,
         client: &client,
         stream: &stream,
-        head_timer: &clock,
+        head_timer: &head_timer,
         allowed_requests,
         has_unread_body: AtomicBool::new(false),
         probe: ClientProbe::default(),
         pace: PaceMeter::default(),
     };
     let service = service_fn(|request| {
-        let allowed_requests = &allowed_requests;
-        async move { Ok::<_, Infallible>(allowed_requests.handle(request).await) }
+        let handler = &handler;
+        async move { Ok::<_, Infallible>(handler.handle(request).await) }
     });
     let connection = server.http1.serve_connection(io, service);
     tokio::pin!(connection);
     let (mut head_max, send_max) = head_and_send_timeouts(&server.host().limits);
-    let mut looks = ticker(head_max.min(send_max));
+    let mut timeout_checks = ticker(head_max.min(send_max));
     let mut draining = false;
     let ended = loop {
         tokio::select! {
             ended = connection.as_mut() => break ended,
-            _ = looks.tick() => {
-                if clock.is_overdue(head_max) {
+            _ = timeout_checks.tick() => {
+                if head_timer.is_overdue(head_max) {
                     server.refusal_metrics().slow_head.inc();
                     tracing::debug!(%client, "the header of a request was not received in time");
                     return;
                 }
-                if sending.is_overdue(send_max) {
+                if send_timer.is_overdue(send_max) {
                     server.refusal_metrics().slow_reader.inc();
                     tracing::debug!(%client, "a response was not read in time");
                     return;
                 }
-                if draining && clock.is_idle() {
+                if draining && head_timer.is_idle() {
                     connection.as_mut().graceful_shutdown();
                 }
             }
@@ -549,7 +554,7 @@ async fn serve_connection<S>(
                 // next request. Such a request is answered with `Connection: close`. But the node does not wait long for a request that has
                 // not begun.
                 head_max = head_max.min(SHUTDOWN_HEAD_TIMEOUT);
-                looks = ticker(head_max);
+                timeout_checks = ticker(head_max);
             }
             () = server.force_close.cancelled() => return,
         }
@@ -558,11 +563,8 @@ async fn serve_connection<S>(
     if let Err(error) = ended {
         tracing::debug!(%client, %error, "connection ended");
     }
-    if is_unreadable || allowed_requests.has_unread_body.load(Ordering::Relaxed) {
-        tokio::select! {
-            () = stream.linger() => {}
-            () = server.force_close.cancelled() => {}
-        }
+    if is_unreadable || handler.has_unread_body.load(Ordering::Relaxed) {
+        server.force_close.run_until_cancelled(stream.linger()).await;
     }
 }
 

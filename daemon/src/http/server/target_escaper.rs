@@ -58,16 +58,26 @@ impl RequestTargetEscaper {
             }
             at += 1;
         }
-        (copied > 0).then(|| [&out, &bytes[copied..]].concat())
+        if copied == 0 {
+            return None;
+        }
+        out.extend_from_slice(&bytes[copied..]);
+        Some(out)
+    }
+
+    /// Parses a number in the current line. Returns `None` if the line was cut, because digits may be missing then.
+    fn parse_length(&self, digits: &[u8], radix: u32) -> Option<usize> {
+        if self.line_prefix.len() >= LINE_BYTES_MAX {
+            return None;
+        }
+        let digits = std::str::from_utf8(digits.trim_ascii()).ok()?;
+        usize::from_str_radix(digits, radix).ok()
     }
 
     /// Returns the part after the current line, if that is certain.
     fn end_line(&mut self) -> Option<RequestPart> {
         let line = self.line_prefix.strip_suffix(b"\r").unwrap_or(&self.line_prefix);
-        let is_whole = self.line_prefix.len() < LINE_BYTES_MAX;
-        let number = |digits: &[u8], radix| {
-            usize::from_str_radix(std::str::from_utf8(digits.trim_ascii()).ok()?, radix).ok().filter(|_| is_whole)
-        };
+
         Some(match (self.current_part, line) {
             (RequestPart::Unknown, _) | (RequestPart::Path, b"pri * http/2.0") => return None,
             (RequestPart::Path, b"") => RequestPart::Path,
@@ -81,13 +91,13 @@ impl RequestTargetEscaper {
                 RequestPart::HeadersBeforeChunks
             }
             (RequestPart::Headers { .. }, _) => match line.strip_prefix(b"content-length:") {
-                Some(digits) => RequestPart::Headers { body_bytes: number(digits, 10)? },
+                Some(digits) => RequestPart::Headers { body_bytes: self.parse_length(digits, 10)? },
                 None => self.current_part,
             },
             (RequestPart::HeadersBeforeChunks | RequestPart::ChunkSize, b"") => RequestPart::ChunkSize,
             (RequestPart::HeadersBeforeChunks, _) => self.current_part,
             (RequestPart::ChunkSize, _) => {
-                self.body_bytes_left = number(line, 16)?;
+                self.body_bytes_left = self.parse_length(line, 16)?;
                 if self.body_bytes_left == 0 { RequestPart::Trailers } else { RequestPart::ChunkSize }
             }
             (RequestPart::Trailers, b"") => RequestPart::Path,

@@ -76,9 +76,12 @@ impl SendTimer {
     /// Returns whether responses have waited for longer than `timeout`, plus one second per KiB that was read meanwhile.
     pub(crate) fn is_overdue(&self, timeout: Duration) -> bool {
         let since = self.blocked_since_ms.load(Ordering::Relaxed);
-        let allowed = millis(timeout)
-            .saturating_add((self.bytes_since_blocked.load(Ordering::Relaxed) >> 10).saturating_mul(1_000));
-        since != IDLE_SENTINEL && self.elapsed_ms().saturating_sub(since) >= allowed
+        if since == IDLE_SENTINEL {
+            return false;
+        }
+        let read_kib = self.bytes_since_blocked.load(Ordering::Relaxed) >> 10;
+        let allowed_ms = millis(timeout).saturating_add(read_kib.saturating_mul(1_000));
+        self.elapsed_ms().saturating_sub(since) >= allowed_ms
     }
 }
 

@@ -123,7 +123,7 @@ impl CacheEntry {
         match (link_grant(&self.response), link_grant(response)) {
             (_, None) => false,
             (None, Some(_)) => true,
-            (Some(own), Some(current)) => response.status().is_server_error() && !own.still_applies(current),
+            (Some(cached), Some(current)) => response.status().is_server_error() && !cached.still_applies(current),
         }
     }
 
@@ -142,10 +142,13 @@ impl CacheEntry {
     fn index(&self) -> Option<NonZeroU64> {
         let headers = self.response.headers();
         // If the client gains a permission, the response changes, but no query reports that.
-        let is_whole = !headers.contains_key(name::FILTERED_BY_ACLS);
-        let index = headers.get(name::INDEX)?.to_str().ok()?.parse().ok();
-        let is_found = self.response.status() == StatusCode::OK;
-        index.filter(|_| is_found && is_whole && self.response.body().len() <= REFRESHABLE_BYTES_MAX)
+        if headers.contains_key(name::FILTERED_BY_ACLS) {
+            return None;
+        }
+        if self.response.status() != StatusCode::OK || self.response.body().len() > REFRESHABLE_BYTES_MAX {
+            return None;
+        }
+        headers.get(name::INDEX)?.to_str().ok()?.parse().ok()
     }
 }
 
@@ -161,9 +164,9 @@ impl ResponseCache {
     ) -> Response<Body> {
         let Freshness { has_leader, leader_contact_age, .. } = response_freshness(&response, now);
         let mut entries = lock(&self.entries);
-        let holds =
+        let is_permitted =
             |cached: &CacheEntry| cached.is_still_authorized(revoked, now) && !cached.is_withdrawn_by(&response);
-        match entries.get_if_permitted(&read, now, holds) {
+        match entries.get_if_permitted(&read, now, is_permitted) {
             Some(cached) if cached.is_newer_than(&response, now) => {
                 let age = cached.freshness.age(now);
                 return CacheHit { response: cached.response.clone(), age, known_leader: has_leader }.into_response();
@@ -174,20 +177,19 @@ impl ResponseCache {
                     let reads = cached.read_count;
                     let refresher = cached.refresher_drop_guard.take();
                     replace_or_remove_entry(&mut entries, read, &response, reads, now);
-                    entries.get_if_permitted(&read, now, |_| true).into_iter().zip(refresher).for_each(
-                        |(cached, refresher)| {
-                            cached.refresher_drop_guard = Some(refresher);
-                        },
-                    );
+                    if let Some(replacement) = entries.get_if_permitted(&read, now, |_| true) {
+                        replacement.refresher_drop_guard = refresher;
+                    }
                 }
             }
-            cached => {
-                let repeated = cached.filter(|cached| {
-                    cached.has_same_index_as(&response) && cached.since_received(now) < REPEATED_READ_WINDOW
-                });
-                let reads = repeated.map_or(0, |cached| cached.read_count) + 1;
+            Some(cached)
+                if cached.has_same_index_as(&response) && cached.since_received(now) < REPEATED_READ_WINDOW =>
+            {
+                let reads = cached.read_count + 1;
                 replace_or_remove_entry(&mut entries, read, &response, reads, now);
             }
+            // This is the first read of this response.
+            Some(_) | None => replace_or_remove_entry(&mut entries, read, &response, 1, now),
         }
         if was_read_from_state(&response) && !has_leader {
             response.headers_mut().insert(AGE, HeaderValue::from(leader_contact_age.as_secs()));
@@ -220,9 +222,10 @@ impl ResponseCache {
         now: Instant,
     ) -> Option<CacheHit> {
         let mut entries = lock(&self.entries);
-        let cached = entries
-            .get_if_permitted(read, now, |cached| cached.is_still_authorized(revoked, now))
-            .filter(|cached| cached.has_refresher())?;
+        let cached = entries.get_if_permitted(read, now, |cached| cached.is_still_authorized(revoked, now))?;
+        if !cached.has_refresher() {
+            return None;
+        }
         cached.read_count += 1;
         let freshness = cached.freshness.renewed_by_leader_contact(now, silence);
         Some(CacheHit {
@@ -255,12 +258,14 @@ impl Refresher {
     /// Replaces the response. Returns the query for the next one, if clients have repeated the read in the meantime.
     pub(crate) fn update(self, response: &Response<Body>, now: Instant) -> Option<Refresher> {
         let mut entries = lock(&self.cache.entries);
-        let cached = entries
-            .get_if_permitted(&self.cache_key, now, |_| true)
-            .filter(|cached| !cached.is_newer_than(response, now))?;
+        let cached = entries.get_if_permitted(&self.cache_key, now, |_| true)?;
+        if cached.is_newer_than(response, now) {
+            return None;
+        }
         let reads = cached.read_count;
         replace_or_remove_entry(&mut entries, self.cache_key, response, reads, now);
-        drop((entries, self.slot));
+        drop(entries);
+        drop(self.slot);
         self.cache.start_refresh(self.cache_key, now)
     }
 }
@@ -281,8 +286,10 @@ pub(crate) fn response_index(headers: &HeaderMap) -> Option<Index> {
 fn response_freshness(response: &Response<Body>, received_at: Instant) -> Freshness {
     let lag_ms = response.headers().get(name::LAST_CONTACT).and_then(|value| value.to_str().ok()?.parse().ok());
     // For another datacenter, the validity has the index of this one. That of the response falls if the client is allowed to see more.
-    let is_local = link_grant(response).is_none();
-    let state_index = response.extensions().get::<CacheValidity>().filter(|_| is_local).map(|it| it.state_index);
+    let state_index = match link_grant(response) {
+        Some(_) => None,
+        None => response.extensions().get::<CacheValidity>().map(|validity| validity.state_index),
+    };
     Freshness {
         state_index,
         has_leader: !headers::has_value(response.headers(), name::KNOWN_LEADER, "false"),
@@ -299,26 +306,26 @@ fn replace_or_remove_entry(
     read_count: u64,
     now: Instant,
 ) {
-    if !was_read_from_state(response) && response.status() != StatusCode::FORBIDDEN {
+    if response.status() == StatusCode::FORBIDDEN {
+        entries.remove(&read);
         return;
     }
-    let validity = response.extensions().get::<CacheValidity>().filter(|_| was_read_from_state(response));
-    match validity.zip(body::clone_unless_streamed(response).filter(|copy| copy.body().len() <= RESPONSE_BYTES_MAX)) {
-        Some((&validity, mut copy)) => {
-            if let Some(grant) = link_grant(response) {
-                copy.extensions_mut().insert(FromOtherDatacenter(grant));
-            }
-            let bytes = copy.body().len();
-            let cached = CacheEntry {
-                response: copy,
-                validity,
-                freshness: response_freshness(response, now),
-                read_count,
-                refresher_drop_guard: None,
-            };
-            entries.insert(read, cached, bytes, now);
+    if !was_read_from_state(response) {
+        return;
+    }
+    if let Some(&validity) = response.extensions().get::<CacheValidity>()
+        && let Some(mut copy) = body::clone_unless_streamed(response)
+        && copy.body().len() <= RESPONSE_BYTES_MAX
+    {
+        if let Some(grant) = link_grant(response) {
+            copy.extensions_mut().insert(FromOtherDatacenter(grant));
         }
-        None => entries.remove(&read),
+        let bytes = copy.body().len();
+        let freshness = response_freshness(response, now);
+        let cached = CacheEntry { response: copy, validity, freshness, read_count, refresher_drop_guard: None };
+        entries.insert(read, cached, bytes, now);
+    } else {
+        entries.remove(&read);
     }
 }
 

@@ -113,24 +113,33 @@ impl ListDocument {
                 }
             }
             DocumentPart::Entries { prefix } => return self.write_entries(prefix, view, position, out),
-            DocumentPart::Keys { prefix, separator } => {
-                let after = position.last_key.take();
-                let mut last = None;
-                let walked = view.kv_keys_after(prefix, separator, after.as_deref(), |key| {
-                    last = Some(key);
-                    if !self.guard.may_see_listed_key(key, prefix, separator) {
-                        return ControlFlow::Continue(());
-                    }
-                    self.begin_element(position, out);
-                    json::write_string(out, key);
-                    out.extend_from_slice(self.element_wrapper[1].as_bytes());
-                    if out.len() < PIECE_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-                })?;
-                position.last_key = last.map(<[u8]>::to_vec);
-                return Ok(walked);
-            }
+            DocumentPart::Keys { prefix, separator } => return self.write_keys(prefix, separator, view, position, out),
         }
         Ok(ControlFlow::Continue(()))
+    }
+
+    fn write_keys(
+        &self,
+        prefix: &[u8],
+        separator: &[u8],
+        view: &View,
+        position: &mut DocumentPosition,
+        out: &mut Vec<u8>,
+    ) -> Result<ControlFlow<()>, StateError> {
+        let after = position.last_key.take();
+        let mut last_key = None;
+        let flow = view.kv_keys_after(prefix, separator, after.as_deref(), |key| {
+            last_key = Some(key);
+            if !self.guard.may_see_listed_key(key, prefix, separator) {
+                return ControlFlow::Continue(());
+            }
+            self.begin_element(position, out);
+            json::write_string(out, key);
+            self.end_element(out);
+            if out.len() < PIECE_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        position.last_key = last_key.map(<[u8]>::to_vec);
+        Ok(flow)
     }
 
     fn write_entries(
@@ -141,7 +150,9 @@ impl ListDocument {
         out: &mut Vec<u8>,
     ) -> Result<ControlFlow<()>, StateError> {
         let after = position.last_key.take();
-        if let Some(key) = after.as_deref().filter(|_| position.value_offset.is_some())
+        // First completes the entry whose value the previous piece has interrupted.
+        if position.value_offset.is_some()
+            && let Some(key) = after.as_deref()
             && let (Some(entry), _) = view.kv_get(key)?
             && self.write_entry(&entry, position, out).is_break()
         {
@@ -190,17 +201,24 @@ impl ListDocument {
 
     fn end_entry(&self, entry: &Entry<'_>, out: &mut Vec<u8>) {
         json::write_entry_after_value(out, entry);
-        out.extend_from_slice(self.element_wrapper[1].as_bytes());
+        self.end_element(out);
     }
 
     fn write_comma(position: &mut DocumentPosition, out: &mut Vec<u8>) {
-        if std::mem::replace(&mut position.has_elements, true) {
+        if position.has_elements {
             out.push(b',');
         }
+        position.has_elements = true;
     }
 
     fn begin_element(&self, position: &mut DocumentPosition, out: &mut Vec<u8>) {
         ListDocument::write_comma(position, out);
-        out.extend_from_slice(self.element_wrapper[0].as_bytes());
+        let [opening, _] = self.element_wrapper;
+        out.extend_from_slice(opening.as_bytes());
+    }
+
+    fn end_element(&self, out: &mut Vec<u8>) {
+        let [_, closing] = self.element_wrapper;
+        out.extend_from_slice(closing.as_bytes());
     }
 }

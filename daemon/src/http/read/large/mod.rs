@@ -50,6 +50,26 @@ pub(crate) struct LargeResponseSender {
     truncations: Counter,
 }
 
+/// A list that is being collected in memory.
+#[derive(Default)]
+struct PartialList {
+    position: DocumentPosition,
+    json: Vec<u8>,
+    is_complete: bool,
+}
+
+impl PartialList {
+    /// Appends the next piece. Returns `None` after an error, or if the list becomes longer than `bytes_max`.
+    fn with_next_piece(mut self, view: &SharedListView, bytes_max: usize) -> Option<PartialList> {
+        let gzip = false;
+        match view.next_piece(&mut self.position, gzip).ok()? {
+            Some(piece) => self.json.extend_from_slice(&piece.bytes),
+            None => self.is_complete = true,
+        }
+        if self.json.len() <= bytes_max { Some(self) } else { None }
+    }
+}
+
 impl LargeResponseSender {
     /// `dir` holds the files for slow clients. `truncations` counts the clients whose response is cut off.
     pub(crate) fn new(limits: LiveLimits, dir: &Path, tasks: TaskTracker, truncations: Counter) -> LargeResponseSender {
@@ -79,20 +99,13 @@ impl LargeResponseSender {
     ) -> Option<CollectedList> {
         let slot = Arc::clone(&self.collection_slots[kind as usize]).acquire_owned().await.ok()?;
         let mut job = self.workers.begin_job();
-        let mut position = DocumentPosition::default();
-        let mut json = Vec::new();
+        let mut list = PartialList::default();
         loop {
-            let _reservation = self.limits.reserve_spare(json.len() + PIECE_BYTES)?;
+            let _reservation = self.limits.reserve_spare(list.json.len() + PIECE_BYTES)?;
             let view = Arc::clone(view);
-            let step = move || {
-                let piece = view.next_piece(&mut position, false).ok()?;
-                piece.iter().for_each(|piece| json.extend_from_slice(&piece.bytes));
-                (json.len() <= bytes_max).then_some((position, json, piece.is_none()))
-            };
-            let is_complete;
-            (position, json, is_complete) = self.workers.run_step(&mut job, step).await??;
-            if is_complete {
-                let json = self.limits.force_reserve_response(json.into());
+            list = self.workers.run_step(&mut job, move || list.with_next_piece(&view, bytes_max)).await??;
+            if list.is_complete {
+                let json = self.limits.force_reserve_response(list.json.into());
                 return Some(CollectedList { json, digest: SharedDigest::default(), _slot: slot });
             }
         }

@@ -104,11 +104,11 @@ impl QueryThrottle {
     /// Adds time that was just spent on a response.
     pub(crate) fn record_time_spent(&self, spent: Duration) {
         let now = self.time_origin.elapsed();
-        let later = |until| {
-            let rest = Duration::from_nanos(until).max(now) + spent.saturating_mul(THROTTLE_FACTOR);
-            Some(duration_to_ns(rest.min(now + THROTTLE_DELAY_MAX)))
+        let extend = |end_ns| {
+            let end = Duration::from_nanos(end_ns).max(now) + spent.saturating_mul(THROTTLE_FACTOR);
+            Some(duration_to_ns(end.min(now + THROTTLE_DELAY_MAX)))
         };
-        let _before = self.throttled_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
+        let _before = self.throttled_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, extend);
     }
 
     /// Returns the time before which no waiting client gets another response.
@@ -171,9 +171,15 @@ impl SharedListView {
         position: &mut DocumentPosition,
         gzip: bool,
     ) -> Result<Option<Arc<Piece>>, StateError> {
-        let known = lock(&self.recent_pieces).find(position, gzip);
-        let piece = if known.is_some() { known } else { self.write_piece(position.clone(), gzip)? };
-        Ok(piece.inspect(|piece| position.clone_from(&piece.next_position)))
+        let cached = lock(&self.recent_pieces).find(position, gzip);
+        let piece = match cached {
+            Some(piece) => Some(piece),
+            None => self.write_piece(position.clone(), gzip)?,
+        };
+        if let Some(piece) = &piece {
+            position.clone_from(&piece.next_position);
+        }
+        Ok(piece)
     }
 
     fn write_piece(&self, mut position: DocumentPosition, gzip: bool) -> Result<Option<Arc<Piece>>, StateError> {

@@ -15,6 +15,7 @@ use crate::http::workers::Workers;
 use bytes::Bytes;
 use flate2::Crc;
 use konsul_api::number::to_u64;
+use konsul_state::StateError;
 use prometheus_client::metrics::counter::Counter;
 use std::io;
 use std::sync::Arc;
@@ -56,82 +57,91 @@ enum Framing {
 }
 
 impl PieceEncoder {
+    /// Writes the next piece to the file. Returns whether there was none, because the response is complete.
+    fn spill_next_piece(&mut self, spill: &mut SpillFile) -> io::Result<bool> {
+        let Some(piece) = self.next_piece()? else { return Ok(true) };
+        spill.write(&piece)?;
+        Ok(false)
+    }
+
     fn next_piece(&mut self) -> io::Result<Option<Bytes>> {
-        let mut read = |gzip| {
-            self.view.next_piece(&mut self.position, gzip).map_err(|error| {
-                tracing::error!(error = %crate::telemetry::chain(&error), "a large response was interrupted");
-                io::Error::other(error)
-            })
-        };
-        Ok(match &mut self.framing {
-            Framing::Plain => read(false)?.map(|piece| piece.bytes.clone()),
+        let gzip = !matches!(self.framing, Framing::Plain);
+        match &mut self.framing {
+            Framing::Plain => {
+                let piece = self.view.next_piece(&mut self.position, gzip).map_err(log_interruption)?;
+                Ok(piece.map(|piece| piece.bytes.clone()))
+            }
             Framing::GzipHeader => {
                 self.framing = Framing::GzipTrailer(Crc::new());
-                Some(Bytes::from_static(&GZIP_HEADER))
+                Ok(Some(Bytes::from_static(&GZIP_HEADER)))
             }
-            Framing::GzipTrailer(crc) => Some(match read(true)? {
-                Some(piece) => {
-                    crc.combine(piece.crc.as_ref().expect("a compressed piece has a checksum"));
-                    piece.bytes.clone()
-                }
-                None => {
+            Framing::GzipTrailer(crc) => {
+                let Some(piece) = self.view.next_piece(&mut self.position, gzip).map_err(log_interruption)? else {
                     let trailer = gzip_trailer(crc);
                     self.framing = Framing::Ended;
-                    trailer.into()
-                }
-            }),
-            Framing::Ended => None,
-        })
+                    return Ok(Some(trailer.into()));
+                };
+                crc.combine(piece.crc.as_ref().expect("a compressed piece has a checksum"));
+                Ok(Some(piece.bytes.clone()))
+            }
+            Framing::Ended => Ok(None),
+        }
     }
+}
+
+/// Logs why a response cannot be continued, and returns the error for its connection.
+fn log_interruption(error: StateError) -> io::Error {
+    tracing::error!(error = %crate::telemetry::chain(&error), "a large response was interrupted");
+    io::Error::other(error)
 }
 
 impl ResponseTransfer {
     /// Sends the whole response, or an error that truncates it, which the client detects.
-    pub(super) async fn run(self, view: Arc<SharedListView>, gzip: bool, to: mpsc::Sender<io::Result<Bytes>>) {
+    pub(super) async fn run(self, view: Arc<SharedListView>, gzip: bool, sender: mpsc::Sender<io::Result<Bytes>>) {
         let framing = if gzip { Framing::GzipHeader } else { Framing::Plain };
         let mut encoder = PieceEncoder { view, position: DocumentPosition::default(), framing };
-        let mut turn = self.workers.begin_job();
+        let mut job = self.workers.begin_job();
         let mut waited = Duration::ZERO;
-        let mut sent = 0u64;
+        let mut sent_bytes = 0u64;
         loop {
             let began = Instant::now();
-            let wait_max = self.wait_before_spill_max + Duration::from_secs(sent / BYTES_PER_GRACE_SECOND);
+            let wait_max = self.wait_before_spill_max + Duration::from_secs(sent_bytes / BYTES_PER_GRACE_SECOND);
             let timeout = wait_max.saturating_sub(waited).min(VIEW_AGE_MAX.saturating_sub(encoder.view.age()));
-            let Ok(room) = tokio::time::timeout(timeout, to.reserve()).await else { break };
+            let Ok(slot) = tokio::time::timeout(timeout, sender.reserve()).await else { break };
             waited += began.elapsed();
             // The client has disconnected.
-            let Ok(room) = room else { return };
+            let Ok(slot) = slot else { return };
             let step = move || {
                 let piece = encoder.next_piece();
                 (encoder, piece)
             };
-            let Some((back, piece)) = self.workers.run_step(&mut turn, step).await else { return };
-            encoder = back;
+            let Some((returned_encoder, piece)) = self.workers.run_step(&mut job, step).await else { return };
+            encoder = returned_encoder;
             match piece {
                 Ok(Some(piece)) => {
-                    sent += to_u64(piece.len());
-                    room.send(Ok(piece));
+                    sent_bytes += to_u64(piece.len());
+                    slot.send(Ok(piece));
                 }
                 Ok(None) => return,
-                Err(error) => return room.send(Err(error)),
+                Err(error) => return slot.send(Err(error)),
             }
         }
-        if let Err(error) = self.send_from_file(encoder, &to).await {
+        if let Err(error) = self.send_from_file(encoder, &sender).await {
             tracing::debug!(%error, "the client of a large response reads too slowly");
             self.truncations.inc();
             // Sending only fails if the client has disconnected.
-            to.send(Err(error)).await.unwrap_or(());
+            sender.send(Err(error)).await.unwrap_or(());
         }
     }
 
-    async fn send_from_file(&self, encoder: PieceEncoder, to: &mpsc::Sender<io::Result<Bytes>>) -> io::Result<()> {
+    async fn send_from_file(&self, encoder: PieceEncoder, sender: &mpsc::Sender<io::Result<Bytes>>) -> io::Result<()> {
         let spill = self.spill_to_file(encoder).await?;
         let mut file = spill.reader()?;
         loop {
             let mut piece = vec![0; PIECE_BYTES];
             let read = file.read(&mut piece).await?;
             piece.truncate(read);
-            if read == 0 || to.send(Ok(Bytes::from(piece))).await.is_err() {
+            if read == 0 || sender.send(Ok(Bytes::from(piece))).await.is_err() {
                 return Ok(());
             }
         }
@@ -140,14 +150,13 @@ impl ResponseTransfer {
     /// Writes the rest of the response to a file, and releases the view.
     async fn spill_to_file(&self, mut encoder: PieceEncoder) -> io::Result<SpillFile> {
         let mut spill = self.spill_dir.create_file()?;
-        let mut turn = self.workers.begin_job();
+        let mut job = self.workers.begin_job();
         loop {
             let step = move || {
-                let piece = encoder.next_piece()?;
-                piece.iter().try_for_each(|piece| spill.write(piece))?;
-                io::Result::Ok((encoder, spill, piece.is_none()))
+                let is_complete = encoder.spill_next_piece(&mut spill)?;
+                io::Result::Ok((encoder, spill, is_complete))
             };
-            let stepped = self.workers.run_step(&mut turn, step).await;
+            let stepped = self.workers.run_step(&mut job, step).await;
             let is_complete;
             (encoder, spill, is_complete) = stepped.ok_or_else(|| io::Error::other("the node is stopping"))??;
             if is_complete {
