@@ -44,17 +44,25 @@ impl AuditedOperation {
     }
 
     /// Replaces the description of the operation, now that its details are known.
-    pub(crate) fn set_description(&mut self, what: String) {
-        self.unrecorded_event.iter_mut().for_each(|event| event.target.clone_from(&what));
+    pub(crate) fn set_description(&mut self, description: String) {
+        if let Some(event) = &mut self.unrecorded_event {
+            event.target = description;
+        }
     }
 
     /// Sets the outcome. The event is recorded when the operation is dropped.
-    pub(crate) fn record_result<T, E: Display>(mut self, done: &Result<T, E>) {
-        let outcome = match done {
+    pub(crate) fn record_result<T, E: Display>(self, result: &Result<T, E>) {
+        self.record_outcome(match result {
             Ok(_) => Outcome::Done,
             Err(error) => Outcome::Refused(error.to_string()),
-        };
-        self.unrecorded_event = self.unrecorded_event.take().map(|event| Event { outcome, ..event });
+        });
+    }
+
+    /// Drops the operation, which records its event with this outcome.
+    fn record_outcome(mut self, outcome: Outcome) {
+        if let Some(event) = &mut self.unrecorded_event {
+            event.outcome = outcome;
+        }
     }
 
     /// Returns the row for a command that records its own success.
@@ -71,9 +79,8 @@ impl AuditedOperation {
     }
 
     /// Records that the outcome is unknown, for this reason.
-    pub(crate) fn record_unknown(mut self, why: String) {
-        self.unrecorded_event =
-            self.unrecorded_event.take().map(|event| Event { outcome: Outcome::Unknown(why), ..event });
+    pub(crate) fn record_unknown(self, reason: String) {
+        self.record_outcome(Outcome::Unknown(reason));
     }
 
     /// Records a successful operation that programs repeat all day. `topic` tells the operations of one client apart.
@@ -102,7 +109,9 @@ impl AuditedOperation {
 
 impl Drop for AuditedOperation {
     fn drop(&mut self) {
-        self.take_event().into_iter().for_each(|event| self.audit.record_failed_attempt(event));
+        if let Some(event) = self.take_event() {
+            self.audit.record_failed_attempt(event);
+        }
     }
 }
 
@@ -118,14 +127,17 @@ pub(crate) fn log_without_audit_row(
     context.cluster.audit.log_only(&Event { kind, actor, client_address, target, outcome: Outcome::Done });
 }
 
-/// Moves leadership to the named field, or to the best follower.
+/// Moves leadership to the named member, or to the best follower.
 pub(crate) async fn transfer_leadership(
     context: &MemberContext,
     request: &ApiRequest<'_>,
     to: Option<&str>,
 ) -> Result<(Peer, Peer, Duration), TransferError> {
-    let what = to.map_or_else(|| "to any voter".to_owned(), |to| format!("to {to}"));
-    let mut attempt = AuditedOperation::begin(context, request, event::LEADER_TRANSFER, what);
+    let description = match to {
+        Some(name) => format!("to {name}"),
+        None => "to any voter".to_owned(),
+    };
+    let mut attempt = AuditedOperation::begin(context, request, event::LEADER_TRANSFER, description);
     let moved = context.cluster.consensus.membership().transfer_leadership(to).await;
     if let Ok((from, to, _)) = &moved {
         attempt.set_description(format!("from {} to {}", from.info.name, to.info.name));
@@ -150,28 +162,34 @@ pub(crate) async fn audit_deletion<T, E: Display>(
     let watches = context.cluster.consensus.watches();
     watches.until_acked_writes_visible().await;
     // Counted before, because a follower applies the deletion only after its client has the response.
-    let found = count_keys(context, prefixes).unwrap_or(0);
-    if found == 0 {
+    let counted = count_keys(context, prefixes).unwrap_or(0);
+    if counted == 0 {
         return proposed.await;
     }
     // The number of all keys is cheap to read. It shows how many keys of a large tree are gone, also after a failure in the middle.
-    let keys = || context.cluster.consensus.state().view().and_then(|view| view.key_count()).unwrap_or(0);
-    let before = keys();
+    let total_before = total_key_count(context);
     let mut attempt =
         AuditedOperation::begin(context, request, event::KV_DELETE_PREFIX, describe_deletion(prefixes, None));
     let proposed = proposed.await;
     watches.until_acked_writes_visible().await;
-    let difference = before.saturating_sub(keys());
-    let gone = if proposed.as_ref().is_ok_and(is_done) { found.max(difference) } else { difference };
-    attempt.set_description(describe_deletion(prefixes, Some(gone)));
-    if gone >= BULK_DELETE_KEYS_MIN || (gone > 0 && prefixes.contains(&b"".as_slice())) {
+    let decrease = total_before.saturating_sub(total_key_count(context));
+    let deleted = if proposed.as_ref().is_ok_and(is_done) { counted.max(decrease) } else { decrease };
+    attempt.set_description(describe_deletion(prefixes, Some(deleted)));
+
+    let covers_all_keys = prefixes.contains(&b"".as_slice());
+    if deleted >= BULK_DELETE_KEYS_MIN || (deleted > 0 && covers_all_keys) {
         attempt.record_result(&proposed);
-    } else if gone > 0 && proposed.is_ok() {
+    } else if deleted > 0 && proposed.is_ok() {
         attempt.record_success_once_per_day(top_level_prefix(prefixes));
     } else {
         attempt.discard();
     }
     proposed
+}
+
+/// Returns the number of all keys, or 0 if the state cannot be read.
+fn total_key_count(context: &MemberContext) -> u64 {
+    context.cluster.consensus.state().view().and_then(|view| view.key_count()).unwrap_or(0)
 }
 
 /// Counts the keys under these prefixes, each up to [`COUNTED_KEYS_MAX`].
@@ -197,14 +215,18 @@ pub(crate) fn deleted_prefixes<'c>(writes: impl IntoIterator<Item = &'c KvWrite<
     writes.into_iter().filter_map(tree).collect()
 }
 
-fn describe_deletion(prefixes: &[&[u8]], gone: Option<u64>) -> String {
-    let keys = DeletedPrefixes::new(prefixes).encode();
-    gone.map_or_else(|| keys.clone(), |gone| format!("{keys}: about {gone}"))
+fn describe_deletion(prefixes: &[&[u8]], deleted_count: Option<u64>) -> String {
+    let prefixes = DeletedPrefixes::new(prefixes).encode();
+    match deleted_count {
+        Some(count) => format!("{prefixes}: about {count}"),
+        None => prefixes,
+    }
 }
 
 /// Returns the differences of the second JSON object from the first as `name=value`. A field that it lacks has its default.
 pub(crate) fn describe_changes(before: &Value, after: &Value) -> String {
-    let (Value::Object(before), Value::Object(after)) = (before, after) else { return String::new() };
+    let Value::Object(before) = before else { return String::new() };
+    let Value::Object(after) = after else { return String::new() };
     let changed = after.iter().filter(|(name, value)| before.get(*name) != Some(value));
     let changed = changed.map(|(name, value)| format!("{name}={value}"));
     let unset = before.keys().filter(|name| !after.contains_key(*name)).map(|name| format!("{name}=default"));

@@ -46,35 +46,36 @@ impl RequestedChange {
         let path = path::unescape(uri.path().as_bytes(), false).ok_or(ApiError::BadPath)?;
         let path = String::from_utf8_lossy(&path);
         let query = QueryString::parse(uri.query())?;
-        let wrong = |wrong: object::JsonError| ApiError::bad_request(wrong.client_message());
-        let mut parts = path.strip_prefix("/v1/agent/").ok_or(ApiError::UnknownPath)?.splitn(3, '/');
-        let [noun, verb, id] = [(); 3].map(|()| parts.next().unwrap_or_default());
-        let report = |status| {
-            let check_id = id.to_owned();
-            let output = query.text("note");
-            RequestedChange::Report { check_id, status, output }
-        };
+        let invalid_json = |error: object::JsonError| ApiError::bad_request(error.client_message());
+        let mut segments = path.strip_prefix("/v1/agent/").ok_or(ApiError::UnknownPath)?.splitn(3, '/');
+        let noun = segments.next().unwrap_or_default();
+        let verb = segments.next().unwrap_or_default();
+        let id = segments.next().unwrap_or_default();
+        let report = |status| RequestedChange::Report { check_id: id.to_owned(), status, output: query.text("note") };
         let change = match (noun, verb) {
             ("service", "register") if !query.text("format").is_empty() => {
                 return parse_definitions_file(&query.text("format"), body);
             }
             ("service", "register") => RequestedChange::RegisterService {
-                service: ServiceDefinition::parse(body).map_err(wrong)?,
+                service: ServiceDefinition::parse(body).map_err(invalid_json)?,
                 // As in Consul, the parameter is set if it has no value or is `true`.
                 replaces_checks: query
                     .first("replace-existing-checks")
                     .is_some_and(|value| matches!(value, b"" | b"true")),
             },
             ("service", "deregister") => RequestedChange::DeregisterService(id.to_owned()),
-            ("check", "register") => RequestedChange::RegisterCheck(CheckDefinition::parse(body).map_err(wrong)?),
+            ("check", "register") => {
+                RequestedChange::RegisterCheck(CheckDefinition::parse(body).map_err(invalid_json)?)
+            }
             ("check", "deregister") => RequestedChange::DeregisterCheck(id.to_owned()),
             ("check", "pass") => report(CheckStatus::Passing),
             ("check", "warn") => report(CheckStatus::Warning),
             ("check", "fail") => report(CheckStatus::Critical),
             ("check", "update") => {
                 let CheckUpdateBody { status, output } = object::parse_body(body)?;
-                let known = CheckStatus::from_api_name(&status);
-                let status = known.ok_or_else(|| ApiError::bad_request(format!("Invalid check status: '{status}'")))?;
+                let Some(status) = CheckStatus::from_api_name(&status) else {
+                    return Err(ApiError::bad_request(format!("Invalid check status: '{status}'")));
+                };
                 RequestedChange::Report { check_id: id.to_owned(), status, output }
             }
             _other => return Err(ApiError::UnknownPath),
@@ -101,8 +102,9 @@ impl fmt::Display for RequestedChange {
 /// Reads the services and checks in a file with definitions.
 fn parse_definitions_file(format: &str, body: &[u8]) -> Result<Vec<RequestedChange>, ApiError> {
     let text = konsul_api::text::decode(body).map_err(|error| ApiError::bad_request(error.to_string()))?;
-    let unknown = || ApiError::bad_request(format!("format {format:?} is not supported; use json, toml or hcl"));
-    let document = DefinitionFile::parse(format, &text).ok_or_else(unknown)?;
+    let Some(document) = DefinitionFile::parse(format, &text) else {
+        return Err(ApiError::bad_request(format!("format {format:?} is not supported; use json, toml or hcl")));
+    };
     let DefinitionFile { services, checks } =
         document.map_err(|error| ApiError::bad_request(format!("line {}: {error}", error.line)))?;
     let services =

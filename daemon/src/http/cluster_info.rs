@@ -42,9 +42,9 @@ pub(crate) struct ClusterInfoCache(Mutex<Option<(ClusterInfo, Instant)>>);
 impl ClusterInfoCache {
     /// Returns the contacts. `read`: reads the current ones.
     pub(crate) fn get<E>(&self, read: impl FnOnce() -> Result<ClusterInfo, E>) -> Result<ClusterInfo, E> {
-        let kept = lock(&self.0).clone();
-        if let Some((contacts, at)) = kept
-            && at.elapsed() < CACHE_AGE_MAX
+        let cached = lock(&self.0).clone();
+        if let Some((contacts, read_at)) = cached
+            && read_at.elapsed() < CACHE_AGE_MAX
         {
             return Ok(contacts);
         }

@@ -74,8 +74,10 @@ impl HttpConfig {
         let Some(path) = &self.default_token_file else { return Ok(None) };
         let failed = |source| DefaultTokenError { path: path.clone(), source };
         let text = text_file::read(path).map_err(failed)?;
-        let token = HeaderValue::from_str(text.trim()).ok().filter(|token| !token.is_empty());
-        let mut token = token.ok_or_else(|| failed(io::Error::other("the file does not consist of one token")))?;
+        let mut token = match HeaderValue::from_str(text.trim()) {
+            Ok(token) if !token.is_empty() => token,
+            Ok(_) | Err(_) => return Err(failed(io::Error::other("the file does not consist of one token"))),
+        };
         token.set_sensitive(true);
         Ok(Some(token))
     }
@@ -219,15 +221,15 @@ impl HostContext {
 impl WaitingNode {
     /// Explains why this node cannot answer a request that only a cluster member can answer.
     pub(crate) fn non_member_reason(&self) -> String {
-        let doing = self.init_or_join.activity();
-        if doing.has_joined {
+        let activity = self.init_or_join.activity();
+        if activity.has_joined {
             return "this node has joined its cluster and still receives the state; retry later, or use another node"
                 .to_owned();
         }
-        let doing = doing.description;
+        let activity = activity.description;
         match self.membership_wait_max {
-            Some(_) => format!("this node is not a member again yet: {doing}; retry later, or use another node"),
-            None => format!("this node is not in a cluster yet: {doing}"),
+            Some(_) => format!("this node is not a member again yet: {activity}; retry later, or use another node"),
+            None => format!("this node is not in a cluster yet: {activity}"),
         }
     }
 }

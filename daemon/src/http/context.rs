@@ -183,10 +183,8 @@ impl ApiRequest<'_> {
 
     /// Returns 200 with this compact JSON, or indents it if the client asked for that. The pipeline counts it in the memory for responses.
     pub(crate) fn respond_encoded_json(&self, compact: Vec<u8>) -> Response<Body> {
-        headers::ok_response(
-            value::MIME_JSON,
-            Body::from(if self.wants_pretty() { json::pretty_print(&compact) } else { compact }),
-        )
+        let body = if self.wants_pretty() { json::pretty_print(&compact) } else { compact };
+        headers::ok_response(value::MIME_JSON, Body::from(body))
     }
 
     /// Returns 200 with this value as JSON.
@@ -203,9 +201,12 @@ impl ApiRequest<'_> {
         write: impl FnOnce() -> Result<Vec<u8>, ApiError> + Send + 'static,
     ) -> ApiResult {
         let is_pretty = self.wants_pretty();
-        let write = move || write().map(|compact| if is_pretty { json::pretty_print(&compact) } else { compact });
-        let written = workers.run_step(&mut workers.begin_job(), write).await.ok_or_else(ApiError::stopping)?;
-        Ok(headers::ok_response(value::MIME_JSON, Body::from(written?)))
+        let write_body = move || -> Result<Vec<u8>, ApiError> {
+            let compact = write()?;
+            Ok(if is_pretty { json::pretty_print(&compact) } else { compact })
+        };
+        let body = workers.run_step(&mut workers.begin_job(), write_body).await.ok_or_else(ApiError::stopping)??;
+        Ok(headers::ok_response(value::MIME_JSON, Body::from(body)))
     }
 }
 
@@ -217,11 +218,11 @@ impl MemberContext {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> MemberContext {
-        let cut_off = host.refusal_metrics().slow_reader.clone();
+        let truncations = host.refusal_metrics().slow_reader.clone();
         let large_reader = LargeQueryReader {
             consensus: cluster.consensus.clone(),
             limits: host.limits.clone(),
-            large_responses: LargeResponseSender::new(host.limits.clone(), &host.work_dir, tasks.clone(), cut_off),
+            large_responses: LargeResponseSender::new(host.limits.clone(), &host.work_dir, tasks.clone(), truncations),
             cached: Arc::default(),
         };
         let blocking_queries =
@@ -231,7 +232,6 @@ impl MemberContext {
         let rebuilder = rebuilder(&host, &large_reader.large_responses.workers);
         let links = cluster.links.clone();
         let link_relays = RelayResources::start(rebuilder, move || links.is_any_down(), tasks.clone(), stop.clone());
-        let (login_rate_limiter, cluster_info) = Default::default();
         MemberContext {
             host,
             host_checks,
@@ -240,8 +240,8 @@ impl MemberContext {
             blocking_queries,
             differences,
             link_relays,
-            login_rate_limiter,
-            cluster_info,
+            login_rate_limiter: Mutex::default(),
+            cluster_info: ClusterInfoCache::default(),
             restore_abort: watch::Sender::new(()),
             tasks,
             stop,
@@ -281,10 +281,10 @@ impl MemberContext {
 
     /// Returns the redirect if the client has to send a write to the leader itself, or `None` if this node may propose or forward it.
     pub(crate) fn leader_redirect(&self, request: &ApiRequest<'_>) -> Result<Option<Response<Body>>, ApiError> {
-        let requested = headers::has_value(request.headers, name::LEADER_REDIRECT, "1")
+        let wants_redirect = headers::has_value(request.headers, name::LEADER_REDIRECT, "1")
             || request.query.first("leader_redirect") == Some(b"1");
-        let how = if requested { NonLeaderWrites::Redirect } else { self.host.config.non_leader_writes };
-        if how == NonLeaderWrites::Forward || request.client.is_proxy() || self.leader_contact().is_leader {
+        let handling = if wants_redirect { NonLeaderWrites::Redirect } else { self.host.config.non_leader_writes };
+        if handling == NonLeaderWrites::Forward || request.client.is_proxy() || self.leader_contact().is_leader {
             return Ok(None);
         }
         let Some(leader) = self.cluster.consensus.leader() else {
@@ -293,13 +293,11 @@ impl MemberContext {
         };
         let info = leader.info;
         // A client that uses TLS may send a secret token, so it is not redirected to an address without TLS.
-        let is_safe = !matches!(request.client, Client::Tls(..)) || info.http_url.starts_with("https://");
-        if how == NonLeaderWrites::Redirect && !is_safe {
-            return Ok(None);
-        }
-        match how {
+        let would_lose_tls = matches!(request.client, Client::Tls(..)) && !info.http_url.starts_with("https://");
+        match handling {
             NonLeaderWrites::Forward => Ok(None),
             NonLeaderWrites::Reject => Err(ApiError::NotLeader { leader: info.name, url: info.http_url }),
+            NonLeaderWrites::Redirect if would_lose_tls => Ok(None),
             NonLeaderWrites::Redirect => {
                 let path = request.uri.path_and_query().map_or("/", |path| path.as_str());
                 let location = format!("{}{path}", info.http_url.trim_end_matches('/'));

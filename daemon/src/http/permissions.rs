@@ -52,7 +52,10 @@ pub(crate) fn identify_client(client: &Client, query: &QueryString<'_>, headers:
     if matches!(client, Client::AdminSocket(_)) {
         return Principal::Administrator;
     }
-    non_anonymous_token(query, headers).map_or(Principal::Anonymous, |token| Principal::Bearer(hash_secret(token)))
+    match non_anonymous_token(query, headers) {
+        Some(token) => Principal::Bearer(hash_secret(token)),
+        None => Principal::Anonymous,
+    }
 }
 
 /// Returns the token that a client sends. The first one counts, in the order parameter, header, bearer token, even if it is invalid.
@@ -61,14 +64,20 @@ pub(crate) fn non_anonymous_token<'a>(query: &'a QueryString<'_>, headers: &'a H
 }
 
 fn sent_token<'a>(query: &'a QueryString<'_>, headers: &'a HeaderMap) -> Option<&'a [u8]> {
-    let header = || headers.get(TOKEN_HEADER).map(|value| value.as_bytes());
-    let bearer = || {
-        let value = headers.get(AUTHORIZATION)?.as_bytes();
-        let (scheme, token) = value.split_at_checked(BEARER_PREFIX.len())?;
-        scheme.eq_ignore_ascii_case(BEARER_PREFIX).then(|| token.trim_ascii())
-    };
-    let given = |token: &&[u8]| !token.is_empty();
-    query.first("token").filter(given).or_else(|| header().filter(given)).or_else(|| bearer().filter(given))
+    if let Some(token) = query.first("token")
+        && !token.is_empty()
+    {
+        return Some(token);
+    }
+    if let Some(token) = headers.get(TOKEN_HEADER)
+        && !token.is_empty()
+    {
+        return Some(token.as_bytes());
+    }
+    let authorization = headers.get(AUTHORIZATION)?.as_bytes();
+    let (scheme, token) = authorization.split_at_checked(BEARER_PREFIX.len())?;
+    let token = token.trim_ascii();
+    if scheme.eq_ignore_ascii_case(BEARER_PREFIX) && !token.is_empty() { Some(token) } else { None }
 }
 
 /// Returns the headers with the default token of this host, if the request needs it. The clients of an agent have that of the agent.
@@ -104,6 +113,11 @@ fn is_data_route(route: &Route) -> bool {
             RequiredPermission::Public | RequiredPermission::AgentConnection | RequiredPermission::Administrator
         )
         && required_permission(route.permission).is_none()
+}
+
+/// Returns whether an accessor is that of a client's own token, and so tells clients apart.
+fn identifies_token(accessor: &[u8; 16]) -> bool {
+    *accessor != ANONYMOUS_ACCESSOR && *accessor != [0; 16]
 }
 
 /// Returns the hash by which the state identifies a secret.
@@ -164,7 +178,10 @@ impl MemberContext {
             Ok(permit) => Ok(self.cluster.acl.guard_for(&request.caller, &self.cluster.consensus.view(&permit)?)?),
             // If access control is off here, clients can still use requests that only concern this node. The cluster cannot change without
             // a leader.
-            Err(error) => Some(self.acl_guard(request)?).filter(AclGuard::allows_all).ok_or_else(|| error.into()),
+            Err(error) => {
+                let guard = self.acl_guard(request)?;
+                if guard.allows_all() { Ok(guard) } else { Err(error.into()) }
+            }
         }
     }
 
@@ -184,8 +201,8 @@ impl MemberContext {
         }
         let Some((resource, level)) = required_permission(route.permission) else { return Ok(Index::ZERO) };
         // During an outage, operators must be able to see the condition of the cluster.
-        let is_enough = level == Level::Read && !self.leader_contact().is_leader_known;
-        let guard = if is_enough {
+        let is_read_without_leader = level == Level::Read && !self.leader_contact().is_leader_known;
+        let guard = if is_read_without_leader {
             self.acl_guard(request)?
         } else if resource == Resource::Agent {
             self.fresh_acl_guard(request).await?
@@ -221,7 +238,7 @@ impl MemberContext {
         }
         let name = if resource == Resource::Agent { request.node_name } else { "" };
         if level == Level::Write && !matches!(request.client, Client::AdminSocket(_)) {
-            self.restrict_to_admins(request, guard, (resource, name))?;
+            self.restrict_to_admins(request, guard, resource, name)?;
         }
         // Join tokens and restores could also be used to gain permissions later.
         if resource == Resource::Acl {
@@ -238,7 +255,8 @@ impl MemberContext {
         &self,
         request: &ApiRequest<'_>,
         guard: &AclGuard,
-        (resource, name): (Resource, &str),
+        resource: Resource,
+        name: &str,
     ) -> Result<(), ApiError> {
         if request.client.agent().is_none() && !self.cluster.consensus.state().view()?.is_local_admin_only()? {
             return Ok(());
@@ -250,12 +268,14 @@ impl MemberContext {
     }
 
     /// Returns the error for a client that is no administrator of this node. A client of an agent has to use a server.
-    pub(crate) fn admin_only_error(&self, request: &ApiRequest<'_>, what: &str, or: &str) -> ApiError {
+    pub(crate) fn admin_only_error(&self, request: &ApiRequest<'_>, action: &str, alternative: &str) -> ApiError {
         if request.client.agent().is_none() {
-            return admin_only_error(&self.host, what, or);
+            return admin_only_error(&self.host, action, alternative);
         }
-        let how = format!("run it on a server, for example {}, with sudo", self.host.node_name);
-        ApiError::forbidden(format!("Permission denied: only administrators of a server may {what}; {how}{or}"))
+        let advice = format!("run it on a server, for example {}, with sudo", self.host.node_name);
+        ApiError::forbidden(format!(
+            "Permission denied: only administrators of a server may {action}; {advice}{alternative}"
+        ))
     }
 
     /// Returns whether a request has something to change, such as an object to delete. If this node does not find it, looks again in a state
@@ -263,21 +283,21 @@ impl MemberContext {
     pub(crate) async fn target_exists(
         &self,
         request: &ApiRequest<'_>,
-        finds: impl Fn(&View) -> Result<bool, StateError>,
+        exists_in: impl Fn(&View) -> Result<bool, StateError>,
     ) -> Result<bool, ApiError> {
-        if finds(&self.cluster.consensus.state().view()?)? {
+        if exists_in(&self.cluster.consensus.state().view()?)? {
             return Ok(true);
         }
         let view = self.view(Consistency::Leader).await?;
         // An unknown token is refused even if the request has no effect.
         self.cluster.acl.guard_for(&request.caller, &view)?;
-        Ok(finds(&view)?)
+        Ok(exists_in(&view)?)
     }
 
     /// Describes the client for the audit.
     pub(crate) fn audit_name(&self, request: &ApiRequest<'_>) -> String {
         let accessor = self.acl_guard(request).ok().and_then(|guard| guard.accessor());
-        match accessor.filter(|accessor| ![ANONYMOUS_ACCESSOR, [0; 16]].contains(accessor)) {
+        match accessor.filter(identifies_token) {
             Some(accessor) => request.with_person(format!("token {}", Uuid::from_bytes(accessor))),
             None => request.with_person(request.client.audit_name()),
         }
@@ -287,15 +307,17 @@ impl MemberContext {
     pub(crate) fn client_proposer(&self, request: &ApiRequest<'_>) -> ClientProposer {
         let consensus = self.cluster.consensus.clone();
         let acl = self.cluster.acl.clone();
-        let has_persons = || consensus.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_ISOLATION;
-        let origin = match (request.person().filter(|_| has_persons()), request.client) {
-            (Some(name), client) => {
-                ClientOrigin::Person { name: name.into(), is_administrator: client.agent().is_none() }
+        let origin = if let Some(name) = request.person()
+            && consensus.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_ISOLATION
+        {
+            ClientOrigin::Person { name: name.into(), is_administrator: request.client.agent().is_none() }
+        } else {
+            match request.client {
+                Client::AdminSocket(process) => ClientOrigin::AdminSocketUser(process.uid),
+                Client::Agent(host) => ClientOrigin::ReceivingHost(Arc::clone(&host.name)),
+                Client::Link(link) => ClientOrigin::ReceivingHost(Arc::clone(&link.label)),
+                Client::PlainTcp(_) | Client::Tls(..) => ClientOrigin::ReceivingHost(request.node_name.into()),
             }
-            (None, Client::AdminSocket(process)) => ClientOrigin::AdminSocketUser(process.uid),
-            (None, Client::Agent(host)) => ClientOrigin::ReceivingHost(Arc::clone(&host.name)),
-            (None, Client::Link(link)) => ClientOrigin::ReceivingHost(Arc::clone(&link.label)),
-            (None, Client::PlainTcp(_) | Client::Tls(..)) => ClientOrigin::ReceivingHost(request.node_name.into()),
         };
         let caller = request.caller.clone();
         let pace = marked_pace(request.headers);
@@ -320,13 +342,13 @@ impl ApiRequest<'_> {
 
 /// Returns the error for a client that does not use the admin socket, and explains how to use it. An address proves nothing: health checks
 /// and proxies also connect from 127.0.0.1.
-pub(crate) fn admin_only_error(host: &HostContext, what: &str, or: &str) -> ApiError {
-    let how = match host.admin_sockets().next().map(|socket| socket.address.as_str()) {
+pub(crate) fn admin_only_error(host: &HostContext, action: &str, alternative: &str) -> ApiError {
+    let advice = match host.admin_sockets().next().map(|socket| socket.address.as_str()) {
         Some(DEFAULT_ADMIN_SOCKET) => "run it there with sudo".to_owned(),
         Some(path) => format!("run it there as root or as the user of konsuld, with `--server unix://{path}`"),
         None => "this node has no admin socket, see `http.admin_socket`".to_owned(),
     };
-    ApiError::forbidden(format!("Permission denied: only administrators of a node may {what}; {how}{or}"))
+    ApiError::forbidden(format!("Permission denied: only administrators of a node may {action}; {advice}{alternative}"))
 }
 
 /// Proposes changes on behalf of a client, if it has the permissions for them. Cheap to clone.
@@ -375,8 +397,7 @@ impl ClientProposer {
         if version < VERSION_OF_AGENTS && self.keep_history != KeepHistory::Required {
             return None;
         }
-        let author = match (accessor.filter(|accessor| ![ANONYMOUS_ACCESSOR, [0; 16]].contains(accessor)), &self.origin)
-        {
+        let author = match (accessor.filter(identifies_token), &self.origin) {
             (accessor, ClientOrigin::Person { name, is_administrator }) => {
                 Author::Person { name, accessor, is_administrator: *is_administrator }
             }
@@ -385,9 +406,10 @@ impl ClientProposer {
             (None, ClientOrigin::ReceivingHost(name)) => Author::AnonymousViaNode(name),
         };
         // Deletions must free space when it is short.
-        let is_short =
+        let lacks_space =
             self.keep_history == KeepHistory::BestEffort && !self.consensus.member_disks().has_space_for_key_history();
-        Some(Attribution { author, keep_history: if is_short { KeepHistory::Never } else { self.keep_history } })
+        let keep_history = if lacks_space { KeepHistory::Never } else { self.keep_history };
+        Some(Attribution { author, keep_history })
     }
 
     /// Allows the change for any client, because the request contains its own proof.
@@ -401,7 +423,7 @@ impl ClientProposer {
         proposal: &P,
         allows: impl Fn(&AclGuard, &View) -> Result<(), ApiError>,
     ) -> Result<Committed<P::Outcome>, ApiError> {
-        self.propose_with_grouping(proposal, true, allows).await
+        self.check_and_propose(proposal, Grouping::Shared(self.pace), None, allows).await
     }
 
     /// Proposes a change of access control. `allows` also applies to administrators, and again if the object of the change is deleted
@@ -411,7 +433,7 @@ impl ClientProposer {
         change: &AclWrite<'_>,
         allows: impl Fn(&AclGuard, &View) -> Result<(), ApiError>,
     ) -> Result<Committed<bool>, ApiError> {
-        self.check_and_propose(change, true, Some(change), allows).await
+        self.check_and_propose(change, Grouping::Shared(self.pace), Some(change), allows).await
     }
 
     /// `may_share` allows the command to share its log entry with those of other clients, if it supports that.
@@ -421,20 +443,21 @@ impl ClientProposer {
         may_share: bool,
         allows: impl Fn(&AclGuard, &View) -> Result<(), E>,
     ) -> Result<Committed<P::Outcome>, E> {
-        self.check_and_propose(proposal, may_share, None, allows).await
+        let grouping = if may_share { Grouping::Shared(self.pace) } else { Grouping::Alone };
+        self.check_and_propose(proposal, grouping, None, allows).await
     }
 
     /// `acl_change`: the proposal, if it changes access control.
     async fn check_and_propose<P: Proposal, E: From<ApiError> + From<ProposeError>>(
         &self,
         proposal: &P,
-        may_share: bool,
+        grouping: Grouping,
         acl_change: Option<&AclWrite<'_>>,
         allows: impl Fn(&AclGuard, &View) -> Result<(), E>,
     ) -> Result<Committed<P::Outcome>, E> {
-        let mut judged = match self.consensus.state().acl_enforcement() {
+        let mut authorization = match self.consensus.state().acl_enforcement() {
             AclEnforcement::Unsupported if acl_change.is_none() && self.keep_history != KeepHistory::Required => {
-                return Ok(self.submit_to_consensus(proposal, may_share).await?);
+                return Ok(self.consensus.propose_with_grouping(proposal, grouping).await?);
             }
             AclEnforcement::Off { revocation_index } if acl_change.is_none() && !self.caller.is_via_link() => {
                 Ok(Authorization { revocation_index, basis: None, accessor: None })
@@ -442,25 +465,27 @@ impl ClientProposer {
             _ => self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, acl_change, &allows),
         };
         for _ in 0..AUTHORIZE_ATTEMPTS_MAX {
-            if judged.is_err() {
+            if authorization.is_err() {
                 // This node may not know yet which permissions the client was granted.
                 let permit = self.consensus.permit(Consistency::Leader).await.map_err(ApiError::from)?;
-                judged = self.authorize(&self.consensus.view(&permit).map_err(ApiError::from)?, acl_change, &allows);
+                authorization =
+                    self.authorize(&self.consensus.view(&permit).map_err(ApiError::from)?, acl_change, &allows);
             }
-            let Authorization { revocation_index, basis, accessor } = judged?;
+            let Authorization { revocation_index, basis, accessor } = authorization?;
             let checked = AclChecked {
                 known_revocation_index: revocation_index,
                 basis,
                 attribution: self.history_attribution(accessor),
                 proposal,
             };
-            let Committed { index, outcome } = self.submit_to_consensus(&checked, may_share).await?;
+            let Committed { index, outcome } = self.consensus.propose_with_grouping(&checked, grouping).await?;
             if let Some(outcome) = outcome {
                 return Ok(Committed { index, outcome });
             }
             let applied = self.consensus.watches().until_applied(index);
             tokio::time::timeout(REVOCATION_APPLY_TIMEOUT, applied).await.unwrap_or(());
-            judged = self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, acl_change, &allows);
+            authorization =
+                self.authorize(&self.consensus.state().view().map_err(ApiError::from)?, acl_change, &allows);
         }
         let text = "the permissions of clients change repeatedly; nothing was changed, try again".to_owned();
         Err(ApiError::conflict(text).into())
@@ -483,17 +508,8 @@ impl ClientProposer {
         let has_basis = self.consensus.state().cluster_clock().cluster_version() >= VERSION_OF_CLIENT_ISOLATION
             && !self.caller.is_via_link();
         let basis =
-            has_basis.then(|| view.permission_basis(accessor, acl_change)).transpose().map_err(ApiError::from)?;
+            if has_basis { Some(view.permission_basis(accessor, acl_change).map_err(ApiError::from)?) } else { None };
         Ok(Authorization { revocation_index, basis, accessor })
-    }
-
-    async fn submit_to_consensus<P: Proposal>(
-        &self,
-        proposal: &P,
-        may_share: bool,
-    ) -> Result<Committed<P::Outcome>, ProposeError> {
-        let grouping = if may_share { Grouping::Shared(self.pace) } else { Grouping::Alone };
-        self.consensus.propose_with_grouping(proposal, grouping).await
     }
 }
 

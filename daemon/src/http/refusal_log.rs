@@ -16,24 +16,27 @@ pub(crate) fn log_registration(host: &HostContext, request: &ApiRequest<'_>, bod
     if error.may_succeed_later() || error.is_unavailable() || matches!(error, ApiError::NoServerReachable { .. }) {
         return;
     }
-    let mut logged = lock(&host.refused_registrations);
+    let mut limiter = lock(&host.refused_registrations);
     let now = host.clock.now();
-    if !logged.may_try(&(), now) {
+    if !limiter.may_try(&(), now) {
         return;
     }
-    logged.record_failure((), now);
-    drop(logged);
-    // The address of a check may contain a token or a password.
-    let [name, why] = [registered_name(body), error.to_string()].map(|text| {
-        let start: String = text.chars().take(2 * TEXT_CHARS_MAX).collect();
-        let words: Vec<&str> =
-            start.split(' ').map(|word| if word.contains(['@', '?']) { "<hidden>" } else { word }).collect();
-        without_uuids(&words.join(" ")).chars().take(TEXT_CHARS_MAX).collect::<String>()
-    });
+    limiter.record_failure((), now);
+    drop(limiter);
+    let name = text_for_log(&registered_name(body));
+    let why = text_for_log(&error.to_string());
     // The text has lost the accessor, which looks like a secret.
     let token =
         if let ApiError::Denied(denied) = error { Some(Uuid::from_bytes(denied.accessor).to_string()) } else { None };
     tracing::warn!(name, why, token, from = request.client.to_string(), "a registration was refused");
+}
+
+/// Shortens a text from the client, and hides what may be secret. The address of a check may contain a token or a password.
+fn text_for_log(text: &str) -> String {
+    let start: String = text.chars().take(2 * TEXT_CHARS_MAX).collect();
+    let words: Vec<&str> =
+        start.split(' ').map(|word| if word.contains(['@', '?']) { "<hidden>" } else { word }).collect();
+    without_uuids(&words.join(" ")).chars().take(TEXT_CHARS_MAX).collect()
 }
 
 /// Returns the name of the service, check or host in the body of a registration, which need not be valid.

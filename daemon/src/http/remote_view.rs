@@ -141,11 +141,11 @@ impl AgentNode {
         age_max: Duration,
         path: &str,
     ) -> Result<Arc<AgentEnforcedPermissions>, ApiError> {
-        let who = permissions::identify_client(request.client, &request.query, request.headers);
+        let client = permissions::identify_client(request.client, &request.query, request.headers);
         // Read before the request is sent, because clients may lose permissions in the meantime.
         let revoked = self.upstream.revocation_index();
-        let known = self.permissions.get(who, revoked, self.host.clock.wall().as_millis());
-        if let Some((permissions, age)) = &known
+        let cached = self.permissions.get(client, revoked, self.host.clock.wall().as_millis());
+        if let Some((permissions, age)) = &cached
             && (*age <= age_max || self.upstream.is_leader_unreachable())
         {
             return Ok(Arc::clone(permissions));
@@ -155,16 +155,19 @@ impl AgentNode {
         match response {
             Ok(response) if response.status() == StatusCode::OK && !predates(&response, revoked) => {
                 let permissions = Arc::new(parse_json_response::<AgentEnforcedPermissions>(&response)?);
-                self.permissions.insert(who, Arc::clone(&permissions), revoked);
+                self.permissions.insert(client, Arc::clone(&permissions), revoked);
                 Ok(permissions)
             }
             Ok(response) if response.status() == StatusCode::FORBIDDEN => {
-                self.permissions.remove(who);
+                self.permissions.remove(client);
                 Err(ApiError::UnknownToken)
             }
             // A busy server has not judged the token, which may have been deleted since.
             Ok(_) if !self.upstream.is_leader_unreachable() => Err(no_leader_error(began.elapsed())),
-            Ok(_) | Err(_) => known.map(|(permissions, _)| permissions).ok_or_else(|| no_leader_error(began.elapsed())),
+            Ok(_) | Err(_) => match cached {
+                Some((permissions, _)) => Ok(permissions),
+                None => Err(no_leader_error(began.elapsed())),
+            },
         }
     }
 
@@ -176,14 +179,14 @@ impl AgentNode {
         path: &str,
         body: Bytes,
     ) -> Result<Response<Bytes>, ApiError> {
-        let question = upstream::build_request(method, path, body);
-        let mut question = question.map_err(|too_long| ApiError::bad_request(too_long.to_string()))?;
+        let server_request = upstream::build_request(method, path, body);
+        let mut server_request = server_request.map_err(|too_long| ApiError::bad_request(too_long.to_string()))?;
         if let Some(token) = permissions::non_anonymous_token(&request.query, request.headers) {
             let token = HeaderValue::from_bytes(token).map_err(|_invalid| ApiError::UnknownToken)?;
-            question.headers_mut().insert(TOKEN, token);
+            server_request.headers_mut().insert(TOKEN, token);
         }
         let began = Instant::now();
-        let response = self.upstream.with_server_wait_timeout(Duration::ZERO).send_own_request(question).await;
+        let response = self.upstream.with_server_wait_timeout(Duration::ZERO).send_own_request(server_request).await;
         response.map_err(|_no_response| no_leader_error(began.elapsed()))
     }
 
@@ -196,13 +199,13 @@ impl AgentNode {
         let rows = self.own_catalog_rows().await?;
         let node = rows.node()?.map(|row| row.value).unwrap_or_default();
         let member = agent_member(&self.host.node_name, &node, &self.host.datacenter.name());
-        let values = [
-            ("server", "false".to_owned()),
-            ("known_servers", upstream::known_server_count(&self.upstream).to_string()),
-        ];
-        let stats =
-            BTreeMap::from([("consul".to_owned(), values.map(|(name, value)| (name.to_owned(), value)).into())]);
-        Ok(assemble_agent_self(&self.host, false, member, stats, &node))
+        let consul_stats = BTreeMap::from([
+            ("server".to_owned(), "false".to_owned()),
+            ("known_servers".to_owned(), upstream::known_server_count(&self.upstream).to_string()),
+        ]);
+        let stats = BTreeMap::from([("consul".to_owned(), consul_stats)]);
+        let is_server = false;
+        Ok(assemble_agent_self(&self.host, is_server, member, stats, &node))
     }
 
     /// Removes this host from the cluster. Its process stops when it learns of that.
@@ -243,22 +246,23 @@ impl ServerApi for AgentNode {
         changes: &'a [HostChange<'a>],
     ) -> ApiFuture<'a, ()> {
         let is_report = changes.iter().all(|change| change.is_status_report());
-        Box::pin(self.check_permissions(request, if is_report { PERMISSIONS_AGE_MAX } else { Duration::ZERO }, changes))
+        let age_max = if is_report { PERMISSIONS_AGE_MAX } else { Duration::ZERO };
+        Box::pin(self.check_permissions(request, age_max, changes))
     }
 
     fn refuse_if_on_other_host<'a>(
         &'a self,
         request: &'a ApiRequest<'a>,
-        sought: ServiceOrCheck<'a>,
+        target: ServiceOrCheck<'a>,
     ) -> ApiFuture<'a, ()> {
         Box::pin(async move {
-            let (what, id) = sought.kind_and_id();
+            let (kind, id) = target.kind_and_id();
             // No service or check has such an id, and the path of the request has a maximum length.
             if id.len() > NAME_BYTES_MAX {
                 return Ok(());
             }
             let id = utf8_percent_encode(id, NON_ALPHANUMERIC);
-            let path = format!("/v1/internal/agent/elsewhere?{what}={id}");
+            let path = format!("/v1/internal/agent/elsewhere?{kind}={id}");
             error_for_status(self.call_server(request, Method::GET, &path, Bytes::new()).await?).map(drop)
         })
     }

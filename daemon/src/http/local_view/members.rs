@@ -20,8 +20,8 @@ const STATUS_FAILED: u8 = 4;
 pub(crate) type StatsByGroup = BTreeMap<String, BTreeMap<String, String>>;
 
 fn describe_server(context: &MemberContext, id: u64, info: &NodeInfo) -> AgentMember {
-    let (addr, port) =
-        info.peer_or_client_address().rsplit_once(':').unwrap_or_else(|| (info.peer_or_client_address(), ""));
+    let address = info.peer_or_client_address();
+    let (addr, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let uuid = node_uuid(context.cluster.consensus.identity().cluster_id, id);
     let build = format!("{CONSUL_VERSION}:");
     let datacenter = context.host.datacenter.name();
@@ -52,8 +52,8 @@ fn with_catalog_address(mut member: AgentMember, view: &View) -> Result<AgentMem
         && node.address != member.addr
         && member.tags.get("id").is_some_and(|id| id == node.id)
     {
-        let of_peer = std::mem::replace(&mut member.addr, node.address.to_owned());
-        member.tags.insert(PEER_ADDRESS_TAG.to_owned(), of_peer);
+        let peer_address = std::mem::replace(&mut member.addr, node.address.to_owned());
+        member.tags.insert(PEER_ADDRESS_TAG.to_owned(), peer_address);
     }
     Ok(member)
 }
@@ -91,27 +91,25 @@ pub(super) fn describe_self(context: &MemberContext) -> Result<AgentSelf, ApiErr
     let member = describe_server(context, consensus.identity().node_id, &consensus.status().node.info);
     let view = consensus.state().view()?;
     let node = view.node(&context.host.node_name)?.map(|row| row.value).unwrap_or_default();
-    Ok(assemble_agent_self(
-        &context.host,
-        true,
-        with_catalog_address(member, &view)?,
-        consul_info_stats(context)?,
-        &node,
-    ))
+    let member = with_catalog_address(member, &view)?;
+    let stats = consul_info_stats(context)?;
+    let is_server = true;
+    Ok(assemble_agent_self(&context.host, is_server, member, stats, &node))
 }
 
 /// Counts the services and checks that are registered on this host.
 fn registration_stats(context: &MemberContext) -> Result<[(&'static str, &'static str, String); 4], ApiError> {
     let view = context.cluster.consensus.state().view()?;
     let node = &context.host.node_name;
-    let is_own = |origin| matches!(origin, RegistrationOrigin::Agent | RegistrationOrigin::ConfigFile);
-    let services = view.services_of_node(node)?.iter().filter(|row| is_own(row.value.origin)).count();
+    let is_registered_here = |origin| matches!(origin, RegistrationOrigin::Agent | RegistrationOrigin::ConfigFile);
+    let services = view.services_of_node(node)?.iter().filter(|row| is_registered_here(row.value.origin)).count();
     let checks = view.checks_of_node(node)?;
-    let kinds: Vec<&str> = checks.iter().filter(|row| is_own(row.value.origin)).map(|row| row.value.kind).collect();
-    let of_kind = |kind: &str| kinds.iter().filter(|found| **found == kind).count();
+    let kinds: Vec<&str> =
+        checks.iter().filter(|row| is_registered_here(row.value.origin)).map(|row| row.value.kind).collect();
+    let count_of_kind = |kind: &str| kinds.iter().filter(|other| **other == kind).count();
     Ok([
-        ("check_monitors", of_kind("script")),
-        ("check_ttls", of_kind("ttl")),
+        ("check_monitors", count_of_kind("script")),
+        ("check_ttls", count_of_kind("ttl")),
         ("checks", kinds.len()),
         ("services", services),
     ]
@@ -189,12 +187,17 @@ fn describe_agent(context: &MemberContext, view: &View, host: &AgentHost<'_>) ->
 /// Returns every member that this node knows, and the agents.
 pub(super) async fn list_servers_and_agents(context: &MemberContext) -> Result<Vec<AgentMember>, ApiError> {
     let view = context.view(Consistency::Stale).await?;
-    let members = context.cluster.consensus.status().members.into_iter().map(|known| {
-        let member = with_catalog_address(describe_server(context, known.peer.id, &known.peer.info), &view)?;
-        Ok(AgentMember { status: member_status(&view, &member.name)?, ..member })
-    });
-    let hosts = view.agent_hosts()?;
-    members.chain(hosts.iter().map(|host| describe_agent(context, &view, &host.value))).collect()
+    let servers = context.cluster.consensus.status().members;
+    let agents = view.agent_hosts()?;
+    let mut members = Vec::with_capacity(servers.len() + agents.len());
+    for server in servers {
+        let member = with_catalog_address(describe_server(context, server.peer.id, &server.peer.info), &view)?;
+        members.push(AgentMember { status: member_status(&view, &member.name)?, ..member });
+    }
+    for agent in &agents {
+        members.push(describe_agent(context, &view, &agent.value)?);
+    }
+    Ok(members)
 }
 
 /// Returns an error unless the host with this name has failed. A living member would be announced again, and a living agent would lose its

@@ -125,13 +125,13 @@ fn refuse_if_on_other_host(
     target: ServiceOrCheck<'_>,
 ) -> Result<(), ApiError> {
     let view = context.cluster.consensus.state().view()?;
-    let own = request.node_name;
+    let client_host = request.node_name;
     let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
     let mut hosts = Vec::new();
     for node in view.nodes()? {
         let host = node.value.name;
         if hosts.len() < HOSTS_IN_ERROR_MAX
-            && !host.eq_ignore_ascii_case(own)
+            && !host.eq_ignore_ascii_case(client_host)
             && target.is_on_host(&view, host, &guard)?
         {
             hosts.push(host.to_owned());
@@ -140,18 +140,18 @@ fn refuse_if_on_other_host(
     if hosts.is_empty() {
         return Ok(());
     }
-    let (what, id) = target.kind_and_id();
+    let (kind, id) = target.kind_and_id();
     let hosts = hosts.join(", ");
     let text = format!(
-        "Unknown {what} ID {id:?} on host {own}. It is registered on: {hosts}. Send the request to the node there."
+        "Unknown {kind} ID {id:?} on host {client_host}. It is registered on: {hosts}. Send the request to the node there."
     );
     Err(ApiError::not_found(text))
 }
 
 /// Updates the metrics of the catalog. If the state cannot be read, they keep their values until the next scrape.
 fn update_catalog_metrics(context: &MemberContext) {
-    let shown = context.cluster.consensus.state().view().and_then(|view| set_catalog_gauges(context, &view));
-    if let Err(error) = shown {
+    let updated = context.cluster.consensus.state().view().and_then(|view| set_catalog_gauges(context, &view));
+    if let Err(error) = updated {
         tracing::debug!(%error, "the metrics of the catalog could not be updated");
     }
 }

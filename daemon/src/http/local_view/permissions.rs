@@ -42,8 +42,12 @@ impl<R: RegisteredRows> PermissionChecker<'_, R> {
         let guard = &self.guard;
         let name = self.host_registrations.service_name(self.host, id)?;
         let is_guess = guard.hides_id(Resource::Service, name) && !guard.allows_writing_any(Resource::Service);
-        let name = if is_guess { Some(id) } else { name };
-        Ok(name.map_or(Ok(()), |name| guard.require(Resource::Service, name.as_bytes(), Level::Write))?)
+        if is_guess {
+            guard.require(Resource::Service, id.as_bytes(), Level::Write)?;
+        } else if let Some(name) = name {
+            guard.require(Resource::Service, name.as_bytes(), Level::Write)?;
+        }
+        Ok(())
     }
 
     /// Refuses a client that may change no check, unless it may see whether this one exists.
@@ -93,6 +97,6 @@ impl<R: RegisteredRows> PermissionChecker<'_, R> {
 
     fn authorize_check(&self, wanted: &CheckDefinition) -> Result<(), ApiError> {
         self.authorize_alias(wanted)?;
-        permissions::authorize_check(&self.guard, &self.host_registrations, self.host, (&wanted.id, &wanted.service_id))
+        permissions::authorize_check(&self.guard, &self.host_registrations, self.host, &wanted.id, &wanted.service_id)
     }
 }

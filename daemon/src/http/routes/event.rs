@@ -45,7 +45,9 @@ const PAYLOAD_LIMIT: BodyLimit =
 
 async fn fire(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let name = request.name_in_path("Missing name")?;
-    let [node, service, tag] = ["node", "service", "tag"].map(|name| request.query.text(name));
+    let node = request.query.text("node");
+    let service = request.query.text("service");
+    let tag = request.query.text("tag");
     check_filters(&node, &service, &tag)?;
     let payload = upload::read(body, PAYLOAD_LIMIT).await?;
     let event = Event {
@@ -123,9 +125,8 @@ impl EventListQuery {
             return Ok(true);
         }
         // Compiled once per event, because a host may have many services.
-        let (Ok(name), Ok(tag)) = (compile_filter(event.service_filter), compile_filter(event.tag_filter)) else {
-            return Ok(false);
-        };
+        let Ok(name) = compile_filter(event.service_filter) else { return Ok(false) };
+        let Ok(tag) = compile_filter(event.tag_filter) else { return Ok(false) };
         let has_tag = |tags: Option<Vec<&str>>| {
             event.tag_filter.is_empty() || tags.into_iter().flatten().any(|text| tag.is_match(text))
         };

@@ -165,8 +165,11 @@ impl From<GrantError> for OauthError {
 }
 
 async fn issue_token(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let name = request.path_suffix.strip_suffix(b"/token").map(|name| find_tenant(context, name));
-    let name = match name.unwrap_or_else(|| Err(unknown_tenant_error())) {
+    let tenant = match request.path_suffix.strip_suffix(b"/token") {
+        Some(name) => find_tenant(context, name),
+        None => Err(unknown_tenant_error()),
+    };
+    let name = match tenant {
         Ok(tenant) => tenant.name,
         Err(ApiError::StatusAndText { status: status @ StatusCode::NOT_FOUND, text }) => {
             return Ok(oauth_error_response(&OauthError {
@@ -242,23 +245,8 @@ fn parse_token_request(api_request: &ApiRequest<'_>, tenant: String, body: &[u8]
             "secrets are not accepted in the URL, because URLs are logged; send them in the body",
         ));
     }
-    let kind = api_request.headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
-    if !kind.get(..FORM_CONTENT_TYPE.len()).is_some_and(|kind| kind.eq_ignore_ascii_case(FORM_CONTENT_TYPE)) {
-        return Err(OauthError::invalid_request("the body is a form: application/x-www-form-urlencoded"));
-    }
-    let unreadable = |_| OauthError::invalid_request("the form cannot be read");
-    let description = std::str::from_utf8(body).map_err(|_| OauthError::invalid_request("the form cannot be read"))?;
-    let form = QueryString::parse(Some(description)).map_err(unreadable)?;
-    let one = |name: &str| {
-        let mut values = form.all_texts(name).filter(|value| !value.is_empty());
-        let first = values.next();
-        if values.next().is_some() {
-            Err(OauthError::invalid_request(&format!("{name} appears twice")))
-        } else {
-            Ok(first)
-        }
-    };
-    match one("grant_type")?.as_deref() {
+    let form = parse_form(api_request, body)?;
+    match single_value(&form, "grant_type")?.as_deref() {
         Some(CLIENT_CREDENTIALS) => {}
         None => return Err(OauthError::invalid_request("grant_type is missing; it is client_credentials")),
         Some(_) => {
@@ -266,48 +254,83 @@ fn parse_token_request(api_request: &ApiRequest<'_>, tenant: String, body: &[u8]
             return Err(OauthError { status: StatusCode::BAD_REQUEST, code: "unsupported_grant_type", description });
         }
     }
-    let in_form = (one("client_id")?, one("client_secret")?);
-    let (client, secret_hash) = match (parse_basic_auth(api_request)?, in_form) {
-        (Some(_), (_, Some(_))) => {
-            return Err(OauthError::invalid_request(
-                "the request contains the secret twice; send it only in the header or in the body",
-            ));
-        }
-        (Some((client, _)), (Some(other), _)) if client != other => {
-            return Err(OauthError::invalid_request("client_id differs from the client in the header Authorization"));
-        }
-        (Some(shown), _) => shown,
-        (None, (Some(client), Some(secret_hash))) => (client, secret_hash),
-        (None, _) => return Err(GrantError::InvalidClient.into()),
-    };
-    let scopes = one("scope")?.map(|scope| scope.split_ascii_whitespace().map(str::to_owned).collect());
-    let audiences = form
-        .all_texts("audience")
-        .chain(form.all_texts("resource"))
-        .filter(|description| !description.is_empty())
-        .collect();
+    let (client, secret) = parse_credentials(api_request, &form)?;
+    let scopes = single_value(&form, "scope")?.map(|scope| scope.split_ascii_whitespace().map(str::to_owned).collect());
+    let audiences =
+        form.all_texts("audience").chain(form.all_texts("resource")).filter(|audience| !audience.is_empty()).collect();
     // Programs read the secret from files, which end with a line break.
-    let secret_hash = permissions::hash_secret(secret_hash.trim().as_bytes());
+    let secret_hash = permissions::hash_secret(secret.trim().as_bytes());
     Ok(TokenRequest { tenant, client, secret_hash, scopes, audiences })
+}
+
+fn parse_form<'b>(api_request: &ApiRequest<'_>, body: &'b [u8]) -> Result<QueryString<'b>, OauthError> {
+    let content_type = api_request.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
+    let is_form =
+        content_type.get(..FORM_CONTENT_TYPE.len()).is_some_and(|start| start.eq_ignore_ascii_case(FORM_CONTENT_TYPE));
+    if !is_form {
+        return Err(OauthError::invalid_request("the body is a form: application/x-www-form-urlencoded"));
+    }
+    if let Ok(text) = std::str::from_utf8(body)
+        && let Ok(form) = QueryString::parse(Some(text))
+    {
+        return Ok(form);
+    }
+    Err(OauthError::invalid_request("the form cannot be read"))
+}
+
+/// Returns the value of a field that may appear only once. An empty value counts as absent.
+fn single_value(form: &QueryString<'_>, name: &str) -> Result<Option<String>, OauthError> {
+    let mut values = form.all_texts(name).filter(|value| !value.is_empty());
+    let first = values.next();
+    if values.next().is_some() {
+        return Err(OauthError::invalid_request(&format!("{name} appears twice")));
+    }
+    Ok(first)
+}
+
+/// Returns the client and its secret, from the header `Authorization` or from the form.
+fn parse_credentials(api_request: &ApiRequest<'_>, form: &QueryString<'_>) -> Result<(String, String), OauthError> {
+    let client_in_form = single_value(form, "client_id")?;
+    let secret_in_form = single_value(form, "client_secret")?;
+    let Some((client, secret)) = parse_basic_auth(api_request)? else {
+        return match (client_in_form, secret_in_form) {
+            (Some(client), Some(secret)) => Ok((client, secret)),
+            (None, _) | (_, None) => Err(GrantError::InvalidClient.into()),
+        };
+    };
+    if secret_in_form.is_some() {
+        return Err(OauthError::invalid_request(
+            "the request contains the secret twice; send it only in the header or in the body",
+        ));
+    }
+    if client_in_form.is_some_and(|other| other != client) {
+        return Err(OauthError::invalid_request("client_id differs from the client in the header Authorization"));
+    }
+    Ok((client, secret))
 }
 
 /// Parses client and secret from the header `Authorization`. Each is form-encoded (RFC 6749, section 2.3.1).
 fn parse_basic_auth(api_request: &ApiRequest<'_>) -> Result<Option<(String, String)>, OauthError> {
     let Some(header) = api_request.headers.get(AUTHORIZATION) else { return Ok(None) };
-    let unreadable =
-        || OauthError::invalid_request("the header Authorization has to be `Basic` with client and secret");
-    let (scheme, coded) = header.as_bytes().split_at_checked(6).ok_or_else(unreadable)?;
-    if !scheme.eq_ignore_ascii_case(b"basic ") {
-        return Err(unreadable());
+    match decode_basic_auth(header.as_bytes()) {
+        Some(credentials) => Ok(Some(credentials)),
+        None => Err(OauthError::invalid_request("the header Authorization has to be `Basic` with client and secret")),
     }
-    let both = STANDARD.decode(coded.trim_ascii()).ok().and_then(|both| String::from_utf8(both).ok());
-    let both = both.ok_or_else(unreadable)?;
-    let (client, secret) = both.split_once(':').ok_or_else(unreadable)?;
-    let decoded = |text: &str| {
-        let form = format!("v={text}");
-        let form = QueryString::parse(Some(&form)).map_err(|_| unreadable())?;
-        let value = form.all_texts("v").next();
-        value.ok_or_else(unreadable)
-    };
-    Ok(Some((decoded(client)?, decoded(secret)?)))
+}
+
+fn decode_basic_auth(header: &[u8]) -> Option<(String, String)> {
+    let (scheme, encoded) = header.split_at_checked(6)?;
+    if !scheme.eq_ignore_ascii_case(b"basic ") {
+        return None;
+    }
+    let credentials = String::from_utf8(STANDARD.decode(encoded.trim_ascii()).ok()?).ok()?;
+    let (client, secret) = credentials.split_once(':')?;
+    Some((decode_form_value(client)?, decode_form_value(secret)?))
+}
+
+/// Decodes a text as the only value of a form.
+fn decode_form_value(text: &str) -> Option<String> {
+    let form = format!("v={text}");
+    let form = QueryString::parse(Some(&form)).ok()?;
+    form.all_texts("v").next()
 }

@@ -5,7 +5,7 @@
 
 use crate::audit::event;
 use crate::backup::{self, ArchiveOrigin, ChunkSender, OwnedKvEntry};
-use crate::checks::{ChecksError, Job};
+use crate::checks::{AgentManagedRows, ChecksError, Job};
 use crate::http::agent_api::AgentApiContext;
 use crate::http::audited::AuditedOperation;
 use crate::http::context::{ApiRequest, MemberContext};
@@ -24,7 +24,7 @@ use konsul_api::acl::rollback_token_description;
 use konsul_api::kv::KvEntry;
 use konsul_api::migration::{CheckState, DefinedCheck, DefinedService, HostDefinitions};
 use konsul_api::number::to_u64;
-use konsul_state::{Index, WriteClusterRecord};
+use konsul_state::{Check, Index, RegistrationOrigin, Service, WriteClusterRecord};
 use serde_json::{Map, Value, json};
 use std::fs::File;
 use std::io::{BufReader, Seek as _};
@@ -107,9 +107,10 @@ fn id(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Uuid, ApiErro
 /// Returns a record and its index, including every acknowledged change.
 async fn read_record(context: &MemberContext, key: &[u8]) -> Result<(Vec<u8>, Index), ApiError> {
     let view = context.view(Consistency::Leader).await?;
-    Ok(view
-        .cluster_record(key)?
-        .map_or_else(|| (b"null".to_vec(), Index::ZERO), |(value, index)| (value.to_vec(), index)))
+    Ok(match view.cluster_record(key)? {
+        Some((value, index)) => (value.to_vec(), index),
+        None => (b"null".to_vec(), Index::ZERO),
+    })
 }
 
 async fn read_state(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
@@ -135,7 +136,8 @@ async fn read_state(context: &MemberContext, request: &ApiRequest<'_>) -> ApiRes
 async fn cas_record(
     context: &MemberContext,
     request: &ApiRequest<'_>,
-    (key, index): (&[u8], u64),
+    key: &[u8],
+    index: u64,
     body: Upload,
 ) -> ApiResult {
     let value = upload::read(body, RECORD_LIMIT).await?;
@@ -146,13 +148,14 @@ async fn cas_record(
 
 async fn set_state(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     require_server_admin(context, request)?;
-    cas_record(context, request, (STATE_KEY, request.query.uint(CAS.name)?.unwrap_or(0)), body).await
+    let index = request.query.uint(CAS.name)?.unwrap_or(0);
+    cas_record(context, request, STATE_KEY, index, body).await
 }
 
 async fn store_report(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let key = format!("{REPORT_KEY_PREFIX}{}", request.node_name).into_bytes();
     let (_, index) = read_record(context, &key).await?;
-    cas_record(context, request, (&key, index.get()), body).await
+    cas_record(context, request, &key, index.get(), body).await
 }
 
 async fn list_reports(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
@@ -169,8 +172,8 @@ async fn list_reports(context: &MemberContext, request: &ApiRequest<'_>) -> ApiR
 }
 
 async fn read_rollback_token(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    Ok(request
-        .respond_json(&acl::token::find_by_description(context, &rollback_token_description(request.node_name)).await?))
+    let token = acl::token::find_by_description(context, &rollback_token_description(request.node_name)).await?;
+    Ok(request.respond_json(&token))
 }
 
 /// Replaces the keys as a restore does. So it is atomic, and no index or lock index is lower than it was in Consul.
@@ -212,27 +215,33 @@ fn read_entries(mut lines: File, value_bytes_max: u64, to: &mut ChunkSender) -> 
 
 /// Lists what is needed to register the services and checks of this agent of Consul. It may contain secrets.
 async fn list_definitions(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let own = context.host_checks.agent_managed_rows().await?;
-    let list = move || {
-        let is_in_file = |origin| origin == konsul_state::RegistrationOrigin::ConfigFile;
-        let services = own.services()?;
-        let services = services.iter().map(|row| &row.value);
-        let services =
-            services.map(|it| DefinedService { service: agent::to_api(it, ""), is_in_file: is_in_file(it.origin) });
-        let checks = own.checks()?;
-        let checks = checks.iter().map(|row| &row.value).map(|it| DefinedCheck {
-            check: CheckState {
-                id: it.id.to_owned(),
-                name: it.name.to_owned(),
-                notes: it.notes.to_owned(),
-                service_id: it.service_id.to_owned(),
-                status: it.status.api_name().to_owned(),
-                output: it.output.to_owned(),
-            },
-            job: Job::decode(it.agent_run_spec).map(|job| job.to_consul_json()),
-            is_in_file: is_in_file(it.origin),
-        });
-        Ok::<_, ChecksError>(HostDefinitions { services: services.collect(), checks: checks.collect() })
-    };
-    request.respond_large_json(context.workers, move || Ok(json!(list()?).to_string().into_bytes())).await
+    let host_rows = context.host_checks.agent_managed_rows().await?;
+    let write = move || Ok(json!(host_definitions(&host_rows)?).to_string().into_bytes());
+    request.respond_large_json(context.workers, write).await
+}
+
+fn host_definitions(host_rows: &AgentManagedRows) -> Result<HostDefinitions, ChecksError> {
+    Ok(HostDefinitions {
+        services: host_rows.services()?.iter().map(|row| defined_service(&row.value)).collect(),
+        checks: host_rows.checks()?.iter().map(|row| defined_check(&row.value)).collect(),
+    })
+}
+
+fn defined_service(service: &Service<'_>) -> DefinedService {
+    DefinedService { service: agent::to_api(service, ""), is_in_file: service.origin == RegistrationOrigin::ConfigFile }
+}
+
+fn defined_check(check: &Check<'_>) -> DefinedCheck {
+    DefinedCheck {
+        check: CheckState {
+            id: check.id.to_owned(),
+            name: check.name.to_owned(),
+            notes: check.notes.to_owned(),
+            service_id: check.service_id.to_owned(),
+            status: check.status.api_name().to_owned(),
+            output: check.output.to_owned(),
+        },
+        job: Job::decode(check.agent_run_spec).map(|job| job.to_consul_json()),
+        is_in_file: check.origin == RegistrationOrigin::ConfigFile,
+    }
 }

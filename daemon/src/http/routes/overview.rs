@@ -63,12 +63,18 @@ impl Lookup for OverviewLookup {
         page.write_literal("[");
         match self {
             OverviewLookup::Services => {
-                let mut shown = summary.services.into_iter().filter(|one| sees_all || guard.may_see_service(one.name));
-                shown.try_for_each(|service| page.serialize_element(&service_overview(view, service)?))?;
+                for service in summary.services {
+                    if sees_all || guard.may_see_service(service.name) {
+                        page.serialize_element(&service_overview(view, service)?)?;
+                    }
+                }
             }
             OverviewLookup::Nodes => {
-                let mut shown = summary.nodes.iter().filter(|node| sees_all || guard.may_see_node(node.name));
-                shown.try_for_each(|node| page.serialize_element(&node_overview(view, node)?))?;
+                for node in &summary.nodes {
+                    if sees_all || guard.may_see_node(node.name) {
+                        page.serialize_element(&node_overview(view, node)?)?;
+                    }
+                }
             }
         }
         page.write_literal("]");
@@ -83,7 +89,9 @@ fn service_overview(view: &View, service: ServiceSummary<'_>) -> Result<ServiceO
     if warning + critical > 0 {
         for instance in view.instances(service.name)? {
             let checks = checks_with_host(view, instance.node.value.name, instance.service.value.id)?;
-            standby += u64::from(instance_state(checks.iter().map(|row| &row.value)) == InstanceState::Standby);
+            if instance_state(checks.iter().map(|row| &row.value)) == InstanceState::Standby {
+                standby += 1;
+            }
             checks_by_instance.push(checks);
         }
     }
@@ -93,6 +101,13 @@ fn service_overview(view: &View, service: ServiceSummary<'_>) -> Result<ServiceO
     let name = service.name.to_owned();
     let unchecked = !service.is_checked;
     Ok(ServiceOverview { name, passing, warning, critical, standby, unchecked, failing_since, tags })
+}
+
+/// Returns the version that an agent has written into the metadata of its host.
+fn agent_version(view: &View, host: &str) -> Result<Option<String>, StateError> {
+    let Some(row) = view.node(host)? else { return Ok(None) };
+    let mut meta = row.value.meta.iter().flatten();
+    Ok(meta.find(|(name, _)| *name == VERSION_META_KEY).map(|(_, version)| (*version).to_owned()))
 }
 
 /// Describes a host. The leader gives only members and agents the check `serfHealth`.
@@ -105,8 +120,7 @@ fn node_overview(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, St
         (None, None) => NodeKind::External,
     };
     let silent = health.filter(|check| check.status == CheckStatus::Critical);
-    let row = if kind == NodeKind::Agent { view.node(node.name)? } else { None };
-    let mut meta = row.iter().flat_map(|row| row.value.meta.iter().flatten());
+    let version = if kind == NodeKind::Agent { agent_version(view, node.name)? } else { None };
     Ok(NodeOverview {
         name: node.name.to_owned(),
         address: node.address.to_owned(),
@@ -115,7 +129,7 @@ fn node_overview(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, St
         kind: Some(kind),
         silent: silent.is_some(),
         unchecked: !node.is_checked,
-        version: meta.find(|(name, _)| *name == VERSION_META_KEY).map(|(_, version)| (*version).to_owned()),
+        version,
         heard: silent.and_then(|check| last_heard_in_output(check.output).map(str::to_owned)),
     })
 }

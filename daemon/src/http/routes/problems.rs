@@ -54,28 +54,28 @@ async fn list_problems(context: &MemberContext, request: &ApiRequest<'_>) -> Api
     let caller = request.caller.clone();
     let access = context.cluster.acl.clone();
     if let Some(seen) = request.options.seen_index {
-        let question =
+        let query =
             QueryWithCaller { query: Arc::new(CatalogChangeQuery), caller: caller.clone(), acl: access.clone() };
         let wait = with_jitter(request.options.wait);
-        Box::pin(context.blocking_queries.wait_for_change(question, &permit, seen, wait)).await?;
+        Box::pin(context.blocking_queries.wait_for_change(query, &permit, seen, wait)).await?;
     }
     let problems_max = if request.query.has("all") { usize::MAX } else { PROBLEMS_MAX };
     let omits_locks = request.query.has(WITHOUT_LOCKS.name);
-    let facts = collect_problem_inputs(context, request.datacenter, problems_max).await?;
+    let inputs = collect_problem_inputs(context, request.datacenter, problems_max).await?;
     let consensus = context.cluster.consensus.clone();
     let workers = &context.large_reader.large_responses.workers;
     let read = move || {
         let view = consensus.view(&permit)?;
         let guard = access.guard_for(&caller, &view)?;
-        Ok::<_, ApiError>(find_visible_problems(&view, &guard, &facts, omits_locks)?)
+        Ok::<_, ApiError>(find_visible_problems(&view, &guard, &inputs, omits_locks)?)
     };
-    let found = workers.run_step(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??;
-    let mut response = request.respond_json(&found.problems);
-    headers::add_query_meta(response.headers_mut(), found.index, context.leader_contact());
+    let visible = workers.run_step(&mut workers.begin_job(), read).await.ok_or_else(ApiError::stopping)??;
+    let mut response = request.respond_json(&visible.problems);
+    headers::add_query_meta(response.headers_mut(), visible.index, context.leader_contact());
     if request.client.agent().is_some() {
-        found.cache_validity.write_headers(response.headers_mut());
+        visible.cache_validity.write_headers(response.headers_mut());
     }
-    Ok(if found.is_filtered { headers::mark_filtered(response) } else { response })
+    Ok(if visible.is_filtered { headers::mark_filtered(response) } else { response })
 }
 
 async fn collect_problem_inputs(

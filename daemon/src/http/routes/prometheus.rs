@@ -83,9 +83,14 @@ impl Lookup for TargetsLookup {
                 names.insert(row.value.name.to_ascii_lowercase());
                 Ok::<(), StateError>(())
             })?;
-            names.iter().try_for_each(|name| self.write_service_targets(name, view, guard, page))?;
+            for name in &names {
+                self.write_service_targets(name, view, guard, page)?;
+            }
+        } else {
+            for name in &self.services {
+                self.write_service_targets(name, view, guard, page)?;
+            }
         }
-        self.services.iter().try_for_each(|name| self.write_service_targets(name, view, guard, page))?;
         page.write_literal("]");
         Ok(())
     }
@@ -99,7 +104,7 @@ impl TargetsLookup {
         guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
-        for_each_with_checks(view, (name, None), page.rows_max(), |instance, checks| {
+        for_each_with_checks(view, name, None, page.rows_max(), |instance, checks| {
             let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
             if guard.may_see_instance(instance)
                 && self.selection.matches(instance)

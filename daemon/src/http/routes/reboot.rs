@@ -45,10 +45,13 @@ const fn route(method: Method, template: &'static str, summary: &'static str) ->
 }
 
 fn boot_request<'r>(context: &MemberContext, request: &'r ApiRequest<'_>) -> Result<BootRequest<'r>, ApiError> {
-    let boot_id = request.query.non_empty(BOOT_ID.name).filter(|id| id.len() <= BOOT_ID_BYTES_MAX);
-    let boot_id = boot_id.and_then(|id| str::from_utf8(id).ok());
-    let boot_id = boot_id.ok_or_else(|| ApiError::bad_request("boot has to be the kernel's boot id"))?;
-    Ok(BootRequest { host: request.node_name, boot_id, now_ms: context.host.clock.wall().as_millis() })
+    if let Some(boot_id) = request.query.non_empty(BOOT_ID.name)
+        && boot_id.len() <= BOOT_ID_BYTES_MAX
+        && let Ok(boot_id) = str::from_utf8(boot_id)
+    {
+        return Ok(BootRequest { host: request.node_name, boot_id, now_ms: context.host.clock.wall().as_millis() });
+    }
+    Err(ApiError::bad_request("boot has to be the kernel's boot id"))
 }
 
 fn audit(context: &MemberContext, request: &ApiRequest<'_>, kind: &'static str, target: String) {
@@ -100,9 +103,11 @@ async fn cancel(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
         return Err(ApiError::not_found(format!("the cluster has no host {host:?}; `konsulctl nodes` lists them")));
     }
     let boot_id = request.query.first(ONLY_BOOT_ID.name);
-    let had_turn =
-        reboot::end_turn(consensus, &host, |_, turn| Ok(boot_id.is_none_or(|id| id == turn.host.boot_id.as_bytes())))
-            .await?;
+    let had_turn = reboot::end_turn(consensus, &host, |_, turn| match boot_id {
+        Some(boot_id) => Ok(boot_id == turn.host.boot_id.as_bytes()),
+        None => Ok(true),
+    })
+    .await?;
     if had_turn {
         audit(context, request, event::REBOOT_CANCEL, host.clone());
     }

@@ -19,8 +19,12 @@ pub(crate) const ROUTES: &[Route] = &[
 fn read_leader(context: &MemberContext, request: &ApiRequest<'_>) -> Response<Body> {
     let consensus = &context.cluster.consensus;
     // Agents choose their server by this response.
-    let leader = consensus.leader().filter(|_| !request.client.is_proxy() || !raft::is_outpaced(consensus));
-    request.respond_json(&leader.map(|peer| peer.info.peer_or_client_address().to_owned()).unwrap_or_default())
+    let address = match consensus.leader() {
+        Some(_) if request.client.is_proxy() && raft::is_outpaced(consensus) => String::new(),
+        Some(leader) => leader.info.peer_or_client_address().to_owned(),
+        None => String::new(),
+    };
+    request.respond_json(&address)
 }
 
 /// Returns the peer addresses of the voters, also while no leader is known, as Consul does.

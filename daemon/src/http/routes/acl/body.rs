@@ -141,20 +141,26 @@ impl AclObjectBody {
 
     pub(super) fn parse_token(text: &[u8]) -> Result<AclObjectBody, ApiError> {
         let TokenBody { mut body, ttl, expires } = object::parse_body(text)?;
-        let (expires_ms, expiry_offset) = expires.unzip();
+
         let name = std::mem::take(&mut body.name);
         body.description = match body.description {
             description if description.starts_with(&name) => description,
             description if description.is_empty() => name,
             description => format!("{name}: {description}"),
         };
-        if ttl != Nanos(0) && expires_ms.is_some() {
-            let text = "Request decode failed: Expiration TTL and Expiration Time cannot both be set";
-            return Err(ApiError::bad_request(text));
+        match (expires, ttl) {
+            (None, Nanos(0)) => {}
+            (None, Nanos(nanos)) => body.expiry = Some(Expiry::AfterNanos(nanos)),
+            (Some((expires_ms, offset)), Nanos(0)) => {
+                body.expiry = Some(Expiry::AtUnixMs(expires_ms));
+                body.expiry_offset = offset;
+            }
+            (Some(_), Nanos(_)) => {
+                let text = "Request decode failed: Expiration TTL and Expiration Time cannot both be set";
+                return Err(ApiError::bad_request(text));
+            }
         }
-        let expiry =
-            expires_ms.map(Expiry::AtUnixMs).or_else(|| (ttl != Nanos(0)).then_some(Expiry::AfterNanos(ttl.0)));
-        Ok(AclObjectBody { expiry, expiry_offset: expiry_offset.unwrap_or_default(), ..body })
+        Ok(body)
     }
 }
 
@@ -200,8 +206,10 @@ fn parse_time(value: Value<'_>, place: FieldContext) -> Result<Option<(u64, Stri
     if text.is_empty() || text.starts_with("0001-") {
         return Ok(None);
     }
-    let unknown = || JsonError::invalid(value, format!("{text:?} is not a time; write it like 2030-01-31T12:00:00Z"));
-    parse_rfc3339(&text).map(|ms| Some((ms, utc_offset(&text).to_owned()))).ok_or_else(unknown)
+    let Some(time_ms) = parse_rfc3339(&text) else {
+        return Err(JsonError::invalid(value, format!("{text:?} is not a time; write it like 2030-01-31T12:00:00Z")));
+    };
+    Ok(Some((time_ms, utc_offset(&text).to_owned())))
 }
 
 #[cfg(test)]

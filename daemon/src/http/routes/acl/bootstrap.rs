@@ -24,8 +24,9 @@ async fn requested_mode(context: &MemberContext, request: &ApiRequest<'_>) -> Re
         Some(b"on") => AclMode::On,
         Some(_) => return Err(ApiError::bad_request("the mode that begins with the first token is `watch` or `on`")),
     };
-    let now = context.view(Consistency::Leader).await?.acl_mode()?;
-    authorize_mode_change(context, request, if now == AclMode::Off { Mode::Off } else { Mode::On }).await?;
+    let is_off = context.view(Consistency::Leader).await?.acl_mode()? == AclMode::Off;
+    let current_mode = if is_off { Mode::Off } else { Mode::On };
+    authorize_mode_change(context, request, current_mode).await?;
     Ok(Some(mode))
 }
 
@@ -65,7 +66,7 @@ pub(super) async fn bootstrap(context: &MemberContext, request: &ApiRequest<'_>,
     let attempt = AuditedOperation::begin(context, request, event::ACL_CHANGE, format!("first token {accessor}"));
     // A second bootstrap is refused before it writes a log entry, and the mode stays as it is.
     let refused = refuse_if_bootstrapped(&consensus.state().view()?);
-    let made = match (refused, mode) {
+    let committed = match (refused, mode) {
         (Err(refused), _) => Err(refused),
         (Ok(()), Some(mode)) => {
             consensus.propose(&EnableAcl { mode, token: row.clone() }).await.map_err(ApiError::from)
@@ -73,12 +74,13 @@ pub(super) async fn bootstrap(context: &MemberContext, request: &ApiRequest<'_>,
         (Ok(()), None) => consensus.propose(&AclWrite::Bootstrap(row.clone())).await.map_err(ApiError::from),
     };
     let view = current_view_if_enabled(context).await?;
-    let made = match made {
-        Ok(made) if !made.outcome => refuse_if_bootstrapped(&view).map(|()| made),
-        made => made,
+    // Another client may have been faster.
+    let committed = match committed {
+        Ok(committed) if !committed.outcome => refuse_if_bootstrapped(&view).map(|()| committed),
+        committed => committed,
     };
-    attempt.record_result(&made);
-    let index = made?.index.get();
+    attempt.record_result(&committed);
+    let index = committed?.index.get();
     let token = Token { create_index: index, modify_index: index, ..to_api(&view, &row)? };
     let token = Token { secret_id: secret_id.clone(), ..token };
     Ok(secret_response(request, &BootstrapResponse { id: secret_id, token }))

@@ -11,15 +11,7 @@ use uuid::Uuid;
 pub(super) fn resolve_ids<N: NamedObject>(view: &View, links: &[PolicyOrRoleLink]) -> Result<Vec<[u8; 16]>, ApiError> {
     let mut ids = Vec::new();
     for link in links {
-        let id = if link.id.is_empty() {
-            N::id_of(view, &link.name)?
-        } else {
-            let id = Uuid::try_parse(&link.id).ok().map(Uuid::into_bytes);
-            id.filter(|id| N::name_of(view, *id).is_ok_and(|name| name.is_some()))
-        };
-        let by = if link.id.is_empty() { ("name", &link.name) } else { ("ID", &link.id) };
-        let unknown = || ApiError::refused_with_500(format!("No such ACL {} with {} {:?}", N::KIND, by.0, by.1));
-        let id = id.ok_or_else(unknown)?;
+        let id = resolve_id::<N>(view, link)?;
         if !ids.contains(&id) {
             ids.push(id);
         }
@@ -27,11 +19,28 @@ pub(super) fn resolve_ids<N: NamedObject>(view: &View, links: &[PolicyOrRoleLink
     Ok(ids)
 }
 
+/// Returns the id of the object that a link names: by its id, or else by its name.
+fn resolve_id<N: NamedObject>(view: &View, link: &PolicyOrRoleLink) -> Result<[u8; 16], ApiError> {
+    let kind = N::KIND;
+    if link.id.is_empty() {
+        let id = N::id_of(view, &link.name)?;
+        return id.ok_or_else(|| ApiError::refused_with_500(format!("No such ACL {kind} with name {:?}", link.name)));
+    }
+    if let Ok(id) = Uuid::try_parse(&link.id)
+        && let Ok(Some(_)) = N::name_of(view, id.into_bytes())
+    {
+        return Ok(id.into_bytes());
+    }
+    Err(ApiError::refused_with_500(format!("No such ACL {kind} with ID {:?}", link.id)))
+}
+
 /// Converts ids to the links of a response. Deleted objects are left out.
 pub(super) fn links_from_ids<N: NamedObject>(view: &View, ids: &[[u8; 16]]) -> Result<Vec<PolicyOrRoleLink>, ApiError> {
     let mut links = Vec::new();
     for id in ids {
-        links.extend(N::name_of(view, *id)?.map(|name| PolicyOrRoleLink { id: id_text(*id), name }));
+        if let Some(name) = N::name_of(view, *id)? {
+            links.push(PolicyOrRoleLink { id: id_text(*id), name });
+        }
     }
     Ok(links)
 }

@@ -227,7 +227,8 @@ impl ListFilter {
 
     /// Returns whether an element with these ids or names is listed.
     fn accepts<'v>(&self, values: impl IntoIterator<Item = &'v String>) -> bool {
-        self.0.as_ref().is_none_or(|wanted| values.into_iter().any(|value| value.eq_ignore_ascii_case(wanted)))
+        let ListFilter(Some(wanted)) = self else { return true };
+        values.into_iter().any(|value| value.eq_ignore_ascii_case(wanted))
     }
 }
 
@@ -249,17 +250,16 @@ async fn delete_object<'w>(
     find: impl FnOnce(&View) -> Result<Option<(AclWrite<'w>, String)>, ApiError>,
 ) -> ApiResult {
     let view = current_view_if_enabled(context).await?;
-    let found = find(&view);
-    if !matches!(found, Ok(Some(_)))
-        && let Some(accessor) = accessor_of_secret(&view, request.path_suffix)?
-    {
+    let deletion = find(&view);
+    let has_found_object = matches!(deletion, Ok(Some(_)));
+    if !has_found_object && let Some(accessor) = accessor_of_secret(&view, request.path_suffix)? {
         let accessor = id_text(accessor);
         let text = format!("this id is the secret of a token, and nothing was deleted; its AccessorID is {accessor}");
         return Err(ApiError::not_found(text));
     }
     drop(view);
-    if let Some((deletion, what)) = found? {
-        propose_change(context, request, &deletion, what, |_| Ok(true)).await?;
+    if let Some((command, description)) = deletion? {
+        propose_change(context, request, &command, description, |_| Ok(true)).await?;
     }
     Ok(request.respond_encoded_json(b"true".to_vec()))
 }
@@ -284,8 +284,10 @@ async fn view_after_blocking(context: &MemberContext, request: &ApiRequest<'_>) 
     if let Some(seen) = request.options.seen_index {
         let permit = consensus.permit(consistency).await?;
         let guard = context.cluster.acl.guard_for(&request.caller, &require_enabled(consensus.view(&permit)?)?)?;
-        let wait = with_jitter(request.options.wait);
-        let wait = guard.remaining_validity(context.host.clock.wall().as_millis()).map_or(wait, |left| wait.min(left));
+        let mut wait = with_jitter(request.options.wait);
+        if let Some(token_lifetime) = guard.remaining_validity(context.host.clock.wall().as_millis()) {
+            wait = wait.min(token_lifetime);
+        }
         tokio::select! {
             waited = context.blocking_queries.wait_for_acl_change(&permit, seen, wait) => waited?,
             error = context.blocking_queries.until_leaderless() => return Err(error),
@@ -306,18 +308,35 @@ async fn read_body(context: &MemberContext, body: Upload) -> Result<Bytes, ApiEr
     upload::read(body, BODY_LIMIT).await
 }
 
-/// Proposes the change if the client may manage access control and `is_there` finds the object to change. Returns the index of the change.
+/// Whether a write creates its object or changes an existing one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WriteKind {
+    Create,
+    Update,
+}
+
+impl WriteKind {
+    /// Returns the word for it in the audit.
+    fn audit_word(self) -> &'static str {
+        match self {
+            WriteKind::Create => "created",
+            WriteKind::Update => "changed",
+        }
+    }
+}
+
+/// Proposes the change if the client may manage access control and `target_exists` finds the object to change. Returns the index of the change.
 async fn propose_change(
     context: &MemberContext,
     request: &ApiRequest<'_>,
     write: &AclWrite<'_>,
-    what: String,
-    is_there: impl Fn(&View) -> Result<bool, StateError>,
+    description: String,
+    target_exists: impl Fn(&View) -> Result<bool, StateError>,
 ) -> Result<Index, ApiError> {
-    let attempt = AuditedOperation::begin(context, request, event::ACL_CHANGE, what);
+    let attempt = AuditedOperation::begin(context, request, event::ACL_CHANGE, description);
     let allows = |guard: &AclGuard, view: &View| {
         guard.require_acl_permission(Level::Write)?;
-        if is_there(view)? { Ok(()) } else { Err(ApiError::UnknownToken) }
+        if target_exists(view)? { Ok(()) } else { Err(ApiError::UnknownToken) }
     };
     let changed = context.client_proposer(request).propose_acl_change(write, allows).await;
     attempt.record_result(&changed);
@@ -368,14 +387,14 @@ fn content_hash(content: &impl serde::Serialize) -> String {
 }
 
 /// Checks the name of a policy or role by Consul's rule.
-fn check_name(what: &str, name: &str) -> Result<(), ApiError> {
+fn check_name(kind: &str, name: &str) -> Result<(), ApiError> {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     if name.is_empty() {
-        return Err(ApiError::refused_with_500(format!("Invalid {what}: no Name is set")));
+        return Err(ApiError::refused_with_500(format!("Invalid {kind}: no Name is set")));
     }
     if name.len() > 128 || !name.chars().all(is_valid) {
         let rule = "Only alphanumeric characters, '-' and '_' are allowed";
-        return Err(ApiError::refused_with_500(format!("Invalid {what}: invalid Name. {rule}")));
+        return Err(ApiError::refused_with_500(format!("Invalid {kind}: invalid Name. {rule}")));
     }
     Ok(())
 }

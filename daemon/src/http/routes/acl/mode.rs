@@ -77,11 +77,12 @@ pub(super) async fn set(context: &MemberContext, api_request: &ApiRequest<'_>, b
     let text = upload::read(body, REQUEST_LIMIT).await?;
     let request: ModeRequest = object::parse_konsul_body(&text)
         .map_err(|error| ApiError::bad_request(format!("{error}; send {{\"mode\": \"off\", \"watch\" or \"on\"}}")))?;
-    let now = mode_response(context).await?;
-    if request == (ModeRequest { mode: now.mode, administration: None, key_list: None }) && now.mode == Mode::Off {
-        return Ok(api_request.respond_json(&now));
+    let before = mode_response(context).await?;
+    let stays_off = before.mode == Mode::Off && request.mode == Mode::Off;
+    if stays_off && request.administration.is_none() && request.key_list.is_none() {
+        return Ok(api_request.respond_json(&before));
     }
-    authorize_mode_change(context, api_request, now.mode).await?;
+    authorize_mode_change(context, api_request, before.mode).await?;
     let mode = match request.mode {
         Mode::Off => AclMode::Off,
         Mode::Watch => AclMode::Watch,
@@ -89,34 +90,34 @@ pub(super) async fn set(context: &MemberContext, api_request: &ApiRequest<'_>, b
     };
     if let Some(administration) = request.administration {
         let is_hosts_only = administration == AdminAccess::Hosts;
-        let what = format!("administration={administration:?}").to_lowercase();
-        propose_and_audit(context, api_request, AclWrite::LocalAdminOnly(is_hosts_only), what).await?;
+        let description = format!("administration={administration:?}").to_lowercase();
+        propose_and_audit(context, api_request, AclWrite::LocalAdminOnly(is_hosts_only), description).await?;
     }
     if let Some(key_list) = request.key_list {
         propose_and_audit(context, api_request, AclWrite::RequireListLevel(key_list), format!("key_list={key_list}"))
             .await?;
     }
     propose_and_audit(context, api_request, AclWrite::Mode(mode), format!("mode={}", request.mode.as_str())).await?;
-    let begins_period = request.mode == Mode::Watch || (now.mode == Mode::Off && request.mode == Mode::On);
+    let restarts_refusal_record = request.mode == Mode::Watch || (before.mode == Mode::Off && request.mode == Mode::On);
     // This read waits until this node has applied the new mode.
-    let now = mode_response(context).await?;
-    if begins_period {
+    let after = mode_response(context).await?;
+    if restarts_refusal_record {
         context.cluster.acl.refusals().clear(context.host.clock.wall().as_millis());
         clear_on_other_members(&context.cluster.consensus).await;
     }
-    Ok(api_request.respond_json(&now))
+    Ok(api_request.respond_json(&after))
 }
 
 async fn propose_and_audit(
     context: &MemberContext,
     request: &ApiRequest<'_>,
     write: AclWrite<'_>,
-    what: String,
+    description: String,
 ) -> Result<(), ApiError> {
-    let attempt = AuditedOperation::begin(context, request, event::ACL_MODE, what);
-    let set = context.cluster.consensus.propose(&write).await;
-    attempt.record_result(&set);
-    set?;
+    let attempt = AuditedOperation::begin(context, request, event::ACL_MODE, description);
+    let committed = context.cluster.consensus.propose(&write).await;
+    attempt.record_result(&committed);
+    committed?;
     Ok(())
 }
 
@@ -125,12 +126,12 @@ async fn propose_and_audit(
 pub(super) async fn authorize_mode_change(
     context: &MemberContext,
     request: &ApiRequest<'_>,
-    now: Mode,
+    current_mode: Mode,
 ) -> Result<(), ApiError> {
     if matches!(request.client, Client::AdminSocket(_)) {
         return Ok(());
     }
-    if now != Mode::Off {
+    if current_mode != Mode::Off {
         return Ok(context.fresh_acl_guard(request).await?.require_acl_permission(Level::Write)?);
     }
     Err(context.admin_only_error(request, "switch access control on", ""))
@@ -138,13 +139,18 @@ pub(super) async fn authorize_mode_change(
 
 pub(super) async fn list_refusals(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     drop(current_view_if_enabled(context).await?);
-    let own = context.cluster.acl.refusals();
-    let own =
-        RecordedRefusals { refusals: own.to_api(), forgotten: own.evicted_count(), since_ms: own.cleared_at_ms() };
+    let refusals = context.cluster.acl.refusals();
+    let of_this_node = RecordedRefusals {
+        refusals: refusals.to_api(),
+        forgotten: refusals.evicted_count(),
+        since_ms: refusals.cleared_at_ms(),
+    };
     let ClusterRefusals { mut recorded, unreached_members } =
-        collect_from_members(&context.cluster.consensus, own).await;
-    for text in recorded.refusals.iter_mut().flat_map(|refusal| [&mut refusal.missing, &mut refusal.name]) {
-        *text = without_secrets(context.cluster.consensus.state().view(), text);
+        collect_from_members(&context.cluster.consensus, of_this_node).await;
+    let state = context.cluster.consensus.state();
+    for refusal in &mut recorded.refusals {
+        refusal.missing = without_secrets(state.view(), &refusal.missing);
+        refusal.name = without_secrets(state.view(), &refusal.name);
     }
     let mut response = request.respond_json(&recorded.refusals);
     response.headers_mut().insert(name::DROPPED_REFUSAL_COUNT, HeaderValue::from(recorded.forgotten));
@@ -174,21 +180,23 @@ pub(super) async fn evaluate_token_permissions(
     }
     // If the request has a token, its permissions are checked, even for an administrator on a host who asks about the permissions of
     // another client.
-    let shown = permissions::non_anonymous_token(&request.query, request.headers)
-        .map(|token| Caller::without_address(Principal::Bearer(permissions::hash_secret(token))));
-    let guard = context.cluster.acl.guard_for(shown.as_ref().unwrap_or(&request.caller), &view)?;
+    let caller = match permissions::non_anonymous_token(&request.query, request.headers) {
+        Some(token) => Caller::without_address(Principal::Bearer(permissions::hash_secret(token))),
+        None => request.caller.clone(),
+    };
+    let guard = context.cluster.acl.guard_for(&caller, &view)?;
     drop(view);
     let text = upload::read(body, BODY_LIMIT).await?;
-    let requests: Vec<PermissionCheck> = object::parse_body(&text)
-        .map_err(|wrong| ApiError::bad_request(format!("Failed to decode request body: {wrong}")))?;
-    let answered = requests.into_iter().map(|question| {
+    let mut checks: Vec<PermissionCheck> = object::parse_body(&text)
+        .map_err(|error| ApiError::bad_request(format!("Failed to decode request body: {error}")))?;
+    for check in &mut checks {
         // The service mesh does not exist here, so nothing about it is allowed.
-        if ["intention", "mesh", "peering"].contains(&question.resource.as_str()) {
-            return Ok(PermissionCheck { allow: false, ..question });
+        if ["intention", "mesh", "peering"].contains(&check.resource.as_str()) {
+            check.allow = false;
+        } else {
+            let (resource, level) = parse_permission(&check.resource, &check.access)?;
+            check.allow = guard.allows(resource, check.segment.as_bytes(), level);
         }
-        let (resource, level) = parse_permission(&question.resource, &question.access)?;
-        let allow = guard.allows(resource, question.segment.as_bytes(), level);
-        Ok(PermissionCheck { allow, ..question })
-    });
-    Ok(request.respond_json(&answered.collect::<Result<Vec<_>, ApiError>>()?))
+    }
+    Ok(request.respond_json(&checks))
 }

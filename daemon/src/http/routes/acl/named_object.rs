@@ -2,7 +2,7 @@
 
 use super::body::AclObjectBody as Wanted;
 use super::{
-    check_name, current_view_if_enabled, delete_object, id_in_path, id_text, imported_id, list_response,
+    WriteKind, check_name, current_view_if_enabled, delete_object, id_in_path, id_text, imported_id, list_response,
     not_found_error, parse_id, propose_change, read_body, read_response, view_after_blocking,
 };
 use crate::http::context::{ApiRequest, MemberContext};
@@ -57,8 +57,9 @@ pub(super) async fn read<N: NamedObject>(context: &MemberContext, request: &ApiR
         Some(name) => N::id_of(&view, &String::from_utf8_lossy(name))?,
         None => Some(parse_id(request.path_suffix).ok_or_else(|| N::INVALID_ID_ERROR(N::KIND))?),
     };
-    let found = id.map(|id| N::find(&view, id)).transpose()?.flatten();
-    read_response(context, request, &view, &found.ok_or_else(|| not_found_error(N::KIND))?)
+    let Some(id) = id else { return Err(not_found_error(N::KIND)) };
+    let object = N::find(&view, id)?.ok_or_else(|| not_found_error(N::KIND))?;
+    read_response(context, request, &view, &object)
 }
 
 pub(super) async fn list<N: NamedObject>(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
@@ -79,9 +80,12 @@ pub(super) async fn create<N: NamedObject>(
     let id = {
         let view = current_view_if_enabled(context).await?;
         let imported = imported_id(request, |id| Ok(N::name_of(&view, id)?.is_some()))?;
-        imported.map_or_else(|| N::new_id(&view, &wanted.name), Ok)?
+        match imported {
+            Some(id) => id,
+            None => N::new_id(&view, &wanted.name)?,
+        }
     };
-    store_object::<N>(context, request, &wanted, id, true).await
+    store_object::<N>(context, request, &wanted, id, WriteKind::Create).await
 }
 
 pub(super) async fn update<N: NamedObject>(
@@ -97,7 +101,7 @@ pub(super) async fn update<N: NamedObject>(
     if N::find(&current_view_if_enabled(context).await?, id)?.is_none() {
         return Err(ApiError::refused_with_500(format!("{} {}", N::UNKNOWN_ID_ERROR, id_text(id))));
     }
-    store_object::<N>(context, request, &wanted, id, false).await
+    store_object::<N>(context, request, &wanted, id, WriteKind::Update).await
 }
 
 async fn store_object<N: NamedObject>(
@@ -105,11 +109,11 @@ async fn store_object<N: NamedObject>(
     request: &ApiRequest<'_>,
     wanted: &Wanted,
     id: [u8; 16],
-    is_new: bool,
+    write_kind: WriteKind,
 ) -> ApiResult {
     let title = N::KIND_TITLE;
     N::check_name(&wanted.name)?;
-    // A role has none.
+    // A role has no rules, and so passes.
     check_rules(&wanted.rules)?;
     let write = {
         let view = current_view_if_enabled(context).await?;
@@ -119,10 +123,13 @@ async fn store_object<N: NamedObject>(
         }
         N::write_command(&view, id, wanted)?
     };
-    // The state has no row for the built-in policy.
-    let is_there = |view: &View| Ok(is_new || (id != MANAGEMENT_POLICY_ID && N::name_of(view, id)?.is_some()));
-    let what = format!("{} {} {}", N::KIND, wanted.name, if is_new { "created" } else { "changed" });
-    propose_change(context, request, &write, what, is_there).await?;
+    let target_exists = |view: &View| match write_kind {
+        WriteKind::Create => Ok(true),
+        // The state has no row for the built-in policy.
+        WriteKind::Update => Ok(id != MANAGEMENT_POLICY_ID && N::name_of(view, id)?.is_some()),
+    };
+    let description = format!("{} {} {}", N::KIND, wanted.name, write_kind.audit_word());
+    propose_change(context, request, &write, description, target_exists).await?;
     let found = N::find(&current_view_if_enabled(context).await?, id)?;
     Ok(request.respond_json(&found.ok_or_else(|| not_found_error(N::KIND))?))
 }
@@ -139,15 +146,20 @@ fn check_rules(rules: &str) -> Result<(), ApiError> {
 }
 
 pub(super) async fn delete<N: NamedObject>(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let find = |view: &View| {
-        let id = id_in_path(request, N::KIND)?;
-        let Some(name) = N::name_of(view, id)? else { return Ok(None) };
-        if id == READ_ONLY_POLICY_ID {
-            return Err(ApiError::refused_with_500(format!("the policy {name} cannot be deleted")));
-        }
-        Ok(Some((N::DELETE_COMMAND(id), format!("{} {name} deleted", N::KIND))))
-    };
-    delete_object(context, request, find).await
+    delete_object(context, request, |view| find_deletion::<N>(view, request)).await
+}
+
+/// Returns the command that deletes the object in the path, and its description for the audit; `None`: there is no such object.
+fn find_deletion<N: NamedObject>(
+    view: &View,
+    request: &ApiRequest<'_>,
+) -> Result<Option<(AclWrite<'static>, String)>, ApiError> {
+    let id = id_in_path(request, N::KIND)?;
+    let Some(name) = N::name_of(view, id)? else { return Ok(None) };
+    if id == READ_ONLY_POLICY_ID {
+        return Err(ApiError::refused_with_500(format!("the policy {name} cannot be deleted")));
+    }
+    Ok(Some((N::DELETE_COMMAND(id), format!("{} {name} deleted", N::KIND))))
 }
 
 #[cfg(test)]

@@ -56,7 +56,10 @@ impl NamedObject for Policy {
 
     /// Also accepts one slash after the first character.
     fn check_name(name: &str) -> Result<(), ApiError> {
-        check_name(Self::KIND_TITLE, &name.replacen('/', "-", usize::from(!name.starts_with('/'))))
+        if name.starts_with('/') {
+            return check_name(Self::KIND_TITLE, name);
+        }
+        check_name(Self::KIND_TITLE, &name.replacen('/', "-", 1))
     }
 
     /// A client may create the read-only policy itself, as it had to before cluster version 5. That one replaces the built-in one.

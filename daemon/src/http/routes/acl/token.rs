@@ -4,7 +4,7 @@ use super::body::{AclObjectBody as Wanted, Expiry, ImportedAuthMethod};
 use super::links;
 use super::named_object::NamedObject as _;
 use super::{
-    ListFilter, content_hash, current_view_if_enabled, delete_object, has_added_fields, id_in_path, id_text,
+    ListFilter, WriteKind, content_hash, current_view_if_enabled, delete_object, has_added_fields, id_in_path, id_text,
     list_response, mode, parse_id, propose_change, read_body, read_response, token_not_found_error,
     view_after_blocking,
 };
@@ -21,7 +21,7 @@ use crate::telemetry::chain;
 use hyper::Response;
 use konsul_api::acl::{ExpandedToken, Policy, PolicyOrRoleLink, Role, Token};
 use konsul_api::time::{rfc3339, rfc3339_with_offset};
-use konsul_state::{ANONYMOUS_ACCESSOR, AclToken, AclWrite, Identities, Level, Row, View};
+use konsul_state::{ANONYMOUS_ACCESSOR, AclToken, AclWrite, Level, Resource, StateError, View};
 use std::time::Duration;
 use uuid::Uuid;
 
@@ -103,35 +103,35 @@ fn find(view: &View, accessor: [u8; 16]) -> Result<Option<(Token, PreservedField
 }
 
 pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let is_own = request.path_suffix == b"self";
-    if !is_own && request.options.seen_index.is_some() {
+    if request.path_suffix == b"self" {
+        return read_own_token(context, request).await;
+    }
+    if request.options.seen_index.is_some() {
         // A client without the permission gets its error before the wait.
         context.fresh_acl_guard(request).await?.require_acl_permission(Level::Read)?;
     }
     let view = view_after_blocking(context, request).await?;
     let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
-    let accessor = if is_own {
-        let accessor =
-            guard.accessor().filter(|accessor| *accessor != ANONYMOUS_ACCESSOR).ok_or(ApiError::UnknownToken)?;
-        let (token, _) = find(&view, accessor)?.ok_or(ApiError::UnknownToken)?;
-        // The state has no plain secret, so the response repeats the one that the client sent.
-        let shown = permissions::non_anonymous_token(&request.query, request.headers).unwrap_or_default();
-        let token = Token { secret_id: String::from_utf8_lossy(shown).into_owned(), ..token };
-        return Ok(forbid_caching(token_response(context, request, &view, token)?));
-    } else {
-        guard.require_acl_permission(Level::Read)?;
-        parse_id(request.path_suffix).ok_or_else(token_not_found_error)?
-    };
-    let (token, before) = find(&view, accessor)?.ok_or_else(token_not_found_error)?;
+    guard.require_acl_permission(Level::Read)?;
+    let accessor = parse_id(request.path_suffix).ok_or_else(token_not_found_error)?;
+    let (token, stored) = find(&view, accessor)?.ok_or_else(token_not_found_error)?;
     if guard.require_acl_permission(Level::Write).is_err() {
         return token_response(context, request, &view, token);
     }
-    Ok(forbid_caching(token_response(
-        context,
-        request,
-        &view,
-        with_unsealed_secret(sealer(context).as_ref(), token, accessor, &before.sealed_secret),
-    )?))
+    let token = with_unsealed_secret(sealer(context).as_ref(), token, accessor, &stored.sealed_secret);
+    token_response(context, request, &view, token).map(forbid_caching)
+}
+
+/// Returns the token of the client, which needs no permission for that.
+async fn read_own_token(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
+    let view = view_after_blocking(context, request).await?;
+    let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
+    let accessor = guard.accessor().filter(|accessor| *accessor != ANONYMOUS_ACCESSOR).ok_or(ApiError::UnknownToken)?;
+    let (token, _) = find(&view, accessor)?.ok_or(ApiError::UnknownToken)?;
+    // The state has no plain secret, so the response repeats the one that the client sent.
+    let secret = permissions::non_anonymous_token(&request.query, request.headers).unwrap_or_default();
+    let token = Token { secret_id: String::from_utf8_lossy(secret).into_owned(), ..token };
+    token_response(context, request, &view, token).map(forbid_caching)
 }
 
 /// Returns the token, with its roles and policies if the client asks for them.
@@ -158,7 +158,10 @@ fn token_response(context: &MemberContext, request: &ApiRequest<'_>, view: &View
 /// Adds the secret for clients that may manage tokens, because Terraform reads it this way. Works only where the sealed copy can be opened:
 /// on voters of a cluster that has its own certificate authority.
 fn with_unsealed_secret(sealer: Option<&SecretSealer>, token: Token, accessor: [u8; 16], sealed: &[u8]) -> Token {
-    let Some(sealer) = sealer.filter(|_| !sealed.is_empty()) else { return token };
+    let Some(sealer) = sealer else { return token };
+    if sealed.is_empty() {
+        return token;
+    }
     match sealer.unseal(sealed, &sealing_context(accessor)) {
         Ok(secret) => Token { secret_id: String::from_utf8_lossy(&secret).into_owned(), ..token },
         Err(error) => {
@@ -203,30 +206,54 @@ fn sealing_context(accessor: [u8; 16]) -> Vec<u8> {
 
 pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = view_after_blocking(context, request).await?;
-    let shows_secrets =
+    let may_see_secrets =
         context.cluster.acl.guard_for(&request.caller, &view)?.require_acl_permission(Level::Write).is_ok();
-    let sealer = sealer(context).filter(|_| shows_secrets && !request.query.has("hide-secrets"));
-    let [policy, role, method, service] =
-        ["policy", "role", "authmethod", "servicename"].map(|name| ListFilter::from_param(request, name));
-    let list = move |view: &View| {
-        let mut accessors: Vec<[u8; 16]> = view.acl_tokens()?.iter().map(|row| row.value.accessor).collect();
-        if !accessors.contains(&ANONYMOUS_ACCESSOR) {
-            accessors.insert(0, ANONYMOUS_ACCESSOR);
-        }
-        let mut tokens = Vec::new();
-        for accessor in accessors {
-            let Some((token, stored)) = find(view, accessor)? else { continue };
-            if policy.accepts(token.policies.iter().map(|link| &link.id))
-                && role.accepts(token.roles.iter().map(|link| &link.id))
-                && method.accepts([&token.auth_method])
-                && service.accepts(token.service_identities.iter().map(|identity| &identity.service_name))
-            {
-                tokens.push(with_unsealed_secret(sealer.as_ref(), token, accessor, &stored.sealed_secret));
-            }
-        }
-        Ok(tokens)
-    };
+    let sealer = if may_see_secrets && !request.query.has("hide-secrets") { sealer(context) } else { None };
+    let filter = TokenFilter::from_request(request);
+    let list = move |view: &View| list_tokens(view, &filter, sealer.as_ref());
     list_response(context, request, view, list).await.map(forbid_caching)
+}
+
+/// The parameters that select the tokens of a list.
+struct TokenFilter {
+    policy: ListFilter,
+    role: ListFilter,
+    auth_method: ListFilter,
+    service: ListFilter,
+}
+
+impl TokenFilter {
+    fn from_request(request: &ApiRequest<'_>) -> TokenFilter {
+        TokenFilter {
+            policy: ListFilter::from_param(request, "policy"),
+            role: ListFilter::from_param(request, "role"),
+            auth_method: ListFilter::from_param(request, "authmethod"),
+            service: ListFilter::from_param(request, "servicename"),
+        }
+    }
+
+    fn accepts(&self, token: &Token) -> bool {
+        self.policy.accepts(token.policies.iter().map(|link| &link.id))
+            && self.role.accepts(token.roles.iter().map(|link| &link.id))
+            && self.auth_method.accepts([&token.auth_method])
+            && self.service.accepts(token.service_identities.iter().map(|identity| &identity.service_name))
+    }
+}
+
+/// Returns the tokens that the filter accepts. With a `sealer`, they have their secrets.
+fn list_tokens(view: &View, filter: &TokenFilter, sealer: Option<&SecretSealer>) -> Result<Vec<Token>, ApiError> {
+    let mut accessors: Vec<[u8; 16]> = view.acl_tokens()?.iter().map(|row| row.value.accessor).collect();
+    if !accessors.contains(&ANONYMOUS_ACCESSOR) {
+        accessors.insert(0, ANONYMOUS_ACCESSOR);
+    }
+    let mut tokens = Vec::new();
+    for accessor in accessors {
+        let Some((token, stored)) = find(view, accessor)? else { continue };
+        if filter.accepts(&token) {
+            tokens.push(with_unsealed_secret(sealer, token, accessor, &stored.sealed_secret));
+        }
+    }
+    Ok(tokens)
 }
 
 /// Returns a response that contains a secret.
@@ -258,12 +285,7 @@ async fn create_token(
     wanted: &Wanted,
     auth_method: String,
 ) -> ApiResult {
-    let uuid = |text: &str, what: &str| match text {
-        "" => Ok(Uuid::new_v4()),
-        text => Uuid::try_parse(text)
-            .map_err(|_| ApiError::refused_with_500(format!("Invalid Token: {what} is not a valid UUID"))),
-    };
-    let accessor = uuid(&wanted.id, "AccessorID")?;
+    let accessor = if wanted.id.is_empty() { Uuid::new_v4() } else { parse_uuid(&wanted.id, "AccessorID")? };
     let secret_id = match wanted.secret.as_str() {
         "" => Uuid::new_v4().to_string(),
         // Before 1.4, and for its first token, Consul also used secrets that are not UUIDs. Clients keep using them after an import.
@@ -271,7 +293,10 @@ async fn create_token(
             text.to_owned()
         }
         // The secret is stored as it was given, because the client will send it in this form.
-        text => uuid(text, "SecretID").map(|_| text.to_owned())?,
+        text => {
+            parse_uuid(text, "SecretID")?;
+            text.to_owned()
+        }
     };
     let created_ms = context.host.clock.wall().as_millis();
     let before = PreservedFields {
@@ -285,18 +310,22 @@ async fn create_token(
         auth_method,
         create_index: 0,
     };
-    // An accessor is public, so it must not be the secret of another token either.
-    let is_used = |view: &View| {
-        Ok::<_, ApiError>(
-            find(view, accessor.into_bytes())?.is_some()
-                || accessor_of_secret(view, accessor.to_string().as_bytes())?.is_some(),
-        )
-    };
-    if is_used(&current_view_if_enabled(context).await?)? {
+    if is_accessor_in_use(&current_view_if_enabled(context).await?, accessor)? {
         return Err(ApiError::refused_with_500("Invalid Token: AccessorID is already in use"));
     }
     let token = store_token(context, request, wanted, accessor.into_bytes(), &before).await?;
     Ok(secret_response(request, &Token { secret_id, ..token }))
+}
+
+/// Parses the value of the field with this name.
+fn parse_uuid(text: &str, field: &str) -> Result<Uuid, ApiError> {
+    Uuid::try_parse(text).map_err(|_| ApiError::refused_with_500(format!("Invalid Token: {field} is not a valid UUID")))
+}
+
+/// An accessor is public, so it must not be the secret of another token either.
+fn is_accessor_in_use(view: &View, accessor: Uuid) -> Result<bool, ApiError> {
+    Ok(find(view, accessor.into_bytes())?.is_some()
+        || accessor_of_secret(view, accessor.to_string().as_bytes())?.is_some())
 }
 
 /// Returns when the new token expires, in milliseconds since 1970; 0 means never.
@@ -305,40 +334,38 @@ fn expiration_ms(expiry: Option<Expiry>, now_ms: u64) -> Result<u64, ApiError> {
         None => Ok(0),
         Some(Expiry::AtUnixMs(expires_ms)) if expires_ms > now_ms => Ok(expires_ms),
         Some(Expiry::AtUnixMs(_)) => Err(ApiError::refused_with_500("ExpirationTime cannot be before CreateTime")),
-        Some(Expiry::AfterNanos(nanos)) => {
-            let ttl = u64::try_from(nanos).map(Duration::from_nanos).ok();
-            let ttl = ttl.filter(|ttl| *ttl >= TOKEN_TTL_MIN);
-            let ttl = ttl.ok_or_else(|| ApiError::refused_with_500("Expiration TTL must be at least 1m0s"))?;
-            Ok(now_ms.saturating_add(konsul_api::time::millis(ttl)))
-        }
+        Some(Expiry::AfterNanos(nanos)) => match u64::try_from(nanos).map(Duration::from_nanos) {
+            Ok(ttl) if ttl >= TOKEN_TTL_MIN => Ok(now_ms.saturating_add(konsul_api::time::millis(ttl))),
+            Ok(_) | Err(_) => Err(ApiError::refused_with_500("Expiration TTL must be at least 1m0s")),
+        },
     }
 }
 
 pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted = read_body(context, body).await?;
+    let text = read_body(context, body).await?;
     if let Some(accessor) = request.path_suffix.strip_suffix(b"/clone") {
-        return clone_token(context, request, accessor, &wanted).await;
+        return clone_token(context, request, accessor, &text).await;
     }
-    let wanted = Wanted::parse_token(&wanted)?;
+    let wanted = Wanted::parse_token(&text)?;
     let accessor = parse_id(request.path_suffix).ok_or_else(token_not_found_error)?;
     if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(accessor)) {
         return Err(ApiError::bad_request("Token Accessor ID in URL and payload do not match"));
     }
-    let found = find(&current_view_if_enabled(context).await?, accessor)?;
-    let unknown = || ApiError::refused_with_500(format!("Cannot find token {:?}", id_text(accessor)));
-    let (token, before) = found.ok_or_else(unknown)?;
-    let is_kept = ["", SECRET_PLACEHOLDER].contains(&wanted.secret.as_str()) || wanted.secret == token.secret_id;
-    if !is_kept && permissions::hash_secret(wanted.secret.as_bytes()) != before.secret_hash {
+    let Some((token, before)) = find(&current_view_if_enabled(context).await?, accessor)? else {
+        return Err(ApiError::refused_with_500(format!("Cannot find token {:?}", id_text(accessor))));
+    };
+    let keeps_secret = ["", SECRET_PLACEHOLDER].contains(&wanted.secret.as_str())
+        || wanted.secret == token.secret_id
+        || permissions::hash_secret(wanted.secret.as_bytes()) == before.secret_hash;
+    if !keeps_secret {
         return Err(ApiError::refused_with_500("Changing a tokens SecretID is not permitted"));
     }
     if wanted.expiry.is_some_and(|expiry| expiry != Expiry::AtUnixMs(before.expires_ms)) {
         return Err(ApiError::refused_with_500("Cannot change expiration time"));
     }
     let token = store_token(context, request, &wanted, accessor, &before).await?;
-    Ok(secret_response(
-        request,
-        &with_unsealed_secret(sealer(context).as_ref(), token, accessor, &before.sealed_secret),
-    ))
+    let token = with_unsealed_secret(sealer(context).as_ref(), token, accessor, &before.sealed_secret);
+    Ok(secret_response(request, &token))
 }
 
 /// Creates another token with the same permissions and the same expiry.
@@ -369,20 +396,20 @@ async fn store_token(
 ) -> Result<Token, ApiError> {
     let (row, response) = {
         let view = current_view_if_enabled(context).await?;
+        let policies = links::resolve_ids::<Policy>(&view, &wanted.policies)?;
+        let roles = links::resolve_ids::<Role>(&view, &wanted.roles)?;
+        let has_identities = !wanted.services.is_empty() || !wanted.nodes.is_empty();
+        if accessor == ANONYMOUS_ACCESSOR && has_identities {
+            return Err(ApiError::refused_with_500("the anonymous token cannot have identities; use a policy"));
+        }
         let row = AclToken {
             accessor,
             secret_hash: before.secret_hash,
             sealed_secret: &before.sealed_secret,
             description: &wanted.description,
-            policies: links::resolve_ids::<Policy>(&view, &wanted.policies)?,
-            roles: links::resolve_ids::<Role>(&view, &wanted.roles)?,
-            identities: if accessor == ANONYMOUS_ACCESSOR && (!wanted.services.is_empty() || !wanted.nodes.is_empty()) {
-                return Err(ApiError::refused_with_500("the anonymous token cannot have identities; use a policy"));
-            } else if accessor == ANONYMOUS_ACCESSOR {
-                Identities::default()
-            } else {
-                links::identities_from_api(&wanted.services, &wanted.nodes)?
-            },
+            policies,
+            roles,
+            identities: links::identities_from_api(&wanted.services, &wanted.nodes)?,
             is_local: before.is_local,
             created_ms: before.created_ms,
             expires_ms: before.expires_ms,
@@ -392,23 +419,30 @@ async fn store_token(
         let response = to_api(&view, &row)?;
         (row, response)
     };
-    let what = format!("token {} {}", id_text(accessor), if before.create_index == 0 { "created" } else { "changed" });
-    let is_there = |view: &View| {
-        let is_same = |row: Row<AclToken<'_>>| row.value.secret_hash == before.secret_hash;
-        Ok(before.create_index == 0
-            || accessor == ANONYMOUS_ACCESSOR
-            || view.acl_token(&accessor)?.is_some_and(is_same))
-    };
-    let index = propose_change(context, request, &AclWrite::Token(row), what, is_there).await?;
-    let create_index = if before.create_index == 0 { index.get() } else { before.create_index };
+    let write_kind = if before.create_index == 0 { WriteKind::Create } else { WriteKind::Update };
+    let description = format!("token {} {}", id_text(accessor), write_kind.audit_word());
+    let target_exists =
+        |view: &View| Ok(write_kind == WriteKind::Create || still_exists(view, accessor, &before.secret_hash)?);
+    let index = propose_change(context, request, &AclWrite::Token(row), description, target_exists).await?;
+    let create_index = if write_kind == WriteKind::Create { index.get() } else { before.create_index };
     Ok(Token { create_index, modify_index: index.get(), ..response })
+}
+
+/// Returns whether a token was neither deleted nor replaced by one with another secret. The anonymous token always exists.
+fn still_exists(view: &View, accessor: [u8; 16], secret_hash: &[u8; 32]) -> Result<bool, StateError> {
+    if accessor == ANONYMOUS_ACCESSOR {
+        return Ok(true);
+    }
+    Ok(view.acl_token(&accessor)?.is_some_and(|row| row.value.secret_hash == *secret_hash))
 }
 
 pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let deletion = |view: &View| {
         let accessor = id_in_path(request, "token")?;
-        let what = format!("token {} deleted", id_text(accessor));
-        Ok(find(view, accessor)?.map(|_| (AclWrite::DeleteToken(accessor), what)))
+        if find(view, accessor)?.is_none() {
+            return Ok(None);
+        }
+        Ok(Some((AclWrite::DeleteToken(accessor), format!("token {} deleted", id_text(accessor)))))
     };
     delete_object(context, request, deletion).await
 }
@@ -424,21 +458,31 @@ pub(super) async fn list_by_permission(context: &MemberContext, request: &ApiReq
     let name = request.query.first("name").unwrap_or_default().to_vec();
     let datacenter = request.datacenter.to_owned();
     let now_ms = context.host.clock.wall().as_millis();
-    let list = move |view: &View| {
-        let mut tokens = Vec::new();
-        let mut rows: Vec<_> = view.acl_tokens()?.into_iter().map(|row| row.value).collect();
-        if !rows.iter().any(|row| row.accessor == ANONYMOUS_ACCESSOR) {
-            rows.push(anonymous_token());
-        }
-        for row in rows {
-            let secret = (row.accessor != ANONYMOUS_ACCESSOR).then_some(&row.secret_hash);
-            let Some(holder) = view.resolve_acl_token(secret, &datacenter)? else { continue };
-            let is_valid = holder.expires_ms == 0 || now_ms < holder.expires_ms;
-            if is_valid && holder.permissions.allows(resource, &name, level) {
-                tokens.push(Token { secret_id: String::new(), ..to_api(view, &row)? });
-            }
-        }
-        Ok(tokens)
-    };
+    let list = move |view: &View| tokens_that_allow(view, resource, &name, level, &datacenter, now_ms);
     list_response(context, request, view, list).await
+}
+
+/// Returns the tokens that have not expired and grant this permission, without their secrets.
+fn tokens_that_allow(
+    view: &View,
+    resource: Resource,
+    name: &[u8],
+    level: Level,
+    datacenter: &str,
+    now_ms: u64,
+) -> Result<Vec<Token>, ApiError> {
+    let mut rows: Vec<_> = view.acl_tokens()?.into_iter().map(|row| row.value).collect();
+    if !rows.iter().any(|row| row.accessor == ANONYMOUS_ACCESSOR) {
+        rows.push(anonymous_token());
+    }
+    let mut tokens = Vec::new();
+    for row in rows {
+        let secret_hash = if row.accessor == ANONYMOUS_ACCESSOR { None } else { Some(&row.secret_hash) };
+        let Some(holder) = view.resolve_acl_token(secret_hash, datacenter)? else { continue };
+        let is_valid = holder.expires_ms == 0 || now_ms < holder.expires_ms;
+        if is_valid && holder.permissions.allows(resource, name, level) {
+            tokens.push(Token { secret_id: String::new(), ..to_api(view, &row)? });
+        }
+    }
+    Ok(tokens)
 }

@@ -81,19 +81,22 @@ async fn refuse_mistaken_id(
     request: &ApiRequest<'_>,
     target: ServiceOrCheck<'_>,
 ) -> Result<(), ApiError> {
-    let own = context.host_checks.agent_managed_rows().await?;
+    let host_rows = context.host_checks.agent_managed_rows().await?;
     let guard = context.servers.cached_permissions(request).await?;
     let (kind, name) = target.kind_and_id();
     let ids: Vec<&str> = match target {
-        ServiceOrCheck::Service(_) => {
-            let named =
-                own.services()?.into_iter().map(|row| row.value).filter(|it| it.name.eq_ignore_ascii_case(name));
-            named.filter(|service| guard.may_see_service(service.name)).map(|service| service.id).collect()
-        }
-        ServiceOrCheck::Check(_) => {
-            let named = own.checks()?.into_iter().map(|row| row.value).filter(|it| it.name.eq_ignore_ascii_case(name));
-            named.filter(|check| guard.may_see_local_check(check)).map(|check| check.id).collect()
-        }
+        ServiceOrCheck::Service(_) => host_rows
+            .services()?
+            .iter()
+            .filter(|row| row.value.name.eq_ignore_ascii_case(name) && guard.may_see_service(row.value.name))
+            .map(|row| row.value.id)
+            .collect(),
+        ServiceOrCheck::Check(_) => host_rows
+            .checks()?
+            .iter()
+            .filter(|row| row.value.name.eq_ignore_ascii_case(name) && guard.may_see_local_check(&row.value))
+            .map(|row| row.value.id)
+            .collect(),
     };
     if ids.is_empty() {
         return context.servers.refuse_if_on_other_host(request, target).await;

@@ -31,19 +31,23 @@ pub(super) async fn leave(context: AgentApiContext<'_>, request: &ApiRequest<'_>
 /// Succeeds if the address or name belongs to a member, because all members know each other already. A new node joins with a token instead.
 pub(super) async fn join(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let wanted = String::from_utf8_lossy(request.path_suffix);
-    let is_wanted = |AgentMember { name, addr, port, tags, .. }: &AgentMember| {
-        let host = wanted.strip_suffix(&format!(":{port}")).unwrap_or(&wanted);
-        let mut addresses = std::iter::once(addr).chain(tags.get(PEER_ADDRESS_TAG));
-        name.eq_ignore_ascii_case(&wanted)
-            || addresses.any(|addr| *addr == wanted || addr == host.trim_matches(['[', ']']))
-    };
-    if context.servers.members(request).await?.iter().any(is_wanted) {
+    if context.servers.members(request).await?.iter().any(|member| has_name_or_address(member, &wanted)) {
         return Ok(empty_ok());
     }
     Err(ApiError::refused_with_500(format!(
         "{wanted} is not a member of this cluster. Nodes join with a token: run `konsulctl cluster generate-token` \
          here, and `konsulctl cluster join` there"
     )))
+}
+
+/// Returns whether `wanted` is the name of this member, or one of its addresses with or without the port.
+fn has_name_or_address(member: &AgentMember, wanted: &str) -> bool {
+    if member.name.eq_ignore_ascii_case(wanted) {
+        return true;
+    }
+    let wanted_host = wanted.strip_suffix(&format!(":{}", member.port)).unwrap_or(wanted).trim_matches(['[', ']']);
+    let mut addresses = std::iter::once(&member.addr).chain(member.tags.get(PEER_ADDRESS_TAG));
+    addresses.any(|address| address == wanted || address == wanted_host)
 }
 
 /// Handles the request that gives an agent of Consul its own token. A node authenticates with its certificate, which already allows what
@@ -94,19 +98,23 @@ pub(super) async fn list_members(context: AgentApiContext<'_>, request: &ApiRequ
     members.retain(|member| guard.may_see_node(&member.name));
     if !request.query.text("wan").is_empty() {
         members.retain(|member| member.tags.get("role").is_some_and(|role| role == "consul"));
-        members.iter_mut().for_each(|member| member.name = format!("{}.{}", member.name, request.datacenter));
+        for member in &mut members {
+            member.name = format!("{}.{}", member.name, request.datacenter);
+        }
     }
     members.sort_by(|a, b| a.name.cmp(&b.name));
     let Some(filter) = filter else { return Ok(mark_if_filtered(request.respond_json(&members), &guard)) };
-    let write = move || {
-        let mut budget = RegexTimeBudget::new(MATCH_TIME_MAX);
-        let mut accepted = Vec::new();
-        for member in members {
-            if filter.accepts(&encode_json(&member), &mut budget)? {
-                accepted.push(member);
-            }
-        }
-        Ok(encode_json(&accepted))
-    };
+    let write = move || encode_accepted_members(members, &filter);
     Ok(mark_if_filtered(request.respond_large_json(context.workers, write).await?, &guard))
+}
+
+fn encode_accepted_members(members: Vec<AgentMember>, filter: &Filter) -> Result<Vec<u8>, ApiError> {
+    let mut budget = RegexTimeBudget::new(MATCH_TIME_MAX);
+    let mut accepted = Vec::new();
+    for member in members {
+        if filter.accepts(&encode_json(&member), &mut budget)? {
+            accepted.push(member);
+        }
+    }
+    Ok(encode_json(&accepted))
 }

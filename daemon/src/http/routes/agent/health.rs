@@ -80,18 +80,19 @@ fn respond(request: &ApiRequest<'_>, code: StatusCode, reason: &str, json: &impl
 
 pub(super) async fn read_by_id(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let id = request.name_in_path("Missing serviceID")?;
-    let own = context.host_checks.agent_service_rows(&id).await?;
-    let services = own.services()?;
+    let host_rows = context.host_checks.agent_service_rows(&id).await?;
+    let services = host_rows.services()?;
     let found = services.iter().map(|row| &row.value).find(|service| service.id.eq_ignore_ascii_case(&id));
     let name = found.map(|service| service.name);
     let guard = context.servers.permissions_to_read(request, name.unwrap_or(&id)).await?;
     if may_read_by_id(&guard, &id, name)?
         && let Some(service) = found
     {
-        let mut checks = own.checks()?;
+        let mut checks = host_rows.checks()?;
         if let Some(age_max) = request.query.uint(RESULT_AGE_MAX.name)?.map(Duration::from_millis) {
-            for Row { value: check, .. } in checks.iter_mut().filter(|row| !row.value.service_id.is_empty()) {
-                if context.host_checks.lacks_recent_success(check, age_max) {
+            for Row { value: check, .. } in &mut checks {
+                let is_of_service = !check.service_id.is_empty();
+                if is_of_service && context.host_checks.lacks_recent_success(check, age_max) {
                     check.status = CheckStatus::Critical;
                 }
             }
@@ -99,25 +100,25 @@ pub(super) async fn read_by_id(context: AgentApiContext<'_>, request: &ApiReques
         let health = health_of(&checks, service, request.datacenter);
         return Ok(respond(request, http_status_for(&health.aggregated_status), &health.aggregated_status, &health));
     }
-    let nobody = AgentServiceHealth { aggregated_status: "critical".to_owned(), service: None, checks: None };
-    Ok(respond(request, status::STATUS_ABSENT, &format!("ServiceId {id} not found"), &nobody))
+    let absent = AgentServiceHealth { aggregated_status: "critical".to_owned(), service: None, checks: None };
+    Ok(respond(request, status::STATUS_ABSENT, &format!("ServiceId {id} not found"), &absent))
 }
 
 /// Returns the worst status of all instances with this name.
 pub(super) async fn read_by_name(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let wanted = request.name_in_path("Missing service Name")?;
-    let own = context.host_checks.agent_managed_rows().await?;
+    let host_rows = context.host_checks.agent_managed_rows().await?;
     let guard = context.servers.permissions_to_read(request, &wanted).await?;
     guard.require(Resource::Service, wanted.as_bytes(), Level::Read)?;
-    let services = own.services()?;
-    let checks = own.checks()?;
-    let named = services.iter().map(|row| &row.value).filter(|service| service.name.eq_ignore_ascii_case(&wanted));
+    let services = host_rows.services()?;
+    let checks = host_rows.checks()?;
+    let instances = services.iter().map(|row| &row.value).filter(|service| service.name.eq_ignore_ascii_case(&wanted));
     let healths: Vec<AgentServiceHealth> =
-        named.clone().map(|service| health_of(&checks, service, request.datacenter)).collect();
+        instances.clone().map(|service| health_of(&checks, service, request.datacenter)).collect();
     if healths.is_empty() {
         return Ok(respond(request, status::STATUS_ABSENT, &format!("ServiceName {wanted} Not Found"), &healths));
     }
-    let of_any = |check: &&Check<'_>| named.clone().any(|service| applies_to(check, service));
-    let worst = aggregated_status(checks.iter().map(|row| &row.value).filter(of_any));
+    let applies_to_any = |check: &&Check<'_>| instances.clone().any(|service| applies_to(check, service));
+    let worst = aggregated_status(checks.iter().map(|row| &row.value).filter(applies_to_any));
     Ok(respond(request, http_status_for(worst), worst, &healths))
 }

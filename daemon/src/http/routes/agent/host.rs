@@ -47,14 +47,20 @@ fn percent(part: u64, whole: u64) -> f64 {
 
 fn describe_processors(cpuinfo: &str) -> Value {
     let blocks = cpuinfo.split("\n\n").filter(|block| block.contains("processor"));
-    let described = blocks.enumerate().map(|(at, block)| {
-        let field = |name: &str| {
-            let line = block.lines().find(|line| line.starts_with(name));
-            line.and_then(|line| line.split_once(':')).map_or("", |(_, value)| value.trim()).to_owned()
-        };
-        json!({ "cpu": at, "vendorId": field("vendor_id"), "modelName": field("model name"), "cores": 1 })
-    });
-    described.collect()
+    blocks.enumerate().map(|(number, block)| describe_processor(number, block)).collect()
+}
+
+fn describe_processor(number: usize, block: &str) -> Value {
+    let vendor = cpuinfo_field(block, "vendor_id").unwrap_or_default();
+    let model = cpuinfo_field(block, "model name").unwrap_or_default();
+    json!({ "cpu": number, "vendorId": vendor, "modelName": model, "cores": 1 })
+}
+
+/// Returns the value in a line such as `vendor_id : GenuineIntel`.
+fn cpuinfo_field<'b>(block: &'b str, name: &str) -> Option<&'b str> {
+    let line = block.lines().find(|line| line.starts_with(name))?;
+    let (_, value) = line.split_once(':')?;
+    Some(value.trim())
 }
 
 fn describe_host(context: AgentApiContext<'_>) -> io::Result<Value> {
@@ -74,9 +80,9 @@ fn describe_host(context: AgentApiContext<'_>) -> io::Result<Value> {
 /// Describes the file system that holds the data of this node.
 fn describe_data_disk(context: AgentApiContext<'_>) -> io::Result<Value> {
     let path = context.host.work_dir.parent().unwrap_or(&context.host.work_dir);
-    let found = statvfs(path)?;
-    let total = found.f_blocks.saturating_mul(found.f_frsize);
-    let free = found.f_bavail.saturating_mul(found.f_frsize);
-    let used = total.saturating_sub(found.f_bfree.saturating_mul(found.f_frsize));
+    let disk = statvfs(path)?;
+    let total = disk.f_blocks.saturating_mul(disk.f_frsize);
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let used = total.saturating_sub(disk.f_bfree.saturating_mul(disk.f_frsize));
     Ok(json!({ "path": path, "total": total, "free": free, "used": used, "usedPercent": percent(used, total) }))
 }

@@ -9,7 +9,6 @@ use hyper::header::ACCEPT;
 use konsul_api::time::rfc3339;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 pub(super) fn show(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     context.servers.update_metrics();
@@ -27,18 +26,25 @@ fn to_prometheus_text(openmetrics: &str) -> String {
     let kinds = metric_types_by_name(openmetrics);
     let mut out = String::with_capacity(openmetrics.len());
     for line in openmetrics.lines().filter(|line| !line.starts_with("# EOF") && !line.starts_with("# UNIT ")) {
-        let mut words = line.splitn(4, ' ');
-        let is_about_metric = matches!((words.next(), words.next()), (Some("#"), Some("HELP" | "TYPE")));
-        let name = words.next().unwrap_or_default();
-        if is_about_metric && kinds.get(name) == Some(&"counter") {
-            let (about, rest) = line.split_at(line.find(name).unwrap_or(0) + name.len());
-            writeln!(out, "{about}_total{rest}")
+        if let Some(name) = described_metric(line)
+            && kinds.get(name) == Some(&"counter")
+        {
+            let (through_name, rest) = line.split_at(line.find(name).unwrap_or(0) + name.len());
+            out.push_str(through_name);
+            out.push_str("_total");
+            out.push_str(rest);
         } else {
-            writeln!(out, "{line}")
+            out.push_str(line);
         }
-        .expect("a String takes everything");
+        out.push('\n');
     }
     out
+}
+
+/// Returns the name in a line such as `# HELP name …` or `# TYPE name …`.
+fn described_metric(line: &str) -> Option<&str> {
+    let description = line.strip_prefix("# HELP ").or_else(|| line.strip_prefix("# TYPE "))?;
+    description.split(' ').next()
 }
 
 /// Returns the type of each metric by name.
@@ -46,30 +52,36 @@ fn metric_types_by_name(openmetrics: &str) -> BTreeMap<&str, &str> {
     openmetrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect()
 }
 
+#[derive(Default)]
+struct HistogramTotals {
+    count: f64,
+    sum: f64,
+}
+
 /// Converts to gauges, counters and histograms in three lists. A histogram is represented by its count and sum.
 fn to_consul_json(openmetrics: &str, now_ms: u64) -> Value {
     let kinds = metric_types_by_name(openmetrics);
     let mut gauges = Vec::new();
     let mut counters = Vec::new();
-    let mut samples: BTreeMap<(&str, &str), (f64, f64)> = BTreeMap::new();
+    let mut histograms: BTreeMap<(&str, &str), HistogramTotals> = BTreeMap::new();
     for line in openmetrics.lines().filter(|line| !line.starts_with('#')) {
         let Some((series, number)) = line.rsplit_once(' ') else { continue };
         let Ok(number) = number.parse::<f64>() else { continue };
         let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
-        let kind = |suffix: &str| name.strip_suffix(suffix).filter(|name| kinds.contains_key(name));
+        let metric_without = |suffix: &str| name.strip_suffix(suffix).filter(|name| kinds.contains_key(name));
         if kinds.get(name) == Some(&"gauge") {
             gauges.push(json!({ "Name": name, "Value": number, "Labels": parse_labels(labels) }));
-        } else if let Some(counter) = kind("_total") {
+        } else if let Some(counter) = metric_without("_total") {
             counters.push(
                 json!({ "Name": counter, "Count": round_count(number), "Sum": number, "Labels": parse_labels(labels) }),
             );
-        } else if let Some(histogram) = kind("_count") {
-            samples.entry((histogram, labels)).or_default().0 = number;
-        } else if let Some(histogram) = kind("_sum") {
-            samples.entry((histogram, labels)).or_default().1 = number;
+        } else if let Some(histogram) = metric_without("_count") {
+            histograms.entry((histogram, labels)).or_default().count = number;
+        } else if let Some(histogram) = metric_without("_sum") {
+            histograms.entry((histogram, labels)).or_default().sum = number;
         }
     }
-    let samples = samples.into_iter().map(|((name, labels), (count, sum))| {
+    let samples = histograms.into_iter().map(|((name, labels), HistogramTotals { count, sum })| {
         let mean = if count > 0.0 { sum / count } else { 0.0 };
         json!({ "Name": name, "Count": round_count(count), "Sum": sum, "Mean": mean, "Labels": parse_labels(labels) })
     });
@@ -90,26 +102,32 @@ fn round_count(number: f64) -> u64 {
 
 /// Parses labels such as `a="b",c="d"}` into an object.
 fn parse_labels(labels: &str) -> Map<String, Value> {
-    let mut found = Map::new();
+    let mut parsed = Map::new();
     let mut rest = labels;
-    while let Some((name, behind)) = rest.split_once("=\"") {
-        let mut value = String::new();
-        let mut characters = behind.char_indices();
-        let mut end = behind.len();
-        while let Some((at, character)) = characters.next() {
-            match character {
-                '"' => {
-                    end = at + 1;
-                    break;
-                }
-                '\\' => value.extend(characters.next().map(|(_, escaped)| if escaped == 'n' { '\n' } else { escaped })),
-                other => value.push(other),
-            }
-        }
-        found.insert(name.trim_start_matches(',').to_owned(), value.into());
-        rest = &behind[end..];
+    while let Some((name, after_quote)) = rest.split_once("=\"") {
+        let (value, after_value) = parse_label_value(after_quote);
+        parsed.insert(name.trim_start_matches(',').to_owned(), value.into());
+        rest = after_value;
     }
-    found
+    parsed
+}
+
+/// Returns the unescaped text before the closing quote, and the text after that quote.
+fn parse_label_value(text: &str) -> (String, &str) {
+    let mut value = String::new();
+    let mut characters = text.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            '"' => break,
+            '\\' => match characters.next() {
+                Some('n') => value.push('\n'),
+                Some(escaped) => value.push(escaped),
+                None => break,
+            },
+            other => value.push(other),
+        }
+    }
+    (value, characters.as_str())
 }
 
 #[cfg(test)]

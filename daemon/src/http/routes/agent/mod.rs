@@ -164,30 +164,33 @@ async fn respond_keyed_by_id(
     elements: impl FnOnce(&AgentManagedRows, &AclGuard) -> Result<JsonById, ChecksError> + Send + 'static,
 ) -> ApiResult {
     // Read before the permissions: access control that is switched on together with new data must not miss any of it.
-    let own = context.host_checks.agent_managed_rows().await?;
+    let host_rows = context.host_checks.agent_managed_rows().await?;
     let guard = context.servers.fresh_permissions(request).await?;
     let filter = Filter::from_request(request, fields)?;
-    let judge = guard.clone();
-    let write = move || {
-        let mut out = vec![b'{'];
-        let mut budget = RegexTimeBudget::new(MATCH_TIME_MAX);
-        for (id, element) in elements(&own, &judge)? {
-            if let Some(filter) = &filter
-                && !filter.accepts(&element, &mut budget)?
-            {
-                continue;
-            }
-            if out.len() > 1 {
-                out.push(b',');
-            }
-            json::write_string(&mut out, id.as_bytes());
-            out.push(b':');
-            out.extend_from_slice(&element);
-        }
-        out.push(b'}');
-        Ok::<_, ApiError>(out)
-    };
+    let worker_guard = guard.clone();
+    let write = move || encode_keyed_by_id(elements(&host_rows, &worker_guard)?, filter.as_ref());
     Ok(mark_if_filtered(request.respond_large_json(context.workers, write).await?, &guard))
+}
+
+/// Encodes the elements that the filter accepts as one JSON object.
+fn encode_keyed_by_id(elements: JsonById, filter: Option<&Filter>) -> Result<Vec<u8>, ApiError> {
+    let mut out = vec![b'{'];
+    let mut budget = RegexTimeBudget::new(MATCH_TIME_MAX);
+    for (id, element) in elements {
+        if let Some(filter) = filter
+            && !filter.accepts(&element, &mut budget)?
+        {
+            continue;
+        }
+        if out.len() > 1 {
+            out.push(b',');
+        }
+        json::write_string(&mut out, id.as_bytes());
+        out.push(b':');
+        out.extend_from_slice(&element);
+    }
+    out.push(b'}');
+    Ok(out)
 }
 
 /// Returns the list, and marks it if the guard has hidden some of its elements.

@@ -20,13 +20,13 @@ use tokio::time::{Instant, timeout_at};
 
 /// Converts a service to the form in which Consul's agent returns it.
 pub(crate) fn to_api(service: &Service<'_>, datacenter: &str) -> AgentService {
-    let texts = |texts: &Vec<&str>| texts.iter().map(|text| (*text).to_owned()).collect();
+    let locality = service.locality;
     let pairs = service.meta.iter().flatten();
     let tagged = service.tagged_addresses.iter().flatten();
     AgentService {
         id: service.id.to_owned(),
         service: service.name.to_owned(),
-        tags: service.tags.as_ref().map(texts).unwrap_or_default(),
+        tags: service.tags.iter().flatten().map(|tag| (*tag).to_owned()).collect(),
         meta: pairs.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
         port: service.port,
         address: service.address.to_owned(),
@@ -40,9 +40,11 @@ pub(crate) fn to_api(service: &Service<'_>, datacenter: &str) -> AgentService {
         socket_path: service.socket_path.to_owned(),
         content_hash: None,
         datacenter: datacenter.to_owned(),
-        locality: Some(service.locality)
-            .filter(|it| !it.is_empty())
-            .map(|it| Locality { region: it.region.to_owned(), zone: it.zone.to_owned() }),
+        locality: if locality.is_empty() {
+            None
+        } else {
+            Some(Locality { region: locality.region.to_owned(), zone: locality.zone.to_owned() })
+        },
     }
 }
 
@@ -52,13 +54,14 @@ pub(super) fn may_read_by_id(guard: &AclGuard, id: &str, name: Option<&str>) -> 
     if guard.visibility(Resource::Service) == Visibility::Nothing {
         guard.require(Resource::Service, id.as_bytes(), Level::Read)?;
     }
-    Ok(name.is_some_and(|name| guard.require(Resource::Service, name.as_bytes(), Level::Read).is_ok()))
+    let Some(name) = name else { return Ok(false) };
+    Ok(guard.require(Resource::Service, name.as_bytes(), Level::Read).is_ok())
 }
 
 pub(super) async fn list(context: AgentApiContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let datacenter = request.datacenter.to_owned();
-    let elements = move |own: &AgentManagedRows, guard: &AclGuard| {
-        let services = own.services()?;
+    let elements = move |host_rows: &AgentManagedRows, guard: &AclGuard| {
+        let services = host_rows.services()?;
         let shown = services.iter().filter(|row| guard.may_see_service(row.value.name));
         Ok(shown.map(|row| (row.value.id.to_owned(), encode_json(&to_api(&row.value, &datacenter)))).collect())
     };
@@ -72,15 +75,15 @@ pub(super) async fn list_checks(context: AgentApiContext<'_>, request: &ApiReque
         json::write_check(&mut element, row, UnsetTagsFormat::Empty, |_| false);
         (row.value.id.to_owned(), element)
     };
-    let elements = move |own: &AgentManagedRows, guard: &AclGuard| {
-        Ok(own.checks()?.iter().filter(|row| guard.may_see_local_check(&row.value)).map(element).collect())
+    let elements = move |host_rows: &AgentManagedRows, guard: &AclGuard| {
+        Ok(host_rows.checks()?.iter().filter(|row| guard.may_see_local_check(&row.value)).map(element).collect())
     };
     respond_keyed_by_id(context, request, CHECK_FIELDS, elements).await
 }
 
 /// Returns the service with its content hash, which clients use to wait for a change.
-fn service_with_hash(own: &AgentManagedRows, id: &str) -> Result<Option<(String, AgentService)>, ChecksError> {
-    let services = own.services()?;
+fn service_with_hash(host_rows: &AgentManagedRows, id: &str) -> Result<Option<(String, AgentService)>, ChecksError> {
+    let services = host_rows.services()?;
     let Some(row) = services.iter().find(|row| row.value.id.eq_ignore_ascii_case(id)) else { return Ok(None) };
     // Without the datacenter, the hash is the same in all versions.
     let service = to_api(&row.value, "");
@@ -97,9 +100,11 @@ pub(super) async fn read_service(context: AgentApiContext<'_>, request: &ApiRequ
     loop {
         let found = service_with_hash(&context.host_checks.agent_service_rows(&id).await?, &id)?;
         let permissions = context.servers.cached_permissions(request).await?;
-        let is_shown = may_read_by_id(&permissions, &id, found.as_ref().map(|(_, service)| service.service.as_str()))?;
-        let Some((hash, service)) = found.filter(|_| is_shown) else {
-            return Err(ApiError::not_found(format!("unknown service ID: {id}")));
+        let name = found.as_ref().map(|(_, service)| service.service.as_str());
+        let may_read = may_read_by_id(&permissions, &id, name)?;
+        let (hash, service) = match found {
+            Some(found) if may_read => found,
+            Some(_) | None => return Err(ApiError::not_found(format!("unknown service ID: {id}"))),
         };
         let is_over = seen.is_empty() || hash != seen || Instant::now() >= until || context.stop.is_cancelled();
         if is_over {
@@ -122,12 +127,11 @@ pub(super) async fn service_maintenance(context: AgentApiContext<'_>, request: &
     let removal = RequestedChange::DeregisterService(id.clone());
     context.servers.authorize_changes(request, &[HostChange::ServiceOrCheck(&removal)]).await?;
     let reason = request.query.text("reason");
-    match context.host_checks.set_service_maintenance(&id, enable_param(request)?.then_some(&reason)).await {
+    let reason_if_enabled = if enable_param(request)? { Some(reason.as_str()) } else { None };
+    match context.host_checks.set_service_maintenance(&id, reason_if_enabled).await {
+        Ok(_) => Ok(empty_ok()),
         Err(ChecksError::NoService { id }) => Err(ApiError::not_found(format!("No service registered with ID {id:?}"))),
-        done => {
-            done?;
-            Ok(empty_ok())
-        }
+        Err(error) => Err(error.into()),
     }
 }
 

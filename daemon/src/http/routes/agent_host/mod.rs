@@ -130,7 +130,8 @@ async fn list_members(context: &MemberContext, request: &ApiRequest<'_>) -> ApiR
 }
 
 async fn check_id_not_on_other_host(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let [service, check] = ["service", "check"].map(|name| request.query.all_texts(name).next());
+    let service = request.query.all_texts("service").next();
+    let check = request.query.all_texts("check").next();
     let sought = match (&service, &check) {
         (Some(id), _) => ServiceOrCheck::Service(id),
         (None, Some(id)) => ServiceOrCheck::Check(id),
@@ -166,15 +167,18 @@ pub(crate) async fn resolve_dns_query(
 }
 
 async fn stream_dns_answers(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let requests = dns::decode_questions(&upload::read(body, DNS_QUERY_LIST_LIMIT).await?);
-    let requests = requests.ok_or_else(|| ApiError::bad_request("the body is not a list of up to 1000 DNS queries"))?;
-    let frames = context.cluster.agent_dns.subscribe(requesting_agent(request)?, requests, context.stop.clone()).await;
+    let queries = dns::decode_questions(&upload::read(body, DNS_QUERY_LIST_LIMIT).await?);
+    let queries = queries.ok_or_else(|| ApiError::bad_request("the body is not a list of up to 1000 DNS queries"))?;
+    let frames = context.cluster.agent_dns.subscribe(requesting_agent(request)?, queries, context.stop.clone()).await;
     Ok(headers::ok_response(value::MIME_OCTET_STREAM, Body::Stream(frames)))
 }
 
 fn requesting_agent(request: &ApiRequest<'_>) -> Result<RequestingAgent, ApiError> {
-    let overrides = request.query.first(DNS_SETTINGS.name).map(DnsOverrides::decode).transpose();
-    let overrides = overrides.map_err(|error| ApiError::bad_request(format!("Invalid settings: {error}")))?;
+    let overrides = match request.query.first(DNS_SETTINGS.name).map(DnsOverrides::decode) {
+        Some(Ok(overrides)) => Some(overrides),
+        Some(Err(error)) => return Err(ApiError::bad_request(format!("Invalid settings: {error}"))),
+        None => None,
+    };
     Ok(RequestingAgent {
         name: request.node_name.to_owned(),
         overrides,

@@ -82,11 +82,12 @@ pub(super) async fn confirm_host_not_cloned(context: &MemberContext, request: &A
 }
 
 fn parse_agent_process(request: &ApiRequest<'_>) -> Result<AgentProcess, ApiError> {
-    let [random_id, age_ms] = [request.query.uint("process")?, request.query.uint("age")?];
-    let (Some(random_id), Some(age_ms)) = (random_id, age_ms) else {
-        return Err(ApiError::bad_request("Missing process or age"));
-    };
-    Ok(AgentProcess { random_id, age: Duration::from_millis(age_ms) })
+    let random_id = request.query.uint("process")?;
+    let age_ms = request.query.uint("age")?;
+    match (random_id, age_ms) {
+        (Some(random_id), Some(age_ms)) => Ok(AgentProcess { random_id, age: Duration::from_millis(age_ms) }),
+        (None, _) | (_, None) => Err(ApiError::bad_request("Missing process or age")),
+    }
 }
 
 /// Waits until this process is known to run on a copy, and returns the error for it.
@@ -108,7 +109,7 @@ async fn wait_for_changed_rows(context: &MemberContext, request: &ApiRequest<'_>
     let mut due = pin!(until_response_due(context, request, process));
     loop {
         // Only the hash is kept while the host waits, because it may have many rows.
-        let same = {
+        let unchanged_hash = {
             let rows = read(context, request).await?;
             if rows.hash.as_bytes() != hash {
                 return rows_response(context, request, rows);
@@ -119,7 +120,7 @@ async fn wait_for_changed_rows(context: &MemberContext, request: &ApiRequest<'_>
             () = changes.next() => {}
             due = &mut due => {
                 due?;
-                return with_cluster_info(context, &same, headers::response(status::STATUS_UNCHANGED, Body::EMPTY));
+                return with_cluster_info(context, &unchanged_hash, headers::response(status::STATUS_UNCHANGED, Body::EMPTY));
             }
         }
     }
@@ -134,7 +135,7 @@ async fn until_response_due(
 ) -> Result<(), ApiError> {
     let consensus = &context.cluster.consensus;
     let began = Instant::now();
-    let contacts = request.query.uint("contacts")?;
+    let known_fingerprint = request.query.uint("contacts")?;
     let mut heard = began;
     loop {
         let is_alive = tokio::select! {
@@ -149,7 +150,11 @@ async fn until_response_due(
         if !context.leader_contact().is_leader_known || raft::is_outpaced(consensus) {
             return Err(ReadError::NoLeader { waited_ms: millis(heard.elapsed()) }.into());
         }
-        if !is_alive || contacts != Some(context.cluster_info.get(|| read_cluster_info(context))?.fingerprint()) {
+        if !is_alive {
+            return Ok(());
+        }
+        let cluster_info = context.cluster_info.get(|| read_cluster_info(context))?;
+        if known_fingerprint != Some(cluster_info.fingerprint()) {
             return Ok(());
         }
         heard = Instant::now();
@@ -175,8 +180,8 @@ pub(super) async fn write(context: &MemberContext, request: &ApiRequest<'_>, bod
     own_node::wait_until_registered(context, host).await?;
     let view = consensus.state().view()?;
     // Behind NAT, a host that has not chosen its address proposes one that other hosts cannot reach.
-    let from = request.client.address().map(|from| from.to_canonical());
-    let is_allowed = |ip| from == Some(ip) || (request.query.has("chosen") && is_unicast(ip));
+    let source_ip = request.client.address().map(|ip| ip.to_canonical());
+    let is_allowed = |ip| source_ip == Some(ip) || (request.query.has("chosen") && is_unicast(ip));
     let known = view.node(host)?.map(|row| with_new_address_if_allowed(row.value, &write, is_allowed));
     if !may_write(host, known.as_ref(), &write) {
         return Err(ApiError::forbidden("a host may only change its own services and checks, and not its identity"));
@@ -229,24 +234,25 @@ fn with_new_address_if_allowed<'n>(
 /// Returns whether the host may make this change. Only the leader writes whether a host is alive, its id and its address. `known`: the
 /// row of the host.
 fn may_write(host: &str, known: Option<&Node<'_>>, write: &CatalogWrite<'_>) -> bool {
-    let is_own = |name: &str| name.eq_ignore_ascii_case(host);
+    let is_this_host = |name: &str| name.eq_ignore_ascii_case(host);
     let is_serf = |check: &str| check.eq_ignore_ascii_case(SERF_HEALTH);
     match write {
         CatalogWrite::Register(Registration { node, skip_node_update, service, checks, .. }) => {
-            let is_same = known.is_some_and(|known| (known.id, known.address) == (node.id, node.address));
+            let matches_stored_identity =
+                known.is_some_and(|known| known.id == node.id && known.address == node.address);
             // If this host has just been removed, the registration adds it again in spite of `skip_node_update`. With the id of another
             // host, it would replace that host.
-            let is_unchanged = if *skip_node_update { node.id.is_empty() } else { is_same };
-            is_own(node.name)
-                && is_unchanged
+            let keeps_identity = if *skip_node_update { node.id.is_empty() } else { matches_stored_identity };
+            is_this_host(node.name)
+                && keeps_identity
                 && service.as_ref().is_none_or(|service| service.origin != RegistrationOrigin::Cluster)
                 && checks.iter().all(|check| check.origin != RegistrationOrigin::Cluster && !is_serf(check.id))
         }
-        CatalogWrite::Deregister(gone) => {
-            let is_host = gone.service_id.is_empty() && gone.check_id.is_empty();
-            is_own(gone.node) && !is_host && !is_serf(gone.check_id)
+        CatalogWrite::Deregister(deregistration) => {
+            let removes_host = deregistration.service_id.is_empty() && deregistration.check_id.is_empty();
+            is_this_host(deregistration.node) && !removes_host && !is_serf(deregistration.check_id)
         }
-        CatalogWrite::ReportCheck(report) => is_own(report.node) && !is_serf(report.check_id),
+        CatalogWrite::ReportCheck(report) => is_this_host(report.node) && !is_serf(report.check_id),
     }
 }
 
@@ -314,14 +320,15 @@ fn read_cluster_info(context: &MemberContext) -> Result<ClusterInfo, ApiError> {
         members.map(|member| member.peer.info.peer_address).filter(|rpc| !rpc.is_empty()).collect();
     let view = context.cluster.consensus.state().view()?;
     let revoked = view.revocation_index()?;
-    let of_dns = context.cluster.acl.guard_for(&Caller::without_address(Principal::Dns), &view)?.agent_permissions();
-    let digest = rows_hash(&serde_json::to_vec(&of_dns).expect("permissions are JSON"));
-    let dns_permissions = u64::from_le_bytes(std::array::from_fn(|at| digest[at]));
+    let permissions_of_dns =
+        context.cluster.acl.guard_for(&Caller::without_address(Principal::Dns), &view)?.agent_permissions();
+    let digest = rows_hash(&serde_json::to_vec(&permissions_of_dns).expect("permissions are JSON"));
+    let dns_permissions_id = u64::from_le_bytes(std::array::from_fn(|at| digest[at]));
     Ok(ClusterInfo {
         ca_pin: text_value(&hex(&pin)),
         servers: text_value(&servers.join(",")),
         revocation_index: text_value(&revoked.to_string()),
-        dns_permissions_id: HeaderValue::from(dns_permissions),
+        dns_permissions_id: HeaderValue::from(dns_permissions_id),
         datacenter: text_value(&context.host.datacenter.name()),
     })
 }

@@ -133,12 +133,14 @@ impl NodeBody {
         if self.id.is_empty() {
             return None;
         }
-        let why = match uuid::Uuid::try_parse(&self.id) {
-            _ if self.id.len() != uuid::fmt::Hyphenated::LENGTH => "uuid string is wrong length",
-            Err(_) => "uuid is improperly formatted",
-            Ok(_) => return None,
+        let reason = if self.id.len() != uuid::fmt::Hyphenated::LENGTH {
+            "uuid string is wrong length"
+        } else if uuid::Uuid::try_parse(&self.id).is_err() {
+            "uuid is improperly formatted"
+        } else {
+            return None;
         };
-        Some(format!("Bad node ID: {why}"))
+        Some(format!("Bad node ID: {reason}"))
     }
 }
 
@@ -249,9 +251,12 @@ impl CheckBody {
         }
         // An empty definition is not JSON.
         let members: NameMap<IgnoredAny> = serde_json::from_str(&self.definition).unwrap_or_default();
-        let found =
-            FIELDS_BY_CHECK_TYPE.iter().find(|(_, needed)| needed.iter().all(|name| members.contains_key(*name)));
-        found.map_or("", |(kind, _)| kind).clone_into(&mut self.kind);
+        for (kind, required_fields) in FIELDS_BY_CHECK_TYPE {
+            if required_fields.iter().all(|name| members.contains_key(*name)) {
+                kind.clone_into(&mut self.kind);
+                return;
+            }
+        }
     }
 
     /// Converts to a row. The id defaults to the name.
@@ -307,8 +312,8 @@ impl Object<'_> for DefinitionJson {
     const GO_NAME: &'static str = "Check.Definition";
 
     fn visit_fields(&mut self, list: &mut FieldVisitor<'_>) {
-        for ((name, part), json) in DEFINITION_FIELDS.iter().zip(&mut self.0) {
-            part(list, name, json);
+        for ((name, visit_field), json) in DEFINITION_FIELDS.iter().zip(&mut self.0) {
+            visit_field(list, name, json);
         }
         list.ignored_fields::<String>(&["Name"]);
     }
@@ -349,7 +354,7 @@ const DEFINITION_FIELDS: [(&str, FieldParser); 28] = [
     ("FailuresBeforeCritical", visit_plain_field::<u32>),
 ];
 
-fn visit_plain_field<T>(list: &mut FieldVisitor<'_>, name: &'static str, to: &mut String)
+fn visit_plain_field<T>(list: &mut FieldVisitor<'_>, name: &'static str, out: &mut String)
 where
     T: for<'j> JsonType<'j> + Default + PartialEq + Serialize,
 {
@@ -358,17 +363,17 @@ where
     if value != T::default() {
         let json = serde_json::to_string(&value).expect("texts, numbers and lists of them are JSON");
         // Go escapes these characters, which only texts can contain.
-        *to = json.replace('<', r"\u003c").replace('>', r"\u003e").replace('&', r"\u0026");
+        *out = json.replace('<', r"\u003c").replace('>', r"\u003e").replace('&', r"\u0026");
     }
 }
 
 /// A duration, which clients read in Go's notation.
-fn visit_duration_field(list: &mut FieldVisitor<'_>, name: &'static str, to: &mut String) {
-    let mut pause = Nanos::default();
-    list.field_with_reader::<Nanos, _>(name, &mut pause, parse_nanos_or_empty, "");
-    let pause = Duration::from(pause);
-    if !pause.is_zero() {
-        *to = format!("\"{}\"", duration::format_like_go(pause));
+fn visit_duration_field(list: &mut FieldVisitor<'_>, name: &'static str, out: &mut String) {
+    let mut length = Nanos::default();
+    list.field_with_reader::<Nanos, _>(name, &mut length, parse_nanos_or_empty, "");
+    let length = Duration::from(length);
+    if !length.is_zero() {
+        *out = format!("\"{}\"", duration::format_like_go(length));
     }
 }
 

@@ -11,12 +11,13 @@ use std::ops::ControlFlow;
 /// Returns the instances of a service. `near` defines the order; `None` sorts by host name.
 pub(super) fn sorted_instances<'v>(
     view: &'v View,
-    (name, near): (&str, Option<&Order>),
+    name: &str,
+    near: Option<&Order>,
     instances_max: usize,
 ) -> Result<Vec<Instance<'v>>, LookupError> {
     let mut instances = view.instances_up_to(name, instances_max)?.ok_or(LookupError::LimitExceeded)?;
     if let Some(near) = near {
-        near.arrange(&mut instances, |it| (it.node.value.name, it.node.value.address));
+        near.arrange(&mut instances, |instance| (instance.node.value.name, instance.node.value.address));
     }
     Ok(instances)
 }
@@ -25,22 +26,24 @@ pub(super) fn sorted_instances<'v>(
 /// defines the order; `None` sorts by host name.
 pub(crate) fn for_each_with_checks(
     view: &View,
-    (name, near): (&str, Option<&Order>),
+    name: &str,
+    near: Option<&Order>,
     instances_max: usize,
     mut each: impl FnMut(&Instance<'_>, &[Row<Check<'_>>]) -> Result<ControlFlow<()>, LookupError>,
 ) -> Result<(), LookupError> {
-    let instances = sorted_instances(view, (name, near), instances_max)?;
+    let instances = sorted_instances(view, name, near, instances_max)?;
     let mut checks: Vec<Row<Check<'_>>> = Vec::new();
     let mut host = "";
-    let mut of_host = 0;
+    let mut host_check_count = 0;
     for instance in &instances {
         let node = instance.node.value.name;
         // Instances on the same host usually follow each other, so the checks of the host are reused.
         if node != host {
             checks = view.checks_of_instance(node, "")?;
-            (host, of_host) = (node, checks.len());
+            host = node;
+            host_check_count = checks.len();
         }
-        checks.truncate(of_host);
+        checks.truncate(host_check_count);
         checks.extend(view.checks_of_instance(node, instance.service.value.id)?);
         if each(instance, &checks)?.is_break() {
             break;
@@ -53,27 +56,34 @@ pub(crate) fn for_each_with_checks(
 /// those that are being drained again, without that mark. Returns whether it has selected such ones.
 pub(crate) fn select_usable(
     view: &View,
-    service: (&str, Option<&Order>),
+    name: &str,
+    near: Option<&Order>,
     instances_max: usize,
     selected_max: usize,
     mut select: impl FnMut(&Instance<'_>, &[Row<Check<'_>>]) -> Result<bool, LookupError>,
 ) -> Result<bool, LookupError> {
-    let mut count = 0;
+    let mut selected = 0;
     let mut has_drained = false;
-    for is_second_pass in [false, true] {
-        for_each_with_checks(view, service, instances_max, |instance, checks| {
-            let unmarked = without_drain_marks(checks);
-            has_drained |= unmarked.is_some();
-            if let Some(checks) = if is_second_pass { unmarked.as_deref() } else { Some(checks) } {
-                count += usize::from(select(instance, checks)?);
-            }
-            Ok(if count == selected_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-        })?;
-        if count > 0 || !has_drained {
-            return Ok(count > 0 && is_second_pass);
+    for_each_with_checks(view, name, near, instances_max, |instance, checks| {
+        has_drained |= without_drain_marks(checks).is_some();
+        if select(instance, checks)? {
+            selected += 1;
         }
+        Ok(if selected == selected_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    if selected > 0 || !has_drained {
+        return Ok(false);
     }
-    Ok(false)
+
+    for_each_with_checks(view, name, near, instances_max, |instance, checks| {
+        if let Some(unmarked) = without_drain_marks(checks)
+            && select(instance, &unmarked)?
+        {
+            selected += 1;
+        }
+        Ok(if selected == selected_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    Ok(selected > 0)
 }
 
 /// Writes an instance with its host and these checks.
@@ -103,6 +113,7 @@ pub(super) fn write_with_state(
 ) {
     write_with_checks(out, instance, checks, datacenter);
     let state = instance_state(checks.iter().map(|row| &row.value));
+    // Reopens the object.
     out.pop();
     let since = failing_since_ms.map(|ms| format!(",\"FailingSince\":{ms}")).unwrap_or_default();
     out.extend_from_slice(format!(",\"State\":\"{}\"{since}}}", state.api_name()).as_bytes());

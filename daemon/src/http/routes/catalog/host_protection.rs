@@ -28,8 +28,10 @@ pub(crate) async fn refuse_serf_check_change(
     node: &str,
     check_id: &str,
 ) -> Result<(), ApiError> {
-    let is_serf = check_id.eq_ignore_ascii_case(SERF_HEALTH);
-    if !is_serf || find_cluster_host(context, &context.view(Consistency::Leader).await?, node)?.is_none() {
+    if !check_id.eq_ignore_ascii_case(SERF_HEALTH) {
+        return Ok(());
+    }
+    if find_cluster_host(context, &context.view(Consistency::Leader).await?, node)?.is_none() {
         return Ok(());
     }
     Err(ApiError::conflict(format!(
@@ -78,9 +80,9 @@ pub(crate) fn keep_cluster_host_address(context: &MemberContext, node: &mut Node
 
 /// Refuses a registration that would give the name or the id of a host of the cluster to another host.
 pub(super) fn refuse_identity_takeover(context: &MemberContext, view: &View, node: &Node<'_>) -> Result<(), ApiError> {
-    let known = view.node(node.name)?.filter(|known| !known.value.id.is_empty());
-    let other = view.node_with_id(node.id)?;
-    for taken in known.iter().chain(&other).map(|row| &row.value) {
+    let with_same_name = view.node(node.name)?.filter(|with_same_name| !with_same_name.value.id.is_empty());
+    let with_same_id = view.node_with_id(node.id)?;
+    for taken in with_same_name.iter().chain(&with_same_id).map(|row| &row.value) {
         if find_cluster_host(context, view, taken.name)?.is_some() {
             let name = node.name;
             let id = taken.id;

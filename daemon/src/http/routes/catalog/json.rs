@@ -78,7 +78,10 @@ pub(crate) fn write_instance(out: &mut Vec<u8>, instance: &Instance<'_>, datacen
 
 /// Returns whether the servers run the checks of this host. If that is unknown, their secrets stay hidden.
 pub(crate) fn is_checked_host(view: &View, name: &str) -> bool {
-    view.node(name).ok().flatten().is_none_or(|host| asks_for_checks(&host.value))
+    match view.node(name) {
+        Ok(Some(host)) => asks_for_checks(&host.value),
+        Ok(None) | Err(_) => true,
+    }
 }
 
 /// Writes a check. The secrets in its definition are hidden if the servers run the checks of its host. Other hosts keep them for tools
@@ -104,8 +107,11 @@ pub(crate) fn write_check(
     write_text(out, ",\"Interval\":", interval);
     write_text(out, ",\"Timeout\":", timeout);
     out.extend_from_slice(b",\"Definition\":");
-    let redacted = secrets::redacted(check.definition).filter(|_| is_checked(check.node));
-    let definition = redacted.as_deref().unwrap_or(check.definition);
+    let redacted = secrets::redacted(check.definition);
+    let definition = match &redacted {
+        Some(redacted) if is_checked(check.node) => redacted.as_str(),
+        Some(_) | None => check.definition,
+    };
     out.extend_from_slice(if definition.is_empty() { b"{}" } else { definition.as_bytes() });
     write_indexes(out, row);
     out.push(b'}');

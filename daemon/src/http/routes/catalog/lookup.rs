@@ -78,7 +78,10 @@ impl<L: Lookup> Query for LookupQuery<L> {
     }
 
     fn index(&self, view: &View) -> Result<Option<Index>, ApiError> {
-        Ok(self.lookup.is_cacheable().then(|| self.lookup.index(view, &AclGuard::ALLOW_ALL)).transpose()?)
+        if !self.lookup.is_cacheable() {
+            return Ok(None);
+        }
+        Ok(Some(self.lookup.index(view, &AclGuard::ALLOW_ALL)?))
     }
 
     fn read_inline(
@@ -93,16 +96,17 @@ impl<L: Lookup> Query for LookupQuery<L> {
         if index.get() <= seen {
             return ReadResult::encode_if_newer(index, seen, || Ok(QueryResponse::Absent)).map(Some);
         }
-        match self.response(view, guard, if seen == 0 { INLINE_LIMIT } else { BLOCKING_INLINE_LIMIT }, limits)? {
+        let limit = if seen == 0 { INLINE_LIMIT } else { BLOCKING_INLINE_LIMIT };
+        match self.response(view, guard, limit, limits)? {
             Some(response) => ReadResult::encode_if_newer(index, seen, || Ok(response)).map(Some),
             None => Ok(None),
         }
     }
 
     fn read_large(&self, view: &View, guard: &AclGuard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
-        let response = self.response(view, guard, UNLIMITED, limits)?;
-        let what = || ApiError::Unexpected { what: format!("{self:?} found more than everything") };
-        let response = response.ok_or_else(what)?;
+        let Some(response) = self.response(view, guard, UNLIMITED, limits)? else {
+            return Err(ApiError::Unexpected { what: format!("{self:?} found more than everything") });
+        };
         ReadResult::encode_if_newer(self.lookup.index(view, guard)?, 0, || Ok(response)).map(LargeRead::Complete)
     }
 }
@@ -222,19 +226,19 @@ impl ResponseWriter {
         let is_accepted = self.last_element_passes_filter(filter, start)?;
         self.filtered_out_bytes += self.out.len() - start;
         self.out.truncate(start);
-        self.check_size().map(|()| is_accepted)
+        self.check_size()?;
+        Ok(is_accepted)
     }
 
     /// Evaluates the filter on the element that begins at `start`, unless the element already exceeds the limit.
     fn last_element_passes_filter(&mut self, filter: &Filter, start: usize) -> Result<bool, LookupError> {
         self.check_size()?;
-        filter.accepts(&self.out[start..], &mut self.regex_budget).map_err(|error| {
-            if self.limit.regex_time < MATCH_TIME_MAX {
-                LookupError::LimitExceeded
-            } else {
-                LookupError::InvalidQuery(error.to_string().into())
-            }
-        })
+        match filter.accepts(&self.out[start..], &mut self.regex_budget) {
+            Ok(is_accepted) => Ok(is_accepted),
+            // The threads for large responses try again, with the full budget.
+            Err(_) if self.limit.regex_time < MATCH_TIME_MAX => Err(LookupError::LimitExceeded),
+            Err(error) => Err(LookupError::InvalidQuery(error.to_string().into())),
+        }
     }
 
     fn check_size(&self) -> Result<(), LookupError> {

@@ -30,8 +30,8 @@ impl RegisteredRows for View {
 /// The services of other hosts are unknown here.
 impl RegisteredRows for HostRows {
     fn service_name(&self, host: &str, id: &str) -> Result<Option<&str>, ApiError> {
-        let node = self.node()?;
-        if node.is_none_or(|node| !node.value.name.eq_ignore_ascii_case(host)) {
+        let is_this_host = self.node()?.is_some_and(|node| node.value.name.eq_ignore_ascii_case(host));
+        if !is_this_host {
             return Ok(None);
         }
         let mut services = self.services()?.into_iter().map(|row| row.value);
@@ -54,13 +54,18 @@ pub(crate) fn authorize_node_id_takeover(guard: &AclGuard, view: &View, node: &N
     if keeps_node_id(view, node)? {
         return Ok(());
     }
-    view.node_with_id(node.id)?.map_or(Ok(()), |other| authorize_node(guard, other.value.name))
+    match view.node_with_id(node.id)? {
+        Some(other) => authorize_node(guard, other.value.name),
+        None => Ok(()),
+    }
 }
 
 /// Returns whether a registration leaves the identity of a host unchanged.
 fn keeps_node_id(view: &View, node: &Node<'_>) -> Result<bool, ApiError> {
-    let is_same = |known: &Node<'_>| known.id.eq_ignore_ascii_case(node.id);
-    Ok(node.id.is_empty() || view.node(node.name)?.is_some_and(|known| is_same(&known.value)))
+    if node.id.is_empty() {
+        return Ok(true);
+    }
+    Ok(view.node(node.name)?.is_some_and(|stored| stored.value.id.eq_ignore_ascii_case(node.id)))
 }
 
 /// Checks the hosts that get a new identity, also while access control is off. Reads a state with every acknowledged change, because this
@@ -70,23 +75,40 @@ pub(crate) async fn refused_node_id_changes<'n>(
     request: &ApiRequest<'_>,
     nodes: &[&'n Node<'n>],
 ) -> Result<Vec<(&'n Node<'n>, ApiError)>, ApiError> {
-    let is_new = |view: &View| {
-        let known: Result<Vec<bool>, ApiError> = nodes.iter().map(|node| keeps_node_id(view, node)).collect();
-        known.map(|known| known.contains(&false))
-    };
-    if nodes.is_empty() || !is_new(&context.cluster.consensus.state().view()?)? {
+    if nodes.is_empty() || keep_their_ids(&context.cluster.consensus.state().view()?, nodes)? {
         return Ok(Vec::new());
     }
     let view = context.view(Consistency::Leader).await?;
     let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
-    let judge = |node: &Node<'_>| {
-        authorize_node(&guard, node.name)?;
-        if !keeps_node_id(&view, node)? {
-            host_protection::refuse_identity_takeover(context, &view, node)?;
+    let mut refused = Vec::new();
+    for node in nodes {
+        if let Err(error) = authorize_node_identity(context, &guard, &view, node) {
+            refused.push((*node, error));
         }
-        authorize_node_id_takeover(&guard, &view, node)
-    };
-    Ok(nodes.iter().filter_map(|node| judge(node).err().map(|error| (*node, error))).collect())
+    }
+    Ok(refused)
+}
+
+fn keep_their_ids(view: &View, nodes: &[&Node<'_>]) -> Result<bool, ApiError> {
+    let mut all_keep_id = true;
+    for node in nodes {
+        all_keep_id &= keeps_node_id(view, node)?;
+    }
+    Ok(all_keep_id)
+}
+
+/// Checks whether the client may register a host under this name and id.
+fn authorize_node_identity(
+    context: &MemberContext,
+    guard: &AclGuard,
+    view: &View,
+    node: &Node<'_>,
+) -> Result<(), ApiError> {
+    authorize_node(guard, node.name)?;
+    if !keeps_node_id(view, node)? {
+        host_protection::refuse_identity_takeover(context, view, node)?;
+    }
+    authorize_node_id_takeover(guard, view, node)
 }
 
 /// Checks the permission to write a service under this name, and under the name that it had before.
@@ -147,7 +169,8 @@ pub(crate) fn authorize_check(
     guard: &AclGuard,
     rows: &impl RegisteredRows,
     node: &str,
-    (id, service_id): (&str, &str),
+    id: &str,
+    service_id: &str,
 ) -> Result<(), ApiError> {
     authorize_service_or_host(guard, rows, node, service_id)?;
     authorize_existing_check(guard, rows, node, id)
@@ -189,29 +212,32 @@ pub(super) async fn refuse_if_node_hidden(
 /// Checks the permissions for a registration. A service or a check on a host that stays unchanged needs no permission for the host.
 pub(super) fn authorize_register(guard: &AclGuard, view: &View, wanted: &Registration<'_>) -> Result<(), ApiError> {
     let node = &wanted.node;
-    let is_same = |known: &Node<'_>| *known == Node { name: known.name, ..node.clone() };
     // The service comes first, because the refusal for the host depends on its stored data.
     if let Some(service) = &wanted.service {
         authorize_service(guard, view, node.name, service.id, service.name)?;
     }
-    let known = view.node(node.name)?;
-    let is_there = known.is_some();
-    if registers_only_host(wanted) || !known.is_some_and(|known| wanted.skip_node_update || is_same(&known.value)) {
+    let stored = view.node(node.name)?.map(|row| row.value);
+    let skips_update = wanted.skip_node_update && stored.is_some();
+    // The name may differ in case.
+    let keeps_host = skips_update || stored.is_some_and(|stored| stored == Node { name: stored.name, ..node.clone() });
+    if registers_only_host(wanted) || !keeps_host {
         authorize_node(guard, node.name)?;
     }
-    if !(wanted.skip_node_update && is_there) {
+    if !skips_update {
         authorize_node_id_takeover(guard, view, node)?;
     }
-    // A check may belong to the service in the same request, which was checked above. It may have belonged to another service before.
-    let beside = wanted.service.as_ref().map(|service| service.id);
-    wanted.checks.iter().try_for_each(|check| {
+    for check in &wanted.checks {
         authorize_external_check(guard, view, node.name, check)?;
-        if beside.is_some_and(|id| check.service_id.eq_ignore_ascii_case(id)) {
-            authorize_existing_check(guard, view, node.name, check.id)
+        // A check may belong to the service in the same request, which was checked above. It may have belonged to another service before.
+        if let Some(service) = &wanted.service
+            && check.service_id.eq_ignore_ascii_case(service.id)
+        {
+            authorize_existing_check(guard, view, node.name, check.id)?;
         } else {
-            authorize_check(guard, view, node.name, (check.id, check.service_id))
+            authorize_check(guard, view, node.name, check.id, check.service_id)?;
         }
-    })
+    }
+    Ok(())
 }
 
 /// Checks the permissions for a deregistration. The permission to write a host includes removing everything on it. Other clients may remove
@@ -221,10 +247,14 @@ pub(super) fn authorize_deregister(guard: &AclGuard, view: &View, gone: &Deregis
     if guard.allows(Resource::Node, node.as_bytes(), Level::Write) {
         return Ok(());
     }
-    let of_check = view.check(node, check_id)?.map(|check| check.value.service_id).filter(|_| service_id.is_empty());
-    let service = view.service(node, of_check.unwrap_or(service_id))?;
-    match service.filter(|service| !guard.hides(Resource::Service, service.value.name)) {
-        Some(service) => Ok(guard.require(Resource::Service, service.value.name.as_bytes(), Level::Write)?),
-        None => authorize_node(guard, node),
+    let affected_service_id = match view.check(node, check_id)? {
+        Some(check) if service_id.is_empty() => check.value.service_id,
+        Some(_) | None => service_id,
+    };
+    if let Some(service) = view.service(node, affected_service_id)?
+        && !guard.hides(Resource::Service, service.value.name)
+    {
+        return Ok(guard.require(Resource::Service, service.value.name.as_bytes(), Level::Write)?);
     }
+    authorize_node(guard, node)
 }

@@ -144,18 +144,18 @@ impl Lookup for CatalogLookup {
             LookupKind::Nodes => self.write_nodes(view, guard, page),
             LookupKind::Services => self.write_services(view, guard, page),
             LookupKind::Service { name } => self.write_instances(name, view, guard, page),
-            LookupKind::Node { name } => self.write_node_services((name, "null"), ["{", "}"], view, guard, page),
+            LookupKind::Node { name } => self.write_node_services(name, ServicesFormat::ObjectById, view, guard, page),
             LookupKind::NodeServices { name } => {
-                self.write_node_services((name, "{\"Node\":null,\"Services\":null}"), ["[", "]"], view, guard, page)
+                self.write_node_services(name, ServicesFormat::List, view, guard, page)
             }
-            LookupKind::ServiceHealth { .. }
-            | LookupKind::ChecksOfService { .. }
-            | LookupKind::ChecksOfNode { .. }
-            | LookupKind::ChecksInState { .. } => {
-                page.write_literal("[");
-                self.write_health(view, guard, page)?;
-                page.write_literal("]");
-                Ok(())
+            LookupKind::ServiceHealth { name, only_passing, with_state } => {
+                self.write_service_health(name, *only_passing, *with_state, view, guard, page)
+            }
+            LookupKind::ChecksOfService { name } => self.write_checks_of_service(name, view, guard, page),
+            LookupKind::ChecksOfNode { name } => self.write_checks_of_node(name, view, guard, page),
+            LookupKind::ChecksInState { status, is_any_status } => {
+                let is_wanted = |actual| *is_any_status || Some(actual) == *status;
+                self.write_checks_in_state(is_wanted, view, guard, page)
             }
         }
     }
@@ -187,17 +187,18 @@ impl CatalogLookup {
     fn write_services(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         page.check_row_count(view.total_instance_count()?)?;
         let mut services: BTreeMap<&str, DistinctTags<'_>> = BTreeMap::new();
-        let mut host: Option<(&str, bool)> = None;
+        // The instances of a host follow each other, so each host is looked up once.
+        let mut last_host: Option<&str> = None;
+        let mut is_host_selected = false;
         view.each_service(|node, row| {
             if !services.contains_key(row.value.name) && !guard.may_see_service(row.value.name) {
                 return Ok(());
             }
-            let is_chosen = match host {
-                Some((name, is_chosen)) if name == node => is_chosen,
-                _ => self.selects_host(view, guard, node)?,
-            };
-            host = Some((node, is_chosen));
-            if is_chosen && self.passes_filter(node, &row, (view, guard), page)? {
+            if last_host != Some(node) {
+                is_host_selected = self.selects_host(view, guard, node)?;
+                last_host = Some(node);
+            }
+            if is_host_selected && self.passes_filter(node, &row, view, guard, page)? {
                 services.entry(row.value.name).or_default().add(row.value.tags.unwrap_or_default());
             }
             Ok::<(), LookupError>(())
@@ -218,7 +219,8 @@ impl CatalogLookup {
         &self,
         node: &str,
         service: &Row<Service<'_>>,
-        (view, guard): (&View, &AclGuard),
+        view: &View,
+        guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<bool, LookupError> {
         let Some(filter) = &self.filter else { return Ok(true) };
@@ -238,9 +240,9 @@ impl CatalogLookup {
         guard: &AclGuard,
         page: &mut ResponseWriter,
     ) -> Result<(), LookupError> {
-        let instances = sorted_instances(view, (name, self.selection.near.as_ref()), page.rows_max())?;
+        let instances = sorted_instances(view, name, self.selection.near.as_ref(), page.rows_max())?;
         page.write_literal("[");
-        for instance in instances.iter().filter(|one| guard.may_see_instance(one) && self.selection.matches(one)) {
+        for instance in instances.iter().filter(|instance| self.shows_instance(guard, instance)) {
             page.write_element(None, self.filter.as_ref(), |out| {
                 json::write_instance(out, instance, &self.datacenter)
             })?;
@@ -265,70 +267,108 @@ impl CatalogLookup {
         page.write_element(None, filter, |out| write_with_state(out, instance, checks, &self.datacenter, since_ms))
     }
 
-    /// Writes checks, or instances with their checks.
-    fn write_health(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
-        match &self.kind {
-            LookupKind::ServiceHealth { name, only_passing, with_state } => {
-                let service = (name.as_str(), self.selection.near.as_ref());
-                let rows_max = page.rows_max();
-                let mut write = |instance: &Instance<'_>, checks: &[Row<Check<'_>>]| {
-                    let before = page.written_bytes();
-                    let is_shown = guard.may_see_instance(instance) && self.selection.matches(instance);
-                    let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
-                    if is_shown && (!*only_passing || is_passing()) {
-                        self.write_instance(view, instance, checks, *with_state, page)?;
-                    }
-                    Ok::<_, LookupError>(page.written_bytes() > before)
-                };
-                if *only_passing {
-                    select_usable(view, service, rows_max, usize::MAX, write)?;
-                } else {
-                    for_each_with_checks(view, service, rows_max, |instance, checks| {
-                        write(instance, checks).map(|_| ControlFlow::Continue(()))
-                    })?;
+    /// Writes the instances of a service with their checks.
+    fn write_service_health(
+        &self,
+        name: &str,
+        only_passing: bool,
+        with_state: bool,
+        view: &View,
+        guard: &AclGuard,
+        page: &mut ResponseWriter,
+    ) -> Result<(), LookupError> {
+        let near = self.selection.near.as_ref();
+        let rows_max = page.rows_max();
+        page.write_literal("[");
+        if only_passing {
+            select_usable(view, name, near, rows_max, usize::MAX, |instance, checks| {
+                let bytes_before = page.written_bytes();
+                if self.shows_instance(guard, instance)
+                    && checks.iter().all(|check| check.value.status == CheckStatus::Passing)
+                {
+                    self.write_instance(view, instance, checks, with_state, page)?;
                 }
-            }
-            LookupKind::ChecksOfService { name } => {
-                let instances = sorted_instances(view, (name, self.selection.near.as_ref()), page.rows_max())?;
-                for of_host in instances.chunk_by(|a, b| a.node.value.name == b.node.value.name) {
-                    let mut checks = Vec::new();
-                    for instance in of_host
-                        .iter()
-                        .filter(|one| guard.may_see_instance(one) && self.selection.matches_node(&one.node.value))
-                    {
-                        checks.extend(view.checks_of_instance(instance.node.value.name, instance.service.value.id)?);
-                    }
-                    // As in Consul, the checks of a host are ordered by their ids, regardless of their instances.
-                    checks.sort_by_cached_key(|check| check.value.id.to_ascii_lowercase());
-                    self.write_checks(&checks, view, guard, page)?;
+                // The filter may have rejected the instance.
+                Ok(page.written_bytes() > bytes_before)
+            })?;
+        } else {
+            for_each_with_checks(view, name, near, rows_max, |instance, checks| {
+                if self.shows_instance(guard, instance) {
+                    self.write_instance(view, instance, checks, with_state, page)?;
                 }
-            }
-            LookupKind::ChecksOfNode { name } => {
-                if view.node_rows_exceed(name, page.rows_max())? {
-                    return Err(LookupError::LimitExceeded);
-                }
-                self.write_checks(&view.checks_of_node(name)?, view, guard, page)?;
-            }
-            LookupKind::ChecksInState { status, is_any_status } => {
-                page.check_row_count(view.check_count()?)?;
-                let mut checks = view.checks()?;
-                if let Some(near) = &self.selection.near {
-                    near.arrange(&mut checks, |row| (row.value.node, ""));
-                }
-                for check in checks.iter().filter(|check| guard.may_see_check(&check.value)) {
-                    if (*is_any_status || Some(check.value.status) == *status)
-                        && self.selects_host(view, guard, check.value.node)?
-                    {
-                        self.write_checks(std::slice::from_ref(check), view, guard, page)?;
-                    }
-                }
-            }
-            LookupKind::Nodes
-            | LookupKind::Services
-            | LookupKind::Service { .. }
-            | LookupKind::Node { .. }
-            | LookupKind::NodeServices { .. } => {}
+                Ok(ControlFlow::Continue(()))
+            })?;
         }
+        page.write_literal("]");
+        Ok(())
+    }
+
+    fn shows_instance(&self, guard: &AclGuard, instance: &Instance<'_>) -> bool {
+        guard.may_see_instance(instance) && self.selection.matches(instance)
+    }
+
+    fn write_checks_of_service(
+        &self,
+        name: &str,
+        view: &View,
+        guard: &AclGuard,
+        page: &mut ResponseWriter,
+    ) -> Result<(), LookupError> {
+        let instances = sorted_instances(view, name, self.selection.near.as_ref(), page.rows_max())?;
+        page.write_literal("[");
+        for instances_of_host in instances.chunk_by(|a, b| a.node.value.name == b.node.value.name) {
+            let mut checks = Vec::new();
+            for instance in instances_of_host {
+                if guard.may_see_instance(instance) && self.selection.matches_node(&instance.node.value) {
+                    checks.extend(view.checks_of_instance(instance.node.value.name, instance.service.value.id)?);
+                }
+            }
+            // As in Consul, the checks of a host are ordered by their ids, regardless of their instances.
+            checks.sort_by_cached_key(|check| check.value.id.to_ascii_lowercase());
+            self.write_checks(&checks, view, guard, page)?;
+        }
+        page.write_literal("]");
+        Ok(())
+    }
+
+    fn write_checks_of_node(
+        &self,
+        name: &str,
+        view: &View,
+        guard: &AclGuard,
+        page: &mut ResponseWriter,
+    ) -> Result<(), LookupError> {
+        if view.node_rows_exceed(name, page.rows_max())? {
+            return Err(LookupError::LimitExceeded);
+        }
+        page.write_literal("[");
+        self.write_checks(&view.checks_of_node(name)?, view, guard, page)?;
+        page.write_literal("]");
+        Ok(())
+    }
+
+    fn write_checks_in_state(
+        &self,
+        is_wanted: impl Fn(CheckStatus) -> bool,
+        view: &View,
+        guard: &AclGuard,
+        page: &mut ResponseWriter,
+    ) -> Result<(), LookupError> {
+        page.check_row_count(view.check_count()?)?;
+        let mut checks = view.checks()?;
+        if let Some(near) = &self.selection.near {
+            near.arrange(&mut checks, |row| (row.value.node, ""));
+        }
+        page.write_literal("[");
+        for check in &checks {
+            if guard.may_see_check(&check.value)
+                && is_wanted(check.value.status)
+                && self.selects_host(view, guard, check.value.node)?
+            {
+                self.write_checks(std::slice::from_ref(check), view, guard, page)?;
+            }
+        }
+        page.write_literal("]");
         Ok(())
     }
 
@@ -349,17 +389,17 @@ impl CatalogLookup {
 
     /// Returns whether the selection contains the host with this name.
     fn selects_host(&self, view: &View, guard: &AclGuard, name: &str) -> Result<bool, StateError> {
-        Ok(!self.selection.depends_on_hosts()
-            || (guard.may_see_node(name)
-                && view.node(name)?.is_some_and(|row| self.selection.matches_node(&row.value))))
+        if !self.selection.depends_on_hosts() {
+            return Ok(true);
+        }
+        Ok(guard.may_see_node(name) && view.node(name)?.is_some_and(|row| self.selection.matches_node(&row.value)))
     }
 
-    /// Writes the host with this name or id and its services, or `unknown` if the host does not exist. `around` has the brackets of an
-    /// object or a list.
+    /// Writes the host with this name or id, and its services.
     fn write_node_services(
         &self,
-        (name, unknown): (&str, &str),
-        around: [&str; 2],
+        name: &str,
+        format: ServicesFormat,
         view: &View,
         guard: &AclGuard,
         page: &mut ResponseWriter,
@@ -369,7 +409,10 @@ impl CatalogLookup {
             named => named,
         };
         let Some(node) = node.filter(|node| guard.may_see_node(node.value.name)) else {
-            page.write_literal(unknown);
+            page.write_literal(match format {
+                ServicesFormat::ObjectById => "null",
+                ServicesFormat::List => "{\"Node\":null,\"Services\":null}",
+            });
             return Ok(());
         };
         let name = node.value.name;
@@ -379,15 +422,23 @@ impl CatalogLookup {
         page.write_literal("{\"Node\":");
         page.write_unfiltered(|out| json::write_node(out, &node, &self.datacenter))?;
         page.write_literal(",\"Services\":");
-        page.write_literal(around[0]);
+        let is_object = format == ServicesFormat::ObjectById;
+        page.write_literal(if is_object { "{" } else { "[" });
         for row in view.services_of_node(name)?.iter().filter(|row| guard.may_see_service(row.value.name)) {
-            let id = (around[0] == "{").then_some(row.value.id);
+            let id = if is_object { Some(row.value.id) } else { None };
             page.write_element(id, self.filter.as_ref(), |out| json::write_service(out, row, UnsetTagsFormat::Empty))?;
         }
-        page.write_literal(around[1]);
+        page.write_literal(if is_object { "}" } else { "]" });
         page.write_literal("}");
         Ok(())
     }
+}
+
+/// The JSON for the services of a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ServicesFormat {
+    ObjectById,
+    List,
 }
 
 /// Distinct tags, in the order in which they were found.

@@ -45,8 +45,13 @@ pub(crate) async fn restore_password(
 ) -> Result<(), ApiError> {
     let Some(masked) = url_of(&check.definition).filter(|url| has_masked_password(url)) else { return Ok(()) };
     let stored = stored_url(&context.view(Consistency::Leader).await?, node, check.to_row().id)?;
-    let Some(stored) = stored.filter(|stored| mask_password(stored) != *stored) else { return Ok(()) };
-    if mask_password(&stored) != masked {
+    let Some(stored) = stored else { return Ok(()) };
+    let stored_masked = mask_password(&stored);
+    let has_password = stored_masked != stored;
+    if !has_password {
+        return Ok(());
+    }
+    if stored_masked != masked {
         return Err(ApiError::bad_request(MASK_AS_PASSWORD.to_owned()));
     }
     let mut fields = fields_of(&check.definition);

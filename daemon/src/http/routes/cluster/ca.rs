@@ -54,13 +54,9 @@ async fn status(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
     let ca = cluster_ca(context).await?;
     let stored = ca.read_record().map_err(|error| to_api_error(&error))?;
     let record = stored.ok_or_else(|| to_api_error(&ClusterCaError::NoCa))?.record;
-    let shown = ca.trust_state();
-    let authorities = record.generations().iter().map(|generation| describe_ca(generation, &shown)).collect();
-    let waiting = ca.rotation_blockers().await.ok().map(|waiting| {
-        let one =
-            |w: crate::cluster::identity::RotationBlocker| RotationBlocker { id: w.node_id, name: w.name, why: w.why };
-        waiting.into_iter().map(one).collect()
-    });
+    let trust = ca.trust_state();
+    let authorities = record.generations().iter().map(|generation| describe_ca(generation, &trust)).collect();
+    let waiting = ca.rotation_blockers().await.ok().map(|blockers| blockers.into_iter().map(blocker_to_api).collect());
     let roots = ca.tls().file_credentials().map(|files| files.roots).unwrap_or_default();
     Ok(request.respond_json(&CaStatus {
         authorities,
@@ -71,10 +67,16 @@ async fn status(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
     }))
 }
 
-fn describe_ca(generation: &CaGeneration, shown: &TrustState) -> CaInfo {
+fn blocker_to_api(blocker: crate::cluster::identity::RotationBlocker) -> RotationBlocker {
+    RotationBlocker { id: blocker.node_id, name: blocker.name, why: blocker.why }
+}
+
+fn describe_ca(generation: &CaGeneration, trust: &TrustState) -> CaInfo {
     let CaGeneration { number, stage, certificate, sealing_key_id, .. } = generation;
-    let validity = CertInfo::parse(certificate).map(|facts| facts.validity);
-    let (from, until) = validity.map_or((0, 0), |validity| (validity.not_before_ms, validity.not_after_ms));
+    let (from, until) = match CertInfo::parse(certificate) {
+        Ok(info) => (info.validity.not_before_ms, info.validity.not_after_ms),
+        Err(_) => (0, 0),
+    };
     CaInfo {
         number: *number,
         stage: match stage {
@@ -86,7 +88,7 @@ fn describe_ca(generation: &CaGeneration, shown: &TrustState) -> CaInfo {
         not_before: rfc3339(from),
         not_after: rfc3339(until),
         sealing_key: sealing_key_id.to_string(),
-        can_sign: shown.sealing_key_ids.contains(sealing_key_id),
+        can_sign: trust.sealing_key_ids.contains(sealing_key_id),
         certificate: encode_pem("CERTIFICATE", certificate),
     }
 }

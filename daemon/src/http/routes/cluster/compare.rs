@@ -20,18 +20,20 @@ async fn compare(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult
 }
 
 fn to_api(comparison: ComparisonResult) -> StateComparisonResponse {
-    let member = |MemberDigest { id, name, is_voter, digest, is_fenced }| {
-        let (digest, why) = match digest {
-            Ok(digest) => (Some(digest.to_string()), None),
-            Err(why) => (None, Some(why)),
-        };
-        ComparedMember { id, name, voter: is_voter, digest, why, fenced: is_fenced }
-    };
     StateComparisonResponse {
         index: comparison.index.get(),
         at: rfc3339(comparison.at_ms),
         same: !comparison.states_differ(),
         agreed: comparison.majority_digest.map(|digest| digest.to_string()),
-        members: comparison.members.into_iter().map(member).collect(),
+        members: comparison.members.into_iter().map(member_to_api).collect(),
     }
+}
+
+fn member_to_api(member: MemberDigest) -> ComparedMember {
+    let MemberDigest { id, name, is_voter, digest, is_fenced } = member;
+    let (digest, why) = match digest {
+        Ok(digest) => (Some(digest.to_string()), None),
+        Err(why) => (None, Some(why)),
+    };
+    ComparedMember { id, name, voter: is_voter, digest, why, fenced: is_fenced }
 }

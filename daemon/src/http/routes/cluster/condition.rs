@@ -1,7 +1,7 @@
 //! The health of each member. Every node can ask the leader for it. Without a leader, each node reports which members answer it.
 
-use crate::leader::{Report, ServerReport};
-use crate::raft::{Consensus, MemberFault, MemberStatus, Status};
+use crate::leader::Report;
+use crate::raft::{Consensus, MemberFault, Status};
 use crate::telemetry::chain;
 use konsul_api::cluster::MemberState;
 use std::collections::BTreeMap;
@@ -42,7 +42,8 @@ impl ClusterHealth {
         if let Some(MemberFault::DiskStalled(stall)) = disk
             && let Some(leader) = leader.and_then(|leader| conditions.members.get_mut(&leader.peer.id))
         {
-            (leader.state, leader.problem) = (MemberState::Unhealthy, Some(stall));
+            leader.state = MemberState::Unhealthy;
+            leader.problem = Some(stall);
         }
         conditions
     }
@@ -70,40 +71,48 @@ impl ClusterHealth {
     }
 
     pub(super) fn from_leader_status(status: &Status) -> ClusterHealth {
-        let one = |member: &MemberStatus| {
+        let mut members = BTreeMap::new();
+        for member in &status.members {
             let silent = if member.is_leader { Some(Duration::ZERO) } else { member.last_contact };
-            let fenced = member.is_fenced.then(|| "fenced: its state differs from that of the majority".to_owned());
-            let doubt = fenced.or_else(|| member.progress?.unhealthy_reason());
-            (member.peer.id, assess_member_health(silent, member.lag_entries, status.last_log_index, doubt))
-        };
-        ClusterHealth { members: status.members.iter().map(one).collect(), is_from_leader: true }
+            let doubt = if member.is_fenced {
+                Some("fenced: its state differs from that of the majority".to_owned())
+            } else {
+                member.progress.and_then(|progress| progress.unhealthy_reason())
+            };
+            members
+                .insert(member.peer.id, assess_member_health(silent, member.lag_entries, status.last_log_index, doubt));
+        }
+        ClusterHealth { members, is_from_leader: true }
     }
 
     pub(super) fn from_report(report: &Report) -> ClusterHealth {
         let end = report.servers.iter().find(|server| server.leader).map_or(0, |leader| leader.last_index);
-        let one = |server: &ServerReport| {
+        let mut members = BTreeMap::new();
+        for server in &report.servers {
             let silent = if server.leader { Duration::ZERO } else { Duration::from_micros(server.last_contact_us) };
             let lag = end.saturating_sub(server.last_index);
-            // The member answers, but it does not keep up, is fenced, or exceeds the limits of autopilot.
-            let doubt = (server.alive && !server.healthy).then(|| match lag {
-                0 => "unhealthy: see `konsulctl doctor`".to_owned(),
-                lag => format!("{lag} entries behind"),
-            });
-            (server.id, assess_member_health(Some(silent), Some(lag), end, doubt))
-        };
-        ClusterHealth { members: report.servers.iter().map(one).collect(), is_from_leader: true }
+            // A member may answer, and still not keep up, be fenced, or exceed the limits of autopilot.
+            let doubt = if server.healthy || !server.alive {
+                None
+            } else if lag == 0 {
+                Some("unhealthy: see `konsulctl doctor`".to_owned())
+            } else {
+                Some(format!("{lag} entries behind"))
+            };
+            members.insert(server.id, assess_member_health(Some(silent), Some(lag), end, doubt));
+        }
+        ClusterHealth { members, is_from_leader: true }
     }
 
     pub(super) fn from_probes(myself: u64, others: BTreeMap<u64, Result<(), String>>) -> ClusterHealth {
-        let one = |(id, response): (u64, Result<(), String>)| {
-            let (state, problem) = match response {
-                Ok(()) => (MemberState::Alive, None),
-                Err(why) => (MemberState::Down, Some(why)),
-            };
-            (id, MemberHealth { state, problem, lag_entries: None, last_index: None, last_contact: None })
-        };
-        let all = others.into_iter().chain([(myself, Ok(()))]);
-        ClusterHealth { members: all.map(one).collect(), is_from_leader: false }
+        let mut members = BTreeMap::new();
+        for (id, response) in others.into_iter().chain([(myself, Ok(()))]) {
+            let state = if response.is_ok() { MemberState::Alive } else { MemberState::Down };
+            let problem = response.err();
+            members
+                .insert(id, MemberHealth { state, problem, lag_entries: None, last_index: None, last_contact: None });
+        }
+        ClusterHealth { members, is_from_leader: false }
     }
 
     pub(super) fn get(&self, id: u64) -> Option<&MemberHealth> {

@@ -99,26 +99,29 @@ async fn join_from_empty_cluster(
         return Err(already_member_error(context));
     }
     let kind = parse_join(body?)?;
-    let by = require_administrator(&context.host, request)?;
-    context.cluster.init_or_join.request(kind, by).await.map_err(to_api_error)?;
+    let requested_by = require_administrator(&context.host, request)?;
+    context.cluster.init_or_join.request(kind, requested_by).await.map_err(to_api_error)?;
     let identity = consensus.identity();
-    let found = InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id };
-    Ok(joined_response(request, &context.host, &found, true))
+    let outcome = InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id };
+    let restarts = true;
+    Ok(joined_response(request, &context.host, &outcome, restarts))
 }
 
 /// Lets an agent join as an agent, if it has lost its servers, or as a server.
 pub(crate) async fn join_from_agent(agent: &AgentNode, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let by = require_administrator(&agent.host, request)?;
+    let requested_by = require_administrator(&agent.host, request)?;
     let kind = parse_join(read_body(body).await?)?;
-    let restarts = matches!(&kind, InitOrJoin::Join { token, .. } if !matches!(token.purpose(), Purpose::Agent { .. }));
-    if restarts {
+    let joins_as_server =
+        matches!(&kind, InitOrJoin::Join { token, .. } if !matches!(token.purpose(), Purpose::Agent { .. }));
+    if joins_as_server {
         agent.admit_to_route(&INIT_ROUTE, request).await?;
         agent.remove_host(request, None).await?;
     } else if !agent.upstream.is_leader_unreachable() {
         return Err(already_joined_error());
     }
-    let found = agent.init_or_join.request(kind, by).await.map_err(to_api_error)?;
-    Ok(joined_response(request, &agent.host, &found, restarts))
+    let outcome = agent.init_or_join.request(kind, requested_by).await.map_err(to_api_error)?;
+    let restarts = joins_as_server;
+    Ok(joined_response(request, &agent.host, &outcome, restarts))
 }
 
 /// The error of an agent that need not join.
@@ -148,12 +151,14 @@ async fn read_body(body: Upload) -> Result<JoinClusterRequest, ApiError> {
 
 fn parse_body(text: &[u8]) -> Result<JoinClusterRequest, ApiError> {
     // The error may quote the body, which contains the secret.
-    let request = object::parse_konsul_body(text).ok();
-    request.filter(|request| *request != JoinClusterRequest::default()).ok_or_else(|| {
-        ApiError::bad_request(
-            "join request: send {\"token\": \"konsul-join-v1.…\"}, and \"via\": [\"host:port\"] if needed",
-        )
-    })
+    if let Ok(request) = object::parse_konsul_body::<JoinClusterRequest>(text)
+        && request != JoinClusterRequest::default()
+    {
+        return Ok(request);
+    }
+    Err(ApiError::bad_request(
+        "join request: send {\"token\": \"konsul-join-v1.…\"}, and \"via\": [\"host:port\"] if needed",
+    ))
 }
 
 fn parse_init(request: &ApiRequest<'_>) -> Result<InitOrJoin, ApiError> {
@@ -213,20 +218,21 @@ fn to_api_error(error: InitOrJoinError) -> ApiError {
 }
 
 async fn init_or_join(waiting: &WaitingNode, request: &ApiRequest<'_>, kind: InitOrJoin) -> ApiResult {
-    let by = requester(&waiting.host, request);
-    let found = waiting.init_or_join.request(kind, by).await.map_err(to_api_error)?;
-    Ok(joined_response(request, &waiting.host, &found, false))
+    let requested_by = requester(&waiting.host, request);
+    let outcome = waiting.init_or_join.request(kind, requested_by).await.map_err(to_api_error)?;
+    let restarts = false;
+    Ok(joined_response(request, &waiting.host, &outcome, restarts))
 }
 
 /// Describes the cluster that this host has entered. `restarts`: whether its process starts again for that.
 fn joined_response(
     request: &ApiRequest<'_>,
     host: &HostContext,
-    found: &InitOrJoinOutcome,
+    outcome: &InitOrJoinOutcome,
     restarts: bool,
 ) -> Response<Body> {
-    let cluster_id = uuid::Uuid::from_bytes(found.cluster_id).to_string();
-    let node_id = found.node_id;
+    let cluster_id = uuid::Uuid::from_bytes(outcome.cluster_id).to_string();
+    let node_id = outcome.node_id;
     let name = host.node_name.clone();
     request.respond_json(&JoinedResponse { cluster_id, node_id, name, restarts })
 }

@@ -28,11 +28,7 @@ pub(super) async fn invite(context: &MemberContext, request: &ApiRequest<'_>, bo
     let files = context.cluster.certificates.tls.as_ref().and_then(PeerTls::file_credentials);
     let files = files.ok_or_else(|| ApiError::conflict(NO_FILES_MESSAGE))?;
     let consensus = &context.cluster.consensus;
-    let id_of_name = || {
-        let members = consensus.status().members.into_iter().map(|member| member.peer);
-        members.filter(|peer| peer.info.name.eq_ignore_ascii_case(name)).map(|peer| peer.id).max()
-    };
-    let before = id_of_name();
+    let before = newest_member_id(context, name);
     let refused = |why: String| match before {
         Some(id) => ApiError::conflict(format!("{name} is node {id} of this cluster, and has not joined again: {why}")),
         None => ApiError::conflict(format!("{name} has not joined: {why}")),
@@ -40,10 +36,19 @@ pub(super) async fn invite(context: &MemberContext, request: &ApiRequest<'_>, bo
     let node_id = match enrol::invite((name, address), &token, &files).await {
         Ok(joined) => joined.map_err(refused)?,
         // A node that learns the name of its datacenter starts again, which may cut off its response.
-        Err(error) => id_of_name().filter(|id| Some(*id) != before).ok_or_else(|| refused(describe(&error)))?,
+        Err(error) => match newest_member_id(context, name) {
+            Some(id) if Some(id) != before => id,
+            Some(_) | None => return Err(refused(describe(&error))),
+        },
     };
     let cluster_id = uuid::Uuid::from_bytes(consensus.identity().cluster_id).to_string();
     Ok(request.respond_json(&JoinedResponse { cluster_id, node_id, name: name.clone(), restarts: false }))
+}
+
+/// Returns the highest id of a member with this name. A node that joins again gets a new one.
+fn newest_member_id(context: &MemberContext, name: &str) -> Option<u64> {
+    let peers = context.cluster.consensus.status().members.into_iter().map(|member| member.peer);
+    peers.filter(|peer| peer.info.name.eq_ignore_ascii_case(name)).map(|peer| peer.id).max()
 }
 
 /// Returns the token if a new server could join this cluster with it. A refusal gets a row in the audit.
@@ -59,11 +64,14 @@ async fn verify_token(
     };
     let token = Token::parse(text).map_err(|error| refused(None, JoinRefusalReason::Malformed, &error))?;
     let stored = context.view(Consistency::Leader).await?.join_token(&token.id().bytes())?;
-    let stored = stored.filter(|stored| stored.public_key == token::public_key(&token));
-    let unknown = JoinRefusalReason::Token(JoinTokenRefusal::Unknown);
-    let stored = stored.ok_or_else(|| refused(Some(&token), unknown, &"this cluster does not know it"))?;
-    let authorized = stored.authorize_join(context.host.clock.wall().as_millis(), false);
-    authorized.map_err(|why| refused(Some(&token), JoinRefusalReason::Token(why), &why))?;
+    let Some(stored) = stored.filter(|stored| stored.public_key == token::public_key(&token)) else {
+        let reason = JoinRefusalReason::Token(JoinTokenRefusal::Unknown);
+        return Err(refused(Some(&token), reason, &"this cluster does not know it"));
+    };
+    let has_joined = false;
+    if let Err(refusal) = stored.authorize_join(context.host.clock.wall().as_millis(), has_joined) {
+        return Err(refused(Some(&token), JoinRefusalReason::Token(refusal), &refusal));
+    }
     if !matches!(token.purpose(), Purpose::Join { .. }) {
         let why = "it is not for servers; use it with `konsulctl cluster join -` on the new host";
         return Err(refused(Some(&token), JoinRefusalReason::Malformed, &why));

@@ -112,8 +112,12 @@ impl JoinTokenOptions {
             }
             return Ok(JoinTokenOptions { ttl: None, uses_max: 0, role });
         }
-        let (ttl, uses_min) = if role == JoinRole::Agent { (AGENT_TOKEN_TTL, 0) } else { (TOKEN_TTL_DEFAULT, 1) };
-        let ttl = request.ttl.as_deref().map_or(Ok(ttl), parse_ttl)?;
+        let ttl = match &request.ttl {
+            Some(text) => parse_ttl(text)?,
+            None if role == JoinRole::Agent => AGENT_TOKEN_TTL,
+            None => TOKEN_TTL_DEFAULT,
+        };
+        let uses_min = if role == JoinRole::Agent { 0 } else { 1 };
         let uses_max = request.uses.unwrap_or(uses_min);
         if !(uses_min..=JOIN_TOKEN_USES_MAX).contains(&uses_max) {
             let text = format!("`uses` is {uses_max}; a token is for 1 to {JOIN_TOKEN_USES_MAX} nodes");
@@ -160,9 +164,9 @@ async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload)
         .map_err(|error| ApiError::Unexpected { what: error.to_string() })?;
     let created_ms = context.host.clock.wall().as_millis();
     let expires_ms = options.ttl.map_or(JOIN_TOKEN_NO_EXPIRY, |ttl| created_ms.saturating_add(millis(ttl)));
-    let who = context.audit_name(request);
-    let from = request.client.to_string();
-    let origin = audit::format_origin(&from, &context.host.node_name);
+    let actor = context.audit_name(request);
+    let client_address = request.client.to_string();
+    let origin = audit::format_origin(&client_address, &context.host.node_name);
     let create = CreateJoinToken {
         id: token.id().bytes(),
         public_key: token::public_key(&token),
@@ -170,18 +174,21 @@ async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload)
         uses_max: if options.uses_max == 0 { JOIN_TOKEN_USES_UNLIMITED } else { options.uses_max },
         created_ms,
         expires_ms,
-        requested_by: &who,
+        requested_by: &actor,
         client_address: &origin,
     };
     context.cluster.consensus.propose(&create).await.map_err(ApiError::conflict_if_refused)?;
-    let ttl = options.ttl.map_or_else(|| "unlimited".to_owned(), |ttl| format!("{ttl:?}"));
-    let what = format!(
+    let ttl = match options.ttl {
+        Some(ttl) => format!("{ttl:?}"),
+        None => "unlimited".to_owned(),
+    };
+    let description = format!(
         "token {} role={} uses={} ttl={ttl}",
         token.id(),
         to_state_role(options.role).api_name(),
         options.uses_max
     );
-    audited::log_without_audit_row(context, request, event::TOKEN_CREATE, what);
+    audited::log_without_audit_row(context, request, event::TOKEN_CREATE, description);
     let mut response = request.respond_json(&to_api(&token, &options, expires_ms));
     // This is the only response that contains the secret, so no cache may store it.
     response.headers_mut().insert(CACHE_CONTROL, value::NO_STORE);
@@ -207,10 +214,13 @@ fn format_expiry(expires_ms: u64) -> Option<String> {
 async fn ca_pin(context: &MemberContext) -> Result<[u8; 32], ApiError> {
     let view = context.view(Consistency::Leader).await?;
     let record = view.cluster_record(ca::CA_RECORD_KEY.as_bytes())?;
-    let Some((record, _)) = record.filter(|_| context.cluster.certificates.ca.is_some()) else {
-        let text = "this cluster has no certificate authority of its own, so nodes cannot join it with a token: that needs \
-                    tls.mode = \"required\" on all servers. If this node cannot read its sealing key, its log reports that";
-        return Err(ApiError::conflict(text));
+    let record = match record {
+        Some((record, _)) if context.cluster.certificates.ca.is_some() => record,
+        Some(_) | None => {
+            let text = "this cluster has no certificate authority of its own, so nodes cannot join it with a token: that needs \
+                        tls.mode = \"required\" on all servers. If this node cannot read its sealing key, its log reports that";
+            return Err(ApiError::conflict(text));
+        }
     };
     let unreadable = |error: &dyn std::error::Error| ApiError::Unexpected { what: format!("the record `ca`: {error}") };
     let record = CaRecord::decode(record).map_err(|error| unreadable(&error))?;
@@ -222,9 +232,11 @@ async fn ca_pin(context: &MemberContext) -> Result<[u8; 32], ApiError> {
 fn contact_addresses(context: &MemberContext) -> Vec<String> {
     let mut members = context.cluster.consensus.status().members;
     members.sort_by_key(|member| (!member.is_leader, !member.is_voter, member.peer.id));
-    let rpc =
-        members.into_iter().map(|member| member.peer.info.peer_address).filter(|rpc| token::is_contact_address(rpc));
-    rpc.take(CONTACT_POINTS_MAX).collect()
+    let addresses = members
+        .into_iter()
+        .map(|member| member.peer.info.peer_address)
+        .filter(|address| token::is_contact_address(address));
+    addresses.take(CONTACT_POINTS_MAX).collect()
 }
 
 async fn revoke(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
@@ -235,11 +247,11 @@ async fn revoke(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
         );
         ApiError::bad_request(text)
     })?;
-    let who = context.audit_name(request);
-    let from = request.client.to_string();
+    let actor = context.audit_name(request);
+    let client_address = request.client.to_string();
     let now_ms = context.host.clock.wall().as_millis();
-    let origin = audit::format_origin(&from, &context.host.node_name);
-    let revoke = RevokeJoinToken { id: id.bytes(), now_ms, requested_by: &who, client_address: &origin };
+    let origin = audit::format_origin(&client_address, &context.host.node_name);
+    let revoke = RevokeJoinToken { id: id.bytes(), now_ms, requested_by: &actor, client_address: &origin };
     let revoked = context.cluster.consensus.propose(&revoke).await.map_err(ApiError::conflict_if_refused)?;
     if !revoked.outcome {
         let text =
@@ -263,7 +275,8 @@ async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
 /// Describes a token. `hosts` are all agents.
 fn describe_token(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>], now_ms: u64) -> JoinTokenInfo {
     // The state of the token for a node that has not used it yet.
-    let state = match token.authorize_join(now_ms, false) {
+    let has_joined = false;
+    let state = match token.authorize_join(now_ms, has_joined) {
         Ok(_) => JoinTokenState::Valid,
         Err(JoinTokenRefusal::Expired | JoinTokenRefusal::Unknown) => JoinTokenState::Expired,
         Err(JoinTokenRefusal::UsedUp) => JoinTokenState::UsedUp,
@@ -299,7 +312,8 @@ fn describe_token(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>],
 
 /// Returns the address in an origin, without the node.
 fn address_in_audit_origin(origin: &str) -> String {
-    audit::split_origin(origin).0.to_owned()
+    let (address, _node) = audit::split_origin(origin);
+    address.to_owned()
 }
 
 async fn list_audit_rows(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
@@ -312,27 +326,33 @@ async fn list_audit_rows(context: &MemberContext, request: &ApiRequest<'_>) -> A
     let after = request.query.first("after").map(parse_audit_id).transpose()?;
     let view = context.requested_view(request.options).await?;
     let rows = view.audit_rows(after, usize::try_from(limit).expect("at most ten thousand"))?;
-    let row = |row: &konsul_state::AuditRow<'_>| {
-        let (from, node) = audit::split_origin(row.event.client_address);
-        AuditRow {
-            id: format!("{}.{}", row.id.index, row.id.seq),
-            time: rfc3339(row.event.time_ms),
-            event: row.event.event.to_owned(),
-            who: row.event.client.to_owned(),
-            from: from.to_owned(),
-            node: node.to_owned(),
-            what: row.event.target.to_owned(),
-            outcome: row.event.outcome.to_owned(),
-        }
-    };
-    let rows: Vec<AuditRow> = rows.iter().map(row).collect();
+    let rows: Vec<AuditRow> = rows.iter().map(audit_row_to_api).collect();
     Ok(request.respond_json(&rows))
 }
 
+fn audit_row_to_api(row: &konsul_state::AuditRow<'_>) -> AuditRow {
+    let (from, node) = audit::split_origin(row.event.client_address);
+    AuditRow {
+        id: format!("{}.{}", row.id.index, row.id.seq),
+        time: rfc3339(row.event.time_ms),
+        event: row.event.event.to_owned(),
+        who: row.event.client.to_owned(),
+        from: from.to_owned(),
+        node: node.to_owned(),
+        what: row.event.target.to_owned(),
+        outcome: row.event.outcome.to_owned(),
+    }
+}
+
 fn parse_audit_id(text: &[u8]) -> Result<AuditId, ApiError> {
-    let place = std::str::from_utf8(text).ok().and_then(|text| text.split_once('.'));
-    let place = place.and_then(|(index, seq)| Some(AuditId { index: index.parse().ok()?, seq: seq.parse().ok()? }));
-    place.ok_or_else(|| ApiError::bad_request("`after` is the `id` of a row, as in after=1234.0"))
+    if let Ok(text) = std::str::from_utf8(text)
+        && let Some((index, seq)) = text.split_once('.')
+        && let Ok(index) = index.parse()
+        && let Ok(seq) = seq.parse()
+    {
+        return Ok(AuditId { index, seq });
+    }
+    Err(ApiError::bad_request("`after` is the `id` of a row, as in after=1234.0"))
 }
 
 fn to_state_role(role: JoinRole) -> StateRole {

@@ -94,13 +94,13 @@ pub(crate) async fn remove_agent(
     request: &ApiRequest<'_>,
     name: &str,
 ) -> Result<(), ApiError> {
-    let who = context.audit_name(request);
-    let from = request.client.to_string();
-    let origin = audit::format_origin(&from, &context.host.node_name);
+    let actor = context.audit_name(request);
+    let client_address = request.client.to_string();
+    let origin = audit::format_origin(&client_address, &context.host.node_name);
     let remove = RemoveAgent {
         name,
         now_ms: context.host.clock.wall().as_millis(),
-        requested_by: &who,
+        requested_by: &actor,
         client_address: &origin,
     };
     context.cluster.consensus.propose(&remove).await.map_err(ApiError::conflict_if_refused)?;
@@ -118,34 +118,39 @@ pub(crate) async fn apply_change(
     // The leader logs a name that it does not know.
     let node_id_or_name = without_secrets(consensus.state().view(), &request.node_id_or_name);
     let request = MembershipRequest { node_id_or_name, ..request };
-    let attempt = |what: String| AuditedOperation::begin(context, api_request, audit_event_name(request.op), what);
+    let event_name = audit_event_name(request.op);
     let forced = if request.force { " by force" } else { "" };
     let myself = consensus.identity().node_id.to_string();
     if request.node_id_or_name == myself {
         // Recorded before the change, because a node that has left the cluster cannot write to the audit.
-        attempt(format!("node {myself} asked{forced}")).record_result(&Ok::<(), MembershipError>(()));
+        let asked = AuditedOperation::begin(context, api_request, event_name, format!("node {myself} asked{forced}"));
+        asked.record_result(&Ok::<(), MembershipError>(()));
     }
-    let mut attempt = attempt(format!("node {}{forced}", request.node_id_or_name));
-    let done = match check_sealing_key(context, &request).await {
+    let description = format!("node {}{forced}", request.node_id_or_name);
+    let mut attempt = AuditedOperation::begin(context, api_request, event_name, description);
+    let outcome = match check_sealing_key(context, &request).await {
         Ok(()) => consensus.membership().change_membership(request).await,
         Err(refusal) => Err(refusal),
     };
-    if let Ok(done) = &done {
-        attempt.set_description(format!("{} (node {}){forced}", done.name, done.id));
+    if let Ok(outcome) = &outcome {
+        attempt.set_description(format!("{} (node {}){forced}", outcome.name, outcome.id));
     }
-    attempt.record_result(&done);
-    done
+    attempt.record_result(&outcome);
+    outcome
 }
 
 /// Refuses to remove the only member that has the sealing key, unless that is forced.
 async fn check_sealing_key(context: &MemberContext, request: &MembershipRequest) -> Result<(), MembershipError> {
     let removes = matches!(request.op, MembershipOp::Leave | MembershipOp::Remove);
+    if !removes || request.force {
+        return Ok(());
+    }
     let Some(ca) = &context.cluster.certificates.ca else { return Ok(()) };
     let named = &request.node_id_or_name;
     let mut members = context.cluster.consensus.status().members.into_iter().map(|member| member.peer);
     let leaving = members.find(|peer| peer.id.to_string() == *named || peer.info.name.eq_ignore_ascii_case(named));
     let Some(leaving) = leaving else { return Ok(()) };
-    if !removes || request.force || !needs_sealing_key_of(ca, leaving.id).await {
+    if !needs_sealing_key_of(ca, leaving.id).await {
         return Ok(());
     }
     // A member that has just joined is about to fetch the key.

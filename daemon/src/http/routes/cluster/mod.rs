@@ -92,12 +92,12 @@ async fn list_peers(context: &MemberContext, request: &ApiRequest<'_>) -> ApiRes
 async fn read_digest(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let consensus = &context.cluster.consensus;
     if let Some(index) = request.options.seen_index {
-        let come = consensus.watches().until_applied(Index::new(index));
-        let come = tokio::select! {
-            come = tokio::time::timeout(request.options.wait, come) => come.is_ok(),
+        let applied = consensus.watches().until_applied(Index::new(index));
+        let is_applied = tokio::select! {
+            waited = tokio::time::timeout(request.options.wait, applied) => waited.is_ok(),
             () = context.stop.cancelled() => false,
         };
-        if !come {
+        if !is_applied {
             let applied = consensus.watches().applied_index();
             let text = format!("this node is at index {applied}, not yet at {index}; try again or ask another node");
             return Err(ApiError::timed_out(text));
@@ -136,12 +136,12 @@ async fn transfer_leader(context: &MemberContext, api_request: &ApiRequest<'_>, 
 
 /// The status of a node that is in no cluster yet.
 fn status_without_cluster(waiting: &WaitingNode) -> ClusterStatus {
-    let doing = waiting.init_or_join.activity();
+    let activity = waiting.init_or_join.activity();
     let node = NodeStatus {
         name: waiting.host.node_name.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        waiting: Some(doing.description),
-        contacts: doing.contacts,
+        waiting: Some(activity.description),
+        contacts: activity.contacts,
         listening: listeners_to_api(&waiting.host.sockets),
         ..NodeStatus::default()
     };
@@ -149,12 +149,12 @@ fn status_without_cluster(waiting: &WaitingNode) -> ClusterStatus {
 }
 
 fn listeners_to_api(listening: &[ListenSocket]) -> Vec<Listener> {
-    let one = |found: &ListenSocket| Listener {
-        name: found.name.to_owned(),
-        address: found.address.clone(),
-        held_by: if found.is_from_systemd { "service manager" } else { "konsuld" }.to_owned(),
+    let to_api = |socket: &ListenSocket| Listener {
+        name: socket.name.to_owned(),
+        address: socket.address.clone(),
+        held_by: if socket.is_from_systemd { "service manager" } else { "konsuld" }.to_owned(),
     };
-    listening.iter().map(one).collect()
+    listening.iter().map(to_api).collect()
 }
 
 /// Describes the cluster as this node sees it, with the data that the leader reports.
@@ -164,23 +164,27 @@ pub(crate) async fn describe_cluster(context: &MemberContext) -> ClusterStatus {
     let status = consensus.status();
     let conditions = ClusterHealth::fetch(consensus, &status).await;
     let mut described = cluster_status(status, &conditions);
-    let newest = consensus.state().view().and_then(|view| view.last_command_times()).map_or(0, |times| times.wall_ms);
-    described.node.newest_write = (newest > 0).then(|| rfc3339(newest));
+    if let Ok(times) = consensus.state().view().and_then(|view| view.last_command_times())
+        && times.wall_ms > 0
+    {
+        described.node.newest_write = Some(rfc3339(times.wall_ms));
+    }
     described.node.warnings = certificates.warnings();
-    described.node.certificate = certificates.certificate().map(|own| NodeCertificateInfo {
-        not_before: rfc3339(own.info.validity.not_before_ms),
-        not_after: rfc3339(own.info.validity.not_after_ms),
-        expires_in_s: own.expires_in.as_secs(),
-        authority: own.ca_generation,
+    described.node.certificate = certificates.certificate().map(|certificate| NodeCertificateInfo {
+        not_before: rfc3339(certificate.info.validity.not_before_ms),
+        not_after: rfc3339(certificate.info.validity.not_after_ms),
+        expires_in_s: certificate.expires_in.as_secs(),
+        authority: certificate.ca_generation,
     });
     described.epoch = Some(consensus.identity().epoch);
     described.tls_enabled = Some(described.node.certificate.is_some());
     for member in &mut described.members {
         member.encryption = certificates.encryption(member.id).map(|encryption| encryption.as_str().to_owned());
-        member.behind_ms = match member.lag.zip(conditions.get(member.id).and_then(|known| known.last_index)) {
-            Some((0, _)) => Some(0),
-            Some((_, last)) => raft::lag_time(consensus, last).map(millis),
-            None => None,
+        let last_index = conditions.get(member.id).and_then(|health| health.last_index);
+        member.behind_ms = match (member.lag, last_index) {
+            (Some(0), Some(_)) => Some(0),
+            (Some(_), Some(last_index)) => raft::lag_time(consensus, last_index).map(millis),
+            (None, _) | (_, None) => None,
         };
     }
     if let Err(error) = consensus.state().view().and_then(|view| mark_replaced(&mut described.members, &view)) {
@@ -196,32 +200,45 @@ pub(crate) async fn describe_cluster(context: &MemberContext) -> ClusterStatus {
 /// Explains why a silent server is not reported as a problem.
 fn mark_replaced(members: &mut [Member], view: &View) -> Result<(), StateError> {
     let (record, _) = ReplacedServers::read(view)?;
-    let replaced = members.iter_mut().filter(|member| record.has_replaced(member));
-    replaced
-        .filter_map(|member| member.problem.as_mut())
-        .for_each(|why| why.insert_str(0, "replaced by a new server; "));
+    for member in members {
+        if record.has_replaced(member)
+            && let Some(problem) = &mut member.problem
+        {
+            problem.insert_str(0, "replaced by a new server; ");
+        }
+    }
     Ok(())
 }
 
 /// Counts the agents; `None`: there are none.
 fn count_agents(view: &View) -> Result<Option<AgentCounts>, StateError> {
     let hosts = view.agent_hosts()?;
+    if hosts.is_empty() {
+        return Ok(None);
+    }
     let mut silent = 0;
     for host in &hosts {
         let health = view.check(host.value.name, SERF_HEALTH)?;
-        silent += u64::from(health.is_some_and(|check| check.value.status == CheckStatus::Critical));
+        if health.is_some_and(|check| check.value.status == CheckStatus::Critical) {
+            silent += 1;
+        }
     }
-    Ok((!hosts.is_empty()).then(|| AgentCounts { count: to_u64(hosts.len()), silent }))
+    Ok(Some(AgentCounts { count: to_u64(hosts.len()), silent }))
+}
+
+/// Returns how many more of these voters may fail while a majority of them remains.
+fn spare_votes(voters: &BTreeSet<u64>, conditions: &ClusterHealth) -> usize {
+    let available = voters.iter().filter(|id| conditions.can_vote(**id)).count();
+    available.saturating_sub(majority(voters.len()))
 }
 
 fn cluster_status(status: raft::Status, conditions: &ClusterHealth) -> ClusterStatus {
-    let can_vote = |id: &u64| conditions.can_vote(*id);
-    let spare = |set: &BTreeSet<u64>| set.iter().filter(|id| can_vote(id)).count().saturating_sub(majority(set.len()));
-    let tolerance = status.voter_sets.iter().map(spare).min().unwrap_or(0);
-    let mut voters = status.voter_sets.iter().flatten().peekable();
+    let tolerance = status.voter_sets.iter().map(|voters| spare_votes(voters, conditions)).min().unwrap_or(0);
+    let has_voters = status.voter_sets.iter().any(|voters| !voters.is_empty());
+    let can_all_vote = status.voter_sets.iter().flatten().all(|id| conditions.can_vote(*id));
     // While the membership changes, a single failure may stop the cluster, which three settled voters would survive. So it is not healthy
     // yet.
-    let healthy = status.is_membership_stable && voters.peek().is_some() && voters.all(can_vote);
+    let healthy = status.is_membership_stable && has_voters && can_all_vote;
     ClusterStatus {
         cluster_id: status.cluster_id.map(|id| uuid::Uuid::from_bytes(id).to_string()).unwrap_or_default(),
         has_quorum: status.contact.is_leader_known,
@@ -262,7 +279,7 @@ fn member_to_api(member: raft::MemberStatus, conditions: &ClusterHealth) -> Memb
         (false, false) => Role::Learner,
     };
     // A new leader counts from 0 until a member answers. A voter has had the log, so its lag is unknown then, and not the whole log.
-    let is_position_unknown = member.is_voter && condition.is_some_and(|known| known.last_index == Some(0));
+    let is_position_unknown = member.is_voter && condition.is_some_and(|health| health.last_index == Some(0));
     Member {
         id: member.peer.id,
         name: member.peer.info.name,
@@ -270,12 +287,12 @@ fn member_to_api(member: raft::MemberStatus, conditions: &ClusterHealth) -> Memb
         http: member.peer.info.http_url,
         role,
         voter: member.is_voter,
-        lag: condition.and_then(|known| known.lag_entries).filter(|lag| *lag == 0 || !is_position_unknown),
+        lag: condition.and_then(|health| health.lag_entries).filter(|lag| *lag == 0 || !is_position_unknown),
         behind_ms: None,
-        last_contact_ms: condition.and_then(|known| known.last_contact).map(millis),
+        last_contact_ms: condition.and_then(|health| health.last_contact).map(millis),
         encryption: None,
-        state: condition.map(|known| known.state),
-        problem: condition.and_then(|known| known.problem.clone()),
+        state: condition.map(|health| health.state),
+        problem: condition.and_then(|health| health.problem.clone()),
     }
 }
 

@@ -34,12 +34,8 @@ const LOCKS_PER_PAGE_MAX: usize = 5_000;
 
 async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let view = context.requested_view(request.options).await?;
-    let session = |name: &str| {
-        let given = request.query.non_empty(name).map(id::parse);
-        given.transpose().map_err(|_| ApiError::bad_request(format!("{name} is not a UUID")))
-    };
-    let id = session("id")?;
-    let after = session("after")?;
+    let id = session_id_param(request, "id")?;
+    let after = session_id_param(request, "after")?;
     let node = request.query.non_empty("node");
     let node = node.map(String::from_utf8_lossy);
     let mut page = match id {
@@ -48,10 +44,11 @@ async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     };
     drop(view);
     let guard = context.acl_guard(request)?;
-    let locks = page.sessions.iter_mut().flat_map(|session| &mut session.locks);
-    locks
-        .filter(|lock| !guard.may_see_key(lock.key.as_bytes()))
-        .for_each(|lock| HIDDEN_KEY_PLACEHOLDER.clone_into(&mut lock.key));
+    for lock in page.sessions.iter_mut().flat_map(|session| &mut session.locks) {
+        if !guard.may_see_key(lock.key.as_bytes()) {
+            HIDDEN_KEY_PLACEHOLDER.clone_into(&mut lock.key);
+        }
+    }
     // Without a leader, no session expires and none is renewed.
     if context.leader_contact().is_leader_known {
         let ids: Vec<[u8; 16]> =
@@ -65,6 +62,12 @@ async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
         }
     }
     Ok(request.respond_json(&page))
+}
+
+fn session_id_param(request: &ApiRequest<'_>, name: &str) -> Result<Option<[u8; 16]>, ApiError> {
+    let Some(text) = request.query.non_empty(name) else { return Ok(None) };
+    let id = id::parse(text).map_err(|_| ApiError::bad_request(format!("{name} is not a UUID")))?;
+    Ok(Some(id))
 }
 
 fn find_session(view: &View, id: [u8; 16]) -> Result<Vec<SessionStatus>, StateError> {

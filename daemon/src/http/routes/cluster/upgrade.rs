@@ -39,30 +39,30 @@ async fn status(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
         clock_skew::measure_skew_ms_by_node(consensus, context.host.clock)
     );
     let state = state?;
-    let now = state.cluster_version;
+    let current = state.cluster_version;
     let newest = state.newest_supported_version();
     Ok(request.respond_json(&UpgradeStatus {
-        cluster_version: now,
+        cluster_version: current,
         newest,
-        brings: (now + 1..=newest).filter_map(version_features).map(str::to_owned).collect(),
+        brings: (current + 1..=newest).filter_map(version_features).map(str::to_owned).collect(),
         blocked: state.blockers(),
         members: state.members.into_iter().map(|program| member_to_api(program, &skews)).collect(),
     }))
 }
 
 fn member_to_api(MemberBinary { peer, is_voter, binary }: MemberBinary, skews: &BTreeMap<u64, u64>) -> UpgradeMember {
-    let (found, why) = match binary {
+    let (binary, why) = match binary {
         Ok(binary) => (Some(binary), None),
         Err(why) => (None, Some(why)),
     };
-    let understands = found.as_ref().map(|binary| binary.supported_versions);
+    let supported = binary.as_ref().map(|binary| binary.supported_versions);
     UpgradeMember {
         id: peer.id,
         name: peer.info.name,
         voter: is_voter,
-        version: found.map(|binary| binary.version),
-        oldest: understands.map(|(oldest, _)| oldest),
-        newest: understands.map(|(_, newest)| newest),
+        version: binary.map(|binary| binary.version),
+        oldest: supported.map(|(oldest, _)| oldest),
+        newest: supported.map(|(_, newest)| newest),
         clock_skew_ms: skews.get(&peer.id).copied(),
         why,
     }

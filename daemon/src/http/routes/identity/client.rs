@@ -67,28 +67,36 @@ fn to_change(TenantClientRequest { audiences, scopes, enabled }: TenantClientReq
 /// Describes a change for the audit.
 fn describe_for_audit(change: &ClientChange) -> String {
     let ClientChange { audiences, scopes, is_enabled } = change;
-    let texts =
-        |name: &str, texts: &Option<Vec<String>>| texts.as_ref().map(|texts| format!("{name}={}", texts.join(",")));
-    let parts = [texts("audiences", audiences), texts("scopes", scopes), is_enabled.map(|is| format!("enabled={is}"))];
-    parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    let mut parts = Vec::new();
+    if let Some(audiences) = audiences {
+        parts.push(format!("audiences={}", audiences.join(",")));
+    }
+    if let Some(scopes) = scopes {
+        parts.push(format!("scopes={}", scopes.join(",")));
+    }
+    if let Some(is_enabled) = is_enabled {
+        parts.push(format!("enabled={is_enabled}"));
+    }
+    parts.join(" ")
 }
 
 pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
     let change = to_change(parse_body(upload).await?);
     let (tenant, id) = tenant_and_client_in_path(request)?;
     let secret = new_secret()?;
-    let what = format!("client {tenant}/{id} created {}", describe_for_audit(&change));
+    let description = format!("client {tenant}/{id} created {}", describe_for_audit(&change));
     let created =
         context.cluster.issuer.create_client(tenant, id, &change, permissions::hash_secret(secret.as_bytes()));
-    apply_and_audit(context, request, what, created).await?;
+    apply_and_audit(context, request, description, created).await?;
     client_response(context, request, Some(secret)).await
 }
 
 pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
     let change = to_change(parse_body(upload).await?);
     let (tenant, id) = tenant_and_client_in_path(request)?;
-    let what = format!("client {tenant}/{id} changed {}", describe_for_audit(&change));
-    apply_and_audit(context, request, what, context.cluster.issuer.set_client_options(tenant, id, &change)).await?;
+    let description = format!("client {tenant}/{id} changed {}", describe_for_audit(&change));
+    apply_and_audit(context, request, description, context.cluster.issuer.set_client_options(tenant, id, &change))
+        .await?;
     client_response(context, request, None).await
 }
 

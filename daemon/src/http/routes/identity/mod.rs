@@ -139,10 +139,10 @@ fn api_error(error: IssuerError) -> ApiError {
 async fn apply_and_audit<T>(
     context: &MemberContext,
     request: &ApiRequest<'_>,
-    what: String,
+    description: String,
     change: impl Future<Output = Result<T, IssuerError>>,
 ) -> Result<T, ApiError> {
-    let attempt = AuditedOperation::begin(context, request, event::IDENTITY_CHANGE, what);
+    let attempt = AuditedOperation::begin(context, request, event::IDENTITY_CHANGE, description);
     let changed = change.await;
     // A name that belongs to nothing may be a secret.
     let is_unknown = matches!(changed, Err(IssuerError::NotFound(_)));

@@ -11,8 +11,8 @@ use konsul_api::identity::{DeleteResponse, KeyRotationRequest, KeyStage, Tenant 
 use konsul_api::time::rfc3339;
 use std::time::Duration;
 
-fn to_api(tenant: &Tenant, keys: &KeySet) -> Shown {
-    let key = |key: &StoredSigningKey| TenantKey {
+fn key_to_api(key: &StoredSigningKey) -> TenantKey {
+    TenantKey {
         id: key.id(),
         stage: match key.stage {
             SigningKeyStage::Next => KeyStage::Next,
@@ -20,13 +20,16 @@ fn to_api(tenant: &Tenant, keys: &KeySet) -> Shown {
             SigningKeyStage::Retired => KeyStage::Retired,
         },
         since: rfc3339(key.stage_since_ms),
-    };
+    }
+}
+
+fn to_api(tenant: &Tenant, keys: &KeySet) -> Shown {
     Shown {
         name: tenant.name.clone(),
         issuer: tenant.issuer_url.clone(),
         token_ttl: duration::format_like_go(tenant.token_lifetime),
         created_at: rfc3339(tenant.created_ms),
-        keys: keys.keys().iter().map(key).collect(),
+        keys: keys.keys().iter().map(key_to_api).collect(),
     }
 }
 
@@ -43,18 +46,28 @@ pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> A
 
 fn parse_lifetime(text: Option<&str>) -> Result<Option<Duration>, ApiError> {
     let Some(text) = text else { return Ok(None) };
-    let nanos = duration::parse(text).ok().and_then(|nanos| u64::try_from(nanos).ok());
-    let life = nanos.map(Duration::from_nanos);
-    life.map(Some).ok_or_else(|| ApiError::bad_request(format!("`token_ttl` is {text:?}; write it like 15m")))
+    if let Ok(nanos) = duration::parse(text)
+        && let Ok(nanos) = u64::try_from(nanos)
+    {
+        return Ok(Some(Duration::from_nanos(nanos)));
+    }
+    Err(ApiError::bad_request(format!("`token_ttl` is {text:?}; write it like 15m")))
 }
 
 /// Returns the host names at which clients reach the API of the cluster's nodes.
 fn api_host_names(context: &MemberContext) -> Vec<String> {
-    let members = context.cluster.consensus.status().members;
-    let host = |url: &str| url.parse::<Uri>().ok().and_then(|uri| uri.host().map(str::to_owned));
-    let named =
-        members.iter().flat_map(|member| [Some(member.peer.info.name.clone()), host(&member.peer.info.http_url)]);
-    named.flatten().chain(context.host.limits.current().allowed_hosts.iter().cloned()).collect()
+    let mut names = Vec::new();
+    for member in context.cluster.consensus.status().members {
+        let info = member.peer.info;
+        names.push(info.name);
+        if let Ok(url) = info.http_url.parse::<Uri>()
+            && let Some(host) = url.host()
+        {
+            names.push(host.to_owned());
+        }
+    }
+    names.extend(context.host.limits.current().allowed_hosts.iter().cloned());
+    names
 }
 
 pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {
@@ -84,9 +97,10 @@ pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, up
         );
         return Err(ApiError::conflict(text));
     }
-    if let Some(life) = parse_lifetime(token_ttl.as_deref())? {
-        let what = format!("tenant {name}: tokens are valid for {}", duration::format_like_go(life));
-        apply_and_audit(context, request, what, context.cluster.issuer.set_token_lifetime(name, life)).await?;
+    if let Some(lifetime) = parse_lifetime(token_ttl.as_deref())? {
+        let description = format!("tenant {name}: tokens are valid for {}", duration::format_like_go(lifetime));
+        apply_and_audit(context, request, description, context.cluster.issuer.set_token_lifetime(name, lifetime))
+            .await?;
     }
     read(context, request).await
 }
@@ -102,11 +116,16 @@ pub(super) async fn rotate_keys(context: &MemberContext, request: &ApiRequest<'_
     let KeyRotationRequest { compromised } = parse_body(upload).await?;
     let name = name(request)?;
     drop(context.cluster.issuer.tenant_store().tenant_with_keys(name).await.map_err(api_error)?);
-    let (how, what) = match compromised {
+    let (reason, description) = match compromised {
         true => (RotationReason::Compromised, "all signing keys replaced"),
         false => (RotationReason::Regular, "signing keys rotated"),
     };
-    apply_and_audit(context, request, format!("tenant {name}: {what}"), context.cluster.issuer.rotate(name, how))
-        .await?;
+    apply_and_audit(
+        context,
+        request,
+        format!("tenant {name}: {description}"),
+        context.cluster.issuer.rotate(name, reason),
+    )
+    .await?;
     read(context, request).await
 }

@@ -104,16 +104,13 @@ async fn write(context: &MemberContext, api_request: &ApiRequest<'_>, body: Uplo
         command_cost::estimate_or_reject(context, &Command::Batch(batch.clone())).await?;
     }
     let is_undoable = api_request.query.has("undoable");
-    let changes = context.client_proposer(api_request).with_history(if is_undoable {
-        KeepHistory::Required
-    } else {
-        KeepHistory::BestEffort
-    });
+    let keep_history = if is_undoable { KeepHistory::Required } else { KeepHistory::BestEffort };
+    let proposer = context.client_proposer(api_request).with_history(keep_history);
     if is_undoable {
         check_undoable(context, api_request, &batch).await?;
     }
-    let may_all = |guard: &AclGuard, _: &View| batch.ops.iter().try_for_each(|op| kv::authorize(guard, op));
-    let proposed = changes.propose(&batch, may_all);
+    let authorize_all = |guard: &AclGuard, _: &View| batch.ops.iter().try_for_each(|op| kv::authorize(guard, op));
+    let proposed = proposer.propose(&batch, authorize_all);
     let trees = audited::deleted_prefixes(&batch.ops);
     let committed =
         audited::audit_deletion(context, api_request, &trees, proposed, |committed| committed.outcome.applied).await;
@@ -154,7 +151,10 @@ async fn check_undoable(
     }
     let now = consensus.state().cluster_clock().now();
     let refusal = consensus.view(&permit)?.kv_retention_refusal(deleted, now.cluster_ms)?;
-    refusal.map_or(Ok(()), |text| Err(ApiError::conflict(text)))
+    match refusal {
+        Some(text) => Err(ApiError::conflict(text)),
+        None => Ok(()),
+    }
 }
 
 /// Returns the writes, if there are not too many, and each is valid.

@@ -39,43 +39,49 @@ impl<'v> NewestChangeGroups<'v> {
 
     /// Adds a change that is older than all others. Breaks if it would begin another group than the wanted ones.
     pub(crate) fn add(&mut self, change: konsul_state::KeyChange<'v>) -> ControlFlow<()> {
-        let is_full = self.items.len() == self.count_max;
-        match self.items.last_mut().filter(|last| last.should_include(&change)) {
-            Some(last) => {
-                last.keys.insert(change.key);
-                last.oldest = change;
-            }
-            None if is_full => return ControlFlow::Break(()),
-            None => {
-                self.items.push(GroupedChanges { newest: change, oldest: change, keys: BTreeSet::from([change.key]) })
-            }
+        if let Some(group) = self.items.last_mut()
+            && group.should_include(&change)
+        {
+            group.keys.insert(change.key);
+            group.oldest = change;
+            return ControlFlow::Continue(());
         }
+        if self.items.len() == self.count_max {
+            return ControlFlow::Break(());
+        }
+        self.items.push(GroupedChanges { newest: change, oldest: change, keys: BTreeSet::from([change.key]) });
         ControlFlow::Continue(())
     }
 
     /// Returns the newest change of each group, without old values.
     pub(crate) fn to_api(&self, view: &View) -> Result<Vec<KeyChange>, StateError> {
-        let one = |group: &GroupedChanges<'v>| {
-            Ok(KeyChange { old: None, group: Some(group.summary()), ..to_api(view, &group.newest, 0)? })
-        };
-        self.items.iter().map(one).collect()
+        let mut changes = Vec::with_capacity(self.items.len());
+        for group in &self.items {
+            changes.push(KeyChange { old: None, group: Some(group.summary()), ..to_api(view, &group.newest, 0)? });
+        }
+        Ok(changes)
     }
 }
 
 impl GroupedChanges<'_> {
     fn should_include(&self, change: &konsul_state::KeyChange<'_>) -> bool {
-        let own = &self.newest.write_info;
-        let other = &change.write_info;
-        let is_deletion = |kind| kind == ChangeKind::Deleted;
-        if own.author != other.author
-            || own.author == Author::Unknown
-            || is_deletion(self.newest.kind) != is_deletion(change.kind)
-        {
+        let newest = &self.newest.write_info;
+        let older = &change.write_info;
+        if newest.author != older.author || newest.author == Author::Unknown {
             return false;
         }
-        let is_soon = own.time_ms.zip(other.time_ms).is_some_and(|(own, other)| own.abs_diff(other) < GROUP_WINDOW_MS);
-        (is_deletion(change.kind) && own.index == other.index)
-            || (is_soon && top_level_prefix(self.newest.key) == top_level_prefix(change.key))
+        let is_deletion = change.kind == ChangeKind::Deleted;
+        let is_group_of_deletions = self.newest.kind == ChangeKind::Deleted;
+        if is_deletion != is_group_of_deletions {
+            return false;
+        }
+        if is_deletion && newest.index == older.index {
+            return true;
+        }
+        let Some(newest_ms) = newest.time_ms else { return false };
+        let Some(older_ms) = older.time_ms else { return false };
+        newest_ms.abs_diff(older_ms) < GROUP_WINDOW_MS
+            && top_level_prefix(self.newest.key) == top_level_prefix(change.key)
     }
 
     fn summary(&self) -> ChangeGroup {
@@ -96,7 +102,8 @@ impl GroupedChanges<'_> {
     /// Returns the longest prefix that contains all keys.
     fn common_prefix(&self) -> &[u8] {
         // The keys are in order, so what the first and the last one share is the beginning of all.
-        let (Some(first), Some(last)) = (self.keys.first(), self.keys.last()) else { return b"" };
+        let Some(first) = self.keys.first() else { return b"" };
+        let Some(last) = self.keys.last() else { return b"" };
         let shared = first.iter().zip(*last).take_while(|(first, last)| first == last).count();
         let end = first[..shared].iter().rposition(|byte| *byte == b'/');
         &first[..end.map_or(0, |slash| slash + 1)]
@@ -118,7 +125,7 @@ pub(crate) fn newest_visible_changes(
     let mut groups = NewestChangeGroups::new(OVERVIEW_GROUPS_MAX);
     for change in view.kv_changes(None)?.take(SCANNED_CHANGES_MAX) {
         let change = change?;
-        let is_omitted = omits_locks && view.kv_get(change.key)?.0.is_some_and(|entry| entry.lock_index > 0);
+        let is_omitted = omits_locks && was_ever_locked(view, change.key)?;
         let is_listed = !is_omitted && change.key != NOTIFICATIONS_KEY.as_bytes() && guard.may_see_key(change.key);
         if is_listed && groups.add(change).is_break() {
             break;
@@ -127,22 +134,28 @@ pub(crate) fn newest_visible_changes(
     groups.to_api(view)
 }
 
+fn was_ever_locked(view: &View, key: &[u8]) -> Result<bool, StateError> {
+    let (entry, _) = view.kv_get(key)?;
+    Ok(entry.is_some_and(|entry| entry.lock_index > 0))
+}
+
 /// Converts a change to JSON. Only values below `value_bytes_max` are included.
 pub(crate) fn to_api(
     view: &View,
     change: &konsul_state::KeyChange<'_>,
     value_bytes_max: usize,
 ) -> Result<KeyChange, StateError> {
-    let old = change.old.map(|old| {
-        Ok::<_, StateError>(OldValue {
+    let old = match change.old {
+        Some(old) => Some(OldValue {
             index: old.write_info.index.get(),
             time: old.write_info.time_ms,
             writer: describe_writer(view, &old.write_info)?,
             flags: old.flags,
             size: u64::try_from(old.value.len()).expect("usize is at most 64 bits"),
             value: (value_bytes_max > 0 && old.value.len() <= value_bytes_max).then(|| old.value.to_vec()),
-        })
-    });
+        }),
+        None => None,
+    };
     Ok(KeyChange {
         key: String::from_utf8_lossy(change.key).into_owned(),
         key_base64: if std::str::from_utf8(change.key).is_ok() { Vec::new() } else { change.key.to_vec() },
@@ -154,7 +167,7 @@ pub(crate) fn to_api(
             ChangeKind::Changed => Kind::Changed,
             ChangeKind::Deleted => Kind::Deleted,
         },
-        old: old.transpose()?,
+        old,
         group: None,
     })
 }

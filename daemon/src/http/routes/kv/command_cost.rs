@@ -24,26 +24,34 @@ pub(crate) struct CommandCost {
 }
 
 impl CommandCost {
-    /// Computes the weight of this command on the current state. Stops counting beyond `max`.
+    /// Computes the cost of this command on the current state. Stops counting beyond `max`.
     fn estimate(command: &Command<'_>, view: &View, max: CommandCost) -> Result<CommandCost, StateError> {
-        let mut weight = CommandCost::default();
-        let mut delete = |write: &KvWrite<'_>| {
-            if let KvWrite::DeleteTree { prefix } = write {
-                weight.deleted_keys +=
-                    view.kv_count(prefix, (max.deleted_keys + 1).saturating_sub(weight.deleted_keys))?;
-            }
-            Ok::<_, StateError>(())
-        };
+        let mut cost = CommandCost::default();
         match command {
             Command::Txn(ops) => {
-                let writes = ops.iter().filter_map(|op| if let TxnOp::Write(write) = op { Some(write) } else { None });
-                writes.into_iter().try_for_each(&mut delete)?;
-                weight.result_bytes = view.txn_result_bytes(ops, max.result_bytes)?;
+                for op in ops {
+                    if let TxnOp::Write(write) = op {
+                        cost.add_deleted_keys(write, view, max.deleted_keys)?;
+                    }
+                }
+                cost.result_bytes = view.txn_result_bytes(ops, max.result_bytes)?;
             }
-            Command::Batch(KvBatch { ops, .. }) => ops.iter().try_for_each(delete)?,
+            Command::Batch(KvBatch { ops, .. }) => {
+                for write in ops {
+                    cost.add_deleted_keys(write, view, max.deleted_keys)?;
+                }
+            }
             _other => {}
         }
-        Ok(weight)
+        Ok(cost)
+    }
+
+    /// Counts the keys of the tree that this write deletes, if it deletes one. Stops as soon as the total exceeds `keys_max`.
+    fn add_deleted_keys(&mut self, write: &KvWrite<'_>, view: &View, keys_max: usize) -> Result<(), StateError> {
+        if let KvWrite::DeleteTree { prefix } = write {
+            self.deleted_keys += view.kv_count(prefix, (keys_max + 1).saturating_sub(self.deleted_keys))?;
+        }
+        Ok(())
     }
 
     fn is_within(&self, max: CommandCost) -> bool {
@@ -51,41 +59,41 @@ impl CommandCost {
     }
 }
 
-/// Returns the weight of a transaction or a batch, based on this node's state. Fails if it is too large to be proposed.
+/// Returns the cost of a transaction or a batch, based on this node's state. Fails if it is too large to be proposed.
 pub(crate) async fn estimate_or_reject(
     context: &MemberContext,
     command: &Command<'_>,
 ) -> Result<CommandCost, ApiError> {
     let consensus = &context.cluster.consensus;
     let permit = consensus.permit(Consistency::Stale).await?;
-    let weight = CommandCost::estimate(command, &consensus.view(&permit)?, INLINE_LIMIT)?;
-    if weight.is_within(INLINE_LIMIT) {
-        return Ok(weight);
+    let cost = CommandCost::estimate(command, &consensus.view(&permit)?, INLINE_LIMIT)?;
+    if cost.is_within(INLINE_LIMIT) {
+        return Ok(cost);
     }
     let mut encoded = Vec::new();
     command.encode(&mut encoded);
     let max = CommandCost { deleted_keys: DELETED_KEYS_MAX, result_bytes: TXN_RESULT_BYTES_MAX };
     let view = consensus.view(&permit)?;
     let workers = &context.large_reader.large_responses.workers;
-    let mut turn = workers.begin_job();
-    let weighed = workers.run_step(&mut turn, move || {
+    let mut job = workers.begin_job();
+    let estimating = workers.run_step(&mut job, move || {
         let command = Command::decode(&encoded).expect("it was encoded by this program");
         CommandCost::estimate(&command, &view, max)
     });
-    let weight = weighed.await.ok_or_else(ApiError::stopping)??;
-    if weight.deleted_keys > max.deleted_keys {
+    let cost = estimating.await.ok_or_else(ApiError::stopping)??;
+    if cost.deleted_keys > max.deleted_keys {
         let text = format!(
             "More than {DELETED_KEYS_MAX} keys would be deleted at once; use DELETE /v1/kv/PREFIX?recurse, which \
              deletes them in steps"
         );
         return Err(ApiError::too_large(text));
     }
-    if weight.result_bytes > max.result_bytes {
+    if cost.result_bytes > max.result_bytes {
         let text = format!(
             "The results of the transaction are larger than {TXN_RESULT_BYTES_MAX} bytes; read the trees in a request that \
              writes nothing"
         );
         return Err(ApiError::too_large(text));
     }
-    Ok(weight)
+    Ok(cost)
 }

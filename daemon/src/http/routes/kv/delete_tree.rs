@@ -42,11 +42,11 @@ pub(crate) async fn delete(context: &MemberContext, request: &ApiRequest<'_>, pr
 
 /// Proposes to delete a part of the tree or all of it, if the client may delete all of it.
 async fn propose<P: Proposal>(
-    changes: &ClientProposer,
+    proposer: &ClientProposer,
     prefix: &[u8],
     command: &P,
 ) -> Result<Committed<P::Outcome>, ApiError> {
-    changes.propose(command, |guard, _| Ok(guard.require_delete_tree(prefix)?)).await
+    proposer.propose(command, |guard, _| Ok(guard.require_delete_tree(prefix)?)).await
 }
 
 struct TreeDeletion {
@@ -79,9 +79,9 @@ impl TreeDeletion {
         let permit = self.consensus.permit(Consistency::Stale).await?;
         let view = self.consensus.view(&permit)?;
         let prefix = self.prefix.clone();
-        let mut turn = self.workers.begin_job();
-        let found = self.workers.run_step(&mut turn, move || view.first_deletion_step(&prefix, STEP_KEYS_MAX));
-        Ok(found.await.ok_or_else(ApiError::stopping)??)
+        let mut job = self.workers.begin_job();
+        let targets = self.workers.run_step(&mut job, move || view.first_deletion_step(&prefix, STEP_KEYS_MAX));
+        Ok(targets.await.ok_or_else(ApiError::stopping)??)
     }
 
     async fn propose<P: Proposal>(&self, command: &P) -> Result<Committed<P::Outcome>, ApiError> {

@@ -150,7 +150,10 @@ impl HistoryQuery {
     fn response_index(&self, view: &View) -> Result<Index, ApiError> {
         Ok(match self.list_range {
             Some(_) => view.kv_changes_index()?,
-            None => view.kv_get(&self.path)?.1.max(view.kv_history_forget_index()?),
+            None => {
+                let (_, key_index) = view.kv_get(&self.path)?;
+                key_index.max(view.kv_history_forget_index()?)
+            }
         })
     }
 
@@ -174,7 +177,7 @@ impl HistoryQuery {
             guard.mark_filtered();
         }
         let before = list.before_change.as_ref().map(|(index, key)| (Index::new(*index), &**key));
-        let mut found = Vec::new();
+        let mut changes = Vec::new();
         let mut bytes = 0;
         let mut groups = NewestChangeGroups::new(list.limit);
         for change in view.kv_changes(before)? {
@@ -191,13 +194,18 @@ impl HistoryQuery {
                 }
                 continue;
             }
-            found.push(to_api(view, &change, if self.wants_full_values { usize::MAX } else { 0 })?);
-            bytes += change.old.filter(|_| self.wants_full_values).map_or(0, |old| old.value.len());
-            if found.len() == list.limit || bytes > LIST_BYTES_MAX {
+            let value_bytes_max = if self.wants_full_values { usize::MAX } else { 0 };
+            changes.push(to_api(view, &change, value_bytes_max)?);
+            if self.wants_full_values
+                && let Some(old) = change.old
+            {
+                bytes += old.value.len();
+            }
+            if changes.len() == list.limit || bytes > LIST_BYTES_MAX {
                 break;
             }
         }
-        if list.is_grouped { Ok(groups.to_api(view)?) } else { Ok(found) }
+        if list.is_grouped { Ok(groups.to_api(view)?) } else { Ok(changes) }
     }
 
     /// Returns the reason why old values of this key, or under this prefix, are not kept; `None`: they are, or the client may read no key
@@ -212,11 +220,9 @@ impl HistoryQuery {
         if is_tree && !guard.may_list(&self.path) {
             return Ok(None);
         }
-        let excluded = view.kv_history_exclusion(&self.path, is_tree)?;
-        Ok(excluded.map(|path| {
-            let what = if path.is_empty() { "all keys".to_owned() } else { quoted(path) };
-            format!("a client excluded {what} (`konsulctl kv forget --always`)")
-        }))
+        let Some(path) = view.kv_history_exclusion(&self.path, is_tree)? else { return Ok(None) };
+        let excluded = if path.is_empty() { "all keys".to_owned() } else { quoted(path) };
+        Ok(Some(format!("a client excluded {excluded} (`konsulctl kv forget --always`)")))
     }
 }
 
@@ -235,8 +241,8 @@ async fn forget_old_values(context: &MemberContext, request: &ApiRequest<'_>) ->
         // Nothing was kept yet.
         return Ok(bool_response(true, request.wants_pretty()));
     }
-    let what = format!("old values of {}{}", if is_tree { "the keys under " } else { "" }, quoted(path));
-    let attempt = AuditedOperation::begin(context, request, event::KV_FORGET_HISTORY, what);
+    let description = format!("old values of {}{}", if is_tree { "the keys under " } else { "" }, quoted(path));
+    let attempt = AuditedOperation::begin(context, request, event::KV_FORGET_HISTORY, description);
     let forgotten = forget_in_steps(context, request, ForgetHistory { path, is_tree, keeps_future_history }).await;
     attempt.record_result(&forgotten);
     forgotten.map(|()| bool_response(true, request.wants_pretty()))
@@ -248,21 +254,23 @@ async fn forget_in_steps(
     request: &ApiRequest<'_>,
     command: ForgetHistory<'_>,
 ) -> Result<(), ApiError> {
-    let may_forget = |guard: &AclGuard, _: &View| {
-        let allowed = if command.is_tree {
-            guard.require_delete_tree(command.path)
-        } else {
-            guard.require(Resource::Key, command.path, Level::Write)
-        };
-        Ok(allowed?)
-    };
-    let changes = context.client_proposer(request);
+    let proposer = context.client_proposer(request);
     loop {
-        let forgotten = changes.propose(&command, may_forget).await;
-        if !forgotten.map_err(ApiError::conflict_if_refused)?.outcome {
+        let committed = proposer.propose(&command, |guard, _| authorize_forgetting(guard, &command)).await;
+        let has_more = committed.map_err(ApiError::conflict_if_refused)?.outcome;
+        if !has_more {
             return Ok(());
         }
     }
+}
+
+fn authorize_forgetting(guard: &AclGuard, command: &ForgetHistory<'_>) -> Result<(), ApiError> {
+    if command.is_tree {
+        guard.require_delete_tree(command.path)?;
+    } else {
+        guard.require(Resource::Key, command.path, Level::Write)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -45,7 +45,8 @@ struct KeyPageQuery {
 
 fn parse_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let prefix = request.path_suffix;
-    check_key(prefix, true)?;
+    let is_prefix = true;
+    check_key(prefix, is_prefix)?;
     let after = request.query.non_empty("after");
     if after.is_some_and(|after| !after.starts_with(prefix)) {
         return Err(ApiError::bad_request("`after` must begin with the prefix in the path"));
@@ -66,7 +67,8 @@ fn parse_query(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
 /// Returns the index of all keys. That of one level would be the newest of all keys below it, which would all have to be read. So a client
 /// may be answered although nothing below its prefix has changed.
 fn index(view: &View) -> Result<Index, StateError> {
-    Ok(view.kv_get(b"")?.1)
+    let (_, index) = view.kv_get(b"")?;
+    Ok(index)
 }
 
 impl Query for KeyPageQuery {
@@ -124,7 +126,7 @@ impl KeyPageQuery {
         } else {
             guard.mark_filtered();
         }
-        let next = keys.last().filter(|_| has_more).map(|key| lossy_text(key));
+        let next = if has_more { keys.last().map(|key| lossy_text(key)) } else { None };
         let entries = keys.into_iter().map(|key| self.summary(view, key)).collect::<Result<_, _>>()?;
         Ok(KeyPage { entries, next })
     }

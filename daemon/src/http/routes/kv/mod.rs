@@ -105,7 +105,8 @@ fn requested_shape(request: &ApiRequest<'_>) -> ResponseShape {
 /// `PUT`: writes the body as the value.
 async fn put(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> Result<Response<Body>, ApiError> {
     let key = request.path_suffix;
-    check_key(key, false)?;
+    let is_prefix = false;
+    check_key(key, is_prefix)?;
     request.query.check_exclusive(&["cas", "acquire", "release"])?;
     request.query.check_exclusive(&["undoable", "acquire"])?;
     request.query.check_exclusive(&["undoable", "release"])?;
@@ -113,7 +114,7 @@ async fn put(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) ->
     let cas = request.query.uint("cas")?;
     let lock = lock_params(&request.query)?;
     let value = upload::read(body, context.value_limit()).await?;
-    if let Some((acquire, session)) = lock {
+    if let Some(LockParams { acquire, session }) = lock {
         let write = LockWrite { acquire, key, value: &value, flags, session };
         let locked =
             context.client_proposer(request).propose(&write, |guard, _| authorize_key_write(guard, key)).await?;
@@ -126,14 +127,21 @@ async fn put(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) ->
     propose(context, request, write).await
 }
 
-/// Returns the session, and whether it acquires (`true`) or releases the lock.
-fn lock_params(query: &QueryString<'_>) -> Result<Option<(bool, [u8; 16])>, ApiError> {
+/// The parameter `acquire` or `release`.
+struct LockParams {
+    /// Whether the session acquires the lock. Otherwise, it releases it.
+    acquire: bool,
+    session: [u8; 16],
+}
+
+fn lock_params(query: &QueryString<'_>) -> Result<Option<LockParams>, ApiError> {
     let (acquire, session) = match (query.first("acquire"), query.first("release")) {
         (Some(session), _) => (true, session),
         (None, Some(session)) => (false, session),
         (None, None) => return Ok(None),
     };
-    id::parse_for_lock(session, acquire).map(|id| Some((acquire, id))).map_err(ApiError::refused_with_500)
+    let session = id::parse_for_lock(session, acquire).map_err(ApiError::refused_with_500)?;
+    Ok(Some(LockParams { acquire, session }))
 }
 
 /// `DELETE`: deletes a key, or with `?recurse` everything under a prefix.
@@ -143,13 +151,16 @@ async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Res
     let recurse = request.query.has("recurse");
     check_key(key, recurse)?;
     let cas = request.query.uint("cas")?;
-    let write = match cas {
-        _ if recurse && request.query.has("undoable") => KvWrite::DeleteTree { prefix: key },
-        _ if recurse => {
-            let deleting = delete_tree::delete(context, request, key);
-            let deleted = audited::audit_deletion(context, request, &[key], deleting, |is_done| *is_done).await?;
-            return Ok(bool_response(deleted, request.wants_pretty()));
+    if recurse {
+        // The history keeps only a deletion that is one command.
+        if request.query.has("undoable") {
+            return propose(context, request, KvWrite::DeleteTree { prefix: key }).await;
         }
+        let deleting = delete_tree::delete(context, request, key);
+        let deleted = audited::audit_deletion(context, request, &[key], deleting, |is_done| *is_done).await?;
+        return Ok(bool_response(deleted, request.wants_pretty()));
+    }
+    let write = match cas {
         None => KvWrite::Delete { key },
         Some(index) => KvWrite::DeleteCas { key, index },
     };
@@ -162,13 +173,10 @@ async fn propose(
     write: KvWrite<'_>,
 ) -> Result<Response<Body>, ApiError> {
     let is_undoable = request.query.has("undoable");
-    let changes = context.client_proposer(request).with_history(if is_undoable {
-        KeepHistory::Required
-    } else {
-        KeepHistory::BestEffort
-    });
+    let keep_history = if is_undoable { KeepHistory::Required } else { KeepHistory::BestEffort };
+    let proposer = context.client_proposer(request).with_history(keep_history);
     let proposed = async {
-        let written = changes.propose(&write, |guard, _| authorize(guard, &write)).await;
+        let written = proposer.propose(&write, |guard, _| authorize(guard, &write)).await;
         // The history may refuse the write, which is a conflict and not an error of Consul's API.
         if is_undoable { written.map_err(ApiError::conflict_if_refused) } else { written }
     };
@@ -190,7 +198,8 @@ fn validate_sizes(context: &MemberContext, request: &ApiRequest<'_>) -> Result<R
         let text = format!("the value has {value_bytes} bytes; at most {bytes_max} are accepted. {error_advice}");
         return Err(ApiError::bad_request(text));
     }
-    Ok(bool_response(true, false))
+    let pretty = false;
+    Ok(bool_response(true, pretty))
 }
 
 fn authorize_key_write(guard: &AclGuard, key: &[u8]) -> Result<(), ApiError> {
@@ -221,8 +230,10 @@ fn bool_response(applied: bool, pretty: bool) -> Response<Body> {
 
 /// Checks a key or a prefix. Only a prefix may be empty. Consul has no limit for the length, but the store has one.
 fn check_key(key: &[u8], is_prefix: bool) -> Result<(), ApiError> {
+    if key.is_empty() && !is_prefix {
+        return Err(ApiError::bad_request("Missing key name"));
+    }
     match key_length_error(key) {
-        _ if key.is_empty() && !is_prefix => Err(ApiError::bad_request("Missing key name")),
         Some(text) => Err(ApiError::bad_request(text)),
         None => Ok(()),
     }

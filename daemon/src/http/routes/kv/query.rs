@@ -53,50 +53,11 @@ impl Query for KvQuery {
         seen: u64,
         limits: &LiveLimits,
     ) -> Result<Option<ReadResult>, ApiError> {
-        let KvQuery { shape, pretty, key } = self;
-        let look = match shape {
-            ResponseShape::Entry | ResponseShape::Raw => {
-                // Also required for a key that does not exist.
-                guard.require(Resource::Key, key, Level::Read)?;
-                let (entry, index) = view.kv_get(key)?;
-                if entry.is_some_and(|entry| entry.value.len() > INLINE_VALUE_BYTES_MAX) && index.get() > seen {
-                    return Ok(None);
-                }
-                ReadResult::encode_if_newer(index, seen, || self.entry_response(entry.as_ref(), limits))
-            }
-            ResponseShape::Tree => {
-                guard.require_list(key)?;
-                let Some(mut listed) = view.kv_list(key, INLINE_LIMIT)? else { return Ok(None) };
-                if !guard.allows_all() {
-                    listed.entries.retain(|entry| guard.may_see_key(entry.key));
-                    if listed.entries.is_empty() && !guard.may_see_tree(key) {
-                        listed.index = hidden_list_index(view, guard)?;
-                    }
-                }
-                ReadResult::encode_if_newer(listed.index, seen, || match listed.entries.as_slice() {
-                    [] => Ok(QueryResponse::Absent),
-                    found => entries_response(found, *pretty, limits),
-                })
-            }
-            ResponseShape::Keys { separator } => {
-                guard.require_list(key)?;
-                let Some(mut found) = view.kv_keys(key, separator, INLINE_LIMIT)? else { return Ok(None) };
-                if !guard.allows_all() {
-                    found.keys.retain(|listed| guard.may_see_listed_key(listed, key, separator));
-                    if found.keys.is_empty() && !guard.may_see_tree(key) {
-                        found.index = hidden_list_index(view, guard)?;
-                    }
-                }
-                ReadResult::encode_if_newer(found.index, seen, || {
-                    if found.keys.is_empty() && self.is_not_found_if_empty() {
-                        Ok(QueryResponse::Absent)
-                    } else {
-                        keys_response(&found.keys, *pretty, limits)
-                    }
-                })
-            }
-        };
-        look.map(Some)
+        match &self.shape {
+            ResponseShape::Entry | ResponseShape::Raw => self.read_entry_inline(view, guard, seen, limits),
+            ResponseShape::Tree => self.read_tree_inline(view, guard, seen, limits),
+            ResponseShape::Keys { separator } => self.read_keys_inline(separator, view, guard, seen, limits),
+        }
     }
 
     fn read_large(&self, view: &View, guard: &AclGuard, limits: &LiveLimits) -> Result<LargeRead, ApiError> {
@@ -123,9 +84,73 @@ impl Query for KvQuery {
 }
 
 impl KvQuery {
+    fn read_entry_inline(
+        &self,
+        view: &View,
+        guard: &AclGuard,
+        seen: u64,
+        limits: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError> {
+        // Also required for a key that does not exist.
+        guard.require(Resource::Key, &self.key, Level::Read)?;
+        let (entry, index) = view.kv_get(&self.key)?;
+        if entry.is_some_and(|entry| entry.value.len() > INLINE_VALUE_BYTES_MAX) && index.get() > seen {
+            return Ok(None);
+        }
+        ReadResult::encode_if_newer(index, seen, || self.entry_response(entry.as_ref(), limits)).map(Some)
+    }
+
+    fn read_tree_inline(
+        &self,
+        view: &View,
+        guard: &AclGuard,
+        seen: u64,
+        limits: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError> {
+        let prefix = &self.key;
+        guard.require_list(prefix)?;
+        let Some(mut list) = view.kv_list(prefix, INLINE_LIMIT)? else { return Ok(None) };
+        if !guard.allows_all() {
+            list.entries.retain(|entry| guard.may_see_key(entry.key));
+            if list.entries.is_empty() && !guard.may_see_tree(prefix) {
+                list.index = hidden_list_index(view, guard)?;
+            }
+        }
+        let encode = || match list.entries.as_slice() {
+            [] => Ok(QueryResponse::Absent),
+            entries => entries_response(entries, self.pretty, limits),
+        };
+        ReadResult::encode_if_newer(list.index, seen, encode).map(Some)
+    }
+
+    fn read_keys_inline(
+        &self,
+        separator: &[u8],
+        view: &View,
+        guard: &AclGuard,
+        seen: u64,
+        limits: &LiveLimits,
+    ) -> Result<Option<ReadResult>, ApiError> {
+        let prefix = &self.key;
+        guard.require_list(prefix)?;
+        let Some(mut list) = view.kv_keys(prefix, separator, INLINE_LIMIT)? else { return Ok(None) };
+        if !guard.allows_all() {
+            list.keys.retain(|key| guard.may_see_listed_key(key, prefix, separator));
+            if list.keys.is_empty() && !guard.may_see_tree(prefix) {
+                list.index = hidden_list_index(view, guard)?;
+            }
+        }
+        let encode = || match list.keys.as_slice() {
+            [] if self.is_not_found_if_empty() => Ok(QueryResponse::Absent),
+            keys => keys_response(keys, self.pretty, limits),
+        };
+        ReadResult::encode_if_newer(list.index, seen, encode).map(Some)
+    }
+
     /// Returns whether an empty result is a 404. For a list of keys at the root, Consul returns an empty list instead.
     fn is_not_found_if_empty(&self) -> bool {
-        !matches!(self.shape, ResponseShape::Keys { .. }) || !self.key.is_empty()
+        let lists_keys_at_root = matches!(self.shape, ResponseShape::Keys { .. }) && self.key.is_empty();
+        !lists_keys_at_root
     }
 
     fn entry_response(&self, entry: Option<&Entry<'_>>, limits: &LiveLimits) -> Result<QueryResponse, ApiError> {
@@ -144,7 +169,8 @@ impl KvQuery {
 /// keys.
 fn hidden_list_index(view: &View, guard: &AclGuard) -> Result<Index, ApiError> {
     guard.mark_filtered();
-    Ok(view.kv_get(b"")?.1)
+    let (_, index) = view.kv_get(b"")?;
+    Ok(index)
 }
 
 /// The size of an entry's JSON without key and value.

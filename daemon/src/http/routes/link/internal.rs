@@ -62,8 +62,10 @@ async fn heartbeat(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResu
 async fn resolve_dns_query(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     // A link that was just removed must get an error, and no reply without names.
     let grant = LinkGrant::of_policy(policy_index(context, request).await?);
-    let failover = request.query.first(DEFINITION.name).map(parse_for_failover).transpose();
-    let failover = failover.map_err(ApiError::bad_request)?.map(Box::new);
+    let failover = match request.query.first(DEFINITION.name) {
+        Some(definition) => Some(Box::new(parse_for_failover(definition).map_err(ApiError::bad_request)?)),
+        None => None,
+    };
     let origin = QueryOrigin::Link { caller: request.caller.clone(), failover };
     let mut response = agent_host::resolve_dns_query(context, request, body, origin).await?;
     grant.write_header(response.headers_mut());

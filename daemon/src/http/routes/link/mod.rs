@@ -162,7 +162,7 @@ async fn set_policy(context: &MemberContext, request: &ApiRequest<'_>, body: Upl
         incoming.policy.clone_from(&policy);
         Ok(())
     };
-    change(context, request, name, (event::LINK_POLICY, format!("link from {name}")), edit).await
+    change(context, request, name, event::LINK_POLICY, format!("link from {name}"), edit).await
 }
 
 async fn remove(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
@@ -181,11 +181,15 @@ async fn remove(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
         (false, false) => return Err(ApiError::not_found(format!("there is no {only} link with {name}"))),
     };
     let edit = |link: &mut Link| {
-        link.outgoing.take_if(|_| removes_outgoing);
-        link.incoming.take_if(|_| removes_incoming);
+        if removes_outgoing {
+            link.outgoing = None;
+        }
+        if removes_incoming {
+            link.incoming = None;
+        }
         Ok(())
     };
-    change(context, request, name, (event::LINK_REMOVE, target), edit).await
+    change(context, request, name, event::LINK_REMOVE, target, edit).await
 }
 
 async fn existing_link(context: &MemberContext, request: &ApiRequest<'_>) -> Result<Link, ApiError> {
@@ -200,7 +204,8 @@ async fn change(
     context: &MemberContext,
     request: &ApiRequest<'_>,
     datacenter: &str,
-    (kind, target): (&'static str, String),
+    kind: &'static str,
+    target: String,
     edit: impl Fn(&mut Link) -> Result<(), String>,
 ) -> ApiResult {
     let operator = Operator::of(context, request);

@@ -110,10 +110,6 @@ async fn store_config(
     cas: Option<u64>,
     attempt: &mut AuditedOperation,
 ) -> Result<bool, ApiError> {
-    let plain = |stored: &StoredAutopilotConfig| {
-        let of_any_time = StoredAutopilotConfig { create_index: 0, modify_index: 0, ..stored.clone() };
-        serde_json::to_value(to_api(&of_any_time)).expect("strings and numbers are JSON")
-    };
     for _ in 0..WRITE_TRIES_MAX {
         // Read through the leader, because the state of this node may be older than the one that the client compares with.
         let permit = consensus.permit(Consistency::Leader).await?;
@@ -122,12 +118,18 @@ async fn store_config(
             return Ok(false);
         }
         let after = StoredAutopilotConfig { config: policy.clone(), ..before.clone() };
-        attempt.set_description(describe_changes(&plain(&before), &plain(&after)));
+        attempt.set_description(describe_changes(&json_without_indexes(&before), &json_without_indexes(&after)));
         if consensus.membership().set_autopilot_config(&before, policy).await.map_err(to_api_error)? {
             return Ok(true);
         }
     }
     Err(ApiError::refused_with_500("other clients repeatedly changed the configuration of autopilot; try again"))
+}
+
+/// Returns the configuration in the form in which the audit compares it.
+fn json_without_indexes(stored: &StoredAutopilotConfig) -> serde_json::Value {
+    let without_indexes = StoredAutopilotConfig { create_index: 0, modify_index: 0, ..stored.clone() };
+    serde_json::to_value(to_api(&without_indexes)).expect("strings and numbers are JSON")
 }
 
 fn to_api_error(error: RecordWriteError) -> ApiError {
@@ -193,10 +195,11 @@ fn parse_whole_millis(value: Value<'_>, place: FieldContext) -> Result<Duration,
         Kind::String => parse_nanos(&value.string().unwrap_or_default()),
         Kind::Number | Kind::Null | Kind::Object | Kind::Array | Kind::Bool => Some(Nanos::read(value, place)?.0),
     };
-    let nanos = nanos.and_then(|nanos| u64::try_from(nanos).ok());
-    let wrong =
-        || JsonError::invalid(value, format!("{} is not a duration; write it as \"200ms\" or \"10s\"", place.name));
-    Ok(Duration::from_millis(nanos.ok_or_else(wrong)? / 1_000_000))
+    let Some(nanos) = nanos.and_then(|nanos| u64::try_from(nanos).ok()) else {
+        let text = format!("{} is not a duration; write it as \"200ms\" or \"10s\"", place.name);
+        return Err(JsonError::invalid(value, text));
+    };
+    Ok(Duration::from_millis(nanos / 1_000_000))
 }
 
 /// Returns the last report of the leader's autopilot. Without a leader, fails like every other read that needs one.
@@ -278,17 +281,16 @@ async fn read_state(context: &MemberContext, request: &ApiRequest<'_>) -> ApiRes
     let (status, report) = fetch_leader_report(context).await?;
     let report =
         report.ok_or_else(|| ApiError::refused_with_500("the leader is new and has not checked its servers yet"))?;
-    let ids = |chosen: fn(&ServerReport) -> bool| {
-        report.servers.iter().filter(move |server| chosen(server)).map(|server| member_uuid(&status, server.id))
-    };
+    let leader = report.servers.iter().find(|server| server.leader);
+    let voters = report.servers.iter().filter(|server| server.voter);
     let servers = report.servers.iter().map(|server| (member_uuid(&status, server.id), server_state(&status, server)));
     Ok(request.respond_json(&AutopilotState {
         healthy: is_healthy(context, &report)?,
         failure_tolerance: report.failure_tolerance(),
         optimistic_failure_tolerance: report.failure_tolerance(),
         servers: servers.collect(),
-        leader: ids(|server| server.leader).next().unwrap_or_default(),
-        voters: ids(|server| server.voter).collect(),
+        leader: leader.map(|server| member_uuid(&status, server.id)).unwrap_or_default(),
+        voters: voters.map(|server| member_uuid(&status, server.id)).collect(),
         notes: report.notes.clone(),
     }))
 }

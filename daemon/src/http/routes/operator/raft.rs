@@ -60,18 +60,18 @@ async fn read_configuration(context: &MemberContext, request: &ApiRequest<'_>) -
 /// Returns the last log index of each member. Only the leader knows them all; without a leader, a node knows only its own.
 async fn last_indexes(context: &MemberContext, status: &raft::Status) -> BTreeMap<u64, u64> {
     let last = status.last_log_index;
-    let known =
-        status.members.iter().filter_map(|member| Some((member.peer.id, last.saturating_sub(member.lag_entries?))));
-    let mut indexes: BTreeMap<u64, u64> = known.collect();
+    let mut indexes = BTreeMap::new();
+    for member in &status.members {
+        if let Some(lag) = member.lag_entries {
+            indexes.insert(member.peer.id, last.saturating_sub(lag));
+        }
+    }
     if !status.contact.is_leader {
-        let report = context
-            .cluster
-            .consensus
-            .membership()
-            .fetch_autopilot_report()
-            .await
-            .and_then(|report| Report::decode(&report).ok());
-        indexes.extend(report.iter().flat_map(|report| &report.servers).map(|server| (server.id, server.last_index)));
+        if let Some(report) = context.cluster.consensus.membership().fetch_autopilot_report().await
+            && let Ok(report) = Report::decode(&report)
+        {
+            indexes.extend(report.servers.iter().map(|server| (server.id, server.last_index)));
+        }
         // The leader's report may be slightly outdated.
         let own = indexes.entry(status.node.id).or_default();
         *own = last.max(*own);
@@ -86,9 +86,10 @@ pub(crate) fn member_uuid(status: &raft::Status, node_id: u64) -> String {
 
 /// `DELETE …/peer`: removes a member by id or address. Unlike Consul, refuses a removal that would stop the cluster.
 async fn remove_peer(context: &MemberContext, api_request: &ApiRequest<'_>) -> ApiResult {
-    let (what, wanted) = match (api_request.query.non_empty("id"), api_request.query.non_empty("address")) {
-        (Some(id), None) => ("id", id),
-        (None, Some(address)) => ("address", address),
+    let status = context.cluster.consensus.status();
+    let member = match (api_request.query.non_empty("id"), api_request.query.non_empty("address")) {
+        (Some(id), None) => member_with_id(&status, id)?,
+        (None, Some(address)) => member_with_address(&status, address)?,
         (None, None) => {
             return Err(ApiError::bad_request(
                 "Bad request: Must specify either ?id with the server's ID or ?address with IP:port of peer to remove",
@@ -98,22 +99,26 @@ async fn remove_peer(context: &MemberContext, api_request: &ApiRequest<'_>) -> A
             return Err(ApiError::bad_request("Bad request: Must specify only one of ?id or ?address"));
         }
     };
-    let status = context.cluster.consensus.status();
-    let found = status.members.iter().find(|member| match what {
-        "id" => matches_id(&status, member, wanted),
-        _ => member.peer.info.peer_or_client_address().as_bytes() == wanted,
-    });
-    let Some(member) = found else {
-        return Err(ApiError::refused_with_500(format!(
-            "{what} {} was not found in the Raft configuration",
-            quoted(wanted)
-        )));
-    };
+
     let node_id_or_name = member.peer.id.to_string();
     let request = MembershipRequest { op: MembershipOp::Remove, node_id_or_name, force: false };
     let done = membership::apply_change(context, api_request, request).await;
     done.map_err(|error| ApiError::refused_with_500(error.to_string()))?;
     Ok(headers::empty_ok())
+}
+
+fn member_with_id<'s>(status: &'s raft::Status, id: &[u8]) -> Result<&'s raft::MemberStatus, ApiError> {
+    let member = status.members.iter().find(|member| matches_id(status, member, id));
+    member.ok_or_else(|| unknown_member_error("id", id))
+}
+
+fn member_with_address<'s>(status: &'s raft::Status, address: &[u8]) -> Result<&'s raft::MemberStatus, ApiError> {
+    let member = status.members.iter().find(|member| member.peer.info.peer_or_client_address().as_bytes() == address);
+    member.ok_or_else(|| unknown_member_error("address", address))
+}
+
+fn unknown_member_error(parameter: &str, value: &[u8]) -> ApiError {
+    ApiError::refused_with_500(format!("{parameter} {} was not found in the Raft configuration", quoted(value)))
 }
 
 /// Returns whether `wanted` is the UUID of this member, or its node id, which only Konsul accepts.
@@ -125,13 +130,7 @@ fn matches_id(status: &raft::Status, member: &raft::MemberStatus, wanted: &[u8])
 async fn transfer_leader(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let to = match request.query.non_empty("id") {
         None => None,
-        Some(id) => {
-            let status = context.cluster.consensus.status();
-            let found = status.members.iter().find(|member| matches_id(&status, member, id));
-            let missing =
-                || ApiError::refused_with_500(format!("id {} was not found in the Raft configuration", quoted(id)));
-            Some(found.ok_or_else(missing)?.peer.id.to_string())
-        }
+        Some(id) => Some(member_with_id(&context.cluster.consensus.status(), id)?.peer.id.to_string()),
     };
     let moved = audited::transfer_leadership(context, request, to.as_deref()).await;
     moved.map_err(|error| ApiError::refused_with_500(error.to_string()))?;

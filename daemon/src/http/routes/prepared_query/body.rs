@@ -51,14 +51,14 @@ fn validation_error(query: &PreparedQuery) -> Option<String> {
     if service.connect {
         return invalid("Connect is not supported, because there is no service mesh; remove it");
     }
-    match parse_nanos(dns.ttl.as_bytes()) {
-        _ if dns.ttl.is_empty() => {}
-        None => {
-            let ttl = &dns.ttl;
+    let ttl = &dns.ttl;
+    if !ttl.is_empty() {
+        let Some(nanos) = parse_nanos(ttl.as_bytes()) else {
             return invalid(&format!("Bad DNS TTL '{ttl}': time: invalid duration {}", quoted(ttl.as_bytes())));
+        };
+        if nanos < 0 {
+            return invalid(&format!("DNS TTL '{nanos}', must be >=0"));
         }
-        Some(nanos) if nanos < 0 => return invalid(&format!("DNS TTL '{nanos}', must be >=0")),
-        Some(_) => {}
     }
     let compiled = match template.kind.as_str() {
         "" => Ok(()),

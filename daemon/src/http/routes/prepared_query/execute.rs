@@ -90,8 +90,8 @@ impl Query for ExecuteQuery {
 
     fn effective_caller(&self, client: &Caller, view: &View) -> Caller {
         // If the query cannot be resolved, the client gets an error regardless of its permissions.
-        let query = find_and_render(&self.name, view).ok();
-        query.as_ref().and_then(caller_of_stored_token).unwrap_or_else(|| client.clone())
+        let Ok(query) = find_and_render(&self.name, view) else { return client.clone() };
+        caller_of_stored_token(&query).unwrap_or_else(|| client.clone())
     }
 
     fn executed_prepared_query(&self) -> Option<&str> {
@@ -144,14 +144,15 @@ impl Lookup for ResolvedQuery {
         page.write_unfiltered(|out| json::write_string(out, service.service.as_bytes()))?;
         page.write_literal(",\"Nodes\":[");
         let limit = if self.limit == 0 { usize::MAX } else { self.limit };
-        let ordered = (service.service.as_str(), Some(&self.near));
-        page.has_only_drained = select_usable(view, ordered, page.rows_max(), limit, |instance, checks| {
-            let is_selected = guard.may_see_instance(instance) && selects_instance(service, instance, checks);
-            if is_selected {
-                page.write_element(None, None, |out| write_with_checks(out, instance, checks, &self.datacenter))?;
-            }
-            Ok(is_selected)
-        })?;
+        let near = Some(&self.near);
+        page.has_only_drained =
+            select_usable(view, &service.service, near, page.rows_max(), limit, |instance, checks| {
+                let is_selected = guard.may_see_instance(instance) && selects_instance(service, instance, checks);
+                if is_selected {
+                    page.write_element(None, None, |out| write_with_checks(out, instance, checks, &self.datacenter))?;
+                }
+                Ok(is_selected)
+            })?;
         page.write_literal("],\"DNS\":{\"TTL\":");
         page.write_unfiltered(|out| json::write_string(out, self.query.dns.ttl.as_bytes()))?;
         page.write_literal("},\"Datacenter\":");

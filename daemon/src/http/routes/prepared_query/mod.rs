@@ -137,12 +137,12 @@ async fn update(context: &MemberContext, request: &ApiRequest<'_>, body: Upload)
     let id = parse_id(request.path_suffix, LOOKUP_ERROR_PREFIX)?;
     let definition = body::definition_json(&query);
     let write = PreparedQueryWrite::Update(body::to_row(&query, id, &definition));
-    propose_change(context, request, (id, &query.name), &write).await
+    propose_change(context, request, id, &query.name, &write).await
 }
 
 async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let id = parse_id(request.path_suffix, LOOKUP_ERROR_PREFIX)?;
-    propose_change(context, request, (id, ""), &PreparedQueryWrite::Delete { id }).await
+    propose_change(context, request, id, "", &PreparedQueryWrite::Delete { id }).await
 }
 
 fn authorize_write(guard: &AclGuard, name: &str) -> Result<(), ApiError> {
@@ -153,13 +153,15 @@ fn authorize_write(guard: &AclGuard, name: &str) -> Result<(), ApiError> {
 async fn propose_change(
     context: &MemberContext,
     request: &ApiRequest<'_>,
-    (id, name): ([u8; 16], &str),
+    id: [u8; 16],
+    name: &str,
     write: &PreparedQueryWrite<'_>,
 ) -> ApiResult {
     let may_change = |guard: &AclGuard, view: &View| {
-        let before = view.prepared_query(id)?;
-        let names = before.iter().map(|row| row.value.name).chain((!name.is_empty()).then_some(name));
-        names.into_iter().try_for_each(|name| authorize_write(guard, name))
+        if let Some(stored) = view.prepared_query(id)? {
+            authorize_write(guard, stored.value.name)?;
+        }
+        if name.is_empty() { Ok(()) } else { authorize_write(guard, name) }
     };
     if context.target_exists(request, |view| Ok(view.prepared_query(id)?.is_some())).await?
         && context.client_proposer(request).propose(write, may_change).await?.outcome

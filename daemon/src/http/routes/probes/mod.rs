@@ -36,36 +36,33 @@ fn report_readiness(node: NodeState<'_>, request: &ApiRequest<'_>) -> Response<B
             respond(request, &health_from_reasons(vec![waiting.non_member_reason()]))
         }
         NodeState::Member(context) => report_member_readiness(context, request),
-        NodeState::Agent(agent) => {
-            let reasons = agent_unready_reasons(agent);
-            let mut warnings = agent.host.faults.warnings();
-            warnings
-                .extend(agent.pending_changes.summary().into_iter().chain(agent.host.datacenter.describe_mismatch()));
-            let server = Some(agent.upstream.current_server().unwrap_or_default());
-            respond(
-                request,
-                &Health {
-                    warnings,
-                    server,
-                    queued_changes: agent.pending_changes.count(),
-                    ..health_from_reasons(reasons)
-                },
-            )
-        }
+        NodeState::Agent(agent) => report_agent_readiness(agent, request),
     }
+}
+
+fn report_agent_readiness(agent: &AgentNode, request: &ApiRequest<'_>) -> Response<Body> {
+    let reasons = agent_unready_reasons(agent);
+    let mut warnings = agent.host.faults.warnings();
+    warnings.extend(agent.pending_changes.summary());
+    warnings.extend(agent.host.datacenter.describe_mismatch());
+    let server = Some(agent.upstream.current_server().unwrap_or_default());
+    let queued_changes = agent.pending_changes.count();
+    respond(request, &Health { warnings, server, queued_changes, ..health_from_reasons(reasons) })
 }
 
 /// Returns the reasons why an agent is not ready. It needs a server for nearly every request.
 fn agent_unready_reasons(agent: &AgentNode) -> Vec<String> {
     let is_connected = agent.upstream.leader_contact_age().is_some_and(|silence| silence <= SERVER_CONTACT_AGE_MAX);
-    let silent = || {
-        format!(
-            "no server with a leader and a current state has answered this host for {} s",
-            SERVER_CONTACT_AGE_MAX.as_secs()
-        )
-    };
-    let stopping = agent.stop.is_cancelled().then(|| STOPPING_MESSAGE.to_owned());
-    (!is_connected).then(silent).into_iter().chain(agent.host.faults.not_ready_reasons()).chain(stopping).collect()
+    let mut reasons = Vec::new();
+    if !is_connected {
+        let seconds = SERVER_CONTACT_AGE_MAX.as_secs();
+        reasons.push(format!("no server with a leader and a current state has answered this host for {seconds} s"));
+    }
+    reasons.extend(agent.host.faults.not_ready_reasons());
+    if agent.stop.is_cancelled() {
+        reasons.push(STOPPING_MESSAGE.to_owned());
+    }
+    reasons
 }
 
 fn report_member_readiness(context: &MemberContext, request: &ApiRequest<'_>) -> Response<Body> {
@@ -75,8 +72,9 @@ fn report_member_readiness(context: &MemberContext, request: &ApiRequest<'_>) ->
         reasons.push(STOPPING_MESSAGE.to_owned());
     }
     let mut warnings = context.cluster.certificates.warnings();
-    let of_certificate = context.host.faults.cause_of(CERTIFICATE_FAULT);
-    warnings.retain(|warning| Some(warning) != of_certificate.as_ref());
+    if let Some(certificate_fault) = context.host.faults.cause_of(CERTIFICATE_FAULT) {
+        warnings.retain(|warning| *warning != certificate_fault);
+    }
     warnings.extend(context.host.faults.warnings());
     warnings.extend(context.cluster.pending_changes.summary());
     respond(

@@ -150,13 +150,17 @@ fn parse_ttl_ms(text: &str, min: Duration) -> Result<u64, String> {
         return Ok(0);
     }
     let ttl_ns = duration::parse(text).map_err(|why| format!("Session TTL '{text}' invalid: {why}"))?;
-    let ttl = u64::try_from(ttl_ns).ok().map(Duration::from_nanos);
-    if ttl_ns != 0 && !ttl.is_some_and(|ttl| (min..=SESSION_TTL_MAX).contains(&ttl)) {
-        let min = duration::format_like_go(min);
-        let max = duration::format_like_go(SESSION_TTL_MAX);
-        return Err(format!("Invalid Session TTL '{ttl_ns}', must be between [{min}={max}]"));
+    if ttl_ns == 0 {
+        return Ok(0);
     }
-    Ok(konsul_api::time::millis(ttl.unwrap_or_default()))
+    if let Ok(ttl) = u64::try_from(ttl_ns).map(Duration::from_nanos)
+        && (min..=SESSION_TTL_MAX).contains(&ttl)
+    {
+        return Ok(konsul_api::time::millis(ttl));
+    }
+    let min = duration::format_like_go(min);
+    let max = duration::format_like_go(SESSION_TTL_MAX);
+    Err(format!("Invalid Session TTL '{ttl_ns}', must be between [{min}={max}]"))
 }
 
 /// Reads a lock delay. A number is in seconds if it is small, and in nanoseconds otherwise.

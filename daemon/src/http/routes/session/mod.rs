@@ -89,7 +89,10 @@ fn authorize_write_by_id(guard: &AclGuard, node: Option<&str>) -> Result<(), Api
     if guard.hides_id(Resource::Session, node) && !guard.allows_writing_any(Resource::Session) {
         authorize_write(guard, "")?;
     }
-    node.map_or(Ok(()), |node| authorize_write(guard, node))
+    match node {
+        Some(node) => authorize_write(guard, node),
+        None => Ok(()),
+    }
 }
 
 pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload, id: Uuid) -> ApiResult {
@@ -133,16 +136,13 @@ async fn renew(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
         session = current => session?,
         Some(session) = authorize_renewal_while_behind(context, request, id) => Some(session),
     };
-    let renewed = match session {
-        Some(RenewableSession { session: shown, has_ttl })
-            if !has_ttl || consensus.session_renewer().renew(id).await? =>
-        {
-            Some(shown)
-        }
-        Some(_) | None => None,
-    };
-    let absent = || ApiError::not_found(format!("Session id '{}' not found", String::from_utf8_lossy(given)));
-    Ok(request.respond_json(&[renewed.ok_or_else(absent)?]))
+    // A session without a TTL needs no renewal.
+    if let Some(RenewableSession { session, has_ttl }) = session
+        && (!has_ttl || consensus.session_renewer().renew(id).await?)
+    {
+        return Ok(request.respond_json(&[session]));
+    }
+    Err(ApiError::not_found(format!("Session id '{}' not found", String::from_utf8_lossy(given))))
 }
 
 /// A session that the client may renew.
@@ -159,10 +159,8 @@ fn authorize_renewal(
     id: [u8; 16],
 ) -> Result<Option<RenewableSession>, ApiError> {
     let row = view.session(id)?;
-    authorize_write_by_id(
-        &context.cluster.acl.guard_for(&request.caller, view)?,
-        row.as_ref().map(|row| row.value.node),
-    )?;
+    let guard = context.cluster.acl.guard_for(&request.caller, view)?;
+    authorize_write_by_id(&guard, row.as_ref().map(|row| row.value.node))?;
     Ok(row.map(|row| RenewableSession { session: query::to_api(&row), has_ttl: row.value.ttl_ms != 0 }))
 }
 
@@ -173,9 +171,9 @@ async fn authorize_renewal_while_behind(
     request: &ApiRequest<'_>,
     id: [u8; 16],
 ) -> Option<RenewableSession> {
-    let taken = context.cluster.consensus.session_renewer().revocation_index_once_behind().await;
+    let leader_revocation_index = context.cluster.consensus.session_renewer().revocation_index_once_behind().await;
     let view = context.view(Consistency::Stale).await.ok()?;
-    if view.revocation_index().ok()? < taken {
+    if view.revocation_index().ok()? < leader_revocation_index {
         return None;
     }
     authorize_renewal(context, request, &view, id).ok()?.filter(|session| session.has_ttl)

@@ -26,15 +26,18 @@ impl Lookup for SessionLookup {
     /// A session never changes, so a client that waits for one is only woken when it ends.
     fn index(&self, view: &View, guard: &AclGuard) -> Result<Index, StateError> {
         match self {
-            SessionLookup::One(id) => match view.session(*id)? {
-                found if guard.hides_id(Resource::Session, found.as_ref().map(|row| row.value.node)) => {
+            SessionLookup::One(id) => {
+                let session = view.session(*id)?;
+                if guard.hides_id(Resource::Session, session.as_ref().map(|row| row.value.node)) {
                     // The client may have seen the session before it ended, so the index has to rise.
                     guard.mark_filtered();
-                    view.session_index()
+                    return view.session_index();
                 }
-                Some(session) => Ok(session.modify_index),
-                None => view.session_index(),
-            },
+                match session {
+                    Some(session) => Ok(session.modify_index),
+                    None => view.session_index(),
+                }
+            }
             SessionLookup::OfNode(node) if guard.hides(Resource::Session, node) => Ok(guard.index_of_hidden()),
             SessionLookup::OfNode(_) | SessionLookup::All => view.session_index(),
         }
@@ -49,8 +52,9 @@ impl Lookup for SessionLookup {
             }
         };
         page.write_literal("[");
-        let mut shown_ones = sessions.iter().filter(|row| guard.may_see_session_on(row.value.node));
-        shown_ones.try_for_each(|row| page.serialize_element(&to_api(row)))?;
+        for row in sessions.iter().filter(|row| guard.may_see_session_on(row.value.node)) {
+            page.serialize_element(&to_api(row))?;
+        }
         page.write_literal("]");
         Ok(())
     }

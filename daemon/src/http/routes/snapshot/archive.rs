@@ -201,22 +201,22 @@ async fn save(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
         now_ms: context.host.clock.wall().as_millis(),
     };
     let reader = consensus.clone();
-    let made = context.tasks.spawn_blocking(move || {
+    let archive = context.tasks.spawn_blocking(move || {
         let view = reader.view(&permit)?;
         let content = create_unnamed_file(&dir).map_err(io_error_mapper("make a temporary file", &dir))?;
         backup::create(&view, maker, content).map_err(|error| ApiError::refused_with_500(chain(&error)))
     });
-    let made = made.await??;
-    let facts = made.info();
-    tracing::info!(index = facts.index, keys = facts.keys, bytes = facts.bytes, archive = %facts.id, "archive made");
+    let archive = archive.await??;
+    let info = archive.info();
+    tracing::info!(index = info.index, keys = info.keys, bytes = info.bytes, archive = %info.id, "archive made");
     let body = streaming_body(&context.tasks, move |out| {
-        out.write_all(&made.framed_header)?;
-        io::copy(&mut &made.content, out).map(drop)
+        out.write_all(&archive.framed_header)?;
+        io::copy(&mut &archive.content, out).map(drop)
     });
     let mut response = headers::ok_response(value::MIME_OCTET_STREAM, body);
-    let reported = serde_json::to_string(&facts).expect("strings and numbers are JSON");
-    response.headers_mut().insert(name::ARCHIVE_INFO, headers::text_value(&reported));
-    headers::add_query_meta(response.headers_mut(), Index::new(facts.index), context.leader_contact());
+    let info_json = serde_json::to_string(&info).expect("strings and numbers are JSON");
+    response.headers_mut().insert(name::ARCHIVE_INFO, headers::text_value(&info_json));
+    headers::add_query_meta(response.headers_mut(), Index::new(info.index), context.leader_contact());
     Ok(response)
 }
 
@@ -324,28 +324,28 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
     let dry_run = request.query.has("dry-run");
     let signals = restore_signals(context);
     let trial = trial_restore(context, request, body).await?;
-    let RestorePlan { response: before, acl_plan, settings } =
+    let RestorePlan { response: planned, acl_plan, settings } =
         plan_restore(context, &trial, request.datacenter).await?;
-    if matches!(acl_plan, AclRestorePlan::Restore { .. }) && backup::names_datacenter(&trial.restored.store().view()?)?
-    {
+    let restores_acl = matches!(acl_plan, AclRestorePlan::Restore { .. });
+    if restores_acl && backup::names_datacenter(&trial.restored.store().view()?)? {
         check_datacenter(&trial.archive_info, request)?;
     }
     let origin = ArchiveOrigin { cluster_id: Some(trial.cluster_id), index: trial.archive_info.index };
     let ClusterHandles { consensus, space, .. } = &context.cluster;
-    let check = restore_check::check_restorable(consensus, space, origin, Index::new(before.index), trial.demand);
+    let check = restore_check::check_restorable(consensus, space, origin, Index::new(planned.index), trial.demand);
     Box::pin(check).await.map_err(RestoreFailure::before_any_change)?;
     if dry_run {
-        return Ok(request.respond_json(&RestoreResponse { dry_run, ..before }));
+        return Ok(request.respond_json(&RestoreResponse { dry_run, ..planned }));
     }
     // Otherwise, the first client that finds the port could take control of the cluster by restoring an archive with a token that it knows.
-    if matches!(acl_plan, AclRestorePlan::Restore { .. }) && !matches!(request.client, Client::AdminSocket(_)) {
+    if restores_acl && !matches!(request.client, Client::AdminSocket(_)) {
         return Err(context.admin_only_error(request, "restore the access control of an archive", ""));
     }
     let TrialRestore { archive_info, restored, .. } = trial;
-    let key_count = before.keys;
+    let key_count = planned.keys;
     let archive = &archive_info.id;
-    let what = format!("{key_count} keys of archive {archive}, in place of {}", before.keys_before);
-    let audited_operation = AuditedOperation::begin(context, request, event::KV_RESTORE, what);
+    let description = format!("{key_count} keys of archive {archive}, in place of {}", planned.keys_before);
+    let audited_operation = AuditedOperation::begin(context, request, event::KV_RESTORE, description);
     let prepared = PreparedRestore {
         consensus: consensus.clone(),
         issuer: context.cluster.issuer.clone(),
@@ -364,7 +364,7 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
         index: keys.index.get(),
         services,
         tenants,
-        ..before
+        ..planned
     }))
 }
 
@@ -388,40 +388,48 @@ async fn record_backup_result(context: &MemberContext, request: &ApiRequest<'_>,
         // A new member has to know the reports of the others first.
         drop(context.view(Consistency::Leader).await?);
         backup::record_settings(consensus, settings).await?;
-        return Ok(request.respond_json(&backup_status_in_view(&consensus.state().view()?, context)?));
+    } else if let Some(observed) = &reported.observed {
+        backup::record_observation(consensus, observed, context.host.clock.wall().as_millis()).await?;
+    } else {
+        record_job_report(context, reported).await?;
     }
+    Ok(request.respond_json(&backup_status_in_view(&consensus.state().view()?, context)?))
+}
+
+/// Records that a job has failed or succeeded, or that its problem is resolved on this node.
+async fn record_job_report(context: &MemberContext, report: BackupReport) -> Result<(), ApiError> {
+    let consensus = &context.cluster.consensus;
     let node_id = consensus.identity().node_id;
     let time_ms = context.host.clock.wall().as_millis();
-    if let Some(observed) = &reported.observed {
-        backup::record_observation(consensus, observed, time_ms).await?;
-        return Ok(request.respond_json(&backup_status_in_view(&consensus.state().view()?, context)?));
-    }
-    let of_archive = match reported.kind {
+    let archive_event = match report.kind {
         BackupOperation::Saved => Some(metrics::BackupEvent::Saved),
         BackupOperation::Verified => Some(metrics::BackupEvent::Verified),
         BackupOperation::Log | BackupOperation::Settings => None,
     };
-    let result = match of_archive {
-        counted if reported.failed => {
-            // Counted outside of the log, because a missing leader may be the reason for the failure.
-            if let Some(kind) = counted {
-                context.host.metrics.backup.count_failure(kind);
-            }
-            let failure = BackupJobFailure {
-                node_id,
-                first_reported_ms: time_ms,
-                cause: reported.cause,
-                is_leader_job: reported.on_shelf,
-            };
-            (!failure.cause.is_empty() && consensus.leader().is_some()).then_some(JobResult::Failed(failure))
+    let result = if report.failed {
+        // Counted outside of the log, because a missing leader may be the reason for the failure.
+        if let Some(event) = archive_event {
+            context.host.metrics.backup.count_failure(event);
         }
-        Some(kind) if !reported.resolved => backup::record_success(consensus, kind, &reported, time_ms).await?,
-        Some(_) | None => Some(JobResult::ResolvedOnNode { node_id }),
+        if report.cause.is_empty() || consensus.leader().is_none() {
+            return Ok(());
+        }
+        JobResult::Failed(BackupJobFailure {
+            node_id,
+            first_reported_ms: time_ms,
+            cause: report.cause,
+            is_leader_job: report.on_shelf,
+        })
+    } else if let Some(event) = archive_event
+        && !report.resolved
+    {
+        let Some(result) = backup::record_success(consensus, event, &report, time_ms).await? else { return Ok(()) };
+        result
+    } else {
+        JobResult::ResolvedOnNode { node_id }
     };
-    if let Some(result) = result {
-        backup::record_result(consensus, reported.kind, &result).await?;
-    }
-    Ok(request.respond_json(&backup_status_in_view(&consensus.state().view()?, context)?))
+    backup::record_result(consensus, report.kind, &result).await?;
+    Ok(())
 }
 
 /// `GET /v1/cluster/backup`: returns the status of the backups.
@@ -499,8 +507,9 @@ async fn plan_restore(
     let view = context.view(Consistency::Leader).await?;
     let archived = restored.store().view()?;
     let now_ms = context.host.clock.wall().as_millis();
-    let access = AclRestorePlan::decide(&archived, &view, *cluster_id != ours, now_ms)?;
-    check_cluster_version(&archived, &view, access, *cluster_id != ours)?;
+    let is_of_other_cluster = *cluster_id != ours;
+    let access = AclRestorePlan::decide(&archived, &view, is_of_other_cluster, now_ms)?;
+    check_cluster_version(&archived, &view, access, is_of_other_cluster)?;
     let acl_not_restored = match access {
         AclRestorePlan::Restore { .. } => Vec::new(),
         AclRestorePlan::NothingToRestore
@@ -514,7 +523,7 @@ async fn plan_restore(
         AclRestorePlan::Restore { mode, tokens } => (Some(api_mode(mode)), tokens, 0),
     };
     let (settings, mut coverage) =
-        SettingsRestore::plan(&context.cluster.consensus, &archived, &view, *cluster_id != ours)?;
+        SettingsRestore::plan(&context.cluster.consensus, &archived, &view, is_of_other_cluster)?;
     if skips_tenants {
         coverage.left_behind.push("the tenants, because this cluster cannot encrypt their keys".to_owned());
     }

@@ -28,6 +28,7 @@ const SEGMENT_INTERVAL: Param = Param::new("every", "A segment is closed after t
 
 /// The size at which a segment is closed, regardless of its age.
 const SEGMENT_BYTES: usize = 4 << 20;
+const SEGMENT_INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
 const SEGMENT_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -37,17 +38,8 @@ fn entry_bytes(entry: &Entry) -> usize {
 
 async fn serve_next_segment(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let after = request.query.uint("after")?.unwrap_or(0);
-    let every = request.query.first("every").map_or(Some(10_000_000_000), parse_nanos);
-    let every = every.and_then(|nanos| u64::try_from(nanos).ok()).map(Duration::from_nanos);
-    let every = every.filter(|every| *every <= SEGMENT_INTERVAL_MAX);
-    let every = every.ok_or_else(|| ApiError::bad_request("every: a duration up to 60s, as in 10s"))?;
-    let previous_segment_id = match request.query.first("previous").unwrap_or_default() {
-        b"" => [0; 32],
-        text => {
-            let id = std::str::from_utf8(text).ok().and_then(|text| text.parse::<Digest>().ok());
-            id.ok_or_else(|| ApiError::bad_request("previous: 64 hex digits, the id of a segment"))?.0
-        }
-    };
+    let every = parse_segment_interval(request)?;
+    let previous_segment_id = parse_previous_segment_id(request)?;
     if let Some(archived) = request.query.uint("kept")?.filter(|archived| *archived > 0) {
         update_lag_metric(context, archived).await?;
     }
@@ -65,9 +57,9 @@ async fn serve_next_segment(context: &MemberContext, request: &ApiRequest<'_>) -
     }
     // Writes of keys are answered before the state is committed, and the segment ends where the state does.
     consensus.watches().until_acked_writes_visible().await;
-    let something = consensus.watches().until_applied(Index::new(after + 1));
+    let next_entry = consensus.watches().until_applied(Index::new(after + 1));
     let waited = tokio::select! {
-        waited = timeout(every, something) => waited.is_ok(),
+        waited = timeout(every, next_entry) => waited.is_ok(),
         () = context.stop.cancelled() => false,
     };
     if !waited && consensus.watches().applied_index().get() <= after {
@@ -75,12 +67,37 @@ async fn serve_next_segment(context: &MemberContext, request: &ApiRequest<'_>) -
     }
     let entries = collect_segment_entries(context, after, every).await?;
     let lineage = Lineage { cluster_id: identity.cluster_id, epoch: identity.epoch, previous_segment_id };
-    let made = context.tasks.spawn_blocking(move || create_segment(lineage, &entries));
-    let (file, facts) = made.await?.map_err(|error| ApiError::refused_with_500(format!("pack the log: {error}")))?;
+    let packed = context.tasks.spawn_blocking(move || create_segment(lineage, &entries));
+    let (file, info) = packed.await?.map_err(|error| ApiError::refused_with_500(format!("pack the log: {error}")))?;
     let mut response = headers::ok_response(value::MIME_OCTET_STREAM, Body::from(file));
-    let reported = serde_json::to_string(&facts).expect("strings and numbers are JSON");
-    response.headers_mut().insert(name::LOG_SEGMENT_INFO, headers::text_value(&reported));
+    let info_json = serde_json::to_string(&info).expect("strings and numbers are JSON");
+    response.headers_mut().insert(name::LOG_SEGMENT_INFO, headers::text_value(&info_json));
     Ok(response)
+}
+
+fn parse_segment_interval(request: &ApiRequest<'_>) -> Result<Duration, ApiError> {
+    let Some(text) = request.query.first("every") else { return Ok(SEGMENT_INTERVAL_DEFAULT) };
+    if let Some(nanos) = parse_nanos(text)
+        && let Ok(interval) = u64::try_from(nanos).map(Duration::from_nanos)
+        && interval <= SEGMENT_INTERVAL_MAX
+    {
+        return Ok(interval);
+    }
+    Err(ApiError::bad_request("every: a duration up to 60s, as in 10s"))
+}
+
+/// Returns zeros if the client names no segment.
+fn parse_previous_segment_id(request: &ApiRequest<'_>) -> Result<[u8; 32], ApiError> {
+    let text = request.query.first("previous").unwrap_or_default();
+    if text.is_empty() {
+        return Ok([0; 32]);
+    }
+    if let Ok(text) = std::str::from_utf8(text)
+        && let Ok(Digest(id)) = text.parse()
+    {
+        return Ok(id);
+    }
+    Err(ApiError::bad_request("previous: 64 hex digits, the id of a segment"))
 }
 
 async fn read_entries(context: &MemberContext, after: u64, bytes_max: usize) -> Result<Option<Vec<Entry>>, ApiError> {
@@ -123,7 +140,10 @@ async fn update_lag_metric(context: &MemberContext, archived: u64) -> Result<(),
         EntryPayload::Normal(proposal) => times_of_entry(&proposal.0),
         EntryPayload::Blank | EntryPayload::Membership(_) => None,
     });
-    let since_ms = command.map_or_else(|| context.host.clock.wall().as_millis(), |times| times.wall_ms);
+    let since_ms = match command {
+        Some(times) => times.wall_ms,
+        None => context.host.clock.wall().as_millis(),
+    };
     context.host.metrics.backup.record_archived_log(archived, since_ms);
     Ok(())
 }

@@ -32,15 +32,15 @@ pub(crate) async fn run_audited<T: AsRef<RestoreOutcome> + Send + 'static>(
 ) -> Result<T, ApiError> {
     let restore = Box::pin(Requester::current().scope(restore));
     let restoring = context.tasks.spawn(async move {
-        let done = restore.await;
-        let is_unknown = done.as_ref().is_err_and(|failure| failure.changes.may_have_replaced_keys());
-        let done = done.map_err(ApiError::from);
-        match &done {
+        let result = restore.await;
+        let is_unknown = result.as_ref().is_err_and(|failure| failure.changes.may_have_replaced_keys());
+        let result = result.map_err(ApiError::from);
+        match &result {
             Err(error) if is_unknown => operation.record_unknown(error.to_string()),
-            Ok(done) if done.as_ref().is_audited => operation.log_success(),
-            Ok(_) | Err(_) => operation.record_result(&done),
+            Ok(result) if result.as_ref().is_audited => operation.log_success(),
+            Ok(_) | Err(_) => operation.record_result(&result),
         }
-        done
+        result
     });
     restoring.await?
 }

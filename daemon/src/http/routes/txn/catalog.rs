@@ -122,8 +122,10 @@ impl ParsedCatalogOp {
             "delete-cas" => CatalogVerb::DeleteCas(index),
             other => return Err(format!("unknown {} verb {}", self.row.kind_name(), quoted(other.as_bytes()))),
         };
-        if verb != CatalogVerb::Get {
-            self.validation_error().map_or(Ok(()), Err)?;
+        if verb != CatalogVerb::Get
+            && let Some(error) = self.validation_error()
+        {
+            return Err(error);
         }
         let row = match &self.row {
             RowBody::Node(node) => CatalogRow::Node(node.to_row()),

@@ -26,7 +26,7 @@ use crate::http::routes::catalog::secrets::restore_password;
 use crate::http::routes::kv::command_cost;
 use crate::raft::{Consistency, ProposeError};
 use hyper::header::CONTENT_TYPE;
-use konsul_state::{Command, KvWrite, TxnFailure, TxnOp, TxnOutcome, View};
+use konsul_state::{Command, KvWrite, TxnFailure, TxnOp, TxnOutcome, TxnResult, View};
 use operation::{Op, OpEnvelope, PlannedOp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,20 +94,22 @@ async fn run_write_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &
         // This node may not know the token yet.
         Err(_) => context.fresh_acl_guard(request).await?,
     };
-    let (planned, places) = permissions::remove_hidden_reads(&guard, planned);
-    let placed = |result: TxnOutcome| result.map_err(|failures| permissions::remap_positions(failures, &places));
+    let (planned, positions) = permissions::remove_hidden_reads(&guard, planned);
     for _ in 0..TRIES_MAX {
         let ops = resolve_ops(context, &planned).await?;
-        let failures = permissions::node_takeover_failures(context, request, &ops).await?;
-        if !failures.is_empty() {
-            return respond(context, request, &placed(Err(failures)), None);
-        }
-        match propose(context, request, &planned, ops).await {
-            Ok(Some(result)) => return respond(context, request, &placed(result), None),
-            Ok(None) => {}
-            Err(TxnRefusal::Denied(failures)) => return respond(context, request, &placed(Err(failures)), None),
-            Err(TxnRefusal::Api(error)) => return Err(error),
-        }
+        let takeovers = permissions::node_takeover_failures(context, request, &ops).await?;
+        let outcome = if takeovers.is_empty() {
+            match propose(context, request, &planned, ops).await {
+                Ok(Some(outcome)) => outcome,
+                Ok(None) => continue,
+                Err(TxnRefusal::Denied(failures)) => Err(failures),
+                Err(TxnRefusal::Api(error)) => return Err(error),
+            }
+        } else {
+            Err(takeovers)
+        };
+        let outcome = outcome.map_err(|failures| permissions::remap_positions(failures, &positions));
+        return respond(context, request, &outcome, None);
     }
     let text =
         "other clients repeatedly change keys of `get-or-empty`, or services and checks of this transaction; nothing was written, try again".to_owned();
@@ -131,8 +133,9 @@ impl From<ProposeError> for TxnRefusal {
 
 /// Converts to operations of the state machine.
 async fn resolve_ops<'o>(context: &MemberContext, planned: &[PlannedOp<'o>]) -> Result<Vec<TxnOp<'o>>, ApiError> {
-    let known = |op: &PlannedOp<'o>| if let PlannedOp::Executable(op) = op { Some(op.clone()) } else { None };
-    if let Some(ops) = planned.iter().map(known).collect() {
+    let as_executable = |op: &PlannedOp<'o>| if let PlannedOp::Executable(op) = op { Some(op.clone()) } else { None };
+    let ops_if_all_executable: Option<Vec<TxnOp<'o>>> = planned.iter().map(as_executable).collect();
+    if let Some(ops) = ops_if_all_executable {
         return Ok(ops);
     }
     Ok(operation::resolve_get_or_empty(planned, &context.view(Consistency::Stale).await?)?)
@@ -148,25 +151,25 @@ async fn propose(
 ) -> Result<Option<TxnOutcome>, TxnRefusal> {
     host_protection::protect_hosts_in_txn(context, &ops).await?;
     let consensus = &context.cluster.consensus;
-    let is_weighed = ops
+    let may_be_expensive = ops
         .iter()
         .any(|op| matches!(op, TxnOp::Get { .. } | TxnOp::GetTree { .. } | TxnOp::Write(KvWrite::DeleteTree { .. })));
-    let result_bytes = if is_weighed {
+    let result_bytes = if may_be_expensive {
         command_cost::estimate_or_reject(context, &Command::Txn(ops.clone())).await?.result_bytes
     } else {
         0
     };
     // Reserved until the results are encoded.
-    let _share = context.host.limits.reserve(result_bytes).map_err(ApiError::from)?;
+    let _reservation = context.host.limits.reserve(result_bytes).map_err(ApiError::from)?;
     let may_share = result_bytes <= GROUPED_RESULT_BYTES_MAX;
-    let may_all = |guard: &AclGuard, view: &View| {
+    let authorize_all = |guard: &AclGuard, view: &View| {
         let failures = permissions::denied_op_failures(guard, view, planned)?;
         if failures.is_empty() { Ok(()) } else { Err(TxnRefusal::Denied(failures)) }
     };
-    let changes = context.client_proposer(request);
+    let proposer = context.client_proposer(request);
     let replaced = ReplacedRows::read(context, &ops).await?;
     let txn = replaced.owner_preserving_txn(&ops).map_err(ApiError::from)?;
-    let proposed = changes.propose_with_grouping(&txn.ops, may_share, may_all);
+    let proposed = proposer.propose_with_grouping(&txn.ops, may_share, authorize_all);
     let writes = ops.iter().filter_map(|op| if let TxnOp::Write(write) = op { Some(write) } else { None });
     let trees = audited::deleted_prefixes(writes);
     let committed = audited::audit_deletion(context, request, &trees, proposed, |done| done.outcome.is_ok()).await?;
@@ -174,16 +177,12 @@ async fn propose(
     let mut failures = match outcome {
         Ok(results) => {
             let guard = context.acl_guard(request)?;
-            let mut results = response::add_empty_entries(results, planned, &ops);
-            results.retain(|result| permissions::may_read(&guard, result));
-            return Ok(Some(Ok(results)));
+            return Ok(Some(Ok(visible_results(results, planned, &ops, &guard))));
         }
         Err(failures) => failures,
     };
     // A `get-or-empty` never fails. The other operations fail regardless of what it found.
-    let fails =
-        |op: u32| !matches!(planned.get(usize::try_from(op).unwrap_or(usize::MAX)), Some(PlannedOp::GetOrEmpty(_)));
-    failures.retain(|failure| fails(failure.op_index));
+    failures.retain(|failure| !matches!(operation::failed_op(failure, planned), Some(PlannedOp::GetOrEmpty(_))));
     let failures = operation::with_planned_failure_reasons(failures, planned);
     if failures.is_empty() {
         // The next try must read a state that includes this change. If the state is not applied in time, the current one is used.
@@ -194,46 +193,60 @@ async fn propose(
     Ok(Some(Err(failures)))
 }
 
+/// Returns the results that the client gets: with the empty entries of `get-or-empty`, and without those that it may not read.
+fn visible_results(
+    results: Vec<TxnResult>,
+    planned: &[PlannedOp<'_>],
+    ops: &[TxnOp<'_>],
+    guard: &AclGuard,
+) -> Vec<TxnResult> {
+    let mut results = response::add_empty_entries(results, planned, ops);
+    results.retain(|result| permissions::may_read(guard, result));
+    results
+}
+
 async fn run_read_only_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> ApiResult {
     let options = request.query.read_options(request.headers)?;
     let mut response = match operation::plan(ops) {
-        Ok(planned) => {
-            let view = context.requested_view(options).await?;
-            let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
-            let (planned, places) = permissions::remove_hidden_reads(&guard, planned);
-            let denied = permissions::denied_op_failures(&guard, &view, &planned)?;
-            let ops = operation::resolve_get_or_empty(&planned, &view)?;
-            let known_leader = context.leader_contact().is_leader_known;
-            let result = if denied.is_empty() { view.run_read_only_txn(&ops, PIECE_BYTES)? } else { Some(Err(denied)) };
-            match result {
-                Some(result) => {
-                    let explained = |failures| {
-                        permissions::remap_positions(
-                            operation::with_planned_failure_reasons(failures, &planned),
-                            &places,
-                        )
-                    };
-                    let result = result.map_err(explained).map(|results| {
-                        let mut results = response::add_empty_entries(results, &planned, &ops);
-                        results.retain(|result| permissions::may_read(&guard, result));
-                        results
-                    });
-                    respond(context, request, &result, Some(known_leader))?
-                }
-                None => {
-                    let document = response::read_only_txn_document(&planned, &view, guard, known_leader, request)?;
-                    let moment = Arc::new(SharedListView::new(view, document, Arc::new(QueryThrottle::default())));
-                    gzip::streamed_json_response(request.headers, |packed| {
-                        context.large_reader.large_responses.stream_body(moment, packed)
-                    })?
-                }
-            }
-        }
+        Ok(planned) => respond_from_view(context, request, planned, context.requested_view(options).await?)?,
         Err(failures) => respond(context, request, &Err(failures), Some(context.leader_contact().is_leader_known))?,
     };
     // There is no index, because a transaction cannot block.
     headers::add_last_contact(response.headers_mut(), context.leader_contact());
     Ok(response)
+}
+
+/// Executes a transaction that only reads. Large results are written while they are sent.
+fn respond_from_view(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    planned: Vec<PlannedOp<'_>>,
+    view: View,
+) -> ApiResult {
+    let guard = context.cluster.acl.guard_for(&request.caller, &view)?;
+    let (planned, positions) = permissions::remove_hidden_reads(&guard, planned);
+    let denied = permissions::denied_op_failures(&guard, &view, &planned)?;
+    let ops = operation::resolve_get_or_empty(&planned, &view)?;
+    let known_leader = context.leader_contact().is_leader_known;
+    let outcome_if_small =
+        if denied.is_empty() { view.run_read_only_txn(&ops, PIECE_BYTES)? } else { Some(Err(denied)) };
+    match outcome_if_small {
+        Some(Ok(results)) => {
+            let results = visible_results(results, &planned, &ops, &guard);
+            respond(context, request, &Ok(results), Some(known_leader))
+        }
+        Some(Err(failures)) => {
+            let failures = operation::with_planned_failure_reasons(failures, &planned);
+            let failures = permissions::remap_positions(failures, &positions);
+            respond(context, request, &Err(failures), Some(known_leader))
+        }
+        None => {
+            let document = response::read_only_txn_document(&planned, &view, guard, known_leader, request)?;
+            let list = Arc::new(SharedListView::new(view, document, Arc::new(QueryThrottle::default())));
+            let sender = &context.large_reader.large_responses;
+            Ok(gzip::streamed_json_response(request.headers, |is_gzip| sender.stream_body(list, is_gzip))?)
+        }
+    }
 }
 
 /// Returns 200 with the results, or 409 with every failure. `known_leader` is set for a transaction that only reads.
@@ -243,8 +256,11 @@ fn respond(
     result: &TxnOutcome,
     known_leader: Option<bool>,
 ) -> ApiResult {
-    let is_checked =
-        |host: &str| context.cluster.consensus.state().view().map_or(true, |view| is_checked_host(&view, host));
+    let is_checked = |host: &str| match context.cluster.consensus.state().view() {
+        Ok(view) => is_checked_host(&view, host),
+        // In doubt, secrets stay hidden.
+        Err(_) => true,
+    };
     let out = response::encode(result, known_leader, request.datacenter, is_checked)?;
     if result.is_ok() {
         let out = if request.wants_pretty() { json::pretty_print(&out) } else { out };

@@ -134,15 +134,18 @@ pub(super) fn plan<'o>(ops: &'o [Op<'_>]) -> Result<Vec<PlannedOp<'o>>, Vec<TxnF
     if failures.is_empty() { Ok(planned) } else { Err(failures) }
 }
 
+/// Returns the operation that a failure is about.
+pub(super) fn failed_op<'p, 'o>(failure: &TxnFailure, planned: &'p [PlannedOp<'o>]) -> Option<&'p PlannedOp<'o>> {
+    planned.get(usize::try_from(failure.op_index).ok()?)
+}
+
 /// Adds the reasons to the failures of operations that had to fail.
 pub(super) fn with_planned_failure_reasons(
     mut failures: Vec<TxnFailure>,
     planned: &[PlannedOp<'_>],
 ) -> Vec<TxnFailure> {
     for failure in &mut failures {
-        if let Some(PlannedOp::AlwaysFails { reason, .. }) =
-            planned.get(usize::try_from(failure.op_index).unwrap_or(usize::MAX))
-        {
+        if let Some(PlannedOp::AlwaysFails { reason, .. }) = failed_op(failure, planned) {
             failure.what.clone_from(reason);
         }
     }
@@ -158,28 +161,38 @@ pub(super) fn resolve_get_or_empty<'o>(planned: &[PlannedOp<'o>], view: &View) -
             PlannedOp::Executable(op) => op.clone(),
             PlannedOp::AlwaysFails { .. } => FAILING_OP,
             &PlannedOp::GetOrEmpty(key) => {
-                let is_there = match ops.iter().rev().find_map(|before| key_exists_after(before, key)) {
-                    Some(is_there) => is_there,
-                    None => view.kv_get(key)?.0.is_some(),
-                };
-                if is_there { TxnOp::Get { key } } else { TxnOp::CheckNotExists { key } }
+                if key_exists_after_all(&ops, key, view)? {
+                    TxnOp::Get { key }
+                } else {
+                    TxnOp::CheckNotExists { key }
+                }
             }
         });
     }
     Ok(ops)
 }
 
+/// Returns whether the key exists after these operations have been applied to the view.
+fn key_exists_after_all(ops: &[TxnOp<'_>], key: &[u8], view: &View) -> Result<bool, StateError> {
+    if let Some(exists) = ops.iter().rev().find_map(|op| key_exists_after(op, key)) {
+        return Ok(exists);
+    }
+    let (entry, _) = view.kv_get(key)?;
+    Ok(entry.is_some())
+}
+
 /// Returns whether the key exists after this operation, or `None` if the operation does not change that.
 fn key_exists_after(op: &TxnOp<'_>, key: &[u8]) -> Option<bool> {
-    let write = match op {
-        TxnOp::Write(write) => write,
-        TxnOp::Lock(lock) => return (lock.key == key).then_some(true),
-        _others => return None,
-    };
-    match *write {
-        KvWrite::Set { key: written, .. } | KvWrite::Cas { key: written, .. } => (written == key).then_some(true),
-        KvWrite::Delete { key: gone } | KvWrite::DeleteCas { key: gone, .. } => (gone == key).then_some(false),
-        KvWrite::DeleteTree { prefix } => key.starts_with(prefix).then_some(false),
+    match *op {
+        TxnOp::Lock(ref lock) if lock.key == key => Some(true),
+        TxnOp::Write(KvWrite::Set { key: written, .. } | KvWrite::Cas { key: written, .. }) if written == key => {
+            Some(true)
+        }
+        TxnOp::Write(KvWrite::Delete { key: deleted } | KvWrite::DeleteCas { key: deleted, .. }) if deleted == key => {
+            Some(false)
+        }
+        TxnOp::Write(KvWrite::DeleteTree { prefix }) if key.starts_with(prefix) => Some(false),
+        _ => None,
     }
 }
 
@@ -219,10 +232,15 @@ impl<'b> Object<'b> for OpEnvelope<'b> {
 
 impl<'b> OpEnvelope<'b> {
     fn into_op(self) -> Option<Op<'b>> {
-        let node = self.node.map(ParsedCatalogOp::from);
-        let row =
-            node.or_else(|| self.service.map(ParsedCatalogOp::from)).or_else(|| self.check.map(ParsedCatalogOp::from));
-        self.kv.map(Op::Kv).or_else(|| row.map(Op::Catalog))
+        if let Some(op) = self.kv {
+            Some(Op::Kv(op))
+        } else if let Some(op) = self.node {
+            Some(Op::Catalog(op.into()))
+        } else if let Some(op) = self.service {
+            Some(Op::Catalog(op.into()))
+        } else {
+            self.check.map(|op| Op::Catalog(op.into()))
+        }
     }
 }
 

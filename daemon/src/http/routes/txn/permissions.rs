@@ -38,7 +38,12 @@ pub(super) fn denied_op_failures(
 /// has no result. It must not fail either, because that would reveal whether the object exists.
 pub(super) fn remove_hidden_reads<'o>(guard: &AclGuard, planned: Vec<PlannedOp<'o>>) -> (Vec<PlannedOp<'o>>, Vec<u32>) {
     let sees_services = guard.visibility(Resource::Service) != Visibility::Nothing;
-    let is_visible = |planned: &PlannedOp<'_>| match planned {
+    planned.into_iter().zip(0..).filter(|(op, _)| is_visible(guard, sees_services, op)).unzip()
+}
+
+/// Returns `false` for a read of an object that the client may not see. `sees_services`: the client may see at least one service.
+fn is_visible(guard: &AclGuard, sees_services: bool, planned: &PlannedOp<'_>) -> bool {
+    match planned {
         PlannedOp::GetOrEmpty(key) | PlannedOp::Executable(TxnOp::Get { key }) => guard.may_see_key(key),
         PlannedOp::Executable(TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Get, row })) => match row {
             CatalogRow::Node(node) => guard.may_see_node(node.name),
@@ -50,14 +55,19 @@ pub(super) fn remove_hidden_reads<'o>(guard: &AclGuard, planned: Vec<PlannedOp<'
             CatalogRow::Check(check) => guard.may_see_node(check.node),
         },
         PlannedOp::Executable(_) | PlannedOp::AlwaysFails { .. } => true,
-    };
-    planned.into_iter().zip(0..).filter(|(planned, _)| is_visible(planned)).unzip()
+    }
 }
 
 /// Converts the positions in failures to those in the request.
-pub(super) fn remap_positions(failures: Vec<TxnFailure>, positions: &[u32]) -> Vec<TxnFailure> {
-    let place = |op: u32| usize::try_from(op).ok().and_then(|op| positions.get(op).copied()).unwrap_or(op);
-    failures.into_iter().map(|failure| TxnFailure { op_index: place(failure.op_index), ..failure }).collect()
+pub(super) fn remap_positions(mut failures: Vec<TxnFailure>, positions: &[u32]) -> Vec<TxnFailure> {
+    for failure in &mut failures {
+        if let Ok(index) = usize::try_from(failure.op_index)
+            && let Some(position) = positions.get(index)
+        {
+            failure.op_index = *position;
+        }
+    }
+    failures
 }
 
 /// Returns a failure for every operation that would give a host the id or the name of another one without the permission for it.
@@ -71,8 +81,12 @@ pub(super) async fn node_takeover_failures(
     let nodes: Vec<&Node<'_>> = written.iter().map(|(_, node)| *node).collect();
     let mut failures = Vec::new();
     for (node, error) in permissions::refused_node_id_changes(context, request, &nodes).await? {
-        let ops = written.iter().filter(|(_, written)| std::ptr::eq(*written, node)).map(|(op_index, _)| *op_index);
-        failures.extend(ops.map(|op_index| TxnFailure { op_index, what: error.to_string() }));
+        for (op_index, written_node) in &written {
+            // By address, because several operations may write equal hosts.
+            if std::ptr::eq(*written_node, node) {
+                failures.push(TxnFailure { op_index: *op_index, what: error.to_string() });
+            }
+        }
     }
     Ok(failures)
 }
@@ -87,31 +101,34 @@ fn written_node<'o>(op: &'o TxnOp<'o>) -> Option<&'o Node<'o>> {
 }
 
 fn authorize(guard: &AclGuard, view: &View, planned: &PlannedOp<'_>) -> Result<(), ApiError> {
-    let key = |key: &[u8], level| Ok(guard.require(Resource::Key, key, level)?);
+    let require_key = |key: &[u8], level| Ok(guard.require(Resource::Key, key, level)?);
     let op = match planned {
         PlannedOp::Executable(op) => op,
         PlannedOp::GetOrEmpty(_) => return Ok(()),
         // It counts as a write, as in Consul. An invalid `lock` gets into the log, so that the other operations report their errors.
-        PlannedOp::AlwaysFails { key: name, .. } => return key(name, Level::Write),
+        PlannedOp::AlwaysFails { key, .. } => return require_key(key, Level::Write),
     };
     match op {
         TxnOp::Write(write) => kv::authorize(guard, write),
-        TxnOp::Lock(lock) => key(lock.key, Level::Write),
-        TxnOp::CheckIndex { key: name, .. } | TxnOp::CheckSession { key: name, .. } => key(name, Level::Read),
+        TxnOp::Lock(lock) => require_key(lock.key, Level::Write),
+        TxnOp::CheckIndex { key, .. } | TxnOp::CheckSession { key, .. } => require_key(key, Level::Read),
         // As in Consul: a client that checks whether a key is free intends to create it.
-        TxnOp::CheckNotExists { key: name } => key(name, Level::Write),
+        TxnOp::CheckNotExists { key } => require_key(key, Level::Write),
         TxnOp::Get { .. } | TxnOp::GetTree { .. } | TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Get, .. }) => Ok(()),
         TxnOp::Catalog(CatalogOp { row, .. }) => match row {
             CatalogRow::Node(node) => {
                 guard.require(Resource::Node, node.name.as_bytes(), Level::Write)?;
-                written_node(op).map_or(Ok(()), |node| permissions::authorize_node_id_takeover(guard, view, node))
+                match written_node(op) {
+                    Some(node) => permissions::authorize_node_id_takeover(guard, view, node),
+                    None => Ok(()),
+                }
             }
             CatalogRow::Service { node, service } => {
                 permissions::authorize_service(guard, view, node, service.id, service.name)
             }
             CatalogRow::Check(check) => {
                 permissions::authorize_external_check(guard, view, check.node, check)?;
-                permissions::authorize_check(guard, view, check.node, (check.id, check.service_id))
+                permissions::authorize_check(guard, view, check.node, check.id, check.service_id)
             }
         },
     }

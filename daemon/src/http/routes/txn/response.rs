@@ -20,17 +20,16 @@ pub(super) fn add_empty_entries(
     planned: &[PlannedOp<'_>],
     ops: &[TxnOp<'_>],
 ) -> Vec<TxnResult> {
-    let is_empty = |(planned, op): &(&PlannedOp<'_>, &TxnOp<'_>)| {
-        matches!((planned, op), (PlannedOp::GetOrEmpty(_), TxnOp::CheckNotExists { .. }))
-    };
-    if !planned.iter().zip(ops).any(|pair| is_empty(&pair)) {
+    if !planned.iter().zip(ops).any(|(planned, op)| yields_empty_entry(planned, op)) {
         return results;
     }
     let mut all = Vec::with_capacity(results.len() + 1);
     let mut results = results.into_iter().peekable();
-    for pair in planned.iter().zip(ops) {
-        match *pair.1 {
-            TxnOp::CheckNotExists { key } if is_empty(&pair) => all.push(TxnResult::Key(empty_entry(key))),
+    for (planned, op) in planned.iter().zip(ops) {
+        match *op {
+            TxnOp::CheckNotExists { key } if yields_empty_entry(planned, op) => {
+                all.push(TxnResult::Key(empty_entry(key)))
+            }
             TxnOp::Get { .. } | TxnOp::CheckIndex { .. } | TxnOp::CheckSession { .. } | TxnOp::Lock(_) => {
                 all.extend(results.next());
             }
@@ -43,11 +42,7 @@ pub(super) fn add_empty_entries(
             // sequence: a key that was written in between first has a result without a value, and any other key was already in the tree.
             TxnOp::GetTree { prefix } => {
                 let begin = all.len();
-                while let Some(next) = results.next_if(|next| {
-                    let TxnResult::Key(next) = next else { return false };
-                    let last = all[begin..].last().and_then(key_of);
-                    next.value.is_some() && next.key.starts_with(prefix) && last.is_none_or(|last| *next.key > *last)
-                }) {
+                while let Some(next) = results.next_if(|next| continues_tree(prefix, &all[begin..], next)) {
                     all.push(next);
                 }
             }
@@ -55,6 +50,18 @@ pub(super) fn add_empty_entries(
         }
     }
     all
+}
+
+/// Returns whether this is a `get-or-empty` of a key that does not exist. `op`: what it was resolved to.
+fn yields_empty_entry(planned: &PlannedOp<'_>, op: &TxnOp<'_>) -> bool {
+    matches!(planned, PlannedOp::GetOrEmpty(_)) && matches!(op, TxnOp::CheckNotExists { .. })
+}
+
+/// Returns whether `next` is a further result of the `get-tree` that has returned `so_far`.
+fn continues_tree(prefix: &[u8], so_far: &[TxnResult], next: &TxnResult) -> bool {
+    let TxnResult::Key(next) = next else { return false };
+    let last_key = so_far.last().and_then(key_of);
+    next.value.is_some() && next.key.starts_with(prefix) && last_key.is_none_or(|last_key| *next.key > *last_key)
 }
 
 fn key_of(result: &TxnResult) -> Option<&[u8]> {
@@ -117,6 +124,12 @@ fn write_entry(out: &mut Vec<u8>, entry: &Entry<'_>) {
     out.extend_from_slice(RESULT_WRAPPER[0].as_bytes());
     json::write_kv_entry(out, entry);
     out.extend_from_slice(RESULT_WRAPPER[1].as_bytes());
+}
+
+fn encoded_entry(entry: &Entry<'_>) -> DocumentPart {
+    let mut out = Vec::new();
+    write_entry(&mut out, entry);
+    DocumentPart::EncodedElement(out)
 }
 
 fn write_node(out: &mut Vec<u8>, row: &Row<Node<'_>>, datacenter: &str) {
@@ -201,10 +214,8 @@ pub(super) fn read_only_txn_document(
     for op in planned {
         match *op {
             PlannedOp::GetOrEmpty(key) if !guard.may_see_key(key) => {}
-            PlannedOp::GetOrEmpty(key) if view.kv_get(key)?.0.is_none() => {
-                let mut out = Vec::new();
-                write_entry(&mut out, &to_entry(&empty_entry(key)));
-                parts.push(DocumentPart::EncodedElement(out));
+            PlannedOp::GetOrEmpty(key) if matches!(view.kv_get(key)?, (None, _)) => {
+                parts.push(encoded_entry(&to_entry(&empty_entry(key))))
             }
             PlannedOp::GetOrEmpty(key) | PlannedOp::Executable(TxnOp::Get { key }) => {
                 parts.push(DocumentPart::EntryByKey(key.to_vec()))
@@ -213,12 +224,9 @@ pub(super) fn read_only_txn_document(
                 parts.push(DocumentPart::Entries { prefix: prefix.into() })
             }
             PlannedOp::Executable(TxnOp::CheckIndex { key, .. } | TxnOp::CheckSession { key, .. }) => {
-                let found = view.kv_get(key)?.0.map(|entry| {
-                    let mut out = Vec::new();
-                    write_entry(&mut out, &Entry { value: b"", ..entry });
-                    DocumentPart::EncodedElement(out)
-                });
-                parts.extend(found);
+                if let (Some(entry), _) = view.kv_get(key)? {
+                    parts.push(encoded_entry(&Entry { value: b"", ..entry }));
+                }
             }
             PlannedOp::Executable(TxnOp::Catalog(CatalogOp { ref row, .. })) => {
                 parts.push(DocumentPart::EncodedElement(current_row_json(row, view, &guard, request.datacenter)?));

@@ -113,21 +113,21 @@ impl UiAssets {
     /// Returns the runbook with this file name. An empty name stands for the list of all.
     fn runbook(&self, name: &str) -> Option<&Asset> {
         let name = if name.is_empty() { runbooks::INDEX_FILE } else { name };
-        let ((_, markdown), page) =
-            runbooks::MARKDOWN_BY_FILE.iter().zip(&self.runbooks).find(|((own, _), _)| *own == name)?;
-        Some(page.get_or_init(|| Asset::new(runbooks::render_page(markdown, &self.hash))))
+        let position = runbooks::MARKDOWN_BY_FILE.iter().position(|(file_name, _)| *file_name == name)?;
+        let (_, markdown) = runbooks::MARKDOWN_BY_FILE[position];
+        Some(self.runbooks[position].get_or_init(|| Asset::new(runbooks::render_page(markdown, &self.hash))))
     }
 
     /// Returns the text of a file, and its type.
     fn find(&self, path: &str) -> Option<(&Asset, HeaderValue)> {
         let name = path.strip_prefix(self.hash.as_str())?.strip_prefix('/')?;
-        let at = FILES.iter().position(|(own, _)| *own == name)?;
+        let position = FILES.iter().position(|(file_name, _)| *file_name == name)?;
         let content_type = match name.rsplit('.').next() {
             Some("css") => CSS_CONTENT_TYPE,
             Some("svg") => SVG_CONTENT_TYPE,
             Some(_) | None => JS_CONTENT_TYPE,
         };
-        Some((&self.files[at], content_type))
+        Some((&self.files[position], content_type))
     }
 }
 
@@ -136,24 +136,34 @@ fn serve_file(host: &HostContext, request: &ApiRequest<'_>) -> ApiResult {
         return Err(ApiError::not_found("the web UI is disabled: http.ui = false"));
     }
     let path = std::str::from_utf8(request.path_suffix).unwrap_or_default();
-    let index;
-    let (text, content_type, caching) = if request.path_suffix.is_empty() {
+    if request.path_suffix.is_empty() {
         let domain = host.dns_domain.as_deref().unwrap_or_default().trim_end_matches('.');
-        index = Asset::new(UI_ASSETS.index.replace(DOMAIN_PLACEHOLDER, domain));
-        (&index, value::MIME_HTML, value::NO_CACHE)
-    } else if let Some(name) = path.strip_prefix("runbooks/") {
-        let absent = || ApiError::not_found("this version has no such runbook; /ui/runbooks/ lists all");
-        (UI_ASSETS.runbook(name).ok_or_else(absent)?, value::MIME_HTML, value::NO_CACHE)
-    } else if let Some(view) = bookmarks::view_address(request.uri.path(), request.datacenter) {
+        let index = Asset::new(UI_ASSETS.index.replace(DOMAIN_PLACEHOLDER, domain));
+        return Ok(asset_response(request, &index, value::MIME_HTML, value::NO_CACHE));
+    }
+    if let Some(name) = path.strip_prefix("runbooks/") {
+        let Some(runbook) = UI_ASSETS.runbook(name) else {
+            return Err(ApiError::not_found("this version has no such runbook; /ui/runbooks/ lists all"));
+        };
+        return Ok(asset_response(request, runbook, value::MIME_HTML, value::NO_CACHE));
+    }
+    if let Some(view) = bookmarks::view_address(request.uri.path(), request.datacenter) {
         return Ok(redirect(headers::text_value(&view)));
-    } else {
-        let found = UI_ASSETS.find(path);
-        let (text, content_type) =
-            found.ok_or_else(|| ApiError::not_found("this version of the web UI has no such file; load /ui/ again"))?;
-        (text, content_type, CACHE_IMMUTABLE)
+    }
+    let Some((file, content_type)) = UI_ASSETS.find(path) else {
+        return Err(ApiError::not_found("this version of the web UI has no such file; load /ui/ again"));
     };
+    Ok(asset_response(request, file, content_type, CACHE_IMMUTABLE))
+}
+
+fn asset_response(
+    request: &ApiRequest<'_>,
+    asset: &Asset,
+    content_type: HeaderValue,
+    caching: HeaderValue,
+) -> Response<Body> {
     let is_packed = gzip::is_accepted_by(request.headers);
-    let body = if is_packed { &text.gzipped } else { &text.plain };
+    let body = if is_packed { &asset.gzipped } else { &asset.plain };
     let mut response = headers::ok_response(content_type, Body::Full(body.clone()));
     let headers = response.headers_mut();
     if is_packed {
@@ -163,7 +173,7 @@ fn serve_file(host: &HostContext, request: &ApiRequest<'_>) -> ApiResult {
     headers.insert(CONTENT_SECURITY_POLICY, CSP_HEADER_VALUE);
     headers.insert(X_CONTENT_TYPE_OPTIONS, value::NOSNIFF);
     headers.insert(REFERRER_POLICY, NO_REFERRER);
-    Ok(response)
+    response
 }
 
 /// Answers `/` as Consul does. A browser is redirected to the page, by a relative address, because a proxy may add a path.

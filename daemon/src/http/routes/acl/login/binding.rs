@@ -7,8 +7,8 @@ use crate::http::filter::{Filter, LOGIN_CLAIM_FIELDS, MATCH_TIME_MAX, RegexTimeB
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::http::routes::acl::{
-    current_view_if_enabled, delete_object, id_in_path, id_text, imported_id, list_response, not_found_error, parse_id,
-    propose_change, read_body, read_response, view_after_blocking,
+    WriteKind, current_view_if_enabled, delete_object, id_in_path, id_text, imported_id, list_response,
+    not_found_error, parse_id, propose_change, read_body, read_response, view_after_blocking,
 };
 use konsul_api::acl::BindingRule;
 use konsul_state::{AclBindType, AclBindingRule, AclWrite, Row, View};
@@ -54,7 +54,8 @@ impl BindType {
 
     /// Checks a name that was computed from `bind_name`. The slash of a policy has to be in the rule, and not in a claim.
     fn accepts_computed_name(self, bind_name: &str, computed: &str) -> bool {
-        is_valid_name(&computed.replacen('/', "-", usize::from(self == Self::Policy && bind_name.contains('/'))))
+        let may_have_slash = self == Self::Policy && bind_name.contains('/');
+        if may_have_slash { is_valid_name(&computed.replacen('/', "-", 1)) } else { is_valid_name(computed) }
     }
 }
 
@@ -82,8 +83,8 @@ impl Object<'_> for BindingRule {
 
 fn to_api(row: &Row<AclBindingRule<'_>>) -> BindingRule {
     let AclBindingRule { id, description, method, selector, .. } = row.value;
-    let (to, name) = BindType::from_stored(&row.value);
-    let kind = BIND_TYPES_BY_NAME.iter().find(|(_, kind)| *kind == to).map(|(word, _)| (*word).to_owned());
+    let (bind_type, name) = BindType::from_stored(&row.value);
+    let kind = BIND_TYPES_BY_NAME.iter().find(|(_, kind)| *kind == bind_type).map(|(word, _)| (*word).to_owned());
     BindingRule {
         id: id_text(id),
         description: description.to_owned(),
@@ -107,7 +108,7 @@ pub(super) struct Grant {
 pub(super) fn evaluate_rules(view: &View, method: &str, identity: &Value) -> Result<Vec<Grant>, ApiError> {
     let element = identity.to_string();
     let mut budget = RegexTimeBudget::new(MATCH_TIME_MAX);
-    let mut all = Vec::new();
+    let mut grants = Vec::new();
     for row in view.acl_binding_rules()?.iter().filter(|row| row.value.method == method) {
         let selector = row.value.selector;
         let (bind_type, bind_name) = BindType::from_stored(&row.value);
@@ -120,9 +121,9 @@ pub(super) fn evaluate_rules(view: &View, method: &str, identity: &Value) -> Res
         if !bind_type.accepts_computed_name(bind_name, &name) {
             return Err(ApiError::refused_with_500(format!("computed bind name is invalid: {name:?}")));
         }
-        all.push(Grant { bind_type, name });
+        grants.push(Grant { bind_type, name });
     }
-    Ok(all)
+    Ok(grants)
 }
 
 fn parse_selector(text: &str) -> Result<Filter, ApiError> {
@@ -179,8 +180,8 @@ pub(super) async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> A
     let method = request.query.non_empty("authmethod").map(<[u8]>::to_vec);
     let list = move |view: &View| {
         let rows = view.acl_binding_rules()?;
-        let is_wanted = |method: &Vec<u8>, row: &Row<AclBindingRule<'_>>| method == row.value.method.as_bytes();
-        let wanted = rows.iter().filter(|row| method.as_ref().is_none_or(|method| is_wanted(method, row)));
+        let wanted =
+            rows.iter().filter(|row| method.as_deref().is_none_or(|method| method == row.value.method.as_bytes()));
         Ok(wanted.map(to_api).collect())
     };
     list_response(context, request, view, list).await
@@ -195,7 +196,8 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
         let view = current_view_if_enabled(context).await?;
         imported_id(request, |id| Ok(view.acl_binding_rule(&id)?.is_some()))?
     };
-    store_rule(context, request, &wanted, imported.unwrap_or_else(|| Uuid::new_v4().into_bytes()), true).await
+    let id = imported.unwrap_or_else(|| Uuid::new_v4().into_bytes());
+    store_rule(context, request, &wanted, id, WriteKind::Create).await
 }
 
 pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
@@ -210,7 +212,7 @@ pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, bo
             id_text(id)
         )));
     }
-    store_rule(context, request, &wanted, id, false).await
+    store_rule(context, request, &wanted, id, WriteKind::Update).await
 }
 
 async fn store_rule(
@@ -218,32 +220,23 @@ async fn store_rule(
     request: &ApiRequest<'_>,
     wanted: &BindingRule,
     id: [u8; 16],
-    is_new: bool,
+    write_kind: WriteKind,
 ) -> ApiResult {
-    let invalid = |why: String| ApiError::refused_with_500(format!("Invalid Binding Rule: {why}"));
-    let kind = BIND_TYPES_BY_NAME.iter().find(|(word, _)| *word == wanted.bind_type).map(|(_, kind)| *kind);
-    let bind_type = kind.ok_or_else(|| invalid("BindType is service, role, node or policy".to_owned()))?;
+    let Some(&(_, bind_type)) = BIND_TYPES_BY_NAME.iter().find(|(word, _)| *word == wanted.bind_type) else {
+        return Err(invalid_rule_error("BindType is service, role, node or policy".to_owned()));
+    };
     if !wanted.selector.is_empty() {
         parse_selector(&wanted.selector)?;
     }
-    let parts = parse_bind_name(&wanted.bind_name).map_err(invalid)?;
-    {
-        let view = current_view_if_enabled(context).await?;
-        let (method, _, _) = method::load(&view, &wanted.auth_method)?
-            .ok_or_else(|| invalid(format!("the auth method {:?} does not exist", wanted.auth_method)))?;
-        let known: Vec<&str> = method.mapped_claim_names().collect();
-        for part in &parts {
-            if let BindNamePart::Claim(name) = part
-                && !known.contains(name)
-            {
-                return Err(invalid(format!("the auth method maps no claim to {name:?}; see its ClaimMappings")));
-            }
-        }
-    }
+    let parts = parse_bind_name(&wanted.bind_name).map_err(invalid_rule_error)?;
+    check_claims_are_mapped(&current_view_if_enabled(context).await?, &wanted.auth_method, &parts)?;
     let example: String =
         parts.iter().map(|part| if let BindNamePart::Text(text) = part { text } else { "x" }).collect();
     if !bind_type.accepts_computed_name(&wanted.bind_name, &example) {
-        return Err(invalid(format!("BindName {:?} is not a valid name of a {}", wanted.bind_name, wanted.bind_type)));
+        return Err(invalid_rule_error(format!(
+            "BindName {:?} is not a valid name of a {}",
+            wanted.bind_name, wanted.bind_type
+        )));
     }
     let (bind_type, name) = bind_type.to_stored(&wanted.bind_name);
     let row = AclBindingRule {
@@ -254,19 +247,43 @@ async fn store_rule(
         bind_type,
         name: &name,
     };
-    let is_there = |view: &View| Ok(is_new || view.acl_binding_rule(&id)?.is_some());
-    let what = format!("binding rule {} {}", id_text(id), if is_new { "created" } else { "changed" });
-    propose_change(context, request, &AclWrite::BindingRule(row), what, is_there).await?;
+    let target_exists = |view: &View| Ok(write_kind == WriteKind::Create || view.acl_binding_rule(&id)?.is_some());
+    let description = format!("binding rule {} {}", id_text(id), write_kind.audit_word());
+    propose_change(context, request, &AclWrite::BindingRule(row), description, target_exists).await?;
     let view = current_view_if_enabled(context).await?;
     let found = view.acl_binding_rule(&id)?.ok_or_else(|| not_found_error(KIND))?;
     Ok(request.respond_json(&to_api(&found)))
 }
 
+/// Refuses a bind name with a claim that the auth method does not provide.
+fn check_claims_are_mapped(view: &View, method_name: &str, parts: &[BindNamePart<'_>]) -> Result<(), ApiError> {
+    let Some(loaded) = method::load(view, method_name)? else {
+        return Err(invalid_rule_error(format!("the auth method {method_name:?} does not exist")));
+    };
+    let mapped_claims: Vec<&str> = loaded.method.mapped_claim_names().collect();
+    for part in parts {
+        if let BindNamePart::Claim(name) = part
+            && !mapped_claims.contains(name)
+        {
+            return Err(invalid_rule_error(format!(
+                "the auth method maps no claim to {name:?}; see its ClaimMappings"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn invalid_rule_error(reason: String) -> ApiError {
+    ApiError::refused_with_500(format!("Invalid Binding Rule: {reason}"))
+}
+
 pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let find = |view: &View| {
         let id = id_in_path(request, KIND)?;
-        let what = format!("binding rule {} deleted", id_text(id));
-        Ok(view.acl_binding_rule(&id)?.map(|_| (AclWrite::DeleteBindingRule(id), what)))
+        if view.acl_binding_rule(&id)?.is_none() {
+            return Ok(None);
+        }
+        Ok(Some((AclWrite::DeleteBindingRule(id), format!("binding rule {} deleted", id_text(id)))))
     };
     delete_object(context, request, find).await
 }

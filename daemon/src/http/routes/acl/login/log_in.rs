@@ -1,7 +1,7 @@
 //! Login and logout.
 
 use super::binding::{self, BindType, Grant};
-use super::method;
+use super::method::{self, LoadedMethod};
 use crate::acl::{JwtLoginMethod, LoginError, without_secrets};
 use crate::audit::event;
 use crate::go_format::object::{self, FieldVisitor, Object};
@@ -34,37 +34,29 @@ impl Object<'_> for Login {
 
 pub(super) async fn login(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let wanted: Login = object::parse_body(&read_body(context, body).await?)?;
-    let made = exchange_token(context, request, &wanted).await;
-    if let Err(error) = &made {
-        let [method, why] = [&wanted.auth_method, &error.to_string()]
-            .map(|text| without_secrets(context.cluster.consensus.state().view(), text));
-        context.cluster.audit.login_failed(event::ACL_LOGIN, &request.client.to_string(), &method, &why);
+    let token = exchange_token(context, request, &wanted).await;
+    if let Err(error) = &token {
+        let state = context.cluster.consensus.state();
+        let method = without_secrets(state.view(), &wanted.auth_method);
+        let reason = without_secrets(state.view(), &error.to_string());
+        context.cluster.audit.login_failed(event::ACL_LOGIN, &request.client.to_string(), &method, &reason);
     }
-    Ok(secret_response(request, &made?))
+    Ok(secret_response(request, &token?))
 }
 
 /// Verifies the signed token and creates an access token.
 async fn exchange_token(context: &MemberContext, request: &ApiRequest<'_>, wanted: &Login) -> Result<Token, ApiError> {
-    let found = method::load(&current_view_if_enabled(context).await?, &wanted.auth_method)?;
-    let (method, ttl, is_global) = found.ok_or(ApiError::UnknownToken)?;
-    let claims = match claims_if_issued_by_tenant(context, &method, method.keys_url(), &wanted.bearer_token)? {
-        Some(claims) => Ok(claims),
-        None => context.cluster.acl.issuer_keys().verified_claims(&method, &wanted.bearer_token).await,
-    };
-    let claims = claims.map_err(|error| match error {
-        LoginError::TokenRejected(_) => denied_error(&error.to_string()),
-        LoginError::KeysUnavailable(_) => ApiError::refused_with_500(chain(&error)),
-    })?;
-    // The method may fetch the keys of a tenant from another address. Cached keys may have been replaced as compromised since.
-    claims_if_issued_by_tenant(context, &method, claims.get("iss").and_then(Value::as_str), &wanted.bearer_token)?;
+    let loaded = method::load(&current_view_if_enabled(context).await?, &wanted.auth_method)?;
+    let LoadedMethod { method, token_ttl: ttl, is_global } = loaded.ok_or(ApiError::UnknownToken)?;
+    let claims = verified_claims(context, &method, &wanted.bearer_token).await?;
     check_rate(context, &wanted.bearer_token)?;
     let identity = method.map_claims(&claims).map_err(|why| denied_error(&why))?;
     let accessor = Uuid::new_v4();
     let secret_id = Uuid::new_v4().to_string();
     let sealed = seal_secret(context, &secret_id, accessor.into_bytes()).await?;
     let view = current_view_if_enabled(context).await?;
-    let bound = binding::evaluate_rules(&view, &wanted.auth_method, &identity)?;
-    let granted = token_from_grants(&view, &bound, request.datacenter)?;
+    let grants = binding::evaluate_rules(&view, &wanted.auth_method, &identity)?;
+    let granted = token_from_grants(&view, &grants, request.datacenter)?;
     if granted == AclToken::default() {
         return Err(denied_error(&format!("no binding rule of {:?} matches this token", wanted.auth_method)));
     }
@@ -83,18 +75,35 @@ async fn exchange_token(context: &MemberContext, request: &ApiRequest<'_>, wante
     };
     let token = to_api(&view, &row)?;
     drop(view);
-    let is_there =
-        |view: &View| view.acl_auth_method(&wanted.auth_method)?.map_or(Err(ApiError::UnknownToken), |_method| Ok(()));
-    let changes = context.client_proposer(request).with_anonymous_caller();
-    let made = changes.propose_acl_change(&AclWrite::Token(row), |_, view| is_there(view)).await?;
-    audited::log_without_audit_row(
-        context,
-        request,
-        event::ACL_LOGIN,
-        format!("{} token {accessor}", wanted.auth_method),
-    );
-    let index = made.index.get();
+    let require_method = |view: &View| match view.acl_auth_method(&wanted.auth_method)? {
+        Some(_) => Ok(()),
+        None => Err(ApiError::UnknownToken),
+    };
+    let proposer = context.client_proposer(request).with_anonymous_caller();
+    let committed = proposer.propose_acl_change(&AclWrite::Token(row), |_, view| require_method(view)).await?;
+    let description = format!("{} token {accessor}", wanted.auth_method);
+    audited::log_without_audit_row(context, request, event::ACL_LOGIN, description);
+    let index = committed.index.get();
     Ok(Token { secret_id, create_index: index, modify_index: index, ..token })
+}
+
+/// Returns the claims of a signed token if the auth method accepts it.
+async fn verified_claims(
+    context: &MemberContext,
+    method: &JwtLoginMethod,
+    token: &str,
+) -> Result<Map<String, Value>, ApiError> {
+    let claims = match claims_if_issued_by_tenant(context, method, method.keys_url(), token)? {
+        Some(claims) => Ok(claims),
+        None => context.cluster.acl.issuer_keys().verified_claims(method, token).await,
+    };
+    let claims = claims.map_err(|error| match error {
+        LoginError::TokenRejected(_) => denied_error(&error.to_string()),
+        LoginError::KeysUnavailable(_) => ApiError::refused_with_500(chain(&error)),
+    })?;
+    // The method may fetch the keys of a tenant from another address. Cached keys may have been replaced as compromised since.
+    claims_if_issued_by_tenant(context, method, claims.get("iss").and_then(Value::as_str), token)?;
+    Ok(claims)
 }
 
 /// Limits the logins with one signed token, because each login adds a row to the state. A client keeps its access token, so it needs few.
@@ -118,9 +127,8 @@ fn claims_if_issued_by_tenant(
     token: &str,
 ) -> Result<Option<Map<String, Value>>, ApiError> {
     let issuer = &context.cluster.issuer;
-    let Some((tenant, keys)) = url.map(|at| issuer.tenant_store().tenant_keys_at_url(at)).transpose()?.flatten() else {
-        return Ok(None);
-    };
+    let Some(url) = url else { return Ok(None) };
+    let Some((tenant, keys)) = issuer.tenant_store().tenant_keys_at_url(url)? else { return Ok(None) };
     let claims = method
         .verified_claims(token, &keys)
         .map_err(|error| denied_error(&LoginError::TokenRejected(error).to_string()))?;
@@ -136,14 +144,17 @@ fn denied_error(why: &str) -> ApiError {
 }
 
 fn token_description(login: &Login) -> String {
+    if login.meta.is_empty() {
+        return "token created via login".to_owned();
+    }
     let meta = serde_json::to_string(&login.meta).expect("texts only");
-    format!("token created via login{}", if login.meta.is_empty() { String::new() } else { format!(": {meta}") })
+    format!("token created via login: {meta}")
 }
 
 /// Returns a token with only what the binding rules grant. A role or policy that does not exist yet grants nothing, as in Consul.
-fn token_from_grants<'b>(view: &View, bound: &'b [Grant], datacenter: &'b str) -> Result<AclToken<'b>, ApiError> {
+fn token_from_grants<'b>(view: &View, grants: &'b [Grant], datacenter: &'b str) -> Result<AclToken<'b>, ApiError> {
     let mut token = AclToken::default();
-    for Grant { bind_type, name } in bound {
+    for Grant { bind_type, name } in grants {
         match bind_type {
             BindType::Policy => token.policies.extend(Policy::id_of(view, name)?),
             BindType::Role => token.roles.extend(view.acl_role_id_by_name(name)?),

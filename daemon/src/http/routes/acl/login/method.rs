@@ -9,8 +9,8 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::http::routes::acl::token::TOKEN_TTL_MIN;
 use crate::http::routes::acl::{
-    check_name, current_view_if_enabled, delete_object, has_added_fields, not_found_error, propose_change, read_body,
-    read_response, view_after_blocking,
+    WriteKind, check_name, current_view_if_enabled, delete_object, has_added_fields, not_found_error, propose_change,
+    read_body, read_response, view_after_blocking,
 };
 use crate::telemetry::chain;
 use konsul_api::acl::AuthMethod;
@@ -90,13 +90,28 @@ fn to_api(row: &Row<AclAuthMethod<'_>>) -> AuthMethod {
     }
 }
 
-/// Returns the auth method with this name, ready to verify tokens.
-pub(super) fn load(view: &View, name: &str) -> Result<Option<(JwtLoginMethod, Duration, bool)>, ApiError> {
+/// An auth method that is ready to verify tokens.
+pub(super) struct LoadedMethod {
+    pub(super) method: JwtLoginMethod,
+    /// The lifetime of the access token of a login; zero: it does not expire.
+    pub(super) token_ttl: Duration,
+    /// Whether that token is valid in other datacenters.
+    pub(super) is_global: bool,
+}
+
+/// Returns the auth method with this name.
+pub(super) fn load(view: &View, name: &str) -> Result<Option<LoadedMethod>, ApiError> {
     let Some(row) = view.acl_auth_method(name)? else { return Ok(None) };
     let config: Value = serde_json::from_str(row.value.config).unwrap_or_default();
-    let method = JwtLoginMethod::parse(&config)
-        .map_err(|why| ApiError::refused_with_500(format!("Invalid Auth Method: {why}")))?;
-    Ok(Some((method, Duration::from_millis(row.value.ttl_ms), row.value.locality == TokenLocality::Global)))
+    Ok(Some(LoadedMethod {
+        method: JwtLoginMethod::parse(&config).map_err(invalid_method_error)?,
+        token_ttl: Duration::from_millis(row.value.ttl_ms),
+        is_global: row.value.locality == TokenLocality::Global,
+    }))
+}
+
+fn invalid_method_error(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::refused_with_500(format!("Invalid Auth Method: {reason}"))
 }
 
 fn name_in_path<'a>(request: &'a ApiRequest<'_>) -> Result<&'a str, ApiError> {
@@ -122,7 +137,7 @@ pub(super) async fn create(context: &MemberContext, request: &ApiRequest<'_>, bo
         let text = format!("Invalid Auth Method: An Auth Method with Name {:?} already exists", wanted.name);
         return Err(ApiError::refused_with_500(text));
     }
-    store_method(context, request, wanted, true).await
+    store_method(context, request, wanted, WriteKind::Create).await
 }
 
 pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
@@ -134,15 +149,15 @@ pub(super) async fn update(context: &MemberContext, request: &ApiRequest<'_>, bo
     if current_view_if_enabled(context).await?.acl_auth_method(name)?.is_none() {
         return Err(ApiError::refused_with_500(format!("Invalid Auth Method: cannot find auth method {name}")));
     }
-    store_method(context, request, AuthMethod { name: name.to_owned(), ..wanted }, false).await
+    store_method(context, request, AuthMethod { name: name.to_owned(), ..wanted }, WriteKind::Update).await
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, ApiError> {
     if text.is_empty() {
         return Ok(Duration::ZERO);
     }
-    let nanos =
-        duration::parse(text).map_err(|why| ApiError::refused_with_500(format!("Invalid Auth Method: {why}")))?;
+    let nanos = duration::parse(text).map_err(invalid_method_error)?;
+    // A negative duration counts as too short.
     let ttl = Duration::from_nanos(u64::try_from(nanos).unwrap_or(1));
     if ttl.is_zero() || ttl >= TOKEN_TTL_MIN {
         return Ok(ttl);
@@ -154,29 +169,27 @@ async fn store_method(
     context: &MemberContext,
     request: &ApiRequest<'_>,
     wanted: AuthMethod,
-    is_new: bool,
+    write_kind: WriteKind,
 ) -> ApiResult {
     check_name("Auth Method", &wanted.name)?;
-    let invalid = |why: String| ApiError::refused_with_500(format!("Invalid Auth Method: {why}"));
-    if wanted.kind != TYPE_JWT && (is_new || !wanted.kind.is_empty()) {
-        return Err(invalid(format!("Type {:?} is not supported; use {TYPE_JWT:?}", wanted.kind)));
+    let keeps_type = write_kind == WriteKind::Update && wanted.kind.is_empty();
+    if wanted.kind != TYPE_JWT && !keeps_type {
+        return Err(invalid_method_error(format!("Type {:?} is not supported; use {TYPE_JWT:?}", wanted.kind)));
     }
     let locality = match LOCALITIES_BY_NAME.iter().find(|(word, _)| *word == wanted.token_locality) {
         Some((_, TokenLocality::Local)) if !has_added_fields(context) => TokenLocality::Unset,
         Some((_, locality)) => *locality,
-        None => return Err(invalid("TokenLocality is \"local\" or \"global\"".to_owned())),
+        None => return Err(invalid_method_error("TokenLocality is \"local\" or \"global\"".to_owned())),
     };
     let ttl = parse_ttl(&wanted.max_token_ttl)?;
-    let method = JwtLoginMethod::parse(&wanted.config).map_err(invalid)?;
+    let method = JwtLoginMethod::parse(&wanted.config).map_err(invalid_method_error)?;
     // A wrong address or key is reported now, not at the first login. Nomad's command looks for this text.
-    let is_own = method
-        .keys_url()
-        .map(|at| context.cluster.issuer.tenant_store().tenant_keys_at_url(at))
-        .transpose()?
-        .flatten()
-        .is_some();
-    if !is_own && let Err(error) = context.cluster.acl.issuer_keys().check_keys_available(&method).await {
-        return Err(invalid(format!("error checking {}: {}", method.source(), chain(&error))));
+    let has_keys_of_tenant = match method.keys_url() {
+        Some(url) => context.cluster.issuer.tenant_store().tenant_keys_at_url(url)?.is_some(),
+        None => false,
+    };
+    if !has_keys_of_tenant && let Err(error) = context.cluster.acl.issuer_keys().check_keys_available(&method).await {
+        return Err(invalid_method_error(format!("error checking {}: {}", method.source(), chain(&error))));
     }
     let config = wanted.config.to_string();
     let row = AclAuthMethod {
@@ -187,19 +200,25 @@ async fn store_method(
         locality,
         config: &config,
     };
-    let is_there = |view: &View| Ok(is_new || view.acl_auth_method(&wanted.name)?.is_some());
-    let what = format!("auth method {} {}", wanted.name, if is_new { "created" } else { "changed" });
-    propose_change(context, request, &AclWrite::AuthMethod(row), what, is_there).await?;
+    let target_exists =
+        |view: &View| Ok(write_kind == WriteKind::Create || view.acl_auth_method(&wanted.name)?.is_some());
+    let description = format!("auth method {} {}", wanted.name, write_kind.audit_word());
+    propose_change(context, request, &AclWrite::AuthMethod(row), description, target_exists).await?;
     let view = current_view_if_enabled(context).await?;
     let found = view.acl_auth_method(&wanted.name)?.ok_or_else(|| not_found_error(KIND))?;
     Ok(request.respond_json(&to_api(&found)))
 }
 
 pub(super) async fn delete(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
-    let find = |view: &View| {
-        let name = name_in_path(request)?;
-        let what = format!("auth method {name} deleted, with the tokens of all who used it");
-        Ok(view.acl_auth_method(name)?.map(|_| (AclWrite::DeleteAuthMethod(name), what)))
-    };
-    delete_object(context, request, find).await
+    delete_object(context, request, |view| find_deletion(view, request)).await
+}
+
+/// Returns the command that deletes the auth method in the path, and its description for the audit; `None`: there is no such method.
+fn find_deletion<'a>(view: &View, request: &'a ApiRequest<'_>) -> Result<Option<(AclWrite<'a>, String)>, ApiError> {
+    let name = name_in_path(request)?;
+    if view.acl_auth_method(name)?.is_none() {
+        return Ok(None);
+    }
+    let description = format!("auth method {name} deleted, with the tokens of all who used it");
+    Ok(Some((AclWrite::DeleteAuthMethod(name), description)))
 }
