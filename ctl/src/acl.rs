@@ -77,8 +77,8 @@ impl AclObjectKind {
     /// Returns the object that has one of these names or ids, without its long fields.
     pub(crate) async fn find_summary(&self, names: &[&str], context: &Context) -> anyhow::Result<Option<Value>> {
         let is_named = |object: &Value| {
-            let own = [self.identifying_field, "Name"].map(|member| str_field(object, member));
-            own.iter().any(|name| !name.is_empty() && names.contains(name))
+            let names_of_object = [self.identifying_field, "Name"].map(|member| str_field(object, member));
+            names_of_object.iter().any(|name| !name.is_empty() && names.contains(name))
         };
         Ok(self.list_summaries(&context.client).await?.into_iter().find(is_named))
     }
@@ -93,7 +93,11 @@ impl AclObjectKind {
     /// Returns the request that creates the object, or replaces the one with its name or id.
     pub(crate) async fn upsert_request(&self, wanted: &Value, context: &Context) -> anyhow::Result<ApiRequest> {
         let known = self.find_summary(&["Name", "ID"].map(|member| str_field(wanted, member)), context).await?;
-        ApiRequest::put(known.map_or_else(|| Path::new(self.object_path), |known| self.path(&known))).json(wanted)
+        let path = match known {
+            Some(known) => self.path(&known),
+            None => Path::new(self.object_path),
+        };
+        ApiRequest::put(path).json(wanted)
     }
 }
 

@@ -138,10 +138,11 @@ impl ExternalService {
         let request = ApiRequest::put("/v1/catalog/register").json(&self.registration(&stored)?)?;
         context.client.send_for_json::<bool>(&request).await?;
         let ExternalService { host, address, .. } = self;
-        if let Some(warning) = address_warning(address).filter(|_| stored.node.address != *address) {
+        let is_new_address = stored.node.address != *address;
+        if is_new_address && let Some(warning) = address_warning(address) {
             context.output.warn(&warning);
         }
-        if stored.has_other_services && stored.node.address != *address {
+        if stored.has_other_services && is_new_address {
             context
                 .output
                 .warn(&format!("all services of {host} have moved from {} to {address}", stored.node.address));
@@ -156,20 +157,25 @@ impl ExternalService {
     pub(crate) fn describe(&self) -> String {
         let ExternalService { address, name, port, tags, http, tcp, .. } = self;
         let interval = normalize_duration(self.interval.as_deref().unwrap_or(DEFAULT_INTERVAL));
-        let http = &http.as_deref().map(mask_password);
-        let checks =
-            [("http", http), ("tcp", tcp)].into_iter().filter_map(|(kind, target)| Some((kind, target.as_ref()?)));
-        let checks: String =
-            checks.map(|(kind, target)| format!("\n{kind} = {target:?}\ninterval = {interval:?}")).collect();
+        let mut text = format!("address = {address:?}\nname = {name:?}\nport = {port}\ntags = {tags:?}");
+        if let Some(url) = http {
+            text.push_str(&format!("\nhttp = {:?}\ninterval = {interval:?}", mask_password(url)));
+        }
+        if let Some(target) = tcp {
+            text.push_str(&format!("\ntcp = {target:?}\ninterval = {interval:?}"));
+        }
         // The catalog does not store defaults.
         let is_default = |value: &Value| [json!(false), json!(0), json!("")].contains(value);
-        let setting = |(name, value): (&String, &Value)| match value.as_str().filter(|_| name == "timeout") {
-            Some(timeout) => format!("\ncheck.{name} = {:?}", normalize_duration(timeout)),
-            None => format!("\ncheck.{name} = {value}"),
-        };
-        let settings: String =
-            self.check.iter().flatten().filter(|(_, value)| !is_default(value)).map(setting).collect();
-        format!("address = {address:?}\nname = {name:?}\nport = {port}\ntags = {tags:?}{checks}{settings}")
+        for (name, value) in self.check.iter().flatten().filter(|(_, value)| !is_default(value)) {
+            if name == "timeout"
+                && let Some(timeout) = value.as_str()
+            {
+                text.push_str(&format!("\ncheck.{name} = {:?}", normalize_duration(timeout)));
+            } else {
+                text.push_str(&format!("\ncheck.{name} = {value}"));
+            }
+        }
+        text
     }
 }
 
@@ -179,15 +185,15 @@ fn normalize_duration(text: &str) -> String {
 
 /// Returns why DNS may have no address for a host with this one. It is no error, because clients of the HTTP API can use any text.
 fn address_warning(address: &str) -> Option<String> {
+    if address.parse::<IpAddr>().is_ok() {
+        return None;
+    }
     let is_name = address.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         && address.bytes().any(|byte| byte.is_ascii_alphabetic());
-    address.parse::<IpAddr>().is_err().then(|| match is_name {
-        true => {
-            format!("DNS returns {address} as an alias, which HAProxy and nginx can use only if dns.recursors is set")
-        }
-        false => {
-            format!("DNS cannot return {address}; give only a valid IP address or a name, without a port or brackets")
-        }
+    Some(if is_name {
+        format!("DNS returns {address} as an alias, which HAProxy and nginx can use only if dns.recursors is set")
+    } else {
+        format!("DNS cannot return {address}; give only a valid IP address or a name, without a port or brackets")
     })
 }
 
@@ -203,7 +209,7 @@ impl StoredRows {
     /// Returns the definition that these rows have; `None`: the service is not registered.
     pub(crate) fn definition(&self) -> Option<ExternalService> {
         let service = self.service.as_ref()?;
-        let check = self.check.as_ref().filter(|_| self.is_checked());
+        let check = if self.is_checked() { self.check.as_ref() } else { None };
         let field = |name: &str| Some(check?.definition.get(name)?.as_str()?.to_owned());
         let setting =
             |(name, api_name): &(&str, &str)| Some(((*name).to_owned(), check?.definition.get(*api_name)?.clone()));

@@ -76,7 +76,8 @@ impl<'c> ChangeFeed<'c> {
             .queries
             .iter()
             .map(|source| Box::pin(wait_for_change(source, self.rejects_acl_filtered, self.context)));
-        select_all(each).await.0
+        let (first_outcome, _, _) = select_all(each).await;
+        first_outcome
     }
 
     /// Returns the index of the first response, for programs that compare it.
@@ -124,13 +125,14 @@ pub(crate) async fn blocking_query(
     // Without an index, the next query would not block, and this loop would run without a pause.
     let index = response.index().filter(|index| *index > 0);
     // A response without entries still has an index. If there is none, the server does not support this path.
-    if !response.status.is_success() && (!is_absent || index.is_none()) {
+    let is_empty_result = is_absent && index.is_some();
+    if !response.status.is_success() && !is_empty_result {
         return Err(response.into_error().await.into());
     }
     let index = index
         .with_context(|| format!("{} returned no X-Consul-Index; is it a Konsul server?", response.call.server))?;
     let body = response.bytes().await?;
-    Ok(((!is_absent).then_some(body), index))
+    Ok((if is_absent { None } else { Some(body) }, index))
 }
 
 /// Decodes a response. A missing response becomes an empty value.

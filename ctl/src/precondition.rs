@@ -14,7 +14,10 @@ const MIB: u64 = 1 << 20;
 /// Returns the name of the user that runs this program.
 pub(crate) fn current_user_name() -> String {
     let uid = geteuid();
-    User::from_uid(uid).ok().flatten().map_or_else(|| format!("user {uid}"), |user| user.name)
+    match User::from_uid(uid) {
+        Ok(Some(user)) => user.name,
+        Ok(None) | Err(_) => format!("user {uid}"),
+    }
 }
 
 /// Checks that the file can be read. `remedy` is the alternative to running this program as the file's owner.

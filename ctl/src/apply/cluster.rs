@@ -50,11 +50,8 @@ pub(crate) async fn unappliable_files(
 ) -> anyhow::Result<Vec<UnappliableFile>> {
     let mut outside = ClusterKvEntries::new();
     // A directory of 0.3.0 has no manifest, and its stray files may be the only ones of their prefix.
-    for key in directory
-        .ignored_paths_by_key
-        .keys()
-        .filter(|key| !directory.has_manifest && directory.scope.owning_prefix(key).is_none())
-    {
+    let is_outside_scope = |key: &&Vec<u8>| !directory.has_manifest && directory.scope.owning_prefix(key).is_none();
+    for key in directory.ignored_paths_by_key.keys().filter(is_outside_scope) {
         let listed: Result<Vec<KvEntry>, ClientError> =
             context.client.list(Path::kv(key).with_flag("recurse", true)).await;
         match listed {
@@ -74,13 +71,16 @@ pub(crate) async fn last_changes(
     context: &Context,
 ) -> anyhow::Result<HashMap<Vec<u8>, KeyChange>> {
     let keys = steps.iter().filter_map(|step| Some((step.key()?, step.index() > 0)));
-    let newest = keys.take(AUTHOR_LOOKUPS_MAX).map(async |(key, exists)| {
-        let history: History = context.client.get(Path::history(key)).await?;
-        let newest = history.changes.into_iter().next();
-        let newest = newest.filter(|change| change.time.is_some() && exists != (change.kind == ChangeKind::Deleted));
-        Ok::<_, ClientError>(newest.map(|change| (key.to_vec(), change)))
-    });
+    let newest = keys.take(AUTHOR_LOOKUPS_MAX).map(|(key, exists)| last_change(key, exists, context));
     Ok(try_join_all(newest).await?.into_iter().flatten().collect())
+}
+
+/// Returns the key with its newest change, if that has a time and explains whether the key `exists`.
+async fn last_change(key: &[u8], exists: bool, context: &Context) -> Result<Option<(Vec<u8>, KeyChange)>, ClientError> {
+    let history: History = context.client.get(Path::history(key)).await?;
+    let Some(newest) = history.changes.into_iter().next() else { return Ok(None) };
+    let exists_after_change = newest.kind != ChangeKind::Deleted;
+    if newest.time.is_some() && exists_after_change == exists { Ok(Some((key.to_vec(), newest))) } else { Ok(None) }
 }
 
 /// Fails if the client lacks a permission for one of these steps, before the first of them is applied.
@@ -89,19 +89,20 @@ pub(crate) async fn check_permissions(steps: &[ApplyStep], context: &Context) ->
     if context.client.get::<ModeResponse>("/v1/acl/mode").await?.mode != Mode::On {
         return Ok(());
     }
-    let needed_for = |step: &ApplyStep| match step {
-        ApplyStep::Put { .. } | ApplyStep::Delete { .. } => {
-            vec![permission_query("key", "write", step.kind_and_name().1)]
-        }
+    let needed: Vec<PermissionCheck> = steps.iter().flat_map(permissions_for).collect();
+    require_permissions(&needed, context).await
+}
+
+fn permissions_for(step: &ApplyStep) -> Vec<PermissionCheck> {
+    match step {
+        ApplyStep::Put { key, .. } => vec![permission_query("key", "write", key)],
+        ApplyStep::Delete { stored, .. } => vec![permission_query("key", "write", stored.name())],
         ApplyStep::WriteAcl { .. } => vec![permission_query("acl", "write", b"")],
-        ApplyStep::Register { wanted, .. } => {
-            vec![
-                permission_query("node", "write", wanted.host.as_bytes()),
-                permission_query("service", "write", wanted.name.as_bytes()),
-            ]
-        }
-    };
-    require_permissions(&steps.iter().flat_map(needed_for).collect::<Vec<_>>(), context).await
+        ApplyStep::Register { wanted, .. } => vec![
+            permission_query("node", "write", wanted.host.as_bytes()),
+            permission_query("service", "write", wanted.name.as_bytes()),
+        ],
+    }
 }
 
 fn permission_query(resource: &str, access: &str, name: &[u8]) -> PermissionCheck {
@@ -127,36 +128,34 @@ pub(crate) async fn apply_steps(steps: Vec<ApplyStep>, made: &mut usize, context
     let mut puts = Vec::new();
     let mut deletions = Vec::new();
     for step in steps {
-        let is_written = match step {
+        match step {
             ApplyStep::WriteAcl { subject: (kind, _), stored, wanted } => {
-                permissions::write_if_unchanged(kind, stored, &wanted.request_body, context).await?
+                if !permissions::write_if_unchanged(kind, stored, &wanted.request_body, context).await? {
+                    return Ok(false);
+                }
+                *made += 1;
             }
-            ApplyStep::Register { wanted, .. } => wanted.register(context).await.map(|()| true)?,
+            ApplyStep::Register { wanted, .. } => {
+                wanted.register(context).await?;
+                *made += 1;
+            }
             ApplyStep::Put { key, stored, value } => {
                 let index = Some(stored.map_or(0, |stored| stored.modify_index));
                 puts.push(KeyWrite { key, value_and_flags: Some((value.bytes, value.flags)), index });
-                continue;
             }
             ApplyStep::Delete { stored, .. } => {
-                deletions.push(KeyWrite {
-                    key: stored.name().to_vec(),
-                    value_and_flags: None,
-                    index: Some(stored.modify_index),
-                });
-                continue;
+                let index = Some(stored.modify_index);
+                deletions.push(KeyWrite { key: stored.name().to_vec(), value_and_flags: None, index });
             }
-        };
-        if !is_written {
-            return Ok(false);
         }
-        *made += 1;
     }
     // A server that cannot check sizes in advance refuses the largest value before any key is written.
     puts.sort_by_key(|write| std::cmp::Reverse(write.size_bytes()));
     for batch in split_into_batches(puts.into_iter().chain(deletions).map(Ok), BATCH_WRITES_MAX) {
         let batch = batch?;
         let count = batch.len();
-        if send(batch, true, context).await? < count {
+        let is_atomic = true;
+        if send(batch, is_atomic, context).await? < count {
             return Ok(false);
         }
         *made += count;

@@ -129,25 +129,32 @@ impl ConfigDirectory {
         };
         let mut parts: Vec<String> = self.scope.prefixes().iter().take(LISTED_PREFIXES_MAX).map(shown).collect();
         let others = self.scope.prefixes().len() - parts.len();
-        parts.extend((others > 0).then(|| format!("and {others} more")));
-        parts.extend((single > 0).then(|| count_with_noun(to_u64(single), "single key")));
-        parts.extend((!self.acl_files.is_empty()).then(|| "policies and roles".to_owned()));
-        parts.extend((!self.external_services.is_empty()).then(|| "external services".to_owned()));
+        if others > 0 {
+            parts.push(format!("and {others} more"));
+        }
+        if single > 0 {
+            parts.push(count_with_noun(to_u64(single), "single key"));
+        }
+        if !self.acl_files.is_empty() {
+            parts.push("policies and roles".to_owned());
+        }
+        if !self.external_services.is_empty() {
+            parts.push("external services".to_owned());
+        }
         parts.join(", ")
     }
 
     /// Whether the manifest ignores this key, or a skipped file or directory could stand for it.
     pub(crate) fn skips(&self, key: &[u8]) -> bool {
-        let mut ends = (0..=key.len()).filter(|at| key.get(*at).is_none_or(|byte| *byte == b'/'));
         self.scope.ignores(key)
-            || (!self.skipped_keys.is_empty() && ends.any(|end| self.skipped_keys.contains(&key[..end])))
+            || (!self.skipped_keys.is_empty() && segment_ends(key).any(|end| self.skipped_keys.contains(&key[..end])))
     }
 
     /// Returns the stray file with the name of this key of the cluster, if it has another value. The user may have edited it to change the key.
     pub(crate) fn differing_ignored_file(&self, key: &[u8], value: &[u8]) -> Option<UnappliableFile> {
-        let mut ends = (0..=key.len()).filter(|at| key.get(*at).is_none_or(|byte| *byte == b'/'));
-        let (mut path, rest) =
-            ends.find_map(|end| Some((self.ignored_paths_by_key.get(&key[..end])?.clone(), &key[end..])))?;
+        let end = segment_ends(key).find(|end| self.ignored_paths_by_key.contains_key(&key[..*end]))?;
+        let (ignored_key, rest) = key.split_at(end);
+        let mut path = self.ignored_paths_by_key[ignored_key].clone();
         if self.keys.contains_key(key) || self.scope.ignores(key) {
             return None;
         }
@@ -157,11 +164,10 @@ impl ConfigDirectory {
                 return None;
             }
         }
-        let differs = path.is_file() && !read_file(&path).is_ok_and(|content| without_line_end(content) == value);
-        differs.then_some(UnappliableFile {
-            path,
-            reason: "its key has another value, but only --literal writes such a file",
-        })
+        if !path.is_file() || read_file(&path).is_ok_and(|content| without_line_end(content) == value) {
+            return None;
+        }
+        Some(UnappliableFile { path, reason: "its key has another value, but only --literal writes such a file" })
     }
 
     /// Reads the files below `dir`, whose keys begin with `prefix`. Returns the prefixes of the directories with a key in them.
@@ -182,13 +188,15 @@ impl ConfigDirectory {
                     self.add_key(key, value, &path)?;
                 }
             } else {
-                let content = read_file(&path).with_context(|| format!("read {}", path.display()))?;
+                let mut content = read_file(&path).with_context(|| format!("read {}", path.display()))?;
                 let key = format!("{prefix}{name}").into_bytes();
-                let converted = decode_bom_text(&content).filter(|_| !self.is_literal_mode);
-                if converted.is_some() {
-                    self.literal_values_by_key.insert(key.clone(), without_line_end(content.clone()));
+                if !self.is_literal_mode
+                    && let Some(converted) = decode_bom_text(&content)
+                {
+                    self.literal_values_by_key.insert(key.clone(), without_line_end(content));
+                    content = converted;
                 }
-                self.add_key(key, KvValue { bytes: without_line_end(converted.unwrap_or(content)), flags: 0 }, &path)?;
+                self.add_key(key, KvValue { bytes: without_line_end(content), flags: 0 }, &path)?;
             }
         }
         Ok(with_files)
@@ -209,9 +217,13 @@ impl ConfigDirectory {
     fn read_acl_files(&mut self, dir: &Path, kind: &'static str, endings: &[&str]) -> anyhow::Result<()> {
         for DirItem { path, name, is_dir } in self.list_relevant_items(dir, None)? {
             let lower = name.to_ascii_lowercase();
-            let stem = endings.iter().find_map(|ending| name.get(..lower.strip_suffix(ending)?.len()));
-            let Some(name) = stem.filter(|_| !is_dir) else {
-                bail!("{}: only files like NAME{} belong here", path.display(), endings.join(" or NAME"));
+            let stem = endings.iter().find_map(|ending| lower.strip_suffix(ending));
+            let name = match stem {
+                // The stem has the same length in the original case.
+                Some(stem) if !is_dir => &name[..stem.len()],
+                Some(_) | None => {
+                    bail!("{}: only files like NAME{} belong here", path.display(), endings.join(" or NAME"))
+                }
             };
             let text = file::read_any_encoding(&path).with_context(|| format!("read {}", path.display()))?;
             if let Some(other) = self.acl_files.insert((kind, name.to_owned()), AclFile { path, text }) {
@@ -224,8 +236,7 @@ impl ConfigDirectory {
     /// Returns the files and directories in `dir` that stand for something, in the order of their names. Nothing if it does not exist.
     /// `prefix`: the beginning of their keys, if they stand for keys.
     fn list_relevant_items(&mut self, dir: &Path, prefix: Option<&str>) -> anyhow::Result<Vec<DirItem>> {
-        let read = || -> io::Result<Vec<fs::DirEntry>> { fs::read_dir(dir)?.collect() };
-        let mut entries = match read() {
+        let mut entries: Vec<fs::DirEntry> = match fs::read_dir(dir).and_then(Iterator::collect) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error).with_context(|| format!("read the directory {}", dir.display())),
@@ -242,11 +253,16 @@ impl ConfigDirectory {
             if key.as_ref().is_some_and(|key| key != EXTRA_KEYS_FILE.as_bytes() && self.scope.ignores(key)) {
                 continue;
             }
-            let literal_key = key.as_ref().filter(|_| !name.starts_with('.') && (kind.is_file() || kind.is_dir()));
-            if is_ignored_name(&name) && !(self.is_literal_mode && literal_key.is_some()) {
-                self.ignored_paths_by_key.extend(literal_key.map(|key| (key.clone(), path.clone())));
+            let is_regular = kind.is_file() || kind.is_dir();
+            // With --literal, even a file with an ignored name stands for this key.
+            let literal_key = if is_regular && !name.starts_with('.') { key.as_ref() } else { None };
+            let is_literal_key = self.is_literal_mode && literal_key.is_some();
+            if is_ignored_name(&name) && !is_literal_key {
+                if let Some(key) = literal_key {
+                    self.ignored_paths_by_key.insert(key.clone(), path.clone());
+                }
                 self.ignored_files.push(path);
-            } else if kind.is_file() || kind.is_dir() {
+            } else if is_regular {
                 found.push(DirItem { path, name, is_dir: kind.is_dir() });
                 continue;
             } else if key.as_deref() == Some(EXTRA_KEYS_FILE.as_bytes()) {
@@ -260,6 +276,11 @@ impl ConfigDirectory {
         }
         Ok(found)
     }
+}
+
+/// Returns the position of each slash in a key, and then its length.
+fn segment_ends(key: &[u8]) -> impl Iterator<Item = usize> {
+    (0..key.len()).filter(|at| key[*at] == b'/').chain([key.len()])
 }
 
 /// Refuses names like `konsul-apply.toml.txt` and `KV`. They would not be read, and the keys that they protect would be pruned.
@@ -306,22 +327,25 @@ fn read_file(path: &Path) -> anyhow::Result<Vec<u8>> {
 /// Returns the keys of a file with one entry on each line.
 pub(crate) fn read_ndjson_keys(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, KvValue)>> {
     let content = file::read_any_encoding(path).with_context(|| format!("read {}", path.display()))?;
-    let entry_of = |line: &str| -> anyhow::Result<(Vec<u8>, KvValue)> {
-        // The error of the parser may quote a value, which can be a secret.
-        let invalid =
-            |error: serde_json::Error| anyhow!("it is not an entry of `kv export`, see column {}", error.column());
-        let entry: ExportedEntry<'_> = serde_json::from_str(line).map_err(invalid)?;
-        if entry.value.is_none() {
-            // `null` is an empty value, but a misspelt field must not empty the key.
-            let fields: BTreeMap<String, serde_json::Value> = serde_json::from_str(line)?;
-            ensure!(fields.keys().any(|name| name.eq_ignore_ascii_case("value")), "the member value is missing");
-        }
-        let key = entry.name()?.into_owned();
-        ensure!(!key.is_empty(), "the key is empty");
-        Ok((key, KvValue { bytes: entry.decode_value().context("the value is not base64")?, flags: entry.flags }))
-    };
     let lines = content.lines().zip(1_u64..).filter(|(line, _)| !line.trim().is_empty());
-    lines.map(|(line, number)| entry_of(line).with_context(|| format!("{}, line {number}", path.display()))).collect()
+    lines
+        .map(|(line, number)| parse_ndjson_line(line).with_context(|| format!("{}, line {number}", path.display())))
+        .collect()
+}
+
+fn parse_ndjson_line(line: &str) -> anyhow::Result<(Vec<u8>, KvValue)> {
+    // The error of the parser may quote a value, which can be a secret.
+    let invalid =
+        |error: serde_json::Error| anyhow!("it is not an entry of `kv export`, see column {}", error.column());
+    let entry: ExportedEntry<'_> = serde_json::from_str(line).map_err(invalid)?;
+    if entry.value.is_none() {
+        // `null` is an empty value, but a misspelt field must not empty the key.
+        let fields: BTreeMap<String, serde_json::Value> = serde_json::from_str(line)?;
+        ensure!(fields.keys().any(|name| name.eq_ignore_ascii_case("value")), "the member value is missing");
+    }
+    let key = entry.name()?.into_owned();
+    ensure!(!key.is_empty(), "the key is empty");
+    Ok((key, KvValue { bytes: entry.decode_value().context("the value is not base64")?, flags: entry.flags }))
 }
 
 /// Returns the value that a file stands for: its bytes, but without the end of an only line, which editors add. Text with a byte order mark
@@ -333,9 +357,13 @@ pub(crate) fn value_from_file_content(content: Vec<u8>) -> Vec<u8> {
 /// Converts text with a byte order mark. Returns `None` for all other content.
 fn decode_bom_text(content: &[u8]) -> Option<Vec<u8>> {
     let is_marked = matches!(content, [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    if !is_marked {
+        return None;
+    }
+    let text = text::decode(content).ok()?;
     // A binary value may begin with the same bytes.
-    let is_text = |text: &String| !text.contains(|c: char| c.is_control() && !c.is_ascii_whitespace());
-    is_marked.then(|| text::decode(content).ok()).flatten().filter(is_text).map(String::into_bytes)
+    let is_binary = text.contains(|c: char| c.is_control() && !c.is_ascii_whitespace());
+    if is_binary { None } else { Some(text.into_bytes()) }
 }
 
 fn without_line_end(mut content: Vec<u8>) -> Vec<u8> {

@@ -18,7 +18,7 @@ use std::{
     collections::{BTreeMap, HashMap},
     env, fs, io,
     os::unix::fs::{MetadataExt as _, lchown},
-    path::{self, Path, PathBuf},
+    path::{self, Path},
 };
 
 /// Most file systems have no longer names.
@@ -96,9 +96,9 @@ fn give_files_to(owner: Owner, dir: &Path) -> io::Result<()> {
     let mut paths = vec![dir.join("kv"), dir.join(MANIFEST_FILE)];
     while let Some(path) = paths.pop() {
         if path.symlink_metadata()?.is_dir() {
-            paths.extend(
-                fs::read_dir(&path)?.map(|entry| entry.map(|entry| entry.path())).collect::<io::Result<Vec<_>>>()?,
-            );
+            for entry in fs::read_dir(&path)? {
+                paths.push(entry?.path());
+            }
         }
         give_to(owner, &path)?;
     }
@@ -142,32 +142,42 @@ fn manifest_with_prefix(dir: &Path, name: &str, ignore: &[String]) -> anyhow::Re
 /// prefix, so that an interrupted command leaves no directory that owns keys which it lacks.
 fn write_keys_and_manifest(dir: &Path, name: &str, keys: &ValuesByKey, manifest: &str) -> anyhow::Result<()> {
     let root = dir.join("kv");
-    let aside = dir.join(".apply-init");
+    let staging = dir.join(".apply-init");
     // Without it, no key below the name can be a file.
-    let place = (name.is_empty() || file_path_for_key(name.as_bytes()).is_some()).then(|| root.join(name));
-    if let Some(place) = place.as_ref().filter(|place| place.exists()) {
-        bail!("{} exists already; to replace it by the keys of the cluster, remove it first", place.display());
+    let key_dir =
+        if name.is_empty() || file_path_for_key(name.as_bytes()).is_some() { Some(root.join(name)) } else { None };
+    if let Some(key_dir) = &key_dir
+        && key_dir.exists()
+    {
+        bail!("{} exists already; to replace it by the keys of the cluster, remove it first", key_dir.display());
     }
-    let failed = |path: &Path| format!("write {}", path.display());
-    let clear = || if aside.exists() { fs::remove_dir_all(&aside).with_context(|| failed(&aside)) } else { Ok(()) };
-    clear()?;
-    write_files(&aside.join("kv"), keys, &root.join(EXTRA_KEYS_FILE))?;
-    write_file(&aside.join(MANIFEST_FILE), manifest.as_bytes())?;
-    let moved = |from: PathBuf, to: &Path| {
-        if !from.exists() {
-            return Ok(());
-        }
-        let parent = to.parent().unwrap_or(dir);
-        fs::create_dir_all(parent).and_then(|()| fs::rename(from, to)).with_context(|| failed(to))
-    };
+    remove_staging_dir(&staging)?;
+    let staged_root = staging.join("kv");
+    write_files(&staged_root, keys, &root.join(EXTRA_KEYS_FILE))?;
+    write_file(&staging.join(MANIFEST_FILE), manifest.as_bytes())?;
     if !name.is_empty() {
-        moved(aside.join("kv").join(EXTRA_KEYS_FILE), &root.join(EXTRA_KEYS_FILE))?;
+        move_if_present(&staged_root.join(EXTRA_KEYS_FILE), &root.join(EXTRA_KEYS_FILE))?;
     }
-    if let Some(place) = place {
-        moved(aside.join("kv").join(name), &place)?;
+    if let Some(key_dir) = key_dir {
+        move_if_present(&staged_root.join(name), &key_dir)?;
     }
-    moved(aside.join(MANIFEST_FILE), &dir.join(MANIFEST_FILE))?;
-    clear()
+    move_if_present(&staging.join(MANIFEST_FILE), &dir.join(MANIFEST_FILE))?;
+    remove_staging_dir(&staging)
+}
+
+fn remove_staging_dir(staging: &Path) -> anyhow::Result<()> {
+    if !staging.exists() {
+        return Ok(());
+    }
+    fs::remove_dir_all(staging).with_context(|| format!("write {}", staging.display()))
+}
+
+fn move_if_present(from: &Path, to: &Path) -> anyhow::Result<()> {
+    if !from.exists() {
+        return Ok(());
+    }
+    let moved = fs::create_dir_all(file::parent_dir(to)).and_then(|()| fs::rename(from, to));
+    moved.with_context(|| format!("write {}", to.display()))
 }
 
 /// Writes the keys below `root`. `more`: the file with the lines that the directory has so far, which are kept.
@@ -191,16 +201,16 @@ fn write_files(root: &Path, keys: &ValuesByKey, more: &Path) -> anyhow::Result<(
         let below = [key.as_slice(), b"/"].concat();
         // A file cannot have the name of a directory.
         let is_prefix = keys.range(below.clone()..).next().is_some_and(|(next, _)| next.starts_with(&below));
-        let content = if value.flags == 0 && !is_prefix { file_content_for_value(&value.bytes) } else { None };
-        match file_path_for_key(key).zip(content).filter(|(name, _)| record_unless_case_clash(&mut spellings, name)) {
-            Some((name, content)) => write_file(&root.join(name), &content)?,
-            None => {
-                serde_json::to_writer(
-                    &mut lines,
-                    &ExportedEntry::new(key, &STANDARD.encode(&value.bytes), value.flags),
-                )?;
-                lines.push(b'\n');
-            }
+        if value.flags == 0
+            && !is_prefix
+            && let Some(name) = file_path_for_key(key)
+            && let Some(content) = file_content_for_value(&value.bytes)
+            && record_unless_case_clash(&mut spellings, name)
+        {
+            write_file(&root.join(name), &content)?;
+        } else {
+            serde_json::to_writer(&mut lines, &ExportedEntry::new(key, &STANDARD.encode(&value.bytes), value.flags))?;
+            lines.push(b'\n');
         }
     }
     if lines.is_empty() { Ok(()) } else { write_file(&root.join(EXTRA_KEYS_FILE), &lines) }
@@ -215,23 +225,30 @@ fn write_file(path: &Path, content: &[u8]) -> anyhow::Result<()> {
 /// Records the spelling of a path and of its directories. Returns `false` if one of them differs only in case from an earlier one, because
 /// macOS and Windows would treat both as the same.
 fn record_unless_case_clash<'p>(spellings: &mut HashMap<String, &'p str>, path: &'p str) -> bool {
-    let mut parts = path.match_indices('/').map(|(at, _)| &path[..at]).chain([path]);
-    parts.all(|part| *spellings.entry(part.to_lowercase()).or_insert(part) == part)
+    for part in path.match_indices('/').map(|(at, _)| &path[..at]).chain([path]) {
+        let first_spelling = *spellings.entry(part.to_lowercase()).or_insert(part);
+        if first_spelling != part {
+            return false;
+        }
+    }
+    true
 }
 
 /// Returns the path of the file for a key, if it can have one.
 fn file_path_for_key(key: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(key).ok()?;
-    let is_name = |name: &str| {
-        !name.is_empty()
-            && !is_ignored_name(name)
-            && name != MANIFEST_FILE
-            // Git refuses this name, which stands for `.git` on Windows.
-            && !name.eq_ignore_ascii_case("git~1")
-            && name.len() <= FILE_NAME_BYTES_MAX
-            && !name.chars().any(char::is_control)
-    };
-    (text.split('/').next() != Some(EXTRA_KEYS_FILE) && text.split('/').all(is_name)).then_some(text)
+    let is_reserved = text.split('/').next() == Some(EXTRA_KEYS_FILE);
+    if !is_reserved && text.split('/').all(is_usable_file_name) { Some(text) } else { None }
+}
+
+fn is_usable_file_name(name: &str) -> bool {
+    !name.is_empty()
+&& !is_ignored_name(name)
+&& name != MANIFEST_FILE
+// Git refuses this name, which stands for `.git` on Windows.
+&& !name.eq_ignore_ascii_case("git~1")
+&& name.len() <= FILE_NAME_BYTES_MAX
+&& !name.chars().any(char::is_control)
 }
 
 /// Returns the content of a file that stands for this value, if there is one.

@@ -56,14 +56,20 @@ async fn plan_external_service(
     context: &Context,
 ) -> anyhow::Result<Option<ApplyStep>> {
     let rows = wanted.read_stored(&context.client).await?;
-    let comparable =
-        |stored: ExternalService| ExternalService { check: wanted.check.as_ref().and(stored.check), ..stored };
-    let mut stored = rows.definition().map(|stored| comparable(stored).describe());
-    if let Some(equal) = stored.as_mut().filter(|stored| **stored == wanted.describe()) {
-        if has_stored_password(wanted, &rows, context).await? {
-            return Ok(None);
+    let mut stored = None;
+    if let Some(mut definition) = rows.definition() {
+        // The settings of the check are compared only if the manifest names some.
+        if wanted.check.is_none() {
+            definition.check = None;
         }
-        equal.push_str("\n# the URL has another password");
+        let mut description = definition.describe();
+        if description == wanted.describe() {
+            if has_stored_password(wanted, &rows, context).await? {
+                return Ok(None);
+            }
+            description.push_str("\n# the URL has another password");
+        }
+        stored = Some(description);
     }
     let request = ApiRequest::post(VALIDATION_PATH).json(&wanted.registration(&rows)?)?;
     validator.validate::<bool>(&request, format!("{}: {}", scope::MANIFEST_FILE, wanted.label())).await?;
@@ -108,10 +114,9 @@ pub(crate) async fn read_directory(
             .take(LISTED_IGNORED_FILES_MAX)
             .map(|path| path.display().to_string())
             .collect();
-        names.extend(
-            (directory.ignored_files.len() > LISTED_IGNORED_FILES_MAX)
-                .then(|| format!("and {} more", directory.ignored_files.len() - LISTED_IGNORED_FILES_MAX)),
-        );
+        if directory.ignored_files.len() > LISTED_IGNORED_FILES_MAX {
+            names.push(format!("and {} more", directory.ignored_files.len() - LISTED_IGNORED_FILES_MAX));
+        }
         context.output.note(&format!("skipped, because such names do not stand for keys: {}", names.join(", ")));
     }
     if directory.is_empty() && directory.unappliable_files.is_empty() {

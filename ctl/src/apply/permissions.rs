@@ -104,8 +104,10 @@ fn wanted_role(
     for link in &mut role.policies {
         // The name counts if a link has both, because the policies of another cluster have other ids.
         if link.name.is_empty() {
-            let found = ids.iter().find(|(_, id)| id.eq_ignore_ascii_case(&link.id));
-            link.name.clone_from(found.ok_or_else(|| format!("no policy has the ID {:?}", link.id))?.0);
+            let Some((policy_name, _)) = ids.iter().find(|(_, id)| id.eq_ignore_ascii_case(&link.id)) else {
+                return Err(format!("no policy has the ID {:?}", link.id));
+            };
+            link.name.clone_from(policy_name);
         } else if !ids.contains_key(&link.name) && !directory.acl_files.contains_key(&("policy", link.name.clone())) {
             return Err(format!("neither the directory nor the cluster has the policy {:?}", link.name));
         }
@@ -118,7 +120,9 @@ fn wanted_role(
 
 /// Returns a role without what the cluster adds to it.
 fn without_generated_fields(mut role: Role) -> Value {
-    role.policies.iter_mut().for_each(|PolicyOrRoleLink { id, .. }| id.clear());
+    for PolicyOrRoleLink { id, .. } in &mut role.policies {
+        id.clear();
+    }
     let mut content = json!(role);
     if let Some(fields) = content.as_object_mut() {
         fields.retain(|name, _| !["ID", "Hash", "CreateIndex", "ModifyIndex"].contains(&name.as_str()));

@@ -122,7 +122,8 @@ pub(crate) fn plan(directory: &ConfigDirectory, entries: &ClusterKvEntries) -> V
         let before = entries.get(key);
         let is_same =
             |bytes: &Vec<u8>| *bytes == value.bytes || directory.literal_values_by_key.get(key) == Some(bytes);
-        if before.is_none_or(|before| !is_same(&before.value) || before.flags != value.flags) {
+        let is_current = before.is_some_and(|before| is_same(&before.value) && before.flags == value.flags);
+        if !is_current {
             steps.push(ApplyStep::Put { key: key.clone(), stored: before.cloned(), value: value.clone() });
         }
     }
@@ -138,11 +139,9 @@ pub(crate) fn plan(directory: &ConfigDirectory, entries: &ClusterKvEntries) -> V
             extra.push((prefix, entry));
         }
     }
-    let deletion = |(prefix, entry): (&str, &KvEntry)| ApplyStep::Delete {
-        stored: entry.clone(),
-        is_mass_deletion: balance[prefix] > 0,
-    };
-    steps.extend(extra.into_iter().map(deletion));
+    for (prefix, entry) in extra {
+        steps.push(ApplyStep::Delete { stored: entry.clone(), is_mass_deletion: balance[prefix] > 0 });
+    }
     steps
 }
 

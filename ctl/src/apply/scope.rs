@@ -62,11 +62,8 @@ impl ManagedKeyScope {
         let mut scope = Self::from_prefixes(prefixes);
         for entry in ignore.map(Spanned::into_inner).unwrap_or_default() {
             let name = entry.trim_end_matches('/');
-            let fixed = name.split(['*', '?', '[']).next().unwrap_or_default();
-            let is_near = |prefix: &String| prefix.starts_with(fixed) || fixed.starts_with(prefix.as_str());
-            let is_file = || !name.starts_with('/') && fs::symlink_metadata(dir.join("kv").join(name)).is_ok();
             // An entry without effect would not protect the key that its author meant.
-            if name.is_empty() || !(scope.prefixes.iter().any(is_near) || is_file()) {
+            if !scope.can_be_ignored(name, dir) {
                 let why = format!("{entry:?} in `ignore` is below none of the prefixes; write the whole key");
                 return Err(wrong(why));
             }
@@ -78,6 +75,22 @@ impl ManagedKeyScope {
             }
         }
         Ok(scope)
+    }
+
+    /// Returns whether this pattern can match a key below one of the prefixes, or names a file.
+    fn can_be_ignored(&self, pattern: &str, dir: &Path) -> bool {
+        if pattern.is_empty() {
+            return false;
+        }
+        let fixed_start = pattern.split(['*', '?', '[']).next().unwrap_or_default();
+        if self
+            .prefixes
+            .iter()
+            .any(|prefix| prefix.starts_with(fixed_start) || fixed_start.starts_with(prefix.as_str()))
+        {
+            return true;
+        }
+        !pattern.starts_with('/') && fs::symlink_metadata(dir.join("kv").join(pattern)).is_ok()
     }
 
     pub(crate) fn prefixes(&self) -> &[String] {

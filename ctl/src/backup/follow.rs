@@ -124,54 +124,64 @@ pub(crate) async fn run(args: &LogArchiverOptions, context: &Context) -> anyhow:
         fetching_ended: Notify::new(),
         health: LogArchiverHealth::default(),
     };
-    let request = async {
-        if !args.once {
+    let ended = tokio::try_join!(archiver.fetch_until_stopped(), archiver.write_until_drained());
+    if let Err(error) = &ended
+        && archiver.needs_new_credentials(error)
+        && !args.destination.holds_only_extra_copies()
+    {
+        report::send_failure(BackupOperation::Log, Some(error), context).await;
+    }
+    ended?;
+    Ok(Exit::Done)
+}
+
+impl LogArchiver<'_> {
+    /// The reading half: requests segments until a signal arrives, or with `--once` until none is left.
+    async fn fetch_until_stopped(&self) -> anyhow::Result<()> {
+        let args = self.args;
+        if args.once {
+            let caught_up = self.catch_up().await;
+            self.announce_end_of_fetching();
+            return caught_up;
+        }
+        {
             let mut stop = StopSignals::listen()?;
-            let reports = Box::pin(archiver.report_loop());
+            let reports = Box::pin(self.report_loop());
             tokio::select! {
-                refused = archiver.fetch_loop() => return Err(refused),
+                refused = self.fetch_loop() => return Err(refused),
                 never = reports, if args.scheduled && !args.destination.holds_only_extra_copies() => match never {},
                 () = stop.recv() => {}
             }
         }
-        // The log that was written until now is kept before the program ends.
-        let rest = if args.once {
-            archiver.catch_up().await
-        } else {
-            timeout(DRAIN_TIMEOUT, archiver.drain()).await.unwrap_or(Ok(()))
+        // The log that was written until now is kept before the program ends. A failure is ignored, because another node
+        // may already lead, or none may.
+        drop(timeout(DRAIN_TIMEOUT, self.drain()).await);
+        self.announce_end_of_fetching();
+        Ok(())
+    }
+
+    fn announce_end_of_fetching(&self) {
+        self.is_stopping.set(true);
+        self.segment_queued.notify_one();
+        self.fetching_ended.notify_one();
+    }
+
+    /// The writing half: ends when all segments are written. Without `--once`, it waits only a limited time for the last ones.
+    async fn write_until_drained(&self) -> anyhow::Result<()> {
+        let drain_deadline = async {
+            self.fetching_ended.notified().await;
+            sleep(DRAIN_TIMEOUT).await;
         };
-        archiver.is_stopping.set(true);
-        archiver.segment_queued.notify_one();
-        archiver.fetching_ended.notify_one();
-        // When the service ends, another node may already lead, or none may.
-        if args.once { rest } else { Ok(()) }
-    };
-    let late = async {
-        archiver.fetching_ended.notified().await;
-        sleep(DRAIN_TIMEOUT).await;
-    };
-    let keep = async {
         tokio::select! {
-            kept = archiver.write_loop() => kept,
+            written = self.write_loop() => written,
             // The nodes still have the remaining log.
-            () = late, if !args.once => {
-                context.output.warn("the destination accepts no writes: the next start requests what is missing");
+            () = drain_deadline, if !self.args.once => {
+                self.context.output.warn("the destination accepts no writes: the next start requests what is missing");
                 Ok(())
             }
         }
-    };
-    let done = tokio::try_join!(request, keep);
-    if let Some(error) = done
-        .as_ref()
-        .err()
-        .filter(|error| archiver.needs_new_credentials(error) && !args.destination.holds_only_extra_copies())
-    {
-        report::send_failure(BackupOperation::Log, Some(error), context).await;
     }
-    done.map(|_| Exit::Done)
-}
 
-impl LogArchiver<'_> {
     /// Reports failures to the cluster, also a destination that lacks the last backup.
     async fn report_loop(&self) -> Infallible {
         let Self { args, context, health, continuity, .. } = self;
@@ -225,9 +235,13 @@ impl LogArchiver<'_> {
 
     /// Requests the remaining log from a node that still answers. If it is unknown where to continue, the next start finds out.
     async fn drain(&self) -> anyhow::Result<()> {
-        while self.position.borrow().is_some()
-            && timeout(DRAIN_RESPONSE_TIMEOUT, self.fetch_segment(Duration::ZERO)).await.unwrap_or(Ok(false))?
-        {}
+        while self.position.borrow().is_some() {
+            let Ok(fetched) = timeout(DRAIN_RESPONSE_TIMEOUT, self.fetch_segment(Duration::ZERO)).await else { break };
+            let may_have_more = fetched?;
+            if !may_have_more {
+                break;
+            }
+        }
         Ok(())
     }
 
@@ -235,8 +249,10 @@ impl LogArchiver<'_> {
     async fn ensure_archiving_host(&self) -> anyhow::Result<()> {
         let LogArchiverOptions { destination, recipients, .. } = self.args;
         self.health.report_settings(destination, recipients, self.context).await?;
-        let other = job_assignment::skip_reason(BackupOperation::Log, destination, self.context).await?;
-        other.map_or(Ok(()), |why| Err(ArchivedByOtherNode(why).into()))
+        match job_assignment::skip_reason(BackupOperation::Log, destination, self.context).await? {
+            Some(reason) => Err(ArchivedByOtherNode(reason).into()),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether this is the archived log of the cluster, and no further copy.
@@ -311,16 +327,19 @@ impl LogArchiver<'_> {
         }
         // A directory is created with its first archive.
         let is_new = destination.path().is_some_and(|dir| !dir.exists());
-        let list = self
-            .health
-            .read_failure
-            .set_while_overdue(Box::pin(listing::archives_and_segments(destination, output)), output);
-        let (archives, segments) = if is_new { (Vec::new(), Vec::new()) } else { list.await? };
-        let own = History::of_node(&status);
-        let is_ours =
-            |cluster: &str, epoch: u32, last: u64| own.contains(cluster, epoch) && last >= self.purged_index.get();
-        let newest =
-            archives.into_iter().find(|it| is_ours(&it.cluster_id, it.epoch, it.index) && !it.has_wrong_size());
+        let (archives, segments) = if is_new {
+            (Vec::new(), Vec::new())
+        } else {
+            let list = Box::pin(listing::archives_and_segments(destination, output));
+            self.health.read_failure.set_while_overdue(list, output).await?
+        };
+        let node_history = History::of_node(&status);
+        let can_continue = |cluster: &str, epoch: u32, last: u64| {
+            node_history.contains(cluster, epoch) && last >= self.purged_index.get()
+        };
+        let newest = archives.into_iter().find(|archive| {
+            can_continue(&archive.cluster_id, archive.epoch, archive.index) && !archive.has_wrong_size()
+        });
         let Some(newest) = newest else {
             let SavedArchive { file, archive: saved, .. } = self.save_archive().await?;
             let history = History::new(&saved.cluster_id, saved.epoch);
@@ -328,7 +347,8 @@ impl LogArchiver<'_> {
             self.archived_index.set(saved.index);
             return Ok(LogCursor { index: saved.index, epoch: saved.epoch, previous_segment_id: String::new() });
         };
-        let usable = segments.into_iter().filter(|segment| is_ours(&segment.cluster_id, segment.epoch, segment.last));
+        let usable =
+            segments.into_iter().filter(|segment| can_continue(&segment.cluster_id, segment.epoch, segment.last));
         let last = usable.filter(|segment| segment.epoch == newest.epoch).max_by_key(|segment| segment.last);
         let segment = last.as_ref().map(|last| destination.display_file(&last.name));
         let history = History::new(&newest.cluster_id, newest.epoch);
@@ -344,10 +364,11 @@ impl LogArchiver<'_> {
 
     async fn save_archive(&self) -> anyhow::Result<SavedArchive> {
         let LogArchiverOptions { destination, recipients, konsuld, .. } = self.args;
+        let must_report = false;
         let save = SaveOptions {
             log_eviction_policy: Some(self.args.log_limits.eviction_policy()),
             occasion: if self.args.scheduled { SaveOccasion::OtherService } else { SaveOccasion::Command },
-            ..SaveOptions::for_destination(destination.clone(), recipients.clone(), false, konsuld.clone())
+            ..SaveOptions::for_destination(destination.clone(), recipients.clone(), must_report, konsuld.clone())
         };
         let saved = Box::pin(save::save_archive(&save, self.args.check_settings, self.context)).await?;
         self.health.has_new_recipients.set(false);
@@ -367,14 +388,7 @@ impl LogArchiver<'_> {
                     }
                     return Ok(());
                 }
-                let idle = self.args.segment_interval.max(RETRY_DELAY);
-                if timeout(idle, self.segment_queued.notified()).await.is_err() {
-                    // A share that is mounted again ends the problem also while no client writes.
-                    match self.health.write_failure.set_while_overdue(Box::pin(self.is_intact()), output).await {
-                        Ok(_) => self.health.write_failure.clear(),
-                        Err(error) => self.health.write_failure.set(format!("{error:#}"), output),
-                    }
-                }
+                self.wait_for_segment().await;
                 continue;
             };
             match self.health.write_failure.set_while_overdue(Box::pin(self.write_segment(&waiting)), output).await {
@@ -393,6 +407,20 @@ impl LogArchiver<'_> {
                     sleep(RETRY_DELAY).await;
                 }
             }
+        }
+    }
+
+    /// Waits until a segment is queued. If none comes for a while, checks the destination instead: a share that is mounted
+    /// again ends the problem also while no client writes.
+    async fn wait_for_segment(&self) {
+        let idle = self.args.segment_interval.max(RETRY_DELAY);
+        if timeout(idle, self.segment_queued.notified()).await.is_ok() {
+            return;
+        }
+        let output = self.context.output;
+        match self.health.write_failure.set_while_overdue(Box::pin(self.is_intact()), output).await {
+            Ok(_) => self.health.write_failure.clear(),
+            Err(error) => self.health.write_failure.set(format!("{error:#}"), output),
         }
     }
 

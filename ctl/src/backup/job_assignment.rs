@@ -17,7 +17,9 @@ use crate::{
     exit::{Exit, ExitError},
 };
 use konsul_api::{
-    archive::{BackupDestination, BackupOperation, BackupSettings, BackupStatus, MemberBackupSettings},
+    archive::{
+        BackupDestination, BackupOperation, BackupSettings, BackupStatus, CompletedBackup, MemberBackupSettings,
+    },
     cluster::{ClusterStatus, MemberState},
 };
 
@@ -65,21 +67,27 @@ pub(crate) async fn report_settings(
         return true;
     }
     let destination = Some(reported_destination(target, recipients));
-    let log = destination.clone().filter(|_| job == BackupOperation::Log);
+    let log = if job == BackupOperation::Log { destination.clone() } else { None };
     let settings = BackupSettings {
         destination,
         own_copy: conf.keeps_own_backups(),
         log,
         receiver: Some(conf.notify_address_hash()),
     };
-    let report = async { anyhow::Ok(has_leader(context).await? && host_settings::report(settings, context).await?) };
-    report.await.unwrap_or_else(|error| {
-        // The service for the log repeats the report, and prints its own failures.
-        if job != BackupOperation::Log {
-            context.output.warn(&format!("the settings were not reported to the cluster: {error:#}"));
+    match report_if_leader_is_known(settings, context).await {
+        Ok(is_reported) => is_reported,
+        Err(error) => {
+            // The service for the log repeats the report, and prints its own failures.
+            if job != BackupOperation::Log {
+                context.output.warn(&format!("the settings were not reported to the cluster: {error:#}"));
+            }
+            false
         }
-        false
-    })
+    }
+}
+
+async fn report_if_leader_is_known(settings: BackupSettings, context: &Context) -> anyhow::Result<bool> {
+    Ok(has_leader(context).await? && host_settings::report(settings, context).await?)
 }
 
 /// Returns `None` if the host of the answering node does this job in this destination, otherwise the reason why another one does.
@@ -120,24 +128,36 @@ fn responsible_servers(
     let Some(wanted) = reports.destination.as_ref().filter(|wanted| wanted.location == location) else {
         return Vec::new();
     };
-    let is_leader = |server: &MemberBackupSettings| status.leader.as_ref().is_some_and(|leader| leader.id == server.id);
-    let is_able = |server: &&MemberBackupSettings| {
-        let BackupSettings { destination, own_copy, log, .. } = &server.settings;
-        // A leader of an earlier version reports nothing, and acts in any case.
-        if destination.is_none() {
-            return is_leader(server) && !server.must_report;
-        }
-        let used = if job == BackupOperation::Log { log } else { destination };
-        !own_copy && used.as_ref() == Some(wanted) && (is_leader(server) || is_alive(status, server.id))
-    };
-    let mut able: Vec<MemberBackupSettings> = reports.servers.iter().filter(is_able).cloned().collect();
-    able.sort_by_key(|server| (!is_leader(server), server.id));
+    let mut able: Vec<MemberBackupSettings> =
+        reports.servers.iter().filter(|server| can_do_job(server, job, wanted, status)).cloned().collect();
+    able.sort_by_key(|server| (!is_leader(status, server.id), server.id));
     // The first one may lack the keys of the bucket. It keeps trying, which ends its failure.
-    let has_failed =
-        |first: &MemberBackupSettings| reports.failures.iter().any(|it| it.kind == job && it.node == first.node);
-    let needs_help = job == BackupOperation::Log && wanted.is_bucket() && able.first().is_some_and(has_failed);
+    let has_first_failed = able
+        .first()
+        .is_some_and(|first| reports.failures.iter().any(|failure| failure.kind == job && failure.node == first.node));
+    let needs_help = job == BackupOperation::Log && wanted.is_bucket() && has_first_failed;
     able.truncate(if needs_help { 2 } else { 1 });
     able
+}
+
+fn is_leader(status: &ClusterStatus, id: u64) -> bool {
+    status.leader.as_ref().is_some_and(|leader| leader.id == id)
+}
+
+/// Returns whether the server works, and has the settings for this job in the `wanted` destination.
+fn can_do_job(
+    server: &MemberBackupSettings,
+    job: BackupOperation,
+    wanted: &BackupDestination,
+    status: &ClusterStatus,
+) -> bool {
+    let BackupSettings { destination, own_copy, log, .. } = &server.settings;
+    // A leader of an earlier version reports nothing, and acts in any case.
+    if destination.is_none() {
+        return is_leader(status, server.id) && !server.must_report;
+    }
+    let used = if job == BackupOperation::Log { log } else { destination };
+    !own_copy && used.as_ref() == Some(wanted) && (is_leader(status, server.id) || is_alive(status, server.id))
 }
 
 fn skip_unless_leader(status: &ClusterStatus) -> anyhow::Result<Option<String>> {
@@ -163,6 +183,12 @@ pub(crate) struct RestoreTestPlan {
 }
 
 impl RestoreTestPlan {
+    /// Expects a log without gaps only after the newest archive.
+    fn from_newest_archive(inventory: EpochInventory) -> Self {
+        let expected_log = ExpectedLogRange { gaps_reported_until: inventory.newest_archive.index, last_index: 0 };
+        Self { inventory, expected_log }
+    }
+
     /// Also expects the log that any server has archived in this directory. That may be newer than the inventory, which is listed again
     /// before the test fails.
     fn with_log_end(mut self, target: &BackupLocation) -> anyhow::Result<Self> {
@@ -183,80 +209,99 @@ pub(crate) async fn plan_restore_test(
     if status.cluster_id.is_empty() {
         return Ok(JobOutcome::Skipped(format!("{name} is not in a cluster yet")));
     }
-    let lost = |what: &str| {
-        ExitError::with_code(
-            Exit::DamagedArchive,
-            format!(
-                "{target} {what}; check that it is the right one, and save one with `sudo konsulctl snapshot backup`"
-            ),
-        )
-    };
-    let since = if status.epoch > Some(0) { " since its recovery" } else { "" };
-    let empty = || lost(&format!("has no backup of this cluster{since}"));
-    let of_newest = |inventory: EpochInventory| RestoreTestPlan {
-        expected_log: ExpectedLogRange { gaps_reported_until: inventory.newest_archive.index, last_index: 0 },
-        inventory,
-    };
-    let list = async || EpochInventory::list(target, &History::of_node(&status), context).await;
+    let history = History::of_node(&status);
     if BackupConf::read().keeps_own_backups() {
-        return list().await?.map(of_newest).ok_or_else(empty)?.with_log_end(target).map(JobOutcome::Done);
+        let Some(inventory) = EpochInventory::list(target, &history, context).await? else {
+            return Err(no_backup_error(target, &status));
+        };
+        return Ok(JobOutcome::Done(RestoreTestPlan::from_newest_archive(inventory).with_log_end(target)?));
     }
-    let other = skip_reason(BackupOperation::Verified, target, context).await?;
-    if let Some(why) = other.clone().filter(|_| target.is_shared_by_nodes()) {
-        return Ok(JobOutcome::Skipped(why));
+    let skip_reason = skip_reason(BackupOperation::Verified, target, context).await?;
+    let is_assigned = skip_reason.is_none();
+    if let Some(reason) = skip_reason
+        && target.is_shared_by_nodes()
+    {
+        return Ok(JobOutcome::Skipped(reason));
     }
     // Before the list, so that the destination has everything that was reported.
     let reports = report::cluster_status(context).await?;
     let location = target.reported_name();
-    let saved =
-        reports.on_shelf.as_ref().filter(|saved| saved.destination.as_ref().is_none_or(|at| at.location == location));
-    let is_only_one = target.is_shared_by_nodes() || status.members.len() == 1;
-    let Some(saved) = saved.filter(|_| !target.holds_only_extra_copies()) else {
+    let exists_once = target.is_shared_by_nodes() || status.members.len() == 1;
+    let Some(saved) = reported_backup(&reports, target, &location) else {
         // The leader saves the extra copies of a timer.
         let is_expected =
             target.holds_only_extra_copies() || reports.destination.as_ref().is_some_and(|at| at.location == location);
-        return match list().await? {
-            Some(inventory) => Ok(JobOutcome::Done(of_newest(inventory))),
-            None if is_only_one || (is_expected && other.is_none()) => Err(empty()),
+        return match EpochInventory::list(target, &history, context).await? {
+            Some(inventory) => Ok(JobOutcome::Done(RestoreTestPlan::from_newest_archive(inventory))),
+            None if exists_once || (is_expected && is_assigned) => Err(no_backup_error(target, &status)),
             None => Ok(JobOutcome::Skipped(format!("no backup in {target} was reported"))),
         };
     };
     let saver = status.members.iter().find(|member| saved.node.as_ref() == Some(&member.name));
-    let is_responsible =
-        is_only_one || saver.map_or_else(|| saved.node.is_some() && other.is_none(), |saver| saver.name == *name);
-    let elsewhere = || {
-        let host = saved.node.as_deref().unwrap_or("another node");
-        Ok(JobOutcome::Skipped(format!("{host} has saved the backup of {}, index {}", saved.time, saved.index)))
+    let is_responsible = match saver {
+        Some(saver) => exists_once || saver.name == *name,
+        None => exists_once || (saved.node.is_some() && is_assigned),
     };
     // Only one host may have the identity.
     if !is_responsible && !has_identity && saver.is_some_and(|saver| is_alive(&status, saver.id)) {
-        return elsewhere();
+        return Ok(left_to_saver(saved));
     }
-    match list().await? {
+    match EpochInventory::list(target, &history, context).await? {
         Some(inventory) if inventory.newest_archive.index >= saved.index => {
-            RestoreTestPlan { inventory, expected_log: expected_log(&reports, name, &location) }
-                .with_log_end(target)
-                .map(JobOutcome::Done)
+            let plan = RestoreTestPlan { inventory, expected_log: expected_log(&reports, name, &location) };
+            Ok(JobOutcome::Done(plan.with_log_end(target)?))
         }
-        Some(_) if is_responsible => Err(lost(&format!("lacks the newest backup, of {}", saved.time))),
-        None if is_responsible => Err(empty()),
-        Some(_) | None => elsewhere(),
+        Some(_) if is_responsible => {
+            Err(lost_backup_error(target, &format!("lacks the newest backup, of {}", saved.time)))
+        }
+        None if is_responsible => Err(no_backup_error(target, &status)),
+        Some(_) | None => Ok(left_to_saver(saved)),
     }
 }
 
+/// Returns the newest backup that the cluster has recorded, if it belongs in this destination. Extra copies have no record.
+fn reported_backup<'r>(
+    reports: &'r BackupStatus,
+    target: &BackupLocation,
+    location: &str,
+) -> Option<&'r CompletedBackup> {
+    let saved = reports.on_shelf.as_ref()?;
+    let is_elsewhere = saved.destination.as_ref().is_some_and(|at| at.location != location);
+    if is_elsewhere || target.holds_only_extra_copies() { None } else { Some(saved) }
+}
+
+fn left_to_saver(saved: &CompletedBackup) -> JobOutcome<RestoreTestPlan> {
+    let host = saved.node.as_deref().unwrap_or("another node");
+    JobOutcome::Skipped(format!("{host} has saved the backup of {}, index {}", saved.time, saved.index))
+}
+
+fn no_backup_error(target: &BackupLocation, status: &ClusterStatus) -> anyhow::Error {
+    let since = if status.epoch > Some(0) { " since its recovery" } else { "" };
+    lost_backup_error(target, &format!("has no backup of this cluster{since}"))
+}
+
+fn lost_backup_error(target: &BackupLocation, problem: &str) -> anyhow::Error {
+    let text = format!(
+        "{target} {problem}; check that it is the right one, and save one with `sudo konsulctl snapshot backup`"
+    );
+    ExitError::with_code(Exit::DamagedArchive, text)
+}
+
 fn expected_log(reports: &BackupStatus, node: &str, location: &str) -> ExpectedLogRange {
+    let mut gaps_reported_until = reports.restorable.as_ref().map_or(0, |period| period.from_index);
     // Nothing brings a lost segment back. So a backup after the failed test ends the failure, and the period begins later.
-    let renewed = reports
-        .on_shelf
-        .as_ref()
-        .filter(|saved| reports.failure(BackupOperation::Verified).is_some_and(|it| it.since < saved.time));
-    let after = renewed.map(|saved| saved.index).max(reports.restorable.as_ref().map(|period| period.from_index));
-    let is_archiving =
-        reports.settings_of(node).and_then(|own| own.log.as_ref()).is_some_and(|log| log.location == location);
-    ExpectedLogRange {
-        gaps_reported_until: after.unwrap_or(0),
-        last_index: reports.log_index.filter(|_| is_archiving).unwrap_or(0),
+    if let Some(saved) = &reports.on_shelf
+        && let Some(failure) = reports.failure(BackupOperation::Verified)
+        && failure.since < saved.time
+    {
+        gaps_reported_until = gaps_reported_until.max(saved.index);
     }
+    let is_archiving = reports
+        .settings_of(node)
+        .and_then(|settings| settings.log.as_ref())
+        .is_some_and(|log| log.location == location);
+    let last_index = if is_archiving { reports.log_index.unwrap_or(0) } else { 0 };
+    ExpectedLogRange { gaps_reported_until, last_index }
 }
 
 #[cfg(test)]

@@ -57,7 +57,8 @@ impl LogContinuity {
     /// Returns whether the destination still has the files. Retention may have removed one, which only costs a new listing.
     pub(super) async fn is_intact(&self, output: Output) -> anyhow::Result<bool> {
         let files = self.files.borrow().clone();
-        for file in files.into_iter().flat_map(|files| [Some(files.archive), files.segment]).flatten() {
+        let Some(files) = files else { return Ok(!self.is_broken.get()) };
+        for file in std::iter::once(files.archive).chain(files.segment) {
             if !self.is_broken.get()
                 && !file.parse::<BackupLocation>().map_err(anyhow::Error::msg)?.exists(output).await?
             {
@@ -85,27 +86,36 @@ impl LogContinuity {
     ) -> Infallible {
         let mut compared_revision = None;
         loop {
-            let compare = async {
-                let Some(records) = DestinationRecords::fetch(destination, true, context).await? else { return Ok(()) };
-                let is_new = compared_revision != Some(records.revision());
-                if is_new || health.wrong_destination.is_set() {
-                    let problem = match self.history() {
-                        Some(_) => records.find_missing_backup(context).await?,
-                        None => records.find_fault_while_idle(context).await?,
-                    };
-                    health.set_wrong_destination(problem, context.output);
-                }
-                if is_new {
-                    records.report_if_shared(context).await?;
-                    compared_revision = Some(records.revision());
-                }
-                anyhow::Ok(())
-            };
             // The other parts of the command report a node or a destination that does not answer.
-            drop(Box::pin(compare).await);
+            drop(Box::pin(self.compare_once(destination, &mut compared_revision, health, context)).await);
             if timeout(RECORDS_POLL_INTERVAL, self.resumed.notified()).await.is_ok() {
                 compared_revision = None;
             }
         }
+    }
+
+    /// Lists the destination if the records have changed since `compared_revision`, or while it is a problem.
+    async fn compare_once(
+        &self,
+        destination: &BackupLocation,
+        compared_revision: &mut Option<[Option<u64>; 2]>,
+        health: &LogArchiverHealth,
+        context: &Context,
+    ) -> anyhow::Result<()> {
+        let is_scheduled = true;
+        let Some(records) = DestinationRecords::fetch(destination, is_scheduled, context).await? else { return Ok(()) };
+        let is_new = *compared_revision != Some(records.revision());
+        if is_new || health.wrong_destination.is_set() {
+            let problem = match self.history() {
+                Some(_) => records.find_missing_backup(context).await?,
+                None => records.find_fault_while_idle(context).await?,
+            };
+            health.set_wrong_destination(problem, context.output);
+        }
+        if is_new {
+            records.report_if_shared(context).await?;
+            *compared_revision = Some(records.revision());
+        }
+        Ok(())
     }
 }

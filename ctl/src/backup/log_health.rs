@@ -131,9 +131,10 @@ impl LogArchiverHealth {
             for (kind, causes) in
                 [(BackupOperation::Log, Some(&faults)), (BackupOperation::Settings, mistakes.as_ref())]
             {
-                let Some(causes) = causes.filter(|causes| !causes.is_empty() || !resolved.contains(&kind)) else {
+                let Some(causes) = causes else { continue };
+                if causes.is_empty() && resolved.contains(&kind) {
                     continue;
-                };
+                }
                 resolved.retain(|other| *other != kind);
                 // The journal has the failure itself, and the next round repeats the report.
                 if report::set_failure_causes(kind, causes, context).await.is_ok() && causes.is_empty() {

@@ -4,6 +4,7 @@ pub(crate) mod archive;
 pub(crate) mod destination;
 pub(crate) mod follow;
 pub(crate) mod job_assignment;
+mod live_cluster;
 mod log;
 mod log_continuity;
 mod log_health;

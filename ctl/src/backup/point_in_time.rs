@@ -1,6 +1,8 @@
 //! Restores the state at an earlier point in time from a base archive and the log segments after it. The daemon's binary combines them, and
 //! also decides whether the state at that point in time is certain.
 
+pub(crate) use super::live_cluster::LiveClusterInfo;
+
 use super::{
     archive::{
         age::{ArchiveFile, DecryptionKey},
@@ -9,12 +11,12 @@ use super::{
     },
     destination::{
         cluster_backups::{self, ClusterBackups, RestoreTarget, SegmentChain},
-        listing::{self, StoredArchive},
+        listing::{self, StoredArchive, StoredSegment},
         location::BackupLocation,
     },
     log::{FetchOutcome, LogCursor},
     predecessor::PredecessorCluster,
-    recognition, report,
+    recognition,
     time_parser::{self, GivenTime},
 };
 use crate::{
@@ -26,12 +28,11 @@ use crate::{
 };
 use anyhow::Context as _;
 use konsul_api::{
-    archive::{CompletedBackup, LOG_END_MESSAGE_PREFIX, ReplayResponse, SegmentInfo},
-    cluster::{ClusterStatus, Member},
+    archive::{LOG_END_MESSAGE_PREFIX, ReplayResponse, SegmentInfo},
     number::to_u64,
     time::rfc3339,
 };
-use std::{cell::RefCell, fs, path::Path, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 /// The point in time to restore.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -107,53 +108,25 @@ impl PointInTime {
         context: &Context,
     ) -> anyhow::Result<RestoredState> {
         let target = self.target();
-        self.to_time.and_then(GivenTime::describe_if_local).into_iter().for_each(|text| context.output.note(&text));
+        if let Some(text) = self.to_time.and_then(GivenTime::describe_if_local) {
+            context.output.note(&text);
+        }
         if let RestoreTarget::Time(ms) = target
             && ms > now_ms()
         {
             return Err(precondition_error(format!("{} is in the future; use a time in the past", rfc3339(ms))));
         }
         let present = if source.may_query_node { LiveClusterInfo::fetch(context).await } else { None };
-        // The directory does not exist on a host that was never the leader.
-        let is_missing = source.destination.path().is_some_and(|dir| !dir.exists());
-        let all = if is_missing {
-            (Vec::new(), Vec::new())
-        } else {
-            listing::archives_and_segments(source.destination, context.output).await?
-        };
-        if all.0.is_empty() {
-            let saved = present.as_ref().and_then(|present| present.last_backup.as_ref());
-            let newest = saved.map(|saved| {
-                format!(". The cluster's newest reported backup was saved at {}, index {}", saved.time, saved.index)
-            });
-            let newest = newest.unwrap_or_default();
-            let elsewhere = other_destinations_hint(source.destination, present.as_ref());
-            return Err(precondition_error(format!("{} contains no archive{newest}{elsewhere}", source.destination)));
-        }
-        let cluster = Box::pin(self.choose_cluster_id(&all.0, present.as_ref(), source, context)).await?;
+        let (archives, segments) = list_restorable_files(source.destination, present.as_ref(), context).await?;
+        let cluster = Box::pin(self.choose_cluster_id(&archives, present.as_ref(), source, context)).await?;
         let is_chosen = self.cluster_id.is_some() || source.is_cross_cluster;
-        let predecessor = PredecessorCluster::find(&cluster, &all.0, source.destination).filter(|_| !is_chosen);
-        let has_other_clusters = cluster_backups::cluster_ids(&all.0).len() > 1;
-        let mut backups = ClusterBackups::for_cluster(all, &cluster, now_ms());
+        let predecessor =
+            if is_chosen { None } else { PredecessorCluster::find(&cluster, &archives, source.destination) };
+        let has_other_clusters = cluster_backups::cluster_ids(&archives).len() > 1;
+        let mut backups = ClusterBackups::for_cluster((archives, segments), &cluster, now_ms());
         let has_other_epochs = backups.has_several_epochs();
-        if let Some(epoch) = self.epoch
-            && !backups.retain_epoch(epoch)
-        {
-            return Err(precondition_error(format!(
-                "there is no archive of epoch {epoch}; see `konsulctl snapshot list`"
-            )));
-        }
         let present = present.filter(|present| present.cluster_id == cluster);
-        if let Some(own) = present.as_ref().and_then(|present| present.epoch).filter(|_| self.epoch.is_none())
-            && !backups.retain_history_of(own)
-        {
-            let text =
-                format!("all archives are of later epochs than this cluster's, {own}; choose one with --of-epoch");
-            return Err(precondition_error(text));
-        }
-        backups
-            .retain_history_for(target)
-            .map_err(|why| precondition_error(format!("{why}; choose one with --of-epoch")))?;
+        self.retain_one_history(&mut backups, present.as_ref())?;
         if present.is_some() {
             recognition::warn_unless_recognized(source.destination, context).await;
         }
@@ -171,6 +144,31 @@ impl PointInTime {
         Ok(RestoredState { predecessor, ..state })
     }
 
+    /// Keeps the files of the epoch that the user has named, or else of the history of the running cluster.
+    fn retain_one_history(
+        &self,
+        backups: &mut ClusterBackups,
+        present: Option<&LiveClusterInfo>,
+    ) -> anyhow::Result<()> {
+        if let Some(epoch) = self.epoch {
+            if !backups.retain_epoch(epoch) {
+                return Err(precondition_error(format!(
+                    "there is no archive of epoch {epoch}; see `konsulctl snapshot list`"
+                )));
+            }
+        } else if let Some(running_epoch) = present.and_then(|present| present.epoch)
+            && !backups.retain_history_of(running_epoch)
+        {
+            let text = format!(
+                "all archives are of later epochs than this cluster's, {running_epoch}; choose one with --of-epoch"
+            );
+            return Err(precondition_error(text));
+        }
+        backups
+            .retain_history_for(self.target())
+            .map_err(|histories| precondition_error(format!("{histories}; choose one with --of-epoch")))
+    }
+
     async fn choose_cluster_id(
         &self,
         archives: &[StoredArchive],
@@ -179,19 +177,22 @@ impl PointInTime {
         context: &Context,
     ) -> anyhow::Result<String> {
         let mut clusters = cluster_backups::cluster_ids(archives);
-        let unmet = |text: String| Err(precondition_error(text));
         if let Some(wanted) = &self.cluster_id {
-            return match clusters.contains(&wanted.as_str()) {
-                true => Ok(wanted.clone()),
-                false => unmet(format!("there is no archive of cluster {wanted}, only of: {}", clusters.join(", "))),
-            };
+            if clusters.contains(&wanted.as_str()) {
+                return Ok(wanted.clone());
+            }
+            return Err(precondition_error(format!(
+                "there is no archive of cluster {wanted}, only of: {}",
+                clusters.join(", ")
+            )));
         }
-        let requested =
-            present.map(|present| present.cluster_id.as_str()).filter(|requested| clusters.contains(requested));
+        let running = present.map(|present| present.cluster_id.as_str());
         if source.is_cross_cluster && clusters.len() > 1 {
-            clusters.retain(|cluster| Some(*cluster) != requested);
-        } else if let Some(requested) = requested {
-            return Ok(requested.to_owned());
+            clusters.retain(|cluster| Some(*cluster) != running);
+        } else if let Some(running) = running
+            && clusters.contains(&running)
+        {
+            return Ok(running.to_owned());
         }
         if let [only] = clusters.as_slice() {
             return Ok((*only).to_owned());
@@ -203,8 +204,35 @@ impl PointInTime {
             let content = content.unwrap_or_else(|error| format!("members unknown: {error:#}"));
             choices.push(format!("  {} (until {}), {content}", archive.cluster_id, rfc3339(archive.created_ms())));
         }
-        unmet(format!("there are archives of several clusters; choose one with --of-cluster:\n{}", choices.join("\n")))
+        Err(precondition_error(format!(
+            "there are archives of several clusters; choose one with --of-cluster:\n{}",
+            choices.join("\n")
+        )))
     }
+}
+
+/// Lists the destination. Fails if it contains no archive.
+async fn list_restorable_files(
+    destination: &BackupLocation,
+    present: Option<&LiveClusterInfo>,
+    context: &Context,
+) -> anyhow::Result<(Vec<StoredArchive>, Vec<StoredSegment>)> {
+    // The directory does not exist on a host that was never the leader.
+    let is_missing = destination.path().is_some_and(|dir| !dir.exists());
+    if !is_missing {
+        let (archives, segments) = listing::archives_and_segments(destination, context.output).await?;
+        if !archives.is_empty() {
+            return Ok((archives, segments));
+        }
+    }
+    let newest = match present.and_then(|present| present.last_backup.as_ref()) {
+        Some(saved) => {
+            format!(". The cluster's newest reported backup was saved at {}, index {}", saved.time, saved.index)
+        }
+        None => String::new(),
+    };
+    let elsewhere = other_destinations_hint(destination, present);
+    Err(precondition_error(format!("{destination} contains no archive{newest}{elsewhere}")))
 }
 
 /// Says if the cluster has a newer backup than the newest state of this destination.
@@ -233,51 +261,6 @@ async fn describe_content(
     Ok(format!("{} on {} in its newest archive", count_with_noun(facts.keys, "key"), members.join(", ")))
 }
 
-/// The cluster of the node that was asked.
-#[derive(Debug)]
-pub(crate) struct LiveClusterInfo {
-    pub(crate) cluster_id: String,
-    /// Nodes before version 0.7.0 do not report it.
-    pub(crate) epoch: Option<u32>,
-    /// The name of the node.
-    pub(crate) node_name: String,
-    /// The names of the other members. That of the leader says so.
-    pub(crate) other_members: Vec<String>,
-    /// The newest backup that was reported to the cluster.
-    pub(crate) last_backup: Option<CompletedBackup>,
-    /// The last log entry that the cluster has applied, or `None` if no leader confirms it.
-    pub(crate) applied_index: Option<u64>,
-}
-
-impl LiveClusterInfo {
-    /// Returns `None` if no node answers, or if the node is in no cluster.
-    pub(crate) async fn fetch(context: &Context) -> Option<Self> {
-        let status = async || context.client.get::<ClusterStatus>("/v1/cluster/status").await.ok();
-        let before = status().await?;
-        if before.cluster_id.is_empty() {
-            return None;
-        }
-        // Before a node answers this request, it applies everything that the leader has committed.
-        let reports = if before.leader.is_some() { report::cluster_status(context).await.ok() } else { None };
-        let is_current = reports.is_some();
-        let after = status().await.filter(|after| after.node.id == before.node.id);
-        let applied_index = after.filter(|_| is_current).map(|after| after.node.applied_index);
-        let leader = before.leader.map(|leader| leader.id);
-        let others = before.members.into_iter().filter(|member| member.id != before.node.id);
-        let named = |member: Member| {
-            if Some(member.id) == leader { format!("{} (the leader now)", member.name) } else { member.name }
-        };
-        Some(Self {
-            other_members: others.map(named).collect(),
-            last_backup: reports.and_then(|reports| reports.on_shelf.or(reports.saved)),
-            applied_index,
-            cluster_id: before.cluster_id,
-            epoch: before.epoch,
-            node_name: before.node.name,
-        })
-    }
-}
-
 /// The search for one point in time.
 struct PointInTimeSearch<'s> {
     source: RestoreSource<'s>,
@@ -299,17 +282,22 @@ pub(crate) async fn suggest_older_archive(
     source: RestoreSource<'_>,
     context: &Context,
 ) -> anyhow::Error {
+    if !is_damaged(&error) {
+        return error;
+    }
     let mut bases = backups.base_archives(RestoreTarget::Latest);
-    let Some(newest) = bases.next().filter(|_| is_damaged(&error)) else { return error };
+    let Some(newest) = bases.next() else { return error };
     let search = PointInTimeSearch { source, target: RestoreTarget::Latest, backups, live_cluster: None, context };
     for older in bases {
         if Box::pin(search.open_unless_too_new(older)).await.is_err() {
             continue;
         }
         let log = backups.log_after(older, RestoreTarget::Index(u64::MAX));
-        let last = log.segments.iter().max_by_key(|segment| segment.last);
-        let index = last.map_or(older.index, |segment| segment.last);
-        let time = rfc3339(last.map_or_else(|| older.created_ms(), |segment| segment.until_ms));
+        let (index, time_ms) = match log.segments.iter().max_by_key(|segment| segment.last) {
+            Some(last_segment) => (last_segment.last, last_segment.until_ms),
+            None => (older.index, older.created_ms()),
+        };
+        let time = rfc3339(time_ms);
         let is_same_epoch = older.epoch == newest.epoch;
         let loss =
             if is_same_epoch && index >= newest.index { "" } else { ", which is older than the damaged archive" };
@@ -345,8 +333,8 @@ impl PointInTimeSearch<'_> {
                 Err(error) => return Err(suggest_older_archive(error, self.backups, self.source, self.context).await),
             }
         }
-        let nothing = || precondition_error("every archive is newer than that time");
-        Err(self.suggest_alternatives(damage.unwrap_or_else(nothing)))
+        let error = damage.unwrap_or_else(|| precondition_error("every archive is newer than that time"));
+        Err(self.suggest_alternatives(error))
     }
 
     /// Returns the archive, unless its last entry is newer than the point in time.
@@ -371,21 +359,22 @@ impl PointInTimeSearch<'_> {
             self.context.output.note(&format!("{error:#}"));
         }
         // The node may still have entries that are missing or damaged in the destination.
-        if let Some(last) = reply.as_ref().err().and_then(log_end_from_error)
-            && self.target != RestoreTarget::Latest
-            && self
-                .fetch_from_node(
-                    LogCursor { index: last, epoch: base_archive.epoch, previous_segment_id: String::new() },
-                    dir.path(),
-                )
-                .await
+        if self.target != RestoreTarget::Latest
+            && let Err(error) = &reply
+            && let Some(index) = log_end_from_error(error)
         {
-            reply = self.run_konsuld_replay(archive, dir.path(), &out);
+            let log_end = LogCursor { index, epoch: base_archive.epoch, previous_segment_id: String::new() };
+            if self.fetch_from_node(log_end, dir.path()).await {
+                reply = self.run_konsuld_replay(archive, dir.path(), &out);
+            }
         }
         let reply = reply?;
         let index = reply.archive.index;
-        if let Some((_, why)) = unread.iter().find(|(last, _)| self.target == RestoreTarget::Latest && *last > index) {
-            let text = format!("the end of the log cannot be read: {why}. --at-index {index} is the state before it");
+        if self.target == RestoreTarget::Latest
+            && let Some((_, damage)) = unread.iter().find(|(last, _)| *last > index)
+        {
+            let text =
+                format!("the end of the log cannot be read: {damage}. --at-index {index} is the state before it");
             return Err(ExitError::with_code(Exit::DamagedArchive, text));
         }
         let destination = self.source.destination;
@@ -407,16 +396,17 @@ impl PointInTimeSearch<'_> {
     fn run_konsuld_replay(&self, archive: &ArchiveFile, dir: &Path, out: &Path) -> anyhow::Result<ReplayResponse> {
         let mut command = self.source.konsuld.archive_command("replay", archive)?;
         command.arg("--segments").arg(dir).arg("--out").arg(out);
-        let (to_time_ms, to_index) = match self.target {
-            RestoreTarget::Time(ms) => (Some(ms), None),
-            RestoreTarget::Index(index) => (None, Some(index)),
-            RestoreTarget::Latest => (None, None),
-        };
-        let present = self.live_cluster.and_then(|present| present.applied_index);
-        for (name, value) in [("--to-time-ms", to_time_ms), ("--to-index", to_index), ("--present", present)] {
-            if let Some(value) = value {
-                command.args([name, &value.to_string()]);
+        match self.target {
+            RestoreTarget::Time(ms) => {
+                command.arg("--to-time-ms").arg(ms.to_string());
             }
+            RestoreTarget::Index(index) => {
+                command.arg("--to-index").arg(index.to_string());
+            }
+            RestoreTarget::Latest => {}
+        }
+        if let Some(applied_index) = self.live_cluster.and_then(|present| present.applied_index) {
+            command.arg("--present").arg(applied_index.to_string());
         }
         daemon::run_json(&mut command)
     }
@@ -424,28 +414,41 @@ impl PointInTimeSearch<'_> {
     /// Copies the segments of the destination under their own names. Damaged ones are omitted, because the point in time may not need them.
     /// Returns the last index and the error of each of these.
     async fn fetch_segments(&self, log: &SegmentChain<'_>, dir: &Path) -> anyhow::Result<Vec<(u64, String)>> {
-        let unread = RefCell::new(Vec::new());
+        let mut unread = Vec::new();
         let bar = self.context.output.progress_bar(Some(to_u64(log.segments.len())));
         let names: Vec<&str> = log.segments.iter().map(|segment| segment.name.as_str()).collect();
         let keep = |number: usize, file: ArchiveFile| {
-            let unpacked = if log.segments[number].is_bundle() {
-                bundle::unpack(&file, dir, self.source.decryption_key)
-            } else {
-                bundle::extract_segment(file, names[number], dir, self.source.decryption_key)
-            };
+            let segment = log.segments[number];
+            let damage = self.unpack_unless_damaged(segment, file, dir);
             bar.inc(1);
-            match unpacked {
-                Err(error) if is_damaged(&error) => {
-                    self.context.output.note(&format!("{error:#}"));
-                    unread.borrow_mut().push((log.segments[number].last, format!("{error:#}")));
-                    Ok(())
-                }
-                unpacked => unpacked,
+            if let Some(damage) = damage? {
+                self.context.output.note(&damage);
+                unread.push((segment.last, damage));
             }
+            Ok(())
         };
         self.source.destination.fetch_each(&names, self.context, keep).await?;
         bar.finish_and_clear();
-        Ok(unread.into_inner())
+        Ok(unread)
+    }
+
+    /// Puts a segment, or all segments of a bundle, into the directory. Returns the damage that prevents it, if any.
+    fn unpack_unless_damaged(
+        &self,
+        segment: &StoredSegment,
+        file: ArchiveFile,
+        dir: &Path,
+    ) -> anyhow::Result<Option<String>> {
+        let unpacked = if segment.is_bundle() {
+            bundle::unpack(&file, dir, self.source.decryption_key)
+        } else {
+            bundle::extract_segment(file, &segment.name, dir, self.source.decryption_key)
+        };
+        match unpacked {
+            Ok(()) => Ok(None),
+            Err(error) if is_damaged(&error) => Ok(Some(format!("{error:#}"))),
+            Err(error) => Err(error),
+        }
     }
 
     /// Adds entries that the node still has after the archived log, until the point in time is certain. Returns whether the node had any.
@@ -501,14 +504,14 @@ impl PointInTimeSearch<'_> {
 
 /// Names the other destinations that may contain the point in time.
 fn other_destinations_hint(destination: &BackupLocation, present: Option<&LiveClusterInfo>) -> String {
-    let others = present.map(|present| present.other_members.join(", ")).unwrap_or_default();
-    match (destination.is_shared_by_nodes(), others.is_empty()) {
-        (true, _) => String::new(),
-        (false, false) => {
-            format!(". Each host has the log of the time in which it led: try this on {others}, or use your bucket")
-        }
-        (false, true) => ". If another host led at that time, try this there, or use your bucket".to_owned(),
+    if destination.is_shared_by_nodes() {
+        return String::new();
     }
+    let others = present.map(|present| present.other_members.join(", ")).unwrap_or_default();
+    if others.is_empty() {
+        return ". If another host led at that time, try this there, or use your bucket".to_owned();
+    }
+    format!(". Each host has the log of the time in which it led: try this on {others}, or use your bucket")
 }
 
 /// Returns the last entry of a log that ends before the point in time.
@@ -537,9 +540,11 @@ fn replace_segments(dir: &Path, from: u64, facts: &SegmentInfo, file: &ScratchFi
 fn with_file_name(error: anyhow::Error, file: &str) -> anyhow::Error {
     match error.downcast::<ExitError>() {
         Ok(ExitError { exit, text }) => {
-            let text =
-                text.split_once(": ").filter(|(path, _)| path.starts_with('/')).map_or(text.as_str(), |(_, why)| why);
-            ExitError::with_code(exit, format!("{file}: {text}"))
+            let reason = match text.split_once(": ") {
+                Some((path, reason)) if path.starts_with('/') => reason,
+                Some(_) | None => &text,
+            };
+            ExitError::with_code(exit, format!("{file}: {reason}"))
         }
         Err(error) => error,
     }

@@ -27,9 +27,14 @@ impl PredecessorCluster {
         };
         let began_ms = times(chosen).into_iter().min()?;
         let others = cluster_backups::cluster_ids(archives).into_iter().filter(|id| *id != chosen);
-        let mut ended = others.filter(|id| times(id).into_iter().all(|time_ms| time_ms <= began_ms));
-        let first = ended.next()?;
-        Some(Self { cluster_id: ended.next().is_none().then(|| first.to_owned()), destination: destination.clone() })
+        let predecessors: Vec<&str> =
+            others.filter(|id| times(id).into_iter().all(|time_ms| time_ms <= began_ms)).collect();
+        let cluster_id = match predecessors[..] {
+            [] => return None,
+            [only] => Some(only.to_owned()),
+            _ => None,
+        };
+        Some(Self { cluster_id, destination: destination.clone() })
     }
 
     /// Refuses the chosen archive if it has no key of a user. Otherwise only names the predecessor, in a command with these `options`.

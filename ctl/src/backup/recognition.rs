@@ -54,14 +54,24 @@ pub(crate) struct DestinationRecords {
 pub(super) fn is_on_local_disk(dir: &Path) -> bool {
     // The numbers of ext4, XFS, Btrfs, ZFS, F2FS, bcachefs and overlayfs in statfs(2).
     const KINDS: [u64; 7] = [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010, 0xca45_1a4e, 0x794c_7630];
-    let found = dir.ancestors().map(statfs).find(|found| !matches!(found, Err(Errno::NOENT))).and_then(Result::ok);
-    found.is_some_and(|found| u64::try_from(found.f_type).is_ok_and(|kind| KINDS.contains(&kind)))
+    for ancestor in dir.ancestors() {
+        match statfs(ancestor) {
+            Ok(file_system) => return u64::try_from(file_system.f_type).is_ok_and(|kind| KINDS.contains(&kind)),
+            Err(Errno::NOENT) => {}
+            Err(_) => return false,
+        }
+    }
+    false
 }
 
 /// Returns whether the servers share this directory. Version 0.6.0 has also set the mark for local disks.
 pub(crate) fn is_shared_directory(reports: &BackupStatus, location: &str) -> bool {
-    let has_share = || reports.saved_by_host.iter().any(|it| it.location == location && !it.on_local_disk);
-    reports.shared_directory.as_deref() == Some(location) && (has_share() || !is_on_local_disk(Path::new(location)))
+    if reports.shared_directory.as_deref() != Some(location) {
+        return false;
+    }
+    let has_backup_on_share =
+        reports.saved_by_host.iter().any(|backup| backup.location == location && !backup.on_local_disk);
+    has_backup_on_share || !is_on_local_disk(Path::new(location))
 }
 
 /// Returns whether this command runs on the host of the answering server. An agent passes on the status of a server.
@@ -95,7 +105,8 @@ impl DestinationRecords {
         if !is_scheduled && !is_of_cluster && BackupLocation::scheduled_destination(&conf).is_none() {
             return Ok(None);
         }
-        let host_id = (is_scheduled || runs_on_host_of(&status, context).await).then_some(status.node.id);
+        let is_server_host = is_scheduled || runs_on_host_of(&status, context).await;
+        let host_id = is_server_host.then_some(status.node.id);
         Ok(Some(Self {
             destination: destination.clone(),
             is_on_local_disk: destination.path().is_some() && is_on_local_disk(Path::new(&location)),
@@ -116,7 +127,9 @@ impl DestinationRecords {
     /// Returns the backup that was last reported under this name, from whichever host.
     fn last_reported(&self) -> Option<HostBackup> {
         let saved = self.reports.on_shelf.as_ref()?;
-        saved.destination.as_ref().filter(|at| at.location == self.location)?;
+        if saved.destination.as_ref()?.location != self.location {
+            return None;
+        }
         let node = saved.node.clone()?;
         let server = self.reports.servers.iter().rfind(|server| server.node == node);
         Some(HostBackup {
@@ -136,20 +149,22 @@ impl DestinationRecords {
         let by_host = &self.reports.saved_by_host;
         // Version 0.5.0 records only the last report. That may be of an agent, which has a default directory, too.
         let is_chosen = self.reports.destination.as_ref().is_some_and(|at| at.is_configured());
-        let of_earlier_version = self.last_reported().filter(|_| by_host.is_empty() && is_chosen);
-        by_host.iter().rev().cloned().chain(of_earlier_version).filter(|it| it.location == self.location)
+        let of_earlier_version = if by_host.is_empty() && is_chosen { self.last_reported() } else { None };
+        by_host.iter().rev().cloned().chain(of_earlier_version).filter(|backup| backup.location == self.location)
     }
 
     /// Returns the backups that were saved where this host saves, or where it should save. The newest is first.
     fn expected(&self) -> impl Iterator<Item = HostBackup> {
-        self.recorded().filter(|it| {
-            let is_mounted_differently = self.host_id.is_some() && it.on_local_disk != self.is_on_local_disk;
-            if self.is_own_copy || it.own_copy {
-                Some(it.id) == self.host_id && it.own_copy == self.is_own_copy
-            } else {
-                Some(it.id) == self.host_id || (self.is_shared() && !self.are_both_local(it)) || is_mounted_differently
-            }
-        })
+        self.recorded().filter(|backup| self.is_expected(backup))
+    }
+
+    fn is_expected(&self, backup: &HostBackup) -> bool {
+        let is_of_this_host = Some(backup.id) == self.host_id;
+        if self.is_own_copy || backup.own_copy {
+            return is_of_this_host && backup.own_copy == self.is_own_copy;
+        }
+        let is_mounted_differently = self.host_id.is_some() && backup.on_local_disk != self.is_on_local_disk;
+        is_of_this_host || (self.is_shared() && !self.are_both_local(backup)) || is_mounted_differently
     }
 
     fn are_both_local(&self, backup: &HostBackup) -> bool {
@@ -159,24 +174,28 @@ impl DestinationRecords {
     /// Returns the backup that has to be there. The default directory on a local disk has no mount or address that could be wrong, and
     /// scripts move archives away from it.
     fn required(&self) -> Option<HostBackup> {
-        let is_plain_default = |it: &HostBackup| self.location == DEFAULT_DESTINATION && self.are_both_local(it);
-        self.expected().next().filter(|last| !self.allows_missing && !is_plain_default(last))
+        let last = self.expected().next()?;
+        let is_plain_default = self.location == DEFAULT_DESTINATION && self.are_both_local(&last);
+        if self.allows_missing || is_plain_default { None } else { Some(last) }
     }
 
     /// Returns the backup of another server that would show that this directory is shared, unless that is known.
     fn backup_of_other_host(&self) -> Option<HostBackup> {
-        let is_open = !self.is_shared() && !self.is_own_copy && self.host_id.is_some();
-        self.recorded().find(|it| is_open && !it.own_copy && Some(it.id) != self.host_id && !self.are_both_local(it))
+        if self.is_shared() || self.is_own_copy {
+            return None;
+        }
+        let host_id = self.host_id?;
+        self.recorded().find(|backup| !backup.own_copy && backup.id != host_id && !self.are_both_local(backup))
     }
 
     /// Returns a value that changes when the destination needs another look.
     pub(crate) fn revision(&self) -> [Option<u64>; 2] {
-        [self.expected().next(), self.backup_of_other_host()].map(|backup| backup.map(|it| it.index))
+        [self.expected().next(), self.backup_of_other_host()].map(|backup| Some(backup?.index))
     }
 
     /// Returns the log indexes of the archives that prove the destination. Retention keeps them.
     pub(crate) fn proving_indexes(&self) -> Vec<u64> {
-        self.expected().take(1).chain(self.last_reported()).map(|it| it.index).collect()
+        self.expected().take(1).chain(self.last_reported()).map(|backup| backup.index).collect()
     }
 
     async fn list_archives(&self, context: &Context) -> anyhow::Result<Vec<StoredArchive>> {
@@ -184,15 +203,20 @@ impl DestinationRecords {
             return Ok(Vec::new());
         }
         // After a recovery, the last backup is one of the former epoch.
-        Ok(listing::of_history(&self.destination, &History::all_epochs(&self.cluster_id), context.output).await?.0)
+        let (archives, _) =
+            listing::of_history(&self.destination, &History::all_epochs(&self.cluster_id), context.output).await?;
+        Ok(archives)
     }
 
     /// Returns the problem, if these archives lack the required backup.
     fn describe_missing(&self, archives: &[StoredArchive]) -> Option<(HostBackup, String)> {
-        let has = |index: u64| archives.iter().any(|it| it.index == index && !it.has_wrong_size());
-        let missing = self.required().filter(|_| !self.proving_indexes().into_iter().any(has))?;
+        let missing = self.required()?;
+        let proving_indexes = self.proving_indexes();
+        if archives.iter().any(|archive| proving_indexes.contains(&archive.index) && !archive.has_wrong_size()) {
+            return None;
+        }
         let HostBackup { node, index, time, .. } = &missing;
-        let advice = if let Some(damaged) = archives.iter().find(|it| it.index == *index) {
+        let advice = if let Some(damaged) = archives.iter().find(|archive| archive.index == *index) {
             format!("{} is damaged. Remove it, then", damaged.file)
         } else if missing.on_local_disk && !self.is_on_local_disk {
             format!("{node} saved it on a local disk, probably below the mount point. Mount the share there, then")
@@ -224,7 +248,7 @@ impl DestinationRecords {
         // Retention may have removed it since the records were read. It reports that first.
         let was_removed = self.reports.saved_by_host.contains(&missing)
             && !report::local_status(context).await?.saved_by_host.contains(&missing);
-        Ok((!was_removed).then_some(problem))
+        Ok(if was_removed { None } else { Some(problem) })
     }
 
     /// Returns a problem with the directory that only this host can see, although another one writes the backups.
@@ -244,7 +268,7 @@ impl DestinationRecords {
     /// Reports that the servers share the directory, if this host sees the backup of another one.
     pub(crate) async fn report_if_shared(&self, context: &Context) -> anyhow::Result<()> {
         let Some(other) = self.backup_of_other_host() else { return Ok(()) };
-        if self.list_archives(context).await?.iter().all(|it| it.index != other.index) {
+        if self.list_archives(context).await?.iter().all(|archive| archive.index != other.index) {
             return Ok(());
         }
         report::send_observation(DestinationObservation { shared: true, ..self.observation() }, context).await
@@ -252,13 +276,14 @@ impl DestinationRecords {
 
     /// Reports an archive that later jobs expect. With `reset`, they no longer expect the earlier ones.
     pub(crate) async fn report_saved(&self, index: u64, reset: bool, context: &Context) -> anyhow::Result<()> {
-        let saved_index = self.host_id.map(|_| index);
+        let saved_index = if self.host_id.is_some() { Some(index) } else { None };
         report::send_observation(DestinationObservation { saved_index, reset, ..self.observation() }, context).await
     }
 
     /// Reports the archives that retention is about to remove, so that the jobs of version 0.6.0 do not expect them.
     pub(crate) async fn report_removal(&self, indexes: &[u64], context: &Context) -> anyhow::Result<()> {
-        let removed_indexes: Vec<u64> = self.recorded().map(|it| it.index).filter(|it| indexes.contains(it)).collect();
+        let removed_indexes: Vec<u64> =
+            self.recorded().map(|backup| backup.index).filter(|index| indexes.contains(index)).collect();
         if removed_indexes.is_empty() {
             return Ok(());
         }
@@ -289,7 +314,8 @@ pub(crate) async fn find_missing_backup(
 
 /// Warns before a restore from a directory that only has the name of the cluster's destination. A restore needs no records.
 pub(crate) async fn warn_unless_recognized(destination: &BackupLocation, context: &Context) {
-    if let Ok(Some(problem)) = find_missing_backup(destination, false, context).await {
+    let is_scheduled = false;
+    if let Ok(Some(problem)) = find_missing_backup(destination, is_scheduled, context).await {
         context.output.warn(&format!("Note: {problem}"));
     }
 }

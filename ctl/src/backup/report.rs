@@ -13,7 +13,8 @@ const CAUSE_CHARS_MAX: usize = 500;
 /// Reports a backup or a test restore that has succeeded.
 pub(crate) async fn send_success(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
     let reported = async {
-        if !(report.on_shelf && host_keeps_second_copy(context).await?) {
+        let is_second_copy = report.on_shelf && host_keeps_second_copy(context).await?;
+        if !is_second_copy {
             return send(report, context).await;
         }
         // Other hosts do not look for the newest archive here, and their failures continue.

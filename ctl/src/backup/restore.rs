@@ -36,8 +36,14 @@ pub(crate) struct RestoreOptions {
 impl RestoreOptions {
     /// Returns the options that a suggested command repeats, each after a space. Another state needs a new confirmation.
     pub(crate) fn options_for_hints(self) -> String {
-        let flags = [(self.allow_datacenter_change, " --allow-datacenter-change"), (self.dry_run, " --dry-run")];
-        flags.into_iter().filter_map(|(is_given, flag)| is_given.then_some(flag)).collect()
+        let mut options = String::new();
+        if self.allow_datacenter_change {
+            options.push_str(" --allow-datacenter-change");
+        }
+        if self.dry_run {
+            options.push_str(" --dry-run");
+        }
+        options
     }
 }
 

@@ -98,6 +98,13 @@ impl SaveOptions {
         self.destination.as_ref().is_some_and(|location| !location.holds_only_extra_copies())
     }
 
+    fn effective_eviction_policy(&self) -> Option<LogEvictionPolicy> {
+        match self.log_eviction_policy {
+            None if self.scheduled => Some(LogEvictionPolicy::from_backup_conf()),
+            given => given,
+        }
+    }
+
     /// Saves into a directory or bucket of archives. The archive is restored as a test first.
     pub(crate) fn for_destination(
         location: BackupLocation,
@@ -129,7 +136,8 @@ pub(crate) async fn save_archive(
     if let Err(error) = &done
         && save.must_report_to_cluster
     {
-        report::send_failure(BackupOperation::Saved, save.targets_backup_destination().then_some(error), context).await;
+        let cause = if save.targets_backup_destination() { Some(error) } else { None };
+        report::send_failure(BackupOperation::Saved, cause, context).await;
     }
     done
 }
@@ -140,7 +148,9 @@ async fn warn_about_settings(save: &SaveOptions, check_settings: BackupConfValid
         context.output.warn(&format!("Note: this user may not read {CONF_PATH}, so the archive is not encrypted"));
     }
     let Some(mistakes) = check_settings() else { return };
-    mistakes.iter().for_each(|mistake| context.output.warn(&format!("{CONF_PATH}: {mistake}")));
+    for mistake in &mistakes {
+        context.output.warn(&format!("{CONF_PATH}: {mistake}"));
+    }
     if save.scheduled
         && let Err(error) = report::set_failure_causes(BackupOperation::Settings, &mistakes, context).await
         && !mistakes.is_empty()
@@ -157,21 +167,21 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
     let encrypted = !recipients.is_empty();
     let target =
         save.destination.clone().unwrap_or_else(|| BackupLocation::Path(save.file.clone().unwrap_or_default()));
-    if save.scheduled {
-        job_assignment::report_settings(BackupOperation::Saved, &target, &recipients, context).await;
-        if let Some(why) = job_assignment::skip_reason(BackupOperation::Saved, &target, context).await? {
-            if let Err(error) = Box::pin(report_if_shared(&target, context)).await {
-                context.output.warn(&format!("Note: it is unknown whether the servers share {target}: {error:#}"));
-            }
-            return Ok(JobOutcome::Skipped(why));
-        }
+    if save.scheduled
+        && let Some(reason) = Box::pin(report_and_find_skip_reason(&target, &recipients, context)).await?
+    {
+        return Ok(JobOutcome::Skipped(reason));
     }
     // A pipe is opened before the server is asked, because its reader waits for an end of the stream even if the request fails.
-    let opened = save.file.as_deref().map(|file| PendingArchive::for_file(file, context.output)).transpose()?;
+    let opened = match &save.file {
+        Some(file) => Some(PendingArchive::for_file(file, context.output)?),
+        None => None,
+    };
     let began = Instant::now();
     let (response, facts) = request_archive(save, context).await?;
-    let old_log = save.log_eviction_policy.or_else(|| save.scheduled.then(LogEvictionPolicy::from_backup_conf));
-    if let (Some(old_log), Some(location)) = (old_log, &save.destination) {
+    if let Some(old_log) = save.effective_eviction_policy()
+        && let Some(location) = &save.destination
+    {
         let history = History::new(&facts.cluster_id, facts.epoch);
         log_retention::ensure_space(location, &history, facts.bytes, old_log, context.output).await?;
     }
@@ -186,16 +196,16 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
         (None, None) => return Err(usage_error("specify a FILE, or a destination with --to")),
     };
     // No key is needed to test an encrypted archive: a temporary file without a name gets the same bytes as `age`.
-    let mut plain = (encrypted && save.verify).then(ScratchFile::create).transpose()?;
+    let mut plain = if encrypted && save.verify { Some(ScratchFile::create()?) } else { None };
     receive_and_verify(response, &mut draft, &recipients, plain.as_mut(), &facts, context).await?;
-    let mut verified = None;
+    let mut test_ms = 0;
     if save.verify {
         let readable = match plain {
             Some(plain) => ArchiveFile::from_scratch_file("the new archive".to_owned(), plain),
             None => draft.open_for_reading()?,
         };
         let proven = verify::test_restore(&readable, save.scratch_dir.as_deref(), &save.konsuld);
-        verified = Some(proven.context("the archive is not valid; nothing was saved")?.took_ms);
+        test_ms = proven.context("the archive is not valid; nothing was saved")?.took_ms;
     }
     let is_stdout = draft.is_stdout();
     let file = if save.destination.is_some() {
@@ -204,7 +214,6 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
         draft.finish().await?
     };
     let took_ms = millis(began.elapsed());
-    let test_ms = verified.unwrap_or_default();
     let saved = SavedArchive { file, verified: save.verify, test_ms, encrypted, is_stdout, archive: facts };
     let report = BackupReport {
         kind: BackupOperation::Saved,
@@ -218,8 +227,25 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
     Ok(JobOutcome::Done(saved))
 }
 
+/// Reports this host's settings, and returns the reason if another host saves the scheduled backup.
+async fn report_and_find_skip_reason(
+    target: &BackupLocation,
+    recipients: &Recipients,
+    context: &Context,
+) -> anyhow::Result<Option<String>> {
+    job_assignment::report_settings(BackupOperation::Saved, target, recipients, context).await;
+    let reason = job_assignment::skip_reason(BackupOperation::Saved, target, context).await?;
+    if reason.is_some()
+        && let Err(error) = Box::pin(report_if_shared(target, context)).await
+    {
+        context.output.warn(&format!("Note: it is unknown whether the servers share {target}: {error:#}"));
+    }
+    Ok(reason)
+}
+
 async fn report_if_shared(destination: &BackupLocation, context: &Context) -> anyhow::Result<()> {
-    match DestinationRecords::fetch(destination, true, context).await? {
+    let is_scheduled = true;
+    match DestinationRecords::fetch(destination, is_scheduled, context).await? {
         Some(records) => records.report_if_shared(context).await,
         None => Ok(()),
     }
@@ -242,7 +268,9 @@ async fn report_if_recognized(
         Some(records) => records.find_missing_backup(context).await?,
         None => None,
     };
-    if let Some(problem) = missing.as_ref().filter(|_| save.occasion != SaveOccasion::NewBeginning) {
+    if let Some(problem) = &missing
+        && save.occasion != SaveOccasion::NewBeginning
+    {
         let text = format!("a new archive was saved, but {problem}");
         if save.must_report_to_cluster {
             return Err(ExitError::with_code(Exit::PartlyDone, text));
@@ -250,23 +278,36 @@ async fn report_if_recognized(
         context.output.warn(&text);
         return Ok(());
     }
-    let announce = async {
-        if let Some(records) = &records {
-            records.report_saved(report.index, missing.is_some(), context).await?;
-        }
+    let begins_anew = missing.is_some();
+    report_backup(save, send_reports(save, saved, records.as_ref(), report, begins_anew, context), context).await
+}
+
+/// Reports the archive and its test. If the destination `begins_anew`, the earlier backups are no longer expected.
+async fn send_reports(
+    save: &SaveOptions,
+    saved: &SavedArchive,
+    records: Option<&DestinationRecords>,
+    report: BackupReport,
+    begins_anew: bool,
+    context: &Context,
+) -> anyhow::Result<()> {
+    if let Some(records) = records {
+        records.report_saved(report.index, begins_anew, context).await?;
+    }
+    let restorable = if begins_anew {
         // The period of the last weekly test has gone with the earlier backups.
         let ArchiveInfo { created, index, .. } = &saved.archive;
-        let only_this = RestorablePeriod { from: created.clone(), from_index: *index, until: created.clone() };
-        let restorable = missing.is_some().then_some(only_this);
-        let done = BackupReport { on_shelf: save.targets_backup_destination(), restorable, ..report.clone() };
-        report::send_success(&done, context).await?;
-        if saved.verified {
-            let test = BackupReport { kind: BackupOperation::Verified, took_ms: saved.test_ms, ..report.clone() };
-            report::send_success(&test, context).await?;
-        }
-        Ok(())
+        Some(RestorablePeriod { from: created.clone(), from_index: *index, until: created.clone() })
+    } else {
+        None
     };
-    report_backup(save, announce, context).await
+    let done = BackupReport { on_shelf: save.targets_backup_destination(), restorable, ..report.clone() };
+    report::send_success(&done, context).await?;
+    if saved.verified {
+        let test = BackupReport { kind: BackupOperation::Verified, took_ms: saved.test_ms, ..report };
+        report::send_success(&test, context).await?;
+    }
+    Ok(())
 }
 
 /// Requests an archive. Returns the response, and its description of the archive.
@@ -277,9 +318,10 @@ async fn request_archive<'c>(
     let request = ApiRequest::get(path::Path::new("/v1/cluster/archive").with_flag("stale", save.stale))
         .extend_timeout(ARCHIVE_TIMEOUT);
     let response = context.client.send_expecting_success(&request).await;
-    let remedy = match save.stale {
-        true => "; without a leader, no token is accepted: run this command with sudo on a host of the cluster",
-        false => "; with --stale, the state of the answering node is saved",
+    let remedy = if save.stale {
+        "; without a leader, no token is accepted: run this command with sudo on a host of the cluster"
+    } else {
+        "; with --stale, the state of the answering node is saved"
     };
     let response = response.map_err(|error| map_leaderless_error(error, remedy))?;
     let reported = response
@@ -372,12 +414,12 @@ async fn receive_and_verify(
     context: &Context,
 ) -> anyhow::Result<()> {
     let bar = context.output.progress_bar(Some(facts.bytes));
-    let mut came = Checksum::default();
+    let mut received = Checksum::default();
     let mut encrypting =
         if recipients.is_empty() { None } else { Some(recipients.encrypt(draft.clone_write_handle()?)?) };
     while let Some(chunk) = response.chunk().await? {
         bar.inc(to_u64(chunk.len()));
-        came.write_all(&chunk).context("compute the checksum")?;
+        received.write_all(&chunk).context("compute the checksum")?;
         if let Some(copy) = &mut copy {
             copy.write(&chunk)?;
         }
@@ -390,9 +432,9 @@ async fn receive_and_verify(
     match encrypting {
         Some(encrypting) => encrypting.finish()?,
         // The file is read back, so that the checksum covers the bytes on disk.
-        None => came = Checksum::of_file(&draft.open_for_reading()?.path())?,
+        None => received = Checksum::of_file(&draft.open_for_reading()?.path())?,
     }
-    verify_checksum(came, facts)
+    verify_checksum(received, facts)
 }
 
 /// Returns a separate exit code if the cluster has no leader, so that a timer can try `--stale`.
@@ -404,9 +446,9 @@ pub(crate) fn map_leaderless_error(error: ClientError, remedy: &str) -> anyhow::
 }
 
 /// Checks that the bytes are those of the archive that the server made.
-fn verify_checksum(came: Checksum, facts: &ArchiveInfo) -> anyhow::Result<()> {
-    let bytes = came.bytes();
-    let sum = came.into_hex();
+fn verify_checksum(received: Checksum, facts: &ArchiveInfo) -> anyhow::Result<()> {
+    let bytes = received.bytes();
+    let sum = received.into_hex();
     if bytes != facts.bytes || sum != facts.sha256 {
         let text = format!(
             "received {bytes} bytes with SHA-256 {sum}, but the server announced {} with {}; nothing was saved, try \

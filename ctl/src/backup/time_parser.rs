@@ -47,34 +47,45 @@ pub(crate) fn parse_given(text: &str) -> Result<GivenTime, String> {
         let ago = duration::parse(ago.trim()).map_err(|_| unknown())?;
         return Ok(GivenTime { ms: now_ms().saturating_sub(millis(ago)), is_local: false });
     }
-    let spaced = text
-        .split_once('T')
-        .filter(|(date, _)| date.len() == 10)
-        .map_or_else(|| text.to_owned(), |(date, time)| format!("{date} {time}"));
-    let spaced = spaced
-        .strip_suffix(" UTC")
-        .or_else(|| spaced.strip_suffix('Z'))
-        .map_or_else(|| spaced.clone(), |bare| format!("{bare} +0000"));
+    let spaced = without_rfc3339_letters(text);
     let zoned = ZONED_FORMATS.iter().find_map(|form| DateTime::parse_from_str(&spaced, form).ok());
     let ms = match zoned {
         Some(zoned) => zoned.timestamp_millis(),
-        None => parse_local(&spaced).ok_or_else(unknown)??,
+        None => local_ms(parse_without_zone(&spaced).ok_or_else(unknown)?, &spaced)?,
     };
     Ok(GivenTime { ms: u64::try_from(ms).map_err(|_| unknown())?, is_local: zoned.is_none() })
 }
 
-/// Parses a time without a zone, in the local time of this host.
-fn parse_local(text: &str) -> Option<Result<i64, String>> {
-    let date = LOCAL_FORMATS.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok());
-    let today = || TIME_ONLY_FORMATS.iter().find_map(|form| NaiveTime::parse_from_str(text, form).ok());
-    let date = date.or_else(|| Some(Local::now().date_naive().and_time(today()?)))?;
-    Some(match Local.from_local_datetime(&date) {
-        LocalResult::Single(found) => Ok(found.timestamp_millis()),
+/// Replaces the `T` after a date by a space, and a name of UTC by its offset.
+fn without_rfc3339_letters(text: &str) -> String {
+    let spaced = match text.split_once('T') {
+        Some((date, time)) if date.len() == 10 => format!("{date} {time}"),
+        Some(_) | None => text.to_owned(),
+    };
+    match spaced.strip_suffix(" UTC").or_else(|| spaced.strip_suffix('Z')) {
+        Some(without_zone) => format!("{without_zone} +0000"),
+        None => spaced,
+    }
+}
+
+/// Parses a date with a time, or a time of today.
+fn parse_without_zone(text: &str) -> Option<NaiveDateTime> {
+    if let Some(date) = LOCAL_FORMATS.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok()) {
+        return Some(date);
+    }
+    let time = TIME_ONLY_FORMATS.iter().find_map(|form| NaiveTime::parse_from_str(text, form).ok())?;
+    Some(Local::now().date_naive().and_time(time))
+}
+
+/// Converts a local time of this host to milliseconds since 1970. `text` appears in errors.
+fn local_ms(date: NaiveDateTime, text: &str) -> Result<i64, String> {
+    match Local.from_local_datetime(&date) {
+        LocalResult::Single(time) => Ok(time.timestamp_millis()),
         LocalResult::Ambiguous(first, second) => {
             Err(format!("{text} occurred twice, because the clocks were set back: use {first} or {second}"))
         }
         LocalResult::None => Err(format!("{text} did not occur, because the clocks were set forward")),
-    })
+    }
 }
 
 #[cfg(test)]

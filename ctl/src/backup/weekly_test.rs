@@ -5,7 +5,11 @@
 use super::{
     BackupConfValidator,
     archive::age::{self, Recipients},
-    destination::{listing, location::BackupLocation, read_back::EpochInventory},
+    destination::{
+        listing,
+        location::BackupLocation,
+        read_back::{EpochInventory, ExpectedLogRange},
+    },
     job_assignment::{self, JobOutcome, RestoreTestPlan},
     point_in_time::{PointInTime, RestoreSource},
     recognition, report,
@@ -48,40 +52,28 @@ pub(crate) async fn attempt(
     check_settings: BackupConfValidator,
     context: &Context,
 ) -> anyhow::Result<JobOutcome<TestResult>> {
-    let RestoreTestPlan { inventory, expected_log } =
-        match Box::pin(job_assignment::plan_restore_test(destination, verify.decryption_key.is_given(), context))
-            .await?
-        {
-            JobOutcome::Done(rehearsal) => rehearsal,
-            JobOutcome::Skipped(why) => return Ok(JobOutcome::Skipped(why)),
-        };
-    if let Some(problem) = recognition::find_missing_backup(destination, true, context).await? {
+    let has_identity = verify.decryption_key.is_given();
+    let plan = Box::pin(job_assignment::plan_restore_test(destination, has_identity, context)).await?;
+    let RestoreTestPlan { inventory, expected_log } = match plan {
+        JobOutcome::Done(plan) => plan,
+        JobOutcome::Skipped(reason) => return Ok(JobOutcome::Skipped(reason)),
+    };
+    let is_scheduled = true;
+    if let Some(problem) = recognition::find_missing_backup(destination, is_scheduled, context).await? {
         return Err(ExitError::with_code(Exit::DamagedArchive, problem));
     }
-    let test = async |inventory: &EpochInventory| {
-        // First, because its errors name the state that can still be restored.
-        let newest = Box::pin(restore_newest(verify, destination, inventory, context)).await?;
-        anyhow::Ok((newest, Box::pin(inventory.clone().read_back(expected_log, context)).await?))
-    };
-    let mut tested = test(&inventory).await;
+    let mut tested = restore_and_read_back(verify, destination, &inventory, expected_log, context).await;
     // The other jobs may have bundled or removed files in the meantime.
     if tested.is_err()
         && let Some(changed) = Box::pin(inventory.list_if_changed(context)).await?
     {
-        tested = test(&changed).await;
+        tested = restore_and_read_back(verify, destination, &changed, expected_log, context).await;
     }
     let (newest, restorable) = tested?;
     let is_encrypted = newest.is_none() || inventory.newest_archive.name.ends_with(age::ENCRYPTED_SUFFIX);
     let trial = match newest {
         Some(verified) => TestedArchive::Newest(verified),
-        None => {
-            let mut save =
-                SaveOptions::for_destination(destination.clone(), Recipients::default(), false, verify.konsuld.clone());
-            save.occasion = SaveOccasion::OtherService;
-            save.scratch_dir.clone_from(&verify.scratch_dir);
-            let saved = Box::new(Box::pin(save::save_archive(&save, check_settings, context)).await?.require_done()?);
-            TestedArchive::New { archive: saved.archive.clone(), took_ms: saved.test_ms, saved }
-        }
+        None => save_and_test(verify, destination, check_settings, context).await?,
     };
     if verify.reports_to_cluster {
         let (TestedArchive::Newest(VerifyResponse { archive, took_ms, .. })
@@ -94,6 +86,37 @@ pub(crate) async fn attempt(
         report::send_success(&done, context).await?;
     }
     Ok(JobOutcome::Done(TestResult { trial, restorable }))
+}
+
+/// Returns the result of [`restore_newest`], and the period that the files can restore.
+async fn restore_and_read_back(
+    verify: &VerifyOptions,
+    destination: &BackupLocation,
+    inventory: &EpochInventory,
+    expected_log: ExpectedLogRange,
+    context: &Context,
+) -> anyhow::Result<(Option<VerifyResponse>, RestorablePeriod)> {
+    // First, because its errors name the state that can still be restored.
+    let newest = Box::pin(restore_newest(verify, destination, inventory, context)).await?;
+    let restorable = Box::pin(inventory.clone().read_back(expected_log, context)).await?;
+    Ok((newest, restorable))
+}
+
+/// Saves one more archive, which is restored as a test before it is encrypted.
+async fn save_and_test(
+    verify: &VerifyOptions,
+    destination: &BackupLocation,
+    check_settings: BackupConfValidator,
+    context: &Context,
+) -> anyhow::Result<TestedArchive> {
+    let must_report = false;
+    let save = SaveOptions {
+        occasion: SaveOccasion::OtherService,
+        scratch_dir: verify.scratch_dir.clone(),
+        ..SaveOptions::for_destination(destination.clone(), Recipients::default(), must_report, verify.konsuld.clone())
+    };
+    let saved = Box::pin(save::save_archive(&save, check_settings, context)).await?.require_done()?;
+    Ok(TestedArchive::New { archive: saved.archive.clone(), took_ms: saved.test_ms, saved: Box::new(saved) })
 }
 
 /// Restores the newest archive, and the log after it. Returns `None` if this host encrypts them for a key that it does not have.
@@ -121,8 +144,8 @@ async fn restore_newest(
             may_query_node: false,
             ..RestoreSource::for_own_cluster(destination, &verify.decryption_key, &verify.konsuld)
         };
-        let then = newest.build_state(source, context).await.context("the log beside the archive cannot be used")?;
-        context.output.note(&then.describe());
+        let state = newest.build_state(source, context).await.context("the log beside the archive cannot be used")?;
+        context.output.note(&state.describe());
     }
     Ok(Some(verified))
 }

@@ -70,8 +70,13 @@ impl BackupConf {
     /// Returns the settings for a command: its environment, and the file for variables that are not set there.
     pub(crate) fn read() -> Self {
         let mut conf = Self::read_file_only();
-        conf.values
-            .extend(env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())));
+        for (name, value) in env::vars_os() {
+            if let Ok(name) = name.into_string()
+                && let Ok(value) = value.into_string()
+            {
+                conf.values.insert(name, value);
+            }
+        }
         conf
     }
 
@@ -97,13 +102,17 @@ impl BackupConf {
         }
         let mut numbers = BTreeMap::new();
         for LogicalLine { number, name, value, warning } in syntax::parse_lines(bytes) {
-            conf.mistakes.extend(warning.map(|warning| format!("line {number}: {warning}")));
+            if let Some(warning) = warning {
+                conf.mistakes.push(format!("line {number}: {warning}"));
+            }
             let Some(value) = value else {
-                let is_ignored = warning.is_none() && !(is_marked && number == 1);
-                conf.mistakes.extend(is_ignored.then(|| format!("line {number} has no effect: it has no =")));
+                let is_already_reported = warning.is_some() || (is_marked && number == 1);
+                if !is_already_reported {
+                    conf.mistakes.push(format!("line {number} has no effect: it has no ="));
+                }
                 continue;
             };
-            let (Ok(name), Ok(value)) = (String::from_utf8(name), String::from_utf8(value)) else {
+            let Some((name, value)) = syntax::decode_assignment(name, value) else {
                 conf.mistakes = vec![format!("line {number} is not in UTF-8, so systemd ignores the whole file")];
                 conf.values.clear();
                 return conf;
@@ -112,14 +121,20 @@ impl BackupConf {
                 conf.mistakes.push(format!("line {number} has no effect: {why}"));
                 continue;
             }
-            let earlier = numbers.insert(name.clone(), number).filter(|_| conf.value(&name) != Some(&value));
-            conf.mistakes.extend(earlier.map(|at| format!("line {at} has no effect: line {number} sets {name} again")));
+            let earlier_number = numbers.insert(name.clone(), number);
+            if let Some(earlier) = earlier_number
+                && conf.value(&name) != Some(&value)
+            {
+                conf.mistakes.push(format!("line {earlier} has no effect: line {number} sets {name} again"));
+            }
             if let Some(position) = proxy_variable_position(&name) {
                 conf.proxy_values[position].clone_from(&value);
             }
             conf.values.insert(name, value);
         }
-        conf.mistakes.extend(conf.web_proxy().err().map(|error| format!("{error:#}")));
+        if let Err(error) = conf.web_proxy() {
+            conf.mistakes.push(format!("{error:#}"));
+        }
         conf
     }
 
@@ -162,7 +177,7 @@ impl BackupConf {
 
 /// Returns the setting of the S3 library that a variable stands for.
 pub(crate) fn s3_config_key(name: &str) -> Option<AmazonS3ConfigKey> {
-    name.starts_with("AWS_").then(|| name.to_ascii_lowercase().parse().ok()).flatten()
+    if name.starts_with("AWS_") { name.to_ascii_lowercase().parse().ok() } else { None }
 }
 
 fn proxy_variable_position(name: &str) -> Option<usize> {
@@ -181,12 +196,16 @@ fn why_ignored(name: &str) -> Option<String> {
     if KNOWN_VARIABLES.contains(&name) || s3_config_key(name).is_some() || proxy_variable_position(name).is_some() {
         return None;
     }
-    let similarity = |known: &&&str| strsim::normalized_levenshtein(&name.to_ascii_uppercase(), known);
-    let closest = KNOWN_VARIABLES.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
-    let hint = closest
-        .filter(|known| similarity(known) >= SUGGESTION_SIMILARITY_MIN)
-        .map(|known| format!("; did you mean {known}?"));
-    Some(format!("{name} is not a setting{}", hint.unwrap_or_default()))
+    match similar_known_variable(name) {
+        Some(known) => Some(format!("{name} is not a setting; did you mean {known}?")),
+        None => Some(format!("{name} is not a setting")),
+    }
+}
+
+fn similar_known_variable(name: &str) -> Option<&'static str> {
+    let similarity = |known: &str| strsim::normalized_levenshtein(&name.to_ascii_uppercase(), known);
+    let closest = KNOWN_VARIABLES.iter().copied().max_by(|a, b| similarity(a).total_cmp(&similarity(b)))?;
+    if similarity(closest) >= SUGGESTION_SIMILARITY_MIN { Some(closest) } else { None }
 }
 
 #[cfg(test)]

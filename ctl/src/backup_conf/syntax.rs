@@ -30,22 +30,24 @@ fn is_blank(byte: u8) -> bool {
 /// Returns all lines except for empty ones and plain comments.
 pub(super) fn parse_lines(bytes: &[u8]) -> Vec<LogicalLine> {
     let mut reader = EnvFileReader { bytes: bytes.iter().peekable(), line_number: 1 };
-    let mut found = Vec::new();
+    let mut lines = Vec::new();
     loop {
         reader.take_while(|byte| is_blank(byte) || is_line_break(byte));
         let mut line = LogicalLine { number: reader.line_number, ..LogicalLine::default() };
         match reader.bytes.peek() {
-            None => return found,
+            None => return lines,
             Some(b'#' | b';') => {
                 line.warning = reader.skip_comment();
-                found.extend(line.warning.is_some().then_some(line));
+                if line.warning.is_some() {
+                    lines.push(line);
+                }
             }
             Some(_) => {
                 line.name = reader.take_while(|byte| byte != b'=' && !is_line_break(byte)).trim_ascii_end().to_vec();
                 if reader.next_if(|byte| byte == b'=').is_some() {
                     line.value = Some(reader.read_value(&mut line.warning));
                 }
-                found.push(line);
+                lines.push(line);
             }
         }
     }
@@ -53,8 +55,12 @@ pub(super) fn parse_lines(bytes: &[u8]) -> Vec<LogicalLine> {
 
 /// Returns the names and values that the file assigns, in its order.
 pub(crate) fn assignments(bytes: &[u8]) -> impl Iterator<Item = (String, String)> {
-    let decode = |line: LogicalLine| String::from_utf8(line.name).ok().zip(String::from_utf8(line.value?).ok());
-    parse_lines(bytes).into_iter().filter_map(decode)
+    parse_lines(bytes).into_iter().filter_map(|line| decode_assignment(line.name, line.value?))
+}
+
+/// Returns `None` unless both parts are in UTF-8.
+pub(super) fn decode_assignment(name: Vec<u8>, value: Vec<u8>) -> Option<(String, String)> {
+    Some((String::from_utf8(name).ok()?, String::from_utf8(value).ok()?))
 }
 
 impl EnvFileReader<'_> {
@@ -75,11 +81,13 @@ impl EnvFileReader<'_> {
     /// Skips a comment. Returns a warning if a backslash at its end hides a setting, as it does before systemd 254.
     fn skip_comment(&mut self) -> Option<&'static str> {
         let text = self.take_while(|byte| !is_line_break(byte));
-        let is_continued = text.iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 1;
-        let is_setting = |byte: &&u8| byte.is_ascii_alphabetic();
-        let hides =
-            is_continued && self.next_if(|byte| byte == b'\n').is_some() && self.bytes.peek().is_some_and(is_setting);
-        hides.then_some("the backslash at its end lets some versions of systemd ignore the next line")
+        let trailing_backslashes = text.iter().rev().take_while(|byte| **byte == b'\\').count();
+        if trailing_backslashes % 2 == 0 {
+            return None;
+        }
+        self.next_if(|byte| byte == b'\n')?;
+        let is_next_line_setting = self.bytes.peek().is_some_and(|byte| byte.is_ascii_alphabetic());
+        is_next_line_setting.then_some("the backslash at its end lets some versions of systemd ignore the next line")
     }
 
     /// Reads a value: any number of quoted parts, and then the rest of the line, in which quotes have no meaning.

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 /// Returns the name that the answering host has in the catalog.
 pub(crate) async fn fetch_host_name(client: &Client) -> anyhow::Result<String> {
-    let own: Value = client.get("/v1/agent/self").await.context("read the name of this host")?;
-    Ok(own["Config"]["NodeName"].as_str().context("the server has not named its host")?.to_owned())
+    let agent: Value = client.get("/v1/agent/self").await.context("read the name of this host")?;
+    Ok(agent["Config"]["NodeName"].as_str().context("the server has not named its host")?.to_owned())
 }
 
 async fn fetch_problems(client: &Client, allows_stale: bool) -> Result<Vec<Problem>, ClientError> {
@@ -52,7 +52,7 @@ pub(crate) async fn fetch_restart_risks(client: &Client) -> Result<RestartRisks,
         found => found?,
     };
     let leaving = marks.into_iter().map(|mark| mark.node).chain(rebooting_host(&problems)).collect();
-    let firewalled = problems.into_iter().filter(|it| it.id == format!("{PEER_PORT_FAULT}/{}", it.name));
+    let firewalled = problems.into_iter().filter(|problem| problem.id == format!("{PEER_PORT_FAULT}/{}", problem.name));
     Ok(RestartRisks { leaving, firewalled: firewalled.map(|problem| problem.name).collect() })
 }
 
@@ -68,7 +68,10 @@ pub(crate) async fn is_critical_on_host(
     let response = client.send(&request).await?;
     match response.status {
         StatusCode::SERVICE_UNAVAILABLE => Ok(Some(true)),
-        StatusCode::OK | StatusCode::TOO_MANY_REQUESTS => Ok(response.bytes().await.map(|_| Some(false))?),
+        StatusCode::OK | StatusCode::TOO_MANY_REQUESTS => {
+            response.bytes().await?;
+            Ok(Some(false))
+        }
         StatusCode::NOT_FOUND => Ok(None),
         _ => Err(response.into_error().await).with_context(|| format!("read the status of {id}")),
     }

@@ -40,14 +40,13 @@ pub(crate) fn describe_missing_quorum(status: &ClusterStatus) -> String {
 pub(crate) fn describe_reachability(status: &ClusterStatus) -> String {
     let mut names_by_problem: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for member in &status.members {
-        let problem = member.problem.as_deref().or(match member.state {
-            Some(MemberState::Alive | MemberState::Unhealthy) => None,
-            Some(MemberState::Down) => Some("down"),
-            None => Some("unknown"),
-        });
-        if let Some(problem) = problem {
-            names_by_problem.entry(problem).or_default().push(&member.name);
-        }
+        let problem = match (member.problem.as_deref(), member.state) {
+            (Some(problem), _) => problem,
+            (None, Some(MemberState::Alive | MemberState::Unhealthy)) => continue,
+            (None, Some(MemberState::Down)) => "down",
+            (None, None) => "unknown",
+        };
+        names_by_problem.entry(problem).or_default().push(&member.name);
     }
     let problems: Vec<String> =
         names_by_problem.iter().map(|(problem, names)| format!("{}: {problem}", names.join(", "))).collect();

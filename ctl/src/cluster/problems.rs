@@ -20,14 +20,17 @@ pub(crate) fn root_causes(response: &Problems) -> Vec<&Problem> {
 
 /// Returns the path at which the packages install the runbook of a problem, if it has one.
 pub(crate) fn runbook_path(explanation: &Explanation) -> Option<String> {
-    (!explanation.runbook.is_empty()).then(|| format!("/usr/share/konsul/runbooks/{}", explanation.runbook))
+    if explanation.runbook.is_empty() {
+        return None;
+    }
+    Some(format!("/usr/share/konsul/runbooks/{}", explanation.runbook))
 }
 
 /// Lists what the client may not read, with the missing permissions. Returns `None` if it may read everything.
 pub(crate) fn describe_hidden(response: &Problems) -> Option<String> {
     let hidden: Vec<String> =
         response.hidden.iter().map(|hidden| format!("{} ({})", hidden.what, hidden.right)).collect();
-    (!hidden.is_empty()).then(|| hidden.join(", "))
+    if hidden.is_empty() { None } else { Some(hidden.join(", ")) }
 }
 
 /// Returns the first lines of the status: the headline, and each problem with its time, cause, next step and runbook.
@@ -40,7 +43,9 @@ pub(crate) fn status_fields(response: &Problems, is_leaderless: bool) -> Vec<Fie
     let causes = root_causes(response);
     for problem in causes.iter().take(LISTED_PROBLEMS_MAX) {
         // The headline is the title of a single problem.
-        fields.extend((causes.len() > 1).then(|| ("Problem", problem_cell(&problem.explanation.title))));
+        if causes.len() > 1 {
+            fields.push(("Problem", problem_cell(&problem.explanation.title)));
+        }
         fields.extend(detail_fields(problem));
     }
     if causes.len() > LISTED_PROBLEMS_MAX {
@@ -75,9 +80,11 @@ pub(crate) fn failure_fields(error: &ClientError) -> Option<Vec<Field>> {
         let next = ProblemReason::MemberDown.next_step("", "its host").to_string();
         return Some(own_problem_fields("Konsul does not answer at this address", next, ProblemReason::MemberDown));
     }
-    let next = "sudo konsulctl doctor".to_owned();
-    let title = "This agent cannot reach any server";
-    error.is_cut_off_agent().then(|| own_problem_fields(title, next, ProblemReason::HostSilent))
+    if error.is_cut_off_agent() {
+        let next = "sudo konsulctl doctor".to_owned();
+        return Some(own_problem_fields("This agent cannot reach any server", next, ProblemReason::HostSilent));
+    }
+    None
 }
 
 /// Returns the lines for a problem that konsulctl has noticed itself, with the runbook of this reason.

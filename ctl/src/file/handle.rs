@@ -50,10 +50,14 @@ impl DirHandle {
     }
 
     fn resolve(self, path: &Path, if_missing: IfMissing, links: &mut u32) -> io::Result<DirHandle> {
-        path.iter().try_fold(self, |dir, name| match dir.child(name, if_missing) {
-            Err(error) if error.kind() == io::ErrorKind::NotADirectory => dir.follow(name, links),
-            opened => opened,
-        })
+        let mut dir = self;
+        for name in path {
+            dir = match dir.child(name, if_missing) {
+                Err(error) if error.kind() == io::ErrorKind::NotADirectory => dir.follow(name, links)?,
+                opened => opened?,
+            };
+        }
+        Ok(dir)
     }
 
     fn follow(self, name: &OsStr, links: &mut u32) -> io::Result<DirHandle> {
@@ -96,10 +100,14 @@ impl DirHandle {
     }
 
     fn descend(&self, path: &Path, if_missing: IfMissing) -> io::Result<DirHandle> {
-        path.components().try_fold(self.try_clone()?, |dir, component| match component {
-            Component::Normal(name) => dir.child(name, if_missing),
-            _ => Err(io::Error::other(format!("{} leaves its directory", path.display()))),
-        })
+        let mut dir = self.try_clone()?;
+        for component in path.components() {
+            let Component::Normal(name) = component else {
+                return Err(io::Error::other(format!("{} leaves its directory", path.display())));
+            };
+            dir = dir.child(name, if_missing)?;
+        }
+        Ok(dir)
     }
 
     /// Opens a directory below this one. A link on the way is the error `NotADirectory`.

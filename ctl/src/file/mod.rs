@@ -19,8 +19,11 @@ use std::{
 
 /// Returns the directory for files that this user keeps between commands.
 pub(crate) fn state_home() -> Option<PathBuf> {
-    let of = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    of("XDG_STATE_HOME").or_else(|| Some(of("HOME")?.join(".local/state")))
+    let path_in = |variable: &str| std::env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from);
+    match path_in("XDG_STATE_HOME") {
+        Some(dir) => Some(dir),
+        None => Some(path_in("HOME")?.join(".local/state")),
+    }
 }
 
 /// Returns the bytes of a file, or of stdin for `-`.
@@ -44,8 +47,8 @@ pub(crate) fn read_regular(path: &Path) -> io::Result<Vec<u8>> {
     const REGULAR_FILE_BYTES_MAX: u64 = 16 << 20;
     let file =
         fs::File::from(rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?);
-    let about = file.metadata()?;
-    if !about.is_file() || about.len() > REGULAR_FILE_BYTES_MAX {
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.len() > REGULAR_FILE_BYTES_MAX {
         return Err(io::Error::other("it is not a regular file of at most 16 MiB"));
     }
     let mut bytes = Vec::new();

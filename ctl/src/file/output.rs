@@ -45,18 +45,19 @@ impl Destination {
         }
         let open = || format!("open {}", path.display());
         // The kernel follows symbolic links first, and rejects those of other users in shared directories.
-        let is_there = match fs::metadata(path) {
-            Ok(there) if there.is_dir() => bail!("{} is a directory; specify a file in it", path.display()),
-            Ok(there) => Some(there.is_file()),
+        let existing = match fs::metadata(path) {
+            Ok(metadata) if metadata.is_dir() => bail!("{} is a directory; specify a file in it", path.display()),
+            Ok(metadata) => Some(metadata),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error).with_context(open),
         };
-        let target = if is_there == Some(false) { None } else { resolve_symlinks(path).with_context(open)? };
-        if let Some(target) = target {
+        let is_file = existing.as_ref().is_some_and(fs::Metadata::is_file);
+        if (is_file || existing.is_none())
+            && let Some(target) = resolve_symlinks(path).with_context(open)?
+        {
             return Ok(Self::File(target));
         }
         // Output is appended to a file that another program has open. A block device does not support appending.
-        let is_file = is_there == Some(true);
         let file = OpenOptions::new().write(true).append(is_file).open(path).with_context(open)?;
         Ok(Self::Stream(Stream::SpecialFile { file, path: path.to_owned() }))
     }
@@ -201,8 +202,9 @@ fn create_new(path: &Path) -> io::Result<fs::File> {
 
 /// Returns whether the path refers to this open file.
 fn is_same_file(file: &fs::File, path: &Path) -> bool {
-    let (Ok(open), Ok(named)) = (file.metadata(), fs::symlink_metadata(path)) else { return false };
-    (open.dev(), open.ino()) == (named.dev(), named.ino())
+    let Ok(open) = file.metadata() else { return false };
+    let Ok(named) = fs::symlink_metadata(path) else { return false };
+    open.dev() == named.dev() && open.ino() == named.ino()
 }
 
 #[cfg(test)]

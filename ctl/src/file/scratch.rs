@@ -21,15 +21,20 @@ const BYTES_PER_SPACE_CHECK: u64 = 16 << 20;
 /// `/var/tmp` may be read-only or on a small partition.
 pub(crate) fn scratch_dir() -> &'static Path {
     static DIR: LazyLock<PathBuf> = LazyLock::new(|| {
-        let chosen = env::var_os("TMPDIR").filter(|dir| !dir.is_empty()).map(PathBuf::from);
-        chosen.unwrap_or_else(|| {
-            let space =
-                |dir: &&str| access(*dir, Access::WRITE_OK).and_then(|()| statvfs(*dir)).ok().as_ref().map(free_bytes);
-            // Of equal ones, this is the last.
-            ["/tmp", "/var/tmp"].into_iter().max_by_key(space).unwrap_or_default().into()
-        })
+        if let Some(chosen) = env::var_os("TMPDIR")
+            && !chosen.is_empty()
+        {
+            return chosen.into();
+        }
+        if writable_bytes("/tmp") > writable_bytes("/var/tmp") { "/tmp".into() } else { "/var/tmp".into() }
     });
     &DIR
+}
+
+/// Returns the free space in a directory, or `None` if this user cannot write there.
+fn writable_bytes(dir: &str) -> Option<u64> {
+    access(dir, Access::WRITE_OK).ok()?;
+    Some(free_bytes(&statvfs(dir).ok()?))
 }
 
 fn free_bytes(disk: &StatVfs) -> u64 {

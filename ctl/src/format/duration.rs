@@ -71,7 +71,10 @@ fn parse_error_message(text: &str) -> String {
 /// Parses a duration in the notation of Go and of Consul's API: `1m2.5s`, `35.371µs`, `0s`.
 pub(crate) fn parse_go(text: &str) -> Option<Duration> {
     // Go accepts a bare 0.
-    let nanos = duration::parse(text).ok().filter(|_| !text.ends_with('0'))?;
+    if text.ends_with('0') {
+        return None;
+    }
+    let nanos = duration::parse(text).ok()?;
     u64::try_from(nanos).ok().map(Duration::from_nanos)
 }
 

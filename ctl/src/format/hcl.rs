@@ -48,7 +48,9 @@ impl Value {
                 for (name, value) in self.objects().into_iter().flatten() {
                     match (object.get_mut(name), value.to_json()) {
                         (Some(Json::Object(known)), Json::Object(more)) => known.extend(more),
-                        (_, value) => _ = object.insert(name.clone(), value),
+                        (_, value) => {
+                            object.insert(name.clone(), value);
+                        }
                     }
                 }
                 Json::Object(object)
@@ -121,7 +123,8 @@ pub(crate) fn field_text<'m>(fields: &'m Fields, name: &str) -> Option<&'m str> 
 ///
 /// Consul ignores that rest, so this is not for texts that a migration takes from Consul.
 pub(crate) fn convert_cr_line_ends(text: String) -> String {
-    if text.trim_end().contains('\n') || !text.trim_end().contains('\r') { text } else { text.replace('\r', "\n") }
+    let content = text.trim_end();
+    if content.contains('\r') && !content.contains('\n') { text.replace('\r', "\n") } else { text }
 }
 
 pub(crate) fn parse(text: &str) -> anyhow::Result<Fields> {

@@ -19,12 +19,9 @@ pub(crate) fn select_fields(object: &Value, fields: &[&str]) -> Value {
 
 /// Returns the fields of an object that are not known, and have another value than the default.
 pub(crate) fn unknown_fields(object: &Value, is_known: impl Fn(&str) -> bool) -> Vec<&str> {
-    let set = object
-        .as_object()
-        .into_iter()
-        .flatten()
-        .filter(|(_, it)| without_empty_fields(it).is_some() && *it != "default");
-    set.map(|(name, _)| name.as_str()).filter(|name| !is_known(name)).collect()
+    let is_set = |value: &Value| without_empty_fields(value).is_some() && *value != "default";
+    let fields = object.as_object().into_iter().flatten();
+    fields.filter(|(name, value)| is_set(value) && !is_known(name)).map(|(name, _)| name.as_str()).collect()
 }
 
 /// Returns the value without its empty fields, or `None` if nothing is left. Versions differ in which empty fields they write.
@@ -33,7 +30,7 @@ pub(crate) fn without_empty_fields(value: &Value) -> Option<Value> {
         Value::Object(fields) => {
             let fields = fields.iter().filter_map(|(name, value)| Some((name.clone(), without_empty_fields(value)?)));
             let fields: serde_json::Map<_, _> = fields.collect();
-            return (!fields.is_empty()).then_some(Value::Object(fields));
+            return if fields.is_empty() { None } else { Some(Value::Object(fields)) };
         }
         Value::Array(elements) => elements.is_empty(),
         Value::String(text) => text.is_empty(),
@@ -41,7 +38,7 @@ pub(crate) fn without_empty_fields(value: &Value) -> Option<Value> {
         Value::Bool(is_set) => !is_set,
         Value::Null => true,
     };
-    (!is_empty).then(|| value.clone())
+    if is_empty { None } else { Some(value.clone()) }
 }
 
 /// Returns the unknown fields of a row of Consul's catalog, given the known ones as words. Consul sets the indexes itself.

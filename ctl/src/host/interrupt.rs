@@ -30,7 +30,7 @@ impl StopSignals {
         let status = fs::read_to_string("/proc/self/status").context("read which signals are ignored")?;
         let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
         let is_ignored = mask.is_some_and(|mask| mask & 1 == 1);
-        let hangup = (!is_ignored).then(|| signal(SignalKind::hangup())).transpose().context("wait for signals")?;
+        let hangup = if is_ignored { None } else { Some(signal(SignalKind::hangup()).context("wait for signals")?) };
         Ok(Self { hangup, ..self })
     }
 

@@ -20,8 +20,11 @@ pub(crate) fn report(status: &str, is_ready: bool) -> anyhow::Result<()> {
     if is_supervised() {
         // The status may quote another client, and a line break would begin another assignment.
         let status = konsul_api::text::escape_single_line(status.as_bytes());
-        let states = [NotifyState::Status(&status), NotifyState::Ready];
-        sd_notify::notify(&states[..=usize::from(is_ready)]).context("notify systemd")?;
+        let mut states = vec![NotifyState::Status(&status)];
+        if is_ready {
+            states.push(NotifyState::Ready);
+        }
+        sd_notify::notify(&states).context("notify systemd")?;
     }
     Ok(())
 }

@@ -12,10 +12,10 @@ const TCP_STATE_LISTEN: &str = "0A";
 
 /// Returns the addresses on which this process listens.
 pub(crate) fn listening_addresses(process: &Path) -> Vec<SocketAddr> {
-    let own: HashSet<String> = open_sockets(process).collect();
+    let inodes: HashSet<String> = open_sockets(process).collect();
     listening_sockets(process)
         .into_iter()
-        .filter(|(_, inode)| own.contains(inode))
+        .filter(|(_, inode)| inodes.contains(inode))
         .map(|(address, _)| address)
         .collect()
 }
@@ -42,15 +42,21 @@ fn parse_listening_socket(line: &str) -> Option<(SocketAddr, String)> {
     let local = fields.next()?;
     let state = fields.nth(1)?;
     let inode = fields.nth(5)?;
+    if state != TCP_STATE_LISTEN {
+        return None;
+    }
     let (ip, port) = local.split_once(':')?;
-    let words = (0..ip.len() / 8).map(|at| u32::from_str_radix(ip.get(at * 8..at * 8 + 8)?, 16).ok());
-    let bytes: Vec<u8> = words.collect::<Option<Vec<u32>>>()?.into_iter().flat_map(u32::to_ne_bytes).collect();
+    // The address consists of words in the byte order of the host.
+    let mut bytes = Vec::new();
+    for word in 0..ip.len() / 8 {
+        bytes.extend(u32::from_str_radix(ip.get(word * 8..word * 8 + 8)?, 16).ok()?.to_ne_bytes());
+    }
     let ip = match bytes.len() {
         4 => IpAddr::V4(Ipv4Addr::from(<[u8; 4]>::try_from(bytes).ok()?)),
         _ => IpAddr::V6(Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?)),
     };
     let address = SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?);
-    (state == TCP_STATE_LISTEN).then(|| (address, inode.to_owned()))
+    Some((address, inode.to_owned()))
 }
 
 #[cfg(test)]

@@ -23,7 +23,10 @@ pub(crate) fn signal_as_user_of(
 ) -> rustix::io::Result<()> {
     let status = fs::read_to_string(format!("/proc/{}/status", child.as_raw_nonzero())).unwrap_or_default();
     let user = ids_in_status(&status, "Uid:").first().copied().map(Uid::from_raw);
-    let Some(user) = user.filter(|user| geteuid().is_root() && !user.is_root()) else { return send() };
+    let Some(user) = user else { return send() };
+    if !geteuid().is_root() || user.is_root() {
+        return send();
+    }
     let as_user = move || {
         // If this is refused, the result of `send` shows whether it was needed.
         let _ = set_thread_res_uid(user, None, None);

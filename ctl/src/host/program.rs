@@ -40,7 +40,8 @@ pub(crate) fn own_unit_property(name: &str) -> anyhow::Result<String> {
 
 /// Returns the name of the service in which this process runs.
 pub(crate) fn own_unit_name() -> anyhow::Result<String> {
-    Ok(own_manager_and_unit()?.1)
+    let (_, unit) = own_manager_and_unit()?;
+    Ok(unit)
 }
 
 fn own_manager_and_unit() -> anyhow::Result<(&'static str, String)> {

@@ -56,7 +56,9 @@ pub(crate) fn has_begun() -> anyhow::Result<bool> {
 /// Before systemd 257, `systemctl reboot` ignores it for root. Its `--check-inhibitors=yes` would also refuse while any user is logged in.
 pub(crate) fn blocking_inhibitor() -> anyhow::Result<Option<String>> {
     let (inhibitors,): (Vec<Inhibitor>,) = ask_logind("call", "ListInhibitors")?;
-    let blocks = |it: &Inhibitor| it.mode.starts_with("block") && it.what.split(':').any(|what| what == "shutdown");
+    let blocks = |inhibitor: &Inhibitor| {
+        inhibitor.mode.starts_with("block") && inhibitor.what.split(':').any(|what| what == "shutdown")
+    };
     Ok(inhibitors.into_iter().find(blocks).map(|Inhibitor { who, why, pid, .. }| {
         format!("{} (process {pid}) blocks shutdowns: {}", who.escape_debug(), why.escape_debug())
     }))

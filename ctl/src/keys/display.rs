@@ -10,7 +10,10 @@ use std::io::{self, IsTerminal as _};
 
 /// Returns a value on one line of a table.
 pub(crate) fn value_as_table_cell(value: &[u8]) -> String {
-    std::str::from_utf8(value).map_or_else(|_| format!("({} bytes, not text)", value.len()), output::shorten_for_cell)
+    match std::str::from_utf8(value) {
+        Ok(text) => output::shorten_for_cell(text),
+        Err(_) => format!("({} bytes, not text)", value.len()),
+    }
 }
 
 /// Returns bytes for stdout: exact for a program, escaped for a terminal.

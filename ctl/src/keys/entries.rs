@@ -71,7 +71,7 @@ impl<'a> ExportedEntry<'a> {
 
     /// Keeps only one of the two names: a program that does not know `key_base64` must not use the inexact name as the key.
     pub(crate) fn with_exact_key(self) -> Self {
-        Self { key: self.key.filter(|_| self.key_base64.is_none()), ..self }
+        if self.key_base64.is_some() { Self { key: None, ..self } } else { self }
     }
 }
 

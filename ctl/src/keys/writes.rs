@@ -8,6 +8,7 @@ use anyhow::bail;
 use hyper::StatusCode;
 use konsul_api::batch::{BatchOp, BatchRequest, BatchResponse};
 use serde::Deserialize;
+use std::iter::Peekable;
 
 /// Maximum number of written keys, and of bytes in keys and values, in one request. In base64, they are still below the server's limit.
 pub(crate) const BATCH_WRITES_MAX: usize = 512;
@@ -55,29 +56,47 @@ pub(crate) fn split_into_batches(
     written_max: usize,
 ) -> impl Iterator<Item = anyhow::Result<Vec<KeyWrite>>> {
     let mut writes = writes.into_iter().peekable();
-    let mut next = move || -> anyhow::Result<Vec<KeyWrite>> {
-        let mut batch: Vec<KeyWrite> = Vec::new();
-        let mut bytes = 0;
-        let mut has_value = false;
-        while let Some(write) = writes.next_if(|next| match (next, batch.last()) {
-            (Err(_), _) | (Ok(_), None) => true,
-            (Ok(next), Some(last)) => {
-                let count_max =
-                    if has_value || next.value_and_flags.is_some() { written_max } else { BATCH_DELETES_MAX };
-                last.has_utf8_key()
-                    && next.has_utf8_key()
-                    && batch.len() < count_max
-                    && bytes + next.size_bytes() <= BATCH_BYTES_MAX
-            }
-        }) {
-            let write = write?;
-            bytes += write.size_bytes();
-            has_value |= write.value_and_flags.is_some();
-            batch.push(write);
-        }
-        Ok(batch)
-    };
-    std::iter::from_fn(move || Some(next()).filter(|batch| !batch.as_ref().is_ok_and(Vec::is_empty)))
+    std::iter::from_fn(move || next_batch(&mut writes, written_max).transpose())
+}
+
+/// Takes the writes of one request. Returns `None` if none is left.
+fn next_batch(
+    writes: &mut Peekable<impl Iterator<Item = anyhow::Result<KeyWrite>>>,
+    written_max: usize,
+) -> anyhow::Result<Option<Vec<KeyWrite>>> {
+    let mut batch = Batch::default();
+    while let Some(write) = writes.next_if(|next| match next {
+        Ok(next) => batch.has_space_for(next, written_max),
+        Err(_) => true,
+    }) {
+        batch.push(write?);
+    }
+    Ok(if batch.writes.is_empty() { None } else { Some(batch.writes) })
+}
+
+/// The writes of one request, while they are collected.
+#[derive(Default)]
+struct Batch {
+    writes: Vec<KeyWrite>,
+    bytes: usize,
+    has_value: bool,
+}
+
+impl Batch {
+    fn has_space_for(&self, next: &KeyWrite, written_max: usize) -> bool {
+        let Some(last) = self.writes.last() else { return true };
+        let count_max = if self.has_value || next.value_and_flags.is_some() { written_max } else { BATCH_DELETES_MAX };
+        last.has_utf8_key()
+            && next.has_utf8_key()
+            && self.writes.len() < count_max
+            && self.bytes + next.size_bytes() <= BATCH_BYTES_MAX
+    }
+
+    fn push(&mut self, write: KeyWrite) {
+        self.bytes += write.size_bytes();
+        self.has_value |= write.value_and_flags.is_some();
+        self.writes.push(write);
+    }
 }
 
 impl WriteResponse {
@@ -118,18 +137,19 @@ pub(crate) fn batch_request(mut batch: Vec<KeyWrite>, is_atomic: bool) -> anyhow
     let has_deletion = batch.iter().any(|write| write.value_and_flags.is_none());
     // The server checks that the history has space for the deleted values, so they must not come after replaced ones.
     batch.sort_by_key(|write| write.value_and_flags.is_some());
-    let op = |KeyWrite { key, value_and_flags, index }| {
-        let key = String::from_utf8(key)?;
-        Ok(match (value_and_flags, index) {
-            (Some((value_and_flags, flags)), Some(index)) => BatchOp::Cas { key, value: value_and_flags, flags, index },
-            (Some((value_and_flags, flags)), None) => BatchOp::Set { key, value: value_and_flags, flags },
-            (None, Some(index)) => BatchOp::DeleteCas { key, index },
-            (None, None) => BatchOp::Delete { key },
-        })
-    };
-    let ops = batch.into_iter().map(op).collect::<anyhow::Result<Vec<BatchOp>>>()?;
+    let ops = batch.into_iter().map(batch_op).collect::<anyhow::Result<Vec<BatchOp>>>()?;
     ApiRequest::put(Path::new("/v1/batch").with_flag("undoable", has_deletion))
         .json(&BatchRequest { atomic: is_atomic, ops })
+}
+
+fn batch_op(KeyWrite { key, value_and_flags, index }: KeyWrite) -> anyhow::Result<BatchOp> {
+    let key = String::from_utf8(key)?;
+    Ok(match (value_and_flags, index) {
+        (Some((value, flags)), Some(index)) => BatchOp::Cas { key, value, flags, index },
+        (Some((value, flags)), None) => BatchOp::Set { key, value, flags },
+        (None, Some(index)) => BatchOp::DeleteCas { key, index },
+        (None, None) => BatchOp::Delete { key },
+    })
 }
 
 /// Sends one of these batches, and returns the number of writes that applied.

@@ -86,26 +86,27 @@ fn bulk_request(data: &Dataset, via: BulkMethod, first: u64, count: u64) -> anyh
     // Equal keys get equal values, so two clusters loaded with the same options hold the same data.
     let mut random = Random::new(first);
     let mut pairs = (first..first + count).map(|n| (data.key(n), data.random_value(&mut random)));
-    let op = |verb: &str, key, value| TxnOp {
-        kv: KvOp { verb: verb.to_owned(), key, value, flags: 0, index: 0, session: String::new() },
-    };
-    let txn = |ops: Vec<TxnOp>| -> anyhow::Result<(String, Vec<u8>)> {
-        Ok(("/v1/txn".to_owned(), serde_json::to_vec(&ops).context("encode a transaction")?))
-    };
-    let (path, body) = match via {
-        BulkMethod::Txn => txn(pairs.map(|(key, value)| op("set", key, value)).collect()),
-        BulkMethod::Delete => txn((first..first + count).map(|n| op("delete", data.key(n), Vec::new())).collect()),
+    match via {
+        BulkMethod::Txn => txn_request("set", pairs),
+        BulkMethod::Delete => txn_request("delete", (first..first + count).map(|n| (data.key(n), Vec::new()))),
         BulkMethod::Batch => {
             let ops = pairs.map(|(key, value)| BatchOp::Set { key, value, flags: 0 }).collect();
             let batch = BatchRequest { atomic: false, ops };
-            Ok(("/v1/batch".to_owned(), serde_json::to_vec(&batch).context("encode a batch")?))
+            Ok(put_request("/v1/batch", &serde_json::to_vec(&batch).context("encode a batch")?))
         }
         BulkMethod::Put => {
             let (key, value) = pairs.next().context("a request has a key")?;
-            Ok((format!("/v1/kv/{key}"), value))
+            Ok(put_request(&format!("/v1/kv/{key}"), &value))
         }
-    }?;
-    Ok(put_request(&path, &body))
+    }
+}
+
+fn txn_request(verb: &str, keys_and_values: impl Iterator<Item = (String, Vec<u8>)>) -> anyhow::Result<Vec<u8>> {
+    let mut ops = Vec::new();
+    for (key, value) in keys_and_values {
+        ops.push(TxnOp { kv: KvOp { verb: verb.to_owned(), key, value, flags: 0, index: 0, session: String::new() } });
+    }
+    Ok(put_request("/v1/txn", &serde_json::to_vec(&ops).context("encode a transaction")?))
 }
 
 async fn send_write(link: &mut FailoverConnection, request: &[u8]) -> anyhow::Result<()> {

@@ -17,8 +17,8 @@ const CLEANUP_CLIENT_COUNT: usize = 16;
 /// Warns if the cluster holds other data. Returns whether the keys of the run are to be removed, because the run creates all of them.
 pub(crate) async fn should_remove_keys(data: &Dataset, keep: bool, context: &Context) -> Result<bool, ClientError> {
     let top = list_keys("", "/", context).await?;
-    let own = data.prefix.split_inclusive('/').next().unwrap_or_default();
-    if top.iter().any(|key| key != own) {
+    let top_of_run = data.prefix.split_inclusive('/').next().unwrap_or_default();
+    if top.iter().any(|key| key != top_of_run) {
         context.output.note("Warning: this cluster holds data; its clients wait longer while it is measured.");
     }
     if keep {

@@ -82,20 +82,26 @@ impl SharedResults {
     }
 }
 
+/// The part of a run to which an operation belongs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Warmup,
+    Measured,
+}
+
 impl RunState {
-    /// Returns whether to start another operation. `Some(true)` means that it is also counted.
-    fn claim_operation(&self, now: Instant) -> Option<bool> {
+    /// Returns the phase of the next operation, or `None` if the run has ended.
+    fn claim_operation(&self, now: Instant) -> Option<Phase> {
         if now < self.warmup_ends_at {
-            return Some(false);
+            return Some(Phase::Warmup);
         }
-        match self.ends_at {
-            Some(end) => (now < end).then_some(true),
+        let is_running = match self.ends_at {
+            Some(end) => now < end,
             None => {
-                let taken =
-                    self.remaining_requests.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
-                taken.is_ok().then_some(true)
+                self.remaining_requests.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)).is_ok()
             }
-        }
+        };
+        is_running.then_some(Phase::Measured)
     }
 
     /// Records an operation that took from `begun` to `now`.
@@ -116,7 +122,10 @@ impl RunState {
     /// Records an acknowledged key, if that was requested.
     fn log_acked_key(&self, work: &Worker) -> anyhow::Result<()> {
         let mut tally = lock(&self.results);
-        tally.ack_log.as_mut().map_or(Ok(()), |acked| acked.add(&work.key()))
+        match &mut tally.ack_log {
+            Some(ack_log) => ack_log.add(&work.key()),
+            None => Ok(()),
+        }
     }
 }
 
@@ -191,10 +200,14 @@ pub(crate) async fn connect_clients(plan: &RunPlan, count: usize) -> anyhow::Res
 
 /// Waits until the client's next operation is due, or until the run ends, after which no operation starts.
 async fn wait_until_due(pace: &mut Interval, end: Option<Instant>) {
-    _ = match end {
-        Some(end) => timeout_at(end.into(), pace.tick()).await,
-        None => Ok(pace.tick().await),
-    };
+    match end {
+        Some(end) => {
+            timeout_at(end.into(), pace.tick()).await.ok();
+        }
+        None => {
+            pace.tick().await;
+        }
+    }
 }
 
 async fn run_client(
@@ -209,14 +222,14 @@ async fn run_client(
             wait_until_due(pace, shared.ends_at).await;
             now = Instant::now();
         }
-        let Some(counts) = shared.claim_operation(now) else { return Ok(()) };
+        let Some(phase) = shared.claim_operation(now) else { return Ok(()) };
         let begun = now;
         let outcome = work.run_operation(&mut link).await;
         now = Instant::now();
         if outcome.is_ok() {
             shared.log_acked_key(&work)?;
         }
-        if counts {
+        if phase == Phase::Measured {
             shared.record(begun, now, outcome);
         }
     }

@@ -194,7 +194,8 @@ pub(crate) async fn put_unique_keys(load: &KvLoadOptions, acked: AckLog, context
     let run = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock is before 1970")?.as_nanos();
     let mut data = build_dataset(&load.common, 0)?;
     // The keys are kept, because `bench check` reads them.
-    cleanup::should_remove_keys(&data, true, context).await?;
+    let keeps_keys = true;
+    cleanup::should_remove_keys(&data, keeps_keys, context).await?;
     data.prefix.push_str(&format!("{run:x}/"));
     let next = Arc::new(AtomicU64::new(0));
     let works = (1..=u64::from(load.clients))
@@ -225,12 +226,8 @@ pub(crate) async fn run_watch(watch: &WatchOptions, context: &Context) -> anyhow
     let measured = if watch.watches_service {
         let fleet = BenchService::for_dataset(&data);
         let subject = WatchTarget::Service(fleet.clone());
-        with_registered_instances(
-            &plan,
-            &fleet,
-            watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle_time),
-        )
-        .await?
+        let measured = watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle_time);
+        with_registered_instances(&plan, &fleet, measured).await?
     } else {
         let subject = WatchTarget::Key(data.clone());
         let measured = watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle_time);

@@ -76,17 +76,22 @@ async fn write_and_await_watchers(
     let mut last = Ok(sent);
     while let Some(ended) = waiting.join_next().await {
         let (link, response) = ended.context("a watcher failed")?;
-        measured
-            .watcher_latencies
-            .record(response.map_or(Duration::ZERO, |at| at.saturating_duration_since(sent)), response.map(|_| ()));
+        record_response(&mut measured.watcher_latencies, sent, response);
         last = match (last, response) {
             (Ok(last), Ok(at)) => Ok(at.max(last)),
             (Err(e), _) | (_, Err(e)) => Err(e),
         };
         links.push(link);
     }
-    measured.round_latencies.record(last.map_or(Duration::ZERO, |last| last - sent), last.map(|_| ()));
+    record_response(&mut measured.round_latencies, sent, last);
     Ok(links)
+}
+
+fn record_response(recorder: &mut LatencyRecorder, sent: Instant, response: Result<Instant, OperationFailure>) {
+    match response {
+        Ok(received) => recorder.record(received.saturating_duration_since(sent), Ok(())),
+        Err(failure) => recorder.record(Duration::ZERO, Err(failure)),
+    }
 }
 
 /// Waits until the watcher receives an index beyond `index`, and returns that time.
@@ -152,8 +157,8 @@ async fn change_target(
 async fn index(link: &mut FailoverConnection, subject: &WatchTarget) -> anyhow::Result<u64> {
     let request = format!("GET {}?consistent HTTP/1.1\r\nHost: konsul\r\n\r\n", subject.path());
     let reply = link.exchange(request.as_bytes()).await.context("read what is watched")?;
-    reply
-        .index
-        .filter(|_| reply.status == 200)
-        .with_context(|| format!("read what is watched: status {}", reply.status))
+    match reply.index {
+        Some(index) if reply.status == 200 => Ok(index),
+        Some(_) | None => bail!("read what is watched: status {}", reply.status),
+    }
 }

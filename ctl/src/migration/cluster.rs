@@ -83,9 +83,12 @@ impl ClusterEffects for LiveCluster<'_> {
             let consul = self
                 .installation
                 .consul_client(PortTarget::PortOwner, state.read_management_token(&self.konsul.client).await?);
-            // These tokens count only after an attempt has shown the operator where they differ.
-            let reports = self.reports_of_current_hosts().await?.into_iter().filter(|_| state.attempt > 0);
-            let dns_tokens = dns_tokens(&reports.collect(), &consul).await?;
+            let mut reports = self.reports_of_current_hosts().await?;
+            // Their tokens for DNS count only after an attempt has shown the operator where they differ.
+            if state.attempt == 0 {
+                reports.clear();
+            }
+            let dns_tokens = dns_tokens(&reports, &consul).await?;
             mirror.copy_to_konsul(&consul, self.konsul, &dns_tokens).await?;
             sleep(ACL_COPY_INTERVAL).await;
         }

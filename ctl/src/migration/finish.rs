@@ -30,22 +30,26 @@ impl FinishResponses {
         let mut all = Self::default();
         for (name, report) in record::reports_of_current_hosts(konsul).await? {
             // After the restore of a backup, a host may be ahead of the state.
-            let is_current = |(to, _): &(FinishPhase, _)| Some(*to) == state.ending || *to == FinishPhase::Decided;
-            if let Some((_, dependencies)) = report.ending.clone().filter(is_current) {
-                all.hosts.insert(name, dependencies);
+            if let Some((phase, dependents)) = &report.ending
+                && (Some(*phase) == state.ending || *phase == FinishPhase::Decided)
+            {
+                all.hosts.insert(name, dependents.clone());
                 continue;
             }
             let is_silent = nodes.iter().any(|node| node.name == name && node.silent);
-            let why = match &report.progress {
-                _ if report.version < PROTOCOL_VERSION => "has an older Konsul".to_owned(),
-                _ if is_silent => "does not respond".to_owned(),
-                StepProgress::Failed(why) => format!("failed: {why}"),
-                StepProgress::Working | StepProgress::Done => {
-                    "has not reported; see `systemctl status konsul-migrate`".to_owned()
-                }
+            let reason = if report.version < PROTOCOL_VERSION {
+                "has an older Konsul".to_owned()
+            } else if is_silent {
+                "does not respond".to_owned()
+            } else if let StepProgress::Failed(cause) = &report.progress {
+                format!("failed: {cause}")
+            } else {
+                "has not reported; see `systemctl status konsul-migrate`".to_owned()
             };
-            all.missing.insert(name.clone(), why);
-            all.awaited.extend((!is_silent).then_some((name, report)));
+            all.missing.insert(name.clone(), reason);
+            if !is_silent {
+                all.awaited.insert(name, report);
+            }
         }
         Ok(all)
     }
@@ -73,7 +77,8 @@ pub(crate) async fn require_server(konsul: &Client) -> anyhow::Result<()> {
         Err(error) if error.status() == Some(403) => {
             Err(precondition_error("this host is an agent; run this on a server"))
         }
-        read => Ok(read.map(drop)?),
+        Err(error) => Err(error.into()),
+        Ok(_) => Ok(()),
     }
 }
 

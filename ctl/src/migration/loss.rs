@@ -112,13 +112,14 @@ struct StoredLosses {
 
 impl From<StoredLosses> for Losses {
     fn from(stored: StoredLosses) -> Self {
-        stored.loss_kinds.into_iter().chain(std::iter::repeat(LossKind::Other)).zip(stored.losses).collect()
+        let kinds = stored.loss_kinds.into_iter().chain(std::iter::repeat(LossKind::Other));
+        kinds.zip(stored.losses).collect()
     }
 }
 
 impl From<Losses> for StoredLosses {
     fn from(all: Losses) -> Self {
-        let loss_kinds = all.0.iter().flat_map(|(kind, own)| own.keys().map(|_| *kind)).collect();
+        let loss_kinds = all.0.iter().flat_map(|(kind, texts)| std::iter::repeat_n(*kind, texts.len())).collect();
         Self { losses: all.lines(), loss_kinds }
     }
 }
@@ -126,7 +127,9 @@ impl From<Losses> for StoredLosses {
 impl FromIterator<(LossKind, String)> for Losses {
     fn from_iter<I: IntoIterator<Item = (LossKind, String)>>(items: I) -> Self {
         let mut all = Self::default();
-        items.into_iter().for_each(|(kind, text)| all.add(kind, [text]));
+        for (kind, text) in items {
+            all.add(kind, [text]);
+        }
         all
     }
 }
@@ -143,13 +146,15 @@ impl Losses {
     }
 
     pub(crate) fn merge(&mut self, other: &Self) {
-        other.kinds().for_each(|kind| self.add(kind, other.lines_of(kind)));
+        for kind in other.kinds() {
+            self.add(kind, other.lines_of(kind));
+        }
     }
 
     /// Adds the losses of one host. Equal losses of several hosts share a line.
-    pub(crate) fn merge_host(&mut self, host: &str, own: &Self) {
-        for kind in own.kinds() {
-            for text in own.lines_of(kind) {
+    pub(crate) fn merge_host(&mut self, host: &str, of_host: &Self) {
+        for kind in of_host.kinds() {
+            for text in of_host.lines_of(kind) {
                 self.0.entry(kind).or_default().entry(text).or_default().insert(host.to_owned());
             }
         }
@@ -168,15 +173,7 @@ impl Losses {
     }
 
     fn lines_of(&self, kind: LossKind) -> Vec<String> {
-        let line = |(text, hosts): (&String, &BTreeSet<String>)| {
-            let names = hosts.iter().take(HOSTS_PER_LINE_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
-            match hosts.len() {
-                0 => text.clone(),
-                1..=HOSTS_PER_LINE_MAX => format!("on {names}, {text}"),
-                count => format!("on {names} and {} more, {text}", count - HOSTS_PER_LINE_MAX),
-            }
-        };
-        self.0.get(&kind).into_iter().flatten().map(line).collect()
+        self.0.get(&kind).into_iter().flatten().map(|(text, hosts)| line_with_hosts(text, hosts)).collect()
     }
 
     /// Returns the lines by kind, for `--json`.
@@ -188,11 +185,11 @@ impl Losses {
     pub(crate) fn truncated_for_storage(&self) -> Self {
         let mut kept = Self::default();
         for (kind, lines) in self.lines_by_kind() {
-            let mut lines = lines.iter();
-            let cut =
-                |line: &String| line.char_indices().take_while(|it| it.0 < LINE_BYTES_MAX).map(|it| it.1).collect();
-            kept.add(kind, lines.by_ref().take(STORED_LINES_MAX / self.0.len()).map(cut));
-            kept.add(kind, (lines.len() > 0).then(|| format!("… and {} more", lines.len())));
+            let lines_max = STORED_LINES_MAX / self.0.len();
+            kept.add(kind, lines.iter().take(lines_max).map(|line| shortened(line)));
+            if lines.len() > lines_max {
+                kept.add(kind, [format!("… and {} more", lines.len() - lines_max)]);
+            }
         }
         kept
     }
@@ -202,6 +199,20 @@ impl Losses {
         let kinds = self.kinds().filter(|kind| kind.needs_consent());
         format!("--accept-losses={}", kinds.map(|kind| kind.to_string()).collect::<Vec<_>>().join(","))
     }
+}
+
+fn line_with_hosts(text: &str, hosts: &BTreeSet<String>) -> String {
+    let names = hosts.iter().take(HOSTS_PER_LINE_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
+    match hosts.len() {
+        0 => text.to_owned(),
+        1..=HOSTS_PER_LINE_MAX => format!("on {names}, {text}"),
+        count => format!("on {names} and {} more, {text}", count - HOSTS_PER_LINE_MAX),
+    }
+}
+
+/// Keeps the characters that begin within [`LINE_BYTES_MAX`].
+fn shortened(line: &str) -> String {
+    line.char_indices().take_while(|(start, _)| *start < LINE_BYTES_MAX).map(|(_, character)| character).collect()
 }
 
 /// Writes an indented list, with a heading for each kind.

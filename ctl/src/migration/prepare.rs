@@ -29,7 +29,12 @@ use konsul_api::{
     token::{Purpose, Token},
 };
 use serde_json::Value;
-use std::{fs, net::SocketAddr, path::Path, time::Duration};
+use std::{
+    fs,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    time::Duration,
+};
 use tokio::{
     net::TcpStream,
     time::{Instant, sleep, timeout},
@@ -66,12 +71,13 @@ pub(crate) async fn check_same_cluster(token: &Token, konsul: &Client) -> anyhow
             konsul.json_with_retry(&ApiRequest::get("/v1/cluster/join-token"), START_TIMEOUT).await?;
         known.iter().any(|known| known.id == token.id().as_str())
     };
-    is_same.then_some(()).ok_or_else(|| {
-        precondition_error(
-            "this host is already prepared, in a cluster that does not know this token; nothing was changed. To join the \
-             other cluster, first run `sudo konsulctl migrate cancel` here. To stay, omit the token",
-        )
-    })
+    if is_same {
+        return Ok(());
+    }
+    Err(precondition_error(
+        "this host is already prepared, in a cluster that does not know this token; nothing was changed. To join the \
+         other cluster, first run `sudo konsulctl migrate cancel` here. To stay, omit the token",
+    ))
 }
 
 /// Forms or joins the cluster. A node that has just started responds a moment before it accepts that.
@@ -131,14 +137,11 @@ pub(crate) async fn check_may_begin_migration(
             "this host is a client of Consul; prepare a server first, and give this command the token that it prints",
         ));
     }
-    let peers: Vec<SocketAddr> = if forms { consul.get("/v1/status/peers").await? } else { Vec::new() };
-    for peer in peers.iter().map(SocketAddr::ip).filter(|ip| std::net::UdpSocket::bind((*ip, 0)).is_err()) {
-        if timeout(Duration::from_secs(1), TcpStream::connect((peer, PEER_PORT))).await.is_ok_and(|it| it.is_ok()) {
-            return Err(precondition_error(format!(
-                "the server {peer} is already prepared, and this would form a second cluster; nothing was changed. Use \
-                 `sudo konsulctl migrate prepare -` with the token that the command prints there"
-            )));
-        }
+    if forms && let Some(peer) = find_prepared_server(consul).await? {
+        return Err(precondition_error(format!(
+            "the server {peer} is already prepared, and this would form a second cluster; nothing was changed. Use \
+             `sudo konsulctl migrate prepare -` with the token that the command prints there"
+        )));
     }
     if may_filter_lists_silently(consul).await? {
         return Err(precondition_error(
@@ -146,6 +149,19 @@ pub(crate) async fn check_may_begin_migration(
         ));
     }
     Ok(())
+}
+
+/// Returns another server of Consul on whose host Konsul listens.
+async fn find_prepared_server(consul: &Client) -> anyhow::Result<Option<IpAddr>> {
+    let peers: Vec<SocketAddr> = consul.get("/v1/status/peers").await?;
+    for peer in peers.iter().map(SocketAddr::ip) {
+        let is_this_host = std::net::UdpSocket::bind((peer, 0)).is_ok();
+        if !is_this_host && let Ok(Ok(_)) = timeout(Duration::from_secs(1), TcpStream::connect((peer, PEER_PORT))).await
+        {
+            return Ok(Some(peer));
+        }
+    }
+    Ok(None)
 }
 
 /// The effects of `prepare` on the real host.
@@ -169,11 +185,13 @@ impl SetupEffects for LiveSetupEffects<'_> {
         let konsul = &self.context.client;
         let host = &self.setup.installation;
         let (config, others): (Vec<_>, Vec<_>) =
-            self.setup.files.iter().partition(|it| it.path == Path::new(KONSUL_CONFIG_PATH));
+            self.setup.files.iter().partition(|file| file.path == Path::new(KONSUL_CONFIG_PATH));
         let config = config.first().context("the setup has no configuration")?;
         match step {
             SetupStep::WriteFiles => {
-                others.iter().try_for_each(|file| write_file_durably(&file.path, &file.content, file.readers))?;
+                for file in others {
+                    write_file_durably(&file.path, &file.content, file.readers)?;
+                }
                 let draft = system::state_path("konsul.toml");
                 write_file_durably(&draft, &config.content, ReadableBy::Root)?;
                 let checked =
@@ -183,7 +201,9 @@ impl SetupEffects for LiveSetupEffects<'_> {
                 system::remove_file_durably(&draft)
             }
             SetupStep::WriteConfiguration => {
-                if let Some(before) = fs::read(KONSUL_CONFIG_PATH).ok().filter(|before| *before != config.content) {
+                if let Ok(before) = fs::read(KONSUL_CONFIG_PATH)
+                    && before != config.content
+                {
                     removal::back_up_config(&before)?;
                 }
                 write_file_durably(&config.path, &config.content, config.readers)
@@ -244,19 +264,20 @@ pub(crate) async fn create_join_tokens(host: &ConsulInstallation, konsul: &Clien
         anyhow::ensure!(Instant::now() < end, "this host is not in Konsul's catalog; see `journalctl --unit konsul`");
         sleep(POLL_INTERVAL).await;
     }
-    let consul = host.consul_client(
-        PortTarget::PortOwner,
-        StoredMigrationState::read(konsul).await?.state.read_management_token(konsul).await?,
-    );
+    let state = StoredMigrationState::read(konsul).await?.state;
+    let consul = host.consul_client(PortTarget::PortOwner, state.read_management_token(konsul).await?);
     let joined = record::joined_hosts(konsul).await?;
     if crate::import::discovery::mirror::read_member_names(&consul).await?.is_subset(&joined) {
         return Ok(None);
     }
     let servers = raft::read_servers(&consul).await?.iter().filter(|server| !joined.contains(&server.node)).count();
-    let create = async |role, uses| create_token(role, uses, konsul).await;
-    let for_servers =
-        if servers > 0 { create(JoinRole::Voter, Some(u32::try_from(servers)?)).await? } else { String::new() };
-    Ok(Some(format!("{for_servers}{TOKEN_SEPARATOR}{}", create(JoinRole::Agent, None).await?)))
+    let for_servers = if servers > 0 {
+        create_token(JoinRole::Voter, Some(u32::try_from(servers)?), konsul).await?
+    } else {
+        String::new()
+    };
+    let for_agents = create_token(JoinRole::Agent, None, konsul).await?;
+    Ok(Some(format!("{for_servers}{TOKEN_SEPARATOR}{for_agents}")))
 }
 
 pub(crate) async fn create_token(role: JoinRole, uses: Option<u32>, konsul: &Client) -> anyhow::Result<String> {

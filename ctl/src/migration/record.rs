@@ -143,20 +143,19 @@ pub(crate) struct ConsulDependents {
 impl ConsulDependents {
     /// Returns what a record can hold.
     pub(super) fn truncated_for_storage(self) -> Self {
-        const DEPENDENCY_LINES_MAX: usize = 50;
-        const LINE_CHARS_MAX: usize = 300;
-        let cut = |lines: BTreeSet<String>| {
-            let rest = (lines.len() > DEPENDENCY_LINES_MAX)
-                .then(|| format!("… and {} more", lines.len() - DEPENDENCY_LINES_MAX));
-            lines
-                .iter()
-                .take(DEPENDENCY_LINES_MAX)
-                .map(|line| line.chars().take(LINE_CHARS_MAX).collect())
-                .chain(rest)
-                .collect()
-        };
-        Self { taken_over: cut(self.taken_over), remaining: cut(self.remaining) }
+        Self { taken_over: truncated_lines(&self.taken_over), remaining: truncated_lines(&self.remaining) }
     }
+}
+
+fn truncated_lines(lines: &BTreeSet<String>) -> BTreeSet<String> {
+    const DEPENDENCY_LINES_MAX: usize = 50;
+    const LINE_CHARS_MAX: usize = 300;
+    let mut kept: BTreeSet<String> =
+        lines.iter().take(DEPENDENCY_LINES_MAX).map(|line| line.chars().take(LINE_CHARS_MAX).collect()).collect();
+    if lines.len() > DEPENDENCY_LINES_MAX {
+        kept.insert(format!("… and {} more", lines.len() - DEPENDENCY_LINES_MAX));
+    }
+    kept
 }
 
 /// The progress of a host in one step.
@@ -236,7 +235,10 @@ pub(crate) async fn reports_of_current_hosts(konsul: &Client) -> anyhow::Result<
 
 /// Returns the state, unless Konsul is stopped, in no cluster, or without a leader.
 pub(crate) async fn state_if_reachable(konsul: &Client) -> Option<MigrationState> {
-    Some(tokio::time::timeout(REACHABILITY_TIMEOUT, StoredMigrationState::read(konsul)).await.ok()?.ok()?.state)
+    match tokio::time::timeout(REACHABILITY_TIMEOUT, StoredMigrationState::read(konsul)).await {
+        Ok(Ok(record)) => Some(record.state),
+        Ok(Err(_)) | Err(_) => None,
+    }
 }
 
 /// The state as it was read.

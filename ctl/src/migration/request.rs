@@ -38,7 +38,6 @@ pub(crate) struct AttemptOutcome {
 
 /// Checks that no client would keep using Konsul, and that none would use Consul before it has all data.
 pub(crate) async fn check_switch_back(options: &AttemptOptions, konsul: &Client) -> anyhow::Result<()> {
-    let refuse = |why: String| Err(precondition_error(format!("{why}; nothing was changed")));
     let joined = record::joined_hosts(konsul).await?;
     let prepared = record::reports_of_current_hosts(konsul).await?;
     let remove = "remove it first with `sudo konsulctl cluster remove`";
@@ -60,6 +59,10 @@ pub(crate) async fn check_switch_back(options: &AttemptOptions, konsul: &Client)
         )),
         None => Ok(()),
     }
+}
+
+fn refuse(reason: String) -> anyhow::Result<()> {
+    Err(precondition_error(format!("{reason}; nothing was changed")))
 }
 
 /// Reads the state. Konsul may be restarting on this host.
@@ -85,7 +88,6 @@ pub(crate) async fn check_hosts(
     konsul: &Client,
 ) -> anyhow::Result<()> {
     let prepared = record::reports_of_current_hosts(konsul).await?;
-    let refuse = |why: String| Err(precondition_error(format!("{why}; nothing was changed")));
     for name in &options.excluded_hosts {
         if servers.contains(name) {
             return refuse(format!("{name} is a server, and has to take part; start it, or remove it from Consul"));
@@ -149,7 +151,7 @@ pub(crate) async fn wait_for_hosts(state: &MigrationState, context: &Context) ->
         if let Ok(reports) = record::reports_of_current_hosts(&context.client).await {
             let reports = reports.into_iter().filter(|(name, _)| !state.without.contains(name));
             let (done, open): (Vec<_>, Vec<_>) =
-                reports.partition(|(_, it)| *it.progress_in(state) == StepProgress::Done);
+                reports.partition(|(_, report)| *report.progress_in(state) == StepProgress::Done);
             outcome.pause_ms = done.iter().filter_map(|(_, report)| report.pause_ms).max().or(state.pause_ms);
             outcome.unfinished = open.into_iter().map(|(name, _)| name).collect();
         }

@@ -71,60 +71,102 @@ impl ProblemDebouncer {
         found: &'p Problems,
         announced: &BTreeMap<String, ProblemEntry>,
         now: Instant,
-        AlertDelays { problem_duration_min, follower_delay }: AlertDelays,
+        delays: AlertDelays,
     ) -> DueChanges<'p> {
-        let elapsed = self.last_poll.replace(now).map_or(Duration::ZERO, |last| now.duration_since(last));
-        let lasts_min = problem_duration_min + follower_delay;
         let present: BTreeMap<&str, &Problem> =
             found.problems.iter().map(|problem| (problem.id.as_str(), problem)).collect();
         // If the response is cut off, a missing problem may still exist.
         let is_complete = found.count <= to_u64(found.problems.len());
-        self.unannounced_problems.retain(|(id, severity), seen| {
-            seen.add_elapsed(elapsed, lasts_min);
-            // The worst severity is the lowest one.
-            let exists = present.get(id.as_str()).map_or(!is_complete, |problem| problem.severity <= *severity);
-            seen.active_since = if exists { seen.active_since.or(Some(now)) } else { None };
-            exists || !seen.active_time.is_zero()
-        });
+        self.update_pending(&present, is_complete, now, delays);
         self.absent_since.retain(|id, _| announced.contains_key(id) && !present.contains_key(id.as_str()));
-        let mut due = DueChanges { new_or_worse: Vec::new(), resolved: Vec::new() };
+
+        let mut new_or_worse: Vec<NewProblem<'p>> = present
+            .values()
+            .filter_map(|problem| self.announcement_if_due(problem, announced.get(&problem.id), now, delays))
+            .collect();
+        new_or_worse.sort_by_key(|begun| begun.problem.severity);
+        // Without a report of the leader, a member that answers looks healthy.
+        let is_absence_certain = is_complete && found.unknown.is_empty();
+        let resolved =
+            if is_absence_certain { self.find_resolved(&present, announced, now, delays) } else { Vec::new() };
+        DueChanges { new_or_worse, resolved }
+    }
+
+    /// Counts the time since the last poll for each known problem, and begins to count for new ones.
+    fn update_pending(
+        &mut self,
+        present: &BTreeMap<&str, &Problem>,
+        is_complete: bool,
+        now: Instant,
+        delays: AlertDelays,
+    ) {
+        let elapsed = self.last_poll.map_or(Duration::ZERO, |last| now.duration_since(last));
+        self.last_poll = Some(now);
+        self.unannounced_problems.retain(|(id, severity), pending| {
+            pending.add_elapsed(elapsed, delays.problem_duration_min + delays.follower_delay);
+            let exists = match present.get(id.as_str()) {
+                // The worst severity is the lowest one.
+                Some(problem) => problem.severity <= *severity,
+                None => !is_complete,
+            };
+            pending.active_since = if exists { Some(pending.active_since.unwrap_or(now)) } else { None };
+            exists || !pending.active_time.is_zero()
+        });
         for problem in present.values() {
             for severity in [Severity::Warning, Severity::Critical] {
                 if problem.severity <= severity {
-                    let new = || PendingProblem { active_time: Duration::ZERO, active_since: Some(now) };
-                    self.unannounced_problems.entry((problem.id.clone(), severity)).or_insert_with(new);
+                    let begun = PendingProblem { active_time: Duration::ZERO, active_since: Some(now) };
+                    self.unannounced_problems.entry((problem.id.clone(), severity)).or_insert(begun);
                 }
             }
-            let severity = match announced.get(&problem.id) {
-                Some(known) if known.severity <= problem.severity => continue,
-                Some(_) => problem.severity,
-                None => Severity::Warning,
-            };
-            let seen = &self.unannounced_problems[&(problem.id.clone(), severity)];
-            let lasts_min = if problem.kind == ProblemKind::Backup {
-                lasts_min.min(BACKUP_ALERT_DELAY + follower_delay)
-            } else {
-                lasts_min
-            };
-            // The services of a dead host are part of the message about the host.
-            if seen.active_time >= lasts_min && problem.explanation.explained_by.is_none() {
-                let is_flapping = seen.active_since.is_none_or(|since| now.duration_since(since) < lasts_min);
-                due.new_or_worse.push(NewProblem { problem, is_flapping });
-            }
         }
-        due.new_or_worse.sort_by_key(|begun| begun.problem.severity);
-        // Without a report of the leader, a member that answers looks healthy.
-        let is_known = is_complete && found.unknown.is_empty();
-        for (id, item) in announced.iter().filter(|(id, _)| is_known && !present.contains_key(id.as_str())) {
+    }
+
+    /// Returns the announcement of a present problem, if it is new or worse than `announced`, and has lasted for long enough.
+    fn announcement_if_due<'p>(
+        &self,
+        problem: &'p Problem,
+        announced: Option<&ProblemEntry>,
+        now: Instant,
+        delays: AlertDelays,
+    ) -> Option<NewProblem<'p>> {
+        let severity = match announced {
+            Some(known) if known.severity <= problem.severity => return None,
+            Some(_) => problem.severity,
+            None => Severity::Warning,
+        };
+        let pending = &self.unannounced_problems[&(problem.id.clone(), severity)];
+        let mut lasts_min = delays.problem_duration_min + delays.follower_delay;
+        if problem.kind == ProblemKind::Backup {
+            lasts_min = lasts_min.min(BACKUP_ALERT_DELAY + delays.follower_delay);
+        }
+        // The services of a dead host are part of the message about the host.
+        if pending.active_time < lasts_min || problem.explanation.explained_by.is_some() {
+            return None;
+        }
+        let is_flapping = pending.active_since.is_none_or(|since| now.duration_since(since) < lasts_min);
+        Some(NewProblem { problem, is_flapping })
+    }
+
+    /// Returns the announced problems that have been absent for long enough, each with the time since its end.
+    fn find_resolved(
+        &mut self,
+        present: &BTreeMap<&str, &Problem>,
+        announced: &BTreeMap<String, ProblemEntry>,
+        now: Instant,
+        AlertDelays { problem_duration_min, follower_delay }: AlertDelays,
+    ) -> Vec<(String, Duration)> {
+        let mut resolved = Vec::new();
+        for (id, item) in announced.iter().filter(|(id, _)| !present.contains_key(id.as_str())) {
             let since = *self.absent_since.entry(id.clone()).or_insert(now);
             let absent_min =
                 if item.comes_and_goes { problem_duration_min * 2 } else { problem_duration_min.min(RESOLVE_DELAY) };
             let ago = now.duration_since(since);
             if ago >= absent_min + follower_delay {
-                due.resolved.push((id.clone(), ago));
+                resolved.push((id.clone(), ago));
             }
         }
-        due
+        resolved
     }
 }
 

@@ -85,20 +85,16 @@ impl RetryState {
     /// Begins a pause after a failed attempt, twice as long as the last one. Returns whether there should be no further attempt to send this
     /// message.
     pub(super) fn record_failure(&mut self, now: Instant, error: &anyhow::Error) -> bool {
-        let (requested, is_silent) = match error.downcast_ref() {
+        let mut retry_delay =
+            self.0.as_ref().map_or(RETRY_DELAY_MIN, |last| (last.retry_delay * 2).min(RETRY_DELAY_MAX));
+        let mut timeout_count = self.0.as_ref().map_or(0, |last| last.timeout_count);
+        match error.downcast_ref() {
             Some(DeliveryFailure::Permanent(_)) => return true,
-            Some(DeliveryFailure::Busy { requested_delay, .. }) => (*requested_delay, false),
-            Some(DeliveryFailure::NoResponse) => (Duration::ZERO, true),
-            None => (Duration::ZERO, false),
-        };
-        let usual = self.0.as_ref().map_or(RETRY_DELAY_MIN, |last| (last.retry_delay * 2).min(RETRY_DELAY_MAX));
-        let timeout_count = self.0.as_ref().map_or(0, |last| last.timeout_count) + u32::from(is_silent);
-        self.0 = Some(FailedAttempt {
-            failed_at: now,
-            retry_delay: usual.max(requested),
-            error: format!("{error:#}"),
-            timeout_count,
-        });
+            Some(DeliveryFailure::Busy { requested_delay, .. }) => retry_delay = retry_delay.max(*requested_delay),
+            Some(DeliveryFailure::NoResponse) => timeout_count += 1,
+            None => {}
+        }
+        self.0 = Some(FailedAttempt { failed_at: now, retry_delay, error: format!("{error:#}"), timeout_count });
         timeout_count >= TIMED_OUT_ATTEMPTS_MAX
     }
 }
@@ -109,29 +105,31 @@ impl Settings {
     pub(super) async fn send(&self, message: &Message) -> anyhow::Result<String> {
         let end = Instant::now() + SEND_TIMEOUT;
         let sent = self.send_once(&message.with_runbook_link(&self.runbook_host), end).await;
-        let is_refused = |error: &anyhow::Error| matches!(error.downcast_ref(), Some(DeliveryFailure::Permanent(_)));
-        match (sent, message.first_line_only()) {
-            (Err(error), Some(shorter)) if is_refused(&error) => {
-                let response = self.send_once(&shorter, end).await?;
-                Ok(format!("{response}; only to the first line, because before: {error:#}"))
-            }
-            (sent, _) => sent,
+        if let Err(error) = &sent
+            && let Some(DeliveryFailure::Permanent(_)) = error.downcast_ref()
+            && let Some(shorter) = message.first_line_only()
+        {
+            let response = self.send_once(&shorter, end).await?;
+            return Ok(format!("{response}; only to the first line, because before: {error:#}"));
         }
+        sent
     }
 
     async fn send_once(&self, message: &Message, end: Instant) -> anyhow::Result<String> {
-        let (what, sent) = match &self.receiver {
-            Receiver::Webhook(uri) => (
-                uri.host().unwrap_or_default(),
-                post_to_webhook(uri, &self.proxy, message.webhook_body(self.format), end).await,
-            ),
-            Receiver::Mail(to) => {
-                let sent = timeout_at(end.into(), run_sendmail(message.to_mail(to))).await;
-                let late = || anyhow::anyhow!("it did not end within {SEND_TIMEOUT:?}");
-                ("sendmail", sent.unwrap_or_else(|_elapsed| Err(late())))
+        let undelivered = |receiver: &str| format!("the message was not delivered to {receiver}");
+        match &self.receiver {
+            Receiver::Webhook(uri) => {
+                let sent = post_to_webhook(uri, &self.proxy, message.webhook_body(self.format), end).await;
+                sent.with_context(|| undelivered(uri.host().unwrap_or_default()))
             }
-        };
-        sent.with_context(|| format!("the message was not delivered to {what}"))
+            Receiver::Mail(to) => {
+                let sent = match timeout_at(end.into(), run_sendmail(message.to_mail(to))).await {
+                    Ok(sent) => sent,
+                    Err(_elapsed) => Err(anyhow::anyhow!("it did not end within {SEND_TIMEOUT:?}")),
+                };
+                sent.with_context(|| undelivered("sendmail"))
+            }
+        }
     }
 }
 
@@ -155,13 +153,14 @@ async fn post_to_webhook(
     let sent = timeout_at(end.into(), sender.send_request(form.apply(request)?))
         .await
         .map_err(|_elapsed| DeliveryFailure::NoResponse)?;
-    let (head, response) = sent?.into_parts();
+    let (head, body) = sent?.into_parts();
     // The status says whether the message was accepted. The text only helps an operator.
-    let response = timeout(BODY_TIMEOUT, Limited::new(response, RESPONSE_BYTES_MAX).collect()).await;
-    let response = response.ok().and_then(Result::ok).map(|response| response.to_bytes()).unwrap_or_default();
-    let response = without_secrets(&String::from_utf8_lossy(&response), path);
-    let response = format!("the receiver answers {}: {response}", head.status);
-    let response = response.trim_end_matches([':', ' ']).to_owned();
+    let body = match timeout(BODY_TIMEOUT, Limited::new(body, RESPONSE_BYTES_MAX).collect()).await {
+        Ok(Ok(body)) => body.to_bytes(),
+        Ok(Err(_)) | Err(_) => Bytes::new(),
+    };
+    let text = without_secrets(&String::from_utf8_lossy(&body), path);
+    let response = format!("the receiver answers {}: {text}", head.status).trim_end_matches([':', ' ']).to_owned();
     let requested_delay = retry_after(&head.headers, SystemTime::now());
     match (head.status.as_u16(), requested_delay) {
         (200..=299, _) => Ok(response),
@@ -176,17 +175,23 @@ async fn post_to_webhook(
 /// Returns the pause that `Retry-After` names, in seconds or as a date.
 fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
-    let until = |date: SystemTime| date.duration_since(now).ok();
-    let pause = text.parse().ok().map(Duration::from_secs);
-    let pause = pause.or_else(|| httpdate::parse_http_date(text).ok().and_then(until))?;
+    let pause = match text.parse() {
+        Ok(seconds) => Duration::from_secs(seconds),
+        Err(_) => httpdate::parse_http_date(text).ok()?.duration_since(now).ok()?,
+    };
     Some(pause.min(RETRY_AFTER_DELAY_MAX))
 }
 
 /// Returns the host to which a redirect leads. The path may be a secret.
 fn redirect_hint(headers: &HeaderMap) -> String {
     let to: Option<Uri> = headers.get(LOCATION).and_then(|to| to.to_str().ok()?.parse().ok());
-    let host = to.as_ref().and_then(|to| Some((to.scheme_str()?, to.host()?)));
-    host.map(|(scheme, host)| format!(", and leads to {scheme}://{host}")).unwrap_or_default()
+    if let Some(to) = to
+        && let Some(scheme) = to.scheme_str()
+        && let Some(host) = to.host()
+    {
+        return format!(", and leads to {scheme}://{host}");
+    }
+    String::new()
 }
 
 /// Returns the beginning of a response. Some servers repeat the path of a request in their errors.

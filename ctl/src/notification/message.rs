@@ -176,11 +176,11 @@ impl ProblemEntry {
         let text = self.summary();
         let again = if *comes_and_goes { ", again and again" } else { "" };
         // Chats and mails show the local time of their reader, so the zone is named.
-        let since = self.since.map(|ms| match rfc3339(ms) {
-            time if now_ms.saturating_sub(ms) < DAY_MS => format!(" since {} UTC", &time[11..16]),
-            time => format!(" since {}", &time[..10]),
-        });
-        let since = since.unwrap_or_default();
+        let since = match self.since {
+            Some(ms) if now_ms.saturating_sub(ms) < DAY_MS => format!(" since {} UTC", &rfc3339(ms)[11..16]),
+            Some(ms) => format!(" since {}", &rfc3339(ms)[..10]),
+            None => String::new(),
+        };
         let cause = if cause.is_empty() { String::new() } else { format!(": {cause}") };
         format!("{}: {text}{since}{again}{cause}", severity.as_str())
     }
@@ -231,8 +231,11 @@ impl Message {
         let mut lines: Vec<String> = lines.collect();
         let mut text = match (new_or_worse.len() + omitted_count, resolved.len()) {
             (0, 1) | (1, 0) => {
-                let next = new_or_worse.first().map(|item| item.details.next.as_str()).filter(|next| !next.is_empty());
-                lines.extend(next.map(str::to_owned));
+                if let Some(item) = new_or_worse.first()
+                    && !item.details.next.is_empty()
+                {
+                    lines.push(item.details.next.clone());
+                }
                 format!("{name}{}", lines.remove(0))
             }
             (0, resolved) => format!("{name}{resolved} problems have ended"),
@@ -276,7 +279,7 @@ impl Message {
         let line = self.text.lines().next().unwrap_or_default();
         let text = one_line(line);
         let shorter = Self { text, failed: vec![], ended: vec![], ..self.clone() };
-        (shorter != *self).then_some(shorter)
+        if shorter == *self { None } else { Some(shorter) }
     }
 
     /// Returns the body for a webhook, and its type.

@@ -92,22 +92,18 @@ pub(crate) async fn serve(settings: &Settings, conf: &BackupConf, context: &Cont
 
 /// Sends a test message, and returns the receiver's response.
 pub(crate) async fn send_test_message(settings: &Settings, context: &Context) -> anyhow::Result<String> {
-    let found: Result<Problems, _> = context.client.get(PROBLEMS_PATH).await;
-    let cluster = found.map_or_else(|_error| "no response from the cluster".to_owned(), |found| found.cluster.name);
+    let cluster = match context.client.get::<Problems>(PROBLEMS_PATH).await {
+        Ok(problems) => problems.cluster.name,
+        Err(_) => "no response from the cluster".to_owned(),
+    };
     // The service knows nothing about a receiver in the environment of this command.
-    let of_service = if env::var_os(ENV_NOTIFY_TO).is_some() {
-        None
-    } else {
-        delivery_test_socket::request_test(&cluster, settings).await?
-    };
-    let response = match of_service {
-        Some(response) => response,
-        None => {
-            context.output.note("Note: this command sends the message itself, so konsul-notify.service is not tested");
-            settings.send(&Message::for_delivery_test(&cluster, now_ms())).await?
-        }
-    };
-    Ok(response)
+    if env::var_os(ENV_NOTIFY_TO).is_none()
+        && let Some(response) = delivery_test_socket::request_test(&cluster, settings).await?
+    {
+        return Ok(response);
+    }
+    context.output.note("Note: this command sends the message itself, so konsul-notify.service is not tested");
+    settings.send(&Message::for_delivery_test(&cluster, now_ms())).await
 }
 
 async fn run_notifier_loop(settings: &Settings, context: &Context) -> Infallible {
@@ -116,7 +112,9 @@ async fn run_notifier_loop(settings: &Settings, context: &Context) -> Infallible
     let mut done = notifier.check_restart_loop().await;
     loop {
         let failed = done.err().map(|error| format!("{error:#}"));
-        if let Some(error) = failed.as_ref().filter(|_| failed != notifier.last_error) {
+        if let Some(error) = &failed
+            && failed != notifier.last_error
+        {
             context.output.error(&format!("{error}; trying again"));
         }
         notifier.last_error = failed;
@@ -189,23 +187,23 @@ impl<'c> Notifier<'c> {
 
     async fn poll_and_notify(&mut self) -> anyhow::Result<()> {
         match self.poll_cluster().await? {
-            ClusterCondition::NothingToReport
-                if self.outage_tracker.has_recovered(uptime(), self.settings.alert_delay) =>
-            {
-                self.outage_tracker.forget_unannounced()
+            ClusterCondition::NothingToReport => {
+                if self.outage_tracker.has_recovered(uptime(), self.settings.alert_delay) {
+                    self.outage_tracker.forget_unannounced()?;
+                }
+                Ok(())
             }
-            ClusterCondition::NothingToReport => Ok(()),
             ClusterCondition::Outage { node, text, is_reported_elsewhere } => {
-                if self.outage_tracker.record_outage_and_check_due(uptime(), self.settings.alert_delay)?
-                    && !is_reported_elsewhere
-                {
+                let is_due = self.outage_tracker.record_outage_and_check_due(uptime(), self.settings.alert_delay)?;
+                if is_due && !is_reported_elsewhere {
                     self.announce_outage(&node, text).await?;
                 }
                 Ok(())
             }
             ClusterCondition::Problems { node, is_leader, problems } => {
                 let outage = self.end_outage_if_recovered(&problems.cluster.name, &node).await;
-                let is_sender = self.queue_due_changes(&node, is_leader, &problems).await? || is_leader;
+                let has_queued = self.queue_due_changes(&node, is_leader, &problems).await?;
+                let is_sender = has_queued || is_leader;
                 // The end of an outage is announced before anything else.
                 outage?;
                 self.deliver_queued(&node, is_sender).await
@@ -283,10 +281,12 @@ impl<'c> Notifier<'c> {
             follower_delay: self.follower_delay(is_leader),
         };
         let due = self.debouncer.find_due_changes(found, &stored.record.announced, Instant::now(), delays);
-        let evidence = match (due.new_or_worse.is_empty(), due.resolved.is_empty()) {
-            (true, true) => ResolutionEvidence::default(),
-            (false, true) => ResolutionEvidence::read_critical_checks(client).await?,
-            (_, false) => ResolutionEvidence::read_all(client).await?,
+        let evidence = if !due.resolved.is_empty() {
+            ResolutionEvidence::read_all(client).await?
+        } else if !due.new_or_worse.is_empty() {
+            ResolutionEvidence::read_critical_checks(client).await?
+        } else {
+            ResolutionEvidence::default()
         };
         let is_announced = stored.record.queue_announcement(&found.cluster, &due, &evidence, now_ms);
         // If another host has changed the record, the next round repeats this.
@@ -300,10 +300,14 @@ impl<'c> Notifier<'c> {
         loop {
             let mut stored = StoredNotifierState::read(client).await?;
             let Some(message) = stored.record.next_message() else { return Ok(()) };
-            let finished = self.last_delivery.as_ref().filter(|(id, _)| *id == message.id).map(|(_, outcome)| *outcome);
-            if let Some(outcome) = finished {
-                stored.record.complete_delivery(outcome);
-                if stored.write(client).await? { continue } else { return Ok(()) }
+            if let Some((delivered_id, outcome)) = &self.last_delivery
+                && *delivered_id == message.id
+            {
+                stored.record.complete_delivery(*outcome);
+                if !stored.write(client).await? {
+                    return Ok(());
+                }
+                continue;
             }
             if !self.may_send(&stored.record, node, is_sender) {
                 return Ok(());
@@ -325,8 +329,10 @@ impl<'c> Notifier<'c> {
     /// Returns whether it is this host's turn to send the first message.
     fn may_send(&mut self, record: &SharedNotifierState, node: &str, is_sender: bool) -> bool {
         let Some(attempt) = record.current_attempt() else { return false };
-        let known = self.last_seen_attempt.take().filter(|(known, _)| *known == attempt);
-        let (attempt, since) = known.unwrap_or_else(|| (attempt, Instant::now()));
+        let since = match &self.last_seen_attempt {
+            Some((known, since)) if *known == attempt => *since,
+            Some(_) | None => Instant::now(),
+        };
         let wait = match attempt.sender.as_deref() {
             Some(sender) if sender == node => Duration::ZERO,
             Some(_) => OTHER_SENDER_TIMEOUT,
@@ -357,7 +363,9 @@ impl<'c> Notifier<'c> {
         match client.get::<Problems>(PROBLEMS_PATH).await {
             Ok(mut found) => {
                 // Ids contain names, and the record has a limit.
-                found.problems.iter_mut().for_each(|problem| problem.id = one_line(&problem.id));
+                for problem in &mut found.problems {
+                    problem.id = one_line(&problem.id);
+                }
                 Ok(ClusterCondition::Problems { node, is_leader, problems: Box::new(found) })
             }
             Err(error) if error.is_leaderless() => Ok(self.leaderless_outage(&status)),
@@ -369,8 +377,8 @@ impl<'c> Notifier<'c> {
 
     /// Of the hosts that reach each other and send notifications, the one with the lowest id reports that there is no leader.
     fn leaderless_outage(&self, status: &ClusterStatus) -> ClusterCondition {
-        let responses = |member: &&Member| member.state != Some(MemberState::Down);
-        let answering: Vec<&Member> = status.members.iter().filter(responses).collect();
+        let answering: Vec<&Member> =
+            status.members.iter().filter(|member| member.state != Some(MemberState::Down)).collect();
         let is_earlier =
             |member: &&Member| member.id < status.node.id && self.outage_tracker.is_notifying_node(&member.name);
         let node = &status.node.name;

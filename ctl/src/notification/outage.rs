@@ -103,9 +103,12 @@ impl OutageTracker {
     /// Records that this service starts. systemd restarts it whenever it restarts the server. Returns whether it is time to announce that
     /// this happens again and again.
     pub(super) fn record_start_and_check_loop(&mut self, now: Duration, after: Duration) -> anyhow::Result<bool> {
-        let earlier =
-            self.persisted.starts.take().filter(|starts| now.saturating_sub(starts.last) <= RESTART_LOOP_INTERVAL_MAX);
-        let (first, count) = earlier.map_or((now, 1), |starts| (starts.first, starts.count.saturating_add(1)));
+        let (first, count) = match &self.persisted.starts {
+            Some(starts) if now.saturating_sub(starts.last) <= RESTART_LOOP_INTERVAL_MAX => {
+                (starts.first, starts.count.saturating_add(1))
+            }
+            Some(_) | None => (now, 1),
+        };
         self.persisted.starts = Some(RecentStarts { first, last: now, count });
         self.save()?;
         let is_loop = count >= RESTART_LOOP_STARTS_MIN && now.saturating_sub(first) >= after.min(ALERT_DELAY);

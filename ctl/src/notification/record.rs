@@ -14,10 +14,7 @@ use konsul_api::{
     time::millis,
 };
 use serde::{Deserialize, Serialize};
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The most messages that wait. The oldest are dropped first.
 const QUEUED_MESSAGES_MAX: usize = 50;
@@ -80,28 +77,20 @@ impl SharedNotifierState {
         evidence: &ResolutionEvidence,
         time: u64,
     ) -> bool {
-        let resolved = |(id, ago): &(String, Duration)| {
-            let ending = Some(evidence.resolution(self.announced.get(id)?)?);
-            let item = self.announced.remove(id)?;
-            Some(ProblemEntry {
-                until: Some(time.saturating_sub(millis(*ago))),
-                ending,
-                failing_checks: Vec::new(),
-                ..item
-            })
-        };
-        let resolved: Vec<ProblemEntry> = due.resolved.iter().filter_map(resolved).collect();
+        let mut resolved = Vec::new();
+        for (id, ago) in &due.resolved {
+            resolved.extend(self.take_resolved(id, time.saturating_sub(millis(*ago)), evidence));
+        }
         let free_slots = ANNOUNCED_PROBLEMS_MAX.saturating_sub(self.announced.len());
         let new_or_worse: Vec<ProblemEntry> =
             due.new_or_worse.iter().take(free_slots).map(ProblemEntry::from_new_problem).collect();
         if new_or_worse.is_empty() && resolved.is_empty() {
             return false;
         }
-        let recorded = |item: &ProblemEntry| ProblemEntry {
-            failing_checks: evidence.failing_check_fingerprints(&item.id),
-            ..item.without_details()
-        };
-        self.announced.extend(new_or_worse.iter().map(|item| (item.id.clone(), recorded(item))));
+        for item in &new_or_worse {
+            let failing_checks = evidence.failing_check_fingerprints(&item.id);
+            self.announced.insert(item.id.clone(), ProblemEntry { failing_checks, ..item.without_details() });
+        }
         self.created += 1;
         // The status of the cluster needs the same permission as its id, and the notifier has read it before.
         let cluster_id = cluster.id.as_deref().unwrap_or_default();
@@ -114,11 +103,19 @@ impl SharedNotifierState {
             &cluster.name,
             ProblemChanges { new_or_worse, resolved, omitted_count },
         ));
-        while self.queue.len() > QUEUED_MESSAGES_MAX || self.queue.len() > 1 && self.encoded_len() > RECORD_BYTES_MAX {
+        while self.queue.len() > QUEUED_MESSAGES_MAX || (self.queue.len() > 1 && self.encoded_len() > RECORD_BYTES_MAX)
+        {
             self.drop_oldest_message();
             self.dropped += 1;
         }
         true
+    }
+
+    /// Removes an announced problem if the evidence confirms its end, and returns its entry for the message about that.
+    fn take_resolved(&mut self, id: &str, until_ms: u64, evidence: &ResolutionEvidence) -> Option<ProblemEntry> {
+        let ending = evidence.resolution(self.announced.get(id)?)?;
+        let item = self.announced.remove(id)?;
+        Some(ProblemEntry { until: Some(until_ms), ending: Some(ending), failing_checks: Vec::new(), ..item })
     }
 
     fn encoded_len(&self) -> usize {
@@ -216,6 +213,7 @@ mod tests {
     use crate::notification::message::NewProblem;
     use konsul_api::problems::Problems;
     use serde_json::json;
+    use std::time::Duration;
 
     fn problems_with(ids: &[&str]) -> Problems {
         let problem = |id: &&str| {

@@ -138,7 +138,8 @@ impl ResolutionEvidence {
             return Some(ProblemResolution::Removed);
         };
         // A server that does not answer has a problem of its own.
-        let mut states = outgoing.servers.iter().map(|server| server.state).filter(|it| *it != LinkState::Unknown);
+        let mut states =
+            outgoing.servers.iter().map(|server| server.state).filter(|state| *state != LinkState::Unknown);
         states.all(|state| state == LinkState::Up).then_some(ProblemResolution::Recovered)
     }
 

@@ -58,9 +58,10 @@ impl Settings {
             Some("text") => WebhookFormat::Text,
             Some(other) => return Err(usage_error(format!("{FORMAT}={other} is not json, chat, teams or text"))),
         };
-        let alert_delay = value(AFTER).map(duration::parse).transpose();
-        let alert_delay =
-            alert_delay.map_err(|error| usage_error(format!("{AFTER}: {error}")))?.unwrap_or(DEFAULT_ALERT_DELAY);
+        let alert_delay = match value(AFTER) {
+            Some(text) => duration::parse(text).map_err(|error| usage_error(format!("{AFTER}: {error}")))?,
+            None => DEFAULT_ALERT_DELAY,
+        };
         let runbook_host = value(RUNBOOK_HOST).unwrap_or(DEFAULT_RUNBOOK_HOST).trim_end_matches('/');
         // People copy the address of the web page from their browser.
         let runbook_host = runbook_host.strip_suffix("/ui").unwrap_or(runbook_host).to_owned();

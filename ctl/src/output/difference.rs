@@ -22,7 +22,9 @@ pub(crate) fn diff_lines(before: Option<&[u8]>, after: &[u8]) -> Vec<String> {
     let mut shown = Vec::new();
     for group in group_diff_ops(capture_diff_slices(Algorithm::Myers, &old, &new), CONTEXT_LINES) {
         let start = group.first().map_or(0, |op| op.old_range().start);
-        shown.extend((start > 0).then(|| format!("@@ line {}", start + 1)));
+        if start > 0 {
+            shown.push(format!("@@ line {}", start + 1));
+        }
         for (tag, removed, added) in group.iter().map(similar::DiffOp::as_tag_tuple) {
             if tag == DiffTag::Equal {
                 shown.extend(mark_lines(' ', &old[removed]));

@@ -15,8 +15,8 @@ pub(crate) fn connect(job: &str) {
     let Ok(layer) = tracing_journald::layer() else { return };
     let layer = layer.with_custom_fields([("KONSUL_JOB", job)]);
     // Libraries log requests, which may contain secrets.
-    let own = Targets::new().with_target(env!("CARGO_CRATE_NAME"), Level::INFO);
-    if tracing::subscriber::set_global_default(tracing_subscriber::registry().with(own).with(layer)).is_ok() {
+    let targets = Targets::new().with_target(env!("CARGO_CRATE_NAME"), Level::INFO);
+    if tracing::subscriber::set_global_default(tracing_subscriber::registry().with(targets).with(layer)).is_ok() {
         CONNECTED.get_or_init(|| ());
     }
 }

@@ -327,29 +327,14 @@ fn render_table(
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header);
-    // A line break in a name would look like another row.
-    let shown = |cell: Cell| {
-        let shown = comfy_table::Cell::new(escape_single_line(cell.text.as_bytes()));
-        if cell.is_problem { shown.fg(Color::Red) } else { shown }
-    };
-    let rows: Vec<Vec<_>> = rows.into_iter().map(|row| row.into_iter().map(shown).collect()).collect();
+    let rows: Vec<Vec<_>> = rows.into_iter().map(|row| row.into_iter().map(styled_cell).collect()).collect();
     let longest = longest_word_per_column(header, &rows);
     table.add_rows(rows);
-    table.column_iter_mut().for_each(|column| {
+    for column in table.column_iter_mut() {
         column.set_padding((0, COLUMN_GAP));
-    });
+    }
     if let Some(width) = layout.width {
-        let mut widths = table.column_max_content_widths();
-        for name in dispensable {
-            if widths.iter().map(|content| content + COLUMN_GAP).sum::<u16>() <= width + COLUMN_GAP {
-                break;
-            }
-            let Some(at) = header.iter().position(|column| column == name) else { continue };
-            widths[at] = 0;
-            if let Some(column) = table.column_mut(at) {
-                column.set_constraint(ColumnConstraint::Hidden);
-            }
-        }
+        hide_columns_until_fit(&mut table, header, dispensable, width);
         for column in table.column_iter_mut().filter(|column| !column.is_hidden()) {
             let least = longest[column.index] + COLUMN_GAP;
             column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(least)));
@@ -365,17 +350,42 @@ fn render_table(
     table.trim_fmt()
 }
 
+fn styled_cell(cell: Cell) -> comfy_table::Cell {
+    // A line break in a name would look like another row.
+    let escaped = comfy_table::Cell::new(escape_single_line(cell.text.as_bytes()));
+    if cell.is_problem { escaped.fg(Color::Red) } else { escaped }
+}
+
+/// Hides the `dispensable` columns in their order, until the others fit into this width.
+fn hide_columns_until_fit(table: &mut Table, header: &[&str], dispensable: &[&str], width: u16) {
+    let mut widths = table.column_max_content_widths();
+    for name in dispensable {
+        if widths.iter().map(|content| content + COLUMN_GAP).sum::<u16>() <= width + COLUMN_GAP {
+            break;
+        }
+        let Some(at) = header.iter().position(|column| column == name) else { continue };
+        widths[at] = 0;
+        if let Some(column) = table.column_mut(at) {
+            column.set_constraint(ColumnConstraint::Hidden);
+        }
+    }
+}
+
 /// Returns for each column the length of its longest unbreakable word.
 fn longest_word_per_column(header: &[&str], rows: &[Vec<comfy_table::Cell>]) -> Vec<u16> {
-    let longest = |text: &str| {
-        let words = text.split_whitespace().map(|word| word.chars().count());
-        words.filter(|chars| *chars <= UNBROKEN_WORD_CHARS_MAX).max().unwrap_or(0)
-    };
-    let of_column = |at: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(at)).map(|cell| longest(&cell.content()));
-        cells.max().unwrap_or(0).max(longest(header[at]))
-    };
-    (0..header.len()).map(|at| u16::try_from(of_column(at)).unwrap_or(0)).collect()
+    let mut longest: Vec<u16> = header.iter().map(|name| longest_unbroken_word(name)).collect();
+    for row in rows {
+        for (longest, cell) in longest.iter_mut().zip(row) {
+            *longest = longest_unbroken_word(&cell.content()).max(*longest);
+        }
+    }
+    longest
+}
+
+fn longest_unbroken_word(text: &str) -> u16 {
+    let lengths = text.split_whitespace().map(|word| word.chars().count());
+    let longest = lengths.filter(|chars| *chars <= UNBROKEN_WORD_CHARS_MAX).max().unwrap_or(0);
+    u16::try_from(longest).unwrap_or(0)
 }
 
 /// Adds to a time how long ago it was, or how far it is in the future: `2026-12-22T05:09:38.000Z (3 minutes ago)`.
@@ -403,10 +413,12 @@ pub(crate) fn yes_no(yes: bool) -> &'static str {
 
 /// Formats a number of things: `1 key`, `2 keys`, or `2 policies`.
 pub(crate) fn count_with_noun(n: u64, what: &str) -> String {
-    match what.strip_suffix('y').filter(|stem| !stem.ends_with(['a', 'e', 'o', 'u'])) {
-        _ if n == 1 => format!("1 {what}"),
-        Some(stem) => format!("{n} {stem}ies"),
-        None => format!("{n} {what}s"),
+    if n == 1 {
+        return format!("1 {what}");
+    }
+    match what.strip_suffix('y') {
+        Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{n} {stem}ies"),
+        Some(_) | None => format!("{n} {what}s"),
     }
 }
 
@@ -414,13 +426,14 @@ pub(crate) fn count_with_noun(n: u64, what: &str) -> String {
 pub(crate) fn format_fields<V: ToCell>(pairs: &[(&str, V)]) -> String {
     let width = pairs.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     let has_colour = TableLayout::current().has_colour;
-    let line = |(name, value): &(&str, V)| {
+    let mut lines = Vec::new();
+    for (name, value) in pairs {
         let Cell { text, is_problem } = value.cell();
         let text = escape_multiline(text.as_bytes()).replace('\n', &format!("\n{:width$}  ", ""));
         let text = if is_problem && has_colour { format!("\x1b[31m{text}\x1b[0m") } else { text };
-        format!("{name:<width$}  {text}").trim_end().to_owned()
-    };
-    pairs.iter().map(line).collect::<Vec<_>>().join("\n")
+        lines.push(format!("{name:<width$}  {text}").trim_end().to_owned());
+    }
+    lines.join("\n")
 }
 
 #[cfg(test)]

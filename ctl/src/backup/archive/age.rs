@@ -80,7 +80,10 @@ impl DecryptionKey {
 
     /// Checks that the identity file can be read, if one is named. `remedy` is the alternative to running this program as the file's owner.
     pub(crate) fn check_readable(&self, remedy: &str) -> anyhow::Result<()> {
-        self.key_file.as_ref().map_or(Ok(()), |file| precondition::require_readable(&file.path, remedy))
+        match &self.key_file {
+            Some(file) => precondition::require_readable(&file.path, remedy),
+            None => Ok(()),
+        }
     }
 }
 
@@ -92,15 +95,24 @@ fn spawn(command: &mut Command) -> anyhow::Result<Child> {
     })
 }
 
-/// Returns whether `age` succeeded, and the first line of its messages.
-fn wait_for_exit(mut child: Child) -> anyhow::Result<(bool, String)> {
+/// How `age` has ended.
+enum AgeOutcome {
+    Succeeded,
+    /// With the first line of its messages.
+    Failed(String),
+}
+
+fn wait_for_exit(mut child: Child) -> anyhow::Result<AgeOutcome> {
     let mut text = String::new();
     if let Some(mut stderr) = child.stderr.take() {
         stderr.read_to_string(&mut text).context("read what age says")?;
     }
     let status = child.wait().context("wait for age")?;
-    let first = text.lines().next().unwrap_or_default().trim_start_matches("age: ").to_owned();
-    Ok((status.success(), first))
+    if status.success() {
+        return Ok(AgeOutcome::Succeeded);
+    }
+    let first_line = text.lines().next().unwrap_or_default();
+    Ok(AgeOutcome::Failed(first_line.trim_start_matches("age: ").to_owned()))
 }
 
 /// A key file that `age` reads. `age` supports no byte order marks, UTF-16 or spaces around a key, so the text is converted if necessary.
@@ -138,8 +150,8 @@ impl KeyFile {
         let mut command = Command::new(AGE_BINARY);
         command.arg("--decrypt").arg("--output").arg(&plain.path).arg(&self.path).stderr(Stdio::piped());
         match wait_for_exit(spawn(&mut command)?)? {
-            (true, _) => Ok(plain),
-            (false, message) => {
+            AgeOutcome::Succeeded => Ok(plain),
+            AgeOutcome::Failed(message) => {
                 Err(precondition_error(format!("the file of --identity cannot be decrypted: {message}")))
             }
         }
@@ -161,7 +173,10 @@ impl Recipients {
         let options = conf.options(ENV_BACKUP_OPTIONS);
         let mut words = options.iter().map(String::as_str);
         while let Some(word) = words.next() {
-            let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
+            let (name, value) = match word.split_once('=') {
+                Some((name, value)) => (name, Some(value)),
+                None => (word, None),
+            };
             match name {
                 "--recipient" => found.recipients.extend(value.or_else(|| words.next()).map(str::to_owned)),
                 "--recipients-file" => found.files.extend(value.or_else(|| words.next()).map(PathBuf::from)),
@@ -256,8 +271,8 @@ impl Encryptor {
     pub(crate) fn finish(mut self) -> anyhow::Result<()> {
         drop(self.child.stdin.take());
         match wait_for_exit(self.child)? {
-            (true, _) => Ok(()),
-            (false, text) => bail!("age could not encrypt: {text}; nothing was saved"),
+            AgeOutcome::Succeeded => Ok(()),
+            AgeOutcome::Failed(message) => bail!("age could not encrypt: {message}; nothing was saved"),
         }
     }
 }
@@ -306,14 +321,14 @@ impl ArchiveFile {
             if is_stdin { io::stdin().as_fd().try_clone_to_owned().map(fs::File::from) } else { fs::File::open(path) };
         let file = opened.with_context(|| format!("open {name}"))?;
         let is_file = file.metadata().with_context(|| format!("open {name}"))?.is_file();
-        match (is_file, is_stdin) {
-            (true, false) => Ok(Self::from_seekable(path)),
-            (true, true) => Ok(Self::from_scratch_file(name, ScratchFile::from_file(file))),
-            (false, _) => {
-                let scratch = spool_archive(file, &name).with_context(|| format!("read {name}"))?;
-                Ok(Self::from_scratch_file(name, scratch))
-            }
+        if !is_file {
+            let scratch = spool_archive(file, &name).with_context(|| format!("read {name}"))?;
+            return Ok(Self::from_scratch_file(name, scratch));
         }
+        if is_stdin {
+            return Ok(Self::from_scratch_file(name, ScratchFile::from_file(file)));
+        }
+        Ok(Self::from_seekable(path))
     }
 
     /// Wraps a temporary file with the content of `name`.
@@ -379,11 +394,11 @@ impl ArchiveFile {
             .stdout(plain.clone_handle()?)
             .stderr(Stdio::piped());
         match wait_for_exit(spawn(&mut command)?)? {
-            (true, _) => Ok(Self { name: self.name, backing: BackingFile::Scratch(plain) }),
-            (false, message) if message.contains(&format!("reading \"{}\"", identity.path.display())) => {
+            AgeOutcome::Succeeded => Ok(Self { name: self.name, backing: BackingFile::Scratch(plain) }),
+            AgeOutcome::Failed(message) if message.contains(&format!("reading \"{}\"", identity.path.display())) => {
                 Err(precondition_error(format!("the file of --identity has no valid private key: {message}")))
             }
-            (false, message) => {
+            AgeOutcome::Failed(message) => {
                 let text = format!(
                     "{} cannot be decrypted: {message}; it is damaged, or encrypted for another identity",
                     self.name

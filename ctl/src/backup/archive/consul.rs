@@ -114,15 +114,17 @@ fn read_entries(file: fs::File) -> io::Result<BTreeMap<String, TarEntry>> {
 /// Returns the entry if its checksum is the expected one, or else what is wrong with the archive.
 fn verified_entry<'a>(members: &'a BTreeMap<String, TarEntry>, member: &str) -> Result<&'a TarEntry, String> {
     let missing = |member| format!(" is not a snapshot: it has no {member}");
-    let found = members.get(member).ok_or_else(|| missing(member))?;
+    let entry = members.get(member).ok_or_else(|| missing(member))?;
     let sums = members.get("SHA256SUMS").ok_or_else(|| missing("SHA256SUMS"))?;
     let sums = String::from_utf8_lossy(&sums.content_if_small);
-    let expected = sums.lines().filter_map(|line| line.split_once(char::is_whitespace));
-    let mut expected = expected.filter(|(_, name)| name.trim().trim_start_matches('*') == member);
-    let (expected, _) = expected.next().ok_or_else(|| missing("line for it in SHA256SUMS"))?;
-    if !found.sha256.eq_ignore_ascii_case(expected) {
-        let found = &found.sha256;
-        return Err(format!(" is damaged: the SHA-256 of {member} is {found}, expected {expected}"));
+    let (expected, _) = sums
+        .lines()
+        .filter_map(|line| line.split_once(char::is_whitespace))
+        .find(|(_, name)| name.trim().trim_start_matches('*') == member)
+        .ok_or_else(|| missing("line for it in SHA256SUMS"))?;
+    let actual = &entry.sha256;
+    if !actual.eq_ignore_ascii_case(expected) {
+        return Err(format!(" is damaged: the SHA-256 of {member} is {actual}, expected {expected}"));
     }
-    Ok(found)
+    Ok(entry)
 }

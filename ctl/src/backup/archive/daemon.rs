@@ -28,9 +28,16 @@ pub(crate) struct KonsuldRunner {
 
 impl KonsuldRunner {
     fn path(&self) -> PathBuf {
-        let beside =
-            || env::current_exe().ok().map(|own| own.with_file_name(KONSULD_BINARY)).filter(|path| path.exists());
-        self.binary_path.clone().or_else(beside).unwrap_or_else(|| PathBuf::from(KONSULD_BINARY))
+        if let Some(path) = &self.binary_path {
+            return path.clone();
+        }
+        if let Ok(konsulctl) = env::current_exe() {
+            let sibling = konsulctl.with_file_name(KONSULD_BINARY);
+            if sibling.exists() {
+                return sibling;
+            }
+        }
+        PathBuf::from(KONSULD_BINARY)
     }
 
     /// Returns a command of the daemon's binary. `config` is the node's configuration file [default: that of konsuld].
@@ -69,9 +76,12 @@ impl KonsuldRunner {
 
     /// Returns the directories of the data and of the state in the configuration of this host. Returns none if that cannot be read.
     pub(crate) fn storage_directories(&self) -> Vec<PathBuf> {
-        let printed = self.command(None).arg("--print-config").output().ok().filter(|output| output.status.success());
-        let config = printed.and_then(|output| String::from_utf8_lossy(&output.stdout).parse::<toml::Table>().ok());
-        let directory = |key: &str| Some(PathBuf::from(config.as_ref()?.get("storage")?.get(key)?.as_str()?));
+        let Ok(printed) = self.command(None).arg("--print-config").output() else { return Vec::new() };
+        if !printed.status.success() {
+            return Vec::new();
+        }
+        let Ok(config) = String::from_utf8_lossy(&printed.stdout).parse::<toml::Table>() else { return Vec::new() };
+        let directory = |key: &str| Some(PathBuf::from(config.get("storage")?.get(key)?.as_str()?));
         ["data_dir", "state_dir"].into_iter().filter_map(directory).collect()
     }
 

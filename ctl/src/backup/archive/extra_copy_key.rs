@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use std::{
     fs,
     io::{self, Write as _},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Command,
 };
 
@@ -30,20 +30,23 @@ pub(crate) fn get_or_create_recipient() -> anyhow::Result<String> {
     let path = path().context("neither XDG_STATE_HOME nor HOME is set")?;
     if !path.exists() {
         let key = stdout_of(&mut Command::new(KEYGEN_BINARY))?;
-        let create = || {
-            let dir = file::parent_dir(&path);
-            fs::create_dir_all(dir)?;
-            // Only the owner can read a temporary file.
-            let mut new = tempfile::NamedTempFile::new_in(dir)?;
-            new.write_all(key.as_bytes())?;
-            new.as_file().sync_all()?;
-            match new.persist_noclobber(&path) {
-                Err(failed) if failed.error.kind() != io::ErrorKind::AlreadyExists => Err(failed.error),
-                // Another command may have been faster, and its key stays.
-                Ok(_) | Err(_) => fs::File::open(dir)?.sync_all(),
-            }
-        };
-        create().with_context(|| format!("create {}", path.display()))?;
+        store_unless_present(&path, &key).with_context(|| format!("create {}", path.display()))?;
     }
     Ok(stdout_of(Command::new(KEYGEN_BINARY).arg("-y").arg(&path))?.trim().to_owned())
+}
+
+/// Writes the key durably. Another command may have been faster, and then its key stays.
+fn store_unless_present(path: &Path, key: &str) -> io::Result<()> {
+    let dir = file::parent_dir(path);
+    fs::create_dir_all(dir)?;
+    // Only the owner can read a temporary file.
+    let mut new = tempfile::NamedTempFile::new_in(dir)?;
+    new.write_all(key.as_bytes())?;
+    new.as_file().sync_all()?;
+    if let Err(failed) = new.persist_noclobber(path)
+        && failed.error.kind() != io::ErrorKind::AlreadyExists
+    {
+        return Err(failed.error);
+    }
+    fs::File::open(dir)?.sync_all()
 }

@@ -19,9 +19,12 @@ pub(crate) fn read() -> anyhow::Result<BTreeMap<String, String>> {
 
 /// Takes two properties as `systemctl show` prints them. The files override `Environment=`, and each file overrides the earlier ones.
 fn parse(assignments: &str, files: &str) -> anyhow::Result<BTreeMap<String, String>> {
-    let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
-    let assignments = syntax::split_arguments(assignments);
-    let mut variables: BTreeMap<_, _> = assignments.iter().filter_map(|it| it.split_once('=')).map(owned).collect();
+    let mut variables = BTreeMap::new();
+    for assignment in syntax::split_arguments(assignments) {
+        if let Some((name, value)) = assignment.split_once('=') {
+            variables.insert(name.to_owned(), value.to_owned());
+        }
+    }
     for (pattern, _) in files.lines().filter_map(|line| line.rsplit_once(" (ignore_errors=")) {
         for path in glob::glob(pattern).with_context(|| format!("expand {pattern}, an EnvironmentFile= of {UNIT}"))? {
             let path = path?;

@@ -100,25 +100,25 @@ impl ClusterBackups {
         let Some(base) = self.base_archives(wanted).next() else { return Ok(()) };
         let times = listing::newest_ms_by_epoch(&self.archives, &self.segments);
         let until_ms = |epoch: u32| times.get(&(base.cluster_id.clone(), epoch)).copied().unwrap_or_default();
-        let is_recent = |epoch: u32| until_ms(epoch).saturating_add(ABANDONED_EPOCH_AGE_MS) > base.created_ms();
         let of_base_epoch = self.archives.iter().filter(|archive| archive.epoch == base.epoch);
-        let began_ms = of_base_epoch.map(StoredArchive::created_ms).min().unwrap_or_default();
-        let competes = |epoch: &u32| match wanted {
-            _ if are_conflicting(*epoch, base.epoch) => is_recent(*epoch),
+        let base_epoch_began_ms = of_base_epoch.map(StoredArchive::created_ms).min().unwrap_or_default();
+        let is_chosen_by_time = matches!(wanted, RestoreTarget::Time(_) | RestoreTarget::Latest);
+        let mut competing_epochs = BTreeSet::new();
+        for epoch in self.base_archives(wanted).map(|archive| archive.epoch) {
+            let is_recent = until_ms(epoch).saturating_add(ABANDONED_EPOCH_AGE_MS) > base.created_ms();
             // The base is that of a drill, the lost majority has continued after the recovery, or a clock was wrong.
-            RestoreTarget::Time(_) | RestoreTarget::Latest => {
-                *epoch != base.epoch && until_ms(*epoch) > began_ms && is_recent(*epoch)
+            let overlaps_in_time = epoch != base.epoch && until_ms(epoch) > base_epoch_began_ms;
+            if is_recent && (are_conflicting(epoch, base.epoch) || (is_chosen_by_time && overlaps_in_time)) {
+                competing_epochs.insert(epoch);
             }
-            RestoreTarget::Index(_) => false,
-        };
-        let others: BTreeSet<u32> = self.base_archives(wanted).map(|archive| archive.epoch).filter(competes).collect();
+        }
         let epoch = base.epoch;
-        if others.is_empty() {
+        if competing_epochs.is_empty() {
             self.archives.retain(|archive| !are_conflicting(archive.epoch, epoch));
             return Ok(());
         }
         let described = |epoch: u32| format!("epoch {epoch} (until {})", rfc3339(until_ms(epoch)));
-        let all: Vec<String> = std::iter::once(epoch).chain(others).map(described).collect();
+        let all: Vec<String> = std::iter::once(epoch).chain(competing_epochs).map(described).collect();
         Err(format!("the cluster has continued separately in {}", all.join(" and ")))
     }
 
@@ -154,16 +154,16 @@ impl ClusterBackups {
     pub(crate) fn log_after<'k>(&'k self, base: &StoredArchive, wanted: RestoreTarget) -> SegmentChain<'k> {
         let mut log = SegmentChain { segments: Vec::new(), last_contiguous_index: base.index };
         // A clock may have been ahead for hours. The entries after that have earlier times.
-        let is_early = |segment: &StoredSegment, ms: u64| {
-            segment.epoch == base.epoch && (base.created_ms()..=ms).contains(&segment.until_ms)
-        };
-        let last_early = match wanted {
+        let last_early_position = match wanted {
             RestoreTarget::Time(ms) => {
-                self.segments.iter().rposition(|segment| is_early(segment, ms.saturating_add(CLOCK_SKEW_MS)))
+                let early_times = base.created_ms()..=ms.saturating_add(CLOCK_SKEW_MS);
+                self.segments
+                    .iter()
+                    .rposition(|segment| segment.epoch == base.epoch && early_times.contains(&segment.until_ms))
             }
             RestoreTarget::Latest | RestoreTarget::Index(_) => None,
         };
-        for (number, segment) in self.segments.iter().enumerate() {
+        for (position, segment) in self.segments.iter().enumerate() {
             if segment.epoch != base.epoch || segment.last <= base.index {
                 continue;
             }
@@ -181,7 +181,8 @@ impl ClusterBackups {
                 RestoreTarget::Index(index) => segment.last >= index,
                 // The entries after the point in time show whether a clock went back.
                 RestoreTarget::Time(ms) => {
-                    segment.until_ms > ms.saturating_add(CLOCK_SKEW_MS) && Some(number) > last_early
+                    segment.until_ms > ms.saturating_add(CLOCK_SKEW_MS)
+                        && last_early_position.is_none_or(|early| position > early)
                 }
             };
             if is_last {
@@ -196,15 +197,18 @@ impl ClusterBackups {
     pub(crate) fn restorable_span(&self) -> Option<RestorableSpan> {
         let newest = self.archives.first()?;
         let end = self.log_after(newest, RestoreTarget::Latest).last_contiguous_index;
-        let is_whole = |archive: &&StoredArchive| {
+        let reaches_end = |archive: &&StoredArchive| {
             archive.epoch == newest.epoch
                 && self.log_after(archive, RestoreTarget::Index(u64::MAX)).last_contiguous_index >= end
         };
-        let oldest = self.archives.iter().take_while(is_whole).last()?;
+        let oldest = self.archives.iter().take_while(reaches_end).last()?;
         let segments = self.log_after(oldest, RestoreTarget::Index(u64::MAX)).segments;
+        if segments.is_empty() {
+            return None;
+        }
         // A segment with only the first entry of a new leader has no time.
-        let times = segments.iter().map(|segment| segment.until_ms);
-        let until_ms = times.reduce(|known, next| if next == 0 { known } else { next })?.max(oldest.created_ms());
+        let last_time_ms = segments.iter().map(|segment| segment.until_ms).rfind(|time_ms| *time_ms != 0);
+        let until_ms = last_time_ms.unwrap_or(0).max(oldest.created_ms());
         // The name of the archive contains only whole seconds.
         Some(RestorableSpan {
             from_ms: oldest.created_ms() + 1000,

@@ -25,6 +25,6 @@ impl History {
     }
 
     pub(crate) fn contains(&self, cluster_id: &str, epoch: u32) -> bool {
-        self.cluster_id == cluster_id && self.epoch.is_none_or(|own| own == epoch)
+        self.cluster_id == cluster_id && self.epoch.is_none_or(|wanted| wanted == epoch)
     }
 }

@@ -64,7 +64,8 @@ impl StoredSegment {
     pub(crate) fn bundle_name(&self, last: &StoredSegment) -> Option<String> {
         let (dir, file) = self.name.rsplit_once('/')?;
         let (first, _) = file.split_once('-')?;
-        let time = last.name.rsplit_once('/')?.1.split('-').nth(2)?;
+        let (_, last_file) = last.name.rsplit_once('/')?;
+        let time = last_file.split('-').nth(2)?;
         let continues = if self.has_predecessor() { CONTINUATION_MARKER } else { "" };
         Some(format!("{dir}/{first}-{:020}-{time}-{}{continues}{BUNDLE_SUFFIX}", last.last, last.id))
     }
@@ -72,8 +73,8 @@ impl StoredSegment {
     /// Returns whether the destination had the preceding segment when this one was written.
     pub(crate) fn has_predecessor(&self) -> bool {
         // An earlier version gives a bundle the whole end of its last segment's name.
-        self.name.contains(CONTINUATION_MARKER)
-            && !(self.is_bundle() && IntegrityStamp::from_file_name(&self.name).is_some())
+        let is_bundle_of_earlier_version = self.is_bundle() && IntegrityStamp::from_file_name(&self.name).is_some();
+        self.name.contains(CONTINUATION_MARKER) && !is_bundle_of_earlier_version
     }
 }
 
@@ -152,17 +153,25 @@ pub(crate) fn name_with_continuation_marker(name: &str) -> String {
 
 /// Adds the stamp to the name of an archive or a segment.
 pub(crate) fn name_with_stamp(name: &str, stamp: &IntegrityStamp) -> String {
-    let (start, end) = name.split_at(name.find(ROLLBACK_MARKER).or_else(|| name.find('.')).unwrap_or(name.len()));
+    let stamp_position = name.find(ROLLBACK_MARKER).or_else(|| name.find('.')).unwrap_or(name.len());
+    let (start, end) = name.split_at(stamp_position);
     format!("{start}-{stamp}{end}")
 }
 
 /// Returns whether systemd deletes this directory when the service ends. `mounts` is the text of `/proc/self/mountinfo`.
 fn is_private_tmp(dir: &Path, mounts: &str) -> bool {
-    let roots_and_targets = mounts.lines().filter_map(|line| line.split(' ').nth(3).zip(line.split(' ').nth(4)));
-    let mount = roots_and_targets.filter(|(_, target)| dir.starts_with(target)).max_by_key(|(_, target)| target.len());
-    mount.is_some_and(|(root, _)| {
-        root.split_once("/systemd-private-").is_some_and(|(_, unit)| unit.contains("-konsul-"))
-    })
+    let innermost_mount = mounts
+        .lines()
+        .filter_map(mount_root_and_target)
+        .filter(|(_, target)| dir.starts_with(target))
+        .max_by_key(|(_, target)| target.len());
+    let Some((root, _)) = innermost_mount else { return false };
+    root.split_once("/systemd-private-").is_some_and(|(_, unit)| unit.contains("-konsul-"))
+}
+
+fn mount_root_and_target(mountinfo_line: &str) -> Option<(&str, &str)> {
+    let mut fields = mountinfo_line.split(' ').skip(3);
+    Some((fields.next()?, fields.next()?))
 }
 
 /// Returns the path for an archive with this name, and creates its directory. Other users get no access to it, whatever the umask is.
@@ -190,19 +199,21 @@ fn create_dirs_below(top: &Path, dir: &Path) -> io::Result<()> {
     }
     create_dirs_below(top, dir.parent().unwrap_or(top))?;
     match DirBuilder::new().mode(DIRECTORY_MODE).create(dir) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        made => made.and_then(|()| match owner_to_inherit(top)? {
-            Some((uid, gid)) => lchown(dir, Some(uid), Some(gid)),
-            None => Ok(()),
-        }),
+        Ok(()) => {}
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
+        Err(error) => return Err(error),
     }
+    if let Some((uid, gid)) = owner_to_inherit(top)? {
+        lchown(dir, Some(uid), Some(gid))?;
+    }
+    Ok(())
 }
 
 /// Returns the user and the group that own a destination, if this program runs as root and they are others. The service of that user has to
 /// be able to read and remove the files that root writes there.
 pub(crate) fn owner_to_inherit(top: &Path) -> io::Result<Option<(u32, u32)>> {
-    let found = fs::metadata(top)?;
-    Ok((geteuid().is_root() && found.uid() != 0).then(|| (found.uid(), found.gid())))
+    let metadata = fs::metadata(top)?;
+    if geteuid().is_root() && metadata.uid() != 0 { Ok(Some((metadata.uid(), metadata.gid()))) } else { Ok(None) }
 }
 
 impl StoredArchive {
@@ -259,10 +270,13 @@ pub(crate) fn parse_and_sort(
     let rank =
         |cluster: &str, epoch: u32| (recovery_count(epoch), until.get(&(cluster.to_owned(), epoch)).copied(), epoch);
     // Sorted by log index, because the clocks of the hosts that made the archives may differ.
-    archives.sort_by_cached_key(|it| {
-        (it.cluster_id.clone(), Reverse((rank(&it.cluster_id, it.epoch), it.index, it.created.clone())))
+    archives.sort_by_cached_key(|archive| {
+        let recency = (rank(&archive.cluster_id, archive.epoch), archive.index, archive.created.clone());
+        (archive.cluster_id.clone(), Reverse(recency))
     });
-    segments.sort_by_cached_key(|it| (it.cluster_id.clone(), rank(&it.cluster_id, it.epoch), it.first, it.last));
+    segments.sort_by_cached_key(|segment| {
+        (segment.cluster_id.clone(), rank(&segment.cluster_id, segment.epoch), segment.first, segment.last)
+    });
     (archives, segments)
 }
 
@@ -271,8 +285,8 @@ pub(crate) fn newest_ms_by_epoch(
     archives: &[StoredArchive],
     segments: &[StoredSegment],
 ) -> BTreeMap<(String, u32), u64> {
-    let of_archives = archives.iter().map(|it| (&it.cluster_id, it.epoch, it.created_ms()));
-    let of_segments = segments.iter().map(|it| (&it.cluster_id, it.epoch, it.until_ms));
+    let of_archives = archives.iter().map(|archive| (&archive.cluster_id, archive.epoch, archive.created_ms()));
+    let of_segments = segments.iter().map(|segment| (&segment.cluster_id, segment.epoch, segment.until_ms));
     let mut times = BTreeMap::new();
     for (cluster, epoch, time_ms) in of_archives.chain(of_segments) {
         let last_ms = times.entry((cluster.clone(), epoch)).or_insert(time_ms);
@@ -294,16 +308,18 @@ pub(crate) async fn of_history(
 }
 
 pub(crate) async fn segments(destination: &BackupLocation, output: Output) -> anyhow::Result<Vec<StoredSegment>> {
-    Ok(archives_and_segments(destination, output).await?.1)
+    let (_, segments) = archives_and_segments(destination, output).await?;
+    Ok(segments)
 }
 
 pub(crate) async fn archives(destination: &BackupLocation, output: Output) -> anyhow::Result<Vec<StoredArchive>> {
-    Ok(archives_and_segments(destination, output).await?.0)
+    let (archives, _) = archives_and_segments(destination, output).await?;
+    Ok(archives)
 }
 
 /// Returns name and size of every file of a destination.
 fn local_file_sizes(dir: &Path, output: Output) -> anyhow::Result<Vec<(String, u64)>> {
-    let mut found = Vec::new();
+    let mut sizes = Vec::new();
     for cluster in list_directory(dir)?.into_iter().filter(|path| path.is_dir() && !path.ends_with("lost+found")) {
         // Root may have copied the backups of another cluster here. That must not stop those of this one.
         if fs::read_dir(&cluster).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
@@ -316,17 +332,19 @@ fn local_file_sizes(dir: &Path, output: Output) -> anyhow::Result<Vec<(String, u
                     let bytes = match fs::metadata(&file) {
                         // Another job has renamed or removed it.
                         Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                        found => found.with_context(|| format!("read {}", file.display()))?.len(),
+                        metadata => metadata.with_context(|| format!("read {}", file.display()))?.len(),
                     };
                     // `snapshot save` writes only names that are UTF-8.
-                    found.extend(
-                        file.strip_prefix(dir).ok().and_then(Path::to_str).map(|name| (name.to_owned(), bytes)),
-                    );
+                    if let Ok(relative) = file.strip_prefix(dir)
+                        && let Some(name) = relative.to_str()
+                    {
+                        sizes.push((name.to_owned(), bytes));
+                    }
                 }
             }
         }
     }
-    Ok(found)
+    Ok(sizes)
 }
 
 fn list_directory(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
@@ -361,8 +379,11 @@ fn parse_archive(destination: &BackupLocation, name: String, bytes: u64) -> Opti
 fn parse_segment(destination: &BackupLocation, name: String, bytes: u64) -> Option<StoredSegment> {
     let levels: Vec<&str> = name.split('/').collect();
     let [cluster, epoch, "log", file] = levels[..] else { return None };
-    let one = || file.strip_suffix(age::ENCRYPTED_SUFFIX).unwrap_or(file).strip_suffix(SEGMENT_SUFFIX);
-    let mut parts = file.strip_suffix(BUNDLE_SUFFIX).or_else(one)?.split('-');
+    let stem = match file.strip_suffix(BUNDLE_SUFFIX) {
+        Some(stem) => stem,
+        None => file.strip_suffix(age::ENCRYPTED_SUFFIX).unwrap_or(file).strip_suffix(SEGMENT_SUFFIX)?,
+    };
+    let mut parts = stem.split('-');
     let first = parts.next()?.parse().ok()?;
     let last = parts.next()?.parse().ok()?;
     let until_ms = parse_time_ms(parts.next()?)?;

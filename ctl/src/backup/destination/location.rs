@@ -39,9 +39,11 @@ pub(crate) enum BackupLocation {
 impl BackupLocation {
     /// Returns the destination that commands use if none is specified: the backup destination of the services.
     pub(crate) fn default_destination() -> Self {
-        let former = Path::new(LEGACY_DIRECTORY);
-        let default = || Self::Path(if former.is_dir() { former.to_owned() } else { DEFAULT_DIRECTORY.into() });
-        Self::from_conf(&BackupConf::read()).unwrap_or_else(default)
+        if let Some(configured) = Self::from_conf(&BackupConf::read()) {
+            return configured;
+        }
+        let directory = if Path::new(LEGACY_DIRECTORY).is_dir() { LEGACY_DIRECTORY } else { DEFAULT_DIRECTORY };
+        Self::Path(directory.into())
     }
 
     /// Returns the backup destination that the settings name.
@@ -52,8 +54,11 @@ impl BackupLocation {
 
     /// Returns the backup destination of the services, or `None` if this host has no settings that this user can see.
     pub(crate) fn scheduled_destination(conf: &BackupConf) -> Option<Self> {
-        Self::from_conf(conf)
-            .or_else(|| (conf.file_access == FileAccess::Readable).then(|| Self::Path(DEFAULT_DIRECTORY.into())))
+        match Self::from_conf(conf) {
+            Some(configured) => Some(configured),
+            None if conf.file_access == FileAccess::Readable => Some(Self::Path(DEFAULT_DIRECTORY.into())),
+            None => None,
+        }
     }
 
     /// Returns whether the services of this host have another destination, so that this one only has extra copies.
@@ -80,26 +85,27 @@ impl BackupLocation {
 
     /// Returns the recipients of new files in this location, given those that the command line has `named`.
     pub(crate) fn effective_recipients(&self, named: &Recipients, output: Output) -> anyhow::Result<Recipients> {
-        let mut found = named.or_from_backup_conf()?;
-        if !named.is_unspecified()
-            || found.is_empty()
-            || !self.holds_only_extra_copies()
-            || *self == Self::default_destination()
-        {
-            return Ok(found);
+        let mut recipients = named.or_from_backup_conf()?;
+        let inherits_recipients = named.is_unspecified() && !recipients.is_empty();
+        let is_encrypted_extra_copy =
+            inherits_recipients && self.holds_only_extra_copies() && *self != Self::default_destination();
+        if !is_encrypted_extra_copy {
+            return Ok(recipients);
         }
-        let readers = match self.path().map(|_| extra_copy_key::get_or_create_recipient()) {
-            None => String::new(),
-            Some(Ok(own)) => {
-                found.add(own);
-                ", and for this user on this host".to_owned()
-            }
-            Some(Err(error)) => format!(", but not for this user: {error:#}"),
+        let readers = match self {
+            Self::Bucket(_) => String::new(),
+            Self::Path(_) => match extra_copy_key::get_or_create_recipient() {
+                Ok(user_recipient) => {
+                    recipients.add(user_recipient);
+                    ", and for this user on this host".to_owned()
+                }
+                Err(error) => format!(", but not for this user: {error:#}"),
+            },
         };
         output.warn(&format!(
             "Note: without --no-encryption, this copy is encrypted for the recipients of backup.conf{readers}"
         ));
-        Ok(found)
+        Ok(recipients)
     }
 
     /// Describes files in this location for a report.
@@ -190,10 +196,12 @@ impl BackupLocation {
         mut keep: impl FnMut(usize, ArchiveFile) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         match self {
-            Self::Path(dir) => names
-                .iter()
-                .enumerate()
-                .try_for_each(|(number, name)| keep(number, ArchiveFile::open(&dir.join(name))?)),
+            Self::Path(dir) => {
+                for (number, name) in names.iter().enumerate() {
+                    keep(number, ArchiveFile::open(&dir.join(name))?)?;
+                }
+                Ok(())
+            }
             Self::Bucket(address) => {
                 let bucket = &super::bucket::Bucket::open(address, context.output).await?;
                 let read = |(number, name): (usize, &&str)| {

@@ -82,8 +82,10 @@ impl LogRetention {
     /// Returns how much new log may be written before old segments are removed again: a small part of the permitted size, so that the log
     /// hardly exceeds it. In a bucket, no size is set.
     pub(crate) fn bytes_between_prunes(self, destination: &BackupLocation) -> u64 {
-        let mib = self.keep_mib.filter(|_| !destination.is_shared_by_nodes());
-        mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB) / PRUNES_PER_SIZE_LIMIT)
+        match self.keep_mib {
+            Some(mib) if !destination.is_shared_by_nodes() => mib.saturating_mul(MIB) / PRUNES_PER_SIZE_LIMIT,
+            Some(_) | None => u64::MAX,
+        }
     }
 
     /// Returns the segments to remove: always from the beginning of the log, so that it gets no gap. The newest one is always kept, because
@@ -102,18 +104,20 @@ impl LogRetention {
         let end_ms = segments.last().map_or(0, |segment| segment.until_ms);
         let later_ms = backups_ms.iter().copied().filter(|time_ms| *time_ms > end_ms);
         let times_ms: Vec<u64> = segments.iter().map(|segment| segment.until_ms).chain(later_ms).collect();
-        let aged = self.expired_mask(&times_ms, now_ms).into_iter().take_while(|is_expired| *is_expired).count();
-        let mut found = Vec::new();
-        for (number, segment) in segments.iter().enumerate().take(segments.len().saturating_sub(1)) {
-            if number >= aged && excess_bytes == 0 {
+        let expired_count =
+            self.expired_mask(&times_ms, now_ms).into_iter().take_while(|is_expired| *is_expired).count();
+        let all_but_newest = &segments[..segments.len().saturating_sub(1)];
+        let mut removable = Vec::new();
+        for (position, segment) in all_but_newest.iter().enumerate() {
+            if position >= expired_count && excess_bytes == 0 {
                 break;
             }
             if archives.iter().any(|archive| supersedes(archive, segment) && !archive.has_wrong_size()) {
                 excess_bytes = excess_bytes.saturating_sub(segment.bytes);
-                found.push(segment);
+                removable.push(segment);
             }
         }
-        found
+        removable
     }
 
     /// Returns for each segment whether it is too old. `times_ms` has their times in the order in which they were written.
@@ -142,41 +146,47 @@ fn supersedes(archive: &StoredArchive, segment: &StoredSegment) -> bool {
 
 /// Returns groups of old segments, each of which becomes one bundle.
 fn bundle_groups(segments: &[StoredSegment]) -> Vec<&[StoredSegment]> {
-    let is_next = |a: &StoredSegment, b: &StoredSegment| {
-        (&a.cluster_id, a.epoch) == (&b.cluster_id, b.epoch)
-            && b.first <= a.last + 1
-            && !a.is_bundle()
-            && !b.is_bundle()
-    };
     let old = &segments[..segments.len().saturating_sub(NEWEST_UNBUNDLED_COUNT)];
-    let mut found = Vec::new();
-    for run in old.chunk_by(is_next) {
-        let mut from = 0;
+    let mut groups = Vec::new();
+    for run in old.chunk_by(can_share_bundle) {
+        let mut start = 0;
         let mut bytes = 0;
-        for (at, segment) in run.iter().enumerate() {
+        for (position, segment) in run.iter().enumerate() {
             bytes += segment.bytes;
-            if at + 1 - from == BUNDLE_SEGMENTS_MAX || bytes >= BUNDLE_BYTES_MAX || at + 1 == run.len() {
-                found.push(&run[from..=at]);
-                from = at + 1;
+            let group = &run[start..=position];
+            let is_full = group.len() == BUNDLE_SEGMENTS_MAX || bytes >= BUNDLE_BYTES_MAX;
+            if is_full || position + 1 == run.len() {
+                groups.push(group);
+                start = position + 1;
                 bytes = 0;
             }
         }
     }
-    found.retain(|some| some.len() >= BUNDLE_SEGMENTS_MIN);
-    found
+    groups.retain(|group| group.len() >= BUNDLE_SEGMENTS_MIN);
+    groups
+}
+
+fn are_of_same_history(a: &StoredSegment, b: &StoredSegment) -> bool {
+    a.cluster_id == b.cluster_id && a.epoch == b.epoch
+}
+
+/// Returns whether both are single segments, without a gap between them.
+fn can_share_bundle(previous: &StoredSegment, next: &StoredSegment) -> bool {
+    are_of_same_history(previous, next) && next.first <= previous.last + 1 && !previous.is_bundle() && !next.is_bundle()
 }
 
 /// Returns single segments that a bundle already contains. They remain if a run was interrupted before it removed them.
 fn already_bundled(segments: &[StoredSegment]) -> impl Iterator<Item = &StoredSegment> {
-    let has = |bundle: &StoredSegment, one: &StoredSegment| {
-        (&bundle.cluster_id, bundle.epoch) == (&one.cluster_id, one.epoch)
-            && bundle.first <= one.first
-            && one.last <= bundle.last
-    };
-    let is_doubled = move |one: &&StoredSegment| {
-        !one.is_bundle() && segments.iter().any(|bundle| bundle.is_bundle() && has(bundle, one))
-    };
-    segments.iter().filter(is_doubled)
+    segments
+        .iter()
+        .filter(move |single| !single.is_bundle() && segments.iter().any(|other| is_bundle_with(other, single)))
+}
+
+fn is_bundle_with(bundle: &StoredSegment, single: &StoredSegment) -> bool {
+    bundle.is_bundle()
+        && are_of_same_history(bundle, single)
+        && bundle.first <= single.first
+        && single.last <= bundle.last
 }
 
 /// Removes and bundles old segments of one history. `backups_ms` has the times of the cluster's backups, if this host no longer writes the log.
@@ -189,17 +199,17 @@ pub(crate) async fn prune_and_bundle(
 ) -> anyhow::Result<()> {
     let output = context.output;
     let (archives, segments) = listing::of_history(destination, history, output).await?;
-    let beyond = if destination.is_shared_by_nodes() {
+    let beyond_limits = if destination.is_shared_by_nodes() {
         Vec::new()
     } else {
         bounds.segments_to_remove(&archives, &segments, backups_ms, now_ms())
     };
-    for segment in beyond.into_iter().chain(already_bundled(&segments)) {
+    for segment in beyond_limits.into_iter().chain(already_bundled(&segments)) {
         prune::remove(destination, &segment.name, output).await?;
     }
     let (_, segments) = listing::of_history(destination, history, output).await?;
-    for some in bundle_groups(&segments) {
-        write_bundle(destination, some, context).await?;
+    for group in bundle_groups(&segments) {
+        write_bundle(destination, group, context).await?;
     }
     Ok(())
 }
@@ -209,8 +219,11 @@ async fn write_bundle(
     segments: &[StoredSegment],
     context: &Context,
 ) -> anyhow::Result<()> {
-    let ends = segments.first().zip(segments.last());
-    let name = ends.and_then(|(first, last)| first.bundle_name(last)).context("segments have other names")?;
+    let name = match (segments.first(), segments.last()) {
+        (Some(first), Some(last)) => first.bundle_name(last),
+        _ => None,
+    };
+    let name = name.context("segments have other names")?;
     let draft = PendingArchive::for_destination(destination, name, context.output).await?;
     let mut bundle = BundleWriter::new(draft.clone_write_handle()?);
     let names: Vec<&str> = segments.iter().map(|segment| segment.name.as_str()).collect();
@@ -236,23 +249,38 @@ struct DiskSpace {
 impl DiskSpace {
     /// `bytes`: the size of the next file.
     fn of(dir: &Path, bytes: u64) -> anyhow::Result<Self> {
-        let measure = |dir: &Path| {
-            let disk = statvfs(dir)?;
-            std::io::Result::Ok((fs::metadata(dir)?.dev(), disk.f_bavail.saturating_mul(disk.f_frsize)))
-        };
-        let there = dir.ancestors().find(|dir| dir.exists()).unwrap_or_else(|| Path::new("."));
-        let (device, free_bytes) =
-            measure(there).with_context(|| format!("ask for the free space of {}", there.display()))?;
-        // Volumes of one pool are different devices with the same free space.
-        let is_apart = |node: &PathBuf| measure(node).is_ok_and(|(other, free)| other != device && free != free_bytes);
+        let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or_else(|| Path::new("."));
+        let volume =
+            Volume::of(existing).with_context(|| format!("ask for the free space of {}", existing.display()))?;
+        let free_bytes = volume.free_bytes;
+        // Finding the node's directories runs `konsuld`, so it is left out while the larger reserve fits.
         let is_own_disk = free_bytes < bytes.saturating_add(NODE_RESERVE_BYTES)
             && !NODE_DIRECTORIES.is_empty()
-            && NODE_DIRECTORIES.iter().all(is_apart);
+            && NODE_DIRECTORIES.iter().all(|node_dir| volume.is_apart_from(node_dir));
         Ok(Self { free_bytes, reserve_bytes: if is_own_disk { WORKING_RESERVE_BYTES } else { NODE_RESERVE_BYTES } })
     }
 
     fn missing_bytes(&self, bytes: u64) -> u64 {
         bytes.saturating_add(self.reserve_bytes).saturating_sub(self.free_bytes)
+    }
+}
+
+/// The file system of an existing directory.
+struct Volume {
+    device: u64,
+    free_bytes: u64,
+}
+
+impl Volume {
+    fn of(dir: &Path) -> std::io::Result<Self> {
+        let disk = statvfs(dir)?;
+        Ok(Self { device: fs::metadata(dir)?.dev(), free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize) })
+    }
+
+    /// Returns whether the directory certainly uses other space. Volumes of one pool are different devices with the same
+    /// free space.
+    fn is_apart_from(&self, dir: &Path) -> bool {
+        Self::of(dir).is_ok_and(|other| other.device != self.device && other.free_bytes != self.free_bytes)
     }
 }
 
@@ -267,14 +295,17 @@ fn segments_to_evict<'s>(
     segments: &'s [StoredSegment],
     bytes: u64,
 ) -> Vec<&'s StoredSegment> {
-    let mut found = LogRetention { keep_days: None, keep_mib: Some(0) }.segments_to_remove(archives, segments, &[], 0);
-    let mut freed = 0;
-    let last = found.iter().position(|segment| {
-        freed += segment.bytes;
-        freed >= bytes
-    });
-    found.truncate(last.map_or(0, |last| last + 1));
-    found
+    let keep_nothing = LogRetention { keep_days: None, keep_mib: Some(0) };
+    let mut evicted = Vec::new();
+    let mut freed_bytes = 0;
+    for segment in keep_nothing.segments_to_remove(archives, segments, &[], 0) {
+        evicted.push(segment);
+        freed_bytes += segment.bytes;
+        if freed_bytes >= bytes {
+            return evicted;
+        }
+    }
+    Vec::new()
 }
 
 /// Checks that this many bytes can be written, and that a node on the same disk can continue after that. Removes the oldest log segments of
@@ -308,7 +339,7 @@ pub(crate) async fn ensure_space(
         }
     }
     // The free space is not in the text: it changes all the time, and `follow` prints a repeated error only once.
-    let what = format!(
+    let problem = format!(
         "the disk of {destination} is nearly full, and backups leave {} MiB {}: nothing was saved",
         space.reserve_bytes / MIB,
         if space.reserve_bytes == NODE_RESERVE_BYTES { "to the node" } else { "free" }
@@ -323,7 +354,7 @@ pub(crate) async fn ensure_space(
              {ENV_ARCHIVE_KEEP}=--keep-days 30 --keep-mib 4096, and run: systemctl restart konsul-archive"
         ),
     };
-    bail!("{what}; {remedy}")
+    bail!("{problem}; {remedy}")
 }
 
 #[cfg(test)]

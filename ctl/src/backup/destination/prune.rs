@@ -51,10 +51,8 @@ impl RetentionPlan {
                 decisions.push(PruneDecision { kept, archive: archive.clone() });
             }
         }
-        let oldest_kept = |epoch: u32| {
-            decisions.iter().filter(|it| it.kept && it.archive.epoch == epoch).map(|it| it.archive.index).min()
-        };
-        segments.retain(|segment| Some(segment.last) <= oldest_kept(segment.epoch));
+        segments
+            .retain(|segment| oldest_kept_index(&decisions, segment.epoch).is_some_and(|index| segment.last <= index));
         Self { decisions, segments }
     }
 
@@ -63,11 +61,19 @@ impl RetentionPlan {
     }
 
     pub(crate) async fn apply(&self, destination: &BackupLocation, output: Output) -> anyhow::Result<()> {
-        for name in self.removed_archives().map(|it| &it.name).chain(self.segments.iter().map(|it| &it.name)) {
-            remove(destination, name, output).await?;
+        for archive in self.removed_archives() {
+            remove(destination, &archive.name, output).await?;
+        }
+        for segment in &self.segments {
+            remove(destination, &segment.name, output).await?;
         }
         Ok(())
     }
+}
+
+fn oldest_kept_index(decisions: &[PruneDecision], epoch: u32) -> Option<u64> {
+    let kept = decisions.iter().filter(|decision| decision.kept && decision.archive.epoch == epoch);
+    kept.map(|decision| decision.archive.index).min()
 }
 
 /// Returns the first archive of each stretch of log without a gap. On a local disk, a stretch begins when its host becomes the leader, and the
@@ -76,8 +82,12 @@ fn bases_of_log<'a>(newest_first: &'a [StoredArchive], segments: &[StoredSegment
     let mut bases = Vec::new();
     let mut reached = 0;
     for archive in newest_first.iter().rev() {
-        let log = segments.iter().filter(|segment| segment.epoch == archive.epoch);
-        let end = log.fold(archive.index, |end, it| if it.first <= end + 1 { end.max(it.last) } else { end });
+        let mut end = archive.index;
+        for segment in segments {
+            if segment.epoch == archive.epoch && segment.first <= end + 1 {
+                end = end.max(segment.last);
+            }
+        }
         if end > archive.index.max(reached) {
             bases.push(archive);
             reached = end;
@@ -95,9 +105,12 @@ pub(crate) async fn remove_history(
 ) -> anyhow::Result<Vec<PruneDecision>> {
     let (archives, segments) = listing::of_history(destination, history, output).await?;
     if !dry_run {
+        for segment in &segments {
+            remove(destination, &segment.name, output).await?;
+        }
         // The archives go last, so that an interrupted run can be repeated.
-        for name in segments.iter().map(|it| &it.name).chain(archives.iter().map(|it| &it.name)) {
-            remove(destination, name, output).await?;
+        for archive in &archives {
+            remove(destination, &archive.name, output).await?;
         }
     }
     Ok(archives.into_iter().map(|archive| PruneDecision { kept: false, archive }).collect())

@@ -58,22 +58,23 @@ pub(crate) fn verify_integrity_stamp(file: &ArchiveFile) -> anyhow::Result<()> {
 /// Compares each segment of a bundle with its stamp.
 fn check_bundle(bundle: &ArchiveFile) -> anyhow::Result<()> {
     let file = fs::File::open(bundle.path()).with_context(|| format!("read {}", bundle.name()))?;
-    let check = || {
-        let mut archive = tar::Archive::new(GzDecoder::new(io::BufReader::new(file)));
-        for entry in archive.entries()? {
-            let mut entry = entry?;
-            let mut sum = Checksum::default();
-            io::copy(&mut entry, &mut sum)?;
-            if IntegrityStamp::from_file_name(&entry.path()?.to_string_lossy())
-                .is_some_and(|written| written != IntegrityStamp::from_checksum(sum))
-            {
-                return Err(io::Error::other("the checksum of a segment has changed"));
-            }
+    check_bundled_segments(file).map_err(|error| damage_error(bundle.name(), &error.to_string()))
+}
+
+fn check_bundled_segments(bundle: fs::File) -> io::Result<()> {
+    let mut archive = tar::Archive::new(GzDecoder::new(io::BufReader::new(bundle)));
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let mut sum = Checksum::default();
+        io::copy(&mut entry, &mut sum)?;
+        if let Some(written) = IntegrityStamp::from_file_name(&entry.path()?.to_string_lossy())
+            && written != IntegrityStamp::from_checksum(sum)
+        {
+            return Err(io::Error::other("the checksum of a segment has changed"));
         }
-        // The checksum of the compression is at the very end.
-        io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
-    };
-    check().map_err(|error| damage_error(bundle.name(), &error.to_string()))
+    }
+    // The checksum of the compression is at the very end.
+    io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
 }
 
 impl EpochInventory {
@@ -100,7 +101,8 @@ impl EpochInventory {
         (mut archives, mut segments): (Vec<StoredArchive>, Vec<StoredSegment>),
         history: &History,
     ) -> Option<Self> {
-        let newest_archive = archives.iter().find(|it| history.contains(&it.cluster_id, it.epoch))?.clone();
+        let newest_archive =
+            archives.iter().find(|archive| history.contains(&archive.cluster_id, archive.epoch))?.clone();
         let history = History::new(&newest_archive.cluster_id, newest_archive.epoch);
         archives.retain(|archive| history.contains(&archive.cluster_id, archive.epoch));
         segments.retain(|segment| history.contains(&segment.cluster_id, segment.epoch));
@@ -124,46 +126,60 @@ impl EpochInventory {
     }
 
     fn check_sizes(&self) -> anyhow::Result<()> {
-        let archives = self.archives.iter().map(|it| (&it.name, it.bytes, IntegrityStamp::from_file_name(&it.name)));
-        let segments = self
-            .segments
-            .iter()
-            .map(|it| (&it.name, it.bytes, IntegrityStamp::from_file_name(&it.name).filter(|_| !it.is_bundle())));
-        for (name, bytes, stamp) in archives.chain(segments) {
-            let why = match stamp {
-                Some(stamp) if stamp.bytes != bytes => format!("it has {bytes} bytes instead of {}", stamp.bytes),
-                None if bytes == 0 => "it is empty".to_owned(),
-                Some(_) | None => continue,
-            };
-            return Err(damage_error(&self.destination.display_file(name), &why));
+        for archive in &self.archives {
+            self.check_size(&archive.name, archive.bytes, IntegrityStamp::from_file_name(&archive.name))?;
+        }
+        for segment in &self.segments {
+            // A stamp in the name of a bundle is that of its last segment.
+            let stamp = if segment.is_bundle() { None } else { IntegrityStamp::from_file_name(&segment.name) };
+            self.check_size(&segment.name, segment.bytes, stamp)?;
         }
         Ok(())
     }
 
-    fn check_segment_chain(&self, expected: ExpectedLogRange) -> anyhow::Result<()> {
-        let missing = |end: u64, last: u64| {
-            let text =
-                format!("the log entries {} to {last} are missing in {}; {NEW_BACKUP_HINT}", end + 1, self.destination);
-            Err(ExitError::with_code(Exit::DamagedArchive, text))
+    fn check_size(&self, name: &str, bytes: u64, stamp: Option<IntegrityStamp>) -> anyhow::Result<()> {
+        let damage = match stamp {
+            Some(stamp) if stamp.bytes != bytes => format!("it has {bytes} bytes instead of {}", stamp.bytes),
+            None if bytes == 0 => "it is empty".to_owned(),
+            Some(_) | None => return Ok(()),
         };
+        Err(damage_error(&self.destination.display_file(name), &damage))
+    }
+
+    fn check_segment_chain(&self, expected: ExpectedLogRange) -> anyhow::Result<()> {
         let base = self.newest_archive.index;
         // Old log is removed from its beginning, so nothing is expected before the first segment.
-        let mut end = None;
+        let mut log_end = None;
         for segment in &self.segments {
-            let before = segment.first.saturating_sub(1);
-            let reached = end.unwrap_or(0).max(base);
-            if before > reached {
-                return missing(reached, before);
+            let preceding_index = segment.first.saturating_sub(1);
+            let reached = log_end.unwrap_or(0).max(base);
+            if preceding_index > reached {
+                return Err(self.gap_error(reached, preceding_index));
             }
-            if let Some(end) =
-                end.filter(|end| before > *end && before > expected.gaps_reported_until && segment.has_predecessor())
+            // The newest archive covers this gap, but earlier points in time need the lost segment.
+            if let Some(log_end) = log_end
+                && preceding_index > log_end
+                && preceding_index > expected.gaps_reported_until
+                && segment.has_predecessor()
             {
-                return missing(end, before);
+                return Err(self.gap_error(log_end, preceding_index));
             }
-            end = end.max(Some(segment.last));
+            log_end = log_end.max(Some(segment.last));
         }
-        let reached = end.unwrap_or(0).max(base);
-        if expected.last_index > reached { missing(reached, expected.last_index) } else { Ok(()) }
+        let reached = log_end.unwrap_or(0).max(base);
+        if expected.last_index > reached {
+            return Err(self.gap_error(reached, expected.last_index));
+        }
+        Ok(())
+    }
+
+    fn gap_error(&self, last_present: u64, last_missing: u64) -> anyhow::Error {
+        let text = format!(
+            "the log entries {} to {last_missing} are missing in {}; {NEW_BACKUP_HINT}",
+            last_present + 1,
+            self.destination
+        );
+        ExitError::with_code(Exit::DamagedArchive, text)
     }
 
     /// Reads the files back, and returns the period that they can restore.

@@ -20,27 +20,32 @@ pub(crate) type DnsTokenByHost = BTreeMap<String, Option<String>>;
 
 /// Adds the role, unless the anonymous token is equal to it. Returns a loss unless all hosts had the same permissions.
 pub(super) fn add_role(inventory: &mut AclInventory, tokens: &DnsTokenByHost) -> Option<String> {
-    let of_anonymous = dns_rules_of_token(inventory, ANONYMOUS_TOKEN_ID);
-    let of_host =
-        |accessor: &Option<String>| dns_rules_of_token(inventory, accessor.as_deref().unwrap_or(ANONYMOUS_TOKEN_ID));
-    let each: BTreeMap<&str, _> = tokens.iter().map(|(host, accessor)| (host.as_str(), of_host(accessor))).collect();
-    let all: BTreeSet<String> = each.values().flatten().cloned().collect();
-    if !each.is_empty() && all != of_anonymous {
-        let rules: String = all.iter().map(String::as_str).collect();
+    if tokens.is_empty() {
+        return None;
+    }
+    let mut rules_by_host = BTreeMap::new();
+    for (host, accessor) in tokens {
+        rules_by_host
+            .insert(host.as_str(), dns_rules_of_token(inventory, accessor.as_deref().unwrap_or(ANONYMOUS_TOKEN_ID)));
+    }
+    let all_rules: BTreeSet<String> = rules_by_host.values().flatten().cloned().collect();
+    if all_rules != dns_rules_of_token(inventory, ANONYMOUS_TOKEN_ID) {
+        let rules: String = all_rules.iter().map(String::as_str).collect();
         let about = "What DNS could read with the tokens of Consul's agents";
         inventory.policies.push(json!({ "Name": DNS_POLICY_NAME, "Description": about, "Rules": rules }));
         inventory
             .roles
             .push(json!({ "Name": DNS_POLICY_NAME, "Description": about, "Policies": [{ "Name": DNS_POLICY_NAME }] }));
     }
-    let others: Vec<&str> = each.iter().filter(|(_, own)| **own != all).map(|(host, _)| *host).collect();
-    (!others.is_empty()).then(|| {
-        format!(
-            "the permissions of DNS on {}: in Konsul, DNS may read the hosts and services that \
-             it could read on any host",
-            others.join(", ")
-        )
-    })
+    let differing_hosts: Vec<&str> =
+        rules_by_host.iter().filter(|(_, rules)| **rules != all_rules).map(|(host, _)| *host).collect();
+    if differing_hosts.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "the permissions of DNS on {}: in Konsul, DNS may read the hosts and services that it could read on any host",
+        differing_hosts.join(", ")
+    ))
 }
 
 /// Removes the role and the policy, which Consul does not need.
@@ -63,28 +68,23 @@ fn dns_rules_of_token(inventory: &AclInventory, accessor: &str) -> BTreeSet<Stri
         return BTreeSet::new();
     };
     let datacenter = inventory.settings.datacenter.as_str();
-    let applies = |limited: &&Value| {
-        let names = array_field(limited, "Datacenters");
-        names.is_empty() || names.iter().any(|name| name == datacenter)
-    };
-    let links = |holder: &Value, field: &str, object: &Value| {
-        array_field(holder, field).iter().any(|link| link["ID"] == object["ID"])
-    };
-    let roles = inventory.roles.iter().filter(|role| links(token, "Roles", role));
-    let mut rules: BTreeSet<String> = inventory
-        .legacy_rules_by_accessor
-        .get(accessor)
-        .into_iter()
-        .flatten()
-        .flat_map(|it| dns_rules_of_policy(it))
-        .collect();
+    let mut rules = BTreeSet::new();
+    if let Some(Ok(legacy_rules)) = inventory.legacy_rules_by_accessor.get(accessor) {
+        rules.extend(dns_rules_of_policy(legacy_rules));
+    }
+    let roles = inventory.roles.iter().filter(|role| is_linked(token, "Roles", role));
     for holder in roles.chain([token]) {
-        let policies = inventory.policies.iter().filter(|policy| links(holder, "Policies", policy));
-        rules.extend(policies.filter(applies).flat_map(|policy| dns_rules_of_policy(str_field(policy, "Rules"))));
-        if array_field(holder, "ServiceIdentities").iter().any(|identity| applies(&identity)) {
+        for policy in &inventory.policies {
+            if is_linked(holder, "Policies", policy) && applies_in(datacenter, policy) {
+                rules.extend(dns_rules_of_policy(str_field(policy, "Rules")));
+            }
+        }
+        if array_field(holder, "ServiceIdentities").iter().any(|identity| applies_in(datacenter, identity)) {
             rules.extend([rule_line("node_prefix", "", "read"), rule_line("service_prefix", "", "read")]);
         }
-        for identity in array_field(holder, "NodeIdentities").iter().filter(|it| it["Datacenter"] == datacenter) {
+        for identity in
+            array_field(holder, "NodeIdentities").iter().filter(|identity| identity["Datacenter"] == datacenter)
+        {
             rules.extend([
                 rule_line("node", str_field(identity, "NodeName"), "read"),
                 rule_line("service_prefix", "", "read"),
@@ -94,12 +94,25 @@ fn dns_rules_of_token(inventory: &AclInventory, accessor: &str) -> BTreeSet<Stri
     rules
 }
 
+/// Returns whether this list of a token or a role names the object.
+fn is_linked(holder: &Value, list: &str, object: &Value) -> bool {
+    array_field(holder, list).iter().any(|link| link["ID"] == object["ID"])
+}
+
+fn applies_in(datacenter: &str, policy_or_identity: &Value) -> bool {
+    let names = array_field(policy_or_identity, "Datacenters");
+    names.is_empty() || names.iter().any(|name| name == datacenter)
+}
+
 /// Returns these rules of a policy. One that cannot be parsed stays behind, and grants nothing.
 fn dns_rules_of_policy(policy: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for (kind, rules) in hcl::parse(policy).unwrap_or_default() {
         let kind = kind.to_lowercase();
-        for (name, rule) in rules.objects().into_iter().flatten().filter(|_| DNS_RULE_KINDS.contains(&kind.as_str())) {
+        if !DNS_RULE_KINDS.contains(&kind.as_str()) {
+            continue;
+        }
+        for (name, rule) in rules.objects().into_iter().flatten() {
             let levels = rule.objects().into_iter().filter_map(|rule| field_text(rule, "policy"));
             let levels = levels.map(|level| if level.eq_ignore_ascii_case("deny") { "deny" } else { "read" });
             lines.extend(levels.map(|level| rule_line(&kind, name, level)));

@@ -39,8 +39,9 @@ pub(super) enum ImporterVersion {
 impl ImporterVersion {
     /// Each Consul with such objects has the read-only policy, which only this version copies, and which cannot be deleted.
     pub(super) fn detect(consul: &AclInventory, konsul: &AclInventory) -> Self {
-        let is_copied =
-            |it: &Value| konsul.policies.iter().any(|own| own["ID"] == it["ID"] || own["Name"] == it["Name"]);
+        let is_copied = |policy: &Value| {
+            konsul.policies.iter().any(|copy| copy["ID"] == policy["ID"] || copy["Name"] == policy["Name"])
+        };
         let is_missing = consul.policies.iter().any(|policy| policy["ID"] == READ_ONLY_POLICY_ID && !is_copied(policy));
         if is_missing { Self::Release040 } else { Self::Current }
     }
@@ -74,12 +75,10 @@ fn rejection_reason(object: &AclObject, version: ImporterVersion) -> Option<Stri
             Some("its name has a slash".to_owned())
         }
         ObjectType::Policy => unsupported_rule_reason(str_field(body, "Rules")),
-        ObjectType::AuthMethod => {
-            (body["Type"] != "jwt").then(|| "Konsul has only the type jwt; logins fail".to_owned())
-        }
+        ObjectType::AuthMethod if body["Type"] != "jwt" => Some("Konsul has only the type jwt; logins fail".to_owned()),
         ObjectType::Token if object.replaced_accessor.as_deref() == Some(ANONYMOUS_TOKEN_ID) => {
             let has_identities =
-                ["ServiceIdentities", "NodeIdentities"].iter().any(|of| !array_field(body, of).is_empty());
+                ["ServiceIdentities", "NodeIdentities"].iter().any(|list| !array_field(body, list).is_empty());
             has_identities.then(|| "the anonymous token cannot have identities; use a policy".to_owned())
         }
         ObjectType::BindingRule if !version.supports_binding_rule(body) => Some(format!(
@@ -87,7 +86,7 @@ fn rejection_reason(object: &AclObject, version: ImporterVersion) -> Option<Stri
             str_field(body, "BindType"),
             str_field(body, "BindName")
         )),
-        ObjectType::Token | ObjectType::Role | ObjectType::BindingRule => None,
+        ObjectType::Token | ObjectType::Role | ObjectType::AuthMethod | ObjectType::BindingRule => None,
     }
 }
 

@@ -12,13 +12,26 @@ pub(super) fn comment_out(rules: &str) -> Option<String> {
     let mut is_inside = false;
     let mut result = String::new();
     for line in rules.split_inclusive('\n') {
-        is_inside |= line.split_whitespace().next().is_some_and(|word| MESH_RULE_KINDS.contains(&word));
-        result.extend([if is_inside { COMMENT_PREFIX } else { "" }, line]);
-        is_inside &= !line.contains('}');
+        if line.split_whitespace().next().is_some_and(|word| MESH_RULE_KINDS.contains(&word)) {
+            is_inside = true;
+        }
+        if is_inside {
+            result.push_str(COMMENT_PREFIX);
+        }
+        result.push_str(line);
+        if line.contains('}') {
+            is_inside = false;
+        }
     }
-    let kinds = |rules: &str| Some(hcl::parse(rules).ok()?.into_iter().map(|(kind, _)| kind));
-    let others = kinds(rules)?.filter(|kind| !MESH_RULE_KINDS.contains(&kind.as_str()));
-    (result != rules && others.eq(kinds(&result)?)).then_some(result)
+    let mut other_kinds = rule_kinds(rules)?;
+    other_kinds.retain(|kind| !MESH_RULE_KINDS.contains(&kind.as_str()));
+    let keeps_other_rules = rule_kinds(&result)? == other_kinds;
+    if result != rules && keeps_other_rules { Some(result) } else { None }
+}
+
+/// Returns the kind of each rule, or `None` if the rules cannot be parsed.
+fn rule_kinds(rules: &str) -> Option<Vec<String>> {
+    Some(hcl::parse(rules).ok()?.into_iter().map(|(kind, _)| kind).collect())
 }
 
 pub(super) fn uncomment(rules: &str) -> String {

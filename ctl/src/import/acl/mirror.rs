@@ -54,15 +54,15 @@ impl AclMirror {
             ));
         }
         enable_acl(source.settings.has_key_list_policy, &konsul.client).await?;
-        let of_dns = dns::add_role(&mut source, dns_tokens);
+        let dns_loss = dns::add_role(&mut source, dns_tokens);
         let present = AclInventory::read_lists(&konsul.client).await?;
         let replaced = objects_with_other_ids(&source, &present);
         if !replaced.is_empty() {
             // Tokens and roles lose their links to these objects.
             self.written_fingerprints.clear();
         }
-        for it in objects_to_delete(&source, &present).into_iter().chain(replaced) {
-            delete(it.kind, it.object, &konsul.client).await?;
+        for surplus in objects_to_delete(&source, &present).into_iter().chain(replaced) {
+            delete(surplus.kind, surplus.object, &konsul.client).await?;
         }
         let destination = DestinationState::read(&konsul.client).await?;
         let plan = plan::plan(&source, &destination, now_ms());
@@ -74,7 +74,7 @@ impl AclMirror {
                 delete(&TOKEN_KIND, &token, &konsul.client).await?;
             }
         }
-        Ok(left.into_iter().chain(of_dns).collect())
+        Ok(left.into_iter().chain(dns_loss).collect())
     }
 
     /// Copies Konsul's access control. Consul keeps the objects that could not come along. Returns what stays behind.
@@ -96,8 +96,10 @@ impl AclMirror {
         let source = Box::pin(AclInventory::read_cached(konsul, &mut self.konsul_cache)).await?;
         let originals = Box::pin(AclInventory::read_cached(&consul.client, &mut self.consul_cache)).await?;
         let changes = write_back::plan_write_back(&originals, source, now_ms()).await?;
-        for it in changes.deletions.iter().filter(|_| deletions == Deletions::Apply) {
-            delete(it.kind, it.object, &consul.client).await?;
+        if deletions == Deletions::Apply {
+            for surplus in &changes.deletions {
+                delete(surplus.kind, surplus.object, &consul.client).await?;
+            }
         }
         // The comparison with Consul's objects also finds those that an earlier pass has written.
         self.written_fingerprints.clear();
@@ -114,7 +116,9 @@ impl AclMirror {
         };
         let mut report = OmissionReport::default();
         for PlanItem { label, decision } in plan::resolve_decisions(items, refusal).await? {
-            self.written_fingerprints.extend(report.record_decision(&label, decision).as_ref().map(fingerprint));
+            if let Some(written) = report.record_decision(&label, decision) {
+                self.written_fingerprints.insert(fingerprint(&written));
+            }
         }
         Ok(report.left)
     }

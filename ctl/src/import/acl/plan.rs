@@ -166,8 +166,9 @@ impl Planner<'_> {
     /// Adds an object that comes along, and names those of its fields that this version does not know.
     fn add_copy(&mut self, what: String, original: &Value, object: AclObject) {
         for (list, known) in GRANT_FIELDS {
-            let mut unknown =
-                array_field(original, list).iter().flat_map(|it| unknown_fields(it, |name| known.contains(&name)));
+            let mut unknown = array_field(original, list)
+                .iter()
+                .flat_map(|grant| unknown_fields(grant, |name| known.contains(&name)));
             if let Some(field) = unknown.next() {
                 let why = format!("Konsul does not support {field} in {list}, which may limit the permissions");
                 return self.add(what, ImportDecision::NotCopied(why));
@@ -196,15 +197,21 @@ impl Planner<'_> {
             self.map_datacenters(identity);
         }
         if let Some(Value::Array(identities)) = body.get_mut("NodeIdentities") {
-            let in_each = |identity: &Value| {
-                let name = identity["NodeName"].clone();
-                let datacenters = self.translate_datacenter(str_field(identity, "Datacenter")).into_iter();
-                datacenters.map(move |datacenter| json!({ "NodeName": name, "Datacenter": datacenter }))
-            };
-            *identities = identities.iter().flat_map(in_each).collect();
+            *identities = self.translate_node_identities(identities);
         }
         let source_id = kept_id(original).map(str::to_owned);
         AclObject { object_type, body, replaced_accessor: None, source_id, dependencies }
+    }
+
+    /// A node identity has only one datacenter, so it is repeated for each name that replaces that.
+    fn translate_node_identities(&self, identities: &[Value]) -> Vec<Value> {
+        let mut translated = Vec::new();
+        for identity in identities {
+            for datacenter in self.translate_datacenter(str_field(identity, "Datacenter")) {
+                translated.push(json!({ "NodeName": identity["NodeName"], "Datacenter": datacenter }));
+            }
+        }
+        translated
     }
 
     fn map_datacenters(&self, limited: &mut Value) {
@@ -268,9 +275,11 @@ impl Planner<'_> {
     /// Consul accepts an auth method only from a login. So a login that it does not have becomes a plain token with the same expiry.
     fn convert_login_token(&mut self, token: &Value, body: &mut Value) {
         let method = str_field(token, "AuthMethod");
-        let has_login =
-            || self.destination.token(str_field(token, "AccessorID")).is_some_and(|it| it["AuthMethod"] == method);
-        if method.is_empty() || !self.destination.settings.is_consul || has_login() {
+        let has_login = self
+            .destination
+            .token(str_field(token, "AccessorID"))
+            .is_some_and(|existing| existing["AuthMethod"] == method);
+        if method.is_empty() || !self.destination.settings.is_consul || has_login {
             return;
         }
         body["AuthMethod"] = "".into();
@@ -285,11 +294,15 @@ impl Planner<'_> {
     /// Keeps the policies that the destination has given to clients without a token. DNS depends on them, while in Consul it usually has
     /// a token from the agent's configuration.
     fn keep_anonymous_policies(&mut self, anonymous: &mut Value) {
-        let has = |all: &[Value], name: &str| all.iter().any(|one| str_field(one, "Name") == name);
+        let has_name = |objects: &[Value], name: &str| objects.iter().any(|object| str_field(object, "Name") == name);
         let mut links = array_field(anonymous, "Policies").to_vec();
-        let own = self.destination.token(ANONYMOUS_TOKEN_ID).map_or(&[][..], |own| array_field(own, "Policies"));
-        for name in own.iter().map(|link| str_field(link, "Name")) {
-            if !has(&links, name) && (name == ANONYMOUS_POLICY || !has(&self.source.policies, name)) {
+        let existing_links = match self.destination.token(ANONYMOUS_TOKEN_ID) {
+            Some(existing) => array_field(existing, "Policies"),
+            None => &[],
+        };
+        for name in existing_links.iter().map(|link| str_field(link, "Name")) {
+            let belongs_to_destination = name == ANONYMOUS_POLICY || !has_name(&self.source.policies, name);
+            if belongs_to_destination && !has_name(&links, name) {
                 links.push(json!({ "Name": name }));
                 self.plan.notes.push(format!("clients without a token, such as DNS, also keep the policy {name}"));
             }
@@ -307,12 +320,11 @@ impl Planner<'_> {
                 "policy" => (ObjectType::Policy, &self.source.policies),
                 _identity => continue,
             };
-            let bound = str_field(rule, "BindName");
-            let can_match =
-                |name: &str| bound.split_once("${").map_or(name == bound, |(start, _)| name.starts_with(start));
-            object
-                .dependencies
-                .extend(all.iter().filter(|it| can_match(str_field(it, "Name"))).map(|it| item_name(object_type, it)));
+            for bindable in all {
+                if can_bind(str_field(rule, "BindName"), str_field(bindable, "Name")) {
+                    object.dependencies.push(item_name(object_type, bindable));
+                }
+            }
         }
         self.add_copy(item_name(ObjectType::AuthMethod, method), method, object);
     }
@@ -321,15 +333,21 @@ impl Planner<'_> {
         let method = str_field(rule, "AuthMethod");
         let what = item_name(ObjectType::BindingRule, rule);
         let mut object = self.convert(ObjectType::BindingRule, rule);
-        // Several rules may differ only in their ids.
-        let is_of_other_rule =
-            |own: &Value| own["ID"] != rule["ID"] && self.source.binding_rules.iter().any(|it| it["ID"] == own["ID"]);
-        let is_same = |own: &Value| binding_rule_key(own) == binding_rule_key(rule) && !is_of_other_rule(own);
-        if self.destination.binding_rules.iter().any(is_same) {
+        if self.destination.binding_rules.iter().any(|existing| self.is_copy_of_rule(existing, rule)) {
             return self.add(what, ImportDecision::NotNeeded("this cluster already has it".to_owned()));
         }
         object.dependencies.push(format!("method {method}"));
         self.add_copy(what, rule, object);
+    }
+
+    fn is_copy_of_rule(&self, existing: &Value, rule: &Value) -> bool {
+        if binding_rule_key(existing) != binding_rule_key(rule) {
+            return false;
+        }
+        // Several rules may differ only in their ids.
+        let is_copy_of_other_rule =
+            existing["ID"] != rule["ID"] && self.source.binding_rules.iter().any(|other| other["ID"] == existing["ID"]);
+        !is_copy_of_other_rule
     }
 
     fn add_settings(&mut self) {
@@ -355,6 +373,14 @@ impl Planner<'_> {
     }
 }
 
+/// Returns whether the `BindName` of a rule, which may contain variables, can become this name.
+fn can_bind(bind_name: &str, name: &str) -> bool {
+    match bind_name.split_once("${") {
+        Some((fixed_start, _)) => name.starts_with(fixed_start),
+        None => name == bind_name,
+    }
+}
+
 fn compare_default_policy(there: &AclSettings, here: &AclSettings) -> Option<PlanItem<AclObject>> {
     match (there.allows_by_default, here.allows_by_default) {
         (true, false) => Some(PlanItem::not_copied(
@@ -372,6 +398,9 @@ fn compare_default_policy(there: &AclSettings, here: &AclSettings) -> Option<Pla
 
 fn compare_key_list_policy(there: &AclSettings, here: &AclSettings) -> Option<PlanItem<AclObject>> {
     let wanted = there.has_key_list_policy;
+    if wanted == here.has_key_list_policy {
+        return None;
+    }
     let step = if here.is_consul {
         format!("Set acl.enable_key_list_policy = {wanted} in Consul's configuration")
     } else {
@@ -379,8 +408,7 @@ fn compare_key_list_policy(there: &AclSettings, here: &AclSettings) -> Option<Pl
     };
     let level = if here.has_key_list_policy { "list" } else { "read" };
     let why = format!("a list of keys needs the level {level} here. {step}");
-    (wanted != here.has_key_list_policy)
-        .then(|| PlanItem::not_copied(format!("enable_key_list_policy = {wanted}"), why))
+    Some(PlanItem::not_copied(format!("enable_key_list_policy = {wanted}"), why))
 }
 
 /// Returns the policy for the rules of a legacy token.
@@ -398,16 +426,7 @@ fn policy_for_legacy_token(
             return ImportDecision::NotCopied(format!("the other cluster cannot translate the legacy rules: {why}"));
         }
     };
-    let original = original.to_ascii_lowercase();
-    let ignored = NAMED_RULE_KINDS.iter().map(|kind| format!("{kind}_prefix")).find(|kind| original.contains(kind));
-    // In the translation, each rule begins a line.
-    let starts = rules.lines().filter(|line| line.starts_with(|first: char| first.is_alphabetic() || first == '"'));
-    let mut kinds = starts.filter_map(|line| line.split([' ', '"']).find(|word| !word.is_empty()));
-    let is_exact = |kind: &str| match kind.strip_suffix("_prefix") {
-        Some(kind) => NAMED_RULE_KINDS.contains(&kind),
-        None => LEGACY_UNNAMED_RULE_KINDS.contains(&kind),
-    };
-    if let Some(kind) = ignored.as_deref().or_else(|| kinds.find(|kind| !is_exact(kind))) {
+    if let Some(kind) = mistranslated_rule_kind(original, rules) {
         return ImportDecision::NotCopied(format!(
             "a rule `{kind}` means something else in a policy than in a legacy token; give the token a policy in the \
              other cluster, and import again"
@@ -421,6 +440,28 @@ fn policy_for_legacy_token(
         source_id: None,
         dependencies: Vec::new(),
     })
+}
+
+/// Returns the kind of a rule whose meaning the translation has changed.
+fn mistranslated_rule_kind(original: &str, translated: &str) -> Option<String> {
+    let original = original.to_ascii_lowercase();
+    if let Some(ignored) =
+        NAMED_RULE_KINDS.iter().map(|kind| format!("{kind}_prefix")).find(|kind| original.contains(kind))
+    {
+        return Some(ignored);
+    }
+    // In the translation, each rule begins a line.
+    let starts =
+        translated.lines().filter(|line| line.starts_with(|first: char| first.is_alphabetic() || first == '"'));
+    let mut kinds = starts.filter_map(|line| line.split([' ', '"']).find(|word| !word.is_empty()));
+    kinds.find(|kind| !is_faithful_translation(kind)).map(str::to_owned)
+}
+
+fn is_faithful_translation(kind: &str) -> bool {
+    match kind.strip_suffix("_prefix") {
+        Some(kind) => NAMED_RULE_KINDS.contains(&kind),
+        None => LEGACY_UNNAMED_RULE_KINDS.contains(&kind),
+    }
 }
 
 #[cfg(test)]

@@ -24,10 +24,10 @@ pub(super) async fn create_or_replace_request(object: &AclObject, context: &Cont
         (ObjectType::Token, None) => return ApiRequest::put(format!("{}?imported", TOKEN_KIND.object_path)).json(body),
     };
     let present = kind.list_summaries(&context.client).await?;
-    if let Some(namesake) = present.iter().find(|it| it["Name"].is_string() && it["Name"] == body["Name"]) {
+    if let Some(namesake) = present.iter().find(|other| other["Name"].is_string() && other["Name"] == body["Name"]) {
         return ApiRequest::put(kind.path(namesake)).json(body);
     }
     // An earlier import may have given the id to the same object under its former name. Consul ignores the parameter.
-    let free_id = source_id.as_deref().filter(|id| present.iter().all(|it| it["ID"] != *id));
+    let free_id = source_id.as_deref().filter(|id| present.iter().all(|other| other["ID"] != *id));
     ApiRequest::put(Path::new(kind.object_path).with_optional_param("id", free_id)).json(body)
 }

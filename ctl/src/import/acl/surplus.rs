@@ -52,16 +52,19 @@ pub(super) fn objects_with_other_ids<'s>(
     let mut found = Vec::new();
     for (object_type, kind, wanted, present) in kinds {
         let mut wanted_ids: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        for (object, id) in wanted.iter().filter(|it| !is_built_in(it)).filter_map(|it| Some((it, kept_id(it)?))) {
-            wanted_ids.entry(matching_key(object_type, object)).or_default().push(id);
+        for object in wanted {
+            if !is_built_in(object)
+                && let Some(id) = kept_id(object)
+            {
+                wanted_ids.entry(matching_key(object_type, object)).or_default().push(id);
+            }
         }
-        let has_other_id = |object: &Value| {
-            wanted_ids
-                .get(&matching_key(object_type, object))
-                .is_some_and(|ids| !ids.contains(&str_field(object, "ID")))
-        };
-        let others = present.iter().filter(|object| !is_built_in(object) && has_other_id(object));
-        found.extend(others.map(|object| ObjectToDelete { object_type, kind, object }));
+        for object in present.iter().filter(|object| !is_built_in(object)) {
+            let Some(ids) = wanted_ids.get(&matching_key(object_type, object)) else { continue };
+            if !ids.contains(&str_field(object, "ID")) {
+                found.push(ObjectToDelete { object_type, kind, object });
+            }
+        }
     }
     found
 }

@@ -53,25 +53,30 @@ fn name_variable(variables: &Value) -> &str {
 /// Returns the type of binding rule whose identity has the same rules as the template of this rule.
 fn identity_bind_type(rule: &Value) -> Option<&str> {
     let name = str_field(rule, "BindName").strip_prefix("builtin/")?;
-    (rule["BindType"] == TEMPLATE_BIND_TYPE && ["service", "node"].contains(&name)).then_some(name)
+    if rule["BindType"] == TEMPLATE_BIND_TYPE && ["service", "node"].contains(&name) { Some(name) } else { None }
 }
 
 /// Returns the template of a binding rule, if it needs a policy and is the same for all logins.
 fn template_link_of_rule(rule: &Value) -> Option<Value> {
-    (rule["BindType"] == TEMPLATE_BIND_TYPE
-        && identity_bind_type(rule).is_none()
-        && !rule["BindVars"].to_string().contains("${"))
-    .then(|| json!({ "TemplateName": rule["BindName"], "TemplateVariables": rule["BindVars"] }))
+    let needs_policy = rule["BindType"] == TEMPLATE_BIND_TYPE && identity_bind_type(rule).is_none();
+    let depends_on_login = rule["BindVars"].to_string().contains("${");
+    if !needs_policy || depends_on_login {
+        return None;
+    }
+    Some(json!({ "TemplateName": rule["BindName"], "TemplateVariables": rule["BindVars"] }))
 }
 
 /// Returns a binding rule that grants the same without a template, or the rule itself if there is none.
 pub(super) fn rule_without_template(rule: &Value, templates: &TemplatesByPolicy) -> Value {
-    let policy = template_link_of_rule(rule).map(|link| policy_name(&link)).filter(|name| templates.contains_key(name));
-    match (identity_bind_type(rule), policy) {
-        (Some(kind), _) => with_binding(rule, kind, name_variable(&rule["BindVars"]), &Value::Null),
-        (None, Some(name)) => with_binding(rule, "policy", &name, &Value::Null),
-        (None, None) => rule.clone(),
+    if let Some(kind) = identity_bind_type(rule) {
+        return with_binding(rule, kind, name_variable(&rule["BindVars"]), &Value::Null);
     }
+    if let Some(name) = template_link_of_rule(rule).map(|link| policy_name(&link))
+        && templates.contains_key(&name)
+    {
+        return with_binding(rule, "policy", &name, &Value::Null);
+    }
+    rule.clone()
 }
 
 /// Returns a binding rule that grants this template in place of its policy.
@@ -89,15 +94,18 @@ fn with_binding(rule: &Value, kind: &str, name: &str, variables: &Value) -> Valu
 
 /// Renders the templates of these tokens, roles and binding rules. The plan names the holders of one that Consul does not render.
 pub(super) async fn fetch_rendered(holders: &[&Value], source: &Client) -> anyhow::Result<TemplatesByPolicy> {
-    let links =
-        holders.iter().flat_map(|it| array_field(it, TEMPLATES_FIELD).iter().cloned().chain(template_link_of_rule(it)));
+    let links = holders
+        .iter()
+        .flat_map(|holder| array_field(holder, TEMPLATES_FIELD).iter().cloned().chain(template_link_of_rule(holder)));
     let links: BTreeMap<String, Value> = links.map(|link| (policy_name(&link), link)).collect();
     let mut templates = TemplatesByPolicy::new();
     for (name, link) in &links {
         let variables = without_empty_fields(&link["TemplateVariables"]).unwrap_or_else(|| json!({}));
         let request = ApiRequest::post(format!("/v1/acl/templated-policy/preview/{}", str_field(link, "TemplateName")));
         match source.send_for_json::<Value>(&request.json(&variables)?).await {
-            Ok(policy) => _ = templates.insert(name.clone(), RenderedTemplate::new(link, str_field(&policy, "Rules"))),
+            Ok(policy) => {
+                templates.insert(name.clone(), RenderedTemplate::new(link, str_field(&policy, "Rules")));
+            }
             Err(error) if matches!(error.status(), Some(400 | 404)) => {}
             Err(error) => return Err(error.into()),
         }

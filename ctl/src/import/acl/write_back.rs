@@ -42,47 +42,48 @@ pub(super) async fn plan_write_back(
     }
     konsul.binding_rules = WriteBackPlanner { consul, konsul: &konsul, uncopied_item_names }.binding_rules();
     let mut changes = WriteBackPlan { deletions: Vec::new(), writes: Vec::new() };
-    for it in objects_to_delete(&konsul, consul) {
-        let what = item_name(it.object_type, it.object);
-        let method = &it.object["AuthMethod"];
-        let came_along = if it.object_type == ObjectType::BindingRule {
-            offered
+    for surplus in objects_to_delete(&konsul, consul) {
+        let label = item_name(surplus.object_type, surplus.object);
+        let method = &surplus.object["AuthMethod"];
+        let came_along = if surplus.object_type == ObjectType::BindingRule {
+            let is_supported = offered
                 .binding_rules
                 .iter()
-                .any(|rule| rule["ID"] == it.object["ID"] && version.supports_binding_rule(rule))
-                && konsul.auth_methods.iter().any(|own| own["Name"] == *method)
-                && !uncopied_item_names.contains(&format!("method {}", str_field(it.object, "AuthMethod")))
+                .any(|rule| rule["ID"] == surplus.object["ID"] && version.supports_binding_rule(rule));
+            let has_method = konsul.auth_methods.iter().any(|copy| copy["Name"] == *method);
+            let method_label = format!("method {}", str_field(surplus.object, "AuthMethod"));
+            is_supported && has_method && !uncopied_item_names.contains(&method_label)
         } else {
-            !uncopied_item_names.contains(&what)
+            !uncopied_item_names.contains(&label)
         };
-        match reason_to_keep(&it) {
-            _ if !came_along => {}
-            Some(why) => {
-                // One of the new rules of this method may be the same rule without that field.
-                konsul.binding_rules.retain(|rule| rule["AuthMethod"] != *method);
-                changes.writes.push(PlanItem::not_copied(what, why));
-            }
-            None => changes.deletions.push(it),
+        if !came_along {
+            continue;
+        }
+        if let Some(reason) = reason_to_keep(&surplus) {
+            // One of the new rules of this method may be the same rule without that field.
+            konsul.binding_rules.retain(|rule| rule["AuthMethod"] != *method);
+            changes.writes.push(PlanItem::not_copied(label, reason));
+        } else {
+            changes.deletions.push(surplus);
         }
     }
-    let AclInventory { settings, tokens, binding_rules, .. } = consul.clone();
-    let mut destination = DestinationState { settings, tokens_by_accessor: index_by_accessor(tokens), binding_rules };
-    // Otherwise the anonymous token would keep a link to a policy that is about to be deleted.
-    destination.tokens_by_accessor.values_mut().filter_map(|token| token.get_mut("Policies")?.as_array_mut()).for_each(
-        |links| {
-            links.retain(|link| {
-                !changes
-                    .deletions
-                    .iter()
-                    .any(|it| it.object_type == ObjectType::Policy && it.object["Name"] == link["Name"])
-            });
-        },
-    );
-    changes.writes.extend(
-        WriteBackPlanner { consul, konsul: &konsul, uncopied_item_names }
-            .changed_items(plan(&konsul, &destination, now_ms).items),
-    );
+    let destination = without_links_to_deleted_policies(consul, &changes.deletions);
+    let items = plan(&konsul, &destination, now_ms).items;
+    changes.writes.extend(WriteBackPlanner { consul, konsul: &konsul, uncopied_item_names }.changed_items(items));
     Ok(changes)
+}
+
+/// Returns Consul as the destination of a plan. With these links, the anonymous token would keep a policy that is about to be deleted.
+fn without_links_to_deleted_policies(consul: &AclInventory, deletions: &[ObjectToDelete<'_>]) -> DestinationState {
+    let deleted_policies = deletions.iter().filter(|deletion| deletion.object_type == ObjectType::Policy);
+    let deleted_names: Vec<&Value> = deleted_policies.map(|deletion| &deletion.object["Name"]).collect();
+    let AclInventory { settings, mut tokens, binding_rules, .. } = consul.clone();
+    for token in &mut tokens {
+        if let Some(Value::Array(links)) = token.get_mut("Policies") {
+            links.retain(|link| !deleted_names.contains(&&link["Name"]));
+        }
+    }
+    DestinationState { settings, tokens_by_accessor: index_by_accessor(tokens), binding_rules }
 }
 
 /// Returns why the absence of an object from Konsul does not prove that an operator has deleted it.
@@ -116,21 +117,25 @@ struct WriteBackPlanner<'w> {
 impl WriteBackPlanner<'_> {
     /// Returns Konsul's binding rules, with the templates that they stand for.
     fn binding_rules(&self) -> Vec<Value> {
-        let templates = &self.consul.templates;
-        let in_consul = |rule: &Value| {
-            if rule["BindType"] == "policy" {
+        self.konsul.binding_rules.iter().flat_map(|rule| self.rules_in_consul(rule)).collect()
+    }
+
+    /// Returns the binding rules that this one of Konsul stands for.
+    fn rules_in_consul(&self, rule: &Value) -> Vec<Value> {
+        if rule["BindType"] == "policy" {
+            return match self.template_of_policy(str_field(rule, "BindName")) {
                 // A binding rule cannot limit a template to datacenters.
-                let template = self
-                    .template_of_policy(str_field(rule, "BindName"))
-                    .filter(|it| array_field(&it.link, "Datacenters").is_empty());
-                return vec![template.map_or_else(|| rule.clone(), |template| templated_rule(rule, template))];
-            }
-            let is_original =
-                |it: &&Value| binding_rule_key(&rule_without_template(it, templates)) == binding_rule_key(rule);
-            let originals: Vec<Value> = self.consul.binding_rules.iter().filter(is_original).cloned().collect();
-            if originals.is_empty() { vec![rule.clone()] } else { originals }
-        };
-        self.konsul.binding_rules.iter().flat_map(in_consul).collect()
+                Some(template) if array_field(&template.link, "Datacenters").is_empty() => {
+                    vec![templated_rule(rule, template)]
+                }
+                Some(_) | None => vec![rule.clone()],
+            };
+        }
+        let key = binding_rule_key(rule);
+        let is_original =
+            |other: &&Value| binding_rule_key(&rule_without_template(other, &self.consul.templates)) == key;
+        let originals: Vec<Value> = self.consul.binding_rules.iter().filter(is_original).cloned().collect();
+        if originals.is_empty() { vec![rule.clone()] } else { originals }
     }
 
     fn changed_items(&self, items: Vec<PlanItem<AclObject>>) -> Vec<PlanItem<AclObject>> {
@@ -139,12 +144,10 @@ impl WriteBackPlanner<'_> {
         for PlanItem { label, mut decision } in items {
             if let ImportDecision::Copied(object) = &mut decision {
                 let original = originals.get(&label).copied().unwrap_or(&Value::Null);
-                reduced.extend(self.restore_fields(object, original).into_iter().map(|name| {
-                    PlanItem::not_copied(
-                        format!("{name} of {label}"),
-                        "Konsul lacks this templated policy; Consul keeps it",
-                    )
-                }));
+                for template in self.restore_fields(object, original) {
+                    let reason = "Konsul lacks this templated policy; Consul keeps it";
+                    reduced.push(PlanItem::not_copied(format!("{template} of {label}"), reason));
+                }
                 // The rules of a legacy token are not among the fields that are compared.
                 let is_legacy = self.consul.legacy_rules_by_accessor.contains_key(str_field(original, "AccessorID"));
                 if !original.is_null() && !is_legacy && is_same_object(object.object_type, &object.body, original) {
@@ -162,11 +165,11 @@ impl WriteBackPlanner<'_> {
     fn consul_objects_by_name(&self) -> BTreeMap<String, &Value> {
         let AclInventory { policies, roles, tokens, auth_methods, templates, .. } = self.consul;
         let policies = policies.iter().chain(templates.values().map(|template| &template.policy));
-        let mut all: BTreeMap<_, _> = policies.map(|it| (item_name(ObjectType::Policy, it), it)).collect();
+        let mut all: BTreeMap<_, _> = policies.map(|policy| (item_name(ObjectType::Policy, policy), policy)).collect();
         for (object_type, objects) in
             [(ObjectType::Role, roles), (ObjectType::AuthMethod, auth_methods), (ObjectType::Token, tokens)]
         {
-            all.extend(objects.iter().map(|it| (item_name(object_type, it), it)));
+            all.extend(objects.iter().map(|object| (item_name(object_type, object), object)));
         }
         all
     }
@@ -195,13 +198,12 @@ impl WriteBackPlanner<'_> {
         let mut links: Vec<Value> = array_field(original, TEMPLATES_FIELD).iter().filter(is_absent).cloned().collect();
         let absent = links.iter().map(|link| str_field(link, "TemplateName").to_owned()).collect();
         if let Some(Value::Array(policies)) = object.body.get_mut("Policies") {
-            links.extend(
-                policies
-                    .iter()
-                    .filter_map(|it| self.template_of_policy(str_field(it, "Name")))
-                    .map(|it| it.link.clone()),
-            );
-            policies.retain(|it| self.template_of_policy(str_field(it, "Name")).is_none());
+            for policy in std::mem::take(policies) {
+                match self.template_of_policy(str_field(&policy, "Name")) {
+                    Some(template) => links.push(template.link.clone()),
+                    None => policies.push(policy),
+                }
+            }
         }
         if !links.is_empty() {
             object.body[TEMPLATES_FIELD] = links.into();
@@ -212,24 +214,28 @@ impl WriteBackPlanner<'_> {
 
 /// Compares two objects without the ids and the order of their links.
 fn is_same_object(object_type: ObjectType, one: &Value, other: &Value) -> bool {
-    let name =
-        |link: &Value| str_field(link, if link["ID"] == MANAGEMENT_POLICY_ID { "ID" } else { "Name" }).to_owned();
-    let meaning = |object: &Value| {
-        let mut meaning = select_fields(object, object_type.copied_fields());
-        for field_name in ["Policies", "Roles", TEMPLATES_FIELD] {
-            let links = array_field(object, field_name).iter();
-            let names: BTreeSet<_> =
-                links.map(|it| if field_name == TEMPLATES_FIELD { policy_name(it) } else { name(it) }).collect();
-            meaning[field_name] = names.into_iter().collect();
-        }
-        for field_name in ["ServiceIdentities", "NodeIdentities"] {
-            meaning[field_name] = array_field(object, field_name).iter().filter_map(without_empty_fields).collect();
-        }
-        // Konsul omits the default.
-        meaning["TokenLocality"] = (object["TokenLocality"] == "global").into();
-        without_empty_fields(&meaning)
-    };
-    meaning(one) == meaning(other)
+    comparable_form(object_type, one) == comparable_form(object_type, other)
+}
+
+fn comparable_form(object_type: ObjectType, object: &Value) -> Option<Value> {
+    let mut form = select_fields(object, object_type.copied_fields());
+    for field_name in ["Policies", "Roles"] {
+        let names: BTreeSet<&str> = array_field(object, field_name).iter().map(linked_name).collect();
+        form[field_name] = names.into_iter().collect();
+    }
+    let templates: BTreeSet<String> = array_field(object, TEMPLATES_FIELD).iter().map(policy_name).collect();
+    form[TEMPLATES_FIELD] = templates.into_iter().collect();
+    for field_name in ["ServiceIdentities", "NodeIdentities"] {
+        form[field_name] = array_field(object, field_name).iter().filter_map(without_empty_fields).collect();
+    }
+    // Konsul omits the default.
+    form["TokenLocality"] = (object["TokenLocality"] == "global").into();
+    without_empty_fields(&form)
+}
+
+/// Identifies a linked policy or role in both systems. An operator can rename the management policy.
+fn linked_name(link: &Value) -> &str {
+    if link["ID"] == MANAGEMENT_POLICY_ID { MANAGEMENT_POLICY_ID } else { str_field(link, "Name") }
 }
 
 #[cfg(test)]

@@ -19,7 +19,11 @@ const UNCHANGED_NOTE: &str = "unchanged";
 pub(crate) async fn predict_mesh_losses(source: &Client) -> anyhow::Result<Vec<DryRunItem>> {
     let mut items = Vec::new();
     for host in CatalogInventory::read(source).await?.hosts {
-        for service in host.services.iter().filter(|it| plan::is_mesh_service(it) || it["Connect"]["Native"] == true) {
+        for service in host
+            .services
+            .iter()
+            .filter(|service| plan::is_mesh_service(service) || service["Connect"]["Native"] == true)
+        {
             items.push(PlanItem::not_copied(
                 format!("service {} on {}", str_field(service, "ID"), host.name()),
                 plan::MESH_UNSUPPORTED_REASON,
@@ -33,7 +37,9 @@ pub(crate) async fn predict_mesh_losses(source: &Client) -> anyhow::Result<Vec<D
 pub(crate) async fn predict_import(source: &Client) -> anyhow::Result<Vec<DryRunItem>> {
     let mut inventory = CatalogInventory::read(source).await?;
     inventory.datacenters.federated.clear();
-    inventory.hosts.iter_mut().for_each(|host| host.retain_services(|service| !plan::is_mesh_service(service)));
+    for host in &mut inventory.hosts {
+        host.retain_services(|service| !plan::is_mesh_service(service));
+    }
     let datacenter = inventory.datacenters.local.clone();
     let mut items = vec![
         PlanItem::copied(format!("the name of the datacenter {datacenter}"), "as http.datacenter"),
@@ -42,43 +48,44 @@ pub(crate) async fn predict_import(source: &Client) -> anyhow::Result<Vec<DryRun
             "Konsul registers its own servers under this name",
         ),
     ];
-    for PlanItem { label, decision } in
-        plan::plan(&inventory, &DestinationState { datacenter, ..DestinationState::default() }).items
-    {
-        let mut parts = Vec::new();
-        let mut how = UNCHANGED_NOTE;
-        let refusal = match &decision {
+    let destination = DestinationState { datacenter, ..DestinationState::default() };
+    for PlanItem { label, decision } in plan::plan(&inventory, &destination).items {
+        match decision {
             ImportDecision::Copied(DiscoveryObject::Host { copy, .. }) => {
-                (parts, how) = (predict_host_import(copy), "without its id");
-                None
+                items.push(PlanItem::copied(label, "without its id"));
+                items.extend(predict_host_import(&copy));
             }
-            ImportDecision::Copied(DiscoveryObject::Query(query)) => query_rejection_reason(query),
-            ImportDecision::Copied(DiscoveryObject::ExistingQuery)
-            | ImportDecision::NotNeeded(_)
-            | ImportDecision::NotCopied(_) => None,
-        };
-        let decision = refusal.map_or_else(|| decision.map(|_| how.to_owned()), ImportDecision::NotCopied);
-        items.push(PlanItem { label, decision });
-        items.extend(parts);
+            ImportDecision::Copied(DiscoveryObject::Query(query)) => match query_rejection_reason(&query) {
+                Some(reason) => items.push(PlanItem::not_copied(label, reason)),
+                None => items.push(PlanItem::copied(label, UNCHANGED_NOTE)),
+            },
+            ImportDecision::Copied(DiscoveryObject::ExistingQuery) => {
+                items.push(PlanItem::copied(label, UNCHANGED_NOTE))
+            }
+            ImportDecision::NotNeeded(reason) => items.push(PlanItem::not_needed(label, reason)),
+            ImportDecision::NotCopied(reason) => items.push(PlanItem::not_copied(label, reason)),
+        }
     }
     Ok(items)
 }
 
 fn predict_host_import(host: &CatalogHost) -> Vec<DryRunItem> {
     let name = host.name();
-    let service =
-        |service: &Value| PlanItem::copied(format!("service {} on {name}", str_field(service, "ID")), UNCHANGED_NOTE);
-    let check = |check: &Value| {
-        let what = format!("check {} on {name}", str_field(check, "CheckID"));
+    let mut items = Vec::new();
+    for service in &host.services {
+        items.push(PlanItem::copied(format!("service {} on {name}", str_field(service, "ID")), UNCHANGED_NOTE));
+    }
+    for check in &host.checks {
+        let label = format!("check {} on {name}", str_field(check, "CheckID"));
         if check["CheckID"] == LIVENESS_CHECK_ID {
-            PlanItem::not_needed(what, "Konsul watches its servers and agents itself")
+            items.push(PlanItem::not_needed(label, "Konsul watches its servers and agents itself"));
         } else if check["Type"] == "docker" {
-            PlanItem::not_copied(what, "Konsul runs no checks in containers; use a script")
+            items.push(PlanItem::not_copied(label, "Konsul runs no checks in containers; use a script"));
         } else {
-            PlanItem::copied(what, UNCHANGED_NOTE)
+            items.push(PlanItem::copied(label, UNCHANGED_NOTE));
         }
-    };
-    host.services.iter().map(service).chain(host.checks.iter().map(check)).collect()
+    }
+    items
 }
 
 pub(super) fn query_rejection_reason(query: &Value) -> Option<String> {
@@ -89,6 +96,8 @@ pub(super) fn query_rejection_reason(query: &Value) -> Option<String> {
     }
     let is_known = |variable: &str| variable.starts_with("name.") || variable.starts_with("match(");
     let is_template = !str_field(&query["Template"], "Type").is_empty();
-    (is_template && !service.to_string().split("${").skip(1).all(is_known))
-        .then(|| "templates of Konsul have only ${name.…} and ${match(N)}; its names no longer resolve".to_owned())
+    if is_template && !service.to_string().split("${").skip(1).all(is_known) {
+        return Some("templates of Konsul have only ${name.…} and ${match(N)}; its names no longer resolve".to_owned());
+    }
+    None
 }

@@ -76,7 +76,10 @@ impl CatalogHost {
     pub(super) fn retain_services(&mut self, is_kept: impl Fn(&Value) -> bool) {
         self.services.retain(is_kept);
         let ids: BTreeSet<&str> = self.services.iter().map(|service| str_field(service, "ID")).collect();
-        self.checks.retain(|check| matches!(str_field(check, "ServiceID"), id if id.is_empty() || ids.contains(id)));
+        self.checks.retain(|check| {
+            let service_id = str_field(check, "ServiceID");
+            service_id.is_empty() || ids.contains(service_id)
+        });
     }
 
     /// Prepares the host for Consul's catalog. The check is renamed and not removed, so that the services of a dead host stay critical.
@@ -92,7 +95,8 @@ impl CatalogHost {
         let url_of = |check: &Value| str_field(&check["Definition"], "HTTP").to_owned();
         let mut lost = Vec::new();
         for check in self.checks.iter_mut().filter(|check| has_masked_password(&url_of(check))) {
-            let known = destination.iter().flat_map(|host| &host.checks).find(|it| it["CheckID"] == check["CheckID"]);
+            let known =
+                destination.iter().flat_map(|host| &host.checks).find(|known| known["CheckID"] == check["CheckID"]);
             if let Some(url) = known.map(url_of).filter(|url| mask_password(url) == url_of(check)) {
                 check["Definition"]["HTTP"] = url.into();
             } else {
@@ -107,40 +111,46 @@ impl CatalogHost {
     /// the copy does not name its origin.
     pub(super) fn registrations(&self, mark: Option<&str>) -> Vec<Value> {
         let node = self.name();
-        let checks_of = |id: &str| -> Vec<Value> {
-            let copy = |check: &Value| {
-                let mut copy = check.clone();
-                copy["Node"] = node.into();
-                // Both systems derive these from the definition, and Consul 1.8 refuses them.
-                if let Some(fields) = copy.as_object_mut() {
-                    fields.retain(|field, _| field != "Interval" && field != "Timeout");
-                }
-                if let Some(mark) = mark {
-                    copy["Notes"] =
-                        format!("{} {}", str_field(check, "Notes"), imported_check_note(mark)).trim_start().into();
-                }
-                copy
-            };
-            self.checks.iter().filter(|check| str_field(check, "ServiceID") == id).map(copy).collect()
-        };
-        let marked = |row: &Value| {
-            let mut meta = row["Meta"].as_object().cloned().unwrap_or_default();
-            meta.extend(mark.map(|mark| (IMPORTED_FROM_META_KEY.to_owned(), mark.into())));
-            meta
-        };
         let address = str_field(&self.node, "Address");
-        let mut host = json!({ "Node": node, "Address": address, "TaggedAddresses": self.node["TaggedAddresses"],
-            "NodeMeta": marked(&self.node), "Checks": checks_of("") });
+        let mut host = json!({
+            "Node": node,
+            "Address": address,
+            "TaggedAddresses": self.node["TaggedAddresses"],
+            "NodeMeta": marked_meta(&self.node, mark),
+            "Checks": self.checks_to_register("", mark),
+        });
         if self.node["Locality"].is_object() {
             host["Locality"] = self.node["Locality"].clone();
         }
-        let services = self.services.iter().map(|service| {
+        let mut registrations = vec![host];
+        for service in &self.services {
             let mut copy = service.clone();
-            copy["Meta"] = marked(service).into();
-            let checks = checks_of(str_field(service, "ID"));
-            json!({ "Node": node, "Address": address, "SkipNodeUpdate": true, "Service": copy, "Checks": checks })
-        });
-        std::iter::once(host).chain(services).collect()
+            copy["Meta"] = marked_meta(service, mark).into();
+            let checks = self.checks_to_register(str_field(service, "ID"), mark);
+            registrations.push(
+                json!({ "Node": node, "Address": address, "SkipNodeUpdate": true, "Service": copy, "Checks": checks }),
+            );
+        }
+        registrations
+    }
+
+    /// Returns the checks of a service, or with an empty id those of the host itself.
+    fn checks_to_register(&self, service_id: &str, mark: Option<&str>) -> Vec<Value> {
+        let mut copies = Vec::new();
+        for check in self.checks.iter().filter(|check| str_field(check, "ServiceID") == service_id) {
+            let mut copy = check.clone();
+            copy["Node"] = self.name().into();
+            // Both systems derive these from the definition, and Consul 1.8 refuses them.
+            if let Some(fields) = copy.as_object_mut() {
+                fields.retain(|field, _| field != "Interval" && field != "Timeout");
+            }
+            if let Some(mark) = mark {
+                copy["Notes"] =
+                    format!("{} {}", str_field(check, "Notes"), imported_check_note(mark)).trim_start().into();
+            }
+            copies.push(copy);
+        }
+        copies
     }
 
     /// Returns the host without the services and checks that were imported from `mark`.
@@ -166,6 +176,15 @@ impl CatalogHost {
         let checks = checks.iter().map(|id| json!({ "Node": node, "CheckID": id }));
         checks.chain(services.iter().map(|id| json!({ "Node": node, "ServiceID": id }))).collect()
     }
+}
+
+/// Returns the metadata of a host or a service, with the address that it is imported from.
+fn marked_meta(row: &Value, mark: Option<&str>) -> Map<String, Value> {
+    let mut meta = row["Meta"].as_object().cloned().unwrap_or_default();
+    if let Some(mark) = mark {
+        meta.insert(IMPORTED_FROM_META_KEY.to_owned(), mark.into());
+    }
+    meta
 }
 
 #[cfg(test)]

@@ -28,8 +28,8 @@ pub(crate) async fn read_member_names(system: &Client) -> anyhow::Result<BTreeSe
     let checks: Vec<Value> = system.get("/v1/health/state/any").await?;
     Ok(checks
         .iter()
-        .filter(|it| it["CheckID"] == LIVENESS_CHECK_ID)
-        .map(|it| str_field(it, "Node").to_owned())
+        .filter(|check| check["CheckID"] == LIVENESS_CHECK_ID)
+        .map(|check| str_field(check, "Node").to_owned())
         .collect())
 }
 
@@ -50,18 +50,21 @@ pub(crate) async fn catalog_differences(
     consul: &Client,
     konsul: &Client,
 ) -> anyhow::Result<Vec<String>> {
-    let names = || hosts.iter().cloned().collect();
-    let in_konsul = inventory::read_hosts(names(), konsul).await?;
+    let names: Vec<String> = hosts.iter().cloned().collect();
+    let konsul_hosts = inventory::read_hosts(names.clone(), konsul).await?;
     let mut lines = Vec::new();
-    for mut there in inventory::read_hosts(names(), consul).await? {
-        there.retain_services(|service| !is_mesh_service(service));
-        let here =
-            in_konsul.iter().find(|host| host.name() == there.name()).map(compared_properties).unwrap_or_default();
-        let facts = compared_properties(&there);
-        for what in facts.keys().chain(here.keys()).collect::<BTreeSet<_>>() {
-            let [there_is, here_is] = [&facts, &here].map(|facts| facts.get(what).map_or("missing", String::as_str));
-            if there_is != here_is {
-                lines.push(format!("{what} on {}: {there_is} in Consul, {here_is} in Konsul", there.name()));
+    for mut host in inventory::read_hosts(names, consul).await? {
+        host.retain_services(|service| !is_mesh_service(service));
+        let in_consul = compared_properties(&host);
+        let in_konsul =
+            konsul_hosts.iter().find(|other| other.name() == host.name()).map(compared_properties).unwrap_or_default();
+        let properties: BTreeSet<&String> = in_consul.keys().chain(in_konsul.keys()).collect();
+        for property in properties {
+            let consul_value = in_consul.get(property).map_or("missing", String::as_str);
+            let konsul_value = in_konsul.get(property).map_or("missing", String::as_str);
+            if consul_value != konsul_value {
+                lines
+                    .push(format!("{property} on {}: {consul_value} in Consul, {konsul_value} in Konsul", host.name()));
             }
         }
     }
@@ -78,7 +81,7 @@ pub(crate) async fn copy_tags(hosts: &BTreeSet<String>, from: &Client, to: &Clie
     for mut host in inventory::read_hosts(hosts.iter().cloned().collect(), from).await? {
         host.retain_services(|service| has_tag_override(service) && !is_mesh_service(service));
         host.checks.clear();
-        for registration in host.registrations(None).iter().filter(|it| it["Service"].is_object()) {
+        for registration in host.registrations(None).iter().filter(|registration| registration["Service"].is_object()) {
             let request = ApiRequest::put("/v1/catalog/register").json(registration)?;
             if let Some(why) = transfer::write_or_rejection_reason(&request, to).await? {
                 let id = str_field(&registration["Service"], "ID");
@@ -92,8 +95,10 @@ pub(crate) async fn copy_tags(hosts: &BTreeSet<String>, from: &Client, to: &Clie
 fn compared_properties(host: &CatalogHost) -> BTreeMap<String, String> {
     let mut facts = BTreeMap::from([("the address".to_owned(), str_field(&host.node, "Address").to_owned())]);
     for service in &host.services {
-        let tags = without_empty_fields(&service["Tags"]).filter(|_| !has_tag_override(service));
-        let tags = tags.map(|tags| format!(" {tags}")).unwrap_or_default();
+        let tags = match without_empty_fields(&service["Tags"]) {
+            Some(tags) if !has_tag_override(service) => format!(" {tags}"),
+            Some(_) | None => String::new(),
+        };
         let port = service["Port"].as_u64().unwrap_or(0);
         let fact = format!("{} at {}:{port}{tags}", str_field(service, "Service"), str_field(service, "Address"));
         facts.insert(format!("service {}", str_field(service, "ID")), fact);
@@ -113,10 +118,10 @@ pub(crate) struct CatalogMirror {
 }
 
 impl CatalogMirror {
-    pub(crate) fn new(target: TargetSystem, own: &BTreeSet<String>) -> Self {
+    pub(crate) fn new(target: TargetSystem, agent_hosts: &BTreeSet<String>) -> Self {
         Self {
             target,
-            agent_hosts: own.iter().map(|name| name.to_ascii_lowercase()).collect(),
+            agent_hosts: agent_hosts.iter().map(|name| name.to_ascii_lowercase()).collect(),
             written_hosts: BTreeMap::new(),
         }
     }
@@ -137,20 +142,20 @@ impl CatalogMirror {
     }
 
     async fn copy_hosts(&mut self, from: &Client, to: &Client, report: &mut OmissionReport) -> anyhow::Result<()> {
-        let write = async |path: &str, body: &Value| {
-            to.send_for_json::<bool>(&ApiRequest::put(path).json(body)?).await.map_err(anyhow::Error::from)
-        };
         let mut existing = self.external_hosts(to).await?;
         for (name, mut host) in self.external_hosts(from).await? {
             // The switch names these as losses of the mesh.
             host.retain_services(|service| !is_mesh_service(service));
             // No agent runs the checks of a member that does not move.
             let is_member = host.checks.iter().any(|check| check["CheckID"] == LIVENESS_CHECK_ID);
-            let mark = is_member.then_some(if self.target == TargetSystem::Konsul { "Consul" } else { "Konsul" });
+            let source_system = if self.target == TargetSystem::Konsul { "Consul" } else { "Konsul" };
+            let mark = if is_member { Some(source_system) } else { None };
             if self.target == TargetSystem::Consul {
                 host.rename_liveness_check();
                 // Consul 1.8 would refuse the host for it.
-                host.node.as_object_mut().and_then(|node| node.remove("Locality"));
+                if let Some(node) = host.node.as_object_mut() {
+                    node.remove("Locality");
+                }
             }
             let before = existing.remove(&name);
             for id in host.restore_passwords(before.as_ref()) {
@@ -167,7 +172,7 @@ impl CatalogMirror {
                 }
                 before.retain_services(|service| !is_mesh_service(service));
                 for row in before.deregistrations(&host) {
-                    write("/v1/catalog/deregister", &row).await?;
+                    deregister(&row, to).await?;
                 }
             }
             for registration in registrations {
@@ -179,54 +184,83 @@ impl CatalogMirror {
             self.written_hosts.insert(name, host);
         }
         for gone in existing.values() {
-            write("/v1/catalog/deregister", &json!({ "Node": gone.name() })).await?;
+            deregister(&json!({ "Node": gone.name() }), to).await?;
         }
         Ok(())
     }
 
     async fn copy_queries(&self, from: &Client, to: &Client, report: &mut OmissionReport) -> anyhow::Result<()> {
-        let path = |query: &Value| format!("/v1/query/{}", str_field(query, "ID"));
         let mut existing: Vec<Value> = to.list("/v1/query").await?;
         // Consul keeps the queries that could not come along.
         existing
             .retain(|query| str_field(query, "Session").is_empty() && dry_run::query_rejection_reason(query).is_none());
         let wanted: Vec<Value> = from.list("/v1/query").await?;
-        let is_same = |known: &Value, query: &Value| match self.target {
-            TargetSystem::Konsul => known["Name"] == query["Name"] && known["ID"] == query["ID"],
-            TargetSystem::Consul if wanted.iter().any(|it| it["ID"] == known["ID"]) => known["ID"] == query["ID"],
-            // Consul chooses the id of a new query itself.
-            TargetSystem::Consul => known["Name"] == query["Name"] && existing.iter().all(|it| it["ID"] != query["ID"]),
-        };
+        let is_same = |known: &Value, query: &Value| self.is_counterpart(known, query, &existing, &wanted);
         for gone in existing.iter().filter(|known| !wanted.iter().any(|query| is_same(known, query))) {
-            to.send_expecting_success(&ApiRequest::delete(path(gone))).await?.bytes().await?;
+            to.send_expecting_success(&ApiRequest::delete(query_path(gone))).await?.bytes().await?;
         }
         for query in &wanted {
             let known = existing.iter().find(|known| is_same(known, query));
-            let query = &match (known, self.target) {
-                (Some(known), TargetSystem::Consul) => write_back::with_former_failover(known, query),
-                (None, _) | (_, TargetSystem::Konsul) => query.clone(),
-            };
-            let is_skipped = known.is_some_and(|known| match self.target {
-                // Konsul hides the token of a query, so a changed one would look the same.
-                TargetSystem::Konsul => str_field(query, "Token").is_empty() && is_same_query(known, query),
-                TargetSystem::Consul => !write_back::should_write_query(known, query, report),
-            });
-            if is_skipped {
-                continue;
-            }
-            let PlanItem { label, decision } = plan::plan_query(query, &[]);
-            let Some(DiscoveryObject::Query(body)) = report.record_decision(&label, decision) else { continue };
-            let request = match (known, self.target) {
-                (Some(known), _) => ApiRequest::put(path(known)),
-                (None, TargetSystem::Consul) => ApiRequest::post("/v1/query"),
-                (None, TargetSystem::Konsul) => {
-                    ApiRequest::put(format!("/v1/internal/migration/query/{}", str_field(query, "ID")))
-                }
-            };
-            if let Some(why) = transfer::write_or_rejection_reason(&request.json(&body)?, to).await? {
-                report.record_not_copied(&label, &why);
-            }
+            self.copy_query(query, known, to, report).await?;
         }
         Ok(())
     }
+
+    /// Returns whether `known`, one of the `existing` queries, stands for `query`, one of the `wanted` ones.
+    fn is_counterpart(&self, known: &Value, query: &Value, existing: &[Value], wanted: &[Value]) -> bool {
+        let has_same_id = known["ID"] == query["ID"];
+        let has_same_name = known["Name"] == query["Name"];
+        match self.target {
+            TargetSystem::Konsul => has_same_name && has_same_id,
+            TargetSystem::Consul if wanted.iter().any(|other| other["ID"] == known["ID"]) => has_same_id,
+            // Consul chooses the id of a new query itself.
+            TargetSystem::Consul => has_same_name && existing.iter().all(|other| other["ID"] != query["ID"]),
+        }
+    }
+
+    /// Creates a query, or replaces its `known` counterpart if that differs.
+    async fn copy_query(
+        &self,
+        query: &Value,
+        known: Option<&Value>,
+        to: &Client,
+        report: &mut OmissionReport,
+    ) -> anyhow::Result<()> {
+        let mut query = query.clone();
+        if let Some(known) = known {
+            let needs_write = match self.target {
+                // Konsul hides the token of a query, so a changed one would look the same.
+                TargetSystem::Konsul => !str_field(&query, "Token").is_empty() || !is_same_query(known, &query),
+                TargetSystem::Consul => {
+                    query = write_back::with_former_failover(known, &query);
+                    write_back::should_write_query(known, &query, report)
+                }
+            };
+            if !needs_write {
+                return Ok(());
+            }
+        }
+        let PlanItem { label, decision } = plan::plan_query(&query, &[]);
+        let Some(DiscoveryObject::Query(body)) = report.record_decision(&label, decision) else { return Ok(()) };
+        let request = match (known, self.target) {
+            (Some(known), _) => ApiRequest::put(query_path(known)),
+            (None, TargetSystem::Consul) => ApiRequest::post("/v1/query"),
+            (None, TargetSystem::Konsul) => {
+                ApiRequest::put(format!("/v1/internal/migration/query/{}", str_field(&query, "ID")))
+            }
+        };
+        if let Some(reason) = transfer::write_or_rejection_reason(&request.json(&body)?, to).await? {
+            report.record_not_copied(&label, &reason);
+        }
+        Ok(())
+    }
+}
+
+async fn deregister(body: &Value, system: &Client) -> anyhow::Result<()> {
+    system.send_for_json::<bool>(&ApiRequest::put("/v1/catalog/deregister").json(body)?).await?;
+    Ok(())
+}
+
+fn query_path(query: &Value) -> String {
+    format!("/v1/query/{}", str_field(query, "ID"))
 }

@@ -79,8 +79,11 @@ impl<'c> Importer<'c> {
     /// of the import. `None`: the cluster that receives the services is Consul, which has no such list.
     async fn joined_hosts(&self) -> anyhow::Result<Option<BTreeSet<String>>> {
         let nodes: Vec<NodeOverview> = self.context.client.list("/v1/cluster/nodes").await?;
+        if nodes.is_empty() {
+            return Ok(None);
+        }
         let joined = nodes.iter().filter(|node| matches!(node.kind, Some(NodeKind::Server | NodeKind::Agent)));
-        Ok((!nodes.is_empty()).then(|| joined.map(|node| node.name.to_ascii_lowercase()).collect()))
+        Ok(Some(joined.map(|node| node.name.to_ascii_lowercase()).collect()))
     }
 
     /// Imports every change, and never returns. `left` has what was already named as staying behind.
@@ -97,7 +100,9 @@ impl<'c> Importer<'c> {
                     if !removed.is_empty() {
                         output.note(&format!("removed: {}", removed.join(", ")));
                     }
-                    report.notes.iter().for_each(|note| output.note(note));
+                    for note in &report.notes {
+                        output.note(note);
+                    }
                     for new in report.left.iter().filter(|one| !left.contains(one)) {
                         output.note(&format!("not imported: {new}"));
                     }
@@ -175,11 +180,12 @@ impl<'c> Importer<'c> {
         let shared = nodes.iter().filter(|(name, _)| there.contains_key(*name) && !imported_hosts.contains(*name));
         let namesakes =
             inventory::read_hosts(shared.map(|(_, node)| str_field(node, "Node").to_owned()).collect(), client).await?;
-        let own = |host: &CatalogHost| (host.name().to_ascii_lowercase(), host.without_imported(&self.source_address));
+        let entry =
+            |host: &CatalogHost| (host.name().to_ascii_lowercase(), host.without_imported(&self.source_address));
         Ok(DestinationState {
             datacenter: Datacenters::read(client).await?.local,
             is_consul: joined.is_none(),
-            same_name_hosts: namesakes.iter().map(own).collect(),
+            same_name_hosts: namesakes.iter().map(entry).collect(),
             queries: client.list("/v1/query").await?,
             nodes,
             imported_hosts,

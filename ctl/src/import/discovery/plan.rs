@@ -107,15 +107,17 @@ pub(super) fn is_mesh_service(service: &Value) -> bool {
 }
 
 /// Returns whether both are the same instance, which clients would otherwise find twice.
-fn is_same_service(own: &Value, other: &Value) -> bool {
-    own["Service"] == other["Service"] && (own["ID"] == other["ID"] || own["Port"] == other["Port"])
+fn is_same_service(one: &Value, other: &Value) -> bool {
+    one["Service"] == other["Service"] && (one["ID"] == other["ID"] || one["Port"] == other["Port"])
 }
 
 fn plan_host(host: &CatalogHost, name: &str, here: &DestinationState) -> ImportDecision<DiscoveryObject> {
     let namesake = here.same_name_hosts.get(&host.name().to_ascii_lowercase());
-    let own = namesake.map_or(&[][..], |namesake| namesake.services.as_slice());
+    let is_registered_here = |service: &Value| {
+        namesake.is_some_and(|host| host.services.iter().any(|known| is_same_service(known, service)))
+    };
     let mut copy = host.clone();
-    copy.retain_services(|service| !is_mesh_service(service) && !own.iter().any(|own| is_same_service(own, service)));
+    copy.retain_services(|service| !is_mesh_service(service) && !is_registered_here(service));
     if copy.services.is_empty() && copy.checks.iter().all(|check| check["CheckID"] == LIVENESS_CHECK_ID) {
         // An external host has no such check, and may be registered only for its name in DNS.
         if namesake.is_some() {

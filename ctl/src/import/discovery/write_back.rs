@@ -5,7 +5,7 @@ use crate::{
     format::json::{array_field, str_field, unknown_fields_message, unknown_row_fields, without_empty_fields},
     import::transfer::OmissionReport,
 };
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 /// The fields that come along.
 const NODE_FIELDS: &str = "Node Address TaggedAddresses Meta";
@@ -59,54 +59,69 @@ fn should_write_row(
         &mut before,
         &[("", &format!("{fields} {DERIVED_FIELDS}")), ("/Definition", CHECK_DEFINITION_FIELDS)],
     );
+    let has_same_fields =
+        fields.split(' ').all(|name| without_empty_fields(&before[name]) == without_empty_fields(&now[name]));
     // A key of the metadata counts even without a value.
-    let keys = |row: &Value| row["Meta"].as_object().into_iter().flatten().map(|it| it.0.clone()).collect::<Vec<_>>();
-    let is_same = fields.split(' ').all(|name| without_empty_fields(&before[name]) == without_empty_fields(&now[name]));
-    should_write(what, is_same && keys(&before) == keys(now), &unknown, report)
+    let is_same = has_same_fields && meta_keys(&before) == meta_keys(now);
+    should_write(what, is_same, &unknown, report)
+}
+
+fn meta_keys(row: &Value) -> Vec<&String> {
+    row["Meta"].as_object().into_iter().flat_map(Map::keys).collect()
 }
 
 /// Reduces the registrations of a host to the rows that differ from those that Consul has.
 pub(super) fn changed_registrations(
     before: &CatalogHost,
-    mut registrations: Vec<Value>,
+    registrations: Vec<Value>,
     report: &mut OmissionReport,
 ) -> Vec<Value> {
-    let name = before.name();
-    registrations.retain_mut(|body| {
-        let checks = array_field(body, "Checks").iter().filter(|check| {
-            let known = before.checks.iter().find(|known| known["CheckID"] == check["CheckID"]);
-            should_write_row(
-                &format!("check {} on {name}", str_field(check, "CheckID")),
-                CHECK_FIELDS,
-                known,
-                check,
-                report,
-            )
-        });
-        body["Checks"] = checks.cloned().collect();
-        let is_written = if let Some(service) = body.get("Service") {
-            let known = before.services.iter().find(|known| known["ID"] == service["ID"]);
-            should_write_row(
-                &format!("service {} on {name}", str_field(service, "ID")),
-                SERVICE_FIELDS,
-                known,
-                service,
-                report,
-            )
-        } else {
-            let mut node = body.clone();
-            node["Meta"] = body["NodeMeta"].clone();
-            // The copy in Konsul has no id.
-            body["ID"] = before.node["ID"].clone();
-            should_write_row(&format!("host {name}"), NODE_FIELDS, Some(&before.node), &node, report)
+    let mut changed = Vec::new();
+    for mut body in registrations {
+        let checks = changed_checks(before, array_field(&body, "Checks"), report);
+        let has_changed = match body.get("Service") {
+            Some(service) => should_write_service(before, service, report),
+            None => {
+                let has_changed = should_write_host(before, &body, report);
+                // The copy in Konsul has no id.
+                body["ID"] = before.node["ID"].clone();
+                has_changed
+            }
         };
-        if !is_written {
-            *body =
-                json!({ "Node": name, "Address": body["Address"], "SkipNodeUpdate": true, "Checks": body["Checks"] });
+        if has_changed {
+            body["Checks"] = checks.into();
+            changed.push(body);
+        } else if !checks.is_empty() {
+            changed.push(
+                json!({ "Node": before.name(), "Address": body["Address"], "SkipNodeUpdate": true, "Checks": checks }),
+            );
         }
-        is_written || !array_field(body, "Checks").is_empty()
-    });
-    registrations
+    }
+    changed
+}
+
+fn changed_checks(before: &CatalogHost, checks: &[Value], report: &mut OmissionReport) -> Vec<Value> {
+    let mut changed = Vec::new();
+    for check in checks {
+        let known = before.checks.iter().find(|known| known["CheckID"] == check["CheckID"]);
+        let label = format!("check {} on {}", str_field(check, "CheckID"), before.name());
+        if should_write_row(&label, CHECK_FIELDS, known, check, report) {
+            changed.push(check.clone());
+        }
+    }
+    changed
+}
+
+fn should_write_service(before: &CatalogHost, service: &Value, report: &mut OmissionReport) -> bool {
+    let known = before.services.iter().find(|known| known["ID"] == service["ID"]);
+    let label = format!("service {} on {}", str_field(service, "ID"), before.name());
+    should_write_row(&label, SERVICE_FIELDS, known, service, report)
+}
+
+fn should_write_host(before: &CatalogHost, registration: &Value, report: &mut OmissionReport) -> bool {
+    let mut node = registration.clone();
+    node["Meta"] = registration["NodeMeta"].clone();
+    should_write_row(&format!("host {}", before.name()), NODE_FIELDS, Some(&before.node), &node, report)
 }
 
 /// Returns a query with the datacenters that it had in Consul, if it has no list. The migration of 1.0.0 did not copy them.

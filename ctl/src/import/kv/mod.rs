@@ -140,7 +140,8 @@ fn write_from_entry(entry: &ExportedEntry<'_>, renaming: &Renaming) -> anyhow::R
 /// Writes a batch. Setting a key twice is harmless, so the request may be repeated. Returns the number of entries in the batch.
 async fn send_batch(writes: Vec<KeyWrite>, timeout: Duration, context: &Context) -> anyhow::Result<usize> {
     let count = writes.len();
-    let reply: WriteResponse = context.client.json_with_retry(&batch_request(writes, false)?, timeout).await?;
+    let is_atomic = false;
+    let reply: WriteResponse = context.client.json_with_retry(&batch_request(writes, is_atomic)?, timeout).await?;
     ensure!(reply.applied_count()? == count, "the server wrote only a part of a batch of {count} keys");
     Ok(count)
 }

@@ -35,8 +35,8 @@ impl Datacenters {
     pub(crate) async fn read(cluster: &Client) -> anyhow::Result<Self> {
         // This list needs no permission. It is sorted by distance, so the cluster's own name is the first.
         let names: Vec<String> = cluster.get("/v1/catalog/datacenters").await?;
-        let (own, others) = names.split_first().context("the cluster lists no datacenter")?;
-        Ok(Self { local: own.clone(), federated: others.to_vec() })
+        let (local, others) = names.split_first().context("the cluster lists no datacenter")?;
+        Ok(Self { local: local.clone(), federated: others.to_vec() })
     }
 }
 
@@ -68,7 +68,10 @@ pub(crate) async fn write_or_rejection_reason(
     cluster: &Client,
 ) -> anyhow::Result<Option<String>> {
     match cluster.send_expecting_success(request).await {
-        Ok(response) => Ok(response.bytes().await.map(|_| None)?),
+        Ok(response) => {
+            response.bytes().await?;
+            Ok(None)
+        }
         Err(error) if error.is_leaderless() || matches!(error.status(), None | Some(401 | 403)) => Err(error.into()),
         Err(error) => Ok(Some(error.to_string())),
     }

@@ -51,13 +51,17 @@ impl<'s> PostCopyChangeDetector<'s> {
                 (HttpProbe::Services, Some(name)) | (HttpProbe::Instances(name), Some(_)) => {
                     self.has_service_changed(name).await
                 }
-                // Sessions are not copied yet, and some take their keys with them.
-                (HttpProbe::Key(_), Some(_)) => Ok(self
-                    .list_if_unchanged(&self.scope.consul, read.path())
-                    .await?
-                    .is_none_or(|all| all.iter().any(|it| !str_field(it, "Session").is_empty()))),
+                (HttpProbe::Key(_), Some(_)) => self.is_key_changed_or_locked(read.path()).await,
                 _independent_of_data => Ok(false),
             },
+        }
+    }
+
+    /// Sessions are not copied yet, and some take their keys with them.
+    async fn is_key_changed_or_locked(&self, path: Path) -> anyhow::Result<bool> {
+        match self.list_if_unchanged(&self.scope.consul, path).await? {
+            Some(entries) => Ok(entries.iter().any(|entry| !str_field(entry, "Session").is_empty())),
+            None => Ok(true),
         }
     }
 
@@ -65,7 +69,8 @@ impl<'s> PostCopyChangeDetector<'s> {
     async fn list_if_unchanged(&self, consul: &Client, path: Path) -> anyhow::Result<Option<Vec<Value>>> {
         let response = Box::pin(consul.send_allowing_status(&ApiRequest::get(path), StatusCode::NOT_FOUND)).await?;
         let has_changed = response.index() > Some(self.scope.copied_index);
-        Ok(Some(response.list().await?).filter(|_| !has_changed))
+        let list = response.list().await?;
+        Ok(if has_changed { None } else { Some(list) })
     }
 
     async fn has_service_changed(&mut self, name: &str) -> anyhow::Result<bool> {
@@ -94,7 +99,10 @@ impl<'s> PostCopyChangeDetector<'s> {
     /// An agent cannot read policies. After a change of its default token's, the operator has to repeat the switch.
     async fn has_token_changed(&mut self, caller: &ImitatedClient) -> anyhow::Result<bool> {
         let scope = self.scope;
-        let Some(accessor) = caller.accessor.as_ref().filter(|_| scope.is_server) else { return Ok(false) };
+        if !scope.is_server {
+            return Ok(false);
+        }
+        let Some(accessor) = &caller.accessor else { return Ok(false) };
         let [consul, konsul] = match &mut self.acl_lists {
             Some(lists) => lists,
             unread => unread.insert([

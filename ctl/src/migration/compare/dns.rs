@@ -108,9 +108,9 @@ impl Lookup {
         if self.target == LookupTarget::OutsideDomain {
             return observation;
         }
-        observation
-            .description_by_item
-            .extend(records.first().map(|record| (TTL_ITEM_LABEL.to_owned(), format!("{} s", record.ttl))));
+        if let Some(first) = records.first() {
+            observation.description_by_item.insert(TTL_ITEM_LABEL.to_owned(), format!("{} s", first.ttl));
+        }
         if self.is_tcp && records.len() <= COMPARED_RECORDS_MAX {
             observation.add_items(records.iter().map(|record| match &record.data {
                 RData::SRV(service) => format!("port {}", service.port),

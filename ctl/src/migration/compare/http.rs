@@ -93,12 +93,16 @@ impl HttpProbe {
             Self::ResponseHeaders => {
                 let added = headers
                     .keys()
-                    .filter(|name| !BUILTIN_HEADER_PREFIXES.iter().any(|own| name.as_str().starts_with(own)));
+                    .filter(|name| !BUILTIN_HEADER_PREFIXES.iter().any(|prefix| name.as_str().starts_with(prefix)));
                 seen.add_items(added.map(|name| format!("the header {name}")));
             }
             Self::Services => seen.add_items(json()?.as_object().into_iter().flatten().map(|(name, _)| name.clone())),
             Self::Instances(_) => seen.add_items(json()?.as_array().into_iter().flatten().map(describe_instance)),
-            Self::OwnNode(_) => seen.add_items(json()?["Node"]["Address"].as_str().map(|_| "the host".to_owned())),
+            Self::OwnNode(_) => {
+                if json()?["Node"]["Address"].is_string() {
+                    seen.add_items(["the host".to_owned()]);
+                }
+            }
             Self::Key(_) if is_absent => {}
             Self::Key(_) => {
                 let entry = &json()?[0];
@@ -107,9 +111,10 @@ impl HttpProbe {
             }
             Self::Permissions(requested) => {
                 let verdicts: Vec<Value> = serde_json::from_slice(body)?;
-                let verdicts = verdicts.iter().map(|it| if it["Allow"] == true { "allowed" } else { "denied" });
-                seen.description_by_item
-                    .extend(requested.iter().map(ToString::to_string).zip(verdicts.map(str::to_owned)));
+                for (permission, verdict) in requested.iter().zip(verdicts) {
+                    let verdict = if verdict["Allow"] == true { "allowed" } else { "denied" };
+                    seen.description_by_item.insert(permission.to_string(), verdict.to_owned());
+                }
             }
         }
         Ok(seen)

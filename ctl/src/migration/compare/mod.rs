@@ -47,9 +47,8 @@ struct Comparison<'s> {
 
 pub(super) async fn run(scope: &ComparisonScope<'_>) -> anyhow::Result<Losses> {
     let began = Instant::now();
-    let late = |what: &str| Losses::with_kind(LossKind::NotCompared, [format!("the time did not suffice {what}")]);
     let Ok(requests) = timeout(FIRST_ROUND_TIMEOUT, Box::pin(requests::requests_for_host(scope))).await else {
-        return Ok(late("to list the services, keys and tokens"));
+        return Ok(out_of_time("to list the services, keys and tokens"));
     };
     let requests = requests?;
     let mut comparison = Comparison {
@@ -62,13 +61,17 @@ pub(super) async fn run(scope: &ComparisonScope<'_>) -> anyhow::Result<Losses> {
     let mut findings = Vec::new();
     for (sent, request) in requests.iter().enumerate() {
         if began.elapsed() > FIRST_ROUND_TIMEOUT {
-            losses = late(&format!("for {} of {} requests, from {request} on", requests.len() - sent, requests.len()));
+            losses = out_of_time(&format!(
+                "for {} of {} requests, from {request} on",
+                requests.len() - sent,
+                requests.len()
+            ));
             break;
         }
         findings.extend(comparison.compare_request(request).await);
     }
     if timeout_at(began + TOTAL_TIMEOUT, Box::pin(comparison.recheck_mismatches(&mut findings))).await.is_err() {
-        losses.merge(&late("to confirm that the differences last"));
+        losses.merge(&out_of_time("to confirm that the differences last"));
     }
     for Mismatch { request, kind, differences } in &findings {
         let words: Vec<String> = differences.iter().take(DIFFERENCES_PER_LINE_MAX).map(Difference::describe).collect();
@@ -87,6 +90,10 @@ pub(super) async fn run(scope: &ComparisonScope<'_>) -> anyhow::Result<Losses> {
     Ok(losses)
 }
 
+fn out_of_time(purpose: &str) -> Losses {
+    Losses::with_kind(LossKind::NotCompared, [format!("the time did not suffice {purpose}")])
+}
+
 async fn send_and_summarize(
     content: &RequestKind,
     endpoint: &Endpoint,
@@ -98,10 +105,13 @@ async fn send_and_summarize(
             timeout(RESPONSE_TIMEOUT, Box::pin(connections.send(read, caller, endpoint))).await
         }
     };
-    sent.unwrap_or_else(|late| Err(late.into())).unwrap_or_else(|error| {
-        tracing::warn!("{} did not respond to the comparison: {error:#}", endpoint.address);
-        ResponseSummary::default()
-    })
+    let error = match sent {
+        Ok(Ok(summary)) => return summary,
+        Ok(Err(error)) => error,
+        Err(elapsed) => elapsed.into(),
+    };
+    tracing::warn!("{} did not respond to the comparison: {error:#}", endpoint.address);
+    ResponseSummary::default()
 }
 
 impl Comparison<'_> {
@@ -117,11 +127,16 @@ impl Comparison<'_> {
             // Clients ignore further headers.
             differences.retain(|difference| difference.consul_value != MISSING_ITEM_LABEL);
         }
+        if differences.is_empty() {
+            return None;
+        }
         let kind = match content {
             _ if consul.status.is_none() => LossKind::NotCompared,
             // `plan` names the settings behind these differences with the same kinds, so the operator need not accept a wider one.
             RequestKind::Dns(lookup) if lookup.target == LookupTarget::OutsideDomain => LossKind::Recursors,
-            RequestKind::Dns(_) if differences.iter().all(|it| it.item.as_deref() == Some(TTL_ITEM_LABEL)) => {
+            RequestKind::Dns(_)
+                if differences.iter().all(|difference| difference.item.as_deref() == Some(TTL_ITEM_LABEL)) =>
+            {
                 LossKind::DnsRecords
             }
             RequestKind::Http(HttpProbe::ResponseHeaders, _) if consul.status == konsul.status => LossKind::Headers,
@@ -129,7 +144,7 @@ impl Comparison<'_> {
             RequestKind::Http(HttpProbe::Permissions(_) | HttpProbe::WithoutCertificate, _) => LossKind::Permissions,
             RequestKind::Http(..) => LossKind::Responses,
         };
-        (!differences.is_empty()).then_some(Mismatch { request, kind, differences })
+        Some(Mismatch { request, kind, differences })
     }
 
     async fn recheck_mismatches(&mut self, findings: &mut Vec<Mismatch<'_>>) {
@@ -155,10 +170,14 @@ impl Comparison<'_> {
 impl Mismatch<'_> {
     async fn retain_unexplained(&mut self, changes: &mut PostCopyChangeDetector<'_>) {
         for difference in std::mem::take(&mut self.differences) {
+            // One more than a line shows is enough to say that there are more.
+            if self.differences.len() > DIFFERENCES_PER_LINE_MAX {
+                break;
+            }
             // A failed search explains nothing. The next round repeats it.
-            if self.differences.len() <= DIFFERENCES_PER_LINE_MAX
-                && !Box::pin(changes.explains_difference(&self.request.kind, &difference)).await.unwrap_or(false)
-            {
+            let is_explained =
+                Box::pin(changes.explains_difference(&self.request.kind, &difference)).await.unwrap_or(false);
+            if !is_explained {
                 self.differences.push(difference);
             }
         }

@@ -100,26 +100,36 @@ impl ObjectNames {
         for system in [&scope.dns.consul, scope.konsul] {
             let all = get_or_null(system, "/v1/catalog/services").await?;
             names.services.extend(all.as_object().into_iter().flatten().map(|(name, _)| name.clone()));
-            let own = get_or_null(system, "/v1/agent/services").await?;
-            names
-                .own_services
-                .extend(own.as_object().into_iter().flatten().map(|(_, it)| str_field(it, "Service").to_owned()));
+            let of_host = get_or_null(system, "/v1/agent/services").await?;
+            for (_, service) in of_host.as_object().into_iter().flatten() {
+                names.own_services.insert(str_field(service, "Service").to_owned());
+            }
         }
         names.services.remove(SERVER_SERVICE_NAME);
         names.own_services.remove(SERVER_SERVICE_NAME);
         let queries = get_or_null(&scope.dns.consul, "/v1/query").await?;
-        for query in
-            queries.as_array().into_iter().flatten().filter(|it| it["Service"]["Service"] != SERVER_SERVICE_NAME)
-        {
-            let service = names.services.first().filter(|_| !str_field(&query["Template"], "Type").is_empty());
-            let name = format!("{}{}", str_field(query, "Name"), service.map_or("", String::as_str));
-            // The id of a query without a name is a secret.
-            names.queries.extend(Some(name).filter(|name| !name.is_empty()));
+        for query in queries.as_array().into_iter().flatten() {
+            names.add_query(query);
         }
-        names
-            .find_keys(&scope.consul, if scope.is_coordinator { LISTED_PREFIXES_MAX } else { SAMPLE_SIZE_MAX })
-            .await?;
+        let prefixes_max = if scope.is_coordinator { LISTED_PREFIXES_MAX } else { SAMPLE_SIZE_MAX };
+        names.find_keys(&scope.consul, prefixes_max).await?;
         Ok(names)
+    }
+
+    /// Adds a name by which clients can run this prepared query.
+    fn add_query(&mut self, query: &Value) {
+        if query["Service"]["Service"] == SERVER_SERVICE_NAME {
+            return;
+        }
+        let mut name = str_field(query, "Name").to_owned();
+        let is_template = !str_field(&query["Template"], "Type").is_empty();
+        if is_template && let Some(service) = self.services.first() {
+            name.push_str(service);
+        }
+        // The id of a query without a name is a secret.
+        if !name.is_empty() {
+            self.queries.insert(name);
+        }
     }
 
     /// Takes one key from each of the topmost prefixes.
@@ -165,7 +175,9 @@ impl ObjectNames {
     fn dns_lookups(&self, scope: &ComparisonScope<'_>, domain: &str, count: usize) -> Vec<Lookup> {
         let mut subjects =
             vec![LookupTarget::OwnNode(scope.name.to_owned()), LookupTarget::Service(SERVER_SERVICE_NAME.to_owned())];
-        subjects.extend(scope.dns.has_recursors.then_some(LookupTarget::OutsideDomain));
+        if scope.dns.has_recursors {
+            subjects.push(LookupTarget::OutsideDomain);
+        }
         let mut questions: Vec<_> = subjects.into_iter().map(|subject| (subject, RecordType::A)).collect();
         let queries = sample_evenly(&self.queries, count).cloned().map(LookupTarget::PreparedQuery);
         // In DNS, the part before a dot is a tag.
@@ -173,12 +185,18 @@ impl ObjectNames {
         for subject in services.map(LookupTarget::Service).chain(queries) {
             questions.extend([RecordType::A, RecordType::SRV].map(|kind| (subject.clone(), kind)));
         }
-        let both = |(subject, kind): (LookupTarget, RecordType)| {
-            [false, true].map(|is_tcp| Lookup { target: subject.clone(), domain: domain.to_owned(), kind, is_tcp })
-        };
-        // The addresses of an answer over UDP are not compared.
-        let is_random = |lookup: &Lookup| scope.dns.limits_addresses && lookup.is_tcp && lookup.kind == RecordType::A;
-        questions.into_iter().flat_map(both).filter(|lookup| lookup.is_valid() && !is_random(lookup)).collect()
+        let mut lookups = Vec::new();
+        for (target, kind) in questions {
+            for is_tcp in [false, true] {
+                // The addresses of an answer over UDP are not compared.
+                let is_random = scope.dns.limits_addresses && is_tcp && kind == RecordType::A;
+                let lookup = Lookup { target: target.clone(), domain: domain.to_owned(), kind, is_tcp };
+                if lookup.is_valid() && !is_random {
+                    lookups.push(lookup);
+                }
+            }
+        }
+        lookups
     }
 }
 
@@ -186,7 +204,7 @@ fn permission_checks(mut permissions: BTreeSet<Permission>) -> Vec<HttpProbe> {
     permissions.extend(Permission::for_unnamed_resources());
     Vec::from_iter(permissions)
         .chunks(PERMISSIONS_PER_REQUEST_MAX)
-        .map(|some| HttpProbe::Permissions(some.to_vec()))
+        .map(|chunk| HttpProbe::Permissions(chunk.to_vec()))
         .collect()
 }
 
@@ -213,21 +231,28 @@ pub(super) async fn requests_for_host<'s>(scope: &'s ComparisonScope<'_>) -> any
         |words: &str, secret| ImitatedClient { description: words.to_owned(), secret, accessor: accessor.clone() };
     for listener in &scope.http_listeners {
         let mut all = [&[HttpProbe::ResponseHeaders, HttpProbe::ProxiedHostName], &reads[..]].concat();
-        all.extend(listener.consul.is_encrypted.then_some(HttpProbe::WithoutCertificate));
+        if listener.consul.is_encrypted {
+            all.push(HttpProbe::WithoutCertificate);
+        }
         requests.extend(caller_requests(caller("without a token", None), all, listener));
         if let Some(secret) = default.as_ref().map(|token| str_field(token, "SecretID").to_owned()) {
             requests.extend(caller_requests(caller("with the default token", Some(secret)), reads.clone(), listener));
         }
     }
+    // The coordinator looks up every name, but only for the first listener and domain.
     let mut count = if scope.is_coordinator { usize::MAX } else { SAMPLE_SIZE_MAX };
     for listener in &scope.dns.listeners {
         for domain in &scope.dns.domains {
-            let lookups = names.dns_lookups(scope, domain, std::mem::replace(&mut count, SAMPLE_SIZE_MAX));
+            let lookups = names.dns_lookups(scope, domain, count);
+            count = SAMPLE_SIZE_MAX;
             requests
                 .extend(lookups.into_iter().map(|lookup| ComparedRequest { listener, kind: RequestKind::Dns(lookup) }));
         }
     }
-    if let Some(listener) = scope.http_listeners.first().filter(|_| scope.is_coordinator && scope.has_access_control) {
+    if scope.is_coordinator
+        && scope.has_access_control
+        && let Some(listener) = scope.http_listeners.first()
+    {
         requests.extend(Box::pin(requests_for_all_tokens(scope, &names, listener)).await?);
     }
     Ok(requests)

@@ -28,6 +28,10 @@ impl ResponseSummary {
         Self { status: Some(status.into()), ..Self::default() }
     }
 
+    fn description_of(&self, item: &str) -> Option<&str> {
+        self.description_by_item.get(item).map(String::as_str)
+    }
+
     pub(super) fn add_items(&mut self, items: impl IntoIterator<Item = String>) {
         self.description_by_item.extend(items.into_iter().map(|item| (item, "listed".to_owned())));
     }
@@ -46,26 +50,25 @@ impl Difference {
 
 /// Two missing responses count as a difference, because they are no evidence.
 pub(super) fn differences(consul: &ResponseSummary, konsul: &ResponseSummary) -> Vec<Difference> {
-    let both = [consul, konsul];
     if consul.status != konsul.status || consul.status.is_none() {
-        return vec![Difference::new(None, both.map(|it| it.status.as_deref().unwrap_or(NO_RESPONSE_LABEL)))];
+        let statuses = [consul, konsul].map(|summary| summary.status.as_deref().unwrap_or(NO_RESPONSE_LABEL));
+        return vec![Difference::new(None, statuses)];
     }
     if consul.description_by_item == konsul.description_by_item && consul.sensitive_content != konsul.sensitive_content
     {
         return vec![Difference::new(Some("the content"), ["one value", "another"])];
     }
     let items: BTreeSet<&String> = consul.description_by_item.keys().chain(konsul.description_by_item.keys()).collect();
-    let describe = |item: &String| {
-        Difference::new(
-            Some(item),
-            both.map(|it| it.description_by_item.get(item).map_or(MISSING_ITEM_LABEL, String::as_str)),
-        )
-    };
-    items
-        .into_iter()
-        .filter(|item| consul.description_by_item.get(*item) != konsul.description_by_item.get(*item))
-        .map(describe)
-        .collect()
+    let mut differences = Vec::new();
+    for item in items {
+        let in_consul = consul.description_of(item);
+        let in_konsul = konsul.description_of(item);
+        if in_consul != in_konsul {
+            let values = [in_consul.unwrap_or(MISSING_ITEM_LABEL), in_konsul.unwrap_or(MISSING_ITEM_LABEL)];
+            differences.push(Difference::new(Some(item), values));
+        }
+    }
+    differences
 }
 
 #[cfg(test)]

@@ -61,7 +61,9 @@ impl Permission {
         // The copy names a policy that cannot be parsed.
         for (kind, rules) in hcl::parse(rules).unwrap_or_default() {
             let kind = kind.to_lowercase();
-            let Some(resource) = NAMED_RESOURCES.into_iter().find(|it| kind.trim_end_matches("_prefix") == *it) else {
+            let Some(resource) =
+                NAMED_RESOURCES.into_iter().find(|resource| kind.trim_end_matches("_prefix") == *resource)
+            else {
                 continue;
             };
             for (name, _) in rules.objects().into_iter().flatten().filter(|(name, _)| !name.is_empty()) {
@@ -83,12 +85,11 @@ pub(super) struct AclLists {
 
 impl AclLists {
     pub(super) async fn read(system: &Client) -> anyhow::Result<Self> {
-        let list = async |path: &str, id: &str| {
-            let all: Vec<Value> = system.get(path).await?;
-            anyhow::Ok(all.into_iter().map(|object| (str_field(&object, id).to_owned(), object)).collect())
-        };
-        let tokens = list("/v1/acl/tokens", "AccessorID").await?;
-        Ok(Self { tokens, roles: list("/v1/acl/roles", "ID").await?, policies: list("/v1/acl/policies", "ID").await? })
+        Ok(Self {
+            tokens: list_by_id("/v1/acl/tokens", "AccessorID", system).await?,
+            roles: list_by_id("/v1/acl/roles", "ID", system).await?,
+            policies: list_by_id("/v1/acl/policies", "ID", system).await?,
+        })
     }
 
     /// Returns a token with its roles and all their policies.
@@ -110,14 +111,9 @@ impl AclLists {
         let mut all = BTreeSet::new();
         for source in self.permission_sources(accessor) {
             all.extend(of_policies.get(str_field(source, "ID")).into_iter().flatten().cloned());
-            let services = array_field(source, "ServiceIdentities").iter().map(|it| str_field(it, "ServiceName"));
-            let nodes = array_field(source, "NodeIdentities").iter().map(|it| str_field(it, "NodeName"));
-            let templated =
-                array_field(source, "TemplatedPolicies").iter().map(|it| str_field(&it["TemplateVariables"], "Name"));
-            for name in services.chain(nodes).chain(templated).filter(|name| !name.is_empty()) {
-                all.extend(
-                    ["service", "node"].into_iter().flat_map(|resource| Permission::read_and_write(resource, name)),
-                );
+            for name in identity_names(source) {
+                all.extend(Permission::read_and_write("service", name));
+                all.extend(Permission::read_and_write("node", name));
             }
         }
         all
@@ -125,16 +121,35 @@ impl AclLists {
 
     /// Returns whether a token of Consul, or a source of its permissions, was written or deleted after the copy.
     pub(super) fn has_token_changed(&self, accessor: &str, copy: &Self, copied_index: u64) -> bool {
-        let is_deleted = |copied: &&Value| {
-            let name = str_field(copied, "Name");
-            let is_added = ADDED_POLICY_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-            !is_added && !self.roles.values().chain(self.policies.values()).any(|object| object["Name"] == name)
-        };
         let sources = self.permission_sources(accessor);
-        sources.is_empty()
-            || sources.iter().any(|source| source["ModifyIndex"].as_u64() > Some(copied_index))
-            || copy.permission_sources(accessor).iter().skip(1).any(is_deleted)
+        let is_token_deleted = sources.is_empty();
+        let is_written = sources.iter().any(|source| source["ModifyIndex"].as_u64() > Some(copied_index));
+        // The first source is the token itself.
+        let is_source_deleted = copy.permission_sources(accessor).iter().skip(1).any(|copied| self.has_deleted(copied));
+        is_token_deleted || is_written || is_source_deleted
     }
+
+    /// Returns whether a role or a policy of the copy was in these lists, and no longer is.
+    fn has_deleted(&self, copied: &Value) -> bool {
+        let name = str_field(copied, "Name");
+        let is_added_by_copy = ADDED_POLICY_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        let exists = self.roles.values().chain(self.policies.values()).any(|object| object["Name"] == name);
+        !is_added_by_copy && !exists
+    }
+}
+
+async fn list_by_id(path: &str, id_field: &str, system: &Client) -> anyhow::Result<BTreeMap<String, Value>> {
+    let objects: Vec<Value> = system.get(path).await?;
+    Ok(objects.into_iter().map(|object| (str_field(&object, id_field).to_owned(), object)).collect())
+}
+
+/// Returns the names of the services and nodes in the identities and templated policies of a token or a role.
+fn identity_names(holder: &Value) -> impl Iterator<Item = &str> {
+    let services = array_field(holder, "ServiceIdentities").iter().map(|identity| str_field(identity, "ServiceName"));
+    let nodes = array_field(holder, "NodeIdentities").iter().map(|identity| str_field(identity, "NodeName"));
+    let templated =
+        array_field(holder, "TemplatedPolicies").iter().map(|policy| str_field(&policy["TemplateVariables"], "Name"));
+    services.chain(nodes).chain(templated).filter(|name| !name.is_empty())
 }
 
 #[cfg(test)]

@@ -28,8 +28,10 @@ pub(crate) fn is_server(documents: &[ConfigSource]) -> bool {
 }
 
 pub(crate) fn has_access_control(documents: &[ConfigSource]) -> bool {
-    effective_setting(documents, "acl.enabled")
-        .map_or_else(|| effective_setting(documents, "acl_datacenter").is_some(), |(on, _)| on == "true")
+    match effective_setting(documents, "acl.enabled") {
+        Some((enabled, _)) => enabled == "true",
+        None => effective_setting(documents, "acl_datacenter").is_some(),
+    }
 }
 
 pub(super) fn has_https(documents: &[ConfigSource]) -> bool {
@@ -54,18 +56,26 @@ pub(crate) fn may_run_script_checks(documents: &[ConfigSource]) -> bool {
 /// either of the old settings switched the check on.
 pub(crate) fn verifies_clients(documents: &[ConfigSource]) -> Option<bool> {
     let verifies = first_setting(documents, &VERIFY_INCOMING_SETTINGS) == Some("true");
-    (verifies || !is_setting_enabled(documents, "verify_incoming") || !setting_values(documents, "tls").is_empty())
-        .then_some(verifies)
+    let has_only_old_settings = setting_values(documents, "tls").is_empty();
+    let is_contradictory = !verifies && is_setting_enabled(documents, "verify_incoming") && has_only_old_settings;
+    if is_contradictory { None } else { Some(verifies) }
 }
 
 /// Returns the recursors of all files. `None` stands for a name or a template.
 pub(crate) fn recursors(documents: &[ConfigSource]) -> Vec<Option<SocketAddr>> {
-    let address = |text: &str| {
-        let ip = text.trim_matches(['[', ']']).parse::<IpAddr>();
-        ip.map(|ip| SocketAddr::new(ip, DNS_PORT)).or_else(|_| text.parse()).ok()
-    };
-    let all = ["recursor", "recursors"].into_iter().flat_map(|name| setting_values(documents, name));
-    all.flat_map(|(value, _)| value.string_list()).filter(|text| !["", "null"].contains(text)).map(address).collect()
+    let values = ["recursor", "recursors"].into_iter().flat_map(|name| setting_values(documents, name));
+    values
+        .flat_map(|(value, _)| value.string_list())
+        .filter(|text| !["", "null"].contains(text))
+        .map(recursor_address)
+        .collect()
+}
+
+fn recursor_address(text: &str) -> Option<SocketAddr> {
+    match text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(ip) => Some(SocketAddr::new(ip, DNS_PORT)),
+        Err(_) => text.parse().ok(),
+    }
 }
 
 /// Returns the findings that no single setting causes.
@@ -89,43 +99,49 @@ pub(super) fn agent_findings(documents: &[ConfigSource]) -> Vec<Finding> {
     {
         found.push(BlocksPrepare.into_finding("the CA of clients", "Konsul needs it in one file; set ca_file"));
     }
-    found.extend(behavior_differences(documents).chain(address_template_findings(documents)));
+    found.extend(behavior_differences(documents));
+    found.extend(address_template_findings(documents));
     found
 }
 
-fn behavior_differences(documents: &[ConfigSource]) -> impl Iterator<Item = Finding> {
-    let is_client = !is_server(documents);
+fn behavior_differences(documents: &[ConfigSource]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if has_access_control(documents) && first_setting(documents, &AGENT_TOKEN_SETTINGS).is_some() {
+        let effect = "only `migrate back` needs it, so `consul acl set-agent-token` fails until `migrate finish`; to \
+              replace it, change Consul's file";
+        findings.push(BehaviorDiffers.into_finding("the token of this agent", effect));
+    }
     // `cluster.leave_on_shutdown` is not equivalent: a host that has left needs a new join token, and could not take part in `back`.
-    let leaves = effective_setting(documents, "leave_on_terminate").map_or(is_client, |(on, _)| on == "true");
-    let shut_down = "it stays in the catalog as failed, and returns at its next boot; for agents that never return, set \
-                     cluster.leave_on_shutdown after `migrate finish`";
-    let is_consistent = first_setting(documents, &["dns_config.allow_stale"]) == Some("false");
-    let has_own_token = has_access_control(documents) && first_setting(documents, &AGENT_TOKEN_SETTINGS).is_some();
-    let own_token = "only `migrate back` needs it, so `consul acl set-agent-token` fails until `migrate finish`; to \
-                     replace it, change Consul's file";
-    [
-        has_own_token.then(|| BehaviorDiffers.into_finding("the token of this agent", own_token)),
-        leaves.then(|| BehaviorDiffers.into_finding("this host when it is shut down", shut_down)),
-        may_run_script_checks(documents).then(|| {
-            BehaviorDiffers
-                .into_finding("script checks", "they run as the user konsul, and in both systems until the switch")
-        }),
-        is_consistent.then(|| {
-            BehaviorDiffers
-                .into_finding("DNS", "any server answers, also without a leader; dns.max_stale limits the age")
-        }),
-    ]
-    .into_iter()
-    .flatten()
+    let leaves_on_shutdown = match effective_setting(documents, "leave_on_terminate") {
+        Some((leaves, _)) => leaves == "true",
+        None => !is_server(documents),
+    };
+    if leaves_on_shutdown {
+        let effect = "it stays in the catalog as failed, and returns at its next boot; for agents that never return, set \
+              cluster.leave_on_shutdown after `migrate finish`";
+        findings.push(BehaviorDiffers.into_finding("this host when it is shut down", effect));
+    }
+    if may_run_script_checks(documents) {
+        let effect = "they run as the user konsul, and in both systems until the switch";
+        findings.push(BehaviorDiffers.into_finding("script checks", effect));
+    }
+    if first_setting(documents, &["dns_config.allow_stale"]) == Some("false") {
+        let effect = "any server answers, also without a leader; dns.max_stale limits the age";
+        findings.push(BehaviorDiffers.into_finding("DNS", effect));
+    }
+    findings
 }
 
 /// Names the addresses that Consul evaluates at each start.
 fn address_template_findings(documents: &[ConfigSource]) -> impl Iterator<Item = Finding> {
-    let of_server = ["bind_addr", "advertise_addr"].into_iter().filter(|_| is_server(documents));
-    let names = ["client_addr", "addresses.http", "addresses.https", "addresses.dns"].into_iter().chain(of_server);
+    let mut names = vec!["client_addr", "addresses.http", "addresses.https", "addresses.dns"];
+    if is_server(documents) {
+        names.extend(["bind_addr", "advertise_addr"]);
+    }
     let effect = "konsul.toml gets the present address; change it there if the host gets another one";
-    let templates =
-        names.filter(|name| effective_setting(documents, name).is_some_and(|(value, _)| value.contains("{{")));
+    let templates = names
+        .into_iter()
+        .filter(|name| effective_setting(documents, name).is_some_and(|(value, _)| value.contains("{{")));
     templates.map(move |name| BehaviorDiffers.into_finding(format!("the template in {name}"), effect))
 }
 

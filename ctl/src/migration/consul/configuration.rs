@@ -47,7 +47,7 @@ pub(crate) fn read_paths(paths: &[PathBuf]) -> anyhow::Result<Vec<ConfigSource>>
     if let Some(missing) = paths.iter().find(|path| matches!(path.try_exists(), Ok(false))) {
         return Err(usage_error(format!("{} does not exist", missing.display())));
     }
-    Ok(paths.iter().flat_map(|path| read_file_or_dir(path, path, false)).collect())
+    Ok(paths.iter().flat_map(|path| read_file_or_dir(path, path, FileSelection::ByExtension)).collect())
 }
 
 /// Reads the configuration of each agent of Consul that runs on this host.
@@ -115,7 +115,10 @@ fn parse_flags(arguments: &[String]) -> Vec<(&str, &str)> {
     let mut flags = Vec::new();
     while let Some(word) = words.next() {
         let flag = word.trim_start_matches('-');
-        flags.push(flag.split_once('=').unwrap_or_else(|| (flag, words.next_if(is_value).unwrap_or("true"))));
+        match flag.split_once('=') {
+            Some(flag_and_value) => flags.push(flag_and_value),
+            None => flags.push((flag, words.next_if(is_value).unwrap_or("true"))),
+        }
     }
     flags
 }
@@ -123,8 +126,11 @@ fn parse_flags(arguments: &[String]) -> Vec<(&str, &str)> {
 /// Reads the configuration of an agent with these arguments, this root directory and this working directory. The flags override the files.
 pub(crate) fn read_agent_config(arguments: &[String], root: &Path, cwd: &Path) -> Vec<ConfigSource> {
     let flags = parse_flags(arguments);
-    let reads_all = flags.iter().any(|(flag, _)| *flag == "config-format");
-    let resolved = |path: &Path| path.strip_prefix("/").map_or_else(|_| cwd.join(path), |rest| root.join(rest));
+    let selection = FileSelection::of_flags(&flags);
+    let resolved = |path: &Path| match path.strip_prefix("/") {
+        Ok(below_root) => root.join(below_root),
+        Err(_) => cwd.join(path),
+    };
     let mut documents = Vec::new();
     let mut settings = Vec::new();
     for (flag, value) in flags {
@@ -132,7 +138,7 @@ pub(crate) fn read_agent_config(arguments: &[String], root: &Path, cwd: &Path) -
             "config-format" => {}
             "config-dir" | "config-file" => {
                 let path = resolved(Path::new(value));
-                documents.extend(read_file_or_dir(&path, Path::new(value), reads_all));
+                documents.extend(read_file_or_dir(&path, Path::new(value), selection));
             }
             "hcl" => {
                 documents.push(ConfigSource { origin: COMMAND_LINE_ORIGIN.to_owned(), settings: hcl::parse(value) })
@@ -141,9 +147,10 @@ pub(crate) fn read_agent_config(arguments: &[String], root: &Path, cwd: &Path) -
         }
     }
     documents.push(ConfigSource { origin: COMMAND_LINE_ORIGIN.to_owned(), settings: Ok(settings) });
-    let data_dir = effective_setting(&documents, "data_dir")
-        .filter(|_| is_setting_enabled(&documents, "acl.enable_token_persistence"));
-    if let Some(path) = data_dir.map(|(dir, _)| Path::new(dir).join("acl-tokens.json")) {
+    if is_setting_enabled(&documents, "acl.enable_token_persistence")
+        && let Some((data_dir, _)) = effective_setting(&documents, "data_dir")
+    {
+        let path = Path::new(data_dir).join("acl-tokens.json");
         documents.extend(stored_tokens(&resolved(&path), &path));
     }
     documents
@@ -151,12 +158,16 @@ pub(crate) fn read_agent_config(arguments: &[String], root: &Path, cwd: &Path) -
 
 /// Reads the tokens that were set through the API, as settings. They override those of the files.
 fn stored_tokens(path: &Path, shown: &Path) -> Option<ConfigSource> {
-    let ConfigSource { origin, settings } = path.exists().then(|| read_file_or_dir(path, shown, false).pop())??;
-    let as_settings = |tokens: Fields| {
-        let set = tokens.into_iter().filter(|(_, secret)| !secret.equals_str(""));
-        set.map(|(name, secret)| (format!("acl.tokens.{name}"), secret)).collect()
-    };
-    Some(ConfigSource { origin, settings: settings.map(as_settings) })
+    if !path.exists() {
+        return None;
+    }
+    let ConfigSource { origin, settings } = read_file_or_dir(path, shown, FileSelection::ByExtension).pop()?;
+    Some(ConfigSource { origin, settings: settings.map(tokens_as_settings) })
+}
+
+fn tokens_as_settings(tokens: Fields) -> Fields {
+    let set = tokens.into_iter().filter(|(_, secret)| !secret.equals_str(""));
+    set.map(|(name, secret)| (format!("acl.tokens.{name}"), secret)).collect()
 }
 
 /// Returns the directories that an agent with these arguments reads.
@@ -179,23 +190,23 @@ pub(crate) fn args_without_watches(
     cwd: &Path,
     mut save: impl FnMut(&Fields) -> anyhow::Result<String>,
 ) -> anyhow::Result<Vec<String>> {
-    let rest = |settings: &anyhow::Result<Fields>| -> Option<Fields> {
-        let settings = settings.as_ref().ok().filter(|it| hcl::find_field(it, "watches").is_some())?;
-        Some(settings.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("watches")).cloned().collect())
-    };
     let flags = parse_flags(arguments);
-    let reads_all = flags.iter().any(|(flag, _)| *flag == "config-format");
+    let selection = FileSelection::of_flags(&flags);
     let mut words = Vec::new();
     for (flag, value) in flags {
         let is_path = matches!(flag, "config-dir" | "config-file");
         let documents =
-            if is_path { read_file_or_dir(&cwd.join(value), Path::new(value), reads_all) } else { Vec::new() };
-        if documents.iter().any(|it| rest(&it.settings).is_some()) {
+            if is_path { read_file_or_dir(&cwd.join(value), Path::new(value), selection) } else { Vec::new() };
+        if documents.iter().any(|document| without_watches(&document.settings).is_some()) {
             for ConfigSource { origin, settings } in documents {
-                words.push(format!("-config-file={}", rest(&settings).map_or(Ok(origin), |rest| save(&rest))?));
+                let file = match without_watches(&settings) {
+                    Some(rest) => save(&rest)?,
+                    None => origin,
+                };
+                words.push(format!("-config-file={file}"));
             }
         } else if flag == "hcl"
-            && let Some(rest) = rest(&hcl::parse(value))
+            && let Some(rest) = without_watches(&hcl::parse(value))
         {
             words.push(format!("-hcl={}", hcl::serialize(&rest, Format::Hcl)));
         } else {
@@ -205,27 +216,50 @@ pub(crate) fn args_without_watches(
     Ok(words)
 }
 
+/// Returns the other settings, or `None` if these have no watches or are unreadable.
+fn without_watches(settings: &anyhow::Result<Fields>) -> Option<Fields> {
+    let settings = settings.as_ref().ok()?;
+    hcl::find_field(settings, "watches")?;
+    Some(settings.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("watches")).cloned().collect())
+}
+
 /// Returns the name that a flag has in a file.
 fn setting_name(flag: &str) -> String {
     let name = SETTING_BY_FLAG.iter().find(|(known, _)| *known == flag).map_or(flag, |(_, name)| *name);
-    name.strip_suffix("-port").map_or_else(|| name.to_owned(), |port| format!("ports.{port}")).replace('-', "_")
+    match name.strip_suffix("-port") {
+        Some(port) => format!("ports.{}", port.replace('-', "_")),
+        None => name.replace('-', "_"),
+    }
+}
+
+/// The files of a directory that Consul reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileSelection {
+    /// Those that end with `.json` or `.hcl`.
+    ByExtension,
+    All,
+}
+
+impl FileSelection {
+    fn of_flags(flags: &[(&str, &str)]) -> Self {
+        if flags.iter().any(|(flag, _)| *flag == "config-format") { Self::All } else { Self::ByExtension }
+    }
+}
+
+fn unreadable(error: io::Error) -> anyhow::Error {
+    let advice = if error.kind() == io::ErrorKind::PermissionDenied { "; use sudo" } else { "" };
+    anyhow!("{error}{advice}")
+}
+
+fn read_file(path: &Path, shown: &Path) -> ConfigSource {
+    let text = file::read_regular(path).and_then(|bytes| file::decode_text(&bytes)).map_err(unreadable);
+    ConfigSource { origin: shown.display().to_string(), settings: text.and_then(|text| hcl::parse(&text)) }
 }
 
 /// Reads a file, or the files of a directory that Consul reads. `shown` is the path for messages.
-fn read_file_or_dir(path: &Path, shown: &Path, reads_all: bool) -> Vec<ConfigSource> {
-    let unreadable = |error: io::Error| {
-        let step = if error.kind() == io::ErrorKind::PermissionDenied { "; use sudo" } else { "" };
-        anyhow!("{error}{step}")
-    };
-    let document = |path: &Path, shown: &Path| ConfigSource {
-        origin: shown.display().to_string(),
-        settings: file::read_regular(path)
-            .and_then(|bytes| file::decode_text(&bytes))
-            .map_err(unreadable)
-            .and_then(|text| hcl::parse(&text)),
-    };
+fn read_file_or_dir(path: &Path, shown: &Path, selection: FileSelection) -> Vec<ConfigSource> {
     if !path.is_dir() {
-        return vec![document(path, shown)];
+        return vec![read_file(path, shown)];
     }
     let names = fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.file_name().into())).collect());
     let mut names: Vec<PathBuf> = match names {
@@ -234,10 +268,12 @@ fn read_file_or_dir(path: &Path, shown: &Path, reads_all: bool) -> Vec<ConfigSou
             return vec![ConfigSource { origin: shown.display().to_string(), settings: Err(unreadable(error)) }];
         }
     };
-    names.retain(|name| reads_all || name.extension().is_some_and(|end| end == "json" || end == "hcl"));
+    if selection == FileSelection::ByExtension {
+        names.retain(|name| name.extension().is_some_and(|end| end == "json" || end == "hcl"));
+    }
     names.retain(|name| !TEMPORARY_CONFIG_FILES.map(Path::new).contains(&name.as_path()) && !path.join(name).is_dir());
     names.sort();
-    names.iter().map(|name| document(&path.join(name), &shown.join(name))).collect()
+    names.iter().map(|name| read_file(&path.join(name), &shown.join(name))).collect()
 }
 
 #[cfg(test)]

@@ -76,7 +76,8 @@ pub(crate) fn effective_blocks<'d>(documents: &'d [ConfigSource], names: [&str; 
 
 pub(super) fn has_script_checks(documents: &[ConfigSource]) -> bool {
     let members = definition_blocks(documents, ["services", "service"]).into_iter().flatten();
-    let of_services = members.filter(|(name, _)| is_one_of("check checks", name)).flat_map(|(_, it)| it.objects());
+    let of_services =
+        members.filter(|(name, _)| is_one_of("check checks", name)).flat_map(|(_, value)| value.objects());
     let mut fields = of_services.chain(definition_blocks(documents, ["checks", "check"])).flatten();
     fields.any(|(name, value)| is_one_of("args scriptargs", name) && !is_empty(value))
 }
@@ -90,25 +91,34 @@ pub(crate) fn tokens_by_service_id(documents: &[ConfigSource]) -> Vec<(&str, &st
 
 /// Returns the services and checks that come along, as the content of a file for Konsul. It needs no tokens.
 pub(crate) fn services_file_content(documents: &[ConfigSource]) -> Json {
-    let converted = |fields: &Fields, known: &str| -> Json {
-        let kept = fields.iter().filter(|(name, value)| is_one_of(known, name) && !is_empty(value));
-        let kept = kept.filter(|(name, _)| !is_one_of("token", name));
-        Value::Object(kept.map(|(name, value)| (name.to_lowercase(), value.clone())).collect()).to_json()
-    };
-    let checks = |checks: Vec<&Fields>| -> Json {
-        let checks = checks.into_iter().filter(|check| !check.is_empty() && !is_in_container(check));
-        checks.map(|check| converted(check, CHECK_FIELDS)).collect()
-    };
-    let service = |fields: &Fields| {
-        let own = |name| fields.iter().filter(move |(field_name, _)| is_one_of(name, field_name));
-        let mut service = converted(fields, SERVICE_FIELDS);
-        // In the order in which Consul numbers them.
-        service["checks"] = checks(own("checks").chain(own("check")).flat_map(|(_, value)| value.objects()).collect());
-        service
-    };
     let services = effective_blocks(documents, ["services", "service"]).into_iter();
     let services = services.filter(|fields| !is_mesh_service(fields) && !is_server_service(fields));
-    json!({ "services": services.map(service).collect::<Json>(), "checks": checks(effective_blocks(documents, ["checks", "check"])) })
+    let services: Json = services.map(service_to_json).collect();
+    let checks = checks_to_json(effective_blocks(documents, ["checks", "check"]));
+    json!({ "services": services, "checks": checks })
+}
+
+fn service_to_json(fields: &Fields) -> Json {
+    let mut checks = Vec::new();
+    // In the order in which Consul numbers them.
+    for kind in ["checks", "check"] {
+        checks.extend(fields.iter().filter(|(name, _)| is_one_of(kind, name)).flat_map(|(_, value)| value.objects()));
+    }
+    let mut service = known_fields_to_json(fields, SERVICE_FIELDS);
+    service["checks"] = checks_to_json(checks);
+    service
+}
+
+fn checks_to_json(checks: Vec<&Fields>) -> Json {
+    let supported = checks.into_iter().filter(|check| !check.is_empty() && !is_in_container(check));
+    supported.map(|check| known_fields_to_json(check, CHECK_FIELDS)).collect()
+}
+
+/// Omits empty fields and the token.
+fn known_fields_to_json(fields: &Fields, known: &str) -> Json {
+    let kept =
+        fields.iter().filter(|(name, value)| is_one_of(known, name) && !is_empty(value) && !is_one_of("token", name));
+    Value::Object(kept.map(|(name, value)| (name.to_lowercase(), value.clone())).collect()).to_json()
 }
 
 /// Describes the losses of [`services_file_content()`].
@@ -132,13 +142,16 @@ pub(super) fn service_findings(fields: &Fields) -> Vec<Finding> {
         ];
     }
     if is_server_service(fields) {
-        let adds = fields.iter().any(|(field_name, value)| !is_one_of("id name token", field_name) && !is_empty(value));
-        let why = "Konsul registers its servers with this id";
-        return vec![if adds {
-            Lost(LossKind::Catalog).into_finding(what, format!("{why}; another id keeps its port, tags and checks"))
-        } else {
-            NotNeeded.into_finding(what, why)
-        }];
+        let has_more_than_name =
+            fields.iter().any(|(field_name, value)| !is_one_of("id name token", field_name) && !is_empty(value));
+        let reason = "Konsul registers its servers with this id";
+        if has_more_than_name {
+            return vec![
+                Lost(LossKind::Catalog)
+                    .into_finding(what, format!("{reason}; another id keeps its port, tags and checks")),
+            ];
+        }
+        return vec![NotNeeded.into_finding(what, reason)];
     }
     let mut items = vec![Copied.into_finding(&what, COPIED_DEFINITION_NOTE)];
     for (field_name, value) in fields {
@@ -166,8 +179,8 @@ fn named_check_findings(what: String, check: &Fields) -> Vec<Finding> {
     std::iter::once(Copied.into_finding(&what, COPIED_DEFINITION_NOTE)).chain(others).collect()
 }
 
-fn unknown_field_finding(kind: LossKind, field_name: &str, of: &str) -> Finding {
-    Lost(kind).into_finding(format!("{field_name} of {of}"), "Konsul does not support it")
+fn unknown_field_finding(kind: LossKind, field_name: &str, owner: &str) -> Finding {
+    Lost(kind).into_finding(format!("{field_name} of {owner}"), "Konsul does not support it")
 }
 
 pub(super) fn watch_findings(fields: &Fields) -> Vec<Finding> {
@@ -192,19 +205,21 @@ pub(crate) struct ConvertedWatch {
 impl ConvertedWatch {
     /// Converts a watch, or returns the reason why it stays behind.
     pub(crate) fn convert(watch: &Fields) -> Result<Self, String> {
-        let request = (field_text(watch, "handler_type") == Some("http")).then(|| curl_config(watch)).transpose()?;
-        let handler = match (find_field(watch, "args").map(Value::string_list), field_text(watch, "handler")) {
-            _ if request.is_some() => {
-                vec![CURL_PATH, "--fail", "--silent", "--show-error", "--data-binary", "@-", "--config"]
-            }
-            (Some(words), _) if !words.is_empty() => words,
-            (_, Some(line)) => vec!["/bin/sh", "-c", line],
-            (_, None) => return Err("it has no handler".to_owned()),
+        let sends_requests = field_text(watch, "handler_type") == Some("http");
+        let curl_config = if sends_requests { Some(curl_config(watch)?) } else { None };
+        let handler = if sends_requests {
+            vec![CURL_PATH, "--fail", "--silent", "--show-error", "--data-binary", "@-", "--config"]
+        } else if let Some(words) = find_field(watch, "args").map(Value::string_list)
+            && !words.is_empty()
+        {
+            words
+        } else if let Some(line) = field_text(watch, "handler") {
+            vec!["/bin/sh", "-c", line]
+        } else {
+            return Err("it has no handler".to_owned());
         };
-        Ok(Self {
-            arguments: watch_arguments(watch)?.into_iter().chain(handler).map(str::to_owned).collect(),
-            curl_config: request,
-        })
+        let arguments = watch_arguments(watch)?.into_iter().chain(handler).map(str::to_owned).collect();
+        Ok(Self { arguments, curl_config })
     }
 }
 
@@ -226,7 +241,9 @@ fn watch_arguments(watch: &Fields) -> Result<Vec<&str>, String> {
         return Err(format!("`konsulctl watch` lacks its parameter {name}"));
     }
     arguments.extend(tags.into_iter().flat_map(|tag| ["--tag", tag]));
-    arguments.extend((text("passingonly") == "true").then_some("--passing"));
+    if text("passingonly") == "true" {
+        arguments.push("--passing");
+    }
     // Consul omits what the token may not read.
     arguments.extend(["--partial", "--"]);
     Ok(arguments)
@@ -237,7 +254,8 @@ fn curl_config(watch: &Fields) -> Result<String, String> {
         return Err(format!("its requests need {CURL_PATH}, which is not installed"));
     }
     let config = find_field(watch, "http_handler_config").map(Value::to_json).unwrap_or_default();
-    let timeout = config["timeout"].as_str().and_then(duration::parse_go).map_or(10, |it| it.as_secs().max(1));
+    let timeout =
+        config["timeout"].as_str().and_then(duration::parse_go).map_or(10, |timeout| timeout.as_secs().max(1));
     let line = |name: &str, value: &str| format!("{name} = {}\n", Json::from(value));
     let mut lines = line("url", config["path"].as_str().ok_or("it has no URL")?);
     lines += &line("request", config["method"].as_str().unwrap_or("POST"));
@@ -247,7 +265,10 @@ fn curl_config(watch: &Fields) -> Result<String, String> {
         let values = values.as_array().into_iter().flatten().filter_map(Json::as_str);
         lines.extend(values.map(|value| line("header", &format!("{name}: {value}"))));
     }
-    Ok(lines + if config["tls_skip_verify"] == true { "insecure\n" } else { "" })
+    if config["tls_skip_verify"] == true {
+        lines += "insecure\n";
+    }
+    Ok(lines)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 use super::{
     configuration::ConfigSource,
     definitions::{definition_blocks, is_in_container, name},
-    stored::StoredRegistrations,
+    stored::{StoredCheck, StoredRegistrations},
 };
 use crate::format::hcl::{self, Fields, Value, field_text};
 use konsul_api::migration::HostDefinitions;
@@ -42,7 +42,7 @@ fn field_in_any_spelling<'m>(fields: &'m Fields, name: &str) -> Option<&'m str> 
 
 /// Returns the blocks of this name.
 fn blocks_mut<'m>(fields: &'m mut Fields, name: &str) -> Vec<&'m mut Fields> {
-    let values = fields.iter_mut().filter(|(own, _)| own.eq_ignore_ascii_case(name));
+    let values = fields.iter_mut().filter(|(field_name, _)| field_name.eq_ignore_ascii_case(name));
     values.flat_map(|(_, value)| value.objects_mut()).filter(|block| !block.is_empty()).collect()
 }
 
@@ -60,36 +60,25 @@ impl InitialStatusConfig {
             check_ids_in_files: BTreeSet::new(),
             config: Self::default(),
         };
-        let mut services: BTreeSet<&str> = stored.services.keys().map(String::as_str).chain([""]).collect();
+        // The empty id stands for the host itself.
+        let mut service_ids: BTreeSet<&str> = stored.services.keys().map(String::as_str).chain([""]).collect();
         for document in documents.chunks(1) {
-            for service in definition_blocks(document, ["services", "service"]).into_iter().filter(|it| !it.is_empty())
-            {
-                services.insert(name(service));
-                builder.add_service(service);
+            for service in definition_blocks(document, ["services", "service"]) {
+                if !service.is_empty() {
+                    service_ids.insert(name(service));
+                    builder.add_service(service);
+                }
             }
-            for check in definition_blocks(document, ["checks", "check"]).into_iter().filter(|it| !it.is_empty()) {
-                let mut repeated = check.clone();
-                builder.set_status(
-                    &mut repeated,
-                    name(check),
-                    field_in_any_spelling(check, "service_id").unwrap_or_default(),
-                );
-                builder.config.checks.push(Value::Object(repeated));
+            for check in definition_blocks(document, ["checks", "check"]) {
+                if !check.is_empty() {
+                    builder.add_top_level_check(check);
+                }
             }
         }
         for (id, row) in &stored.checks {
-            let status = builder.status_by_check_id.get(id.as_str()).copied();
             // Consul does not start if its configuration has a check without its service.
-            let is_loaded =
-                services.contains(row.check.service_id.as_str()) && !builder.check_ids_in_files.contains(id);
-            if !is_loaded || status == Some(STATUS_CRITICAL) {
-                continue;
-            }
-            if let Some(definition) = status.and_then(|status| row.definition(status)) {
-                builder.config.checks.push(Value::Object(hcl::parse(&definition.to_string())?));
-                builder.config.data_dir_check_ids.insert(id.clone());
-            } else if !row.unknown_fields().is_empty() {
-                builder.record_lost_status(id, &row.check.service_id);
+            if service_ids.contains(row.check.service_id.as_str()) && !builder.check_ids_in_files.contains(id) {
+                builder.add_stored_check(id, row)?;
             }
         }
         Ok(builder.config)
@@ -97,12 +86,37 @@ impl InitialStatusConfig {
 }
 
 impl InitialStatusBuilder<'_> {
+    fn add_top_level_check(&mut self, check: &Fields) {
+        let service_id = field_in_any_spelling(check, "service_id").unwrap_or_default();
+        let mut repeated = check.clone();
+        self.set_status(&mut repeated, name(check), service_id);
+        self.config.checks.push(Value::Object(repeated));
+    }
+
+    /// Adds a check of the data directory, unless it may begin as critical.
+    fn add_stored_check(&mut self, id: &str, row: &StoredCheck) -> anyhow::Result<()> {
+        let status = self.status_by_check_id.get(id).copied();
+        if status == Some(STATUS_CRITICAL) {
+            return Ok(());
+        }
+        if let Some(definition) = status.and_then(|status| row.definition(status)) {
+            self.config.checks.push(Value::Object(hcl::parse(&definition.to_string())?));
+            self.config.data_dir_check_ids.insert(id.to_owned());
+        } else if !row.unknown_fields().is_empty() {
+            self.record_lost_status(id, &row.check.service_id);
+        }
+        Ok(())
+    }
+
     fn add_service(&mut self, service: &Fields) {
         // The order in which checks without an id are numbered. Konsul lacks those in containers.
         let kinds = ["checks", "check"];
         let id = name(service);
         let mut repeated = service.clone();
-        let counts = kinds.map(|kind| blocks_mut(&mut repeated, kind).iter().filter(|it| !is_in_container(it)).count());
+        let mut check_count = 0;
+        for kind in kinds {
+            check_count += blocks_mut(&mut repeated, kind).iter().filter(|check| !is_in_container(check)).count();
+        }
         let mut number = 0;
         for kind in kinds {
             for check in blocks_mut(&mut repeated, kind) {
@@ -113,8 +127,8 @@ impl InitialStatusBuilder<'_> {
                 number += 1;
                 let check_id =
                     match field_in_any_spelling(check, "id").or_else(|| field_in_any_spelling(check, "check_id")) {
-                        Some(own) => own.to_owned(),
-                        None if counts.iter().sum::<usize>() == 1 => format!("service:{id}"),
+                        Some(given_id) => given_id.to_owned(),
+                        None if check_count == 1 => format!("service:{id}"),
                         None => format!("service:{id}:{number}"),
                     };
                 self.set_status(check, &check_id, id);
@@ -133,8 +147,9 @@ impl InitialStatusBuilder<'_> {
     fn record_lost_status(&mut self, id: &str, service_id: &str) {
         let exists =
             service_id.is_empty() || self.konsul_definitions.services.iter().any(|row| row.service.id == service_id);
-        let mut own = self.konsul_definitions.checks.iter().filter(|row| row.check.service_id == service_id);
-        if exists && own.all(|row| row.check.status != STATUS_CRITICAL) {
+        let mut checks_of_service =
+            self.konsul_definitions.checks.iter().filter(|row| row.check.service_id == service_id);
+        if exists && checks_of_service.all(|row| row.check.status != STATUS_CRITICAL) {
             self.config.check_ids_losing_status.insert(id.to_owned());
         }
     }

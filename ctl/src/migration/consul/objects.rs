@@ -68,7 +68,9 @@ async fn behavior_differences(source: &Client) -> anyhow::Result<Vec<Finding>> {
             BehaviorDiffers.into_finding("a failed host", "it stays in the catalog until `konsulctl cluster remove`"),
         );
     }
-    if source.send(&ApiRequest::get("/v1/acl/token/self")).await?.status != StatusCode::UNAUTHORIZED {
+    let has_access_control =
+        source.send(&ApiRequest::get("/v1/acl/token/self")).await?.status != StatusCode::UNAUTHORIZED;
+    if has_access_control {
         let files =
             "they need no token, so root on a host can register any service; the role konsul-agents limits that";
         found.push(BehaviorDiffers.into_finding("services in files", files));

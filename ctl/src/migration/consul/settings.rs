@@ -331,8 +331,9 @@ pub(crate) fn config_findings(documents: &[ConfigSource]) -> Vec<Finding> {
     for ConfigSource { origin, settings } in documents {
         match settings {
             Ok(settings) => {
-                let own = settings.iter().flat_map(|(name, value)| setting_findings(name, value, documents));
-                found.extend(own.map(|it| Finding { subject: format!("{} in {origin}", it.subject), ..it }));
+                for finding in settings.iter().flat_map(|(name, value)| setting_findings(name, value, documents)) {
+                    found.push(Finding { subject: format!("{} in {origin}", finding.subject), ..finding });
+                }
             }
             Err(error) => {
                 found.push(
@@ -366,11 +367,6 @@ fn setting_findings(name: &str, value: &Value, all: &[ConfigSource]) -> Vec<Find
 }
 
 fn apply_rule(rule: SettingRule, name: &str, value: &Value, all: &[ConfigSource]) -> Vec<Finding> {
-    // Consul merges lists and blocks.
-    let is_overridden = || {
-        value.as_str().is_some()
-            && setting_values(all, name).last().is_some_and(|(last, _)| !std::ptr::eq(*last, value))
-    };
     vec![match rule {
         CheckedPerBlock(_) if value.objects().is_empty() && is_empty_or_disabled(value) => {
             MigrationImpact::NotNeeded.into_finding(name, "it is empty")
@@ -386,12 +382,17 @@ fn apply_rule(rule: SettingRule, name: &str, value: &Value, all: &[ConfigSource]
         Lost(..) | LostIfFeatureUsed(..) if is_empty_or_disabled(value) => {
             MigrationImpact::NotNeeded.into_finding(name, "it is disabled")
         }
-        Lost(..) | LostIf(..) if is_overridden() => {
+        Lost(..) | LostIf(..) if is_overridden(name, value, all) => {
             MigrationImpact::NotNeeded.into_finding(name, "a later value overrides it")
         }
         Lost(kind, effect) | LostIf(_, kind, effect, _) => MigrationImpact::Lost(kind).into_finding(name, effect),
         LostIfFeatureUsed(kind, purpose) => MigrationImpact::LostIfFeatureUsed(kind).into_finding(name, purpose),
     }]
+}
+
+/// Returns whether a later value of the setting replaces this one. Consul merges lists and blocks instead.
+fn is_overridden(name: &str, value: &Value, all: &[ConfigSource]) -> bool {
+    value.as_str().is_some() && setting_values(all, name).last().is_some_and(|(last, _)| !std::ptr::eq(*last, value))
 }
 
 /// Judges a setting that has no row: by its fields if it is a block with known ones, and otherwise as unknown.

@@ -77,9 +77,9 @@ impl StoredRegistrations {
             all.services.insert(str_field(&row.service, "ID").to_owned(), row);
         }
         let checks = data_dir.join("checks");
-        for (_, row) in
-            read_files::<StoredCheck>(&checks.join(SAVED_CHECKS_DIR))?.into_iter().chain(read_files(&checks)?)
-        {
+        let saved_checks = read_files::<StoredCheck>(&checks.join(SAVED_CHECKS_DIR))?;
+        let current_checks = read_files::<StoredCheck>(&checks)?;
+        for (_, row) in saved_checks.into_iter().chain(current_checks) {
             all.checks.insert(row.check.id.clone(), row);
         }
         for (_, mut report) in read_files::<TtlReport>(&checks.join("state"))? {
@@ -136,22 +136,30 @@ fn config_name_of_check_field(field: &str) -> Option<&'static str> {
 pub(crate) fn check_definition_fields(job: &Value) -> BTreeMap<String, Value> {
     let mut fields = BTreeMap::new();
     for (name, value) in job.as_object().into_iter().flatten() {
-        let nanos = value.as_u64().filter(|nanos| *nanos > 0 && DURATION_FIELDS.contains(&name.as_str()));
-        let value =
-            nanos.map_or_else(|| value.clone(), |nanos| duration::format_like_go(Duration::from_nanos(nanos)).into());
-        let is_omitted = match name.as_str() {
-            "Method" if value == "GET" => true,
-            "OutputMaxSize" if value == 4096 => true,
-            "Timeout" if value == if without_empty_fields(&job["ScriptArgs"]).is_some() { "30s" } else { "10s" } => {
-                true
+        let value = match value.as_u64() {
+            Some(nanos) if nanos > 0 && DURATION_FIELDS.contains(&name.as_str()) => {
+                duration::format_like_go(Duration::from_nanos(nanos)).into()
             }
-            "H2PingUseTLS" => str_field(job, "H2PING").is_empty(),
-            "FailuresBeforeWarning" if value == job["FailuresBeforeCritical"] => true,
-            name => IGNORED_DEFINITION_FIELDS.contains(&name) || without_empty_fields(&value).is_none(),
+            Some(_) | None => value.clone(),
         };
-        fields.extend((!is_omitted).then(|| (name.clone(), value)));
+        if !is_default_or_ignored(name, &value, job) {
+            fields.insert(name.clone(), value);
+        }
     }
     fields
+}
+
+fn is_default_or_ignored(name: &str, value: &Value, job: &Value) -> bool {
+    let is_script = without_empty_fields(&job["ScriptArgs"]).is_some();
+    let default_timeout = if is_script { "30s" } else { "10s" };
+    match name {
+        "Method" if *value == "GET" => true,
+        "OutputMaxSize" if *value == 4096 => true,
+        "Timeout" if *value == default_timeout => true,
+        "H2PingUseTLS" => str_field(job, "H2PING").is_empty(),
+        "FailuresBeforeWarning" if *value == job["FailuresBeforeCritical"] => true,
+        _ => IGNORED_DEFINITION_FIELDS.contains(&name) || without_empty_fields(value).is_none(),
+    }
 }
 
 /// Reads the files in a directory of Consul, and returns each with its name.
@@ -168,8 +176,12 @@ pub(crate) fn read_files<T: DeserializeOwned>(dir: &Path) -> anyhow::Result<Vec<
             continue;
         }
         match file::read_regular(&path) {
-            // Like Consul, this ignores a file that a power cut has damaged.
-            Ok(bytes) => rows.extend(serde_json::from_slice(&bytes).map(|row| (name, row))),
+            Ok(bytes) => {
+                // Like Consul, this ignores a file that a power cut has damaged.
+                if let Ok(row) = serde_json::from_slice(&bytes) {
+                    rows.push((name, row));
+                }
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
         }

@@ -14,11 +14,16 @@ pub(crate) async fn dns_tokens(reports: &ReportsByHost, consul: &Client) -> anyh
     let named: BTreeSet<&str> = reports.values().filter_map(|report| report.dns_token.as_deref()).collect();
     // Consul fails for a malformed accessor, with which one host could stop the copy.
     let existing: Vec<Value> = if named.is_empty() { Vec::new() } else { consul.get("/v1/acl/tokens").await? };
-    for accessor in existing.iter().map(|token| str_field(token, "AccessorID")).filter(|it| named.contains(it)) {
+    for accessor in
+        existing.iter().map(|token| str_field(token, "AccessorID")).filter(|accessor| named.contains(accessor))
+    {
         match consul.get::<Value>(Path::of_object("/v1/acl/token/", accessor)).await {
             // The token was deleted meanwhile.
             Err(error) if matches!(error.status(), Some(403 | 404)) => {}
-            token => drop(secrets.insert(accessor, str_field(&token?, "SecretID").to_owned())),
+            Err(error) => return Err(error.into()),
+            Ok(token) => {
+                secrets.insert(accessor, str_field(&token, "SecretID").to_owned());
+            }
         }
     }
     Ok(verified_tokens(reports, &secrets))
@@ -30,7 +35,8 @@ fn verified_tokens(reports: &ReportsByHost, secrets: &BTreeMap<&str, String>) ->
     for (host, report) in reports {
         let secret = report.dns_token.as_deref().and_then(|accessor| secrets.get(accessor));
         let is_proven = secret.is_some_and(|secret| report.dns_token_proof == Some(proof_of_dns_token(host, secret)));
-        tokens.insert(host.clone(), report.dns_token.clone().filter(|_| is_proven));
+        let proven_token = if is_proven { report.dns_token.clone() } else { None };
+        tokens.insert(host.clone(), proven_token);
     }
     tokens
 }

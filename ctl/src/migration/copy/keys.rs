@@ -1,7 +1,7 @@
 //! Copies keys, sessions and locks.
 
 use crate::{
-    client::{ApiRequest, Client, ClientError, path::Path},
+    client::{ApiRequest, Client, path::Path},
     format::{checksum::Checksum, duration},
     import::transfer::PlanItem,
     migration::{
@@ -10,7 +10,7 @@ use crate::{
     },
     output::shorten_for_cell,
 };
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, bail, ensure};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use hyper::StatusCode;
@@ -56,7 +56,9 @@ async fn read_sessions(system: &Client) -> anyhow::Result<BTreeMap<String, Sessi
     let mut sessions = BTreeMap::new();
     for mut session in system.list::<Value>("/v1/session/list").await? {
         // Go writes an empty list as null.
-        session.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
+        if let Some(fields) = session.as_object_mut() {
+            fields.retain(|_, value| !value.is_null());
+        }
         let session: Session = serde_json::from_value(session)?;
         sessions.insert(session.id.clone(), session);
     }
@@ -133,14 +135,33 @@ pub(crate) async fn raise_index_of_konsul(beyond: u64, konsul: &Client) -> anyho
 /// Replaces the keys and sessions of Konsul by those of Consul, whose log ends before the index `beyond`. Returns what stays behind.
 pub(super) async fn copy_to_konsul(consul: &Client, konsul: &Client, beyond: u64) -> anyhow::Result<Vec<String>> {
     clear_sessions(konsul).await?;
-    let mut entries = read_all_entries(consul).await?;
+    let entries = read_all_entries(consul).await?;
     let sessions = read_sessions(consul).await?;
     let losses = entries
         .iter()
         .filter_map(|entry| unsupported_key_item(&entry.key))
         .filter_map(PlanItem::not_copied_message)
         .collect();
-    let encoded = spawn_blocking(move || {
+    let EncodedKeys { lines, count, held } = spawn_blocking(move || EncodedKeys::new(entries)).await??;
+    replace_keys(lines, count, beyond, konsul).await?;
+    run_concurrently(sessions.values(), async |session| copy_session(session, konsul).await).await?;
+    // While Consul runs, a session may have ended since the keys were read.
+    let held = held.iter().filter_map(|entry| Some((entry, sessions.get(entry.session.as_ref()?)?)));
+    run_concurrently(held, async |(entry, session)| lock_key(entry, &session.id, konsul).await).await?;
+    Ok(losses)
+}
+
+/// The keys that Konsul supports.
+struct EncodedKeys {
+    /// One line of JSON for each key.
+    lines: Vec<u8>,
+    count: usize,
+    /// Those that are locked.
+    held: Vec<KvEntry>,
+}
+
+impl EncodedKeys {
+    fn new(mut entries: Vec<KvEntry>) -> anyhow::Result<Self> {
         entries.retain(|entry| unsupported_key_item(&entry.key).is_none());
         let mut lines = Vec::new();
         for entry in &entries {
@@ -149,26 +170,30 @@ pub(super) async fn copy_to_konsul(consul: &Client, konsul: &Client, beyond: u64
         }
         let count = entries.len();
         entries.retain(|entry| entry.session.is_some());
-        anyhow::Ok((lines, count, entries))
+        Ok(Self { lines, count, held: entries })
+    }
+}
+
+/// Creates the session in Konsul, with its id. A failure is no loss that could be accepted: without its session, a lock would
+/// get a second holder.
+async fn copy_session(session: &Session, konsul: &Client) -> anyhow::Result<()> {
+    let checks: BTreeSet<&String> = session.node_checks.iter().chain(&session.checks).collect();
+    let body = json!({
+        "Name": session.name,
+        "Node": session.node,
+        "LockDelay": format!("{}ns", session.lock_delay),
+        "Behavior": session.behavior,
+        "TTL": session.ttl,
+        "NodeChecks": checks,
+        "ServiceChecks": session.service_checks,
     });
-    let (lines, count, held) = encoded.await??;
-    replace_keys(lines, count, beyond, konsul).await?;
-    run_concurrently(sessions.values(), async |session| {
-        let checks: BTreeSet<&String> = session.node_checks.iter().chain(&session.checks).collect();
-        let body = json!({ "Name": session.name, "Node": session.node, "LockDelay": format!("{}ns", session.lock_delay),
-            "Behavior": session.behavior, "TTL": session.ttl, "NodeChecks": checks, "ServiceChecks": session.service_checks });
-        let request = ApiRequest::put(format!("/v1/internal/migration/session/{}", session.id)).json(&body)?;
-        // Not a loss that could be accepted: without its session, a lock would get a second holder.
+    let request = ApiRequest::put(format!("/v1/internal/migration/session/{}", session.id)).json(&body)?;
+    if let Err(error) = konsul.send_for_json::<SessionCreated>(&request).await {
         // The id would let a reader of the message end the session.
-        let text = |error: &ClientError| error.to_string().replace(&session.id, "…");
-        let created = konsul.send_for_json::<SessionCreated>(&request).await;
-        created.map(drop).map_err(|error| anyhow!("copy the session {:?} on {}: {}", session.name, session.node, text(&error)))
-    })
-    .await?;
-    // While Consul runs, a session may have ended since the keys were read.
-    let held = held.iter().filter_map(|entry| Some((entry, sessions.get(entry.session.as_ref()?)?)));
-    run_concurrently(held, async |(entry, session)| lock_key(entry, &session.id, konsul).await).await?;
-    Ok(losses)
+        let reason = error.to_string().replace(&session.id, "…");
+        bail!("copy the session {:?} on {}: {reason}", session.name, session.node);
+    }
+    Ok(())
 }
 
 /// Ends the sessions of Consul that Konsul lacks, and renews the others, which their clients cannot do yet.
@@ -197,41 +222,52 @@ pub(super) async fn copy_to_consul(konsul: &Client, consul: &Client) -> anyhow::
             continue;
         }
         let before = existing.remove(&entry.key);
-        let holder =
-            before.as_ref().and_then(|it| it.session.as_deref()).filter(|id| entry.session.as_deref() != Some(id));
-        if let Some(holder) = holder {
+        let holder_in_consul = before.as_ref().and_then(|before| before.session.as_deref());
+        if let Some(holder) = holder_in_consul
+            && entry.session.as_deref() != Some(holder)
+        {
             try_apply_txn(&[txn_op("unlock", &entry, holder)], consul).await?;
         }
-        if before.is_none_or(|before| before.value != entry.value || before.flags != entry.flags) {
+        let is_current = before.is_some_and(|before| before.value == entry.value && before.flags == entry.flags);
+        if !is_current {
             ops.push(txn_op("set", &entry, ""));
         }
-        held.extend(Some(entry).filter(|entry| entry.session.is_some()));
+        if entry.session.is_some() {
+            held.push(entry);
+        }
     }
     let gone = existing.into_values().filter(|entry| unsupported_key_item(&entry.key).is_none());
     ops.extend(gone.map(|entry| txn_op("delete", &KvEntry { value: Vec::new(), ..entry }, "")));
-    let mut count = 0;
-    let mut bytes = 0;
-    let size = |op: &TxnOp| op.kv.key.len() + op.kv.value.len();
-    let batches = ops.chunk_by(|last, next| {
-        (count, bytes) = (count + 1, bytes + size(last));
-        let fits = count < TXN_OPS_MAX && bytes + size(next) <= TXN_BYTES_MAX;
-        if !fits {
-            (count, bytes) = (0, 0);
-        }
-        fits
-    });
-    run_concurrently(batches, async |batch| write_batch(batch, consul).await).await?;
+    run_concurrently(txn_batches(&ops), async |batch| write_batch(batch, consul).await).await?;
     Ok((held, losses))
+}
+
+/// Splits the operations into transactions within Consul's limits. An operation that is too large by itself is alone in its batch.
+fn txn_batches(ops: &[TxnOp]) -> Vec<&[TxnOp]> {
+    let mut batches = Vec::new();
+    let mut start = 0;
+    let mut bytes = 0;
+    for (position, op) in ops.iter().enumerate() {
+        let op_bytes = op.kv.key.len() + op.kv.value.len();
+        let batch = &ops[start..position];
+        if !batch.is_empty() && (batch.len() == TXN_OPS_MAX || bytes + op_bytes > TXN_BYTES_MAX) {
+            batches.push(batch);
+            start = position;
+            bytes = 0;
+        }
+        bytes += op_bytes;
+    }
+    if start < ops.len() {
+        batches.push(&ops[start..]);
+    }
+    batches
 }
 
 async fn write_batch(batch: &[TxnOp], consul: &Client) -> anyhow::Result<()> {
     let is_written = match batch {
         [TxnOp { kv }] if kv.value.len() > TXN_BYTES_MAX => {
-            consul
-                .send_for_json(
-                    &ApiRequest::put(Path::kv(&kv.key).with_param("flags", &kv.flags)).bytes(kv.value.clone()),
-                )
-                .await?
+            let path = Path::kv(&kv.key).with_param("flags", &kv.flags);
+            consul.send_for_json(&ApiRequest::put(path).bytes(kv.value.clone())).await?
         }
         _ => try_apply_txn(batch, consul).await?,
     };
@@ -251,10 +287,14 @@ pub(super) async fn locks_of_ending_sessions(
     konsul: &Client,
     consul: &Client,
 ) -> anyhow::Result<Losses> {
-    let own = read_sessions(konsul).await?;
-    let known = read_sessions(consul).await?;
-    let loss = |entry: &KvEntry| {
-        let session = own.get(entry.session.as_ref()?).filter(|session| !known.contains_key(&session.id))?;
+    let in_konsul = read_sessions(konsul).await?;
+    let in_consul = read_sessions(consul).await?;
+    let mut losses = Vec::new();
+    for entry in held {
+        let Some(session) = entry.session.as_ref().and_then(|id| in_konsul.get(id)) else { continue };
+        if in_consul.contains_key(&session.id) {
+            continue;
+        }
         let effect = if has_ttl(session) {
             "the key stays locked for twice its TTL and its lock delay"
         } else {
@@ -262,9 +302,9 @@ pub(super) async fn locks_of_ending_sessions(
         };
         let text =
             format!("the lock on {}: its session on {} ends; {effect}", shorten_for_cell(&entry.key), session.node);
-        Some((loss_kind_of(session, switched_index), text))
-    };
-    Ok(held.iter().filter_map(loss).collect())
+        losses.push((loss_kind_of(session, switched_index), text));
+    }
+    Ok(losses.into_iter().collect())
 }
 
 fn loss_kind_of(session: &Session, switched_index: Option<u64>) -> LossKind {
@@ -274,13 +314,14 @@ fn loss_kind_of(session: &Session, switched_index: Option<u64>) -> LossKind {
 
 /// Names the sessions that a restart of their agent may end, because its checks begin as critical.
 pub(super) async fn sessions_with_checks(system: &Client) -> anyhow::Result<Vec<String>> {
-    let is_bound = |session: &Session| {
-        let of_services = session.service_checks.iter().flatten().map(|check| &check.id);
-        session.node_checks.iter().chain(&session.checks).chain(of_services).any(|id| id != "serfHealth")
-    };
     let why = "it depends on a check, and may end when Consul restarts";
-    let bound = read_sessions(system).await?.into_values().filter(is_bound);
+    let bound = read_sessions(system).await?.into_values().filter(depends_on_check);
     Ok(bound.map(|session| format!("session {:?} on {}: {why}", session.name, session.node)).collect())
+}
+
+fn depends_on_check(session: &Session) -> bool {
+    let of_services = session.service_checks.iter().flatten().map(|check| &check.id);
+    session.node_checks.iter().chain(&session.checks).chain(of_services).any(|id| id != "serfHealth")
 }
 
 /// Locks these keys in Consul. It cannot create a session with a given id, so a placeholder holds the locks of a session that it lacks.
@@ -293,31 +334,35 @@ pub(super) async fn lock_in_consul(held: &[KvEntry], konsul: &Client, consul: &C
         let id = if keys.is_empty() || known.contains_key(&session.id) {
             session.id
         } else {
-            let body = json!({ "Name": format!("{} (ended by `konsulctl migrate back`)", session.name), "Node": session.node,
-                "LockDelay": format!("{}ns", session.lock_delay), "Behavior": session.behavior, "Checks": [],
-                "TTL": if has_ttl(&session) { &session.ttl } else { CONSUL_SESSION_TTL_MIN } });
-            consul.send_for_json::<SessionCreated>(&ApiRequest::put("/v1/session/create").json(&body)?).await?.id
+            create_placeholder_session(&session, consul).await?
         };
         run_concurrently(keys, async |entry| lock_key(entry, &id, consul).await).await
     })
     .await
 }
 
+/// Returns the id of the new session.
+async fn create_placeholder_session(session: &Session, consul: &Client) -> anyhow::Result<String> {
+    let body = json!({
+        "Name": format!("{} (ended by `konsulctl migrate back`)", session.name),
+        "Node": session.node,
+        "LockDelay": format!("{}ns", session.lock_delay),
+        "Behavior": session.behavior,
+        "Checks": [],
+        "TTL": if has_ttl(session) { &session.ttl } else { CONSUL_SESSION_TTL_MIN },
+    });
+    Ok(consul.send_for_json::<SessionCreated>(&ApiRequest::put("/v1/session/create").json(&body)?).await?.id)
+}
+
 /// Continues Consul's log after this index, so that blocking queries with an index of Konsul return at the next change. Consul does that
 /// when it restores a snapshot with such an index, so it gets its own state back in this form.
 pub(super) async fn raise_index_of_consul(index: u64, consul: &Client) -> anyhow::Result<()> {
-    let archive = consul
-        .send_expecting_success(&ApiRequest::get("/v1/snapshot").extend_timeout(BULK_TIMEOUT))
-        .await?
-        .bytes()
-        .await?;
+    let download = ApiRequest::get("/v1/snapshot").extend_timeout(BULK_TIMEOUT);
+    let archive = consul.send_expecting_success(&download).await?.bytes().await?;
     let archive =
         spawn_blocking(move || snapshot_with_index(&archive, index)).await?.context("read Consul's snapshot")?;
-    consul
-        .send_expecting_success(&ApiRequest::put("/v1/snapshot").bytes(archive).extend_timeout(BULK_TIMEOUT))
-        .await?
-        .bytes()
-        .await?;
+    let restore = ApiRequest::put("/v1/snapshot").bytes(archive).extend_timeout(BULK_TIMEOUT);
+    consul.send_expecting_success(&restore).await?.bytes().await?;
     Ok(())
 }
 

@@ -46,7 +46,7 @@ pub(crate) async fn prepare_replacement(
 /// Returns the operator's token, if there is one, and removes its file.
 pub(super) fn take_operator_token() -> anyhow::Result<Option<HeaderValue>> {
     let path = system::state_path(OPERATOR_TOKEN_FILE);
-    let secret = path.exists().then(|| fs::read(&path)).transpose().context("read the token of Consul")?;
+    let secret = if path.exists() { Some(fs::read(&path).context("read the token of Consul")?) } else { None };
     system::remove_file_durably(&path)?;
     Ok(secret.map(HeaderValue::try_from).transpose()?)
 }
@@ -60,14 +60,16 @@ pub(super) async fn ensure_in_consul(
 ) -> anyhow::Result<()> {
     match consul.get::<Value>("/v1/acl/token/self").await {
         Err(error) if error.status() == Some(403) => create_in_consul(secret, offered, state, consul).await?,
-        known => drop(known?),
+        Err(error) => return Err(error.into()),
+        Ok(_) => {}
     }
     // The leader has answered so far. This request is judged by the server of this host.
     let end = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         match consul.get::<Value>("/v1/agent/members").await {
             Err(error) if error.status() == Some(403) && Instant::now() < end => sleep(RETRY_DELAY).await,
-            accepted => return Ok(accepted.map(drop)?),
+            Err(error) => return Err(error.into()),
+            Ok(_) => return Ok(()),
         }
     }
 }
@@ -81,14 +83,12 @@ async fn create_in_consul(
     let advice = "name a management token that Consul had at the switch with --token-file";
     let Some(offered) = offered else { bail!("Consul does not know the migration's token; {advice}") };
     let mut token = management_token_body();
-    (token["AccessorID"], token["SecretID"]) = (json!(state.accessor), secret.to_str()?.into());
-    match consul
-        .recreate()
-        .with_token(Some(offered))
-        .send_for_json::<Value>(&ApiRequest::put("/v1/acl/token").json(&token)?)
-        .await
-    {
+    token["AccessorID"] = json!(state.accessor);
+    token["SecretID"] = secret.to_str()?.into();
+    let as_operator = consul.recreate().with_token(Some(offered));
+    match as_operator.send_for_json::<Value>(&ApiRequest::put("/v1/acl/token").json(&token)?).await {
         Err(error) if error.status() == Some(403) => bail!("Consul refuses the token of --token-file; {advice}"),
-        created => Ok(created.map(drop)?),
+        Err(error) => Err(error.into()),
+        Ok(_) => Ok(()),
     }
 }

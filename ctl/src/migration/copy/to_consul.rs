@@ -1,6 +1,9 @@
 //! Copies the cluster of Konsul back to Consul, which runs on its side ports.
 
-use super::{keys, management_token, scope::CopyContext};
+use super::{
+    keys, management_token,
+    scope::{ConsulWrites, CopyContext},
+};
 use crate::{
     client::{ApiRequest, Client},
     context::Context,
@@ -106,7 +109,7 @@ impl ClusterCopier for CopierToConsul<'_> {
         let scope = &self.scope;
         let konsul = &scope.konsul.client;
         let consul = &self.consul.client;
-        scope.refuse_unprepared_hosts(consul, true).await?;
+        scope.refuse_unprepared_hosts(consul, ConsulWrites::Accepted).await?;
         keys::sync_sessions(konsul, consul).await?;
         let mut losses = Losses::with_kind(LossKind::Sessions, keys::sessions_with_checks(konsul).await?);
         if scope.state.accessor.is_some() {
@@ -125,10 +128,8 @@ impl ClusterCopier for CopierToConsul<'_> {
     }
 
     async fn first_pass(&mut self) -> anyhow::Result<Losses> {
-        self.catalog_mirror = CatalogMirror::new(
-            TargetSystem::Consul,
-            &(&self.scope.participants | &mirror::read_member_names(&self.consul.client).await?),
-        );
+        let hosts = &self.scope.participants | &mirror::read_member_names(&self.consul.client).await?;
+        self.catalog_mirror = CatalogMirror::new(TargetSystem::Consul, &hosts);
         self.run_pass().await
     }
 
@@ -137,7 +138,7 @@ impl ClusterCopier for CopierToConsul<'_> {
     }
 
     async fn finish_after_losses_accepted(&mut self) -> anyhow::Result<()> {
-        self.scope.refuse_unprepared_hosts(&self.consul.client, true).await?;
+        self.scope.refuse_unprepared_hosts(&self.consul.client, ConsulWrites::Accepted).await?;
         keys::lock_in_consul(&self.locked_keys, &self.scope.konsul.client, &self.consul.client).await
     }
 }
@@ -159,9 +160,10 @@ async fn create_host_tokens(scope: &CopyContext<'_>, consul: &Client) -> anyhow:
         let rules: String = services.map(|service| rule("service", service)).chain([rule("node", name)]).collect();
         let about = rollback_token_description(name);
         let policy = json!({ "Name": policy_name, "Description": about, "Rules": rules });
-        let known = policies.iter().find(|known| known["Name"] == policy["Name"]);
-        let path =
-            known.map_or_else(|| "/v1/acl/policy".to_owned(), |it| format!("/v1/acl/policy/{}", str_field(it, "ID")));
+        let path = match policies.iter().find(|known| known["Name"] == policy["Name"]) {
+            Some(known) => format!("/v1/acl/policy/{}", str_field(known, "ID")),
+            None => "/v1/acl/policy".to_owned(),
+        };
         konsul.send_for_json::<Value>(&ApiRequest::put(path).json(&policy)?).await?;
         if !tokens.iter().any(|token| token["Description"] == *about) {
             let token = json!({ "Description": about, "Policies": [{ "Name": policy_name }] });

@@ -1,6 +1,10 @@
 //! Copies the cluster of Consul to Konsul.
 
-use super::{dns_tokens::dns_tokens, keys, scope::CopyContext};
+use super::{
+    dns_tokens::dns_tokens,
+    keys,
+    scope::{ConsulWrites, CopyContext},
+};
 use crate::{
     client::{ApiRequest, Client},
     import::{
@@ -113,7 +117,8 @@ impl ClusterCopier for CopierToKonsul<'_> {
     }
 
     async fn finish_after_losses_accepted(&mut self) -> anyhow::Result<()> {
-        self.scope.refuse_unprepared_hosts(&self.frozen_consul_client(), self.scope.state.has_one_server).await
+        let writes = if self.scope.state.has_one_server { ConsulWrites::Accepted } else { ConsulWrites::Frozen };
+        self.scope.refuse_unprepared_hosts(&self.frozen_consul_client(), writes).await
     }
 }
 
@@ -128,8 +133,8 @@ async fn allow_anonymous_admin(konsul: &Client) -> anyhow::Result<()> {
 
 /// Waits until Konsul survives as many failures as Consul.
 async fn wait_for_voters(consul: &Client, konsul: &Client) -> anyhow::Result<()> {
-    let tolerated =
-        raft::read_servers(consul).await?.iter().filter(|server| server.voter).count().saturating_sub(1) / 2;
+    let voter_count = raft::read_servers(consul).await?.iter().filter(|server| server.voter).count();
+    let tolerated = voter_count.saturating_sub(1) / 2;
     let end = Instant::now() + PROMOTION_TIMEOUT;
     while usize::try_from(konsul.get::<ClusterStatus>("/v1/cluster/status").await?.failure_tolerance)? < tolerated {
         ensure!(

@@ -11,7 +11,7 @@ use crate::{
     migration::{
         compare::{self, ComparisonScope, DnsComparisonScope, Endpoint, ListenerPair},
         consul::{
-            configuration,
+            configuration::{self, ConfigSource},
             process::{self, ConsulProcess},
         },
         effect_traits::PortTarget,
@@ -51,35 +51,30 @@ impl Drop for StandbyBypassSecret {
 }
 
 pub(super) async fn run(host: &ConsulInstallation, konsul: &Client, state: &MigrationState) -> anyhow::Result<Losses> {
-    let of_http = StandbyBypassSecret::create("comparison-http.secret")?;
-    let of_dns = StandbyBypassSecret::create("comparison-dns.secret")?;
-    let id = program::run_async("systemctl", &["show", "--value", "--property=MainPID", "konsul.service"]).await?;
-    let listeners = |is_dns: bool, secret: &StandbyBypassSecret| -> anyhow::Result<Vec<ListenerPair>> {
-        let ports = host.ports.iter().filter(|port| (port.protocol == Protocol::Dns) == is_dns);
-        ports.map(|port| listeners_to_compare(*port, host.service.unit.clone(), id.trim(), secret)).collect()
-    };
+    let http_secret = StandbyBypassSecret::create("comparison-http.secret")?;
+    let dns_secret = StandbyBypassSecret::create("comparison-dns.secret")?;
+    let konsul_pid =
+        program::run_async("systemctl", &["show", "--value", "--property=MainPID", "konsul.service"]).await?;
     let documents = host.service.read_config_sources();
-    let domain = |name| {
-        configuration::effective_setting(&documents, name)
-            .map(|(it, _)| it.trim_matches('.'))
-            .filter(|it| !it.is_empty())
-    };
     let token = if host.is_server { state.read_management_token(konsul).await? } else { HeaderValue::from_static("") };
-    let dns_token = host.dns_token_secret().filter(|_| !host.is_server).map(HeaderValue::try_from).transpose()?;
+    let dns_token = match host.dns_token_secret() {
+        Some(secret) if !host.is_server => Some(HeaderValue::try_from(secret)?),
+        Some(_) | None => None,
+    };
+    let pair =
+        |port: &ClientPort, secret| listeners_to_compare(*port, host.service.unit.clone(), konsul_pid.trim(), secret);
+    let http_ports = host.ports.iter().filter(|port| port.protocol != Protocol::Dns);
+    let dns_ports = host.ports.iter().filter(|port| port.protocol == Protocol::Dns);
     let scope = ComparisonScope {
         name: &host.name,
         is_server: host.is_server,
         is_coordinator: state.coordinator == host.name,
         has_access_control: state.accessor.is_some(),
         copied_index: state.copied_index,
-        http_listeners: listeners(false, &of_http)?,
+        http_listeners: http_ports.map(|port| pair(port, &http_secret)).collect::<anyhow::Result<_>>()?,
         dns: DnsComparisonScope {
-            listeners: listeners(true, &of_dns)?,
-            domains: [domain("domain").or(Some("consul")), domain("alt_domain")]
-                .into_iter()
-                .flatten()
-                .map(str::to_owned)
-                .collect(),
+            listeners: dns_ports.map(|port| pair(port, &dns_secret)).collect::<anyhow::Result<_>>()?,
+            domains: dns_domains(&documents),
             has_recursors: ["recursors", "recursor"]
                 .iter()
                 .any(|name| !configuration::setting_values(&documents, name).is_empty()),
@@ -95,6 +90,18 @@ pub(super) async fn run(host: &ConsulInstallation, konsul: &Client, state: &Migr
         losses = Box::pin(compare::run(&scope)) => losses,
         () = Box::pin(wait_for_step_end(state, konsul)) => bail!("the attempt has ended during the comparison"),
     }
+}
+
+fn dns_domains(documents: &[ConfigSource]) -> Vec<String> {
+    let mut domains = vec![domain_setting(documents, "domain").unwrap_or("consul").to_owned()];
+    domains.extend(domain_setting(documents, "alt_domain").map(str::to_owned));
+    domains
+}
+
+fn domain_setting<'d>(documents: &'d [ConfigSource], name: &str) -> Option<&'d str> {
+    let (value, _) = configuration::effective_setting(documents, name)?;
+    let domain = value.trim_matches('.');
+    if domain.is_empty() { None } else { Some(domain) }
 }
 
 async fn wait_for_step_end(state: &MigrationState, konsul: &Client) {

@@ -48,7 +48,8 @@ pub(super) async fn check(installation: &ConsulInstallation) -> anyhow::Result<(
             Err(error) if error.status() == Some(403) => deleted.extend(places),
             // Access control was switched off, which the copy reports.
             Err(error) if error.status() == Some(401) => {}
-            found => drop(found.context("look up the tokens of Consul's files")?),
+            Err(error) => return Err(error).context("look up the tokens of Consul's files"),
+            Ok(_) => {}
         }
     }
     deleted.sort();
@@ -64,11 +65,15 @@ pub(super) async fn check(installation: &ConsulInstallation) -> anyhow::Result<(
 /// Returns the secrets that are in force, each with the places that have it.
 fn places_by_secret(documents: &[ConfigSource]) -> BTreeMap<&str, Vec<String>> {
     let mut places: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    if !behavior::has_access_control(documents) {
+        return places;
+    }
     for names in TOKEN_SETTINGS {
-        if let Some((name, (secret, origin))) =
-            names.iter().find_map(|it| Some((it, effective_setting(documents, it)?)))
-        {
-            places.entry(secret).or_default().push(format!("{name} in {origin}"));
+        for name in names {
+            if let Some((secret, origin)) = effective_setting(documents, name) {
+                places.entry(secret).or_default().push(format!("{name} in {origin}"));
+                break;
+            }
         }
     }
     for names @ [kind, _] in [["service", "services"], ["check", "checks"]] {
@@ -77,7 +82,7 @@ fn places_by_secret(documents: &[ConfigSource]) -> BTreeMap<&str, Vec<String>> {
             places.entry(field_text(block, "token").unwrap_or_default()).or_default().push(place);
         }
     }
-    places.retain(|secret, _| behavior::has_access_control(documents) && !ANONYMOUS_SECRETS.contains(secret));
+    places.retain(|secret, _| !ANONYMOUS_SECRETS.contains(secret));
     places
 }
 

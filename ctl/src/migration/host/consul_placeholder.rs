@@ -49,7 +49,8 @@ pub(super) async fn start_consul_placeholder(host: &ConsulInstallation) -> anyho
     systemctl(&["daemon-reload"]).await?;
     system::write_file_durably(Path::new(STARTED_BY_MIGRATION_MARKER), "", ReadableBy::Root)?;
     let started = systemctl(&["start", "--job-mode=ignore-dependencies", &host.service.unit]).await;
-    system::remove_file_durably(Path::new(STARTED_BY_MIGRATION_MARKER)).and(started)
+    system::remove_file_durably(Path::new(STARTED_BY_MIGRATION_MARKER))?;
+    started
 }
 
 /// Leaves the unit stopped and blocked. Its own `ExecStop=` must not run, because `consul leave` would now reach Konsul.

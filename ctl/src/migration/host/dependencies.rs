@@ -45,16 +45,22 @@ fn words_without_comments(text: &str) -> Vec<&str> {
 }
 
 fn calls_consul(text: &str) -> bool {
-    let is_call =
-        |pair: &[&str]| Path::new(pair[0]).ends_with("consul") && CONSUL_COMMANDS.split(' ').any(|it| it == pair[1]);
+    let is_call = |pair: &[&str]| {
+        Path::new(pair[0]).ends_with("consul") && CONSUL_COMMANDS.split(' ').any(|command| command == pair[1])
+    };
     words_without_comments(text).windows(2).any(is_call)
 }
 
 /// Returns the text with the paths of the copies in place of these paths.
 fn redirect_paths_to_copies(text: &str, paths: &BTreeSet<&str>) -> String {
-    let prefix =
-        |piece: &str| if paths.contains(piece.trim_end_matches(is_separator)) { CONSUL_FILE_COPIES_DIR } else { "" };
-    text.split_inclusive(is_separator).flat_map(|piece| [prefix(piece), piece]).collect()
+    let mut redirected = String::new();
+    for piece in text.split_inclusive(is_separator) {
+        if paths.contains(piece.trim_end_matches(is_separator)) {
+            redirected.push_str(CONSUL_FILE_COPIES_DIR);
+        }
+        redirected.push_str(piece);
+    }
+    redirected
 }
 
 fn unit_setting_values<'t>(unit: &'t str, name: &'t str) -> impl Iterator<Item = &'t str> {
@@ -66,16 +72,20 @@ fn read_text(path: &Path) -> Option<String> {
     String::from_utf8(file::read_regular(path).ok()?).ok()
 }
 
-fn is_executable(path: &Path, about: &Metadata) -> bool {
-    about.mode() & 0o111 != 0
-        || path.extension().is_some_and(|end| ["sh", "py", "pl", "rb"].iter().any(|it| end == *it))
+fn is_executable(path: &Path, metadata: &Metadata) -> bool {
+    metadata.mode() & 0o111 != 0 || has_extension(path, &["sh", "py", "pl", "rb"])
+}
+
+fn has_extension(path: &Path, extensions: &[&str]) -> bool {
+    path.extension().is_some_and(|actual| extensions.iter().any(|extension| actual == *extension))
 }
 
 /// Reads a file as this user, who must not gain a file through a link in Consul's directories.
 fn read_as_user(user: &User, path: &Path) -> Option<Vec<u8>> {
     let ids = [format!("--reuid={}", user.uid), format!("--regid={}", user.gid)];
-    let done = Command::new("setpriv").args(ids).args(["--init-groups", "timeout", "10", "cat"]).arg(path).output();
-    done.ok().filter(|done| done.status.success()).map(|done| done.stdout)
+    let output =
+        Command::new("setpriv").args(ids).args(["--init-groups", "timeout", "10", "cat"]).arg(path).output().ok()?;
+    if output.status.success() { Some(output.stdout) } else { None }
 }
 
 /// A file that the takeover writes.
@@ -119,10 +129,12 @@ impl<'h> DependencyTakeover<'h> {
             watch_user: None,
         };
         let daemon = User::from_name("konsul")?.context("the user konsul does not exist")?;
-        let is_read = |path: &PathBuf| path.extension().is_some_and(|it| it == "json" || it == "hcl" || it == "toml");
-        for path in list_dir("/etc/konsul/services.d")?.into_iter().filter(is_read).chain([KONSUL_CONFIG_PATH.into()]) {
-            plan.plan_copies_for_file(&path, &daemon)?;
+        for path in list_dir("/etc/konsul/services.d")? {
+            if has_extension(&path, &["json", "hcl", "toml"]) {
+                plan.plan_copies_for_file(&path, &daemon)?;
+            }
         }
+        plan.plan_copies_for_file(Path::new(KONSUL_CONFIG_PATH), &daemon)?;
         for unit in &installation.watches {
             plan.scan_watch_unit(unit)?;
         }
@@ -168,7 +180,8 @@ impl<'h> DependencyTakeover<'h> {
             let path = Path::new(word);
             let script = match self.copied_files.get(path) {
                 Some(copy) => String::from_utf8(copy.content.clone()).ok(),
-                None => fs::metadata(path).ok().filter(|it| is_executable(path, it)).and_then(|_| read_text(path)),
+                None if fs::metadata(path).is_ok_and(|metadata| is_executable(path, &metadata)) => read_text(path),
+                None => None,
             };
             self.scan_text(word, &script.unwrap_or_default());
         }
@@ -178,44 +191,54 @@ impl<'h> DependencyTakeover<'h> {
     fn plan_copies_for_file(&mut self, path: &Path, user: &User) -> anyhow::Result<()> {
         let Some(text) = read_text(path) else { return Ok(()) };
         let is_config = path == Path::new(KONSUL_CONFIG_PATH);
-        // A watch shows a certificate if Consul has only HTTPS.
-        let identity = self.installation.identity.as_ref();
-        let is_identity = |file: &Path| identity.is_some_and(|it| file == it.cert || file == it.key);
         let mut copied = BTreeSet::new();
         for word in words_without_comments(&text) {
             let source = Path::new(word);
-            let is_plain = self.is_consul_path(source) && source.components().all(|it| it != Component::ParentDir);
-            let is_wanted = |it: &Metadata| {
-                is_plain && it.is_file() && (is_config || is_identity(source) || is_executable(source, it))
-            };
-            let Some(about) = fs::metadata(source).ok().filter(is_wanted) else { continue };
-            let Some(content) = read_as_user(user, source) else { continue };
-            let target = format!("{CONSUL_FILE_COPIES_DIR}{word}");
-            let gid = user.gid.as_raw();
-            // A file has one group, so a second user of it keeps the original, unless that is public or its own.
-            if let Some(copy) = self.copied_files.get_mut(Path::new(&target)).filter(|copy| copy.gid != gid) {
-                if about.uid() == user.uid.as_raw() {
-                    copy.uid = about.uid();
-                    copied.insert(word);
-                } else if about.mode() & 0o004 != 0 {
-                    copy.mode |= about.mode() & 0o005;
-                    copied.insert(word);
-                }
-                continue;
+            let is_plain = self.is_consul_path(source) && source.components().all(|part| part != Component::ParentDir);
+            let Ok(metadata) = fs::metadata(source) else { continue };
+            let is_stable = is_config || self.is_client_certificate(source) || is_executable(source, &metadata);
+            if is_plain && metadata.is_file() && is_stable && self.plan_copy(word, &metadata, user) {
+                copied.insert(word);
             }
-            self.dependencies.taken_over.insert(format!("{word}: copied to {target}; renew or change it there"));
-            let mode = if is_executable(source, &about) { 0o750 } else { 0o640 };
-            self.copied_files.insert(target.into(), FileToWrite { content, uid: 0, gid, mode });
-            copied.insert(word);
         }
         let edited = redirect_paths_to_copies(&text, &copied);
         self.scan_command_and_scripts(&path.display().to_string(), &edited);
         if edited != text {
-            let about = fs::metadata(path).with_context(|| format!("read {}", path.display()))?;
-            let edit = FileToWrite { content: edited.into(), uid: about.uid(), gid: about.gid(), mode: about.mode() };
+            let metadata = fs::metadata(path).with_context(|| format!("read {}", path.display()))?;
+            let edit =
+                FileToWrite { content: edited.into(), uid: metadata.uid(), gid: metadata.gid(), mode: metadata.mode() };
             self.edited_files.insert(path.to_owned(), edit);
         }
         Ok(())
+    }
+
+    /// A watch shows a certificate if Consul has only HTTPS.
+    fn is_client_certificate(&self, path: &Path) -> bool {
+        self.installation.identity.as_ref().is_some_and(|identity| path == identity.cert || path == identity.key)
+    }
+
+    /// Plans a copy of one file. Returns whether the user will be able to read it.
+    fn plan_copy(&mut self, source: &str, metadata: &Metadata, user: &User) -> bool {
+        let Some(content) = read_as_user(user, Path::new(source)) else { return false };
+        let target = format!("{CONSUL_FILE_COPIES_DIR}{source}");
+        let gid = user.gid.as_raw();
+        // A file has one group, so a second user of it keeps the original, unless that is public or its own.
+        if let Some(copy) = self.copied_files.get_mut(Path::new(&target))
+            && copy.gid != gid
+        {
+            let is_owner = metadata.uid() == user.uid.as_raw();
+            let is_public = metadata.mode() & 0o004 != 0;
+            if is_owner {
+                copy.uid = metadata.uid();
+            } else if is_public {
+                copy.mode |= metadata.mode() & 0o005;
+            }
+            return is_owner || is_public;
+        }
+        self.dependencies.taken_over.insert(format!("{source}: copied to {target}; renew or change it there"));
+        let mode = if is_executable(Path::new(source), metadata) { 0o750 } else { 0o640 };
+        self.copied_files.insert(target.into(), FileToWrite { content, uid: 0, gid, mode });
+        true
     }
 
     fn scan_watch_unit(&mut self, unit: &str) -> anyhow::Result<()> {
@@ -252,13 +275,17 @@ impl<'h> DependencyTakeover<'h> {
                 if unit == consul || unit.starts_with("konsul") {
                     continue;
                 }
-                let files = if unit != name && path.is_dir() { list_dir(&path)? } else { vec![path] };
-                let text = files.iter().filter_map(|it| read_text(it)).collect::<Vec<_>>().join("\n");
+                let is_drop_in_dir = unit != name && path.is_dir();
+                let files = if is_drop_in_dir { list_dir(&path)? } else { vec![path] };
+                let text = files.iter().filter_map(|file| read_text(file)).collect::<Vec<_>>().join("\n");
                 let names_consul = |key: &&str| unit_setting_values(&text, key).any(|other| other == consul);
-                let key = ["Requires", "BindsTo", "Requisite", "Wants", "After"].into_iter().find(names_consul);
-                let line = |key| format!("{key}={consul} of {unit}: that name stays, and waits for Konsul");
-                self.dependencies.taken_over.extend(key.map(line));
-                if key.is_some() || dir.starts_with("/etc") {
+                let dependency = ["Requires", "BindsTo", "Requisite", "Wants", "After"].into_iter().find(names_consul);
+                if let Some(key) = dependency {
+                    self.dependencies
+                        .taken_over
+                        .insert(format!("{key}={consul} of {unit}: that name stays, and waits for Konsul"));
+                }
+                if dependency.is_some() || dir.starts_with("/etc") {
                     self.scan_command_and_scripts(unit, &text);
                 }
                 if unit_setting_values(&text, "User").any(|user| user == "consul") {
@@ -304,7 +331,7 @@ async fn add_watch_user(like: &User) -> anyhow::Result<()> {
     }
     if User::from_name(WATCH_USER)?.is_none() {
         let groups = getgrouplist(&CString::new(like.name.as_str())?, like.gid)?;
-        let groups: Vec<String> = groups.iter().filter(|it| **it != like.gid).map(ToString::to_string).collect();
+        let groups: Vec<String> = groups.iter().filter(|gid| **gid != like.gid).map(ToString::to_string).collect();
         let ids = [&format!("--uid={}", like.uid), &gid, "--groups", &groups.join(","), WATCH_USER];
         let options = ["--system", "--non-unique", "--no-create-home", "--home-dir=/", "--shell=/usr/sbin/nologin"];
         program::run_async("useradd", &[options, ids].concat()).await?;

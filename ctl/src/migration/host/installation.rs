@@ -152,11 +152,13 @@ impl ConsulInstallation {
         let consul = self.consul_client(target, HeaderValue::from_static(""));
         let consul = consul.with_servers(consul.servers().to_vec(), Duration::from_secs(1));
         let has_leader = consul.get::<String>("/v1/status/leader").await.is_ok_and(|leader| !leader.is_empty());
-        let knows_tokens = async {
-            let own = consul.get::<Value>("/v1/acl/token/self").await;
-            own.err().is_none_or(|error| matches!(error.status(), Some(401 | 403)))
-        };
-        has_leader && knows_tokens.await
+        if !has_leader {
+            return false;
+        }
+        match consul.get::<Value>("/v1/acl/token/self").await {
+            Ok(_) => true,
+            Err(error) => matches!(error.status(), Some(401 | 403)),
+        }
     }
 }
 

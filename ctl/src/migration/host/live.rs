@@ -155,8 +155,8 @@ impl HostEffects for LiveHostEffects<'_> {
                 losses.add(LossKind::Catalog, write_back::copy_to_consul(installation, konsul, &consul).await?);
             }
             HostTask::WriteInitialCheckStatus => {
-                let is_aside = state.step.pauses_clients() || state.step == Step::StartingConsul;
-                initial_status::write_temporary_config(installation, konsul, is_aside).await?;
+                let is_on_side_ports = state.step.pauses_clients() || state.step == Step::StartingConsul;
+                initial_status::write_temporary_config(installation, konsul, is_on_side_ports).await?;
             }
             HostTask::PredictWriteBackLosses => {
                 losses.add(LossKind::Catalog, write_back::predict_losses(installation, konsul).await?);
@@ -172,12 +172,8 @@ impl HostEffects for LiveHostEffects<'_> {
             HostTask::SnapshotConsul => self.snapshot_consul(state).await?,
             HostTask::ResendTtlReports => reregistration::resend_ttl_reports(installation).await?,
             HostTask::RestoreTags => {
-                reregistration::restore_tags(
-                    installation,
-                    konsul,
-                    &self.consul_client(PortTarget::PortOwner, state).await?,
-                )
-                .await?
+                let consul = self.consul_client(PortTarget::PortOwner, state).await?;
+                reregistration::restore_tags(installation, konsul, &consul).await?;
             }
         }
         Ok(losses)

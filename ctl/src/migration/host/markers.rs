@@ -26,15 +26,19 @@ fn konsul_drop_in_path() -> PathBuf {
     drop_in_path("/etc", "konsul.service", 60)
 }
 
-fn restart_marker_content(is_aside: bool) -> &'static str {
-    if is_aside { "aside" } else { "own" }
+fn restart_marker_content(is_on_side_ports: bool) -> &'static str {
+    if is_on_side_ports { "aside" } else { "own" }
 }
 
 /// Returns the attempt that has blocked Consul; `None`: it may run.
 pub(crate) fn attempt_that_blocked_consul() -> anyhow::Result<Option<u64>> {
     let path = state_path(CONSUL_BLOCKED_FILE);
-    let attempt = path.exists().then(|| anyhow::Ok(fs::read_to_string(&path)?.trim().parse()?));
-    attempt.transpose().with_context(|| format!("read {}", path.display()))
+    if !path.exists() {
+        return Ok(None);
+    }
+    let read = || format!("read {}", path.display());
+    let content = fs::read_to_string(&path).with_context(read)?;
+    Ok(Some(content.trim().parse().with_context(read)?))
 }
 
 pub(super) fn block_consul(attempt: u64) -> anyhow::Result<()> {
@@ -96,7 +100,9 @@ impl ConsulInstallation {
 
     pub(super) fn clear_marker(&self, marker: Marker) -> anyhow::Result<()> {
         if marker == Marker::KonsulOnSidePorts {
-            Protocol::ALL.into_iter().try_for_each(|protocol| remove_file_durably(&socket_drop_in_path(protocol)))?;
+            for protocol in Protocol::ALL {
+                remove_file_durably(&socket_drop_in_path(protocol))?;
+            }
         }
         remove_file_durably(&self.marker_path(marker))?;
         if marker == Marker::ConsulOnSidePorts { initial_status::remove_config_copies() } else { Ok(()) }
@@ -138,9 +144,13 @@ impl ConsulInstallation {
 
     fn consul_side_port_settings(&self, arguments: &[String]) -> String {
         let mut protocols: Vec<Protocol> = self.protocols().collect();
-        protocols.extend(Some(self.api.protocol).filter(|it| !protocols.contains(it)));
-        let flags: Vec<String> =
-            protocols.iter().map(|it| format!("-{}-port={}", it.name(), it.consul_side_port())).collect();
+        if !protocols.contains(&self.api.protocol) {
+            protocols.push(self.api.protocol);
+        }
+        let flags: Vec<String> = protocols
+            .iter()
+            .map(|protocol| format!("-{}-port={}", protocol.name(), protocol.consul_side_port()))
+            .collect();
         let words = arguments.iter().chain(&flags).map(String::as_str);
         // By default, an election takes five times as long.
         let words = words.chain(["-hcl=performance { raft_multiplier = 1 }"]);

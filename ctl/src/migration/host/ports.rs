@@ -38,7 +38,10 @@ impl Protocol {
 
     /// Returns the port that Consul opens unless it is configured otherwise.
     pub(super) fn port_open_by_default(self) -> Option<u16> {
-        (self != Self::Https).then(|| self.standard_port())
+        match self {
+            Self::Http | Self::Dns => Some(self.standard_port()),
+            Self::Https => None,
+        }
     }
 
     pub(super) fn konsul_side_address(self) -> SocketAddr {

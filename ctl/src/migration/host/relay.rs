@@ -62,12 +62,18 @@ impl Relay {
     pub(super) fn forward_to(&self, http: PortTarget) {
         // Konsul's checks keep running, so it answers DNS queries for as long as the relay has the ports.
         let dns = if http == PortTarget::PortOwner { PortTarget::PortOwner } else { PortTarget::KonsulSidePort };
-        self.routes.send_modify(|routes| (routes.http, routes.dns) = (Some(http), Some(dns)));
+        self.routes.send_modify(|routes| {
+            routes.http = Some(http);
+            routes.dns = Some(dns);
+        });
     }
 
     /// Lets new requests wait, during a restart of Konsul.
     pub(super) fn pause(&self) {
-        self.routes.send_modify(|routes| (routes.http, routes.dns) = (None, None));
+        self.routes.send_modify(|routes| {
+            routes.http = None;
+            routes.dns = None;
+        });
     }
 
     /// Lets new HTTP requests wait, and ends all connections that were passed on. From now on, no client gets a response.
@@ -140,9 +146,10 @@ fn tcp_socket(address: SocketAddr) -> io::Result<TcpSocket> {
 /// Waits until requests for this port are passed on. Returns the address for them, and the number of disconnects.
 async fn wait_for_route(port: ClientPort, routes: &mut watch::Receiver<Routes>) -> io::Result<(SocketAddr, u64)> {
     loop {
-        let now = *routes.borrow_and_update();
-        if let Some(target) = if port.protocol == Protocol::Dns { now.dns } else { now.http } {
-            return Ok((port.address_of(target), now.disconnect_generation));
+        let current = *routes.borrow_and_update();
+        let target = if port.protocol == Protocol::Dns { current.dns } else { current.http };
+        if let Some(target) = target {
+            return Ok((port.address_of(target), current.disconnect_generation));
         }
         routes.changed().await.map_err(io::Error::other)?;
     }
@@ -166,12 +173,13 @@ async fn forward_stream(
     mut routes: watch::Receiver<Routes>,
 ) -> io::Result<()> {
     // Both systems give clients on the loopback address a special treatment, so the others must not seem to be there.
-    let source = Some(client.local_addr()?.ip().to_canonical()).filter(|ip| !ip.is_loopback());
+    let local_ip = client.local_addr()?.ip().to_canonical();
+    let source = if local_ip.is_loopback() { None } else { Some(local_ip) };
     let mut first_failure = None;
-    let (mut server, cuts) = loop {
-        let (address, cuts) = wait_for_route(port, &mut routes).await?;
+    let (mut server, generation) = loop {
+        let (address, generation) = wait_for_route(port, &mut routes).await?;
         match connect(address, source).await {
-            Ok(server) => break (server, cuts),
+            Ok(server) => break (server, generation),
             Err(error) if first_failure.get_or_insert_with(Instant::now).elapsed() > TARGET_START_TIMEOUT => {
                 return Err(error);
             }
@@ -181,9 +189,9 @@ async fn forward_stream(
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
     tokio::select! {
-        // No response may pass after a cut.
+        // No response may pass after a disconnect.
         biased;
-        _ = routes.wait_for(|routes| routes.disconnect_generation != cuts) => Ok(()),
+        _ = routes.wait_for(|routes| routes.disconnect_generation != generation) => Ok(()),
         copied = copy_bidirectional(&mut client, &mut server) => copied.map(drop),
     }
 }

@@ -25,6 +25,7 @@ use serde_json::Value;
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::SystemTime,
 };
 
 pub(crate) const MIGRATION_UNIT: &str = "konsul-migrate.service";
@@ -48,9 +49,12 @@ pub(crate) fn record_join_token(id: &str) -> anyhow::Result<()> {
 }
 
 pub(super) async fn revoke_join_tokens(konsul: &Client) -> anyhow::Result<()> {
-    let own = system::state_path(JOIN_TOKENS_DIR);
-    let all: Vec<JoinTokenInfo> = if own.exists() { konsul.get("/v1/cluster/join-token").await? } else { Vec::new() };
-    for token in all.iter().filter(|it| it.state == JoinTokenState::Valid && own.join(&it.id).exists()) {
+    let recorded = system::state_path(JOIN_TOKENS_DIR);
+    if !recorded.exists() {
+        return Ok(());
+    }
+    let all: Vec<JoinTokenInfo> = konsul.get("/v1/cluster/join-token").await?;
+    for token in all.iter().filter(|token| token.state == JoinTokenState::Valid && recorded.join(&token.id).exists()) {
         konsul.send_for_json::<Value>(&ApiRequest::delete(format!("/v1/cluster/join-token/{}", token.id))).await?;
     }
     Ok(())
@@ -59,30 +63,31 @@ pub(super) async fn revoke_join_tokens(konsul: &Client) -> anyhow::Result<()> {
 /// Deletes the tokens and policies that `back` has created. Each server does this, so that it does not depend on the command.
 pub(super) async fn delete_rollback_tokens(konsul: &Client) -> anyhow::Result<()> {
     let hosts = record::read_all_reports(konsul).await?.into_keys();
-    let own: Vec<String> =
+    let descriptions: Vec<String> =
         hosts.map(|name| rollback_token_description(&name)).chain([TOKEN_DESCRIPTION.into()]).collect();
-    delete_tokens_by_description(&own, konsul).await
+    delete_tokens_by_description(&descriptions, konsul).await
 }
 
 pub(crate) async fn delete_tokens_of_removed_hosts(konsul: &Client) -> anyhow::Result<()> {
     let hosts = record::read_all_reports(konsul).await?.into_keys();
     let joined = record::joined_hosts(konsul).await?;
-    let own: Vec<String> =
+    let descriptions: Vec<String> =
         hosts.filter(|name| !joined.contains(name)).map(|name| rollback_token_description(&name)).collect();
-    if own.is_empty() { Ok(()) } else { delete_tokens_by_description(&own, konsul).await }
+    if descriptions.is_empty() { Ok(()) } else { delete_tokens_by_description(&descriptions, konsul).await }
 }
 
-async fn delete_tokens_by_description(own: &[String], konsul: &Client) -> anyhow::Result<()> {
+async fn delete_tokens_by_description(descriptions: &[String], konsul: &Client) -> anyhow::Result<()> {
     for (list, kind, id) in [("tokens", "token", "AccessorID"), ("policies", "policy", "ID")] {
         let all: Vec<Value> = match konsul.get(format!("/v1/acl/{list}")).await {
             // Access control is off.
             Err(error) if error.status() == Some(401) => return Ok(()),
             all => all?,
         };
-        for object in all.iter().filter(|object| own.iter().any(|it| it == str_field(object, "Description"))) {
-            konsul
-                .send_expecting_success(&ApiRequest::delete(format!("/v1/acl/{kind}/{}", str_field(object, id))))
-                .await?;
+        for object in &all {
+            if descriptions.iter().any(|description| description == str_field(object, "Description")) {
+                let path = format!("/v1/acl/{kind}/{}", str_field(object, id));
+                konsul.send_expecting_success(&ApiRequest::delete(path)).await?;
+            }
         }
     }
     Ok(())
@@ -129,14 +134,19 @@ pub(crate) fn prepared_files() -> anyhow::Result<Vec<PathBuf>> {
     if is_konsul_on_side_ports() {
         paths.extend(list_dir("/var/lib/konsul")?.into_iter().filter(|path| !path.ends_with("lost+found")));
         // Older backups are those of another cluster.
-        let created = |path: &Path| fs::symlink_metadata(path).and_then(|it| it.created()).ok();
-        let began = created(&system::state_path(""));
-        let backups = list_dir("/var/lib/konsul-backup")?.into_iter();
-        paths.extend(backups.filter(|path| began.is_some() && created(path) >= began));
+        let backups = list_dir("/var/lib/konsul-backup")?;
+        if let Some(began) = creation_time(&system::state_path("")) {
+            paths
+                .extend(backups.into_iter().filter(|path| creation_time(path).is_some_and(|created| created >= began)));
+        }
     }
     paths.extend(matching_paths(&DERIVED_FILES)?);
     paths.extend(matching_paths(&DROP_IN_PATTERNS)?);
     Ok(paths)
+}
+
+fn creation_time(path: &Path) -> Option<SystemTime> {
+    fs::symlink_metadata(path).ok()?.created().ok()
 }
 
 /// Undoes `prepare`. The directory of the move is removed last, so that `cancel` can be repeated until then.
@@ -154,7 +164,9 @@ pub(crate) async fn undo_preparation() -> anyhow::Result<()> {
         system::remove_file_durably(Path::new(CONFIG_BACKUP_PATH))?;
     }
     let drop_ins = matching_paths(&DROP_IN_PATTERNS)?;
-    prepared_files()?.iter().try_for_each(|path| remove_tree(path))?;
+    for path in prepared_files()? {
+        remove_tree(&path)?;
+    }
     for path in drop_ins {
         // This fails if the operator has other drop-ins there.
         fs::remove_dir(file::parent_dir(&path)).ok();

@@ -91,7 +91,7 @@ impl HostSetupPlan {
         let stops: Vec<_> = setup
             .findings
             .iter()
-            .filter(|it| it.impact == MigrationImpact::BlocksPrepare)
+            .filter(|finding| finding.impact == MigrationImpact::BlocksPrepare)
             .map(Finding::report_line)
             .collect();
         if stops.is_empty() { Ok(setup) } else { Err(precondition_error(stops.join("\n"))) }
@@ -121,8 +121,10 @@ impl HostSetupPlan {
             findings: settings::config_findings(&documents),
         };
         draft.findings.extend(unit_environment::unit_findings(&process, &service.unit, &documents).await?);
-        let name = configuration::effective_setting(&documents, "node_name")
-            .map_or_else(server::host_name, |it| it.0.to_owned());
+        let name = match configuration::effective_setting(&documents, "node_name") {
+            Some((name, _)) => name.to_owned(),
+            None => server::host_name(),
+        };
         let is_server = behavior::is_server(&documents);
         let peer_bind_and_advertise =
             if is_server { Some(peer_addresses(&documents, &listeners, &consul).await?) } else { None };
@@ -135,17 +137,11 @@ impl HostSetupPlan {
         });
         let certificates = certificate_setting_mappings(&documents, &ports).await?;
         draft.add_konsul_toml(config, &certificates, default_token_secret).await?;
-        let verifies = certificates.contains(&CLIENT_CA_SETTING_MAPPING);
-        let watches = draft.add_watches(
-            api,
-            identity.as_ref().filter(|_| verifies),
-            &unit_environment::read_custom_variables(&process)?,
-        );
+        let watch_identity = if certificates.contains(&CLIENT_CA_SETTING_MAPPING) { identity.as_ref() } else { None };
+        let watches = draft.add_watches(api, watch_identity, &unit_environment::read_custom_variables(&process)?);
         let SetupPlanBuilder { mut files, findings, .. } = draft;
         let losses = finding::collect_losses(&findings);
-        let mut checksum = Checksum::default();
-        files.iter().try_for_each(|file| checksum.write_all(&file.content))?;
-        let checksum = checksum.into_hex();
+        let checksum = checksum_of(&files)?;
         // These are random, so they are no part of the checksum.
         if behavior::lacks_certificate(&documents) {
             for (path, content, readers) in self_signed::generate_missing_files(&name, &datacenter, &ports)? {
@@ -168,6 +164,14 @@ impl HostSetupPlan {
     }
 }
 
+fn checksum_of(files: &[PlannedFile]) -> anyhow::Result<String> {
+    let mut checksum = Checksum::default();
+    for file in files {
+        checksum.write_all(&file.content)?;
+    }
+    Ok(checksum.into_hex())
+}
+
 impl DatacenterAndTokens {
     /// Returns `None` for a client that reaches no server.
     async fn read(consul: &Client, documents: &[ConfigSource]) -> anyhow::Result<Option<Self>> {
@@ -178,27 +182,29 @@ impl DatacenterAndTokens {
         };
         let default = read_default_token(consul).await?;
         let default_token_secret = default.as_ref().map(|token| json::str_field(token, "SecretID").to_owned());
-        let of_dns =
-            match configuration::effective_setting(documents, "acl.tokens.dns") {
-                Some((secret, origin)) if behavior::has_access_control(documents) => {
-                    let token =
-                        consul.recreate().with_token(Some(secret.parse()?)).get::<Value>("/v1/acl/token/self").await;
-                    Some(token.map_err(|error| {
-                        precondition_error(format!("look up the token for DNS in {origin}: {error}"))
-                    })?)
-                }
-                Some(_) | None => default,
-            };
-        let dns_token_accessor = of_dns.map(|token| json::str_field(&token, "AccessorID").to_owned());
+        let dns_token = match configuration::effective_setting(documents, "acl.tokens.dns") {
+            Some((secret, origin)) if behavior::has_access_control(documents) => {
+                let lookup =
+                    consul.recreate().with_token(Some(secret.parse()?)).get::<Value>("/v1/acl/token/self").await;
+                let failed = |error| precondition_error(format!("look up the token for DNS in {origin}: {error}"));
+                Some(lookup.map_err(failed)?)
+            }
+            Some(_) | None => default,
+        };
+        let dns_token_accessor = dns_token.map(|token| json::str_field(&token, "AccessorID").to_owned());
         Ok(Some(Self { datacenter, default_token_secret, dns_token_accessor }))
     }
 
     fn from_config(documents: &[ConfigSource]) -> Self {
         let text = |name| configuration::effective_setting(documents, name).map(|(text, _)| text);
-        let secret = text("acl.tokens.default").or_else(|| text("acl_token"));
+        let secret = if behavior::has_access_control(documents) {
+            text("acl.tokens.default").or_else(|| text("acl_token"))
+        } else {
+            None
+        };
         Self {
             datacenter: text("datacenter").unwrap_or("dc1").to_lowercase(),
-            default_token_secret: secret.filter(|_| behavior::has_access_control(documents)).map(str::to_owned),
+            default_token_secret: secret.map(str::to_owned),
             dns_token_accessor: None,
         }
     }
@@ -219,7 +225,9 @@ async fn certificate_setting_mappings(
                 .await
                 .context("connect to Consul by HTTPS")?,
         };
-        keys.extend(verifies.then_some(CLIENT_CA_SETTING_MAPPING));
+        if verifies {
+            keys.push(CLIENT_CA_SETTING_MAPPING);
+        }
     }
     if is_setting_enabled(documents, "enable_agent_tls_for_checks") {
         keys.extend([("key_file", "agent.check_key_file"), ("cert_file", "agent.check_cert_file")]);
@@ -235,13 +243,10 @@ fn path_of_copied_file(setting: &str) -> PathBuf {
 
 fn find_single_agent() -> anyhow::Result<ConsulProcess> {
     let mut agents = process::find_running_agents()?;
-    match (agents.pop(), agents.is_empty()) {
-        (Some(agent), true) => Ok(agent),
-        (Some(_), false) => {
-            Err(precondition_error("several agents of Consul run on this host, and only one can be replaced"))
-        }
-        (None, _) => Err(precondition_error("no agent of Consul runs on this host; start it first")),
+    if agents.len() > 1 {
+        return Err(precondition_error("several agents of Consul run on this host, and only one can be replaced"));
     }
+    agents.pop().ok_or_else(|| precondition_error("no agent of Consul runs on this host; start it first"))
 }
 
 async fn read_consul_unit(process: &ConsulProcess) -> anyhow::Result<ConsulUnit> {
@@ -257,8 +262,10 @@ async fn read_consul_unit(process: &ConsulProcess) -> anyhow::Result<ConsulUnit>
         data_dir: PathBuf::new(),
     };
     let documents = service.read_config_sources();
-    if let Some(ConfigSource { origin, settings: Err(error) }) = documents.iter().find(|it| it.settings.is_err()) {
-        return Err(precondition_error(format!("read {origin}: {error}")));
+    for ConfigSource { origin, settings } in &documents {
+        if let Err(error) = settings {
+            return Err(precondition_error(format!("read {origin}: {error}")));
+        }
     }
     let (data_dir, _) = configuration::effective_setting(&documents, "data_dir")
         .ok_or_else(|| precondition_error("Consul has no data_dir"))?;
@@ -267,15 +274,21 @@ async fn read_consul_unit(process: &ConsulProcess) -> anyhow::Result<ConsulUnit>
 }
 
 fn configured_port(documents: &[ConfigSource], name: &str, default: Option<u16>) -> Option<u16> {
-    configuration::effective_setting(documents, &format!("ports.{name}")).map_or(default, |(port, _)| port.parse().ok())
+    match configuration::effective_setting(documents, &format!("ports.{name}")) {
+        Some((port, _)) => port.parse().ok(),
+        None => default,
+    }
 }
 
 fn client_ports(documents: &[ConfigSource], listeners: &BTreeSet<SocketAddr>) -> Vec<ClientPort> {
-    let of = |protocol: Protocol| {
-        let port = configured_port(documents, protocol.name(), protocol.port_open_by_default());
-        listeners.iter().filter(move |it| Some(it.port()) == port).map(move |it| ClientPort { protocol, address: *it })
-    };
-    Protocol::ALL.into_iter().flat_map(of).collect()
+    let mut ports = Vec::new();
+    for protocol in Protocol::ALL {
+        let Some(port) = configured_port(documents, protocol.name(), protocol.port_open_by_default()) else { continue };
+        for &address in listeners.iter().filter(|address| address.port() == port) {
+            ports.push(ClientPort { protocol, address });
+        }
+    }
+    ports
 }
 
 fn api_port(ports: &[ClientPort]) -> Option<ClientPort> {
@@ -305,13 +318,15 @@ async fn peer_addresses(
     consul: &Client,
 ) -> anyhow::Result<(IpAddr, IpAddr)> {
     let port = configured_port(documents, "server", Some(CONSUL_RPC_PORT));
-    let listen = listeners.iter().find(|it| Some(it.port()) == port).context("Consul has no port for servers")?;
+    let listen =
+        listeners.iter().find(|address| Some(address.port()) == port).context("Consul has no port for servers")?;
     let configured =
         configuration::effective_setting(documents, "advertise_addr").and_then(|(text, _)| text.parse().ok());
     let peers: Vec<SocketAddr> = consul.get("/v1/status/peers").await?;
-    let own = || peers.iter().map(SocketAddr::ip).find(|ip| UdpSocket::bind((*ip, 0)).is_ok());
-    let advertised =
-        configured.or_else(own).ok_or_else(|| precondition_error("this server is not a member of Consul's cluster"))?;
+    let local_peer = || peers.iter().map(SocketAddr::ip).find(|ip| UdpSocket::bind((*ip, 0)).is_ok());
+    let advertised = configured
+        .or_else(local_peer)
+        .ok_or_else(|| precondition_error("this server is not a member of Consul's cluster"))?;
     Ok((listen.ip(), advertised))
 }
 
@@ -350,11 +365,6 @@ impl SetupPlanBuilder<'_> {
 
     /// Returns the path if Konsul may read it, and otherwise that of a copy.
     fn ensure_readable(&mut self, path: &Path, name: &str) -> anyhow::Result<PathBuf> {
-        let may_read = |(uid, gid): (u32, u32)| {
-            let ids = [format!("--reuid={uid}"), format!("--regid={gid}")];
-            let test = Command::new("setpriv").args(ids).args(["--init-groups", "test", "-r"]).arg(path).output();
-            test.map(|test| test.status.success()).context("run setpriv")
-        };
         let Some(konsul) = User::from_name("konsul").context("look up the user konsul")? else {
             let why = "the user konsul, who has to read it, does not exist; install the package";
             self.findings.push(MigrationImpact::NotExamined.into_finding(path.display().to_string(), why));
@@ -365,7 +375,7 @@ impl SetupPlanBuilder<'_> {
         // A renewed certificate would not match the copy of its key, and Konsul would no longer start.
         let follows_key =
             name == "cert_file" && self.files.iter().any(|file| file.path == path_of_copied_file("key_file"));
-        if !is_hidden && !follows_key && may_read((konsul.uid.as_raw(), konsul.gid.as_raw()))? {
+        if !is_hidden && !follows_key && may_read(path, konsul.uid.as_raw(), konsul.gid.as_raw())? {
             if self.consul_unit.owns_path(path) {
                 self.findings.push(
                     MigrationImpact::NeedsConsulUntilFinish
@@ -375,7 +385,8 @@ impl SetupPlanBuilder<'_> {
             return Ok(path.to_owned());
         }
         // The user of Consul may be able to change its configuration, and must not gain a file by that.
-        if !may_read(self.consul_uid_and_gid)? {
+        let (consul_uid, consul_gid) = self.consul_uid_and_gid;
+        if !may_read(path, consul_uid, consul_gid)? {
             return Err(precondition_error(format!("let the user konsul read {}, which {name} names", path.display())));
         }
         let copy = path_of_copied_file(name);
@@ -384,10 +395,11 @@ impl SetupPlanBuilder<'_> {
             file::read_regular(path).with_context(|| format!("read {}", path.display()))?,
             ReadableBy::Konsul,
         );
-        let [path, shown] = [path, &copy].map(Path::display);
         let unreadable = if follows_key { "its key" } else { "it" };
-        let why = format!("the user konsul cannot read {unreadable}, and uses the copy {shown}");
-        self.findings.push(MigrationImpact::Lost(LossKind::Renewals).into_finding(format!("renewals of {path}"), why));
+        let why = format!("the user konsul cannot read {unreadable}, and uses the copy {}", copy.display());
+        self.findings.push(
+            MigrationImpact::Lost(LossKind::Renewals).into_finding(format!("renewals of {}", path.display()), why),
+        );
         Ok(copy)
     }
 
@@ -400,9 +412,8 @@ impl SetupPlanBuilder<'_> {
     ) -> Vec<String> {
         let (uid, gid) = self.consul_uid_and_gid;
         let mut units = Vec::new();
-        for watch in
-            configuration::setting_values(self.config_sources, "watches").into_iter().flat_map(|(it, _)| it.objects())
-        {
+        let watches = configuration::setting_values(self.config_sources, "watches");
+        for watch in watches.into_iter().flat_map(|(value, _)| value.objects()) {
             let Ok(ConvertedWatch { mut arguments, curl_config }) = ConvertedWatch::convert(watch) else { continue };
             let name = format!("consul-{}", units.len() + 1);
             if let Some(curl_config) = curl_config {
@@ -431,15 +442,22 @@ impl SetupPlanBuilder<'_> {
     }
 }
 
+fn may_read(path: &Path, uid: u32, gid: u32) -> anyhow::Result<bool> {
+    let ids = [format!("--reuid={uid}"), format!("--regid={gid}")];
+    let test = Command::new("setpriv").args(ids).args(["--init-groups", "test", "-r"]).arg(path).output();
+    Ok(test.context("run setpriv")?.status.success())
+}
+
 /// Lets a watch use HTTPS on its own host, whose certificate need not have the local address. Its handler still verifies servers.
 fn configure_watch_https(variables: &mut Variables, arguments: &mut Vec<String>, identity: Option<&ClientCertFiles>) {
     if let Some(ClientCertFiles { cert, key }) = identity {
         variables.insert("KONSUL_CLIENT_CERT".to_owned(), cert.display().to_string());
         variables.insert("KONSUL_CLIENT_KEY".to_owned(), key.display().to_string());
     }
-    let before = variables.insert(SSL_VERIFY_VARIABLE.to_owned(), "false".to_owned());
-    let restored =
-        before.map_or_else(|| format!("--unset={SSL_VERIFY_VARIABLE}"), |it| format!("{SSL_VERIFY_VARIABLE}={it}"));
+    let restored = match variables.insert(SSL_VERIFY_VARIABLE.to_owned(), "false".to_owned()) {
+        Some(before) => format!("{SSL_VERIFY_VARIABLE}={before}"),
+        None => format!("--unset={SSL_VERIFY_VARIABLE}"),
+    };
     let handler = arguments.iter().take_while(|word| *word != "--").count() + 1;
     arguments.splice(handler..handler, ["/usr/bin/env".to_owned(), restored]);
 }

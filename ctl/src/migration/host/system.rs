@@ -74,10 +74,10 @@ pub(super) fn list_dir(dir: impl AsRef<Path>) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 pub(crate) fn require_root() -> anyhow::Result<()> {
-    let is_root = rustix::process::geteuid().is_root();
-    is_root
-        .then_some(())
-        .ok_or_else(|| precondition_error("this command changes the services of this host; run it with sudo"))
+    if rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    Err(precondition_error("this command changes the services of this host; run it with sudo"))
 }
 
 fn fsync_dir(dir: &Path) -> anyhow::Result<()> {
@@ -88,8 +88,10 @@ fn fsync_dir(dir: &Path) -> anyhow::Result<()> {
 pub(super) fn fsync_unit_links() -> anyhow::Result<()> {
     let units = Path::new("/etc/systemd/system");
     let entries = fs::read_dir(units).with_context(|| format!("list {}", units.display()))?;
-    let mut dirs = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
-    dirs.try_for_each(|dir| fsync_dir(&dir)).and_then(|()| fsync_dir(units))
+    for dir in entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
+        fsync_dir(&dir)?;
+    }
+    fsync_dir(units)
 }
 
 pub(super) fn konsul_group() -> anyhow::Result<Group> {
@@ -102,9 +104,13 @@ pub(crate) async fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
 
 /// Returns the words as the value of `ExecStart=`.
 pub(super) fn exec_start_value<'w>(words: impl IntoIterator<Item = &'w str>) -> String {
-    let quoted = |word: &str| {
-        let escapes = [("\\", "\\\\"), ("\"", "\\\""), ("\n", "\\n"), ("\r", "\\r"), ("%", "%%"), ("$", "$$")];
-        format!("\"{}\"", escapes.iter().fold(word.to_owned(), |word, (plain, escaped)| word.replace(plain, escaped)))
-    };
-    words.into_iter().map(quoted).collect::<Vec<_>>().join(" ")
+    words.into_iter().map(quoted_for_systemd).collect::<Vec<_>>().join(" ")
+}
+
+fn quoted_for_systemd(word: &str) -> String {
+    let mut word = word.to_owned();
+    for (plain, escaped) in [("\\", "\\\\"), ("\"", "\\\""), ("\n", "\\n"), ("\r", "\\r"), ("%", "%%"), ("$", "$$")] {
+        word = word.replace(plain, escaped);
+    }
+    format!("\"{word}\"")
 }

@@ -13,7 +13,7 @@ use crate::{
 use anyhow::{bail, ensure};
 use konsul_api::{cluster::RestartPermit, operator::AutopilotHealth};
 use std::{
-    io::ErrorKind,
+    io::{self, ErrorKind},
     net::{TcpListener, UdpSocket},
     path::Path,
     time::Duration,
@@ -36,9 +36,11 @@ pub(super) async fn try_reserve_konsul_restart() -> bool {
 /// A cluster of two voters can spare neither. They restart in turn while both are healthy, and requests wait, as with a single one.
 async fn may_restart_with_two_voters(konsul: &Client) -> bool {
     let Ok(health) = konsul.get::<AutopilotHealth>("/v1/operator/autopilot/health").await else { return false };
-    let voters = health.servers.iter().flatten().filter(|server| server.voter);
-    voters.map(|server| server.healthy).eq([true; 2])
-        && konsul.send_for_json::<RestartPermit>(&ApiRequest::post("/v1/cluster/restart-turn")).await.is_ok()
+    let voters: Vec<_> = health.servers.iter().flatten().filter(|server| server.voter).collect();
+    if voters.len() != 2 || !voters.iter().all(|server| server.healthy) {
+        return false;
+    }
+    konsul.send_for_json::<RestartPermit>(&ApiRequest::post("/v1/cluster/restart-turn")).await.is_ok()
 }
 
 /// Returns when systemd has noticed the end of the process. An earlier stop would run `ExecStop=`, which often is `consul leave`.
@@ -71,12 +73,13 @@ impl ConsulInstallation {
         ensure!(Path::new(binary).exists(), "{binary} no longer exists; install Consul again");
         for port in &self.ports {
             let address = port.address_of(target);
-            let step =
-                || format!("the migration needs the address {address}; `ss -lntup` shows the process that has it");
-            let datagrams = (port.protocol == Protocol::Dns).then(|| UdpSocket::bind(address).map(drop));
-            let errors = [TcpListener::bind(address).err(), datagrams.and_then(Result::err)];
             // Other errors concern an address that this host no longer has.
-            ensure!(errors.iter().flatten().all(|error| error.kind() != ErrorKind::AddrInUse), step());
+            let is_in_use = |error: io::Error| error.kind() == ErrorKind::AddrInUse;
+            let is_udp_taken = port.protocol == Protocol::Dns && UdpSocket::bind(address).is_err_and(is_in_use);
+            let is_tcp_taken = TcpListener::bind(address).is_err_and(is_in_use);
+            if is_udp_taken || is_tcp_taken {
+                bail!("the migration needs the address {address}; `ss -lntup` shows the process that has it");
+            }
         }
         Ok(())
     }

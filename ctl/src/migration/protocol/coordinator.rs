@@ -24,20 +24,33 @@ pub(super) async fn update_attempt_state(
 ) -> anyhow::Result<bool> {
     let end = Instant::now() + STATE_UPDATE_TIMEOUT;
     loop {
-        let tried = async {
-            let mut record = cluster.read_record(0, Duration::ZERO).await?;
-            if record.state.attempt != attempt || !record.state.step.is_transient() {
-                return Ok(Some(false));
-            }
-            change(&mut record.state);
-            anyhow::Ok(cluster.write_record(&record).await?.then_some(true))
-        };
-        match tried.await {
-            Ok(Some(is_running)) => return Ok(is_running),
+        match try_update_attempt_state(attempt, cluster, &change).await {
+            Ok(UpdateOutcome::Written) => return Ok(true),
+            Ok(UpdateOutcome::AttemptOver) => return Ok(false),
             Err(error) if Instant::now() > end => return Err(error),
-            Ok(None) | Err(_) => sleep(DOWNTIME_POLL_INTERVAL).await,
+            Ok(UpdateOutcome::Conflict) | Err(_) => sleep(DOWNTIME_POLL_INTERVAL).await,
         }
     }
+}
+
+enum UpdateOutcome {
+    Written,
+    AttemptOver,
+    /// The state has changed between the read and the write.
+    Conflict,
+}
+
+async fn try_update_attempt_state(
+    attempt: u64,
+    cluster: &impl ClusterEffects,
+    change: &impl Fn(&mut MigrationState),
+) -> anyhow::Result<UpdateOutcome> {
+    let mut record = cluster.read_record(0, Duration::ZERO).await?;
+    if record.state.attempt != attempt || !record.state.step.is_transient() {
+        return Ok(UpdateOutcome::AttemptOver);
+    }
+    change(&mut record.state);
+    Ok(if cluster.write_record(&record).await? { UpdateOutcome::Written } else { UpdateOutcome::Conflict })
 }
 
 pub(super) struct Coordinator<'c, C> {
@@ -105,7 +118,7 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
         }
     }
 
-    /// Returns the hosts that still work on the current step. Fails if one of them has.
+    /// Returns the hosts that still work on the current step. Fails if the step has failed on a host.
     fn pending_hosts(&self, reports: &ReportsByHost) -> anyhow::Result<Vec<&str>> {
         let mut missing = Vec::new();
         for name in &self.participants {
@@ -119,7 +132,9 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
     }
 
     pub(super) fn record_losses(&mut self, reports: &ReportsByHost) {
-        reports.iter().for_each(|(name, report)| self.losses.merge_host(name, &report.losses));
+        for (name, report) in reports {
+            self.losses.merge_host(name, &report.losses);
+        }
     }
 
     /// Fails if something stays behind, unless the operator has accepted its kind.
@@ -140,7 +155,8 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
     /// Writes the one change that decides the attempt.
     pub(super) async fn commit(&self, step: Step, pause: Duration) -> anyhow::Result<()> {
         let decide = |state: &mut MigrationState| {
-            (state.step, state.pause_ms) = (step, Some(millis(pause)));
+            state.step = step;
+            state.pause_ms = Some(millis(pause));
             state.losses = self.losses.truncated_for_storage();
         };
         // If the attempt is over, an earlier try has decided it, or another server has.

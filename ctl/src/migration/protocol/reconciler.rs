@@ -82,9 +82,7 @@ pub(super) async fn run(
     let mut reported = None;
     loop {
         reconciler.host.complete_restart_of_konsul().await?;
-        let Some(StoredMigrationState { state, index }) =
-            cluster.read_record(seen, wait).await.ok().filter(|it| it.index > 0)
-        else {
+        let Ok(StoredMigrationState { state, index: index @ 1.. }) = cluster.read_record(seen, wait).await else {
             // Konsul restarts, or has no leader. Its own log says so.
             sleep(WORKING_POLL_INTERVAL).await;
             seen = 0;
@@ -105,11 +103,12 @@ pub(super) async fn run(
             reconciler.host.run(HostTask::RemoveMigrationService, &state).await?;
             return std::future::pending().await;
         }
-        wait = match (&report.progress, state.step) {
-            _ if reported.as_ref() != Some(report) => WORKING_POLL_INTERVAL,
-            (StepProgress::Working, _) => WORKING_POLL_INTERVAL,
-            (StepProgress::Done, Step::Switched) => IDLE_POLL_INTERVAL,
-            (StepProgress::Done | StepProgress::Failed(_), _) => COPYING_POLL_INTERVAL,
+        let is_reported = reported.as_ref() == Some(report);
+        wait = match &report.progress {
+            _ if !is_reported => WORKING_POLL_INTERVAL,
+            StepProgress::Working => WORKING_POLL_INTERVAL,
+            StepProgress::Done if state.step == Step::Switched => IDLE_POLL_INTERVAL,
+            StepProgress::Done | StepProgress::Failed(_) => COPYING_POLL_INTERVAL,
         };
     }
 }
@@ -119,8 +118,12 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     async fn reconcile(&mut self, state: &MigrationState) -> anyhow::Result<bool> {
         let is_done = self.converge_to_step(state).await?;
         let fulfilled = self.report.ending.as_ref().map(|(ending, _)| *ending);
-        if let Some(ending) = state.ending.filter(|_| is_done && fulfilled != state.ending) {
-            self.report.ending = Some((ending, self.host.run_finish_phase(ending).await?.truncated_for_storage()));
+        if is_done
+            && let Some(ending) = state.ending
+            && fulfilled != Some(ending)
+        {
+            let dependents = self.host.run_finish_phase(ending).await?;
+            self.report.ending = Some((ending, dependents.truncated_for_storage()));
         }
         Ok(is_done)
     }
@@ -136,18 +139,24 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             self.report.pause_ms = None;
             self.host.apply(Effect::StartDowntimeProbe).await?;
         }
-        (self.report.attempt, self.report.step) = (state.attempt, state.step);
+        self.report.attempt = state.attempt;
+        self.report.step = state.step;
         if self.entered_state != Some((desired, state.attempt)) {
             self.run_state_entry_actions(desired, state).await?;
-            (self.entered_state, self.entered_at) = (Some((desired, state.attempt)), Instant::now());
+            self.entered_state = Some((desired, state.attempt));
+            self.entered_at = Instant::now();
         }
         let is_done = self.advance_to_desired_state(desired, state, was_done).await?;
         if is_done && desired == DesiredState::KonsulServes && !state.is_finished() {
             self.run_or_warn(HostTask::StartConsulPlaceholder, state, "the unit of Consul passes no reloads to Konsul")
                 .await;
         }
-        if is_done && !was_done && !state.step.is_transient() {
-            self.report.pause_ms = self.host.end_downtime_probe().await.map(millis).or(self.report.pause_ms);
+        if is_done
+            && !was_done
+            && !state.step.is_transient()
+            && let Some(pause) = self.host.end_downtime_probe().await
+        {
+            self.report.pause_ms = Some(millis(pause));
         }
         Ok(is_done)
     }
@@ -172,7 +181,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             if !was_frozen {
                 self.run_or_warn(HostTask::CopyServiceFiles, state, "the services in Consul's files need a reload")
                     .await;
-                self.host.set_drop_in(Marker::ConsulAutoRestartOff, true).await?;
+                self.host.add_drop_in(Marker::ConsulAutoRestartOff).await?;
                 self.stop_consul_and_hold_ports(state).await?;
             }
             self.host.apply(Set(Marker::RegistrationsHandedOver)).await?;
@@ -209,20 +218,20 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         state: &MigrationState,
         was_done: bool,
     ) -> anyhow::Result<bool> {
-        let is_konsul_aside = self.host.has_marker(Marker::KonsulOnSidePorts);
+        let is_konsul_on_side_ports = self.host.has_marker(Marker::KonsulOnSidePorts);
         Ok(match desired {
             DesiredState::ConsulServes => {
                 self.restore_consul(state).await? && self.sync_from_consul(state, was_done).await?
             }
             DesiredState::PausedConsulStopped => true,
             DesiredState::PausedConsulOnSidePorts => self.host.has_consul_started(PortTarget::ConsulSidePort).await?,
+            DesiredState::KonsulServes if !is_konsul_on_side_ports => true,
             DesiredState::KonsulServes => {
                 let delay = if self.report.is_server { 2 * KONSUL_RESTART_DELAY } else { KONSUL_RESTART_DELAY };
-                !is_konsul_aside
-                    || (self.entered_at.elapsed() > delay && self.try_switch_konsul_ports(false, state).await?)
+                self.entered_at.elapsed() > delay && self.try_move_konsul_to_client_ports().await?
             }
             DesiredState::RelayingToKonsul => {
-                if !is_konsul_aside && !self.try_switch_konsul_ports(true, state).await? {
+                if !is_konsul_on_side_ports && !self.try_move_konsul_to_side_ports(state).await? {
                     return Ok(false);
                 }
                 self.host.relay_to(PortTarget::KonsulSidePort).await?;
@@ -266,18 +275,27 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             self.host.run(HostTask::CheckSidePortStart(PortTarget::ConsulSidePort), state).await?;
             self.preserve_check_status(state).await;
         }
-        self.host.set_drop_in(Marker::ConsulOnSidePorts, true).await?;
+        self.host.add_drop_in(Marker::ConsulOnSidePorts).await?;
         self.host.apply(Systemd(UnitAction::StartConsul)).await
     }
 
-    /// Restarts Konsul on other ports, if the cluster can spare this node now.
-    async fn try_switch_konsul_ports(&mut self, is_aside: bool, state: &MigrationState) -> anyhow::Result<bool> {
-        if is_aside {
-            self.host.run(HostTask::CheckSidePortStart(PortTarget::KonsulSidePort), state).await?;
-        }
+    /// Restarts Konsul on its side ports, if the cluster can spare this node now. Returns whether it has.
+    async fn try_move_konsul_to_side_ports(&mut self, state: &MigrationState) -> anyhow::Result<bool> {
+        self.host.run(HostTask::CheckSidePortStart(PortTarget::KonsulSidePort), state).await?;
+        let is_on_side_ports = true;
+        self.try_restart_konsul(is_on_side_ports).await
+    }
+
+    /// Restarts Konsul on the ports of the clients, if the cluster can spare this node now. Returns whether it has.
+    async fn try_move_konsul_to_client_ports(&mut self) -> anyhow::Result<bool> {
+        let is_on_side_ports = false;
+        self.try_restart_konsul(is_on_side_ports).await
+    }
+
+    async fn try_restart_konsul(&mut self, is_on_side_ports: bool) -> anyhow::Result<bool> {
         let may_restart = self.host.try_reserve_konsul_restart().await;
         if may_restart {
-            self.host.restart_konsul(is_aside).await?;
+            self.host.restart_konsul(is_on_side_ports).await?;
         }
         Ok(may_restart)
     }
@@ -300,7 +318,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         }
         self.host.run(HostTask::RemoveInitialCheckStatus, state).await?;
         self.host.apply_all(&[Systemd(UnitAction::DisableConsul), Systemd(UnitAction::StartWatches)]).await?;
-        self.host.set_drop_in(Marker::ConsulAutoRestartOff, false).await
+        self.host.remove_drop_in(Marker::ConsulAutoRestartOff).await
     }
 
     /// Gives Consul its ports again. Returns whether it has them.
@@ -321,11 +339,12 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
                 self.host.apply_all(&[Set(Marker::ConsulLacksTags), Clear(Marker::RegistrationsHandedOver)]).await?;
             }
             self.host.apply_all(&[Set(Marker::ConsulLacksTtlReports), Set(Marker::ConsulStarting)]).await?;
-            self.host
-                .apply_all(
-                    &[RelayAction::Close, RelayAction::Drain, RelayAction::Forward(PortTarget::PortOwner)].map(Relay),
-                )
-                .await?;
+            let release_ports = [
+                Relay(RelayAction::Close),
+                Relay(RelayAction::Drain),
+                Relay(RelayAction::Forward(PortTarget::PortOwner)),
+            ];
+            self.host.apply_all(&release_ports).await?;
             self.host.apply(Effect::UnblockConsul).await?;
             self.report.term = None;
         }
@@ -342,16 +361,21 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             return Ok(true);
         }
         let reports = self.cluster.reports_of_current_hosts().await?;
-        let own = self.cluster.own_name();
-        let before =
-            reports.iter().filter(|(name, it)| if it.is_server { name.as_str() < own } else { state.has_one_server });
-        let before: Vec<&StepProgress> = before.map(|(_, report)| report.progress_in(state)).collect();
+        let mut predecessors = Vec::new();
+        for (name, report) in &reports {
+            let restarts_earlier =
+                if report.is_server { name.as_str() < self.cluster.own_name() } else { state.has_one_server };
+            if restarts_earlier {
+                predecessors.push(report);
+            }
+        }
         let timeout = if state.has_one_server {
             WAIT_FOR_CLIENTS_TIMEOUT
         } else {
-            PREDECESSOR_RESTART_TIMEOUT * u32::try_from(before.len())?
+            PREDECESSOR_RESTART_TIMEOUT * u32::try_from(predecessors.len())?
         };
-        Ok(before.iter().all(|progress| **progress == StepProgress::Done) || self.entered_at.elapsed() > timeout)
+        let have_restarted = predecessors.iter().all(|report| *report.progress_in(state) == StepProgress::Done);
+        Ok(have_restarted || self.entered_at.elapsed() > timeout)
     }
 
     /// Copies what has changed in the running Consul. Returns whether Consul works.
@@ -362,7 +386,8 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         }
         if step == Step::Comparing && was_done {
             // Other hosts may compare for minutes, in which TTL checks would expire. The report keeps the result of the comparison.
-            return self.host.run(HostTask::CopyRegistrationsToKonsul, state).await.map(|_losses| true);
+            self.host.run(HostTask::CopyRegistrationsToKonsul, state).await?;
+            return Ok(true);
         }
         self.host.set_drop_in(Marker::ConsulAutoRestartOff, step == Step::Comparing).await?;
         if !was_done && !self.host.has_consul_started(PortTarget::PortOwner).await? {

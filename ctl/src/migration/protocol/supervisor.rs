@@ -6,7 +6,7 @@ use super::{
 };
 use crate::migration::{
     effect_traits::ClusterEffects,
-    record::{MigrationState, Step},
+    record::{MigrationState, Step, StoredMigrationState},
 };
 use anyhow::anyhow;
 use std::{convert::Infallible, time::Duration};
@@ -23,13 +23,14 @@ pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
     let mut since = Instant::now();
     let mut wait = HEARTBEAT_INTERVAL;
     loop {
-        let Some(mut record) = cluster.read_record(seen, wait).await.ok().filter(|it| it.index > 0) else {
+        let Ok(mut record @ StoredMigrationState { index: 1.., .. }) = cluster.read_record(seen, wait).await else {
             sleep(RETRY_DELAY).await;
             wait = RETRY_DELAY;
             continue;
         };
         if record.index != seen {
-            (seen, since) = (record.index, Instant::now());
+            seen = record.index;
+            since = Instant::now();
         }
         let state = &mut record.state;
         let is_coordinator = state.coordinator == cluster.own_name();
@@ -69,7 +70,8 @@ async fn wait_for_change(seen: u64, cluster: &impl ClusterEffects) {
 }
 
 fn mark_attempt_failed(state: &mut MigrationState, why: String) {
-    (state.step, state.failure) = (state.step.rollback_step(), Some(why));
+    state.step = state.step.rollback_step();
+    state.failure = Some(why);
 }
 
 async fn coordinate_attempt(state: &MigrationState, cluster: &impl ClusterEffects) -> anyhow::Result<()> {

@@ -17,6 +17,14 @@ pub(super) trait HostEffectsExt: HostEffects {
         self.apply(if is_set { Set(marker) } else { Clear(marker) }).await
     }
 
+    async fn add_drop_in(&mut self, marker: Marker) -> anyhow::Result<()> {
+        self.set_drop_in(marker, true).await
+    }
+
+    async fn remove_drop_in(&mut self, marker: Marker) -> anyhow::Result<()> {
+        self.set_drop_in(marker, false).await
+    }
+
     /// Adds or removes a drop-in of Consul, and puts that into force.
     async fn set_drop_in(&mut self, marker: Marker, is_set: bool) -> anyhow::Result<()> {
         if self.has_marker(marker) != is_set {
@@ -57,20 +65,19 @@ pub(super) trait HostEffectsExt: HostEffects {
 
     /// Completes a restart of Konsul that was interrupted. Without Konsul, this host cannot read the state of the move.
     async fn complete_restart_of_konsul(&mut self) -> anyhow::Result<()> {
-        match [true, false]
-            .into_iter()
-            .find(|&is_on_side_ports| self.has_marker(Marker::KonsulRestarting { is_on_side_ports }))
-        {
-            Some(is_on_side_ports) => self.restart_konsul(is_on_side_ports).await,
-            None => Ok(()),
+        for is_on_side_ports in [true, false] {
+            if self.has_marker(Marker::KonsulRestarting { is_on_side_ports }) {
+                return self.restart_konsul(is_on_side_ports).await;
+            }
         }
+        Ok(())
     }
 
     /// Keeps Consul from starting, and ends it. Its data stays as it is.
     async fn block_and_stop_consul(&mut self, attempt: u64) -> anyhow::Result<()> {
         self.apply(Effect::BlockConsul { attempt }).await?;
         self.apply_all(&[Systemd(UnitAction::KillConsul), Systemd(UnitAction::StopConsul)]).await?;
-        self.set_drop_in(Marker::ConsulOnSidePorts, false).await
+        self.remove_drop_in(Marker::ConsulOnSidePorts).await
     }
 
     /// Starts the unblocked Consul, if that is still due.

@@ -9,19 +9,34 @@ use std::{collections::BTreeMap, env, io, path::PathBuf};
 
 /// Returns the file with the keys. That of the services comes first for their bucket, and last for others.
 fn find_credentials_file(variables: &BucketEnvironment) -> Option<PathBuf> {
-    let of_services =
-        Some(PathBuf::from(SERVICE_CREDENTIALS_FILE)).filter(|path| access(path, Access::READ_OK).is_ok());
-    let of_user = variables.get("HOME").map(|home| PathBuf::from(home).join(".aws/credentials"));
-    let of_user = of_user.filter(|path| of_services.is_none() || (path.exists() && !variables.is_backup_conf_bucket()));
-    variables.get("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from).or(of_user).or(of_services)
+    if let Some(named) = variables.get("AWS_SHARED_CREDENTIALS_FILE") {
+        return Some(PathBuf::from(named));
+    }
+    let user_file = variables.get("HOME").map(|home| PathBuf::from(home).join(".aws/credentials"));
+    if access(SERVICE_CREDENTIALS_FILE, Access::READ_OK).is_err() {
+        return user_file;
+    }
+    if let Some(user_file) = user_file
+        && user_file.exists()
+        && !variables.is_backup_conf_bucket()
+    {
+        return Some(user_file);
+    }
+    Some(PathBuf::from(SERVICE_CREDENTIALS_FILE))
 }
 
 /// Returns the user's file if it has the profile that the environment names. That choice precedes the keys of the services.
 fn user_file_with_profile() -> Option<PathBuf> {
-    let profile = env::var("AWS_PROFILE").ok().filter(|_| env::var_os("AWS_ACCESS_KEY_ID").is_none())?;
-    let in_home = || Some(PathBuf::from(env::var_os("HOME")?).join(".aws/credentials"));
-    let path = env::var_os("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from).or_else(in_home)?;
-    read_any_encoding(&path).is_ok_and(|text| !parse_ini_section(&text, &profile).is_empty()).then_some(path)
+    if env::var_os("AWS_ACCESS_KEY_ID").is_some() {
+        return None;
+    }
+    let profile = env::var("AWS_PROFILE").ok()?;
+    let path = match env::var_os("AWS_SHARED_CREDENTIALS_FILE") {
+        Some(named) => PathBuf::from(named),
+        None => PathBuf::from(env::var_os("HOME")?).join(".aws/credentials"),
+    };
+    let text = read_any_encoding(&path).ok()?;
+    if parse_ini_section(&text, &profile).is_empty() { None } else { Some(path) }
 }
 
 /// Adds the keys of the file to the builder, unless it already has some.
@@ -29,11 +44,11 @@ pub(super) fn add_access_keys(
     builder: AmazonS3Builder,
     variables: &BucketEnvironment,
 ) -> anyhow::Result<AmazonS3Builder> {
-    let Some(path) = user_file_with_profile()
-        .or_else(|| find_credentials_file(variables).filter(|_| variables.get("AWS_ACCESS_KEY_ID").is_none()))
-    else {
-        return Ok(builder);
-    };
+    let mut path = user_file_with_profile();
+    if path.is_none() && variables.get("AWS_ACCESS_KEY_ID").is_none() {
+        path = find_credentials_file(variables);
+    }
+    let Some(path) = path else { return Ok(builder) };
     let text = match read_any_encoding(&path) {
         Ok(text) => text,
         // Without the file, the host has a role, or the store's error reports what is missing.
@@ -42,19 +57,20 @@ pub(super) fn add_access_keys(
     };
     let profile = variables.get("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
     let keys = parse_ini_section(&text, &profile);
-    let wanted =
+    let required =
         |name: &str| keys.get(name).with_context(|| format!("{} has no {name} in [{profile}]", path.display()));
-    let builder = builder
-        .with_access_key_id(*wanted("aws_access_key_id")?)
-        .with_secret_access_key(*wanted("aws_secret_access_key")?);
-    let builder = match keys.get("aws_session_token") {
-        Some(token) => builder.with_token(*token),
-        None => builder,
-    };
-    Ok(match keys.get("region") {
-        Some(region) if builder.get_config_value(&AmazonS3ConfigKey::Region).is_none() => builder.with_region(*region),
-        Some(_) | None => builder,
-    })
+    let mut builder = builder
+        .with_access_key_id(*required("aws_access_key_id")?)
+        .with_secret_access_key(*required("aws_secret_access_key")?);
+    if let Some(token) = keys.get("aws_session_token") {
+        builder = builder.with_token(*token);
+    }
+    if let Some(region) = keys.get("region")
+        && builder.get_config_value(&AmazonS3ConfigKey::Region).is_none()
+    {
+        builder = builder.with_region(*region);
+    }
+    Ok(builder)
 }
 
 /// Returns the names and values of one section. Like AWS's SDK for Go, it removes quotes and trailing comments, which AWS's command

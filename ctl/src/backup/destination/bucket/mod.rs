@@ -170,9 +170,9 @@ impl Bucket {
         let length = file.metadata().with_context(read)?.len();
         let key = self.object_key(name)?;
         let mut style = WriteFeatures { has_checksum: true, is_conditional: true };
-        let mut begun = 0;
+        let mut attempts = 0;
         loop {
-            begun += 1;
+            attempts += 1;
             (&file).seek(SeekFrom::Start(0)).with_context(read)?;
             let bar = self.progress.begin(length);
             let put = if length <= SINGLE_PUT_BYTES_MAX {
@@ -188,17 +188,17 @@ impl Bucket {
                 continue;
             }
             // If a response was lost, the write is sent again. Then the object already exists, or its upload has already ended.
-            let may_be_ours =
-                matches!(error, object_store::Error::AlreadyExists { .. } | object_store::Error::NotFound { .. });
-            let held =
-                if may_be_ours { self.compare_object(&key, &file, length).await? } else { ObjectComparison::Different };
-            match held {
-                ObjectComparison::Same => return Ok(()),
-                // The object was deleted in the meantime.
-                ObjectComparison::Missing
-                    if begun < WRITE_ATTEMPTS_MAX && matches!(error, object_store::Error::AlreadyExists { .. }) => {}
-                ObjectComparison::Missing | ObjectComparison::Different => return Err(self.describe_error(name, error)),
+            let exists_already = matches!(error, object_store::Error::AlreadyExists { .. });
+            let has_upload_ended = matches!(error, object_store::Error::NotFound { .. });
+            if exists_already || has_upload_ended {
+                match self.compare_object(&key, &file, length).await? {
+                    ObjectComparison::Same => return Ok(()),
+                    // The object was deleted in the meantime.
+                    ObjectComparison::Missing if exists_already && attempts < WRITE_ATTEMPTS_MAX => continue,
+                    ObjectComparison::Missing | ObjectComparison::Different => {}
+                }
             }
+            return Err(self.describe_error(name, error));
         }
     }
 
@@ -274,18 +274,24 @@ impl Bucket {
     /// Returns whether the address is a prefix, and names no object. The listing decides if it can, because keys for one prefix may not ask
     /// for an object with the name of that prefix.
     pub(crate) async fn is_prefix(&self) -> anyhow::Result<bool> {
-        let listed = match self.list().await {
+        let listing_refusal = match self.list().await {
+            Ok(objects) if !objects.is_empty() => return Ok(true),
+            Ok(_) => None,
             // Keys may be limited to reading one archive.
-            Err(error) if !error.is::<CredentialsRejected>() => return Err(error),
-            listed => listed,
+            Err(error) if error.is::<CredentialsRejected>() => Some(error),
+            Err(error) => return Err(error),
         };
-        if self.address.prefix.is_empty() || listed.as_ref().is_ok_and(|objects| !objects.is_empty()) {
-            return listed.map(|_| true);
+        if !self.address.prefix.is_empty() {
+            match self.has_object().await {
+                Ok(true) => return Ok(false),
+                Ok(false) => {}
+                Err(error) if error.is::<CredentialsRejected>() => {}
+                Err(error) => return Err(error),
+            }
         }
-        match self.has_object().await {
-            Ok(true) => Ok(false),
-            Err(error) if !error.is::<CredentialsRejected>() => Err(error),
-            Ok(false) | Err(_) => listed.map(|_| true),
+        match listing_refusal {
+            Some(error) => Err(error),
+            None => Ok(true),
         }
     }
 
@@ -377,9 +383,17 @@ impl Bucket {
 
 /// Returns the code and the message of an error document of S3, if the text contains one.
 fn words_of_store(text: &str) -> Option<String> {
-    let element = |name: &str| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0.trim());
-    let words: Vec<&str> = ["Code", "Message"].into_iter().filter_map(element).collect();
-    (!words.is_empty()).then(|| words.join(": ").trim_end_matches('.').to_owned())
+    let words: Vec<&str> = ["Code", "Message"].into_iter().filter_map(|name| xml_element_text(text, name)).collect();
+    if words.is_empty() {
+        return None;
+    }
+    Some(words.join(": ").trim_end_matches('.').to_owned())
+}
+
+fn xml_element_text<'a>(document: &'a str, name: &str) -> Option<&'a str> {
+    let (_, after_tag) = document.split_once(&format!("<{name}>"))?;
+    let (text, _) = after_tag.split_once('<')?;
+    Some(text.trim())
 }
 
 async fn send_parts(

@@ -6,7 +6,7 @@ use hyper::Request;
 use object_store::{
     ClientOptions,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
-    client::{HttpConnector as _, HttpRequestBody},
+    client::{HttpClient, HttpConnector as _, HttpRequestBody},
 };
 use std::{path::PathBuf, time::Duration};
 use tokio::{sync::OnceCell, time};
@@ -21,9 +21,11 @@ static INSTANCE_REGION: OnceCell<Option<String>> = OnceCell::const_new();
 
 /// Returns the address of the metadata service.
 pub(super) fn metadata_url(builder: &AmazonS3Builder, variables: &BucketEnvironment) -> String {
-    let named = builder.get_config_value(&AmazonS3ConfigKey::MetadataEndpoint);
-    let named = named.or_else(|| variables.get("AWS_EC2_METADATA_SERVICE_ENDPOINT"));
-    named.map_or_else(|| METADATA_URL.to_owned(), |endpoint| endpoint.trim_end_matches('/').to_owned())
+    let configured = builder.get_config_value(&AmazonS3ConfigKey::MetadataEndpoint);
+    match configured.or_else(|| variables.get("AWS_EC2_METADATA_SERVICE_ENDPOINT")) {
+        Some(endpoint) => endpoint.trim_end_matches('/').to_owned(),
+        None => METADATA_URL.to_owned(),
+    }
 }
 
 /// Adds a region to the builder, if one can be found. A server that is named by its address needs no AWS region.
@@ -36,13 +38,11 @@ pub(super) async fn add_region(
     if has(AmazonS3ConfigKey::Region) {
         return builder;
     }
-    let is_elsewhere = has(AmazonS3ConfigKey::Endpoint) || has(AmazonS3ConfigKey::S3Endpoint);
-    let region = match profile_region(variables) {
-        None if !is_elsewhere && !connector.is_metadata_disabled => {
-            INSTANCE_REGION.get_or_init(|| fetch_instance_region(connector)).await.clone()
-        }
-        region => region,
-    };
+    let has_endpoint = has(AmazonS3ConfigKey::Endpoint) || has(AmazonS3ConfigKey::S3Endpoint);
+    let mut region = profile_region(variables);
+    if region.is_none() && !has_endpoint && !connector.is_metadata_disabled {
+        region = INSTANCE_REGION.get_or_init(|| fetch_instance_region(connector)).await.clone();
+    }
     match region {
         Some(region) => builder.with_region(region),
         None => builder,
@@ -51,30 +51,39 @@ pub(super) async fn add_region(
 
 /// Reads the region from the configuration file that all AWS programs use.
 fn profile_region(variables: &BucketEnvironment) -> Option<String> {
-    let home = || variables.get("HOME").map(|home| PathBuf::from(home).join(".aws/config"));
-    let path = variables.get("AWS_CONFIG_FILE").map(PathBuf::from).or_else(home)?;
+    let path = match variables.get("AWS_CONFIG_FILE") {
+        Some(named) => PathBuf::from(named),
+        None => PathBuf::from(variables.get("HOME")?).join(".aws/config"),
+    };
     let text = read_any_encoding(&path).ok()?;
-    let section_of = |name: &str| Some((*parse_ini_section(&text, name).get("region")?).to_owned());
-    match variables.get("AWS_PROFILE") {
-        Some(profile) if profile != "default" => section_of(&format!("profile {profile}")),
-        Some(_) | None => section_of("default"),
-    }
+    let section = match variables.get("AWS_PROFILE") {
+        Some(profile) if profile != "default" => format!("profile {profile}"),
+        Some(_) | None => "default".to_owned(),
+    };
+    parse_ini_section(&text, &section).get("region").map(|region| (*region).to_owned())
 }
 
 /// Returns `None` if this host is not an EC2 instance.
 async fn fetch_instance_region(connector: &Connector) -> Option<String> {
     let client = connector.connect(&ClientOptions::new()).ok()?;
-    let ask = async |method: &str, path: &str, header: (&str, &str)| {
-        let request = Request::builder().method(method).uri(format!("{}{path}", connector.metadata_url));
-        let request = request.header(header.0, header.1).body(HttpRequestBody::empty()).ok()?;
-        let response = time::timeout(METADATA_TIMEOUT, client.execute(request)).await.ok()?.ok()?;
-        let is_done = response.status().is_success();
-        let body = response.into_body().bytes().await.ok()?;
-        String::from_utf8(body.to_vec()).ok().filter(|_| is_done)
-    };
-    let token = ask("PUT", "/latest/api/token", ("x-aws-ec2-metadata-token-ttl-seconds", "60")).await?;
-    let region = ask("GET", "/latest/meta-data/placement/region", ("x-aws-ec2-metadata-token", &token)).await?;
-    Some(region.trim().to_owned()).filter(|region| !region.is_empty())
+    let url = &connector.metadata_url;
+    let token_request =
+        Request::put(format!("{url}/latest/api/token")).header("x-aws-ec2-metadata-token-ttl-seconds", "60");
+    let token = fetch_metadata(&client, token_request).await?;
+    let region_request =
+        Request::get(format!("{url}/latest/meta-data/placement/region")).header("x-aws-ec2-metadata-token", &token);
+    let region = fetch_metadata(&client, region_request).await?;
+    let region = region.trim();
+    if region.is_empty() { None } else { Some(region.to_owned()) }
+}
+
+/// Returns the text of a successful response of the metadata service.
+async fn fetch_metadata(client: &HttpClient, request: hyper::http::request::Builder) -> Option<String> {
+    let request = request.body(HttpRequestBody::empty()).ok()?;
+    let response = time::timeout(METADATA_TIMEOUT, client.execute(request)).await.ok()?.ok()?;
+    let is_success = response.status().is_success();
+    let body = response.into_body().bytes().await.ok()?;
+    if is_success { String::from_utf8(body.to_vec()).ok() } else { None }
 }
 
 #[cfg(test)]

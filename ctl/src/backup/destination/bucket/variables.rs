@@ -42,7 +42,11 @@ pub(super) struct BucketEnvironment(Option<BackupConf>);
 
 impl BucketEnvironment {
     pub(super) fn for_bucket(bucket: &str) -> Self {
-        Self(applies_to(&BackupConf::read_file_only(), bucket, has_only_service_keys()).then(BackupConf::read))
+        if applies_to(&BackupConf::read_file_only(), bucket, has_only_service_keys()) {
+            Self(Some(BackupConf::read()))
+        } else {
+            Self(None)
+        }
     }
 
     /// Returns whether the services for backups use this bucket, or its store.
@@ -79,15 +83,17 @@ impl BucketEnvironment {
 
 /// Fails unless the endpoint is a URL. The library accepts any text, and panics at its first request.
 pub(super) fn check_endpoint(builder: &AmazonS3Builder) -> anyhow::Result<()> {
-    let named = |name, key| Some((name, builder.get_config_value(&key)?));
-    let used = named("AWS_ENDPOINT_URL_S3", AmazonS3ConfigKey::S3Endpoint)
-        .or_else(|| named("AWS_ENDPOINT_URL", AmazonS3ConfigKey::Endpoint));
-    match used {
-        Some((name, url)) if !url.parse::<Uri>().is_ok_and(|url| url.scheme().is_some()) => Err(precondition_error(
-            format!("{name} is not a URL; write it like https://s3.example.net, without a comment"),
-        )),
-        Some(_) | None => Ok(()),
+    let (variable, url) = if let Some(url) = builder.get_config_value(&AmazonS3ConfigKey::S3Endpoint) {
+        ("AWS_ENDPOINT_URL_S3", url)
+    } else if let Some(url) = builder.get_config_value(&AmazonS3ConfigKey::Endpoint) {
+        ("AWS_ENDPOINT_URL", url)
+    } else {
+        return Ok(());
+    };
+    if url.parse::<Uri>().is_ok_and(|url| url.scheme().is_some()) {
+        return Ok(());
     }
+    Err(precondition_error(format!("{variable} is not a URL; write it like https://s3.example.net, without a comment")))
 }
 
 #[cfg(test)]

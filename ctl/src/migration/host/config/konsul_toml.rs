@@ -95,38 +95,31 @@ impl KonsulToml {
         self.set("node.name", facts.name, ORIGIN_RUNNING_CONSUL);
         self.set("http.datacenter", facts.datacenter, ORIGIN_RUNNING_CONSUL);
         for protocol in Protocol::ALL {
-            let own = facts.ports.iter().filter(|port| port.protocol == protocol);
-            let addresses: Vec<String> = own.map(|port| port.address.to_string()).collect();
+            let ports = facts.ports.iter().filter(|port| port.protocol == protocol);
+            let addresses: Vec<String> = ports.map(|port| port.address.to_string()).collect();
             if protocol != Protocol::Https || !addresses.is_empty() {
                 self.set(&format!("{}.listen", protocol.name()), addresses, ORIGIN_RUNNING_CONSUL);
             }
         }
         let address = |ip| std::net::SocketAddr::new(ip, PEER_PORT).to_string();
         let origin = "the running Consul, with another port";
-        self.set(
-            "peer.listen",
-            address(facts.peer_bind_and_advertise.map_or_else(|| IpAddr::from([0; 4]), |(listen, _)| listen)),
-            origin,
-        );
-        if let Some((_, advertised)) = facts.peer_bind_and_advertise {
-            self.set("peer.advertise", address(advertised), origin);
+        match facts.peer_bind_and_advertise {
+            Some((bound, advertised)) => {
+                self.set("peer.listen", address(bound), origin);
+                self.set("peer.advertise", address(advertised), origin);
+            }
+            None => self.set("peer.listen", address(IpAddr::from([0; 4])), origin),
         }
     }
 
     /// Sets the address that Consul advertises. After other templates, the comparison of the switch reports a different address.
     fn set_advertised_address(&mut self, documents: &[ConfigSource]) {
-        let named =
-            |name| effective_setting(documents, name).filter(|(value, _)| !value.is_empty()).map(|found| (name, found));
-        let Some((name, (value, origin))) = named("advertise_addr").or_else(|| named("bind_addr")) else { return };
-        let ip = value.trim_matches(['[', ']']).parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified());
-        let address = match value.trim_matches(['{', '}', ' ']).split_whitespace().collect::<Vec<_>>()[..] {
-            // The argument is a regular expression.
-            ["GetInterfaceIP", pattern] => Some(pattern.trim_matches(['"', '`']).to_owned())
-                .filter(|name| name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '-')),
-            _ => ip.map(|ip| ip.to_string()),
-        };
-        if let Some(address) = address {
-            self.set("node.address", address, &format!("{name} in {origin}"));
+        for name in ["advertise_addr", "bind_addr"] {
+            let Some((value, origin)) = effective_setting(documents, name) else { continue };
+            if let Some(address) = ip_or_interface(value) {
+                self.set("node.address", address, &format!("{name} in {origin}"));
+            }
+            return;
         }
     }
 
@@ -149,13 +142,27 @@ impl KonsulToml {
         let mut current = "";
         for (key, (value, origin)) in &self.0 {
             let (section, name) = key.split_once('.').unwrap_or(("", key));
-            if std::mem::replace(&mut current, section) != section {
+            if section != current {
+                current = section;
                 text.push_str(&format!("\n[{section}]\n"));
             }
             text.push_str(&format!("{name} = {value} # from {origin}\n"));
         }
         text
     }
+}
+
+/// Returns the value of `node.address` for an address of Consul: a particular IP address, or the interface in a template.
+fn ip_or_interface(value: &str) -> Option<String> {
+    let template_words: Vec<&str> = value.trim_matches(['{', '}', ' ']).split_whitespace().collect();
+    if let ["GetInterfaceIP", pattern] = template_words[..] {
+        // The argument is a regular expression.
+        let interface = pattern.trim_matches(['"', '`']);
+        let is_plain_name = interface.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '-');
+        return if is_plain_name { Some(interface.to_owned()) } else { None };
+    }
+    let ip: IpAddr = value.trim_matches(['[', ']']).parse().ok()?;
+    if ip.is_unspecified() { None } else { Some(ip.to_string()) }
 }
 
 fn convert_value(value: &str, form: ValueType) -> Option<Toml> {

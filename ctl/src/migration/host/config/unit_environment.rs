@@ -38,21 +38,35 @@ pub(crate) fn read_custom_variables(process: &ConsulProcess) -> anyhow::Result<V
 }
 
 fn custom_variables(environment: &str) -> Variables {
-    let is_usual = |name: &str, value: &str| {
-        STANDARD_VARIABLES.split(' ').any(|usual| usual == name)
-            || STANDARD_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-            || (name == "PATH" && value.split(':').all(|dir| STANDARD_PATH_DIRS.contains(&dir)))
-    };
-    let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-    let pairs = environment.split('\0').filter_map(|pair| pair.split_once('='));
-    pairs.filter(|(name, value)| is_name(name) && !is_usual(name, value)).map(|(a, b)| (a.into(), b.into())).collect()
+    let assignments = environment.split('\0').filter_map(|assignment| assignment.split_once('='));
+    let custom = assignments.filter(|(name, value)| is_variable_name(name) && !is_standard_variable(name, value));
+    custom.map(|(name, value)| (name.into(), value.into())).collect()
+}
+
+fn is_variable_name(name: &str) -> bool {
+    name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+}
+
+fn is_standard_variable(name: &str, value: &str) -> bool {
+    STANDARD_VARIABLES.split(' ').any(|standard| standard == name)
+        || STANDARD_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        || (name == "PATH" && value.split(':').all(|dir| STANDARD_PATH_DIRS.contains(&dir)))
 }
 
 /// Returns the variables as the content of an `EnvironmentFile=`.
 pub(crate) fn environment_file(variables: &Variables) -> String {
-    let escaped =
-        |value: &str| ['\\', '"', '$', '`'].iter().fold(value.to_owned(), |it, c| it.replace(*c, &format!("\\{c}")));
-    variables.iter().map(|(name, value)| format!("{name}=\"{}\"\n", escaped(value))).collect()
+    variables.iter().map(|(name, value)| format!("{name}=\"{}\"\n", escape_for_double_quotes(value))).collect()
+}
+
+fn escape_for_double_quotes(value: &str) -> String {
+    let mut escaped = String::new();
+    for character in value.chars() {
+        if matches!(character, '\\' | '"' | '$' | '`') {
+            escaped.push('\\');
+        }
+        escaped.push(character);
+    }
+    escaped
 }
 
 /// Returns the reason if the unit must not be stopped, because it runs more than Consul.
@@ -64,8 +78,11 @@ async fn reason_unit_must_not_stop(process: &ConsulProcess) -> anyhow::Result<Op
     tokio::time::sleep(TRANSIENT_PROCESS_LIFETIME).await;
     let lasting = process.other_processes_in_unit()?.into_iter().filter(|(id, _)| before.contains_key(id));
     let names: Vec<String> = lasting.map(|(id, name)| format!("{name:?} (process {id})")).collect();
-    let step = "which the switch would end; first give Consul a unit of its own";
-    Ok((!names.is_empty()).then(|| format!("it also runs {}, {step}", names.join(", "))))
+    if names.is_empty() {
+        return Ok(None);
+    }
+    let advice = "which the switch would end; first give Consul a unit of its own";
+    Ok(Some(format!("it also runs {}, {advice}", names.join(", "))))
 }
 
 pub(crate) async fn unit_findings(
@@ -74,18 +91,21 @@ pub(crate) async fn unit_findings(
     documents: &[ConfigSource],
 ) -> anyhow::Result<Vec<Finding>> {
     let has_scripts = behavior::may_run_script_checks(documents);
-    let finding = |name: String| {
-        let what = format!("the variable {name} of {unit}");
+    let mut findings = Vec::new();
+    for name in read_custom_variables(process)?.into_keys() {
+        let subject = format!("the variable {name} of {unit}");
         if has_scripts && !GO_VARIABLES.contains(&name.as_str()) {
-            MigrationImpact::Lost(LossKind::Checks).into_finding(what, "watches get it, but script checks do not")
+            findings.push(
+                MigrationImpact::Lost(LossKind::Checks)
+                    .into_finding(subject, "watches get it, but script checks do not"),
+            );
         } else {
-            MigrationImpact::Copied.into_finding(what, "for watches")
+            findings.push(MigrationImpact::Copied.into_finding(subject, "for watches"));
         }
-    };
-    let mut found: Vec<Finding> = read_custom_variables(process)?.into_keys().map(finding).collect();
-    found.extend(
-        reason_unit_must_not_stop(process).await?.map(|why| MigrationImpact::BlocksPrepare.into_finding(unit, why)),
-    );
+    }
+    if let Some(reason) = reason_unit_must_not_stop(process).await? {
+        findings.push(MigrationImpact::BlocksPrepare.into_finding(unit, reason));
+    }
     let bound = "that unit cannot run without Consul; use Wants=konsul.service";
     for (property, setting, verdict, detail) in [
         ("BoundBy", "BindsTo", MigrationImpact::Lost(LossKind::Units), bound),
@@ -98,11 +118,11 @@ pub(crate) async fn unit_findings(
         ),
     ] {
         let others = program::run_async("systemctl", &["show", "--value", "--property", property, unit]).await?;
-        found.extend(
-            others.split_whitespace().map(|it| verdict.into_finding(format!("{setting}={unit} of {it}"), detail)),
-        );
+        for other in others.split_whitespace() {
+            findings.push(verdict.into_finding(format!("{setting}={unit} of {other}"), detail));
+        }
     }
-    Ok(found)
+    Ok(findings)
 }
 
 #[cfg(test)]

@@ -34,17 +34,19 @@ pub(crate) async fn invalid_config_finding(
 ) -> anyhow::Result<Option<Finding>> {
     let lines = definition_lines(documents);
     let services = lines.iter().map(|line| line.text.as_str()).collect::<Vec<_>>().join("\n");
-    match tokio::task::spawn_blocking(move || config_errors(config, &services)).await? {
-        Err(error) if error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == ErrorKind::NotFound) => Ok(Some(
-            MigrationImpact::NotExamined.into_finding(FINDING_SUBJECT, "konsuld, which checks them, is not installed"),
-        )),
-        found => Ok(found?.map(|reasons| {
-            let named = lines.iter().zip(1..).fold(reasons, |reasons, (line, number)| {
-                reasons.replace(&format!("services.json:{number}: "), &format!("{}: ", line.subject))
-            });
-            MigrationImpact::BlocksPrepare.into_finding(FINDING_SUBJECT, format!("konsuld refuses them: {named}"))
-        })),
+    let mut reasons = match tokio::task::spawn_blocking(move || config_errors(config, &services)).await? {
+        Ok(Some(reasons)) => reasons,
+        Ok(None) => return Ok(None),
+        Err(error) if error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == ErrorKind::NotFound) => {
+            let detail = "konsuld, which checks them, is not installed";
+            return Ok(Some(MigrationImpact::NotExamined.into_finding(FINDING_SUBJECT, detail)));
+        }
+        Err(error) => return Err(error),
+    };
+    for (line, number) in lines.iter().zip(1..) {
+        reasons = reasons.replace(&format!("services.json:{number}: "), &format!("{}: ", line.subject));
     }
+    Ok(Some(MigrationImpact::BlocksPrepare.into_finding(FINDING_SUBJECT, format!("konsuld refuses them: {reasons}"))))
 }
 
 /// A line of the file that konsuld checks.
@@ -65,19 +67,27 @@ fn definition_lines(documents: &[ConfigSource]) -> Vec<DefinitionLine> {
         lines.push(between(opening));
         for (at, definition) in content[list].as_array().into_iter().flatten().enumerate() {
             let name = definition["id"].as_str().or_else(|| definition["name"].as_str()).unwrap_or("without a name");
-            let defines_it = |document: &&[ConfigSource]| {
-                definitions::definition_blocks(document, [list, kind])
-                    .into_iter()
-                    .any(|block| definitions::name(block) == name)
+            let subject = match last_origin(documents, [list, kind], name) {
+                Some(origin) => format!("{kind} {name} in {origin}"),
+                None => format!("{kind} {name}"),
             };
-            let origin = documents.chunks(1).rfind(defines_it).map(|document| format!(" in {}", document[0].origin));
             let comma = if at == 0 { "" } else { "," };
-            let subject = format!("{kind} {name}{}", origin.unwrap_or_default());
             lines.push(DefinitionLine { text: format!("{comma}{definition}"), subject });
         }
     }
     lines.push(between("]}"));
     lines
+}
+
+/// Returns the origin of the last document that defines this name in one of these blocks.
+fn last_origin<'d>(documents: &'d [ConfigSource], block_names: [&str; 2], name: &str) -> Option<&'d str> {
+    for document in documents.iter().rev() {
+        let blocks = definitions::definition_blocks(std::slice::from_ref(document), block_names);
+        if blocks.into_iter().any(|block| definitions::name(block) == name) {
+            return Some(&document.origin);
+        }
+    }
+    None
 }
 
 /// Returns the reasons why konsuld refuses this configuration, or a file with these services.
@@ -97,6 +107,9 @@ pub(crate) fn config_errors(mut config: KonsulToml, services: &str) -> anyhow::R
     command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
     command.args(["--check-config", "--config"]).arg(dir.path().join("settings"));
     let output = command.output().context("run konsuld --check-config")?;
+    if output.status.success() {
+        return Ok(None);
+    }
     let reasons = String::from_utf8_lossy(&output.stderr).replace(&format!("{shown}/"), "");
-    Ok((!output.status.success()).then(|| reasons.split_whitespace().collect::<Vec<_>>().join(" ")))
+    Ok(Some(reasons.split_whitespace().collect::<Vec<_>>().join(" ")))
 }

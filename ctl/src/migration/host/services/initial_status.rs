@@ -44,16 +44,13 @@ impl ConsulUnit {
     /// Returns the operator's first and last directory, unless a definition is outside of the directories.
     fn first_and_last_config_dir(&self, documents: &[ConfigSource]) -> Option<[PathBuf; 2]> {
         let dirs = configuration::config_dirs(&self.arguments);
-        let is_inside = |it: &ConfigSource| Path::new(&it.origin).parent().is_some_and(|dir| dirs.contains(&dir));
-        let defines = |it: &[ConfigSource]| {
-            [["service", "services"], ["check", "checks"]]
-                .iter()
-                .any(|names| !definitions::definition_blocks(it, *names).is_empty())
-        };
         let ends = [dirs.first()?, dirs.last()?].map(|dir| self.working_dir.join(dir));
-        let is_writable =
+        let are_writable =
             ends.iter().all(|dir| dir.is_dir() && rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_ok());
-        (is_writable && documents.chunks(1).all(|it| is_inside(&it[0]) || !defines(it))).then_some(ends)
+        let is_inside =
+            |document: &ConfigSource| Path::new(&document.origin).parent().is_some_and(|dir| dirs.contains(&dir));
+        let have_all_definitions = documents.iter().filter(|document| has_definitions(document)).all(is_inside);
+        if are_writable && have_all_definitions { Some(ends) } else { None }
     }
 
     /// Returns every path at which a start file may be.
@@ -75,29 +72,49 @@ impl ConsulUnit {
     /// Writes a file of Consul's configuration, which may have tokens.
     fn write_config_file(&self, path: &Path, settings: &Fields) -> anyhow::Result<()> {
         // The operator may own the data directory, but Consul has created this one.
-        let own = fs::metadata(self.data_dir.join("serf")).context("find the user of Consul")?;
+        let created_by_consul = fs::metadata(self.data_dir.join("serf")).context("find the user of Consul")?;
         system::write_file_durably(
             path,
             hcl::serialize(settings, configuration::config_format(&self.arguments)),
-            ReadableBy::User(own.uid()),
+            ReadableBy::User(created_by_consul.uid()),
         )
     }
 
     /// Returns the arguments of a Consul that runs on side ports. It has no watches, whose handlers would get its outdated data.
     pub(crate) fn side_port_arguments(&self) -> anyhow::Result<Vec<String>> {
         let mut count = 0;
-        add_config_dir_arguments(configuration::args_without_watches(&self.arguments, &self.working_dir, |settings| {
+        let save_copy = |settings: &Fields| {
             count += 1;
             let path = format!("{CONFIG_COPIES_DIR}/{count}.hcl");
-            self.write_config_file(Path::new(&path), settings).map(|()| path)
-        })?)
+            self.write_config_file(Path::new(&path), settings)?;
+            Ok(path)
+        };
+        let arguments = configuration::args_without_watches(&self.arguments, &self.working_dir, save_copy)?;
+        add_config_dir_arguments(arguments)
     }
+
+    /// Lets the next start read the added directories, by a drop-in that replaces the command.
+    async fn add_config_dirs_to_command(&self) -> anyhow::Result<()> {
+        anyhow::ensure!(self.is_started_directly().await?, NO_CONFIG_DIR_REASON);
+        let arguments = add_config_dir_arguments(self.arguments.clone())?;
+        let line =
+            exec_start_value([self.binary.as_str(), "agent"].into_iter().chain(arguments.iter().map(String::as_str)));
+        let settings = format!("[Service]\nExecStart=\nExecStart={line}\n");
+        system::write_file_durably(&self.config_dirs_drop_in_path(), settings, ReadableBy::All)?;
+        systemctl(&["daemon-reload"]).await
+    }
+}
+
+fn has_definitions(document: &ConfigSource) -> bool {
+    let has_blocks = |names| !definitions::definition_blocks(std::slice::from_ref(document), names).is_empty();
+    has_blocks(["service", "services"]) || has_blocks(["check", "checks"])
 }
 
 /// Reads the output of `systemctl cat`, without the drop-ins of the move.
 fn starts_without_wrapper(unit: &str) -> bool {
-    let files =
-        unit.split("\n# /").filter(|file| file.lines().next().is_some_and(|it| !it.ends_with("-konsul-migrate.conf")));
+    let files = unit
+        .split("\n# /")
+        .filter(|file| file.lines().next().is_some_and(|path| !path.ends_with("-konsul-migrate.conf")));
     let command = files.flat_map(str::lines).filter_map(|line| line.trim().strip_prefix("ExecStart=")).last();
     let words: Vec<&str> = command.unwrap_or_default().split_whitespace().map(|word| word.trim_matches('"')).collect();
     matches!(words[..], [program, "agent", ..] if Path::new(program).ends_with("consul"))
@@ -105,7 +122,9 @@ fn starts_without_wrapper(unit: &str) -> bool {
 
 /// The directories stay until the next boot, because Consul lists them at each reload.
 fn add_config_dir_arguments(arguments: Vec<String>) -> anyhow::Result<Vec<String>> {
-    ADDED_CONFIG_DIRS.iter().try_for_each(|dir| system::create_dir(Path::new(dir)))?;
+    for dir in ADDED_CONFIG_DIRS {
+        system::create_dir(Path::new(dir))?;
+    }
     let [first, last] = ADDED_CONFIG_DIRS.map(|dir| vec![format!("-config-dir={dir}")]);
     Ok([first, arguments, last].concat())
 }
@@ -114,7 +133,7 @@ fn add_config_dir_arguments(arguments: Vec<String>) -> anyhow::Result<Vec<String
 pub(crate) async fn write_temporary_config(
     host: &ConsulInstallation,
     konsul: &Client,
-    is_aside: bool,
+    is_on_side_ports: bool,
 ) -> anyhow::Result<()> {
     let service = &host.service;
     undo_start_preparation(host).await?;
@@ -124,22 +143,16 @@ pub(crate) async fn write_temporary_config(
     }
     let documents = service.read_config_sources();
     let initial = InitialStatusConfig::derive(&documents, &StoredRegistrations::read(&service.data_dir)?, &rows)?;
-    let own_dirs = service.first_and_last_config_dir(&documents).filter(|_| !is_aside);
-    if own_dirs.is_none() && !is_aside {
-        anyhow::ensure!(service.is_started_directly().await?, NO_CONFIG_DIR_REASON);
-        let arguments = add_config_dir_arguments(service.arguments.clone())?;
-        let line = exec_start_value(
-            [service.binary.as_str(), "agent"].into_iter().chain(arguments.iter().map(String::as_str)),
-        );
-        system::write_file_durably(
-            &service.config_dirs_drop_in_path(),
-            format!("[Service]\nExecStart=\nExecStart={line}\n"),
-            ReadableBy::All,
-        )?;
-        systemctl(&["daemon-reload"]).await?;
-    }
+    let [first, last] = if is_on_side_ports {
+        // The command for the side ports names these directories.
+        ADDED_CONFIG_DIRS.map(PathBuf::from)
+    } else if let Some(operator_dirs) = service.first_and_last_config_dir(&documents) {
+        operator_dirs
+    } else {
+        service.add_config_dirs_to_command().await?;
+        ADDED_CONFIG_DIRS.map(PathBuf::from)
+    };
     saved_checks::save(&service.data_dir, &initial.data_dir_check_ids)?;
-    let [first, last] = own_dirs.unwrap_or_else(|| ADDED_CONFIG_DIRS.map(PathBuf::from));
     service.write_config_file(
         &first.join(TEMPORARY_CONFIG_FILES[0]),
         &vec![("checks".to_owned(), Value::List(initial.checks))],
@@ -166,7 +179,7 @@ pub(crate) async fn predict_lost_statuses(host: &ConsulInstallation, konsul: &Cl
         lost.push(format!("all checks, because {NO_CONFIG_DIR_REASON}"));
     }
     // Consul reads `-hcl` after all files.
-    documents.retain(|it| it.origin == configuration::COMMAND_LINE_ORIGIN);
+    documents.retain(|document| document.origin == configuration::COMMAND_LINE_ORIGIN);
     for (id, _) in definitions::tokens_by_service_id(&documents) {
         if rows.checks.iter().any(|row| row.check.service_id == id && row.check.status != "critical") {
             lost.push(format!("the service {id}, which is defined with -hcl"));
@@ -177,7 +190,9 @@ pub(crate) async fn predict_lost_statuses(host: &ConsulInstallation, konsul: &Cl
 
 /// Removes the start files, which would hide later changes of the operator's files, and gives Consul the files of its checks again.
 async fn remove_temporary_config(service: &ConsulUnit) -> anyhow::Result<()> {
-    service.temporary_config_paths().iter().try_for_each(|path| system::remove_file_durably(path))?;
+    for path in service.temporary_config_paths() {
+        system::remove_file_durably(&path)?;
+    }
     saved_checks::restore(&service.data_dir)?;
     if service.config_dirs_drop_in_path().exists() {
         system::remove_file_durably(&service.config_dirs_drop_in_path())?;
@@ -208,16 +223,17 @@ pub(crate) async fn clean_up_after_start(host: &ConsulInstallation, target: Port
     let mut services: BTreeSet<String> =
         StoredRegistrations::read(data_dir)?.services.into_keys().chain([String::new()]).collect();
     services.extend(definitions::tokens_by_service_id(&documents).into_iter().map(|(id, _)| id.to_owned()));
-    let mut visible = BTreeMap::new();
+    let mut visible_checks_by_token = BTreeMap::new();
     let mut gone = Vec::new();
     for (name, row) in saved_checks::list(data_dir)? {
         let consul = host.consul_client(target, row.token.parse()?);
-        if !visible.contains_key(&row.token) {
-            visible.insert(row.token.clone(), consul.get::<Json>("/v1/agent/checks").await.ok());
+        if !visible_checks_by_token.contains_key(&row.token) {
+            visible_checks_by_token.insert(row.token.clone(), consul.get::<Json>("/v1/agent/checks").await.ok());
         }
-        let is_missing = visible[&row.token].as_ref().is_some_and(|checks| checks[&row.check.id].is_null());
-        if !services.contains(&row.check.service_id) || (is_missing && may_read_check(&consul, &host.name, &row).await)
-        {
+        let is_missing =
+            visible_checks_by_token[&row.token].as_ref().is_some_and(|checks| checks[&row.check.id].is_null());
+        let is_service_gone = !services.contains(&row.check.service_id);
+        if is_service_gone || (is_missing && may_read_check(&consul, &host.name, &row).await) {
             gone.push((name, row));
         }
     }
@@ -239,11 +255,11 @@ async fn may_read_check(consul: &Client, node: &str, row: &StoredCheck) -> bool 
 pub(crate) async fn fall_back_to_plain_start(host: &ConsulInstallation) -> anyhow::Result<()> {
     let written =
         host.service.temporary_config_paths().iter().find_map(|path| fs::metadata(path).ok()?.modified().ok());
-    if written.is_some_and(|time| time.elapsed().ok().is_none_or(|age| age > START_TIMEOUT)) {
+    let Some(written) = written else { return host.check_consul_has_not_failed().await };
+    let may_be_starting = written.elapsed().is_ok_and(|age| age <= START_TIMEOUT);
+    if !may_be_starting {
         remove_temporary_config(&host.service).await?;
         host.run_unit_action(UnitAction::StartConsul).await?;
-    } else if written.is_none() {
-        host.check_consul_has_not_failed().await?;
     }
     Ok(())
 }

@@ -92,12 +92,13 @@ impl Registration {
     /// Returns the services of Consul's files by id. Their bodies contain only tags.
     pub(crate) fn from_files(documents: &[ConfigSource]) -> BTreeMap<String, Self> {
         let services = definitions::definition_blocks(documents, ["service", "services"]).into_iter();
-        let one = |(service, (id, token)): (_, (&str, &str))| {
+        let mut by_id = BTreeMap::new();
+        for (service, (id, token)) in services.zip(definitions::tokens_by_service_id(documents)) {
             let body = json!({ "Tags": hcl::find_field(service, "tags").map(hcl::Value::string_list) });
             let unknown_fields = definitions::unknown_fields(service);
-            (id.to_owned(), Self { body, token: Some(token.to_owned()), unknown_fields })
-        };
-        services.zip(definitions::tokens_by_service_id(documents)).map(one).collect()
+            by_id.insert(id.to_owned(), Self { body, token: Some(token.to_owned()), unknown_fields });
+        }
+        by_id
     }
 
     pub(crate) fn is_unsupported_service(&self) -> bool {
@@ -116,7 +117,9 @@ impl Registrations {
         if let Some(job) = job {
             let mut body =
                 omit_empty_fields(json!({ "ID": id, "Name": name, "Notes": notes, "ServiceID": service_id }));
-            check_definition_fields(job).into_iter().for_each(|(name, value)| body[name] = value);
+            for (name, value) in check_definition_fields(job) {
+                body[name] = value;
+            }
             self.by_id.insert(RegistrationId::Check(id.clone()), Registration { body, ..rest });
         } else if id == "_node_maintenance" || id.starts_with("_service_maintenance:") {
             self.maintenance_reasons.insert(service_id.clone(), notes.clone());
@@ -124,45 +127,54 @@ impl Registrations {
     }
 
     pub(crate) fn from_konsul(rows: &HostDefinitions) -> Self {
-        let mut own = Self::default();
+        let mut all = Self::default();
         for row in &rows.services {
-            own.by_id.insert(
+            all.by_id.insert(
                 RegistrationId::Service(row.service.id.clone()),
                 Registration::from_service(&json!(row.service)),
             );
         }
         for row in &rows.checks {
-            own.add_check(&row.check, row.job.as_ref(), Registration::default());
+            all.add_check(&row.check, row.job.as_ref(), Registration::default());
             if row.is_ttl() {
-                own.ttl_reports.insert(row.check.id.clone(), TtlReport { check: row.check.clone(), expires: None });
+                all.ttl_reports.insert(row.check.id.clone(), TtlReport { check: row.check.clone(), expires: None });
             }
         }
-        own
+        all
     }
 
     pub(crate) fn from_consul(stored: StoredRegistrations) -> Self {
-        let mut own = Self { ttl_reports: stored.ttl_reports, ..Self::default() };
+        let mut all = Self { ttl_reports: stored.ttl_reports, ..Self::default() };
         for (id, row) in stored.services {
             let body = Registration::from_service(&row.service).body;
             let unknown_fields = row.unknown_fields();
-            own.by_id
+            all.by_id
                 .insert(RegistrationId::Service(id), Registration { body, token: Some(row.token), unknown_fields });
         }
         for row in stored.checks.into_values() {
             let unknown_fields = row.unknown_fields();
             let rest = Registration { body: Value::Null, token: Some(row.token), unknown_fields };
-            own.add_check(&row.check, row.job.as_ref(), rest);
+            all.add_check(&row.check, row.job.as_ref(), rest);
         }
-        own
+        all
+    }
+
+    /// Removes the proxies with their checks. The coordinator names them as losses of the mesh.
+    fn remove_proxies(&mut self) {
+        let proxies = self.by_id.iter().filter(|(_, registration)| registration.body.get("Kind").is_some());
+        let proxies: BTreeSet<RegistrationId> = proxies.map(|(subject, _)| subject.clone()).collect();
+        self.by_id.retain(|subject, registration| {
+            !proxies.contains(subject) && !proxies.contains(&registration.owning_service_id())
+        });
     }
 }
 
 /// Omits the empty fields, which the receiving version may not know.
 fn omit_empty_fields(mut body: Value) -> Value {
-    let has_keys = |value: &Value| value.as_object().is_some_and(|it| !it.is_empty());
-    body.as_object_mut()
-        .into_iter()
-        .for_each(|fields| fields.retain(|_, it| has_keys(it) || without_empty_fields(it).is_some()));
+    let has_keys = |value: &Value| value.as_object().is_some_and(|fields| !fields.is_empty());
+    if let Some(fields) = body.as_object_mut() {
+        fields.retain(|_, value| has_keys(value) || without_empty_fields(value).is_some());
+    }
     body
 }
 
@@ -198,10 +210,7 @@ impl RegistrationCopier {
         for row in rows.services.iter().filter(|row| row.is_in_file && row.service.enable_tag_override) {
             wanted.by_id.remove(&RegistrationId::Service(row.service.id.clone()));
         }
-        // The coordinator names proxies as losses of the mesh.
-        let proxies = wanted.by_id.iter().filter(|(_, it)| it.body.get("Kind").is_some());
-        let proxies: BTreeSet<RegistrationId> = proxies.map(|(subject, _)| subject.clone()).collect();
-        wanted.by_id.retain(|subject, it| !proxies.contains(subject) && !proxies.contains(&it.owning_service_id()));
+        wanted.remove_proxies();
         // Consul keeps the last report of a check that was removed from its files.
         let of_ttl: BTreeSet<&String> =
             rows.checks.iter().filter(|row| row.is_ttl()).map(|row| &row.check.id).collect();
@@ -211,65 +220,91 @@ impl RegistrationCopier {
         rows.services.retain(|row| !row.is_in_file);
         rows.checks.retain(|row| !row.is_in_file);
         let mut losses = Vec::new();
-        for (subject, it) in &mut wanted.by_id {
-            it.token = None;
-            if matches!(subject, RegistrationId::Service(_))
-                && !it.unknown_fields.is_empty()
-                && !it.is_unsupported_service()
-            {
-                losses.push(format!("{} of {subject}: Konsul does not support it", it.unknown_fields.join(", ")));
+        for (subject, registration) in &mut wanted.by_id {
+            registration.token = None;
+            let is_copied_service =
+                matches!(subject, RegistrationId::Service(_)) && !registration.is_unsupported_service();
+            if is_copied_service && !registration.unknown_fields.is_empty() {
+                losses.push(format!(
+                    "{} of {subject}: Konsul does not support it",
+                    registration.unknown_fields.join(", ")
+                ));
             }
         }
         losses.extend(self.apply(&wanted, &Registrations::from_konsul(&rows), konsul).await?);
         Ok(losses)
     }
 
+    /// Changes the `existing` registrations of the agent into the `wanted` ones. Returns what the agent refuses.
     pub(crate) async fn apply(
         &mut self,
         wanted: &Registrations,
         existing: &Registrations,
         agent: &Client,
     ) -> anyhow::Result<Vec<String>> {
-        let mut report = OmissionReport::default();
-        let mut send = async |what: String, token: Option<&str>, request: ApiRequest| {
-            let refusal = send_with_token(token, &request, agent).await?;
-            refusal.iter().for_each(|why| report.record_not_copied(&what, why));
-            anyhow::Ok(refusal.is_none())
-        };
+        let mut writer = AgentWriter { agent, report: OmissionReport::default() };
         let is_gone =
             |subject: &RegistrationId| existing.by_id.contains_key(subject) && !wanted.by_id.contains_key(subject);
-        // A service takes its checks with it. Without them, it would be healthy for a moment.
-        for (subject, _) in
-            existing.by_id.iter().filter(|(subject, it)| is_gone(subject) && !is_gone(&it.owning_service_id()))
-        {
-            let path = ApiPath::of_object(&format!("/v1/agent/{}/deregister/", subject.kind()), subject.id());
-            send(format!("the removal of the {subject}"), None, ApiRequest::put(path)).await?;
+        for (subject, registration) in &existing.by_id {
+            // A service takes its checks with it. Without them, it would be healthy for a moment.
+            if is_gone(subject) && !is_gone(&registration.owning_service_id()) {
+                let path = ApiPath::of_object(&format!("/v1/agent/{}/deregister/", subject.kind()), subject.id());
+                writer.send(&format!("the removal of the {subject}"), None, &ApiRequest::put(path)).await?;
+            }
         }
         self.sent_bodies.retain(|subject, _| existing.by_id.contains_key(subject));
         self.sent_ttl_reports.retain(|id, _| wanted.ttl_reports.contains_key(id));
+        self.send_registrations(wanted, &mut writer).await?;
+        self.send_ttl_reports(wanted, &mut writer).await?;
+        for id in wanted.maintenance_reasons.keys().chain(existing.maintenance_reasons.keys()) {
+            let differs = wanted.maintenance_reasons.contains_key(id) != existing.maintenance_reasons.contains_key(id);
+            if differs && !is_gone(&RegistrationId::Service(id.clone())) {
+                writer.send("a maintenance", None, &maintenance_request(id, wanted)).await?;
+            }
+        }
+        Ok(writer.report.left)
+    }
+
+    async fn send_registrations(&mut self, wanted: &Registrations, writer: &mut AgentWriter<'_>) -> anyhow::Result<()> {
         for (subject, Registration { body, token, .. }) in &wanted.by_id {
-            let is_current = self.sent_bodies.get(subject) == Some(body);
-            if !is_current && send(subject.to_string(), token.as_deref(), subject.register_request(body)?).await? {
+            if self.sent_bodies.get(subject) == Some(body) {
+                continue;
+            }
+            if writer.send(&subject.to_string(), token.as_deref(), &subject.register_request(body)?).await? {
                 self.sent_ttl_reports.remove(subject.id());
                 self.sent_bodies.insert(subject.clone(), body.clone());
             }
         }
-        for (id, state) in &wanted.ttl_reports {
+        Ok(())
+    }
+
+    async fn send_ttl_reports(&mut self, wanted: &Registrations, writer: &mut AgentWriter<'_>) -> anyhow::Result<()> {
+        for (id, report) in &wanted.ttl_reports {
+            if self.sent_ttl_reports.get(id) == Some(report) {
+                continue;
+            }
             let request =
-                ApiRequest::put(ApiPath::of_object("/v1/agent/check/update/", id)).json(&state.request_body())?;
-            if self.sent_ttl_reports.get(id) != Some(state)
-                && send(format!("the status of the check {id}"), None, request).await?
-            {
-                self.sent_ttl_reports.insert(id.clone(), state.clone());
+                ApiRequest::put(ApiPath::of_object("/v1/agent/check/update/", id)).json(&report.request_body())?;
+            if writer.send(&format!("the status of the check {id}"), None, &request).await? {
+                self.sent_ttl_reports.insert(id.clone(), report.clone());
             }
         }
-        for id in wanted.maintenance_reasons.keys().chain(existing.maintenance_reasons.keys()) {
-            let differs = wanted.maintenance_reasons.contains_key(id) != existing.maintenance_reasons.contains_key(id);
-            if differs && !is_gone(&RegistrationId::Service(id.clone())) {
-                send("a maintenance".to_owned(), None, maintenance_request(id, wanted)).await?;
-            }
-        }
-        Ok(report.left)
+        Ok(())
+    }
+}
+
+/// Sends changes to an agent, and records those that it refuses.
+struct AgentWriter<'c> {
+    agent: &'c Client,
+    report: OmissionReport,
+}
+
+impl AgentWriter<'_> {
+    /// Returns whether the agent has accepted the request. `label` names it in the report.
+    async fn send(&mut self, label: &str, token: Option<&str>, request: &ApiRequest) -> anyhow::Result<bool> {
+        let Some(reason) = send_with_token(token, request, self.agent).await? else { return Ok(true) };
+        self.report.record_not_copied(label, &reason);
+        Ok(false)
     }
 }
 

@@ -10,36 +10,53 @@ use rustix::{
 };
 use std::{collections::BTreeSet, ffi::OsString, os::fd::OwnedFd, path::Path};
 
-/// Opens `checks` and the directory in it. Consul's user owns the first, so root follows no link in their place.
-fn open_check_dirs(data_dir: &Path) -> rustix::io::Result<[OwnedFd; 2]> {
-    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let checks = openat(CWD, data_dir.join("checks"), flags, Mode::empty())?;
-    ignore_already_exists(mkdirat(&checks, SAVED_CHECKS_DIR, Mode::RWXU))?;
-    let saved = openat(&checks, SAVED_CHECKS_DIR, flags, Mode::empty())?;
-    Ok([checks, saved])
+/// Consul's directory `checks`, and the directory in it with the saved files.
+struct CheckDirs {
+    checks: OwnedFd,
+    saved: OwnedFd,
+}
+
+impl CheckDirs {
+    /// Consul's user owns `checks`, so root follows no link in the place of either.
+    fn open(data_dir: &Path) -> rustix::io::Result<Self> {
+        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let checks = openat(CWD, data_dir.join("checks"), flags, Mode::empty())?;
+        ignore_already_exists(mkdirat(&checks, SAVED_CHECKS_DIR, Mode::RWXU))?;
+        let saved = openat(&checks, SAVED_CHECKS_DIR, flags, Mode::empty())?;
+        Ok(Self { checks, saved })
+    }
+
+    fn change_each(
+        &self,
+        files: &[(OsString, StoredCheck)],
+        change: impl Fn(&Self, &OsString) -> rustix::io::Result<()>,
+    ) -> rustix::io::Result<()> {
+        for (name, _) in files {
+            ignore_already_exists(change(self, name))?;
+        }
+        fsync(&self.saved)?;
+        // This fails while it has files.
+        unlinkat(&self.checks, SAVED_CHECKS_DIR, AtFlags::REMOVEDIR).ok();
+        fsync(&self.checks)
+    }
 }
 
 fn ignore_already_exists(result: rustix::io::Result<()>) -> rustix::io::Result<()> {
     if result == Err(Errno::EXIST) { Ok(()) } else { result }
 }
 
-/// Changes each of these files, given `checks` and the directory in it. Removes the latter if it is then empty.
+/// Changes each of these files durably. Removes the directory of the saved files if it is then empty.
 fn change_check_files(
     data_dir: &Path,
     files: &[(OsString, StoredCheck)],
-    one: impl Fn(&[OwnedFd; 2], &OsString) -> rustix::io::Result<()>,
+    change: impl Fn(&CheckDirs, &OsString) -> rustix::io::Result<()>,
 ) -> anyhow::Result<()> {
     if files.is_empty() {
         return Ok(());
     }
-    let changed = open_check_dirs(data_dir).and_then(|dirs| {
-        files.iter().try_for_each(|(name, _)| ignore_already_exists(one(&dirs, name)))?;
-        fsync(&dirs[1])?;
-        // This fails while it has files.
-        unlinkat(&dirs[0], SAVED_CHECKS_DIR, AtFlags::REMOVEDIR).ok();
-        fsync(&dirs[0])
-    });
-    changed.with_context(|| format!("keep the checks in {}", data_dir.display()))
+    CheckDirs::open(data_dir)
+        .and_then(|dirs| dirs.change_each(files, change))
+        .with_context(|| format!("keep the checks in {}", data_dir.display()))
 }
 
 pub(super) fn list(data_dir: &Path) -> anyhow::Result<Vec<(OsString, StoredCheck)>> {
@@ -49,18 +66,18 @@ pub(super) fn list(data_dir: &Path) -> anyhow::Result<Vec<(OsString, StoredCheck
 pub(super) fn save(data_dir: &Path, ids: &BTreeSet<String>) -> anyhow::Result<()> {
     let mut files = read_files::<StoredCheck>(&data_dir.join("checks"))?;
     files.retain(|(_, row)| ids.contains(&row.check.id));
-    change_check_files(data_dir, &files, |[checks, saved], name| linkat(checks, name, saved, name, AtFlags::empty()))
+    change_check_files(data_dir, &files, |dirs, name| linkat(&dirs.checks, name, &dirs.saved, name, AtFlags::empty()))
 }
 
 /// Gives Consul the saved files again. They also stay saved.
 pub(super) fn restore(data_dir: &Path) -> anyhow::Result<()> {
-    change_check_files(data_dir, &list(data_dir)?, |[checks, saved], name| {
-        linkat(saved, name, checks, name, AtFlags::empty())
+    change_check_files(data_dir, &list(data_dir)?, |dirs, name| {
+        linkat(&dirs.saved, name, &dirs.checks, name, AtFlags::empty())
     })
 }
 
 pub(super) fn discard(data_dir: &Path, files: &[(OsString, StoredCheck)]) -> anyhow::Result<()> {
-    change_check_files(data_dir, files, |[_, saved], name| unlinkat(saved, name, AtFlags::empty()))
+    change_check_files(data_dir, files, |dirs, name| unlinkat(&dirs.saved, name, AtFlags::empty()))
 }
 
 #[cfg(test)]

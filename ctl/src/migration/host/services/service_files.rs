@@ -49,7 +49,7 @@ struct ConversionRecord {
 impl ConversionRecord {
     fn from_config_sources(written: Value, documents: &[ConfigSource]) -> Self {
         let mut settings = BTreeMap::<_, Vec<_>>::new();
-        for (name, value) in documents.iter().flat_map(|it| it.settings.iter().flatten()) {
+        for (name, value) in documents.iter().flat_map(|document| document.settings.iter().flatten()) {
             settings.entry(name.to_lowercase()).or_default().push(value.to_json());
         }
         settings.retain(|name, _| !["service", "check"].contains(&name.trim_end_matches('s')));
@@ -79,9 +79,13 @@ impl ConversionRecord {
 
     /// Returns whether the file has neither this content nor that of the last conversion.
     fn would_overwrite_edits(&self, last: Option<&Self>) -> bool {
-        let is_ours = |found: Value| found == self.written || last.is_some_and(|last| found == last.written);
-        Path::new(CONVERTED_SERVICES_PATH).exists()
-            && !read_json(Path::new(CONVERTED_SERVICES_PATH)).is_some_and(is_ours)
+        let path = Path::new(CONVERTED_SERVICES_PATH);
+        if !path.exists() {
+            return false;
+        }
+        let Some(content) = read_json::<Value>(path) else { return true };
+        let is_unedited = content == self.written || last.is_some_and(|last| content == last.written);
+        !is_unedited
     }
 
     fn changed_settings<'c>(&'c self, last: &'c Self) -> BTreeSet<&'c String> {
@@ -95,7 +99,13 @@ fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
 }
 
 fn config_read_errors(documents: &[ConfigSource]) -> Vec<String> {
-    documents.iter().filter_map(|it| Some(format!("read {}: {}", it.origin, it.settings.as_ref().err()?))).collect()
+    let mut errors = Vec::new();
+    for ConfigSource { origin, settings } in documents {
+        if let Err(error) = settings {
+            errors.push(format!("read {origin}: {error}"));
+        }
+    }
+    errors
 }
 
 fn id(definition: &Value) -> &str {
@@ -119,10 +129,7 @@ fn split_accepted_and_rejected(
     refusal: impl Fn(&Value) -> anyhow::Result<Option<String>>,
 ) -> anyhow::Result<(Value, Vec<String>)> {
     for list in DEFINITION_LIST_FIELDS {
-        // As in Consul, the last definition of an id applies.
-        let all = array_field(&wanted, list);
-        let is_last = |(at, one): &(usize, &Value)| all[at + 1..].iter().all(|later| id(later) != id(one));
-        wanted[list] = all.iter().enumerate().filter(is_last).map(|(_, one)| one.clone()).collect();
+        wanted[list] = last_of_each_id(array_field(&wanted, list));
     }
     let mut mistakes = Vec::new();
     if refusal(&wanted)?.is_none() {
@@ -131,7 +138,8 @@ fn split_accepted_and_rejected(
     let mut kept = json!({ "services": [], "checks": [] });
     for list in DEFINITION_LIST_FIELDS {
         for definition in array_field(&wanted, list) {
-            let before = array_field(previous, list).iter().find(|it| id(it) == id(definition) && *it != definition);
+            let before =
+                array_field(previous, list).iter().find(|before| id(before) == id(definition) && *before != definition);
             for candidate in std::iter::once(definition).chain(before) {
                 let mut draft = kept.clone();
                 draft[list] = array_field(&kept, list).iter().chain([candidate]).cloned().collect();
@@ -144,6 +152,16 @@ fn split_accepted_and_rejected(
         }
     }
     Ok((kept, mistakes))
+}
+
+/// As in Consul, the last definition of an id applies.
+fn last_of_each_id(definitions: &[Value]) -> Value {
+    let mut kept: Vec<Value> = Vec::new();
+    for definition in definitions {
+        kept.retain(|earlier| id(earlier) != id(definition));
+        kept.push(definition.clone());
+    }
+    kept.into()
 }
 
 async fn split_by_daemon_validation(wanted: Value, previous: Value) -> anyhow::Result<(Value, Vec<String>)> {
@@ -172,17 +190,18 @@ impl ServiceFileSync {
         if self.last_copied == seen {
             return Ok(());
         }
-        (conversion.written, self.rejected_definitions) =
-            split_by_daemon_validation(conversion.written, Value::Null).await?;
+        let (accepted, rejected) = split_by_daemon_validation(conversion.written, Value::Null).await?;
+        conversion.written = accepted;
+        self.rejected_definitions = rejected;
         // Consul is in charge, so its files apply. `back` has named the edits as a loss.
         if conversion.would_overwrite_edits(ConversionRecord::load_last().as_ref()) {
             fs::rename(CONVERTED_SERVICES_PATH, format!("{CONVERTED_SERVICES_PATH}.edited"))
                 .with_context(|| format!("rename {CONVERTED_SERVICES_PATH}"))?;
         }
         conversion.write_services_file()?;
-        let refusal = transfer::write_or_rejection_reason(&ApiRequest::put("/v1/agent/reload"), konsul).await?;
-        self.rejected_definitions
-            .extend(refusal.map(|why| format!("the definitions in {CONVERTED_SERVICES_PATH}: {why}")));
+        if let Some(reason) = transfer::write_or_rejection_reason(&ApiRequest::put("/v1/agent/reload"), konsul).await? {
+            self.rejected_definitions.push(format!("the definitions in {CONVERTED_SERVICES_PATH}: {reason}"));
+        }
         self.last_copied = seen;
         Ok(())
     }
@@ -218,8 +237,10 @@ async fn reload(host: &ConsulInstallation) -> anyhow::Result<Vec<String>> {
     let last = ConversionRecord::load_last().unwrap_or_default();
     let mut wanted = definitions::services_file_content(&documents);
     // A definition that is missing may be in the file that cannot be read.
-    for list in DEFINITION_LIST_FIELDS.into_iter().filter(|_| !is_complete) {
-        wanted[list] = array_field(&last.written, list).iter().chain(array_field(&wanted, list)).cloned().collect();
+    if !is_complete {
+        for list in DEFINITION_LIST_FIELDS {
+            wanted[list] = array_field(&last.written, list).iter().chain(array_field(&wanted, list)).cloned().collect();
+        }
     }
     let (written, refusals) = split_by_daemon_validation(wanted, last.written.clone()).await?;
     mistakes.extend(refusals);
@@ -229,9 +250,11 @@ async fn reload(host: &ConsulInstallation) -> anyhow::Result<Vec<String>> {
         conversion.omitted.extend(last.omitted.clone());
     }
     mistakes.extend(&conversion.omitted - &last.omitted);
-    let ignored =
-        |name| format!("the change of `{name}` in Consul's files has no effect; Konsul's settings are in /etc/konsul");
-    mistakes.extend(conversion.changed_settings(&last).into_iter().map(ignored));
+    for name in conversion.changed_settings(&last) {
+        mistakes.push(format!(
+            "the change of `{name}` in Consul's files has no effect; Konsul's settings are in /etc/konsul"
+        ));
+    }
     if conversion.written == last.written {
         conversion.save_as_last()?;
     } else if conversion.would_overwrite_edits(Some(&last)) {

@@ -19,7 +19,7 @@ use crate::{
         host::installation::ConsulInstallation,
     },
 };
-use konsul_api::migration::HostDefinitions;
+use konsul_api::migration::{CheckState, HostDefinitions};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -50,25 +50,32 @@ impl WriteBackPlan {
         let mut plan = Self { existing, wanted: Registrations::from_konsul(rows), report: OmissionReport::default() };
         plan.omit_file_definitions(documents, rows);
         plan.keep_consul_only_data();
-        let runs_scripts =
-            configuration::effective_setting(documents, "enable_script_checks").is_some_and(|(it, _)| it == "true");
+        let runs_scripts = configuration::is_setting_enabled(documents, "enable_script_checks");
         for row in &rows.checks {
-            let subject = RegistrationId::Check(row.check.id.clone());
-            let Some(check) = plan.wanted.by_id.get(&subject) else { continue };
-            let of_service = plan.wanted.by_id.get(&check.owning_service_id()).and_then(|it| it.token.clone());
-            let mut check = Registration { token: check.token.clone().or(of_service), ..check.clone() };
-            if plan.existing.by_id.get(&subject).is_some_and(|it| it.body == check.body) {
-                continue;
-            }
-            if check.body.get("OSService").is_some() || (check.body.get("ScriptArgs").is_some() && !runs_scripts) {
-                plan.report.record_not_copied(&subject.to_string(), "this Consul does not accept a check of this type");
-                plan.wanted.by_id.remove(&subject);
-            } else {
-                check.body["Status"] = row.check.status.as_str().into();
-                plan.wanted.by_id.insert(subject, check);
-            }
+            plan.adapt_changed_check(&row.check, runs_scripts);
         }
         plan
+    }
+
+    /// Gives a new or changed check its status and a token, or omits it if Consul would refuse it.
+    fn adapt_changed_check(&mut self, state: &CheckState, runs_scripts: bool) {
+        let subject = RegistrationId::Check(state.id.clone());
+        let Some(mut check) = self.wanted.by_id.get(&subject).cloned() else { return };
+        if self.existing.by_id.get(&subject).is_some_and(|existing| existing.body == check.body) {
+            return;
+        }
+        if check.body.get("OSService").is_some() || (check.body.get("ScriptArgs").is_some() && !runs_scripts) {
+            self.report.record_not_copied(&subject.to_string(), "this Consul does not accept a check of this type");
+            self.wanted.by_id.remove(&subject);
+            return;
+        }
+        if check.token.is_none()
+            && let Some(service) = self.wanted.by_id.get(&check.owning_service_id())
+        {
+            check.token.clone_from(&service.token);
+        }
+        check.body["Status"] = state.status.as_str().into();
+        self.wanted.by_id.insert(subject, check);
     }
 
     /// Omits what Consul's own files define, except for services whose tags clients may have changed.
@@ -95,9 +102,14 @@ impl WriteBackPlan {
                 wanted.token.clone_from(&known.token);
             }
         }
-        let of_files = rows.checks.iter().filter(|row| row.is_in_file).map(|row| &row.check);
-        let of_files = of_files.filter(|it| services.contains_key(&it.service_id) || checks.contains(it.id.as_str()));
-        for subject in omitted.into_iter().chain(of_files.map(|it| RegistrationId::Check(it.id.clone()))) {
+        for row in &rows.checks {
+            let is_defined_by_consul =
+                services.contains_key(&row.check.service_id) || checks.contains(row.check.id.as_str());
+            if row.is_in_file && is_defined_by_consul {
+                omitted.push(RegistrationId::Check(row.check.id.clone()));
+            }
+        }
+        for subject in omitted {
             self.wanted.by_id.remove(&subject);
             self.existing.by_id.remove(&subject);
         }
@@ -106,26 +118,18 @@ impl WriteBackPlan {
     /// Keeps what only Consul knows: tokens, unknown fields, and the registrations that Konsul has refused at the switch.
     fn keep_consul_only_data(&mut self) {
         for (subject, known) in &self.existing.by_id {
-            let has_unknown = !known.unknown_fields.is_empty();
-            let service = self.existing.by_id.get(&known.owning_service_id());
-            let has_service = service.is_none() || self.wanted.by_id.contains_key(&known.owning_service_id());
-            let is_kept = match (self.wanted.by_id.get_mut(subject), subject) {
-                (Some(wanted), _) => {
-                    wanted.token.clone_from(&known.token);
-                    let mut fields = known.body.as_object().cloned().unwrap_or_default();
-                    fields.retain(|name, _| !known.unknown_fields.contains(name));
-                    if has_unknown && wanted.body.as_object() != Some(&fields) {
-                        self.report.record_not_copied(
-                            &format!("the changes of the {subject}"),
-                            &unknown_fields_message(&known.unknown_fields),
-                        );
-                    }
-                    has_unknown
+            let has_unknown_fields = !known.unknown_fields.is_empty();
+            let is_kept = if let Some(wanted) = self.wanted.by_id.get_mut(subject) {
+                wanted.token.clone_from(&known.token);
+                if has_unknown_fields && differs_in_supported_fields(known, wanted) {
+                    self.report.record_not_copied(
+                        &format!("the changes of the {subject}"),
+                        &unknown_fields_message(&known.unknown_fields),
+                    );
                 }
-                (None, RegistrationId::Service(_)) => known.is_unsupported_service(),
-                (None, RegistrationId::Check(_)) => {
-                    (has_unknown && has_service) || service.is_some_and(Registration::is_unsupported_service)
-                }
+                has_unknown_fields
+            } else {
+                self.was_refused_at_switch(subject, known)
             };
             if is_kept {
                 self.wanted.by_id.insert(subject.clone(), known.clone());
@@ -137,6 +141,26 @@ impl WriteBackPlan {
             }
         }
     }
+
+    /// Returns whether Konsul lacks this registration because it could not come along, and not because a client has removed it.
+    fn was_refused_at_switch(&self, subject: &RegistrationId, known: &Registration) -> bool {
+        if let RegistrationId::Service(_) = subject {
+            return known.is_unsupported_service();
+        }
+        let service_id = known.owning_service_id();
+        let service = self.existing.by_id.get(&service_id);
+        if service.is_some_and(Registration::is_unsupported_service) {
+            return true;
+        }
+        let is_service_removed = service.is_some() && !self.wanted.by_id.contains_key(&service_id);
+        !known.unknown_fields.is_empty() && !is_service_removed
+    }
+}
+
+fn differs_in_supported_fields(in_consul: &Registration, in_konsul: &Registration) -> bool {
+    let mut fields = in_consul.body.as_object().cloned().unwrap_or_default();
+    fields.retain(|name, _| !in_consul.unknown_fields.contains(name));
+    in_konsul.body.as_object() != Some(&fields)
 }
 
 /// Returns what [`copy_to_consul`] is known to leave behind.
@@ -156,24 +180,30 @@ pub(crate) async fn copy_to_consul(
     for (subject, known) in &existing.by_id {
         // With a deleted token, the agent can neither update nor remove the entry in the catalog.
         if known.token.as_deref().is_some_and(|token| deleted.contains(token)) {
-            if !wanted.by_id.contains_key(subject) || known.unknown_fields.is_empty() {
-                let refusal =
-                    transfer::write_or_rejection_reason(&subject.register_request(&known.body)?, consul).await?;
-                refusal.iter().for_each(|why| report.record_not_copied(&subject.to_string(), why));
-            } else {
+            let would_lose_fields = wanted.by_id.contains_key(subject) && !known.unknown_fields.is_empty();
+            if would_lose_fields {
                 report.record_not_copied(
                     &format!("a valid token for the {subject}"),
                     &unknown_fields_message(&known.unknown_fields),
                 );
+            } else if let Some(reason) =
+                transfer::write_or_rejection_reason(&subject.register_request(&known.body)?, consul).await?
+            {
+                report.record_not_copied(&subject.to_string(), &reason);
             }
         }
         // The catalog may have other tags than the data directory.
-        if known.body["EnableTagOverride"] != true || !known.unknown_fields.is_empty() {
+        let must_resend = known.body["EnableTagOverride"] == true && known.unknown_fields.is_empty();
+        if !must_resend {
             copier.sent_bodies.insert(subject.clone(), known.body.clone());
         }
     }
     // The agent caches tokens, so it may still accept a deleted one.
-    wanted.by_id.values_mut().for_each(|it| drop(it.token.take_if(|token| deleted.contains(token.as_str()))));
+    for registration in wanted.by_id.values_mut() {
+        if registration.token.as_deref().is_some_and(|token| deleted.contains(token)) {
+            registration.token = None;
+        }
+    }
     report.left.extend(copier.apply(&wanted, &existing, consul).await?);
     // This changes nothing, but the agent responds only when it has written its state to the catalog.
     consul.send_expecting_success(&maintenance_request("", &wanted)).await?.bytes().await?;
@@ -181,11 +211,14 @@ pub(crate) async fn copy_to_consul(
 }
 
 async fn deleted_tokens<'r>(existing: &'r Registrations, consul: &Client) -> anyhow::Result<BTreeSet<&'r str>> {
-    let tokens: BTreeSet<&str> = existing.by_id.values().filter_map(|it| it.token.as_deref()).collect();
+    let tokens: BTreeSet<&str> =
+        existing.by_id.values().filter_map(|registration| registration.token.as_deref()).collect();
     let mut deleted = BTreeSet::new();
     for token in tokens.into_iter().filter(|token| !token.is_empty()) {
-        let found = consul.recreate().with_token(Some(token.parse()?)).get::<Value>("/v1/acl/token/self").await;
-        deleted.extend(found.is_err_and(|error| matches!(error.status(), Some(403 | 404))).then_some(token));
+        let lookup = consul.recreate().with_token(Some(token.parse()?)).get::<Value>("/v1/acl/token/self").await;
+        if lookup.is_err_and(|error| matches!(error.status(), Some(403 | 404))) {
+            deleted.insert(token);
+        }
     }
     Ok(deleted)
 }

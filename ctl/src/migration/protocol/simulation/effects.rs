@@ -96,7 +96,7 @@ impl SimulatedHostEffects<'_> {
     ) -> anyhow::Result<T> {
         yield_to_hosts().await;
         let simulation = self.simulation;
-        let countdown = simulation.fault_countdown.get().filter(|_| !simulation.last_pass_finds_loss.get());
+        let countdown = if simulation.last_pass_finds_loss.get() { None } else { simulation.fault_countdown.get() };
         if let Some((fault, left)) = countdown {
             simulation.fault_countdown.set(left.checked_sub(1).map(|left| (fault, left)));
         }
