@@ -1,4 +1,4 @@
-//! Fetches the facts on which [`konsul_api::availability`] decides. Servers of 0.6.0 answer these requests, too.
+//! Fetches the facts on which [`konsul_api::availability`] decides.
 
 use crate::client::{ApiRequest, Client, ClientError, path::Path};
 use anyhow::Context as _;
@@ -29,7 +29,8 @@ fn rebooting_host(problems: &[Problem]) -> Option<String> {
 }
 
 pub(crate) async fn fetch_rebooting_host(client: &Client) -> Result<Option<String>, ClientError> {
-    Ok(rebooting_host(&fetch_problems(client, false).await?))
+    let allows_stale = false;
+    Ok(rebooting_host(&fetch_problems(client, allows_stale).await?))
 }
 
 /// The hosts that look healthy, but may be missing after a restart of another one.
@@ -46,11 +47,8 @@ pub(crate) async fn fetch_restart_risks(client: &Client) -> Result<RestartRisks,
     let filter = format!("CheckID == {SHUTDOWN_CHECK_ID:?}");
     let path = Path::new("/v1/health/state/critical").with_flag("stale", true).with_param("filter", &filter);
     let marks: Vec<Check> = client.get(path).await?;
-    let problems = match fetch_problems(client, true).await {
-        // The first release does not have that route.
-        Err(error) if error.status() == Some(404) => Vec::new(),
-        found => found?,
-    };
+    let allows_stale = true;
+    let problems = fetch_problems(client, allows_stale).await?;
     let leaving = marks.into_iter().map(|mark| mark.node).chain(rebooting_host(&problems)).collect();
     let firewalled = problems.into_iter().filter(|problem| problem.id == format!("{PEER_PORT_FAULT}/{}", problem.name));
     Ok(RestartRisks { leaving, firewalled: firewalled.map(|problem| problem.name).collect() })
