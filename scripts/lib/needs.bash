@@ -18,6 +18,7 @@ declare -A NEEDS=(
   [test]=$BUILDS
   [plain]=$BUILDS
   [minimum]=$BUILDS
+  [openraft]=$BUILDS
   [previous]="$BUILDS git"
   [deny]=$BUILDS
   [advisories]="$BUILDS git"

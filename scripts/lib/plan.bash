@@ -47,6 +47,7 @@ ALL=(
   test
   "plain previous + package"
   minimum
+  openraft
   faults
   "systemd discovery demo scripts ui + alerts monitoring runbooks outside"
   "clients apps"

@@ -67,6 +67,8 @@ step_minimum() {
   prefix=$(conda_environment "$PWD" "rust=$(sed --quiet 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)") || return
   PATH=$prefix/bin:$PATH run_tests --no-run --target-dir target/minimum
 }
+# With these assertions, openraft validates its state at each access. The other tests of the simulator have mutants, which may break it.
+step_openraft() { run_tests --config profile.dev.package.validit.debug-assertions=true --test simulated -- the_invariants_hold; }
 step_unit() { run_tests --lib --bin konsulctl --test cli && run_tests --test short wire::; }
 step_test() {
   if [[ -z ${TEST_AS_NOBODY:-} ]]; then

@@ -225,6 +225,7 @@ impl<D: Disk> Log<D> {
     }
 
     fn write_records(&mut self, next: &WriteTarget<D::File>, records: &[u8]) -> Result<(), AllocationError> {
+        debug_assert!(!self.has_write_failed, "nothing is written after a failed flush");
         let is_new = !next.segment_preamble.is_empty();
         // The buffer begins at the begin of a block. The last block of the old segment is kept until the new one is in use.
         let mut buffer = if is_new { Vec::new() } else { std::mem::take(&mut self.write_cursor.partial_block) };
@@ -237,6 +238,7 @@ impl<D: Disk> Log<D> {
         }
         let of_batch = buffer.len();
         let block = begin - to_u64(of_batch);
+        debug_assert!(block.is_multiple_of(to_u64(BLOCK_BYTES)), "the log is written in whole blocks");
         buffer.extend_from_slice(&[0; BATCH_HEADER_BYTES]);
         buffer.extend_from_slice(state);
         buffer.extend_from_slice(records);
@@ -284,6 +286,7 @@ impl<D: Disk> Log<D> {
     fn publish_to_readers(&self, segment: &Arc<Segment<D::File>>, batch: &ValidBatch<'_>) {
         let mut index = self.shared.index();
         index.apply(segment, batch).expect("the owner of the log appends in order");
+        debug_assert_eq!(index.first_missing_index(), None, "no entry of the log is skipped");
         let unused = index.take_unused_segments();
         drop(index);
         if !unused.is_empty() {

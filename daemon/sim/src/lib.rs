@@ -104,5 +104,9 @@ async fn simulate(seed: u64, Options { fault_duration, faults, mutant }: Options
     for id in cluster.ids() {
         cluster.kill(id).await;
     }
+    // A later power cut would hide the panic. A mutant may break assertions, but its own invariant has to detect it.
+    if mutant == Mutant::None && SimRuntime::has_task_panicked() {
+        oracle.record(event::Event::Stuck("no task panics"));
+    }
     Ok(oracle.report())
 }

@@ -18,15 +18,17 @@ pub struct Batch<'s> {
     applied: Index,
     last_command_index: Index,
     result_bytes: usize,
+    cluster_version_at_start: u32,
 }
 
 impl Store {
     /// Begins a write transaction. There is only one writer at a time, and the caller is responsible for the order.
     pub fn batch(&self) -> Result<Batch<'_>, StateError> {
         let mut writes = Writes::begin(self)?;
-        writes.history.is_on = version::current(&writes)? >= VERSION_OF_AGENTS;
+        let cluster_version_at_start = version::current(&writes)?;
+        writes.history.is_on = cluster_version_at_start >= VERSION_OF_AGENTS;
         let applied = read_applied_index(&writes.tables, &writes.txn)?;
-        Ok(Batch { writes, applied, last_command_index: applied, result_bytes: 0 })
+        Ok(Batch { writes, applied, last_command_index: applied, result_bytes: 0, cluster_version_at_start })
     }
 }
 
@@ -69,6 +71,8 @@ impl Batch<'_> {
         }
         assert!(index > self.last_command_index, "command {index} after command {}", self.last_command_index);
         self.writes.at_check_point = false;
+        #[cfg(debug_assertions)]
+        let before = crate::invariants::BeforeEntry::of(&self.writes);
         let outcome = match &command {
             Command::Group(members) => {
                 // Decodes all members first, so that an unknown command stops the node before any part of the entry is applied.
@@ -80,6 +84,8 @@ impl Batch<'_> {
         };
         tombstone::reap(&mut self.writes)?;
         history::remove_expired(&mut self.writes)?;
+        #[cfg(debug_assertions)]
+        before.check(&self.writes, index);
         self.last_command_index = index;
         self.applied = self.applied.max(index);
         Ok(outcome)
@@ -103,6 +109,7 @@ impl Batch<'_> {
         log_id: &[u8],
         membership: Option<&[u8]>,
     ) -> Result<(), StateError> {
+        debug_assert!(applied >= self.applied, "the applied index never goes back");
         self.applied = applied;
         let w = &mut self.writes;
         w.tables.at(SM).put(&mut w.txn, sm::LOG_ID_KEY, log_id)?;
@@ -125,6 +132,10 @@ impl Batch<'_> {
     /// Commits the batch and returns the changes, for clients that wait for them.
     pub fn commit(mut self) -> Result<Changes, StateError> {
         let w = &mut self.writes;
+        debug_assert!(
+            version::current(w).ok().is_none_or(|version| version >= self.cluster_version_at_start),
+            "the cluster version never decreases"
+        );
         w.tables.at(SM).put(&mut w.txn, sm::APPLIED_INDEX_KEY, &self.applied.get().to_le_bytes())?;
         self.writes.commit()
     }

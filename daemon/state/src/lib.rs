@@ -28,6 +28,8 @@ mod fields;
 mod history_state;
 mod ids;
 mod indexes;
+#[cfg(debug_assertions)]
+mod invariants;
 mod join_token;
 mod kv;
 mod limits;

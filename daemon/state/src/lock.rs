@@ -124,6 +124,7 @@ fn acquire(
         _ => next_lock_index(w, key, old.map_or(0, |head| head.lock_index))?,
     };
     let before = old.unwrap_or_else(|| EntryHead::new(index, flags));
+    debug_assert!(lock_index >= before.lock_index, "a lock index never decreases");
     let head = EntryHead { flags, modify_index: index.get(), lock_index, session: Some(session), ..before };
     kv::put_with_lock_change(w, index, key, &head, value)?;
     w.put(KEYS_BY_SESSION, &[&session, key].concat(), &[])?;

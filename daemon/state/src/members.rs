@@ -128,6 +128,10 @@ impl<'a> LogCommand<'a> for AdmitMember<'a> {
                 }
             }
         };
+        debug_assert!(
+            node_id != 0 && w.tables.at(MEMBERS).get(&w.txn, &node_id.to_be_bytes())?.is_none(),
+            "node ids are never reused"
+        );
         w.tables.at(MEMBERS).put(&mut w.txn, &node_id.to_be_bytes(), name.as_bytes())?;
         w.changes.affects_cluster_metadata = true;
         Ok(Outcome::Admitted { node_id })

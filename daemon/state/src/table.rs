@@ -83,6 +83,11 @@ impl Table {
         old: Checksum,
         parts: &[&[u8]],
     ) -> Result<(), StateError> {
+        debug_assert_eq!(
+            old,
+            self.get(txn, key)?.map(|value| Checksum::of_record(self.id.number, key, value)).unwrap_or_default(),
+            "every write keeps the checksum of all records"
+        );
         let (size, fill) = value_size_and_writer(parts);
         self.db.put_reserved(&mut txn.raw, key, size, fill).map_err(self.map_lmdb_error("put"))?;
         txn.checksum.subtract_checksum(old);

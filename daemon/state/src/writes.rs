@@ -137,6 +137,10 @@ impl<'s> Writes<'s> {
 
     /// Commits the transaction, which makes all changes visible.
     pub(crate) fn commit(mut self) -> Result<Changes, StateError> {
+        debug_assert!(
+            self.times.cluster_ms >= self.values_at_txn_start.times.cluster_ms,
+            "the cluster clock never goes back"
+        );
         if self.indexes != self.values_at_txn_start.indexes {
             self.indexes.store(&self.tables, &mut self.txn)?;
         }

@@ -283,6 +283,14 @@ impl Dialer {
             };
             let peer = client_handshake(&mut wire, (&local, greeting), target, purpose).await;
             let peer = peer.map_err(|source| ConnectError::Handshake { address, source })?;
+            debug_assert!(
+                !matches!(self.transport, Transport::Tls(_)) || wire.cert_identity.is_some(),
+                "every connection between nodes is mutual TLS, unless the mode says otherwise"
+            );
+            debug_assert!(
+                local.cluster_id.is_none_or(|own| own == peer.cluster_id),
+                "a member sends requests only to its own cluster"
+            );
             self.check_disk_rollback(&peer, seen, purpose)?;
             Ok((wire, peer))
         };

@@ -308,6 +308,10 @@ impl<H: PeerHandler> ConnectionServer<H> {
             }
             IncomingConnection::Agent(connection) => return Ok(AdmittedClient::Agent(connection)),
         };
+        debug_assert!(
+            !matches!(self.transport, Transport::Tls(_)) || wire.cert_identity.is_some(),
+            "every connection between nodes is mutual TLS, unless the mode says otherwise"
+        );
         let greet = |node_id| {
             let mut greeting = self.handler.greeting();
             self.handler.disk_states().into_iter().for_each(|disks| disks.fill_greeting(node_id, &mut greeting));

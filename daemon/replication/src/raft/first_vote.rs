@@ -110,6 +110,7 @@ impl FirstVote {
         if self.role() == ElectionRole::None {
             allowed.await;
         }
+        debug_assert!(self.role() != ElectionRole::None, "a node votes only after it has consulted the other members");
         if matches!(self.role(), ElectionRole::Voter { log_end_min } if log_end < log_end_min) {
             return Err("this node has just started, and another voter has a newer log");
         }
@@ -161,6 +162,10 @@ impl FirstVote {
     }
 
     fn set_role(&self, role: ElectionRole) {
+        debug_assert!(
+            role == ElectionRole::Candidate || !self.may_campaign(),
+            "the limits after a start do not return"
+        );
         *lock(&self.role) = role;
         self.votes_allowed.notify_waiters();
     }

@@ -41,6 +41,7 @@ impl<I: Instant> QuorumContact<I> {
         let contact_until = now + self.lease * CONNECT_GRACE_LEASES;
         let term = self.term.get_or_insert(TermContact { number, acked_request_at: None, contact_until });
         let Some(acked) = acked else { return Duration::ZERO };
+        debug_assert!(acked <= now, "an acknowledgement counts from the time of its request, which has passed");
         let delay = now.saturating_duration_since(acked);
         // A leader whose acknowledgements are always too late for a lease can do nothing, and has to give way.
         if term.acked_request_at.replace(acked) != Some(acked) && delay < self.lease {

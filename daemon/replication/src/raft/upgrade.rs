@@ -98,6 +98,11 @@ pub async fn finalize_upgrade(consensus: &Consensus) -> Result<(u32, u32), Upgra
     if from == to {
         return Ok((from, to));
     }
+    debug_assert!(to > from, "the cluster version never decreases");
+    debug_assert!(
+        state.members.iter().all(|member| member.binary.as_ref().is_ok_and(|binary| binary.supported_versions.1 >= to)),
+        "the cluster version is raised only if every member supports it"
+    );
     consensus.propose(&UpgradeCluster { target_version: to }).await.map_err(UpgradeError::Propose)?;
     tracing::info!(from, to, "the cluster version was raised");
     Ok((from, to))

@@ -344,7 +344,12 @@ impl GenerationManager {
         if path.exists() {
             fs::remove_dir_all(&path).map_err(file_error("remove", &path))?;
         }
-        self.open_dir(number)
+        let generation = self.open_dir(number)?;
+        debug_assert!(
+            generation.store.view().and_then(|view| view.key_count()).ok().is_none_or(|keys| keys == 0),
+            "a rebuilt state contains nothing of a state that was not trusted"
+        );
+        Ok(generation)
     }
 
     /// Syncs a filled generation and makes it the one in use.
@@ -450,6 +455,10 @@ impl GenerationManager {
             return Ok(());
         }
         let path = self.dir.join(TRUST_FILE);
+        debug_assert!(
+            seal == StateChecksum::OfRecords || self.full_disk_retrier.is_closed(),
+            "a state is marked as cleanly stopped only after its last write"
+        );
         let place = mount_of(&self.dir)?.to_trust_text();
         let clean = if seal == StateChecksum::OfRecords { "no" } else { "yes" };
         let checksum = seal.to_trust_text();

@@ -159,6 +159,7 @@ impl Storage {
         let alone = Membership::new(vec![BTreeSet::from([node_id])], BTreeMap::from([(node_id, info)]));
         let alone = alone.map_err(io::Error::other)?;
         self.log.save_vote(&Vote { leader_id: LeaderId { term, node_id }, committed: false }).await?;
+        debug_assert!(Some(entry_id) > last, "a recovery continues after everything that this node has");
         let entry = Entry { log_id: entry_id, payload: EntryPayload::Membership(alone) };
         self.log.append([entry], IOFlushed::noop()).await?;
         // The identity follows the entry in the writer's queue. So when it is durable, the entry is as well.

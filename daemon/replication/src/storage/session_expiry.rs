@@ -189,6 +189,7 @@ impl SessionExpiryQueue {
 
     /// Returns up to `sessions_max` expired sessions. From then on they cannot be renewed.
     pub fn take_expired(&mut self, now: Timestamp, sessions_max: usize) -> Vec<SessionId> {
+        debug_assert_eq!(self.expiries.len(), self.by_expiry.len(), "each session has one position in the order");
         let mut expired = Vec::new();
         while expired.len() < sessions_max
             && let Some((place, id)) = self.by_expiry.first().copied().filter(|(place, _)| *place <= now)

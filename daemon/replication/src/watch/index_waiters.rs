@@ -62,6 +62,7 @@ impl IndexWaiters {
         };
         // An error would mean that the sender is gone without a word: the queue lives as long as `self`.
         reached.await.unwrap_or(());
+        debug_assert!(self.applied_index() >= index, "a task is woken only when the state has reached its index");
     }
 
     pub(super) fn set_apply_thread(&self, thread: Thread) {

@@ -141,6 +141,10 @@ fn add_registration(by_name: &mut SubscribersByName, name: &[u8]) -> (Arc<Subscr
 
 /// Takes one registration away, and returns whether it was the last one, with which the topic goes.
 fn remove_registration(by_name: &mut SubscribersByName, name: &[u8], subscribers: &Subscribers) -> bool {
+    debug_assert!(
+        by_name.get(name).is_some_and(|listed| std::ptr::eq(&**listed, subscribers)),
+        "a topic stays listed as long as it has a watch"
+    );
     let is_last = subscribers.registrations.fetch_sub(1, Ordering::Relaxed) == 1;
     if is_last {
         by_name.remove(name);

@@ -35,6 +35,11 @@ impl SimRuntime {
     pub(crate) fn with_seed(seed: u64) -> SimRuntime {
         SimRuntime { seed }
     }
+
+    /// Returns whether a task of the running simulation has panicked, as a failed assertion does.
+    pub(crate) fn has_task_panicked() -> bool {
+        scheduler::with(|scheduler| scheduler.has_task_panicked)
+    }
 }
 
 impl AsyncRuntime for SimRuntime {
@@ -65,6 +70,9 @@ impl AsyncRuntime for SimRuntime {
     {
         let (sender, receiver) = TokioOneshot::channel();
         let task = AssertUnwindSafe(future).catch_unwind().map(|result| {
+            if result.is_err() {
+                scheduler::with(|scheduler| scheduler.has_task_panicked = true);
+            }
             // A panic drops the sender. The result of a detached task has no receiver.
             drop(result.map(|output| sender.send(output)));
         });

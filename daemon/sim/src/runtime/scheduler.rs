@@ -30,6 +30,7 @@ pub(super) struct Scheduler {
     pub(super) now: SimInstant,
     pub(super) rng: StdRng,
     pub(super) timers: BTreeMap<TimerKey, Waker>,
+    pub(super) has_task_panicked: bool,
     last_id: u64,
     /// All spawned tasks, except for the one that is being polled.
     tasks: BTreeMap<u64, Task>,
@@ -132,6 +133,7 @@ impl Simulation {
             now: SimInstant::START,
             rng: StdRng::seed_from_u64(seed),
             timers: BTreeMap::new(),
+            has_task_panicked: false,
             last_id: MAIN_TASK_ID,
             tasks: BTreeMap::new(),
             run_queue: VecDeque::new(),

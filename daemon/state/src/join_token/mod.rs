@@ -242,6 +242,7 @@ impl<'a> LogCommand<'a> for UseJoinToken<'a> {
             )?;
         }
         if token.uses_max != JOIN_TOKEN_USES_UNLIMITED {
+            debug_assert!(!token.is_used_up(), "a token admits no more nodes than it is for");
             token.uses.push(JoinTokenUse {
                 spki_hash,
                 name: name.to_owned(),

@@ -294,6 +294,7 @@ fn commit(w: &mut Writes<'_>, index: Index, id: [u8; 16], entries: u64) -> Resul
     } else {
         copy::replace_keys(w, index)?;
     }
+    debug_assert_eq!(w.tables.at(KV).len(&w.txn)?, entries, "a restore leaves exactly the staged keys");
     end_staging(w)?;
     // No session holds a key after the restore.
     w.tables.at(KEYS_BY_SESSION).clear(&mut w.txn)?;

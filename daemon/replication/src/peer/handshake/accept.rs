@@ -37,6 +37,10 @@ pub(in crate::peer) async fn server_handshake(
             return Err(error);
         }
     };
+    debug_assert!(
+        hello.purpose == ConnectionPurpose::Join || local.cluster_id == Some(hello.cluster_id),
+        "only members of this cluster are admitted, unless they ask to join"
+    );
     let welcome = Welcome {
         version,
         cluster_id: local.cluster_id.unwrap_or_default(),

@@ -214,6 +214,10 @@ impl StateComparer {
     }
 
     async fn write_check_point(&self) -> Result<Index, CompareError> {
+        debug_assert!(
+            self.replica.cluster_version().ok().is_none_or(|version| version >= VERSION_OF_CHECK_POINTS),
+            "the leader writes nothing that is newer than the cluster version"
+        );
         let mut encoded = Vec::new();
         CheckPoint.encode(&mut encoded);
         // This bypasses the checks for client writes: a leader that is the only voter and fenced must be able to compare itself.
@@ -267,6 +271,7 @@ impl StateComparer {
     /// Sends the digest of the majority to every member that reported one. A member that does not answer learns it from the next
     /// comparison.
     async fn send_majority_digest(&self, heard: &mut [PolledMember], verdict: &MajorityDigest) {
+        debug_assert!(verdict.agreeing_voters > verdict.voter_count / 2, "only the state of a majority fences a node");
         let holders = heard.iter_mut().filter(|member| matches!(member.digest, Some(Ok(_))));
         let reported = holders.map(|member| async move {
             let fenced = if member.peer.id == self.replica.identity.node_id {

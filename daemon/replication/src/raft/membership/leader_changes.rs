@@ -237,6 +237,7 @@ impl Membership {
     /// Makes this change as the leader, if the membership is still the one that was seen. Ids that are removed are retired first: from then
     /// on every later leader removes them, and no member connects to them again.
     pub async fn apply_change(&self, seen: &ObservedMembership, change: &Change) -> Result<(), ChangeError> {
+        debug_assert_eq!(self.change_lock.available_permits(), 0, "the members are changed one change at a time");
         for gone in removed_node_ids(change) {
             self.retire_node_id(gone).await?;
         }

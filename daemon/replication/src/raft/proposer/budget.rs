@@ -126,9 +126,16 @@ impl Window {
     }
 }
 
+impl BudgetReservation {
+    pub(super) fn covers(&self, command: &[u8]) -> bool {
+        command.len() <= self.bytes
+    }
+}
+
 impl Drop for BudgetReservation {
     fn drop(&mut self) {
-        self.total_in_flight_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        let before = self.total_in_flight_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        debug_assert!(before >= self.bytes, "a reservation returns only bytes that it has taken");
     }
 }
 

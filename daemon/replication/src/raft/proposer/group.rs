@@ -92,7 +92,10 @@ impl Submission {
         pace: ClientPace,
     ) -> Result<(Submission, oneshot::Receiver<AttemptResult>), BudgetReservation> {
         // The queue would delay a command whose client's permissions were not checked, and access control may be switched on meanwhile.
-        let shared = groupable_commands(command).filter(|_| !lacks_acl_check(command));
+        let shared = match groupable_commands(command) {
+            Some(commands) if !lacks_acl_check(command) => Some(commands),
+            Some(_) | None => None,
+        };
         match shared.filter(|commands| commands.len() > 1 || command.len() <= GROUPABLE_BYTES_MAX) {
             Some(commands) => {
                 let commands = commands.into_iter().map(|each| command.slice_ref(each)).collect();
@@ -181,6 +184,7 @@ impl CommandGrouper {
             state.is_gathering = true;
         }
         self.window.wait(|| lock(&self.state).waiting.len(), sleep_precisely).await;
+        debug_assert!(lock(&self.state).is_gathering, "only one writer gathers commands at a time");
         lock(&self.state).is_gathering = false;
         self.take_next_group().map(refuse_given_up)
     }

@@ -126,6 +126,11 @@ impl GroupWriter {
     }
 
     async fn try_once(&self, members: &[Submission], leads: bool) -> AttemptResult {
+        debug_assert!(!members.is_empty(), "a group has at least one command");
+        debug_assert!(
+            leads || members.iter().all(|member| !member.is_forwarded),
+            "a forwarded command is never forwarded again"
+        );
         let command = group::encode_group(members);
         let part_of: Vec<Parent> =
             members.iter().flat_map(|member| &member.trace_parents).take(TRACES_MAX).copied().collect();

@@ -212,9 +212,10 @@ impl Proposer {
     async fn propose_alone(
         &self,
         command: Bytes,
-        _share: BudgetReservation,
+        share: BudgetReservation,
         part_of: Option<Parent>,
     ) -> Result<Committed, NotCommitted> {
+        debug_assert!(share.covers(&command), "bytes in flight are bounded before they enter the log");
         let started = Instant::now();
         let mut backoff = RETRY_BACKOFF_MIN;
         while !Requester::current().has_given_up() {
@@ -289,7 +290,11 @@ impl Proposer {
                 return AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { waited_ms: millis(started.elapsed()) }));
             }
         };
-        if let AttemptResult::Done(Ok(_)) = &result {
+        if let AttemptResult::Done(Ok(committed)) = &result {
+            debug_assert!(
+                committed.index.get() <= self.replica.storage.log.committed_index(),
+                "a write is applied and acknowledged only after a majority has flushed it"
+            );
             self.replica.metrics.raft.apply_latency_ms.observe(started.elapsed().as_secs_f64() * 1e3);
         }
         result
@@ -453,6 +458,7 @@ impl Proposer {
         part_of: Option<Parent>,
         pace: ClientPace,
     ) -> Result<Committed, NotCommitted> {
+        debug_assert!(share.covers(&command), "bytes in flight are bounded before they enter the log");
         let (member, answered) = Submission::new(command, share, part_of, pace);
         GroupWriter::enqueue(self, member);
         match answered.await {
@@ -470,6 +476,7 @@ impl Proposer {
         part_of: &[Parent],
         pace: ClientPace,
     ) -> AttemptResult {
+        debug_assert!(share.covers(command), "the bytes of followers are bounded before they enter the log");
         match Submission::from_follower(command, share, part_of, pace) {
             Ok((member, answered)) => {
                 GroupWriter::enqueue(self, member);

@@ -7,6 +7,7 @@ use konsul_state::{GroupPart, Index, Outcome};
 /// Returns the result of a group whose parts had these results. If only a part of the group may be in the log, the group is neither
 /// committed nor refused. Then its outcome is unknown, and the caller must not repeat it.
 pub(super) fn combine_results(parts: &[GroupPart], results: Vec<AttemptResult>, waited_ms: u64) -> AttemptResult {
+    debug_assert_eq!(parts.len(), results.len(), "each part of a group has a result");
     if results.iter().all(|result| matches!(result, AttemptResult::NotAppended)) {
         return AttemptResult::NotAppended;
     }
@@ -15,6 +16,7 @@ pub(super) fn combine_results(parts: &[GroupPart], results: Vec<AttemptResult>, 
     for (part, result) in parts.iter().zip(results) {
         match result {
             AttemptResult::Done(Ok(Committed { index, outcome })) => {
+                debug_assert!(index > newest, "two writes of one row never share an index");
                 newest = newest.max(index);
                 let each = match outcome {
                     Outcome::Group(each) if part.original_positions.len() > 1 => each,

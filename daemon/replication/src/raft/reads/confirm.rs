@@ -22,6 +22,7 @@ const FAN_OUT_DELAY: Duration = Duration::from_millis(5);
 
 /// Whether `agree` has a majority of every set of voters. While the voters change, there are an old and a new set.
 fn is_quorum(voters: &[BTreeSet<u64>], agree: &BTreeSet<u64>) -> bool {
+    debug_assert!(!voters.is_empty(), "a strong read is confirmed by a majority of known voters");
     voters.iter().all(|set| set.intersection(agree).count() > set.len() / 2)
 }
 
@@ -47,6 +48,7 @@ pub(super) async fn confirm_leadership(replica: &Replica, asker: Option<(u64, Le
         (membership.get_joint_config().clone(), others)
     };
     // The nodes that answered last are asked first, and only as many as are needed.
+    debug_assert!(others.iter().all(|peer| peer.id != leader), "the vote of the leader counts once");
     let mut rest = others.split_off(votes_needed(&voters, &agree, &others));
     let mut requested: FuturesUnordered<_> = others.into_iter().map(|peer| fetch_last_vote(replica, peer)).collect();
     let mut late = std::pin::pin!(tokio::time::sleep(FAN_OUT_DELAY));

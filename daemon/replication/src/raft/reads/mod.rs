@@ -105,6 +105,7 @@ impl ReadIndexBatcher {
     /// Returns the readers of the round that begins now. `None` ends the rounds.
     fn take_next_batch(&self) -> Option<Vec<oneshot::Sender<Option<Index>>>> {
         let mut state = lock(&self.state);
+        debug_assert!(state.is_running, "only the task that a reader has started runs rounds");
         state.is_running = !state.waiting_readers.is_empty();
         state.is_running.then(|| std::mem::take(&mut state.waiting_readers))
     }
@@ -163,6 +164,10 @@ impl ReadGate {
             }
         };
         self.catch_up(needed, started).await?;
+        debug_assert!(
+            self.replica.watches().applied_index() >= needed,
+            "a read is permitted only after its index is applied"
+        );
         Ok(ReadPermit { _gate: () })
     }
 
@@ -295,6 +300,7 @@ impl ReadGate {
     }
 
     async fn read_index_via_leader(&self, consistency: Consistency) -> Option<Index> {
+        debug_assert_ne!(consistency, Consistency::Stale, "a stale read asks no other node");
         let leader = self.replica.claimed_leader()?;
         // The vote is read after the readers asked, because it has to prove that no other node had been elected by then.
         let last_vote = self.replica.last_vote().filter(|_| consistency == Consistency::Strong);

@@ -136,6 +136,7 @@ impl Leadership {
     pub(in crate::raft) fn has_lease(&self) -> bool {
         let age = self.age(&self.quorum_acks.acked_at_ns);
         let fresh = age.is_some_and(|age| nanos(age) < self.quorum_acks.read_lease_ns.load(Ordering::Acquire));
+        debug_assert!(!fresh || age < Some(self.lease), "a leader stops answering before another one can be elected");
         let term = self.term.load(Ordering::Acquire);
         fresh
             && self.confirmed_term.load(Ordering::Acquire) == term
@@ -214,6 +215,7 @@ impl Leadership {
             // The acknowledgement is cleared first, because a reader that sees the new term must not see the old acknowledgement.
             self.quorum_acks.acked_at_ns.store(TIME_NEVER, Ordering::Release);
         }
+        debug_assert!(metrics.current_term >= self.term.load(Ordering::Acquire), "the term never decreases");
         self.term.store(metrics.current_term, Ordering::Release);
         let newer = lock(&self.last_heard_leader).filter(|leader| leader.term > metrics.current_term);
         let leader = newer.map(|leader| leader.node_id).or(metrics.current_leader).unwrap_or(NO_NODE);
@@ -235,6 +237,10 @@ impl Leadership {
             self.quorum_acks.acked_at_ns.store(acked, Ordering::Release);
             self.record_quorum_contact(acked, now);
         }
+        debug_assert!(
+            leads || !self.has_quorum(),
+            "a node believes that it leads only with the acknowledgement of a majority"
+        );
     }
 
     fn observe_quorum_acks(&self, metrics: &RaftMetrics<TypeConfig>) {

@@ -41,6 +41,7 @@ impl Tasks {
 
     /// Waits until every task has ended. `stop` must have been cancelled before.
     pub(in crate::raft) async fn join_all(&self) {
+        debug_assert!(self.stop.is_cancelled(), "tasks are stopped before they are awaited");
         self.tracker.close();
         self.tracker.wait().await;
     }

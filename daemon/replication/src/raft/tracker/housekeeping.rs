@@ -134,6 +134,7 @@ impl Housekeeper {
         let waited_for = self.replica.storage.log.purge_index_to_fit(bytes_waited_for).min(covered);
         let by_entries = covered.saturating_sub(self.replica.settings.keep_entries);
         let upto = if is_short { covered } else { by_entries.max(waited_for) };
+        debug_assert!(upto <= covered, "the log is purged only as far as a snapshot has it");
         let purged = now.purged.map_or(0, |id| id.index);
         if upto > purged
             && let Err(error) = self.replica.raft.trigger().purge_log(upto).await

@@ -198,6 +198,7 @@ impl SegmentLog {
         }
         changes.iter().for_each(|change| self.add_to_batch(change));
         thread.progress.track_disk_io(|| self.flush(thread))?;
+        debug_assert!(self.batch.is_empty(), "a change of the log is acknowledged only after its flush");
         let usage = self.log.disk_usage();
         let metrics = &thread.metrics.log;
         metrics.segments.set(to_u64(usage.segments_in_use + usage.prepared_segments));

@@ -173,6 +173,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
+        debug_assert!(self.vote().is_none_or(|saved| saved.leader_id <= vote.leader_id), "a vote never goes back");
         self.shared.election_grace.flush_vote(vote.leader_id.term, self.write_and_wait(LogChange::Vote(vote))).await?;
         self.shared.lock().vote = Some(vote);
         Ok(())

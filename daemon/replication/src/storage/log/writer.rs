@@ -133,6 +133,10 @@ impl LogWriter {
         // The commit index costs nothing, because it is added to a write that happens anyway. It is never ahead of the entries: those of a
         // long queue may be written later, or not at all if the machine stops.
         if let Some(committed) = self.shared.take_unwritten_commit(self.last_log_id) {
+            debug_assert!(
+                self.last_log_id.is_some_and(|last| committed.index <= last.index),
+                "the stored commit index is never ahead of the stored entries"
+            );
             collected.changes.push(LogChange::Committed(committed));
         }
         if collected.closes_log {

@@ -96,6 +96,15 @@ impl StateStore {
                 ends_at_check_point,
                 busy_time,
             } = committed;
+            debug_assert!(
+                current
+                    .store()
+                    .view()
+                    .and_then(|view| view.applied_index())
+                    .ok()
+                    .is_none_or(|visible| visible >= last_index),
+                "a watcher is woken after the commit of the state"
+            );
             self.cluster_facts.clock.advance_to(times);
             if changes.affects_cluster_metadata {
                 self.reload_cluster_facts(&apply_view::open(current.store(), &self.apply_progress)?)?;
@@ -109,6 +118,11 @@ impl StateStore {
             self.watches.publish(last_index, &changes);
             let count = entries_acked_before_commit
                 + send_outcomes(&mut pending.items[entries_acked_before_commit..], outcomes);
+            debug_assert_eq!(
+                pending.items[..count].last().map(|(entry, _)| entry.log_id.index),
+                Some(last_index.get()),
+                "each entry is applied and answered exactly once"
+            );
             pending.items.drain(..count);
             self.metrics.store_commit_seconds.observe(busy_time.as_secs_f64());
         }
@@ -138,6 +152,10 @@ impl StateStore {
             let Some(keys) = batch.change_count_if_kv_only().filter(|_| !has_membership) else {
                 break (last_index, outcomes);
             };
+            debug_assert!(
+                !batch.is_at_check_point(),
+                "every node commits at a check point, so that it digests the same state"
+            );
             self.watches.mark_acked_before_commit(last_index);
             next.start += send_outcomes(&mut items[next.clone()], outcomes);
             let may_wait = failed == 0 && next.is_empty() && keys >= DELAYED_COMMIT_KEYS_MIN;
