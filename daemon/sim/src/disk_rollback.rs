@@ -107,7 +107,7 @@ pub(crate) async fn restore_leader(cluster: &Cluster, rng: &mut StdRng) -> Resul
     };
     for witness in witnesses {
         for (from, to) in behind.iter().flat_map(|other| [(witness, *other), (*other, witness)]) {
-            cluster.network.cut_link(from, to);
+            cluster.network.cut_path(from, to);
         }
         cluster.network.slow_down(witness, leader.id);
         cluster.network.slow_down(leader.id, witness);
@@ -132,8 +132,8 @@ fn cut_off(cluster: &Cluster, nodes: &[u64]) {
     cluster.oracle.record(Event::Fault(format!("nodes {nodes:?} are cut off")));
     for node in nodes {
         for other in cluster.ids().into_iter().filter(|other| other != node) {
-            cluster.network.cut_link(*node, other);
-            cluster.network.cut_link(other, *node);
+            cluster.network.cut_path(*node, other);
+            cluster.network.cut_path(other, *node);
         }
     }
 }

@@ -106,8 +106,8 @@ async fn isolate_leader(cluster: &Cluster) {
 fn cut_off(cluster: &Cluster, id: u64) {
     cluster.oracle.record(Event::Fault(format!("node {id} is cut off")));
     for other in cluster.ids().into_iter().filter(|other| *other != id) {
-        cluster.network.cut_link(id, other);
-        cluster.network.cut_link(other, id);
+        cluster.network.cut_path(id, other);
+        cluster.network.cut_path(other, id);
     }
 }
 
@@ -132,7 +132,7 @@ async fn inject_one(cluster: &Cluster, rng: &mut StdRng, transfers: bool) -> Res
         4 | 5 => cut_off(cluster, leader.map_or(id, |leader| leader.id)),
         6 => {
             note(format!("the messages of node {id} do not arrive"));
-            others.for_each(|other| cluster.network.cut_link(id, other));
+            others.for_each(|other| cluster.network.cut_path(id, other));
         }
         7 | 8 => {
             note("the network is healed".to_owned());
@@ -149,7 +149,7 @@ async fn inject_one(cluster: &Cluster, rng: &mut StdRng, transfers: bool) -> Res
             cluster.disk(id).slow_down(times);
         }
         11 => {
-            note(format!("the links of node {id} are slow"));
+            note(format!("the network paths of node {id} are slow"));
             others.for_each(|other| cluster.network.slow_down(id, other));
         }
         12 => snapshot_and_purge(cluster, id).await,

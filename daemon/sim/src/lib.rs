@@ -1,7 +1,7 @@
 //! Simulates clusters of Konsul. They use openraft with konsuld's configuration and the replicated state of konsul-state. The
 //! network, the disks and the clocks are simulated from a seed.
 //!
-//! A run takes about a minute of simulated time. Nodes lose their power, links are cut in one or both directions, firewalls block
+//! A run takes about a minute of simulated time. Nodes lose their power, network paths are cut in one or both directions, firewalls block
 //! connections, messages are lost or delayed, disks are slow or reset to an older state, leadership and votes move, and logs are purged.
 //! Meanwhile clients write, read and lock. The module `invariants` has the properties that must hold, one in each file. A run can be repeated
 //! exactly with its seed. [`Mutant`]s prove that the invariants detect a broken product.

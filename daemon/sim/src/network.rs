@@ -27,8 +27,8 @@ use std::time::Duration;
 
 /// The latency in one direction without faults.
 const LATENCY_US: std::ops::Range<u64> = 100..900;
-/// The latency in one direction over a slow link.
-const SLOW_LINK_LATENCY_US: std::ops::Range<u64> = 5_000..60_000;
+/// The latency in one direction over a slow network path.
+const SLOW_PATH_LATENCY_US: std::ops::Range<u64> = 5_000..60_000;
 /// openraft's pause between attempts to reach an absent node.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -61,10 +61,10 @@ impl AttachedNode {
 struct Inner {
     rng: StdRng,
     nodes: BTreeMap<u64, AttachedNode>,
-    cut_links: BTreeSet<(u64, u64)>,
+    cut_paths: BTreeSet<(u64, u64)>,
     /// The first node cannot open connections to the second. It still responds on those that the second one opens.
     blocked_connections: BTreeSet<(u64, u64)>,
-    slow_links: BTreeSet<(u64, u64)>,
+    slow_paths: BTreeSet<(u64, u64)>,
     /// The number of lost messages per thousand.
     loss_per_mille: u32,
     /// The time that distance adds to each round trip.
@@ -86,9 +86,9 @@ impl Network {
         let inner = Inner {
             rng: StdRng::seed_from_u64(seed),
             nodes: BTreeMap::new(),
-            cut_links: BTreeSet::new(),
+            cut_paths: BTreeSet::new(),
             blocked_connections: BTreeSet::new(),
-            slow_links: BTreeSet::new(),
+            slow_paths: BTreeSet::new(),
             loss_per_mille: 0,
             extra_round_trip: Duration::ZERO,
             connected_pairs: BTreeSet::new(),
@@ -108,9 +108,9 @@ impl Network {
         self.lock().nodes.remove(&id);
     }
 
-    /// Cuts the link from one node to another, in this direction only.
-    pub(crate) fn cut_link(&self, from: u64, to: u64) {
-        self.lock().cut_links.insert((from, to));
+    /// Cuts the network path from one node to another, in this direction only.
+    pub(crate) fn cut_path(&self, from: u64, to: u64) {
+        self.lock().cut_paths.insert((from, to));
     }
 
     /// Drops the requests of one node to another, but not its responses, as a firewall does.
@@ -123,7 +123,7 @@ impl Network {
     }
 
     pub(crate) fn slow_down(&self, from: u64, to: u64) {
-        self.lock().slow_links.insert((from, to));
+        self.lock().slow_paths.insert((from, to));
     }
 
     pub(crate) fn set_loss(&self, of_a_thousand: u32) {
@@ -136,9 +136,9 @@ impl Network {
 
     pub(crate) fn heal(&self) {
         let mut inner = self.lock();
-        inner.cut_links.clear();
+        inner.cut_paths.clear();
         inner.blocked_connections.clear();
-        inner.slow_links.clear();
+        inner.slow_paths.clear();
         inner.loss_per_mille = 0;
         inner.extra_round_trip = Duration::ZERO;
     }
@@ -146,10 +146,10 @@ impl Network {
     /// Returns the latency of a message, or `None` if it is lost.
     fn latency_unless_lost(&self, from: u64, to: u64) -> Option<Duration> {
         let mut inner = self.lock();
-        let range = if inner.slow_links.contains(&(from, to)) { SLOW_LINK_LATENCY_US } else { LATENCY_US };
+        let range = if inner.slow_paths.contains(&(from, to)) { SLOW_PATH_LATENCY_US } else { LATENCY_US };
         let delay = Duration::from_micros(inner.rng.random_range(range)) + inner.extra_round_trip / 2;
         let lost = inner.loss_per_mille > 0 && inner.rng.random_range(0..1000) < inner.loss_per_mille;
-        (!lost && !inner.cut_links.contains(&(from, to))).then_some(delay)
+        (!lost && !inner.cut_paths.contains(&(from, to))).then_some(delay)
     }
 
     /// Returns whether this incarnation of the node still runs.

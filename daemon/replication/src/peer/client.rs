@@ -6,9 +6,9 @@
 use super::codec::{self, SnapshotBegin};
 use super::disk_state::DiskState;
 use super::frame::with_writer;
-use super::link::{Link, LinkError};
 use super::pool::Pool;
 use super::protocol::{ConnectionPurpose, FrameKind};
+use super::serial_connection::{SerialCallError, SerialConnection};
 use super::snapshot::{self, SendError};
 use crate::metrics::{PeerLabel, SnapshotOp};
 use crate::raft_types::{
@@ -39,7 +39,7 @@ const COMMIT_PIGGYBACK_WAIT: Duration = Duration::from_millis(1);
 const COMMIT_PIGGYBACK_WAIT_BUSY: Duration = Duration::from_millis(5);
 /// Bytes of entries in one request. Further entries are sent with the next request.
 const APPEND_BYTES_MAX: usize = 32 << 20;
-/// First pause before openraft tries again. With [`RETRY_BACKOFF_MAX`], a healed link is used again within a second.
+/// First pause before openraft tries again. With [`RETRY_BACKOFF_MAX`], a healed network is used again within a second.
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(50);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
@@ -49,15 +49,15 @@ pub struct PeerClient {
     pool: Pool,
     node_id: u64,
     info: NodeInfo,
-    append_link: Link,
+    append_connection: SerialConnection,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Pool {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, node: &NodeInfo) -> PeerClient {
-        let append_link = self.new_link(target, node, ConnectionPurpose::Append);
-        PeerClient { pool: self.clone(), node_id: target, info: node.clone(), append_link }
+        let append_connection = self.new_connection(target, node, ConnectionPurpose::Append);
+        PeerClient { pool: self.clone(), node_id: target, info: node.clone(), append_connection }
     }
 
     /// Creates a separate client, which has its own append connection, so that heartbeats do not wait for entries.
@@ -75,29 +75,29 @@ type RpcError = RPCError<TypeConfig>;
 type AppendResponses<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RpcError>>;
 
 impl PeerClient {
-    /// Reconnects the append link if the node's address has changed since this client was created.
+    /// Reconnects the append connection if the node's address has changed since this client was created.
     fn refresh_address(&mut self) {
-        if !self.pool.is_link_current(&self.append_link, self.node_id) {
-            self.append_link = self.pool.new_link(self.node_id, &self.info, ConnectionPurpose::Append);
+        if !self.pool.is_connection_current(&self.append_connection, self.node_id) {
+            self.append_connection = self.pool.new_connection(self.node_id, &self.info, ConnectionPurpose::Append);
         }
     }
 
-    fn rpc_error(&self, action: RPCTypes, limit: Duration, error: &LinkError) -> RpcError {
+    fn rpc_error(&self, action: RPCTypes, limit: Duration, error: &SerialCallError) -> RpcError {
         match error {
-            LinkError::TimedOut { .. } => RPCError::Timeout(Timeout {
+            SerialCallError::TimedOut { .. } => RPCError::Timeout(Timeout {
                 action,
                 id: self.pool.local_identity().node_id,
                 target: self.node_id,
                 timeout: limit,
             }),
-            LinkError::Connect(_)
-            | LinkError::StillConnecting { .. }
-            | LinkError::ConnectTaskEnded(_)
-            | LinkError::Send(_)
-            | LinkError::Receive(_)
-            | LinkError::RequestTooLong(_)
-            | LinkError::PeerFailed(_)
-            | LinkError::UnexpectedFrame(_) => unreachable_error(self.node_id, &chain(error)),
+            SerialCallError::Connect(_)
+            | SerialCallError::StillConnecting { .. }
+            | SerialCallError::ConnectTaskEnded(_)
+            | SerialCallError::Send(_)
+            | SerialCallError::Receive(_)
+            | SerialCallError::RequestTooLong(_)
+            | SerialCallError::PeerFailed(_)
+            | SerialCallError::UnexpectedFrame(_) => unreachable_error(self.node_id, &chain(error)),
         }
     }
 
@@ -106,7 +106,7 @@ impl PeerClient {
     }
 
     /// Sends a request over the vote connection. It outlives this client, because openraft creates a new client for each vote.
-    async fn call_vote_link(
+    async fn call_vote_connection(
         &self,
         kind: FrameKind,
         action: RPCTypes,
@@ -114,8 +114,8 @@ impl PeerClient {
         limit: Duration,
     ) -> Result<Bytes, RpcError> {
         let limit = limit.max(RESPONSE_TIMEOUT_MIN);
-        let mut link = self.pool.borrow_vote_link(self.node_id, &self.info);
-        let response = link.call(kind, |out| with_writer(out, &payload), limit).await;
+        let mut connection = self.pool.borrow_vote_connection(self.node_id, &self.info);
+        let response = connection.call(kind, |out| with_writer(out, &payload), limit).await;
         response.map_err(|error| self.rpc_error(action, limit, &error))
     }
 }
@@ -161,7 +161,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let standing = self.pool.quorum_status();
         let response = {
             let payload = |out: &mut Vec<u8>| sent = codec::put_append(out, (&rpc, standing), APPEND_BYTES_MAX);
-            self.append_link.call_with_resends(FrameKind::Append, payload, interval, limit).await
+            self.append_connection.call_with_resends(FrameKind::Append, payload, interval, limit).await
         };
         let response = response.map_err(|error| self.rpc_error(RPCTypes::AppendEntries, limit, &error))?;
         if heartbeat {
@@ -216,8 +216,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn vote(&mut self, mut rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
         let cause = ElectionCause::take_from(&mut rpc);
         let payload = |out: &mut Writer| codec::put_vote_request(out, &rpc, cause);
-        let response =
-            self.call_vote_link(FrameKind::Vote, RPCTypes::Vote, payload, option.soft_ttl().max(VOTE_TIMEOUT)).await?;
+        let response = self
+            .call_vote_connection(FrameKind::Vote, RPCTypes::Vote, payload, option.soft_ttl().max(VOTE_TIMEOUT))
+            .await?;
         let response = self.map_decode_error(codec::decode_vote_response(&response))?;
         // The node stored its vote on disk before it answered, whether or not it granted this one.
         self.pool.disk_states().record(self.node_id, DiskState::after_vote(response.vote.leader_id));
@@ -227,7 +228,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn pre_vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
         self.pool.check_campaign_allowed().map_err(|why| unreachable_error(self.node_id, why))?;
         let payload = |out: &mut Writer| codec::put_vote_request(out, &rpc, ElectionCause::Timeout);
-        let response = self.call_vote_link(FrameKind::PreVote, RPCTypes::Vote, payload, option.soft_ttl()).await?;
+        let response =
+            self.call_vote_connection(FrameKind::PreVote, RPCTypes::Vote, payload, option.soft_ttl()).await?;
         self.map_decode_error(codec::decode_vote_response(&response))
     }
 
@@ -238,7 +240,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<TransferLeaderResponse, RpcError> {
         let payload = |out: &mut Writer| codec::put_transfer(out, &req);
         let response = self
-            .call_vote_link(FrameKind::TransferLeader, RPCTypes::TransferLeader, payload, option.soft_ttl())
+            .call_vote_connection(FrameKind::TransferLeader, RPCTypes::TransferLeader, payload, option.soft_ttl())
             .await?;
         self.map_decode_error(codec::decode_transfer_response(&response))
     }
@@ -253,7 +255,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
         let stall_max = option.soft_ttl();
         self.refresh_address();
-        let target = self.append_link.target().clone();
+        let target = self.append_connection.target().clone();
         let SnapshotFile { path, len, sha256, index_jump_from: _ } = snapshot.snapshot;
         let last_log_id = snapshot.meta.last_log_id;
         self.pool.record_sent_commit(last_log_id.map_or(0, |id| id.index));

@@ -35,7 +35,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-/// Time limit for one address. TCP repeats a SYN after 1 s; a new attempt is as quick, and detects a healed link at once.
+/// Time limit for one address. TCP repeats a SYN after 1 s; a new attempt is as quick, and detects a healed network at once.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a peer may leave data unacknowledged. Heartbeats need a new connection soon. A slow disk of the peer does not count,
 /// because its kernel acknowledges.

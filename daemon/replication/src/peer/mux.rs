@@ -5,8 +5,8 @@
 
 use super::frame::{self, FrameError};
 use super::handshake::{ConnectError, DialTarget, Dialer};
-use super::link::TaskSpawner;
 use super::protocol::{ConnectionPurpose, FRAME_BYTES_MAX, FrameKind};
+use super::serial_connection::TaskSpawner;
 use super::stream::{FrameReader, MaybeTlsStream};
 use crate::metrics::{GaugeGuard, PeerMetrics};
 use crate::telemetry::chain;

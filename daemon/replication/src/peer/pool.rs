@@ -4,9 +4,9 @@ use super::LeaderQuorumStatus;
 use super::disk_state_tracker::DiskStateTracker;
 use super::frame;
 use super::handshake::{ConnectError, DialTarget, Dialer, LocalIdentity, PeerIdentity};
-use super::link::{Link, TaskSpawner};
 use super::mux::{CallError, Mux, NoResponseReason, NotSentReason};
 use super::protocol::{ConnectionPurpose, FrameKind};
+use super::serial_connection::{SerialConnection, TaskSpawner};
 use super::stream::{Encryption, FramedConnection, Transport};
 use crate::metrics::PeerMetrics;
 use crate::raft_types::NodeInfo;
@@ -38,7 +38,7 @@ struct PoolInner {
     spawner: TaskSpawner,
     muxes_by_node: Mutex<HashMap<u64, Arc<Mux>>>,
     /// Vote connections that are not in use at the moment.
-    idle_vote_links: Mutex<HashMap<u64, Link>>,
+    idle_vote_connections: Mutex<HashMap<u64, SerialConnection>>,
     /// The highest commit index that was sent to any peer.
     sent_commit_index: AtomicU64,
     /// Notified when a reader waits for the newest commit index on a follower.
@@ -85,7 +85,7 @@ impl Pool {
         let spawner = TaskSpawner { tracker: TaskTracker::new(), stop: stop.clone(), raft_runtime, request_runtime };
         let (
             muxes_by_node,
-            idle_vote_links,
+            idle_vote_connections,
             sent_commit_index,
             is_leader_cut_off,
             pending_purge_index,
@@ -114,7 +114,7 @@ impl Pool {
             dialer,
             spawner,
             muxes_by_node,
-            idle_vote_links,
+            idle_vote_connections,
             sent_commit_index,
             commit_index_awaited,
             is_leader_cut_off,
@@ -274,7 +274,7 @@ impl Pool {
         let targets: HashMap<u64, DialTarget> =
             members.into_iter().map(|(id, info)| (id, self.target(id, info))).collect();
         self.lock_muxes().retain(|id, mux| targets.get(id).is_some_and(|target| mux.is_usable_for(target)));
-        self.lock_vote_links().retain(|id, link| targets.get(id) == Some(link.target()));
+        self.lock_vote_connections().retain(|id, connection| targets.get(id) == Some(connection.target()));
         let mut encryption = lock(&self.shared.dialer.newest_connections);
         encryption.retain(|id, _| targets.contains_key(id));
         drop(encryption);
@@ -313,7 +313,7 @@ impl Pool {
     pub async fn close(&self) {
         self.shared.spawner.stop.cancel();
         self.lock_muxes().clear();
-        self.lock_vote_links().clear();
+        self.lock_vote_connections().clear();
         self.shared.spawner.tracker.close();
         self.shared.spawner.tracker.wait().await;
     }
@@ -371,14 +371,14 @@ impl Pool {
         &self.shared.dialer
     }
 
-    pub(super) fn new_link(&self, node_id: u64, info: &NodeInfo, purpose: ConnectionPurpose) -> Link {
+    pub(super) fn new_connection(&self, node_id: u64, info: &NodeInfo, purpose: ConnectionPurpose) -> SerialConnection {
         let shared = &self.shared;
-        Link::new(shared.dialer.clone(), shared.spawner.clone(), self.target(node_id, info), purpose)
+        SerialConnection::new(shared.dialer.clone(), shared.spawner.clone(), self.target(node_id, info), purpose)
     }
 
     /// Returns whether this connection leads to the node's current address.
-    pub(super) fn is_link_current(&self, link: &Link, node_id: u64) -> bool {
-        self.shared.addresses.load().get(&node_id).is_none_or(|place| link.target().address == place.address())
+    pub(super) fn is_connection_current(&self, connection: &SerialConnection, node_id: u64) -> bool {
+        self.shared.addresses.load().get(&node_id).is_none_or(|place| connection.target().address == place.address())
     }
 
     /// Returns the node with its current address. openraft keeps the address that the membership had when it first connected to the node.
@@ -389,10 +389,13 @@ impl Pool {
     }
 
     /// Takes the vote connection to that node until the result is dropped. If the connection is in use, creates another one.
-    pub(super) fn borrow_vote_link(&self, node_id: u64, info: &NodeInfo) -> BorrowedVoteLink<'_> {
-        let kept = self.lock_vote_links().remove(&node_id).filter(|link| *link.target() == self.target(node_id, info));
-        let link = kept.unwrap_or_else(|| self.new_link(node_id, info, ConnectionPurpose::Vote));
-        BorrowedVoteLink { pool: self, node_id, link: Some(link) }
+    pub(super) fn borrow_vote_connection(&self, node_id: u64, info: &NodeInfo) -> BorrowedVoteConnection<'_> {
+        let kept = self
+            .lock_vote_connections()
+            .remove(&node_id)
+            .filter(|connection| *connection.target() == self.target(node_id, info));
+        let connection = kept.unwrap_or_else(|| self.new_connection(node_id, info, ConnectionPurpose::Vote));
+        BorrowedVoteConnection { pool: self, node_id, connection: Some(connection) }
     }
 
     fn mux_for(&self, target: &DialTarget) -> Arc<Mux> {
@@ -409,8 +412,8 @@ impl Pool {
         lock(&self.shared.muxes_by_node)
     }
 
-    fn lock_vote_links(&self) -> MutexGuard<'_, HashMap<u64, Link>> {
-        lock(&self.shared.idle_vote_links)
+    fn lock_vote_connections(&self) -> MutexGuard<'_, HashMap<u64, SerialConnection>> {
+        lock(&self.shared.idle_vote_connections)
     }
 }
 
@@ -426,30 +429,30 @@ async fn send_and_read_response(wire: &mut FramedConnection, request: &[u8]) -> 
 
 /// A vote connection in use. It returns to the pool when it is dropped, even if the vote was given up.
 #[derive(Debug)]
-pub(super) struct BorrowedVoteLink<'a> {
+pub(super) struct BorrowedVoteConnection<'a> {
     pool: &'a Pool,
     node_id: u64,
-    link: Option<Link>,
+    connection: Option<SerialConnection>,
 }
 
-impl Deref for BorrowedVoteLink<'_> {
-    type Target = Link;
+impl Deref for BorrowedVoteConnection<'_> {
+    type Target = SerialConnection;
 
-    fn deref(&self) -> &Link {
-        self.link.as_ref().expect("only drop takes it")
+    fn deref(&self) -> &SerialConnection {
+        self.connection.as_ref().expect("only drop takes it")
     }
 }
 
-impl DerefMut for BorrowedVoteLink<'_> {
-    fn deref_mut(&mut self) -> &mut Link {
-        self.link.as_mut().expect("only drop takes it")
+impl DerefMut for BorrowedVoteConnection<'_> {
+    fn deref_mut(&mut self) -> &mut SerialConnection {
+        self.connection.as_mut().expect("only drop takes it")
     }
 }
 
-impl Drop for BorrowedVoteLink<'_> {
+impl Drop for BorrowedVoteConnection<'_> {
     fn drop(&mut self) {
-        if let Some(link) = self.link.take() {
-            self.pool.lock_vote_links().insert(self.node_id, link);
+        if let Some(connection) = self.connection.take() {
+            self.pool.lock_vote_connections().insert(self.node_id, connection);
         }
     }
 }

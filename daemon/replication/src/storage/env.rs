@@ -77,7 +77,7 @@ pub(super) fn open(path: &Path, options: &EnvOptions) -> Result<Env<WithoutTls>,
     if let Some(closing) = path.canonicalize().ok().and_then(heed::env_closing_event) {
         closing.wait_timeout(CLOSE_TIMEOUT);
     }
-    let memory = if options.syncs_each_commit { None } else { Some(link_lock_to_memory(path)?) };
+    let memory = if options.syncs_each_commit { None } else { Some(symlink_lock_to_memory(path)?) };
     let mut how = EnvOpenOptions::new().read_txn_without_tls();
     // LMDB maps whole pages of the machine, which are up to 64 KiB long.
     let map_bytes = options.map_bytes_max.next_multiple_of(rustix::param::page_size());
@@ -101,7 +101,7 @@ pub(super) fn open(path: &Path, options: &EnvOptions) -> Result<Env<WithoutTls>,
 ///
 /// LMDB changes that file for each read, through a memory map. On the disk, each read would wait while the file system is frozen. The link
 /// must be removed when the environment is open, because it has no meaning for other processes.
-fn link_lock_to_memory(path: &Path) -> Result<OwnedFd, EnvError> {
+fn symlink_lock_to_memory(path: &Path) -> Result<OwnedFd, EnvError> {
     let create = |flags| rustix::fs::memfd_create(LOCK_FILE, MemfdFlags::CLOEXEC | flags);
     // Some hosts demand the flag, and kernels before 6.3 do not know it.
     let memory = create(MemfdFlags::NOEXEC_SEAL).or_else(|_| create(MemfdFlags::empty()));

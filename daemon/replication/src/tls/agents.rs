@@ -2,11 +2,13 @@
 //!
 //! The member accepts every key, and TLS proves that the client holds it. The caller decides by the hash of the key what the client may do,
 //! so this protocol is of no use for anything that needs the certificate of a member. With certificate files, both sides also need
-//! a certificate of the operator's CA, and the agent presents its key in a link.
+//! a certificate of the operator's CA, and the agent presents its key in a binding certificate.
 
 use super::certificate::{CertInfo, is_node_name};
 use super::verify::JoinTrust;
-use super::{PeerTls, TlsError, check_server_against_files, connect_with_alpn, join_client_builder, link};
+use super::{
+    PeerTls, TlsError, binding_certificate, check_server_against_files, connect_with_alpn, join_client_builder,
+};
 use konsul_api::sync::lock;
 use rcgen::KeyPair;
 use rustls::CommonState;
@@ -81,7 +83,7 @@ impl AgentTls {
     pub fn new(key_pem: &str, name: &str) -> Result<AgentTls, TlsError> {
         let failed = |source| TlsError::CreateCertFromOwnKey { source };
         let key = KeyPair::from_pem(key_pem).map_err(failed)?;
-        let certificate = link::self_signed(&key, name, name).map_err(failed)?;
+        let certificate = binding_certificate::self_signed(&key, name, name).map_err(failed)?;
         Ok(AgentTls {
             own: Arc::new(OwnKey { name: name.to_owned(), key, certificate, mismatch: Mutex::default() }),
             files: None,
@@ -116,8 +118,8 @@ impl AgentTls {
         let files = self.files.as_ref().and_then(PeerTls::file_credentials);
         let (chain, key) = match &files {
             Some(files) => {
-                let link = link::create(key, name, &files.chain[0]).map_err(io::Error::other)?;
-                ([&files.chain[..], &[link]].concat(), files.key.clone_key())
+                let binding = binding_certificate::create(key, name, &files.chain[0]).map_err(io::Error::other)?;
+                ([&files.chain[..], &[binding]].concat(), files.key.clone_key())
             }
             None => (vec![certificate.clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into()),
         };
@@ -145,21 +147,28 @@ impl AgentTls {
     }
 }
 
-/// Returns whether the server has certificate files. Only then it presents a link.
+/// Returns whether the server has certificate files. Only then it presents a binding certificate.
 fn uses_certificate_files(connection: &CommonState) -> bool {
     let presented = connection.peer_certificates().and_then(<[_]>::split_first);
-    presented.is_some_and(|(leaf, others)| link::find(leaf, others).is_some())
+    presented.is_some_and(|(leaf, others)| binding_certificate::find(leaf, others).is_some())
 }
 
 /// Returns the name and the hash of the public key of a client. The client holds the key, and its name is only a claim. A node without
-/// certificate files honours a link, too, so that agents can get their files before the servers.
-pub(super) fn claimed_name_and_key_hash(connection: &CommonState, needs_link: bool) -> io::Result<(String, [u8; 32])> {
+/// certificate files honours a binding certificate, too, so that agents can get their files before the servers.
+pub(super) fn claimed_name_and_key_hash(
+    connection: &CommonState,
+    needs_binding: bool,
+) -> io::Result<(String, [u8; 32])> {
     let shown = || {
         let (leaf, others) = connection.peer_certificates()?.split_first()?;
         let facts = CertInfo::parse(leaf).ok()?;
-        let link = link::find(leaf, others);
-        let key = link.as_ref().map(|link| link.spki_sha256).or_else(|| (!needs_link).then_some(facts.spki_sha256))?;
-        let identity = facts.identity.or_else(|| link?.identity.filter(|linked| facts.hosts.contains(&linked.name)))?;
+        let binding = binding_certificate::find(leaf, others);
+        let key = binding
+            .as_ref()
+            .map(|binding| binding.spki_sha256)
+            .or_else(|| (!needs_binding).then_some(facts.spki_sha256))?;
+        let identity =
+            facts.identity.or_else(|| binding?.identity.filter(|bound| facts.hosts.contains(&bound.name)))?;
         Some((identity.name, key))
     };
     let identity = shown().filter(|(name, _)| is_node_name(name));

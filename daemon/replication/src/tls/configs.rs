@@ -3,7 +3,9 @@
 use super::agents;
 use super::certificate::{CertIdentity, CertInfo};
 use super::verify::{ClientKeyVerifier, RequiredOfClient, ServerChainVerifier, Trust, root_store_of};
-use super::{CertUsage, JOIN_ALPN, TlsConfig, TlsCredentials, TlsError, TlsVersion, crypto_provider, link};
+use super::{
+    CertUsage, JOIN_ALPN, TlsConfig, TlsCredentials, TlsError, TlsVersion, binding_certificate, crypto_provider,
+};
 use rcgen::{CertificateParams, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
@@ -167,12 +169,13 @@ impl Sources {
         }
     }
 
-    /// A certificate from files is followed by the proof of membership: a link, and the certificate of the cluster's own CA.
+    /// A certificate from files is followed by the proof of membership: a binding certificate, and the certificate of the cluster's own CA.
     fn chain_for_members(&self, own: &TlsCredentials, name: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let (Some(_), Some(issued)) = (&self.files, &self.issued) else { return Ok(own.chain.clone()) };
-        let link = KeyPair::try_from(&issued.key).and_then(|key| link::create(&key, name, &own.chain[0]));
-        let link = link.map_err(|source| TlsError::CreateCertFromOwnKey { source })?;
-        Ok([&own.chain[..], &[link], &issued.chain].concat())
+        let binding =
+            KeyPair::try_from(&issued.key).and_then(|key| binding_certificate::create(&key, name, &own.chain[0]));
+        let binding = binding.map_err(|source| TlsError::CreateCertFromOwnKey { source })?;
+        Ok([&own.chain[..], &[binding], &issued.chain].concat())
     }
 }
 

@@ -5,17 +5,17 @@
 //! it is is read from its URIs and compared by whoever knows which node it wanted (see `certificate`).
 //!
 //! A node may bring a certificate of the operator's CA in files. TLS then proves that one, and the certificate of the cluster's own CA
-//! follows it as the proof of membership (see `link`).
+//! follows it as the proof of membership (see `binding_certificate`).
 //!
 //! One port serves three kinds of clients, distinguished by ALPN: members, those who want to join, and agents (see `agents`). A joiner's
 //! connection is TLS 1.3 only, for its exporter is what proofs are bound to.
 
 mod agents;
+mod binding_certificate;
 mod certificate;
 mod clients;
 mod configs;
 mod files;
-mod link;
 mod outgoing;
 mod peer_certificate;
 mod secret_file;
@@ -478,10 +478,9 @@ pub async fn connect_to_join(
     check_server_against_files(connection, files)?;
     let channel_binding =
         export_channel_binding(|out| connection.export_keying_material(out, JOIN_EXPORTER_LABEL, None))?;
-    let of_member = connection
-        .peer_certificates()
-        .and_then(<[_]>::split_first)
-        .and_then(|(leaf, others)| CertInfo::parse(link::member_certificate(leaf, others)?).ok()?.identity);
+    let of_member = connection.peer_certificates().and_then(<[_]>::split_first).and_then(|(leaf, others)| {
+        CertInfo::parse(binding_certificate::member_certificate(leaf, others)?).ok()?.identity
+    });
     let server_identity = of_member.or_else(|| peer_identity_of(connection));
     Ok(JoinStream { stream, channel_binding, server_identity })
 }

@@ -3,7 +3,7 @@
 use super::certificate::{CertIdentity, CertInfo, NODE_URI_PREFIX, peer_identity_of};
 use super::configs::{LoadedConfigs, MemberConfigs};
 use super::verify::verify_chain;
-use super::{JoinerCertificate, link};
+use super::{JoinerCertificate, binding_certificate};
 use rustls::CommonState;
 use rustls::pki_types::UnixTime;
 use std::io;
@@ -12,7 +12,7 @@ impl LoadedConfigs {
     /// Returns the owner of a certificate that TLS has verified. Once the cluster has its own CA, only that can name a member.
     pub(super) fn peer_identity(&self, connection: &CommonState) -> io::Result<CertIdentity> {
         let identity = connection.peer_certificates().and_then(<[_]>::split_first).and_then(|(leaf, others)| {
-            let proof = link::proof_of_membership(leaf, others);
+            let proof = binding_certificate::proof_of_membership(leaf, others);
             let identity_in = |certificate| CertInfo::parse(certificate).ok()?.identity;
             // Without files, TLS has verified the proof instead of the leaf.
             if self.sources.files.is_none() {
@@ -35,7 +35,7 @@ impl LoadedConfigs {
     /// Returns whether a client that has passed TLS proves its membership only by an earlier CA.
     pub(super) fn has_retired_ca(&self, ends: &MemberConfigs, connection: &CommonState) -> bool {
         let Some((leaf, others)) = connection.peer_certificates().and_then(<[_]>::split_first) else { return false };
-        let proof = link::proof_of_membership(leaf, others);
+        let proof = binding_certificate::proof_of_membership(leaf, others);
         match (&self.sources.files, &self.sources.issued) {
             (None, _) => ends.client_verifier.verify_client_cert(proof, others, UnixTime::now()).is_err(),
             (Some(_), Some(issued)) if !self.sources.has_static_peers => {
@@ -66,7 +66,7 @@ impl LoadedConfigs {
 /// The kind `PermissionDenied` shows that the peer has presented a proof of membership, which this node cannot verify.
 pub(super) fn missing_proof_error(connection: &CommonState, text: String) -> io::Error {
     let presented = connection.peer_certificates().and_then(<[_]>::split_first);
-    let proof = presented.and_then(|(leaf, others)| link::member_certificate(leaf, others));
+    let proof = presented.and_then(|(leaf, others)| binding_certificate::member_certificate(leaf, others));
     io::Error::new(if proof.is_some() { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other }, text)
 }
 

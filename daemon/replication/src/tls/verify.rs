@@ -1,7 +1,7 @@
 //! Verifies peers: members by their CA, and a cluster that this node joins by the pin in its token.
 
+use super::binding_certificate;
 use super::certificate::CertInfo;
-use super::link;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -14,7 +14,7 @@ use std::sync::Arc;
 /// Proof that a server has to present to a joining node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JoinTrust {
-    /// A chain to a CA whose public key has this SHA-256 (of its `SubjectPublicKeyInfo`), directly or by a link.
+    /// A chain to a CA whose public key has this SHA-256 (of its `SubjectPublicKeyInfo`), directly or by a binding certificate.
     Pinned([u8; 32]),
     /// Nothing: it proves itself inside the connection, with the secret of a bootstrap token.
     BootstrapSecret,
@@ -31,7 +31,7 @@ pub(super) struct ServerChainVerifier {
 pub(super) enum Trust {
     /// One of these CAs signed.
     Roots(Arc<RootCertStore>),
-    /// One of these CAs of the cluster signed the certificate, or the one that it is linked to.
+    /// One of these CAs of the cluster signed the certificate, or the one that it is bound to.
     Membership(Arc<RootCertStore>),
     Join(JoinTrust),
 }
@@ -46,12 +46,14 @@ impl ServerChainVerifier {
         let pinned;
         let (roots, end_entity) = match &self.trust {
             Trust::Roots(roots) => (roots.as_ref(), end_entity),
-            Trust::Membership(roots) => (roots.as_ref(), link::proof_of_membership(end_entity, intermediates)),
+            Trust::Membership(roots) => {
+                (roots.as_ref(), binding_certificate::proof_of_membership(end_entity, intermediates))
+            }
             // The proof inside the connection names the key; TLS proves that the server holds it.
             Trust::Join(JoinTrust::BootstrapSecret) => return Ok(()),
             Trust::Join(JoinTrust::Pinned(pin)) => {
                 pinned = pinned_root_store(pin, intermediates)?;
-                (&pinned, link::proof_of_membership(end_entity, intermediates))
+                (&pinned, binding_certificate::proof_of_membership(end_entity, intermediates))
             }
         };
         let certificate = ParsedCertificate::try_from(end_entity)?;
@@ -138,7 +140,7 @@ pub(super) struct ClientKeyVerifier {
 pub(super) enum RequiredOfClient {
     Nothing,
     AnyKey,
-    /// A certificate that this verifier accepts: the client's own, or the one that it is linked to.
+    /// A certificate that this verifier accepts: the client's own, or the one that it is bound to.
     Membership(Arc<dyn ClientCertVerifier>),
 }
 
@@ -159,9 +161,11 @@ impl ClientCertVerifier for ClientKeyVerifier {
     ) -> Result<ClientCertVerified, rustls::Error> {
         match &self.required {
             RequiredOfClient::Nothing | RequiredOfClient::AnyKey => Ok(ClientCertVerified::assertion()),
-            RequiredOfClient::Membership(members) => {
-                members.verify_client_cert(link::proof_of_membership(end_entity, intermediates), intermediates, now)
-            }
+            RequiredOfClient::Membership(members) => members.verify_client_cert(
+                binding_certificate::proof_of_membership(end_entity, intermediates),
+                intermediates,
+                now,
+            ),
         }
     }
 

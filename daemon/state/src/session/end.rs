@@ -55,7 +55,7 @@ pub(crate) fn end_sessions_of_check(
     node: &str,
     check: &str,
 ) -> Result<(), StateError> {
-    for id in linked_sessions(&w.tables, &w.txn, SESSIONS_BY_CHECK, &rows::prefix(&[node, check]))? {
+    for id in dependent_sessions(&w.tables, &w.txn, SESSIONS_BY_CHECK, &rows::prefix(&[node, check]))? {
         end(w, index, id, SessionEndReason::CheckFailed)?;
     }
     Ok(())
@@ -63,14 +63,14 @@ pub(crate) fn end_sessions_of_check(
 
 /// Ends every session of a host.
 pub(crate) fn end_sessions_of_node(w: &mut Writes<'_>, index: Index, node: &str) -> Result<(), StateError> {
-    for id in linked_sessions(&w.tables, &w.txn, SESSIONS_BY_NODE, &rows::prefix(&[node]))? {
+    for id in dependent_sessions(&w.tables, &w.txn, SESSIONS_BY_NODE, &rows::prefix(&[node]))? {
         end(w, index, id, SessionEndReason::NodeRemoved)?;
     }
     Ok(())
 }
 
-/// Returns the ids of the sessions that are linked under a prefix.
-pub(super) fn linked_sessions(
+/// Returns the ids of the sessions that are listed under a prefix.
+pub(super) fn dependent_sessions(
     tables: &Tables,
     txn: &RoTxn<'_>,
     table: TableId,

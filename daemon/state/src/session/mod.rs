@@ -144,7 +144,7 @@ fn record_session_change(w: &mut Writes<'_>, index: Index, id: [u8; 16]) {
     w.changes.rows.push((WatchKind::Sessions, id.into()));
 }
 
-/// Returns the key for a session in a table that links sessions to the objects that they depend on.
+/// Returns the key for a session in a table that lists sessions by the objects that they depend on.
 fn dependency_key(names: &[&str], id: [u8; 16]) -> Vec<u8> {
     let mut key = rows::prefix(names);
     key.extend(id);
@@ -189,7 +189,7 @@ impl View {
     /// Returns the sessions of a host, ordered by id.
     pub fn sessions_of_node(&self, node: &str) -> Result<Vec<Row<Session<'_>>>, StateError> {
         let mut sessions = Vec::new();
-        for id in end::linked_sessions(&self.store.tables, &self.txn, SESSIONS_BY_NODE, &rows::prefix(&[node]))? {
+        for id in end::dependent_sessions(&self.store.tables, &self.txn, SESSIONS_BY_NODE, &rows::prefix(&[node]))? {
             sessions.extend(self.session(id)?);
         }
         Ok(sessions)

@@ -1,6 +1,6 @@
 //! Limits the bytes of commands that are on their way into the log.
 //!
-//! Entries are committed in order, so every write waits for the bytes before it. Therefore only as many bytes enter the log as keep the links
+//! Entries are committed in order, so every write waits for the bytes before it. Therefore only as many bytes enter the log as keep the network
 //! busy. Further commands wait here, where small ones can pass them, and where a refusal is still certain. Large and medium commands have a
 //! window each, so that a flood of one kind refuses none of the other.
 

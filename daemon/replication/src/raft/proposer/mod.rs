@@ -201,7 +201,7 @@ impl Proposer {
                 Grouping::Alone => self.propose_alone(command, share, part_of).await,
             };
         }
-        // A large command occupies the links until it is committed, so it keeps its share even if its client disconnects.
+        // A large command occupies the network until it is committed, so it keeps its share even if its client disconnects.
         let (reply, answered) = oneshot::channel();
         let this = self.clone();
         let proposed = async move { drop(reply.send(this.propose_alone(command, share, part_of).await)) };

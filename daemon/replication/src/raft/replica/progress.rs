@@ -117,7 +117,7 @@ impl ProgressMeter {
         self.known_commit_index.fetch_max(index, Ordering::Relaxed);
     }
 
-    /// Records the positions of this node. `transfer_time`: how long its uncommitted writes may take on a slow link.
+    /// Records the positions of this node. `transfer_time`: how long its uncommitted writes may take on a slow network.
     pub(in crate::raft) fn record_positions(&self, now: Timestamp, sample: LogPositions, transfer_time: Duration) {
         self.record_commit_index(sample.commit_index);
         let committed = self.known_commit_index.load(Ordering::Relaxed);

@@ -23,8 +23,8 @@ const POLLS_PER_LEASE: u32 = 8;
 /// Other nodes read the state at this interval. Changes of role, leader, term and membership are announced at once, so they seldom have to.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The time that a byte takes on the slowest link that still counts as working: 1 Mbit/s.
-const SLOW_LINK_TIME_PER_BYTE: Duration = Duration::from_micros(8);
+/// The time that a byte takes on the slowest network that still counts as working: 1 Mbit/s.
+const SLOW_NETWORK_TIME_PER_BYTE: Duration = Duration::from_micros(8);
 
 /// The values that were seen last, to detect changes.
 #[derive(Default)]
@@ -112,7 +112,7 @@ impl CoreObserver {
         self.replica.progress_meter().record_positions(
             self.replica.clock.now(),
             sample,
-            SLOW_LINK_TIME_PER_BYTE * bytes,
+            SLOW_NETWORK_TIME_PER_BYTE * bytes,
         );
         pace::update_outpaced(&self.replica);
     }

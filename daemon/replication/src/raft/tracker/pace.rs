@@ -3,7 +3,7 @@
 
 use super::super::messages::{MemberReport, PeerResponse as _, PeerResult, Request};
 use super::super::replica::{LEADER_PATH, MemberProgress, Peer, Replica, UNREPORTED_PROGRESS};
-use crate::peer::HealthProbeLink;
+use crate::peer::HealthProbeConnection;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Collects the reports of the other members until the node stops.
 pub(super) async fn collect_progress_reports(replica: Arc<Replica>) {
-    let mut probes: BTreeMap<u64, HealthProbeLink> = BTreeMap::new();
+    let mut probes: BTreeMap<u64, HealthProbeConnection> = BTreeMap::new();
     let mut tick = tokio::time::interval(PROBE_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let rounds = async {
@@ -34,7 +34,7 @@ pub(super) async fn collect_progress_reports(replica: Arc<Replica>) {
 }
 
 /// Records the report of one member. If there is none, its last one expires. Returns the connection for the next round.
-async fn fetch_report(replica: &Replica, mut probe: HealthProbeLink, peer: Peer) -> (u64, HealthProbeLink) {
+async fn fetch_report(replica: &Replica, mut probe: HealthProbeConnection, peer: Peer) -> (u64, HealthProbeConnection) {
     // A longer round would let the reports of the other members expire.
     let limit = replica.leadership.contact_grace().clamp(PROBE_INTERVAL, PROBE_INTERVAL * 2);
     let response = probe.call(&replica.pool, (peer.id, &peer.info), &Request::MemberReport.encode(), limit).await;

@@ -1,8 +1,8 @@
 //! Ties a certificate of the operator's CA to the key by which the cluster knows a host.
 //!
-//! That certificate proves a name, and neither a role nor that the host was admitted. So the host also presents a link: a certificate
+//! That certificate proves a name, and neither a role nor that the host was admitted. So the host also presents a binding certificate: one
 //! that the key of its membership has signed, whose common name is the fingerprint of the operator's certificate. TLS proves that the host
-//! holds the key of the latter, so a copy of the link is of no use to another host.
+//! holds the key of the latter, so a copy of the binding certificate is of no use to another host.
 
 use super::certificate::{CertInfo, NODE_URI_PREFIX, fingerprint};
 use konsul_api::text::hex;
@@ -10,7 +10,7 @@ use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Creates the link from `key` to `leaf`, for the host with this name.
+/// Creates the binding certificate from `key` to `leaf`, for the host with this name.
 pub(super) fn create(
     key: &KeyPair,
     name: &str,
@@ -31,20 +31,20 @@ pub(super) fn self_signed(
     Ok(params.self_signed(key)?.into())
 }
 
-/// Returns the link to `leaf` among the other certificates of a peer, if its signature is valid.
+/// Returns the binding certificate to `leaf` among the other certificates of a peer, if its signature is valid.
 pub(super) fn find(leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Option<CertInfo> {
     let wanted = hex(&fingerprint(leaf));
     // Only the first candidate counts, so that a peer cannot make this node verify many signatures.
-    let (der, link) = others.iter().find_map(|der| {
+    let (der, binding) = others.iter().find_map(|der| {
         let (_, parsed) = X509Certificate::from_der(der).ok()?;
         let names_leaf = parsed.subject().iter_common_name().any(|name| name.as_str() == Ok(&wanted));
         names_leaf.then_some((der, parsed))
     })?;
-    link.verify_signature(None).ok()?;
+    binding.verify_signature(None).ok()?;
     CertInfo::parse(der).ok()
 }
 
-/// Returns the certificate of a member whose key has signed the link to `leaf`. The caller verifies who has issued it.
+/// Returns the certificate of a member whose key has signed the binding certificate to `leaf`. The caller verifies who has issued it.
 pub(super) fn member_certificate<'c, 'd>(
     leaf: &CertificateDer<'_>,
     others: &'c [CertificateDer<'d>],
@@ -68,18 +68,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_is_valid_only_for_its_certificate_and_with_its_signature() {
+    fn a_binding_is_valid_only_for_its_certificate_and_with_its_signature() {
         let leaf = |name| self_signed(&KeyPair::generate().unwrap(), name, name).unwrap();
         let (own, other) = (leaf("n1"), leaf("n1"));
-        let link = create(&KeyPair::generate().unwrap(), "n1", &own).unwrap();
-        let presented = [other.clone(), link.clone()];
-        assert_eq!(find(&own, &presented), CertInfo::parse(&link).ok());
+        let binding = create(&KeyPair::generate().unwrap(), "n1", &own).unwrap();
+        let presented = [other.clone(), binding.clone()];
+        assert_eq!(find(&own, &presented), CertInfo::parse(&binding).ok());
         assert_eq!(find(&other, &presented), None);
         assert_eq!(member_certificate(&own, &presented), None);
 
         let (from, to) = (hex(&fingerprint(&own)), hex(&fingerprint(&other)));
-        let at = link.windows(from.len()).enumerate().filter(|(_, bytes)| *bytes == from.as_bytes());
-        let mut altered = link.to_vec();
+        let at = binding.windows(from.len()).enumerate().filter(|(_, bytes)| *bytes == from.as_bytes());
+        let mut altered = binding.to_vec();
         at.for_each(|(at, _)| altered[at..at + to.len()].copy_from_slice(to.as_bytes()));
         assert_eq!(find(&other, &[altered.into()]), None);
     }

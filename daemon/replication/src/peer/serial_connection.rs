@@ -36,24 +36,24 @@ type DialResult = Result<(FramedConnection, PeerIdentity), ConnectError>;
 
 /// A connection to one node for one purpose, with one request at a time.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct SerialConnection {
     dialer: Dialer,
     spawner: TaskSpawner,
     target: DialTarget,
     purpose: ConnectionPurpose,
-    state: LinkState,
+    state: ConnectionState,
 }
 
 #[derive(Debug)]
-enum LinkState {
+enum ConnectionState {
     Idle,
     /// A task is connecting. With high latency an attempt takes longer than a heartbeat, so it must outlive the request that began it.
     Connecting(AbortOnDropHandle<DialResult>),
-    Open(Box<OpenLink>),
+    Open(Box<OpenConnection>),
 }
 
 #[derive(Debug)]
-struct OpenLink {
+struct OpenConnection {
     wire: FramedConnection,
     send_buffer: Vec<u8>,
     last_request_id: u64,
@@ -66,7 +66,7 @@ struct OpenLink {
 
 /// The reason why a request got no response.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum LinkError {
+pub(super) enum SerialCallError {
     #[error("not connected")]
     Connect(#[source] ConnectError),
     #[error("not connected yet after {waited_ms} ms")]
@@ -87,9 +87,14 @@ pub(super) enum LinkError {
     UnexpectedFrame(String),
 }
 
-impl Link {
-    pub(super) fn new(dialer: Dialer, spawner: TaskSpawner, target: DialTarget, purpose: ConnectionPurpose) -> Link {
-        Link { dialer, spawner, target, purpose, state: LinkState::Idle }
+impl SerialConnection {
+    pub(super) fn new(
+        dialer: Dialer,
+        spawner: TaskSpawner,
+        target: DialTarget,
+        purpose: ConnectionPurpose,
+    ) -> SerialConnection {
+        SerialConnection { dialer, spawner, target, purpose, state: ConnectionState::Idle }
     }
 
     pub(super) fn target(&self) -> &DialTarget {
@@ -103,11 +108,11 @@ impl Link {
         kind: FrameKind,
         payload: impl FnMut(&mut Vec<u8>),
         limit: Duration,
-    ) -> Result<Bytes, LinkError> {
+    ) -> Result<Bytes, SerialCallError> {
         self.call_with_resends(kind, payload, limit, limit).await
     }
 
-    /// Like [`Link::call`], but sends the request again after each `interval` without a response, and returns the first response to any of
+    /// Like [`SerialConnection::call`], but sends the request again after each `interval` without a response, and returns the first response to any of
     /// the copies. TCP notices a lost packet at the next one, and otherwise only after 200 ms or more.
     pub(super) async fn call_with_resends(
         &mut self,
@@ -115,7 +120,7 @@ impl Link {
         mut payload: impl FnMut(&mut Vec<u8>),
         interval: Duration,
         limit: Duration,
-    ) -> Result<Bytes, LinkError> {
+    ) -> Result<Bytes, SerialCallError> {
         let start = Instant::now();
         let deadline = start + limit;
         loop {
@@ -124,9 +129,11 @@ impl Link {
             match open.exchange(kind, &mut payload, interval, start..deadline).await {
                 Ok(response) => return response_payload(response),
                 // The connection may be sound: a late response is skipped when it arrives.
-                Err(error @ (LinkError::TimedOut { .. } | LinkError::RequestTooLong(_))) => return Err(error),
+                Err(error @ (SerialCallError::TimedOut { .. } | SerialCallError::RequestTooLong(_))) => {
+                    return Err(error);
+                }
                 Err(error) => {
-                    self.state = LinkState::Idle;
+                    self.state = ConnectionState::Idle;
                     if !kept {
                         return Err(error);
                     }
@@ -138,34 +145,35 @@ impl Link {
     /// Returns whether the connection is open and can be reused.
     fn is_open(&self) -> bool {
         match &self.state {
-            LinkState::Open(open) => {
+            ConnectionState::Open(open) => {
                 !open.is_frame_half_written && open.silent_since.is_none_or(|since| since.elapsed() < SILENCE_THRESHOLD)
             }
-            LinkState::Idle | LinkState::Connecting(_) => false,
+            ConnectionState::Idle | ConnectionState::Connecting(_) => false,
         }
     }
 
-    async fn ensure_open(&mut self, start: Instant, deadline: Instant) -> Result<&mut OpenLink, LinkError> {
+    async fn ensure_open(&mut self, start: Instant, deadline: Instant) -> Result<&mut OpenConnection, SerialCallError> {
         if !self.is_open() {
             self.connect(start, deadline).await?;
         }
         match &mut self.state {
-            LinkState::Open(open) => Ok(open),
-            LinkState::Idle | LinkState::Connecting(_) => unreachable!("connected just now"),
+            ConnectionState::Open(open) => Ok(open),
+            ConnectionState::Idle | ConnectionState::Connecting(_) => unreachable!("connected just now"),
         }
     }
 
-    async fn connect(&mut self, start: Instant, deadline: Instant) -> Result<(), LinkError> {
-        if !matches!(self.state, LinkState::Connecting(_)) {
-            self.state = LinkState::Connecting(self.start_connecting());
+    async fn connect(&mut self, start: Instant, deadline: Instant) -> Result<(), SerialCallError> {
+        if !matches!(self.state, ConnectionState::Connecting(_)) {
+            self.state = ConnectionState::Connecting(self.start_connecting());
         }
-        let LinkState::Connecting(task) = &mut self.state else { unreachable!("set just now") };
+        let ConnectionState::Connecting(task) = &mut self.state else { unreachable!("set just now") };
         let dialed = timeout_at(deadline, task).await;
-        let dialed = dialed.map_err(|_| LinkError::StillConnecting { waited_ms: start.elapsed().as_millis() })?;
-        self.state = LinkState::Idle;
-        let (wire, _) =
-            dialed.map_err(|error| LinkError::ConnectTaskEnded(error.to_string()))?.map_err(LinkError::Connect)?;
-        self.state = LinkState::Open(Box::new(OpenLink::new(wire)));
+        let dialed = dialed.map_err(|_| SerialCallError::StillConnecting { waited_ms: start.elapsed().as_millis() })?;
+        self.state = ConnectionState::Idle;
+        let (wire, _) = dialed
+            .map_err(|error| SerialCallError::ConnectTaskEnded(error.to_string()))?
+            .map_err(SerialCallError::Connect)?;
+        self.state = ConnectionState::Open(Box::new(OpenConnection::new(wire)));
         Ok(())
     }
 
@@ -184,9 +192,9 @@ impl Link {
     }
 }
 
-impl OpenLink {
-    fn new(wire: FramedConnection) -> OpenLink {
-        OpenLink {
+impl OpenConnection {
+    fn new(wire: FramedConnection) -> OpenConnection {
+        OpenConnection {
             wire,
             send_buffer: Vec::new(),
             last_request_id: 0,
@@ -202,18 +210,18 @@ impl OpenLink {
         payload: &mut impl FnMut(&mut Vec<u8>),
         interval: Duration,
         time: Range<Instant>,
-    ) -> Result<Frame, LinkError> {
-        let timed_out = |_| LinkError::TimedOut { waited_ms: time.start.elapsed().as_millis() };
+    ) -> Result<Frame, SerialCallError> {
+        let timed_out = |_| SerialCallError::TimedOut { waited_ms: time.start.elapsed().as_millis() };
         let first_id = self.last_request_id + 1;
         loop {
             frame::clear_and_shrink(&mut self.send_buffer);
             frame::encode_into(&mut self.send_buffer, kind, self.last_request_id + 1, &mut *payload)
-                .map_err(LinkError::RequestTooLong)?;
+                .map_err(SerialCallError::RequestTooLong)?;
             self.last_request_id += 1;
             self.silent_since.get_or_insert(time.start);
             self.is_frame_half_written = true;
             let sent = timeout_at(time.end, self.wire.send(&self.send_buffer)).await.map_err(timed_out)?;
-            sent.map_err(LinkError::Send)?;
+            sent.map_err(SerialCallError::Send)?;
             self.is_frame_half_written = false;
             let may_repeat = self.last_request_id - first_id < HEARTBEAT_REPEATS_MAX;
             let until = if may_repeat { time.end.min(Instant::now() + interval) } else { time.end };
@@ -227,11 +235,11 @@ impl OpenLink {
 
     /// Returns the first response to a request with this id or a later one. A response to an earlier request proves nothing about the time
     /// since this call began, so it must not extend a lease.
-    async fn read_response_since_id(&mut self, first_id: u64) -> Result<Frame, LinkError> {
+    async fn read_response_since_id(&mut self, first_id: u64) -> Result<Frame, SerialCallError> {
         loop {
-            let response = self.wire.next().await.map_err(LinkError::Receive)?;
+            let response = self.wire.next().await.map_err(SerialCallError::Receive)?;
             if response.id <= self.last_response_id || response.id > self.last_request_id {
-                return Err(LinkError::UnexpectedFrame(format!("{:?} {}", response.kind, response.id)));
+                return Err(SerialCallError::UnexpectedFrame(format!("{:?} {}", response.kind, response.id)));
             }
             self.last_response_id = response.id;
             self.silent_since = (response.id < first_id).then(Instant::now);
@@ -242,10 +250,10 @@ impl OpenLink {
     }
 }
 
-fn response_payload(frame: Frame) -> Result<Bytes, LinkError> {
+fn response_payload(frame: Frame) -> Result<Bytes, SerialCallError> {
     match frame.kind {
         FrameKind::Response => Ok(frame.payload),
-        FrameKind::Failed => Err(LinkError::PeerFailed(String::from_utf8_lossy(&frame.payload).into_owned())),
-        other => Err(LinkError::UnexpectedFrame(format!("{other:?}"))),
+        FrameKind::Failed => Err(SerialCallError::PeerFailed(String::from_utf8_lossy(&frame.payload).into_owned())),
+        other => Err(SerialCallError::UnexpectedFrame(format!("{other:?}"))),
     }
 }
