@@ -69,7 +69,7 @@ pub enum ElectionCause {
 }
 
 impl ElectionCause {
-    /// Removes the former leader's vote from a request, because messages contain only the cause. Versions before 0.6.0 reject further bytes.
+    /// Removes the former leader's vote from a request, because messages contain only the cause.
     pub fn take_from<C: RaftTypeConfig>(request: &mut openraft::raft::VoteRequest<C>) -> ElectionCause {
         request.leadership_transfer_from.take().map_or(ElectionCause::Timeout, |_| ElectionCause::Transfer)
     }

@@ -96,7 +96,7 @@ pub(super) fn decode_append(bytes: &Bytes) -> Result<(AppendEntriesRequest, Lead
 }
 
 const TAG_APPEND_ACCEPTED: u8 = 0;
-// Versions before 0.6.0 read 1 as a partial success, which no version sends.
+// 1 is not used.
 const TAG_APPEND_CONFLICT: u8 = 2;
 const TAG_APPEND_HIGHER_VOTE: u8 = 3;
 

@@ -158,7 +158,7 @@ impl DiskStateTracker {
     /// Records a member's greeting, and compares it with `before`, the state of its disk that was seen before this node connected.
     /// Returns whether the disk was rolled back.
     pub(super) fn is_rolled_back(&self, node_id: u64, before: Option<DiskState>, greeting: &Greeting) -> bool {
-        // Earlier binaries do not send their disk state.
+        // A node sends no disk state before its consensus runs.
         let Some(now) = greeting.sender_disk else { return false };
         let is_less = before.is_some_and(|before| now < before);
         self.record_log_end(node_id, now.last_log_id);

@@ -267,7 +267,7 @@ impl Hello {
             node_id: from.u64("node id")?,
             name: from.str("node name")?.to_owned(),
             expected_node_id: from.u64("expected node id")?,
-            epoch: decode_epoch(&mut from)?,
+            epoch: from.u32("epoch")?,
             greeting: Greeting::decode(&mut from)?,
         })
     }
@@ -277,11 +277,6 @@ impl Hello {
         let version = self.version_max.min(VERSION_MAX);
         (version >= self.version_min.max(VERSION_MIN)).then_some(version)
     }
-}
-
-/// Decodes the epoch. Earlier versions do not send it; it is zero then.
-fn decode_epoch(from: &mut Reader<'_>) -> Result<u32, DecodeError> {
-    if from.rest().is_empty() { Ok(0) } else { from.u32("epoch") }
 }
 
 /// The server's first message, with its identity.
@@ -312,7 +307,7 @@ impl Welcome {
             cluster_id: from.array("cluster id")?,
             node_id: from.u64("node id")?,
             name: from.str("node name")?.to_owned(),
-            epoch: decode_epoch(&mut from)?,
+            epoch: from.u32("epoch")?,
             greeting: Greeting::decode(&mut from)?,
         })
     }
@@ -366,19 +361,6 @@ mod tests {
         assert_eq!(hello(1, 9).common_version(), Some(1));
         assert_eq!(hello(2, 9).common_version(), None);
         assert_eq!(hello(0, 0).common_version(), None);
-    }
-
-    #[test]
-    fn a_handshake_without_an_epoch_decodes_as_epoch_zero() {
-        let mut old = b"KNSL\x01\x01\x04".to_vec();
-        old.extend_from_slice(&[7; 16]);
-        old.extend_from_slice(b"\x02\x04beta\x01");
-        let hello = Hello::decode(&old).unwrap();
-        assert_eq!((hello.node_id, hello.name.as_str(), hello.expected_node_id, hello.epoch), (2, "beta", 1, 0));
-        let mut old = vec![1];
-        old.extend_from_slice(&[7; 16]);
-        old.extend_from_slice(b"\x01\x05alpha");
-        assert_eq!(Welcome::decode(&old).unwrap().epoch, 0);
     }
 
     #[test]

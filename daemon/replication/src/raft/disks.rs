@@ -83,7 +83,7 @@ impl DiskRollbackMonitor {
     }
 
     /// Records the response of this node to a message of the leader. A leader whose messages conflict again and again relies on entries
-    /// that this node acknowledged and no longer has. This also works with a leader of an earlier release, which sends nothing about disks.
+    /// that this node acknowledged and no longer has.
     pub(super) fn track_append_conflicts(&self, response: AppendResponse, has_entries: bool) {
         let Some(is_conflict) = shows_lost_entries(response, has_entries) else { return };
         let Some(since) = self.replica.leadership.record_log_conflict(is_conflict) else { return };
@@ -169,7 +169,7 @@ impl DiskRollbackMonitor {
 
     async fn broadcast(&self, seen: &DiskStatesByNode) {
         let request = Request::ShareDiskStates { disk_by_node: seen.clone() };
-        // An earlier release does not support this request. It then only lacks this knowledge of the disks.
+        // A member that does not answer only lacks this knowledge of the disks.
         let request = &request;
         let others = self.replica.other_members().into_iter();
         join_all(

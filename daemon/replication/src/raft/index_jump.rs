@@ -3,7 +3,7 @@
 //!
 //! Clients see the indexes of log entries, which follow each other without a gap. But a snapshot may end at any index: a follower that was
 //! away for long continues after the snapshot that it receives. So the leader installs a snapshot of its own state that ends at the higher
-//! index. The followers receive it as well, because the log entries in between do not exist. Every released version supports that.
+//! index. The followers receive it as well, because the log entries in between do not exist.
 //!
 //! This is safe if the leader alone is the majority. Otherwise, other voters could elect a leader that continues after the old index. So
 //! the other voters give up their votes first, and get them back when they have the snapshot. If this node stops in between, it leads again
@@ -99,7 +99,7 @@ impl IndexJump<'_> {
         }
     }
 
-    /// Moves leadership to this node, also from a leader with an earlier version, which does not support the next steps.
+    /// Moves leadership to this node, which has to lead in the next steps.
     async fn become_leader(&self) -> Result<(), IndexJumpError> {
         match self.membership.transfer_leadership(Some(&self.replica.identity.node_id.to_string())).await {
             Err(TransferError::TargetIsLearner { .. }) => Err(IndexJumpError::NotVoter),

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// Returns whether the member at this address finds another process with the identity of this node, which then is a clone. The error is the
 /// reason in words.
 pub async fn is_original_running(pool: &Pool, address: &str, info: NodeInfo, limit: Duration) -> Result<bool, String> {
-    let request = Bytes::from(Request::Announce { info, run_id: Some(ProcessRunId::random()) }.encode());
+    let request = Bytes::from(Request::Announce { info, run_id: ProcessRunId::random() }.encode());
     let (_, response) = pool.call_address(address, request, limit).await.map_err(|error| root_cause_text(&error))?;
     // A member refuses the address at which this node does not answer, but only after it has looked for the original.
     let status = PeerResult::<MembershipStatus>::decode(&response).map_err(|error| error.to_string())?;

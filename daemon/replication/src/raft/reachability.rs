@@ -23,7 +23,7 @@ const PADDED_PROBE_BYTES: usize = 10 << 10;
 /// over the connections between nodes: those prove which node answers, which an address of a member's HTTP API does not.
 pub(super) async fn reachability(replica: &Replica) -> BTreeMap<u64, Result<(), String>> {
     let requested = replica.other_members().into_iter().map(|peer| async move {
-        // Any response suffices. This request is cheap, and every released version supports it.
+        // Any response suffices. This request is cheap.
         let request = Bytes::from(Request::AutopilotReport.encode());
         let response = replica.pool.call(peer.id, &peer.info, request, PROBE_TIMEOUT).await;
         (peer.id, response.map(drop).map_err(|error| unreachable_reason(&error, PROBE_TIMEOUT)))

@@ -233,7 +233,7 @@ impl Announcer {
 
     /// Returns the announcement, which names this node, its process and its address.
     pub(super) fn encode_announcement(&self) -> Bytes {
-        Bytes::from(Request::Announce { info: self.replica.info(), run_id: Some(self.own_process_id()) }.encode())
+        Bytes::from(Request::Announce { info: self.replica.info(), run_id: self.own_process_id() }.encode())
     }
 
     /// Announces this node to one member. `at` is an address other than the known one, which is tried over a separate connection.
@@ -271,7 +271,7 @@ impl Announcer {
         &self,
         from: RequestingMember,
         info: NodeInfo,
-        process: Option<ProcessRunId>,
+        process: ProcessRunId,
     ) -> PeerResult<MembershipStatus> {
         let id = from.node_id;
         match self.replica.is_removed(id) {
@@ -280,16 +280,13 @@ impl Announcer {
             Err(error) => return Err(PeerRefusal::UnreadableRequest(error.to_string())),
         }
         let Some(member) = self.replica.peer(id) else { return Ok(MembershipStatus::Unknown) };
-        let seat = async {
-            let Some(process) = process else { return true };
-            self.accept_process(&member, process, &info.peer_address).await
-        };
+        let accepted = self.accept_process(&member, process, &info.peer_address);
         // One after the other, the two could take longer than the sender waits.
-        let (has_seat, reached) = tokio::join!(seat, self.verify_address(&member, &info));
-        if !has_seat {
+        let (is_accepted, reached) = tokio::join!(accepted, self.verify_address(&member, &info));
+        if !is_accepted {
             return Ok(MembershipStatus::Duplicate);
         }
-        // Every released version decodes this refusal, and repeats its announcement after it.
+        // The sender repeats its announcement after this refusal.
         reached.map_err(PeerRefusal::UnreadableRequest)?;
         let stated = member.info;
         // A new name is accepted only from a node that has proven its id.

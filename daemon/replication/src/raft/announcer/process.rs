@@ -6,8 +6,8 @@
 //! there, that one stays accepted, and the new one is rejected and stops. If no process answers, the member has moved or was restarted, and
 //! the new process is accepted.
 
-use super::super::messages::{PeerRefusal, ProcessRunId, Request};
-use super::super::replica::{CallFailed, Peer};
+use super::super::messages::{ProcessRunId, Request};
+use super::super::replica::Peer;
 use super::Announcer;
 use crate::telemetry::events;
 use konsul_api::sync::lock;
@@ -116,14 +116,9 @@ impl Announcer {
         false
     }
 
-    /// Returns the process that answers at the known address of the member. For an earlier release, which has no process number, it returns
-    /// zero.
+    /// Returns the process that answers at the known address of the member. The process at that address may also be starting, and
+    /// not be a member yet.
     async fn fetch_process_id(&self, member: &Peer) -> Option<ProcessRunId> {
-        match self.replica.call(member, &Request::ProcessRunId, RESPONSE_TIMEOUT).await {
-            Ok(process) => Some(process),
-            Err(CallFailed::Refused(PeerRefusal::UnreadableRequest(_))) => Some(ProcessRunId(0)),
-            // The process at that address may be starting, and is not a member yet.
-            Err(_) => None,
-        }
+        self.replica.call(member, &Request::ProcessRunId, RESPONSE_TIMEOUT).await.ok()
     }
 }

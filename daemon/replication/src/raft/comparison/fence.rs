@@ -32,9 +32,9 @@ impl StateComparer {
             supported_versions: (VERSION_MIN, VERSION_MAX),
             digest: self.replica.state().newest_digest(),
             fence,
-            has_space: Some(self.replica.space.disk_full_reason().is_none()),
-            disk_speed: Some(self.replica.disk_meter().speed()),
-            progress: Some(self.replica.progress()),
+            has_space: self.replica.space.disk_full_reason().is_none(),
+            disk_speed: self.replica.disk_meter().speed(),
+            progress: self.replica.progress(),
             local_faults: self.replica.participation.local_faults.all(),
         }
     }

@@ -441,9 +441,13 @@ mod tests {
             supported_versions: (1, 2),
             digest: Some(IndexedDigest { index: Index::new(index), digest: Digest([1; 32]) }),
             fence: FenceStatus::Unfenced,
-            has_space: None,
-            disk_speed: None,
-            progress: None,
+            has_space: true,
+            disk_speed: crate::raft::DiskSpeed {
+                slowest_recent_write: Duration::ZERO,
+                slowest_write_last_2s: Duration::ZERO,
+                stall_description: None,
+            },
+            progress: crate::raft::replica::UNREPORTED_PROGRESS,
             local_faults: [].into(),
         };
         let mut member = PolledMember { digest: None, ..polled_member(1, true, Some(1)) };

@@ -49,9 +49,7 @@ impl Membership {
 /// other hosts proves nothing.
 pub(in crate::raft) async fn is_leader_unreachable(replica: &Replica) -> bool {
     let needed = majority(replica.voter_count());
-    let reports = replica.progress_meter().member_reports(replica.clock.now());
-    let mut voters = replica.other_voters();
-    voters.retain(|voter| reports.get(&voter.id).is_none_or(|report| report.can_relay));
+    let voters = replica.other_voters();
     let mut attempts: FuturesUnordered<_> =
         voters.iter().map(|voter| reaches(replica, voter, replica.identity.node_id)).collect();
     let mut failure_count = 0;
@@ -138,14 +136,10 @@ fn cut_off_voters(mut ids: Vec<u64>, reports: &BTreeMap<u64, MemberProgress>, is
     ids
 }
 
-/// Returns whether one member can open a connection to another one. Versions before 0.7.0 try only the connection that they have.
+/// Returns whether one member can open a connection to another one.
 async fn connects(replica: &Replica, from: u64, to: u64) -> bool {
     let Some(from) = replica.peer(from) else { return false };
-    match probe_via(replica, &from, to).await {
-        Ok(is_reached) => is_reached,
-        Err(CallFailed::Refused(_)) => reaches(replica, &from, to).await == Some(true),
-        Err(CallFailed::Transport(_) | CallFailed::Decode(_)) => false,
-    }
+    probe_via(replica, &from, to).await.unwrap_or(false)
 }
 
 /// Asks a member to send a request to another one over its shared connection. Returns whether that has succeeded, or `None` if the member does not answer.
@@ -172,7 +166,7 @@ mod tests {
             progress: UNREPORTED_PROGRESS,
             has_space: true,
             misses_leader: false,
-            can_relay: true,
+
             longest_wait: Duration::ZERO,
             received_at: Timestamp::default(),
         };

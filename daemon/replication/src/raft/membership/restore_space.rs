@@ -4,7 +4,7 @@
 //! stop until space is freed.
 
 use super::super::messages::{Request, RestoreSpace};
-use super::super::replica::{CallFailed, Peer, Replica};
+use super::super::replica::{Peer, Replica};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use konsul_api::number::majority;
 use std::time::Duration;
@@ -45,9 +45,7 @@ async fn shortage_of(replica: &Replica, voter: Peer, entries: u64) -> Option<Str
             Ok(RestoreSpace { staged_entries, shortage }) if staged_entries == entries => {
                 return Some(format!("on {}, {}", voter.info.name, shortage?));
             }
-            // Versions before 0.7.0 do not know the request, and are assumed to have space.
-            Err(CallFailed::Refused(_)) => return None,
-            Ok(_) | Err(CallFailed::Transport(_) | CallFailed::Decode(_)) => sleep(RETRY_DELAY).await,
+            Ok(_) | Err(_) => sleep(RETRY_DELAY).await,
         }
     }
 }

@@ -177,7 +177,7 @@ async fn check_target_health(replica: &Replica, target: Peer) -> Result<Peer, Tr
         Some(DiskCondition::MemberLagging | DiskCondition::MemberSilent) => {
             |to, others| TransferError::TargetUnhealthy { to, others }
         }
-        Some(DiskCondition::Healthy | DiskCondition::Unknown) | None => return Ok(target),
+        Some(DiskCondition::Healthy) | None => return Ok(target),
     };
     match ranked_successors(replica, &target).await.into_iter().find(|voter| voter.condition == DiskCondition::Healthy)
     {

@@ -3,8 +3,8 @@
 use super::super::messages::{
     DiskSpeed, EntryRefusal, LocalFault, LocalFaultsBySubject, MemberReport, PeerRefusal, PeerResult, Progress, Request,
 };
-use super::super::replica::{CallFailed, MemberStatus, OUTPACED_FACTOR, Peer, Replica, STALL_THRESHOLD};
-use crate::raft_types::FLUSH_TIME_MAX;
+use super::super::replica::{MemberStatus, OUTPACED_FACTOR, Peer, Replica, STALL_THRESHOLD};
+
 use futures_util::future::join_all;
 use konsul_api::number::majority;
 use std::collections::BTreeMap;
@@ -21,8 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DiskCondition {
     Healthy,
-    /// The version of the member does not report it.
-    Unknown,
+
     Full,
     /// The disk has space, but is stalled.
     Stalled,
@@ -45,20 +44,18 @@ pub(super) struct MemberDisk {
 }
 
 impl MemberDisk {
-    fn update(&mut self, has_space: Option<bool>, speed: Option<DiskSpeed>, progress: Option<Progress>) {
-        self.condition = match has_space {
-            None => DiskCondition::Unknown,
-            Some(false) => DiskCondition::Full,
-            Some(true) if speed.as_ref().is_some_and(|speed| speed.stall_description.is_some()) => {
-                DiskCondition::Stalled
-            }
-            Some(true) if progress.is_some_and(|progress| progress.is_stalled() || progress.is_blocked_locally) => {
-                DiskCondition::MemberLagging
-            }
-            Some(true) => DiskCondition::Healthy,
+    fn update(&mut self, has_space: bool, speed: DiskSpeed, progress: Progress) {
+        self.condition = if !has_space {
+            DiskCondition::Full
+        } else if speed.stall_description.is_some() {
+            DiskCondition::Stalled
+        } else if progress.is_stalled() || progress.is_blocked_locally {
+            DiskCondition::MemberLagging
+        } else {
+            DiskCondition::Healthy
         };
-        self.speed = speed;
-        self.progress = progress;
+        self.speed = Some(speed);
+        self.progress = Some(progress);
     }
 
     /// Returns the local faults first, and then that of the disk or the progress.
@@ -77,7 +74,7 @@ impl MemberDisk {
             DiskCondition::Healthy => {
                 Some(self.progress?.recent_handovers).filter(|count| *count > 1).map(MemberFault::RepeatedHandovers)
             }
-            DiskCondition::Unknown | DiskCondition::MemberSilent => None,
+            DiskCondition::MemberSilent => None,
         }
     }
 
@@ -89,12 +86,7 @@ impl MemberDisk {
                 speed.slowest_write_last_2s.saturating_mul(OUTPACED_FACTOR) <= stalled
             }
             Some(speed) => speed.slowest_recent_write.saturating_mul(OUTPACED_FACTOR) <= stalled,
-            // An earlier release does not report its speed. It has flushed entries that the leader could not flush for a long time.
-            None => {
-                self.condition != DiskCondition::MemberSilent
-                    && self.lag_entries == Some(0)
-                    && stalled >= FLUSH_TIME_MAX
-            }
+            None => false,
         }
     }
 }
@@ -201,7 +193,7 @@ pub(super) async fn fetch_voter_disks(replica: &Replica, is_asked: impl Fn(u64) 
 }
 
 async fn fetch_member_disk(replica: &Replica, member: MemberStatus, limit: Duration) -> MemberDisk {
-    let MemberStatus { peer, lag_entries, progress, .. } = member;
+    let MemberStatus { peer, lag_entries, .. } = member;
     let mut disk = MemberDisk {
         peer,
         lag_entries,
@@ -211,21 +203,13 @@ async fn fetch_member_disk(replica: &Replica, member: MemberStatus, limit: Durat
         local_faults: BTreeMap::new(),
     };
     if disk.peer.id == replica.identity.node_id {
-        disk.update(
-            Some(replica.space.disk_full_reason().is_none()),
-            Some(replica.disk_meter().speed()),
-            Some(replica.progress()),
-        );
+        disk.update(replica.space.disk_full_reason().is_none(), replica.disk_meter().speed(), replica.progress());
         disk.local_faults = replica.participation.local_faults.all();
         return disk;
     }
-    match replica.call::<MemberReport>(&disk.peer, &Request::MemberReport, limit).await {
-        Ok(examined) => {
-            disk.update(examined.has_space, examined.disk_speed, examined.progress.or(progress));
-            disk.local_faults = examined.local_faults;
-        }
-        Err(CallFailed::Refused(_)) => disk.condition = DiskCondition::Unknown,
-        Err(CallFailed::Transport(_) | CallFailed::Decode(_)) => {}
+    if let Ok(report) = replica.call::<MemberReport>(&disk.peer, &Request::MemberReport, limit).await {
+        disk.update(report.has_space, report.disk_speed, report.progress);
+        disk.local_faults = report.local_faults;
     }
     disk
 }
@@ -239,9 +223,9 @@ pub(super) async fn probe_silent_via_successor(replica: &Replica, successors: &m
     };
     for silent in others.iter_mut().filter(|successor| successor.condition == DiskCondition::MemberSilent) {
         let request = Request::RelayMemberReport { id: silent.peer.id };
-        if let Ok(examined) = replica.call::<MemberReport>(&best.peer, &request, replica.settings.lease * 2).await {
+        if let Ok(report) = replica.call::<MemberReport>(&best.peer, &request, replica.settings.lease * 2).await {
             // It stays silent for this leader, so it is not chosen as the successor.
-            silent.speed = examined.disk_speed;
+            silent.speed = Some(report.disk_speed);
         }
     }
 }
@@ -249,8 +233,8 @@ pub(super) async fn probe_silent_via_successor(replica: &Replica, successors: &m
 /// Fetches the report of a member for a leader that does not reach it.
 pub(in crate::raft) async fn fetch_report_for_peer(replica: &Replica, id: u64) -> PeerResult<MemberReport> {
     let peer = replica.peer(id).ok_or_else(|| PeerRefusal::UnreadableRequest(format!("there is no member {id}")))?;
-    let examined = replica.call(&peer, &Request::MemberReport, replica.settings.lease).await;
-    examined.map_err(|error| PeerRefusal::UnreadableRequest(error.to_string()))
+    let report = replica.call(&peer, &Request::MemberReport, replica.settings.lease).await;
+    report.map_err(|error| PeerRefusal::UnreadableRequest(error.to_string()))
 }
 
 /// Returns the best voter that is faster than the leader: by its disk if a write of the leader is overdue, or by its progress. There is none
@@ -274,7 +258,7 @@ fn are_all_disks_full(voters: &[MemberDisk]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::DiskCondition::{Full, Healthy, MemberSilent, Stalled, Unknown};
+    use super::DiskCondition::{Full, Healthy, MemberSilent, Stalled};
     use super::*;
     use crate::raft_types::NodeInfo;
 
@@ -297,7 +281,8 @@ mod tests {
 
     #[test]
     fn a_stalled_leader_hands_over_only_to_a_majority_of_clearly_faster_disks() {
-        let (fast, slow, old) = ((Healthy, Some(5)), (Healthy, Some(2_000)), (Healthy, None));
+        let fast = (Healthy, Some(5));
+        let slow = (Healthy, Some(2_000));
         for (what, successors, stalled_s, expected) in [
             ("the others are fast", vec![fast, fast], 3, Some(2)),
             ("all are slow", vec![slow, slow], 3, None),
@@ -307,8 +292,6 @@ mod tests {
             ("two voters", vec![fast], 60, None),
             ("three of five are fast", vec![slow, fast, fast, fast], 3, Some(3)),
             ("a full disk can vote, but not lead", vec![(Full, Some(5)), fast], 3, Some(3)),
-            ("earlier releases may be as slow", vec![old, old], 3, None),
-            ("earlier releases have kept up for long", vec![old, old], 5, Some(2)),
         ] {
             let successors = sample_disks(&successors);
             let successor =
@@ -341,7 +324,6 @@ mod tests {
             (vec![Full, Full, MemberSilent], false),
             (vec![Full, Healthy, Healthy], false),
             (vec![Full, Full, Healthy], false),
-            (vec![Full, Full, Unknown], false),
             (vec![Full, MemberSilent, MemberSilent], false),
         ] {
             let voters = sample_disks(&rooms.iter().map(|condition| (*condition, None)).collect::<Vec<_>>());

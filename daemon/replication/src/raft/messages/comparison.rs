@@ -17,12 +17,10 @@ pub struct MemberReport {
     /// The digest at the newest check point that it applied since its start.
     pub digest: Option<IndexedDigest>,
     pub fence: FenceStatus,
-    /// Whether its disk has space for more data; `None` for an earlier release, which does not report it.
-    pub has_space: Option<bool>,
-    /// The speed of its disk; `None` for an earlier release.
-    pub disk_speed: Option<DiskSpeed>,
-    /// `None` for versions before 0.5.0.
-    pub progress: Option<Progress>,
+    /// Whether its disk has space for more data.
+    pub has_space: bool,
+    pub disk_speed: DiskSpeed,
+    pub progress: Progress,
     pub local_faults: LocalFaultsBySubject,
 }
 
@@ -137,9 +135,9 @@ impl MemberReport {
         out.bool(self.digest.is_some());
         self.digest.iter().for_each(|at| put_digest(out, at));
         out.u8(self.fence.to_byte());
-        self.has_space.into_iter().for_each(|has_room| out.bool(has_room));
-        self.disk_speed.iter().for_each(|speed| speed.put(out));
-        self.progress.iter().for_each(|progress| progress.put(out));
+        out.bool(self.has_space);
+        self.disk_speed.put(out);
+        self.progress.put(out);
         put_local_faults(out, &self.local_faults);
     }
 
@@ -150,14 +148,12 @@ impl MemberReport {
             supported_versions: (from.u32("oldest cluster version")?, from.u32("newest cluster version")?),
             digest: read_optional(from, "digest", read_digest)?,
             fence: FenceStatus::from_byte(from.u8("soundness")?)?,
-            has_space: if from.rest().is_empty() { None } else { Some(from.bool("free disk space")?) },
-            disk_speed: if from.rest().is_empty() { None } else { Some(DiskSpeed::read(from)?) },
-            progress: if from.rest().is_empty() { None } else { Some(Progress::read(from)?) },
+            has_space: from.bool("free disk space")?,
+            disk_speed: DiskSpeed::read(from)?,
+            progress: Progress::read(from)?,
             local_faults: read_local_faults(from)?,
         };
-        if let Some(progress) = &mut report.progress {
-            progress.is_blocked_locally = report.local_faults.values().any(|fault| fault.prevents_serving);
-        }
+        report.progress.is_blocked_locally = report.local_faults.values().any(|fault| fault.prevents_serving);
         Ok(report)
     }
 }

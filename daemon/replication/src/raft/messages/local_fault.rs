@@ -27,7 +27,7 @@ pub(super) fn put_local_faults(out: &mut Writer, faults: &LocalFaultsBySubject) 
     }
 }
 
-/// Reads the faults at the end of a report. Versions before 0.6.0 neither write nor read them.
+/// Reads the faults at the end of a report. A report without faults ends before them.
 pub(super) fn read_local_faults(from: &mut Reader<'_>) -> Result<LocalFaultsBySubject, DecodeError> {
     if from.rest().is_empty() {
         return Ok(BTreeMap::new());

@@ -44,45 +44,44 @@ pub(super) enum Request<'a> {
     Propose { command: &'a [u8] },
     /// Proposes a command whose clients will not write again at once. It exists since cluster version 7.
     ProposeIndependent { command: &'a [u8] },
-    /// Proposes a command as part of these traces. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
+    /// Proposes a command as part of these traces.
     ProposeTraced { parents: Vec<Parent>, command: &'a [u8] },
     /// Asks for the index that a read of this consistency has to wait for. For a strong read, it names the leader that the asking node last
-    /// voted for, which earlier releases neither send nor read.
+    /// voted for.
     ReadIndex { consistency: Consistency, last_vote: Option<LeaderId> },
     /// Transfers leadership to this node.
     TransferLeadership { successor_id: u64 },
     /// Changes the members of the cluster or their votes.
     ChangeMembership { request: MembershipRequest },
-    /// Announces the address of the asking node, and asks whether it still belongs to the cluster. Earlier releases neither send nor read
-    /// the process.
-    Announce { info: NodeInfo, run_id: Option<ProcessRunId> },
+    /// Announces the address and the process of the asking node, and asks whether it still belongs to the cluster.
+    Announce { info: NodeInfo, run_id: ProcessRunId },
     /// Asks for the last report of the leader's autopilot.
     AutopilotReport,
     /// Asks a node for the report about its state and its binary.
     MemberReport,
-    /// Asks a node to fetch that report from another member. Versions before 0.5.0 answer [`PeerRefusal::UnreadableRequest`].
+    /// Asks a node to fetch that report from another member.
     RelayMemberReport { id: u64 },
-    /// Asks a node to probe another member over a new connection. Versions before 0.7.0 answer [`PeerRefusal::UnreadableRequest`].
+    /// Asks a node to probe another member over a new connection.
     ProbeMember { id: u64 },
-    /// Asks a node whether it has space to finish a restore. Versions before 0.7.0 answer [`PeerRefusal::UnreadableRequest`].
+    /// Asks a node whether it has space to finish a restore.
     RestoreSpace,
     /// Sends the digest that a majority of the voters holds at a check point.
     MajorityDigest { majority: MajorityDigest },
     /// Compares the states of all members now.
     CompareStates,
-    /// Asks for the leader that the node last voted for. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
+    /// Asks for the leader that the node last voted for.
     LastVote,
-    /// Asks for the process number of the node. A probe may append padding. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
+    /// Asks for the process number of the node. A probe may append padding.
     ProcessRunId,
-    /// Sends the leader's knowledge of the disk of each member. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
+    /// Sends the leader's knowledge of the disk of each member.
     ShareDiskStates { disk_by_node: Vec<(u64, DiskState)> },
     /// Renews the session of a client. This request and the next one exist since cluster version 3.
     RenewSession { session: [u8; 16] },
     /// Asks for the remaining time of these sessions if they are not renewed.
     RemainingTtls { sessions: Vec<[u8; 16]> },
-    /// Asks the leader for the index of the newest revocation of permissions. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
+    /// Asks the leader for the index of the newest revocation of permissions.
     RevocationIndex,
-    /// Asks for the addresses at which the node connects to the other members. Earlier releases answer [`PeerRefusal::UnreadableRequest`].
+    /// Asks for the addresses at which the node connects to the other members.
     PeerAddresses,
     /// Carries a request for the [`super::MemberRequestHandler`], which is not about consensus.
     MemberService { request: &'a [u8] },
@@ -124,9 +123,7 @@ impl<'a> Request<'a> {
             Request::Announce { info, run_id } => {
                 out.u8(17);
                 codec::put_node(&mut out, info);
-                if let Some(run_id) = run_id {
-                    out.u64(run_id.0);
-                }
+                out.u64(run_id.0);
             }
             Request::AutopilotReport => out.u8(18),
             Request::MemberReport => out.u8(19),
@@ -168,7 +165,9 @@ impl<'a> Request<'a> {
             4 => Ok(Request::ProposeTraced { parents: read_trace_parents(&mut from)?, command: from.rest() }),
             5 => Ok(Request::ProposeIndependent { command: from.rest() }),
             16 => Ok(Request::ChangeMembership { request: membership::read_request(&mut from)? }),
-            17 => Ok(Request::Announce { info: codec::read_node(&mut from)?, run_id: read_run_id(&mut from)? }),
+            17 => {
+                Ok(Request::Announce { info: codec::read_node(&mut from)?, run_id: ProcessRunId(from.u64("process")?) })
+            }
             18 => Ok(Request::AutopilotReport),
             19 => Ok(Request::MemberReport),
             20 => Ok(Request::MajorityDigest { majority: MajorityDigest::read(&mut from)? }),
@@ -221,11 +220,6 @@ fn put_sessions(out: &mut Writer, sessions: &[[u8; 16]]) {
     out.u8(26);
     out.usize(sessions.len());
     sessions.iter().for_each(|session| out.raw(session));
-}
-
-/// Reads the process number at the end of a message, if there is one.
-fn read_run_id(from: &mut Reader<'_>) -> Result<Option<ProcessRunId>, DecodeError> {
-    if from.rest().is_empty() { Ok(None) } else { from.u64("process").map(|id| Some(ProcessRunId(id))) }
 }
 
 fn read_trace_parents(from: &mut Reader<'_>) -> Result<Vec<Parent>, DecodeError> {

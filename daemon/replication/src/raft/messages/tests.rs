@@ -39,8 +39,7 @@ fn membership_requests_have_a_stable_encoding() {
         (change(MembershipOp::Remove, true), "011001026e3301"),
         (change(MembershipOp::Promote, false), "011002026e3300"),
         (change(MembershipOp::Demote, false), "011003026e3300"),
-        (Request::Announce { info: info.clone(), run_id: None }, "0111016103683a310175"),
-        (Request::Announce { info, run_id: Some(ProcessRunId(300)) }, "0111016103683a310175ac02"),
+        (Request::Announce { info, run_id: ProcessRunId(300) }, "0111016103683a310175ac02"),
         (Request::ProcessRunId, "0117"),
         (Request::AutopilotReport, "0112"),
         (Request::PeerAddresses, "011c"),
@@ -117,14 +116,14 @@ fn comparison_messages_have_a_stable_encoding() {
         assert_eq!(Request::decode(&request.encode()), Ok(request));
     }
     assert_eq!(Request::decode(&request.encode()), Ok(request));
-    let of = |taken, fence, has_space| MemberReport {
+    let of = |taken, fence| MemberReport {
         binary_version: "1".into(),
         supported_versions: (1, 2),
         digest: taken,
         fence,
-        has_space,
-        disk_speed: None,
-        progress: None,
+        has_space: true,
+        disk_speed: stalled_disk(),
+        progress: NO_PROGRESS,
         local_faults: LocalFaultsBySubject::new(),
     };
     let compared =
@@ -132,30 +131,19 @@ fn comparison_messages_have_a_stable_encoding() {
     let members = vec![compared("c", Ok(Digest([8; 32])), true), compared("d", Err("w".to_owned()), false)];
     let comparison =
         ComparisonResult { index: Index::new(300), at_ms: 5, majority_digest: Some(Digest([7; 32])), members };
-    assert_encoding(of(None, FenceStatus::Unfenced, None), "01140131010200 00");
-    assert_encoding(of(Some(at(7)), FenceStatus::WantsRecheck, None), &format!("01140131010201ac02{digest}02"));
-    assert_encoding(of(None, FenceStatus::Unfenced, Some(true)), "01140131010200 00 01");
-    let disk_speed = Some(stalled_disk());
+    let disk_and_progress = "01 ac02 07 010177 ac02 07 02 03";
+    assert_encoding(of(None, FenceStatus::Unfenced), &format!("01140131010200 00 {disk_and_progress}"));
     assert_encoding(
-        MemberReport { disk_speed, ..of(None, FenceStatus::Unfenced, Some(true)) },
-        "01140131010200 00 01 ac02 07 010177",
+        of(Some(at(7)), FenceStatus::WantsRecheck),
+        &format!("01140131010201ac02{digest}02 {disk_and_progress}"),
     );
     assert_encoding(
         MemberReport {
-            disk_speed: Some(stalled_disk()),
-            progress: Some(NO_PROGRESS),
-            ..of(None, FenceStatus::Unfenced, Some(true))
-        },
-        "01140131010200 00 01 ac02 07 010177 ac02 07 02 03",
-    );
-    assert_encoding(
-        MemberReport {
-            disk_speed: Some(stalled_disk()),
-            progress: Some(Progress { is_blocked_locally: true, ..NO_PROGRESS }),
+            progress: Progress { is_blocked_locally: true, ..NO_PROGRESS },
             local_faults: one_local_fault(true),
-            ..of(None, FenceStatus::Unfenced, Some(true))
+            ..of(None, FenceStatus::Unfenced)
         },
-        "01140131010200 00 01 ac02 07 010177 ac02 07 02 03 01 0173 0174 0163 01",
+        &format!("01140131010200 00 {disk_and_progress} 01 0173 0174 0163 01"),
     );
     assert_encoding(IsFenced(true), "011501");
     assert_encoding(RestoreSpace { staged_entries: 3, shortage: Some("w".to_owned()) }, "011e03 010177");
@@ -249,7 +237,7 @@ fn mangled_messages_of_members_are_refused_without_a_panic() {
         Request::ReadIndex { consistency: Consistency::Strong, last_vote: Some(LeaderId { term: 300, node_id: 2 }) },
         Request::TransferLeadership { successor_id: 300 },
         Request::ChangeMembership { request: change },
-        Request::Announce { info, run_id: Some(ProcessRunId(300)) },
+        Request::Announce { info, run_id: ProcessRunId(300) },
         Request::MajorityDigest { majority: MajorityDigest { check_point, agreeing_voters: 2, voter_count: 3 } },
         Request::ShareDiskStates {
             disk_by_node: vec![(3, DiskState { vote: Some(LeaderId { term: 300, node_id: 2 }), last_log_id: None })],
@@ -274,9 +262,9 @@ fn mangled_messages_of_members_are_refused_without_a_panic() {
         supported_versions: (1, 2),
         digest: Some(check_point),
         fence: FenceStatus::WantsRecheck,
-        has_space: Some(false),
-        disk_speed: Some(stalled_disk()),
-        progress: Some(NO_PROGRESS),
+        has_space: false,
+        disk_speed: stalled_disk(),
+        progress: NO_PROGRESS,
         local_faults: one_local_fault(false),
     };
     let outcome = Outcome::Group(vec![Outcome::Written(true), Outcome::Refused("no".into())]);

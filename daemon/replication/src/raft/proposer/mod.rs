@@ -260,8 +260,8 @@ impl Proposer {
         tried
     }
 
-    /// Writes a command as the leader. With a `term`, it is written only while this node leads that term. This also divides groups from
-    /// followers with an earlier version.
+    /// Writes a command as the leader. With a `term`, it is written only while this node leads that term. This also divides a group whose
+    /// commands change the same row.
     async fn admit_and_append(&self, command: &Bytes, term: Option<u64>) -> AttemptResult {
         // The whole group is checked at once, because the refusal of a part after another one was written could not be reported.
         if let Err(reason) = self.replica.space.admit_write(command.len(), || grows_state(command)) {

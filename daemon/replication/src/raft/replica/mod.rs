@@ -21,7 +21,9 @@ pub use local_faults::LocalFaults;
 pub(super) use local_faults::{LEADER_PATH, LEADER_PATH_FAILURE_TIME};
 pub(super) use log_ends::LogEndHistory;
 pub(super) use participation::Participation;
-pub(super) use progress::{LogPositions, MemberProgress, OUTPACED_FACTOR, ProgressMeter, UNREPORTED_PROGRESS};
+#[cfg(test)]
+pub(super) use progress::UNREPORTED_PROGRESS;
+pub(super) use progress::{LogPositions, MemberProgress, OUTPACED_FACTOR, ProgressMeter};
 pub(super) use status::role_of;
 pub use status::{LeaderContact, MemberStatus, Peer, Role, Status, node_uuid};
 pub(super) use tasks::Tasks;

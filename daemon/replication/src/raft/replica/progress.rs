@@ -24,7 +24,7 @@ const OUTPACED_MARGIN: Duration = Duration::from_secs(30);
 const REPORT_LIFETIME: Duration = Duration::from_secs(2);
 /// A hand-over for lack of progress is reported for this long.
 const HANDOVER_RETENTION: Duration = Duration::from_secs(600);
-/// The progress of a member that does not report it.
+/// The progress of a member without a current report.
 pub(in crate::raft) const UNREPORTED_PROGRESS: Progress = Progress {
     oldest_entry_wait: Duration::ZERO,
     stall_threshold: STALL_THRESHOLD,
@@ -55,8 +55,7 @@ pub(in crate::raft) struct MemberProgress {
     pub(in crate::raft) has_space: bool,
     /// Whether its requests do not reach its leader.
     pub(in crate::raft) misses_leader: bool,
-    /// Whether it fetches the report of another member on request. Versions before 0.5.0 do not.
-    pub(in crate::raft) can_relay: bool,
+
     /// Its longest wait for an entry or for its disk, since the present wait of this node began.
     pub(in crate::raft) longest_wait: Duration,
     pub(in crate::raft) received_at: Timestamp,
@@ -197,8 +196,8 @@ impl ProgressMeter {
     }
 
     /// Returns the progress of a member whose log ends at `matched`, as its leader knows it. The log counts even without a report: the
-    /// member may have just started, or run a version before 0.5.0. A new leader first searches for the end of the log, and `matched`
-    /// is too low meanwhile. So no time before its election counts.
+    /// member may have just started. A new leader first searches for the end of the log, and `matched` is too low
+    /// meanwhile. So no time before its election counts.
     pub(super) fn member_progress(&self, id: u64, matched: Option<u64>, now: Timestamp) -> Progress {
         let reported = self.member_reports(now).get(&id).map_or(UNREPORTED_PROGRESS, |known| known.progress);
         let history = lock(&self.history);
@@ -252,7 +251,7 @@ mod tests {
             progress,
             has_space: true,
             misses_leader: false,
-            can_relay: true,
+
             longest_wait: progress.oldest_entry_wait,
             received_at: at_second(s),
         }

@@ -69,7 +69,7 @@ impl StartingNode for StartingReplica {
     }
 }
 
-/// Returns a cheap request that every released version answers.
+/// Returns a cheap request that every member answers.
 fn probe_request() -> Bytes {
     Bytes::from(Request::AutopilotReport.encode())
 }

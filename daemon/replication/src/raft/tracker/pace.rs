@@ -2,7 +2,7 @@
 //! one of its entries waits.
 
 use super::super::messages::{MemberReport, PeerResponse as _, PeerResult, Request};
-use super::super::replica::{LEADER_PATH, MemberProgress, Peer, Replica, UNREPORTED_PROGRESS};
+use super::super::replica::{LEADER_PATH, MemberProgress, Peer, Replica};
 use crate::peer::HealthProbeConnection;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -38,21 +38,16 @@ async fn fetch_report(replica: &Replica, mut probe: HealthProbeConnection, peer:
     // A longer round would let the reports of the other members expire.
     let limit = replica.leadership.contact_grace().clamp(PROBE_INTERVAL, PROBE_INTERVAL * 2);
     let response = probe.call(&replica.pool, (peer.id, &peer.info), &Request::MemberReport.encode(), limit).await;
-    if let Some(Ok(Ok(examined))) = response.map(|response| PeerResult::<MemberReport>::decode(&response))
-        && let MemberReport {
-            progress, disk_speed: Some(speed), has_space: Some(has_space), fence, local_faults, ..
-        } = examined
-        && !fence.is_fenced()
+    if let Some(Ok(Ok(member_report))) = response.map(|response| PeerResult::<MemberReport>::decode(&response))
+        && !member_report.fence.is_fenced()
     {
-        let can_relay = progress.is_some();
-        // Version 0.4.0 reports only its disk.
-        let progress = progress.unwrap_or(UNREPORTED_PROGRESS);
-        let longest_wait = progress.oldest_entry_wait.max(speed.slowest_write_last_2s);
+        let MemberReport { progress, disk_speed, has_space, local_faults, .. } = member_report;
+        let longest_wait = progress.oldest_entry_wait.max(disk_speed.slowest_write_last_2s);
         let report = MemberProgress {
             progress,
             has_space,
             misses_leader: local_faults.contains_key(LEADER_PATH),
-            can_relay,
+
             longest_wait,
             received_at: replica.clock.now(),
         };
