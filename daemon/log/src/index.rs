@@ -129,11 +129,7 @@ impl<F> SegmentIndex<F> {
             {
                 run.last_index = record.index;
                 run.end_offset = end_offset;
-                if run
-                    .seek_points
-                    .last()
-                    .is_none_or(|last_index| last_index.offset + SEEK_POINT_SPACING_BYTES <= mark.offset)
-                {
+                if run.seek_points.last().is_none_or(|last| last.offset + SEEK_POINT_SPACING_BYTES <= mark.offset) {
                     run.seek_points.push(mark);
                 }
             }

@@ -234,17 +234,18 @@ impl<D: Disk> Log<D> {
         if is_new {
             let (header, rest) = next.segment_preamble.split_at(SEGMENT_HEADER_BYTES);
             buffer.extend_from_slice(header);
-            (begin, state) = (to_u64(SEGMENT_HEADER_BYTES), rest);
+            begin = to_u64(SEGMENT_HEADER_BYTES);
+            state = rest;
         }
-        let of_batch = buffer.len();
-        let block = begin - to_u64(of_batch);
+        let batch_start = buffer.len();
+        let block = begin - to_u64(batch_start);
         debug_assert!(block.is_multiple_of(to_u64(BLOCK_BYTES)), "the log is written in whole blocks");
         buffer.extend_from_slice(&[0; BATCH_HEADER_BYTES]);
         buffer.extend_from_slice(state);
         buffer.extend_from_slice(records);
         let position =
             BatchPosition { salt: self.write_cursor.salt, segment_number: next.segment.number, offset: begin };
-        position.write_batch_header(&mut buffer[of_batch..], self.write_cursor.next_batch_number);
+        position.write_batch_header(&mut buffer[batch_start..], self.write_cursor.next_batch_number);
         let end = buffer.len();
         buffer.resize(end.next_multiple_of(BLOCK_BYTES), 0);
 
@@ -253,7 +254,7 @@ impl<D: Disk> Log<D> {
         // block. So it is not valid, as after a power cut, and the next batch replaces it.
         if let Err(error) = next.segment.file.write_at(block, &buffer) {
             if !is_new {
-                buffer.truncate(of_batch);
+                buffer.truncate(batch_start);
                 self.write_cursor.partial_block = buffer;
             }
             return Err(AllocationError::from_io_error(error));
@@ -263,7 +264,7 @@ impl<D: Disk> Log<D> {
         }
 
         let batch =
-            ValidBatch { number: self.write_cursor.next_batch_number, offset: begin, bytes: &buffer[of_batch..end] };
+            ValidBatch { number: self.write_cursor.next_batch_number, offset: begin, bytes: &buffer[batch_start..end] };
         self.publish_to_readers(&next.segment, &batch);
         self.shared.appended_bytes.fetch_add(batch.end_offset() - begin, Ordering::Relaxed);
         self.write_cursor.offset = batch.end_offset();

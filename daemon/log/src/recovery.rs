@@ -90,7 +90,7 @@ impl<D: Disk> OpenedLog<D> {
         assert!(options.segment_bytes.is_multiple_of(to_u64(BLOCK_BYTES)), "a segment has whole blocks");
         let mut found = LogFiles::scan_and_clean(&disk)?;
         if found.segment_numbers.is_empty() {
-            create_first_segment(&disk, options, salt)?;
+            create_first_segment(&disk, options, salt).map_err(disk_error("make the first segment"))?;
             found = LogFiles::scan_and_clean(&disk)?;
         }
         OpenedLog::replay_files(disk, options, found, progress)
@@ -252,32 +252,39 @@ fn has_torn_tail<F: DiskFile>(
     if mutant::is_active(Mutant::StopsAtInvalidBatch) {
         return Ok(false);
     }
-    let search = |segment_number: u64, content: &[u8], from: u64| -> Result<(), OpenError> {
-        for offset in (from..to_u64(content.len())).step_by(ALIGNMENT) {
-            let number = parse_batch_header(&content[to_usize(offset)..]).map(|(_, number)| number);
-            if number.is_some_and(|number| number >= end.next_batch_number)
-                && let Some(batch) =
-                    (BatchPosition { salt: end.salt, segment_number, offset }).read_valid_batch(content)
-            {
-                return Err(damage_error(format!(
-                    "batch {} in segment {}, offset {}, is not valid, but batch {} after it is",
-                    end.next_batch_number, end.segment.number, end.offset, batch.number
-                )));
-            }
-        }
-        Ok(())
-    };
+
     let is_begun =
         |content: &[u8]| parse_batch_header(content).is_some_and(|(_, number)| number == end.next_batch_number);
-    search(end.segment.number, content, end.offset)?;
+    check_no_later_batch(end, end.segment.number, content, end.offset)?;
     let mut torn = is_begun(&content[to_usize(end.offset)..]);
-    for segment_number in above.values() {
-        let content = read_segment(segment_number)?;
-        search(segment_number.number, &content, 0)?;
-        segment_number.set_prefilled_bytes(prefill::prefilled_end_offset(&content, 0));
-        torn |= matches!(SegmentHeader::decode(&content), ParsedHeader::Valid(header) if header.segment_number == segment_number.number);
+    for segment in above.values() {
+        let content = read_segment(segment)?;
+        check_no_later_batch(end, segment.number, &content, 0)?;
+        segment.set_prefilled_bytes(prefill::prefilled_end_offset(&content, 0));
+        torn |= matches!(SegmentHeader::decode(&content), ParsedHeader::Valid(header) if header.segment_number == segment.number);
     }
     Ok(torn)
+}
+
+/// Returns an error if a segment has a valid batch from this offset on that belongs after the end of the log.
+fn check_no_later_batch<F>(
+    end: &WriteCursor<F>,
+    segment_number: u64,
+    content: &[u8],
+    from: u64,
+) -> Result<(), OpenError> {
+    for offset in (from..to_u64(content.len())).step_by(ALIGNMENT) {
+        let number = parse_batch_header(&content[to_usize(offset)..]).map(|(_, number)| number);
+        if number.is_some_and(|number| number >= end.next_batch_number)
+            && let Some(batch) = (BatchPosition { salt: end.salt, segment_number, offset }).read_valid_batch(content)
+        {
+            return Err(damage_error(format!(
+                "batch {} in segment {}, offset {}, is not valid, but batch {} after it is",
+                end.next_batch_number, end.segment.number, end.offset, batch.number
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// The files of a log.
@@ -306,26 +313,23 @@ impl LogFiles {
 }
 
 /// The first segment gets its name when its first batch is durable: a log whose files hold no valid one is damaged.
-fn create_first_segment<D: Disk>(disk: &D, options: Options, salt: u64) -> Result<(), OpenError> {
+fn create_first_segment<D: Disk>(disk: &D, options: Options, salt: u64) -> io::Result<()> {
     const TEMP_FILE: &str = "first.tmp";
-    let make = || {
-        let file = disk.create(TEMP_FILE)?;
-        file.allocate(options.segment_bytes)?;
-        if disk.overwrites_in_place() {
-            prefill::prefill_and_verify(&file, 0..options.segment_bytes)?;
-        }
-        let header = SegmentHeader { segment_number: 1, salt, first_batch_number: 1, previous_segment_end: 0 };
-        let mut first = header.encode().to_vec();
-        first.extend_from_slice(&[0; BATCH_HEADER_BYTES]);
-        LogMetadata::default().encode_record(&mut first);
-        BatchPosition { salt, segment_number: 1, offset: to_u64(SEGMENT_HEADER_BYTES) }
-            .write_batch_header(&mut first[SEGMENT_HEADER_BYTES..], 1);
-        file.write_at(0, &first)?;
-        file.sync()?;
-        disk.rename(TEMP_FILE, &segment_name(1))?;
-        disk.sync()
-    };
-    make().map_err(disk_error("make the first segment"))
+    let file = disk.create(TEMP_FILE)?;
+    file.allocate(options.segment_bytes)?;
+    if disk.overwrites_in_place() {
+        prefill::prefill_and_verify(&file, 0..options.segment_bytes)?;
+    }
+    let header = SegmentHeader { segment_number: 1, salt, first_batch_number: 1, previous_segment_end: 0 };
+    let mut first = header.encode().to_vec();
+    first.extend_from_slice(&[0; BATCH_HEADER_BYTES]);
+    LogMetadata::default().encode_record(&mut first);
+    BatchPosition { salt, segment_number: 1, offset: to_u64(SEGMENT_HEADER_BYTES) }
+        .write_batch_header(&mut first[SEGMENT_HEADER_BYTES..], 1);
+    file.write_at(0, &first)?;
+    file.sync()?;
+    disk.rename(TEMP_FILE, &segment_name(1))?;
+    disk.sync()
 }
 
 /// The highest segment that was ever written to.

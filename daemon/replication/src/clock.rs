@@ -63,7 +63,8 @@ impl SuspendDetector {
     fn was_awake_given_clocks(&mut self, age: Duration, awake: Duration, booted: Duration) -> bool {
         let suspended = booted.saturating_sub(awake);
         if suspended > self.total_suspended_time + SUSPEND_THRESHOLD {
-            (self.total_suspended_time, self.detected_at) = (suspended, Some(awake));
+            self.total_suspended_time = suspended;
+            self.detected_at = Some(awake);
         }
         self.detected_at.is_none_or(|noticed| awake.saturating_sub(age) > noticed)
     }

@@ -126,7 +126,8 @@ async fn renew_if_due(clients: &Clients, holder: &mut ClientSession) {
     if let Some(node) = same.or_else(|| newest_leader(clients))
         && matches!(SimRuntime::timeout(limit, renew_session(clients, &node, holder.id)).await, Ok(true))
     {
-        (holder.renewing_node, holder.valid_until) = (node.id, sent + SESSION_TTL);
+        holder.renewing_node = node.id;
+        holder.valid_until = sent + SESSION_TTL;
     }
 }
 

@@ -112,7 +112,11 @@ fn acquire(
     if holder.is_some_and(|holder| holder != session) {
         return Ok(Err(LockRefusal::HeldByOther));
     }
-    if let Some((head, _)) = old.filter(|(head, old)| holder.is_some() && head.flags == flags && *old == value) {
+    if let Some((head, old_value)) = old
+        && holder.is_some()
+        && head.flags == flags
+        && old_value == value
+    {
         return Ok(Ok(head));
     }
     let old = old.map(|(head, _)| head);

@@ -24,8 +24,8 @@ const BYTES_PER_COMMIT: usize = 8 << 20;
 impl Record<'_> {
     /// Returns the times of the last command, if this is the record that contains them.
     pub fn last_command_times(&self) -> Option<CommandTimes> {
-        let is_it = self.table == SM.number && self.key == sm::COMMAND_TIMES_KEY;
-        if is_it { CommandTimes::decode(Some(self.value)).ok() } else { None }
+        let has_times = self.table == SM.number && self.key == sm::COMMAND_TIMES_KEY;
+        if has_times { CommandTimes::decode(Some(self.value)).ok() } else { None }
     }
 }
 
@@ -41,21 +41,22 @@ impl View {
         if self.cluster_version()? < VERSION_OF_SESSIONS {
             return self.each_record(each);
         }
-        let of_each_key = next.get().to_le_bytes();
-        let of_others =
-            lock::with_raised_floor(self.store.tables.at(SM).get(&self.txn, sm::LOCK_INDEX_FLOOR_KEY)?, next)?;
-        let of_others = Record { table: SM.number, key: sm::LOCK_INDEX_FLOOR_KEY, value: &of_others };
-        let mut is_put = false;
+        let raised_lock_index = next.get().to_le_bytes();
+        let floor = lock::with_raised_floor(self.store.tables.at(SM).get(&self.txn, sm::LOCK_INDEX_FLOOR_KEY)?, next)?;
+        let floor = Record { table: SM.number, key: sm::LOCK_INDEX_FLOOR_KEY, value: &floor };
+        let mut is_floor_written = false;
         self.each_record(|record| {
-            let place = (record.table, record.key);
-            if !is_put && place >= (of_others.table, of_others.key) {
-                is_put = true;
-                each(of_others)?;
+            let position = (record.table, record.key);
+            if !is_floor_written && position >= (floor.table, floor.key) {
+                is_floor_written = true;
+                each(floor)?;
             }
-            match record.table {
-                _ if place == (of_others.table, of_others.key) => Ok(()),
-                table if table == LOCK_INDEXES.number => each(Record { value: &of_each_key, ..record }),
-                _ => each(record),
+            if position == (floor.table, floor.key) {
+                Ok(())
+            } else if record.table == LOCK_INDEXES.number {
+                each(Record { value: &raised_lock_index, ..record })
+            } else {
+                each(record)
             }
         })
     }

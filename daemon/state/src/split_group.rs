@@ -58,19 +58,18 @@ pub fn divide_group(command: &[u8]) -> Option<Vec<GroupPart>> {
     if entries.len() < 2 {
         return None;
     }
-    let part = |original_positions: Vec<usize>| {
-        let commands: Vec<&[u8]> = original_positions.iter().map(|position| members[*position]).collect();
-        let command = match commands.as_slice() {
-            [only] => only.to_vec(),
-            _ => {
-                let mut command = Vec::new();
-                Command::Group(commands).encode(&mut command);
-                command
-            }
-        };
-        GroupPart { command, original_positions }
-    };
-    Some(entries.into_values().map(part).collect())
+    Some(entries.into_values().map(|positions| encode_part(&members, positions)).collect())
+}
+
+/// Returns the log entry for the members at these positions.
+fn encode_part(members: &[&[u8]], original_positions: Vec<usize>) -> GroupPart {
+    let commands: Vec<&[u8]> = original_positions.iter().map(|position| members[*position]).collect();
+    if let [only] = commands[..] {
+        return GroupPart { command: only.to_vec(), original_positions };
+    }
+    let mut command = Vec::new();
+    Command::Group(commands).encode(&mut command);
+    GroupPart { command, original_positions }
 }
 
 #[cfg(test)]

@@ -116,7 +116,8 @@ impl<'s> Writes<'s> {
     pub(crate) fn undo_all(&mut self) -> Result<(), StateError> {
         let Some(undo) = self.undo.take() else { return Ok(()) };
         self.indexes = undo.indexes;
-        (self.history.budget, self.history.oldest_change_ms) = (undo.history_budget, None);
+        self.history.budget = undo.history_budget;
+        self.history.oldest_change_ms = None;
         undo.roll_back(&self.tables, &mut self.txn, &mut self.changes)
     }
 

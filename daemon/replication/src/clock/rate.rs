@@ -57,7 +57,7 @@ impl fmt::Debug for RateLimit {
 
 impl RateLimit {
     pub fn new(config: RateConfig) -> RateLimit {
-        let quota = Quota::with_period(config.per / config.times.max(1)).filter(|_| config.times > 0);
+        let quota = if config.times > 0 { Quota::with_period(config.per / config.times) } else { None };
         let buckets = quota.map(|quota| Buckets {
             limiter: RateLimiter::new(quota.allow_burst(config.burst), DashMapStateStore::default(), MonotonicClock),
             requests_until_sweep: AtomicU32::new(REQUESTS_PER_SWEEP),
@@ -83,7 +83,9 @@ impl RateLimit {
     /// Returns the buckets, unless this address has no limit.
     fn buckets_for(&self, from: IpAddr) -> Option<&Buckets> {
         let from = from.to_canonical();
-        self.buckets.as_ref().filter(|_| !self.config.exempt.iter().any(|network| network.contains(&from)))
+        let buckets = self.buckets.as_ref()?;
+        let is_exempt = self.config.exempt.iter().any(|network| network.contains(&from));
+        if is_exempt { None } else { Some(buckets) }
     }
 }
 

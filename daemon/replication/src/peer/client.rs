@@ -120,6 +120,35 @@ impl PeerClient {
     }
 }
 
+/// Drops the requests that only carry a commit index, if the next entries follow soon enough to carry it.
+struct CommitCoalescer<S> {
+    requests: futures_util::stream::Fuse<S>,
+    pool: Pool,
+    entries_sent_at: Option<Instant>,
+    /// How long the commit index of the last entries waits.
+    commit_wait: Duration,
+}
+
+impl<S: Stream<Item = AppendEntriesRequest> + Unpin> CommitCoalescer<S> {
+    async fn next(&mut self) -> Option<AppendEntriesRequest> {
+        let mut request = self.requests.next().await?;
+        if request.entries.is_empty() {
+            tokio::select! {
+                // The response to this request also answers the one before.
+                next = self.requests.next() => request = next.unwrap_or(request),
+                () = self.pool.until_commit_index_awaited() => {}
+                () = tokio::time::sleep(self.commit_wait) => {}
+            }
+        }
+        if !request.entries.is_empty() {
+            let is_busy = self.entries_sent_at.is_some_and(|at| at.elapsed() < COMMIT_PIGGYBACK_WAIT_BUSY);
+            self.commit_wait = if is_busy { COMMIT_PIGGYBACK_WAIT_BUSY } else { COMMIT_PIGGYBACK_WAIT };
+            self.entries_sent_at = Some(Instant::now());
+        }
+        Some(request)
+    }
+}
+
 /// Replaces a higher vote that names this leader by one that names no node. This node has forgotten that term, because its disk was
 /// restored. openraft would lead it again without an election, and write other entries with the same ids.
 fn without_own_leadership(response: AppendResponse, own: Vote) -> AppendResponse {
@@ -143,32 +172,33 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: AppendEntriesRequest,
         option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
-        let heartbeat = rpc.entries.is_empty();
-        if !heartbeat && self.pool.needs_snapshot(rpc.prev_log_id.map_or(0, |id| id.index)) {
+        let is_heartbeat = rpc.entries.is_empty();
+        if !is_heartbeat && self.pool.needs_snapshot(rpc.prev_log_id.map_or(0, |id| id.index)) {
             // After an error, openraft decides again whether the node needs entries or a snapshot.
             return Err(unreachable_error(
                 self.node_id,
                 "the member needs log entries that no longer exist, so it gets a snapshot",
             ));
         }
-        let limit_min = if heartbeat { RESPONSE_TIMEOUT_MIN } else { APPEND_TIMEOUT_MIN };
+        let limit_min = if is_heartbeat { RESPONSE_TIMEOUT_MIN } else { APPEND_TIMEOUT_MIN };
         let limit = option.soft_ttl().max(limit_min);
-        let interval = if heartbeat { option.hard_ttl() } else { limit };
-        let mut sent = 0;
+        let interval = if is_heartbeat { option.hard_ttl() } else { limit };
+        let mut sent_count = 0;
         let began = Instant::now();
         self.pool.record_sent_commit(rpc.leader_commit.map_or(0, |id| id.index));
         self.refresh_address();
-        let standing = self.pool.quorum_status();
+        let quorum_status = self.pool.quorum_status();
         let response = {
-            let payload = |out: &mut Vec<u8>| sent = codec::put_append(out, (&rpc, standing), APPEND_BYTES_MAX);
+            let payload =
+                |out: &mut Vec<u8>| sent_count = codec::put_append(out, (&rpc, quorum_status), APPEND_BYTES_MAX);
             self.append_connection.call_with_resends(FrameKind::Append, payload, interval, limit).await
         };
         let response = response.map_err(|error| self.rpc_error(RPCTypes::AppendEntries, limit, &error))?;
-        if heartbeat {
+        if is_heartbeat {
             let rtt = &self.pool.metrics().rtt_seconds;
             rtt.get_or_create(&PeerLabel { peer: self.node_id }).observe(began.elapsed().as_secs_f64());
         }
-        let last_sent = rpc.entries[..sent].last().map(|entry| entry.log_id).max(rpc.prev_log_id);
+        let last_sent = rpc.entries[..sent_count].last().map(|entry| entry.log_id).max(rpc.prev_log_id);
         let response = self.map_decode_error(codec::decode_append_response(&response))?;
         let response = without_own_leadership(response, rpc.vote);
         let result = response.to_result(rpc.prev_log_id, last_sent);
@@ -188,29 +218,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest> + OptionalSend + Unpin + 'static,
     {
-        let pool = self.pool.clone();
-        // `sent`: when the last entries were sent. `wait`: how long their commit index waits.
-        let sent = None::<Instant>;
-        let wait = COMMIT_PIGGYBACK_WAIT;
-        let fewer =
-            unfold((requests.fuse(), pool, sent, wait), |(mut requests, pool, mut sent, mut wait)| async move {
-                let mut request = requests.next().await?;
-                if request.entries.is_empty() {
-                    tokio::select! {
-                        // The response to this request also answers the one before.
-                        next = requests.next() => request = next.unwrap_or(request),
-                        () = pool.until_commit_index_awaited() => {}
-                        () = tokio::time::sleep(wait) => {}
-                    }
-                }
-                if !request.entries.is_empty() {
-                    let is_busy = sent.is_some_and(|sent| sent.elapsed() < COMMIT_PIGGYBACK_WAIT_BUSY);
-                    wait = if is_busy { COMMIT_PIGGYBACK_WAIT_BUSY } else { COMMIT_PIGGYBACK_WAIT };
-                    sent = Some(Instant::now());
-                }
-                Some((request, (requests, pool, sent, wait)))
-            });
-        stream_append_sequential(self, Box::pin(fewer), option)
+        let coalescer = CommitCoalescer {
+            requests: requests.fuse(),
+            pool: self.pool.clone(),
+            entries_sent_at: None,
+            commit_wait: COMMIT_PIGGYBACK_WAIT,
+        };
+        let coalesced = unfold(coalescer, |mut coalescer| async move { Some((coalescer.next().await?, coalescer)) });
+        stream_append_sequential(self, Box::pin(coalesced), option)
     }
 
     async fn vote(&mut self, mut rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {

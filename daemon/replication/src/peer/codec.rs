@@ -40,12 +40,12 @@ fn reader_after_version<'a>(bytes: &'a [u8], what: &'static str) -> Result<Reade
 /// least one entry is written. Returns the number of entries written.
 pub(super) fn put_append(
     out: &mut Vec<u8>,
-    (request, standing): (&AppendEntriesRequest, LeaderQuorumStatus),
+    (request, quorum_status): (&AppendEntriesRequest, LeaderQuorumStatus),
     bytes_max: usize,
 ) -> usize {
     let start = out.len();
     with_writer(out, |out| {
-        out.u8(match standing {
+        out.u8(match quorum_status {
             LeaderQuorumStatus::Acknowledged => PAYLOAD_VERSION,
             LeaderQuorumStatus::CutOff => PAYLOAD_VERSION_LEADER_CUT_OFF,
         });
@@ -74,7 +74,7 @@ pub(super) fn put_append(
 /// Decodes an append request. Its entries share the memory of `bytes`.
 pub(super) fn decode_append(bytes: &Bytes) -> Result<(AppendEntriesRequest, LeaderQuorumStatus), DecodeError> {
     let mut from = Reader::new(bytes);
-    let standing = match from.u8("append version")? {
+    let quorum_status = match from.u8("append version")? {
         PAYLOAD_VERSION => LeaderQuorumStatus::Acknowledged,
         PAYLOAD_VERSION_LEADER_CUT_OFF => LeaderQuorumStatus::CutOff,
         found => {
@@ -92,7 +92,7 @@ pub(super) fn decode_append(bytes: &Bytes) -> Result<(AppendEntriesRequest, Lead
         let length = usize::try_from(length).map_err(|_| DecodeError::Invalid { what: "entry length" })?;
         entries.push(stored::decode_entry(index, &bytes.slice_ref(from.raw(length, "entry")?))?);
     }
-    Ok((AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }, standing))
+    Ok((AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }, quorum_status))
 }
 
 const TAG_APPEND_ACCEPTED: u8 = 0;

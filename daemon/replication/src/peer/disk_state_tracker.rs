@@ -149,7 +149,8 @@ impl DiskStateTracker {
     pub(super) fn fill_greeting(&self, node_id: u64, greeting: &mut Greeting) {
         let members = self.lock();
         let can_be_missed = members.indispensable_voters.as_ref().is_some_and(|voters| !voters.contains(&node_id));
-        greeting.seen_receiver_disk = members.highest_seen_by_node.get(&node_id).copied().filter(|_| can_be_missed);
+        greeting.seen_receiver_disk =
+            if can_be_missed { members.highest_seen_by_node.get(&node_id).copied() } else { None };
         drop(members);
         greeting.sender_disk = self.own_state();
         greeting.purged_index = Some(self.shared.purged_index.load(Ordering::Relaxed)).filter(|purged| *purged > 0);
@@ -164,10 +165,10 @@ impl DiskStateTracker {
         self.record_log_end(node_id, now.last_log_id);
         let mut members = self.lock();
         if is_less {
-            members.rolled_back_ids.insert(node_id)
+            members.rolled_back_ids.insert(node_id);
         } else {
-            members.rolled_back_ids.remove(&node_id)
-        };
+            members.rolled_back_ids.remove(&node_id);
+        }
         is_less
     }
 

@@ -170,7 +170,7 @@ impl DialTarget {
     /// Returns the name that the node must have. A node that proves its id may have been renamed since the membership was written.
     fn expected_name(&self, certified: Option<&CertIdentity>, local: &LocalIdentity) -> Option<&str> {
         let proven = local.cluster_id.is_some_and(|cluster_id| certifies_node_id(certified, cluster_id, self.node_id));
-        self.name.as_deref().filter(|_| !proven)
+        if proven { None } else { self.name.as_deref() }
     }
 
     /// Describes the node in messages to operators.
@@ -269,7 +269,7 @@ impl Dialer {
         if let Some(election_grace) = self.election_grace.get() {
             election_grace.record_round_trip(target.node_id, began.elapsed());
         }
-        let hands = async {
+        let handshake = async {
             let mut wire = match self.transport.connect(address, stream).await {
                 Ok(wire) => wire,
                 Err(TlsConnectError::Failed(error)) => {
@@ -294,7 +294,7 @@ impl Dialer {
             self.check_disk_rollback(&peer, seen, purpose)?;
             Ok((wire, peer))
         };
-        timeout(HANDSHAKE_TIMEOUT, hands).await.map_err(|_| ConnectError::HandshakeTimedOut { address })?
+        timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| ConnectError::HandshakeTimedOut { address })?
     }
 
     /// Compares the disk states of both nodes. A leader or candidate must not rely on a disk that was rolled back, and a node with such a
@@ -305,9 +305,9 @@ impl Dialer {
         seen: Option<DiskState>,
         purpose: ConnectionPurpose,
     ) -> Result<(), ConnectError> {
-        let is_own = self.disk_states.detect_own_rollback(&peer.name, peer.greeting.seen_receiver_disk);
-        let is_peers = self.disk_states.is_rolled_back(peer.node_id, seen, &peer.greeting);
-        let name = match (is_own, is_peers) {
+        let is_own_rolled_back = self.disk_states.detect_own_rollback(&peer.name, peer.greeting.seen_receiver_disk);
+        let is_peer_rolled_back = self.disk_states.is_rolled_back(peer.node_id, seen, &peer.greeting);
+        let name = match (is_own_rolled_back, is_peer_rolled_back) {
             (false, false) => return Ok(()),
             (true, _) => "this node".to_owned(),
             (false, true) => peer.name.clone(),

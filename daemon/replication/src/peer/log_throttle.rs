@@ -22,15 +22,15 @@ pub(super) struct LogThrottle {
 impl LogThrottle {
     /// Returns whether to log this message. If so, remembers it.
     pub(super) fn should_log(&self, peer: impl Display, text: &str, now: Instant) -> bool {
-        let thing = format!("{peer}: {text}");
-        let mut message = lock(&self.logged_at_by_message);
-        if message.get(&thing).is_some_and(|at| now.duration_since(*at) < THROTTLE_PERIOD) {
+        let message = format!("{peer}: {text}");
+        let mut logged_at = lock(&self.logged_at_by_message);
+        if logged_at.get(&message).is_some_and(|at| now.duration_since(*at) < THROTTLE_PERIOD) {
             return false;
         }
-        if message.len() >= REMEMBERED_MESSAGES_MAX {
-            message.clear();
+        if logged_at.len() >= REMEMBERED_MESSAGES_MAX {
+            logged_at.clear();
         }
-        message.insert(thing, now);
+        logged_at.insert(message, now);
         true
     }
 }

@@ -65,6 +65,14 @@ struct MemberAddress {
 }
 
 impl MemberAddress {
+    /// Returns the address after a membership was written. An announced address ends when the membership changes that of the member.
+    fn updated(known: Option<&MemberAddress>, info: &NodeInfo) -> MemberAddress {
+        match known {
+            Some(known) if known.in_membership == info.peer_address => known.clone(),
+            Some(_) | None => MemberAddress { in_membership: info.peer_address.clone(), announced: None },
+        }
+    }
+
     fn address(&self) -> &str {
         self.announced.as_deref().unwrap_or(&self.in_membership)
     }
@@ -83,45 +91,28 @@ impl Pool {
         let raft_runtime = Handle::current();
         let request_runtime = request_runtime.clone();
         let spawner = TaskSpawner { tracker: TaskTracker::new(), stop: stop.clone(), raft_runtime, request_runtime };
-        let (
-            muxes_by_node,
-            idle_vote_connections,
-            sent_commit_index,
-            is_leader_cut_off,
-            pending_purge_index,
-            newest_connections,
-            addresses,
-            election_grace,
-        ) = Default::default();
-        let outdated_epoch_reason = watch::Sender::new(None);
-        let local_identity = Arc::new(ArcSwap::from_pointee(local_identity));
-        let log_throttle = Arc::default();
-        let disk_states = DiskStateTracker::default();
         let dialer = Dialer {
             transport,
-            local_identity,
+            local_identity: Arc::new(ArcSwap::from_pointee(local_identity)),
             metrics,
-            newest_connections,
-            outdated_epoch_reason,
-            log_throttle,
-            disk_states,
-            election_grace,
+            newest_connections: Arc::default(),
+            outdated_epoch_reason: watch::Sender::new(None),
+            log_throttle: Arc::default(),
+            disk_states: DiskStateTracker::default(),
+            election_grace: Arc::default(),
         };
-        let _stop = stop.drop_guard();
-        let commit_index_awaited = Notify::new();
-        let snapshot_maybe_damaged = Notify::new();
         let shared = PoolInner {
             dialer,
             spawner,
-            muxes_by_node,
-            idle_vote_connections,
-            sent_commit_index,
-            commit_index_awaited,
-            is_leader_cut_off,
-            pending_purge_index,
-            addresses,
-            snapshot_maybe_damaged,
-            _stop,
+            muxes_by_node: Mutex::default(),
+            idle_vote_connections: Mutex::default(),
+            sent_commit_index: AtomicU64::new(0),
+            commit_index_awaited: Notify::new(),
+            is_leader_cut_off: AtomicBool::new(false),
+            pending_purge_index: AtomicU64::new(0),
+            addresses: ArcSwap::default(),
+            snapshot_maybe_damaged: Notify::new(),
+            _stop: stop.drop_guard(),
         };
         Pool { shared: Arc::new(shared) }
     }
@@ -153,8 +144,8 @@ impl Pool {
 
     /// Waits until a member reports that the cluster was recovered without this node. Returns the member's message.
     pub async fn until_epoch_outdated(&self) -> String {
-        let mut left_behind = self.shared.dialer.outdated_epoch_reason.subscribe();
-        let why = left_behind.wait_for(Option::is_some).await.map(|why| why.clone());
+        let mut reason = self.shared.dialer.outdated_epoch_reason.subscribe();
+        let why = reason.wait_for(Option::is_some).await.map(|why| why.clone());
         // `self` keeps the sender alive, so waiting does not fail.
         why.ok().flatten().unwrap_or_default()
     }
@@ -261,38 +252,30 @@ impl Pool {
     pub fn update_members<'a>(&self, members: impl IntoIterator<Item = (u64, &'a NodeInfo)>) {
         let members: Vec<(u64, &NodeInfo)> = members.into_iter().collect();
         self.shared.addresses.rcu(|book| {
-            let place = |(id, info): &(u64, &NodeInfo)| {
-                let kept = book.get(id).filter(|place| place.in_membership == info.peer_address);
-                (
-                    *id,
-                    kept.cloned()
-                        .unwrap_or_else(|| MemberAddress { in_membership: info.peer_address.clone(), announced: None }),
-                )
-            };
-            members.iter().map(place).collect::<AddressBook>()
+            members.iter().map(|(id, info)| (*id, MemberAddress::updated(book.get(id), info))).collect::<AddressBook>()
         });
         let targets: HashMap<u64, DialTarget> =
             members.into_iter().map(|(id, info)| (id, self.target(id, info))).collect();
         self.lock_muxes().retain(|id, mux| targets.get(id).is_some_and(|target| mux.is_usable_for(target)));
         self.lock_vote_connections().retain(|id, connection| targets.get(id) == Some(connection.target()));
-        let mut encryption = lock(&self.shared.dialer.newest_connections);
-        encryption.retain(|id, _| targets.contains_key(id));
-        drop(encryption);
+        let mut newest_connections = lock(&self.shared.dialer.newest_connections);
+        newest_connections.retain(|id, _| targets.contains_key(id));
+        drop(newest_connections);
         self.disk_states().retain(|id| targets.contains_key(&id));
     }
 
     /// Records the address that a member reported for itself. It is used until the membership changes that member's address. Returns
     /// whether the address is new.
     pub fn record_announced_address(&self, node_id: u64, address: &str) -> bool {
-        let news = self.shared.addresses.load().get(&node_id).is_some_and(|place| place.address() != address);
+        let is_new = self.shared.addresses.load().get(&node_id).is_some_and(|member| member.address() != address);
         self.shared.addresses.rcu(|book| {
             let mut book = AddressBook::clone(book);
-            if let Some(place) = book.get_mut(&node_id) {
-                place.announced = (place.in_membership != address).then(|| address.to_owned());
+            if let Some(member) = book.get_mut(&node_id) {
+                member.announced = (member.in_membership != address).then(|| address.to_owned());
             }
             book
         });
-        news
+        is_new
     }
 
     /// Returns the address at which this node connects to a member.
@@ -338,9 +321,9 @@ impl Pool {
         self.shared.commit_index_awaited.notified().await;
     }
 
-    /// Sets the standing that every append reports from now on.
-    pub fn set_quorum_status(&self, standing: LeaderQuorumStatus) {
-        self.shared.is_leader_cut_off.store(standing == LeaderQuorumStatus::CutOff, Ordering::Relaxed);
+    /// Sets the status that every append reports from now on.
+    pub fn set_quorum_status(&self, status: LeaderQuorumStatus) {
+        self.shared.is_leader_cut_off.store(status == LeaderQuorumStatus::CutOff, Ordering::Relaxed);
     }
 
     pub(super) fn quorum_status(&self) -> LeaderQuorumStatus {
@@ -378,7 +361,7 @@ impl Pool {
 
     /// Returns whether this connection leads to the node's current address.
     pub(super) fn is_connection_current(&self, connection: &SerialConnection, node_id: u64) -> bool {
-        self.shared.addresses.load().get(&node_id).is_none_or(|place| connection.target().address == place.address())
+        self.shared.addresses.load().get(&node_id).is_none_or(|member| connection.target().address == member.address())
     }
 
     /// Returns the node with its current address. openraft keeps the address that the membership had when it first connected to the node.

@@ -124,7 +124,7 @@ impl SerialConnection {
         let start = Instant::now();
         let deadline = start + limit;
         loop {
-            let kept = self.is_open();
+            let is_reused = self.is_open();
             let open = self.ensure_open(start, deadline).await?;
             match open.exchange(kind, &mut payload, interval, start..deadline).await {
                 Ok(response) => return response_payload(response),
@@ -134,7 +134,7 @@ impl SerialConnection {
                 }
                 Err(error) => {
                     self.state = ConnectionState::Idle;
-                    if !kept {
+                    if !is_reused {
                         return Err(error);
                     }
                 }

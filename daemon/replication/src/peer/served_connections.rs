@@ -57,7 +57,11 @@ impl ServedConnections {
         let mut connections = self.lock();
         let since = *connections.removed_at_by_node.entry(node_id).or_insert(now);
         if now.saturating_duration_since(since) >= REMOVED_NODE_CLOSE_DELAY {
-            connections.served_by_number.values().filter(|(of, _)| *of == node_id).for_each(|(_, cut)| cut.cancel());
+            for (peer_id, close_signal) in connections.served_by_number.values() {
+                if *peer_id == node_id {
+                    close_signal.cancel();
+                }
+            }
         }
     }
 

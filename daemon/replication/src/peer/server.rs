@@ -314,7 +314,9 @@ impl<H: PeerHandler> ConnectionServer<H> {
         );
         let greet = |node_id| {
             let mut greeting = self.handler.greeting();
-            self.handler.disk_states().into_iter().for_each(|disks| disks.fill_greeting(node_id, &mut greeting));
+            if let Some(disks) = self.handler.disk_states() {
+                disks.fill_greeting(node_id, &mut greeting);
+            }
             greeting
         };
         let myself = (&self.handler.local_identity(), greet);

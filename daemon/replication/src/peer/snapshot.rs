@@ -227,7 +227,8 @@ impl ProgressLogger {
         let due = percent >= self.logged_percent + PROGRESS_LOG_STEP_PERCENT
             || self.logged_at.elapsed() >= PROGRESS_LOG_INTERVAL;
         if due {
-            (self.logged_percent, self.logged_at) = (percent - percent % PROGRESS_LOG_STEP_PERCENT, Instant::now());
+            self.logged_percent = percent - percent % PROGRESS_LOG_STEP_PERCENT;
+            self.logged_at = Instant::now();
             info!(peer = self.peer, sent_bytes = done, total_bytes = self.total_bytes, percent, "{}", self.log_message);
         }
     }

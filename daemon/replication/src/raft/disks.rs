@@ -183,8 +183,11 @@ impl DiskRollbackMonitor {
     pub(super) fn handle_report(&self, seen: &DiskStatesByNode) -> bool {
         let myself = self.replica.identity.node_id;
         // Each handshake already contains what the other side knows of this node, except in a cluster of two.
-        let others = seen.iter().filter(|(id, _)| *id != myself);
-        others.for_each(|(id, state)| self.replica.pool.disk_states().record(*id, *state));
+        for (id, state) in seen {
+            if *id != myself {
+                self.replica.pool.disk_states().record(*id, *state);
+            }
+        }
         self.replica.is_fenced()
     }
 }

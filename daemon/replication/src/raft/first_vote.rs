@@ -61,17 +61,31 @@ struct Greetings {
     newer_log_end: Option<LogId>,
 }
 
-/// The rule.
+impl Greetings {
+    /// Returns the uptime until which the node supports only the newer log; `None`: no voter has one.
+    fn favored_until(&self, lease: Duration) -> Option<Duration> {
+        self.newer_log_end?;
+        Some(self.ended_at + lease * NEWEST_LOG_LEASE_PERIODS)
+    }
+
+    /// Whether the node does not have to wait for a voter with a newer log, or no longer has to.
+    fn is_settled(&self, uptime: Duration, lease: Duration) -> bool {
+        self.favored_until(lease).is_none_or(|until| until <= uptime)
+    }
+}
+
+/// Returns the role that the evidence allows at this uptime.
 fn election_role(evidence: &Evidence, uptime: Duration, lease: Duration) -> ElectionRole {
-    let favored_until = |it: &Greetings| it.newer_log_end.map(|_| it.ended_at + lease * NEWEST_LOG_LEASE_PERIODS);
-    let is_settled = |it: Greetings| favored_until(&it).is_none_or(|until| until <= uptime);
-    if evidence.is_announced && (evidence.has_heard_leader || evidence.after_majority.is_some_and(is_settled)) {
+    let is_settled = evidence.after_majority.is_some_and(|greetings| greetings.is_settled(uptime, lease));
+    if evidence.is_announced && (evidence.has_heard_leader || is_settled) {
         return ElectionRole::Candidate;
     }
-    let greetings = || evidence.after_request.iter().chain(&evidence.after_majority);
-    let Some(last) = greetings().max_by_key(|it| it.ended_at) else { return ElectionRole::None };
-    let has_waited = greetings().filter_map(favored_until).any(|until| last.ended_at < until && until <= uptime);
-    ElectionRole::Voter { log_end_min: last.newer_log_end.filter(|_| !has_waited) }
+    let rounds = evidence.after_request.iter().chain(&evidence.after_majority);
+    let Some(last) = rounds.clone().max_by_key(|greetings| greetings.ended_at) else { return ElectionRole::None };
+    // A period that ended before the last greetings does not count, because these may show another log.
+    let mut period_ends = rounds.filter_map(|greetings| greetings.favored_until(lease));
+    let has_waited = period_ends.any(|until| last.ended_at < until && until <= uptime);
+    ElectionRole::Voter { log_end_min: if has_waited { None } else { last.newer_log_end } }
 }
 
 /// The connections of a node that has started.
@@ -150,8 +164,8 @@ impl FirstVote {
             tokio::select! {
                 biased;
                 _ = &mut announced => evidence.is_announced = true,
-                it = &mut after_request, if !evidence.has_heard_leader => evidence.after_request = Some(it),
-                it = &mut after_majority, if !evidence.has_heard_leader => evidence.after_majority = Some(it),
+                greetings = &mut after_request, if !evidence.has_heard_leader => evidence.after_request = Some(greetings),
+                greetings = &mut after_majority, if !evidence.has_heard_leader => evidence.after_majority = Some(greetings),
                 () = C::sleep(POLL_INTERVAL) => {}
             }
         }

@@ -74,7 +74,9 @@ pub async fn is_connected_to_majority<F: Future<Output = bool>>(
 ) -> bool {
     let others = voter_ids.iter().copied().filter(|id| *id != candidate_id);
     let attempts: Vec<_> = others.map(|id| join(reaches(candidate_id, id), reaches(id, candidate_id))).collect();
-    1 + join_all(attempts).await.into_iter().filter(|both| *both == (true, true)).count() >= needed
+    let connected = join_all(attempts).await.into_iter().filter(|(there, back)| *there && *back).count();
+    // The candidate has its own vote.
+    connected + 1 >= needed
 }
 
 /// Begins a transfer as the leader. `flush`: how long a flush takes at present.

@@ -122,11 +122,11 @@ impl IndexJump<'_> {
 
     /// Continues the log as the leader. A return without an error does not mean success, so the caller checks the log.
     async fn jump(&self, to: Index) -> Result<(), IndexJumpError> {
-        let Some(_turn) = self.membership.acquire_change_permit().await else { return Err(IndexJumpError::Stopping) };
-        let Some(seen) = self.membership.observe_as_leader()?.filter(|seen| seen.is_committed && !seen.is_joint_config)
-        else {
+        let Some(_permit) = self.membership.acquire_change_permit().await else { return Err(IndexJumpError::Stopping) };
+        let Some(seen) = self.membership.observe_as_leader()? else { return Ok(()) };
+        if !seen.is_committed || seen.is_joint_config {
             return Ok(());
-        };
+        }
         let voters: BTreeSet<u64> = seen.members.iter().filter(|member| member.is_voter).map(|m| m.peer.id).collect();
         let alone = BTreeSet::from([self.replica.identity.node_id]);
         tracing::info!(to = to.get(), ?voters, "the log continues at a higher index");
@@ -137,12 +137,12 @@ impl IndexJump<'_> {
             Err(IndexJumpError::ChangeVoters(error)) if is_not_leading(&error) => return Ok(()),
             changed => changed?,
         }
-        let leapt = self.jump_as_only_voter(to).await;
+        let jumped = self.jump_as_only_voter(to).await;
         // The votes are returned whether or not the log was continued.
         if let Err(error) = self.restore_voters(&voters).await {
             tracing::warn!(error = %chain(&error), "the votes were not returned; autopilot returns them");
         }
-        leapt
+        jumped
     }
 
     /// Makes these members the only voters. All others stay members.
@@ -169,13 +169,14 @@ impl IndexJump<'_> {
         let metrics = self.replica.raft.metrics();
         loop {
             let now = metrics.borrow_watched().clone();
-            let ends = now.replication.unwrap_or_default();
-            let from = now.snapshot.map_or(0, |id| id.index);
-            let has =
-                |id: &&u64| **id == now.id || ends.get(*id).copied().flatten().is_some_and(|end| end.index >= from);
-            let with = voters.iter().filter(has).count();
+            let log_ends = now.replication.unwrap_or_default();
+            let snapshot_index = now.snapshot.map_or(0, |id| id.index);
+            let has_snapshot = |id: &&u64| {
+                **id == now.id || log_ends.get(*id).copied().flatten().is_some_and(|end| end.index >= snapshot_index)
+            };
+            let ready_count = voters.iter().filter(has_snapshot).count();
             let waited = started.elapsed();
-            if with == voters.len() || (with > voters.len() / 2 && waited > STEP_TIMEOUT / 4) {
+            if ready_count == voters.len() || (ready_count > voters.len() / 2 && waited > STEP_TIMEOUT / 4) {
                 return self.set_voters(voters).await;
             }
             if waited > STEP_TIMEOUT {
@@ -187,8 +188,8 @@ impl IndexJump<'_> {
 
     /// Continues the log as the only voter. Writes wait meanwhile, as they do during an election.
     async fn jump_as_only_voter(&self, to: Index) -> Result<(), IndexJumpError> {
-        let closing = timeout(STEP_TIMEOUT, self.proposer.pause_writes());
-        let _closed = closing.await.map_err(|_| timeout_error("pending writes did not complete", STEP_TIMEOUT))?;
+        let pausing = timeout(STEP_TIMEOUT, self.proposer.pause_writes());
+        let _paused = pausing.await.map_err(|_| timeout_error("pending writes did not complete", STEP_TIMEOUT))?;
         let (view, last_membership) = self.fully_applied_view().await?;
         let index_jump_from = position_of(&view)?.0;
         // The snapshot has a term of its own, so that terms and indexes increase together.

@@ -44,7 +44,9 @@ impl<I: Instant> QuorumContact<I> {
         debug_assert!(acked <= now, "an acknowledgement counts from the time of its request, which has passed");
         let delay = now.saturating_duration_since(acked);
         // A leader whose acknowledgements are always too late for a lease can do nothing, and has to give way.
-        if term.acked_request_at.replace(acked) != Some(acked) && delay < self.lease {
+        let is_new = term.acked_request_at != Some(acked);
+        term.acked_request_at = Some(acked);
+        if is_new && delay < self.lease {
             term.contact_until = now + delay + self.lease;
         }
         term.contact_until.saturating_duration_since(acked + self.lease)
@@ -52,9 +54,14 @@ impl<I: Instant> QuorumContact<I> {
 
     /// Whether the leader of the last observed term sends heartbeats at this time.
     pub fn sends_heartbeats(&self, now: I) -> bool {
-        let Some(term) = self.term.as_ref().filter(|term| now >= term.contact_until) else { return true };
+        let Some(term) = &self.term else { return true };
+        if now < term.contact_until {
+            return true;
+        }
+        // Without contact, silent periods alternate with attempts, and the first period is silent.
         let without_contact = now.saturating_duration_since(term.contact_until);
-        (without_contact.as_nanos() / (self.lease * HEARTBEAT_PAUSE_LEASES).as_nanos()) % 2 == 1
+        let period_number = without_contact.as_nanos() / (self.lease * HEARTBEAT_PAUSE_LEASES).as_nanos();
+        period_number % 2 == 1
     }
 }
 

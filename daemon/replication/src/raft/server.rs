@@ -133,6 +133,12 @@ impl PeerServer {
         self.replica.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())
     }
 
+    /// The vote on a disk that was restored to an older state is not the last vote of this node.
+    fn reliable_last_vote(&self) -> LastVote {
+        let vote = self.replica.last_vote();
+        LastVote(if self.replica.rollback_reason().is_none() { vote } else { None })
+    }
+
     /// `command`: a part of `request`.
     async fn propose(&self, request: &Bytes, command: &[u8], part_of: &[Parent], pace: ClientPace) -> Bytes {
         self.proposer.propose_for_peer(request.slice_ref(command), part_of, pace).await.encode()
@@ -179,10 +185,8 @@ impl PeerServer {
             Ok(Request::MajorityDigest { majority }) => {
                 IsFenced(self.state_comparer.apply_majority_digest(&majority).await).encode()
             }
-            // The vote on a disk that was restored to an older state is not the last vote of this node.
-            Ok(Request::LastVote) => {
-                LastVote(self.replica.last_vote().filter(|_| self.replica.rollback_reason().is_none())).encode()
-            }
+
+            Ok(Request::LastVote) => self.reliable_last_vote().encode(),
             Ok(Request::ShareDiskStates { disk_by_node }) => {
                 IsFenced(self.rollback_monitor.handle_report(&disk_by_node)).encode()
             }

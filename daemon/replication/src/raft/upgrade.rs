@@ -56,20 +56,24 @@ impl UpgradeState {
         if newest == self.cluster_version {
             return Vec::new();
         }
-        let why = |member: &MemberBinary| {
-            let name = &member.peer.info.name;
-            match &member.binary {
-                Ok(binary) if binary.supported_versions.1 >= newest => None,
-                Ok(binary) => Some(format!(
-                    "{name} runs {}, which supports cluster versions up to {}: install the newer version there",
-                    binary.version, binary.supported_versions.1
-                )),
-                Err(why) => Some(format!(
-                    "the version of {name} is unknown: {why}; start the node, or remove it from the cluster"
-                )),
+        self.members.iter().filter_map(|member| member.blocker_of(newest)).collect()
+    }
+}
+
+impl MemberBinary {
+    /// Returns why this member keeps the cluster from being raised to this version, if it does.
+    fn blocker_of(&self, version: u32) -> Option<String> {
+        let name = &self.peer.info.name;
+        match &self.binary {
+            Ok(binary) if binary.supported_versions.1 >= version => None,
+            Ok(binary) => Some(format!(
+                "{name} runs {}, which supports cluster versions up to {}: install the newer version there",
+                binary.version, binary.supported_versions.1
+            )),
+            Err(why) => {
+                Some(format!("the version of {name} is unknown: {why}; start the node, or remove it from the cluster"))
             }
-        };
-        self.members.iter().filter_map(why).collect()
+        }
     }
 }
 

@@ -28,13 +28,13 @@ impl CheckPointDigester {
     /// Starts the thread, which ends when this value is dropped.
     pub(super) fn start() -> io::Result<CheckPointDigester> {
         let (view_queue, queue) = mpsc::sync_channel::<(Index, View)>(1);
-        let (tell, newest) = watch::channel(None);
+        let (newest_sender, newest) = watch::channel(None);
         std::thread::Builder::new().name("digest".to_owned()).spawn(move || {
             while let Ok((index, view)) = queue.recv() {
                 match view.digest() {
                     Ok(digest) => {
                         tracing::debug!(index = index.get(), %digest, "computed the digest of the state");
-                        tell.send_replace(Some(IndexedDigest { index, digest }));
+                        newest_sender.send_replace(Some(IndexedDigest { index, digest }));
                     }
                     Err(error) => {
                         let error = chain(&error);

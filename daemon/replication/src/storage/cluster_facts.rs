@@ -31,14 +31,14 @@ impl ClusterFactsCache {
     }
 
     pub(super) fn load_from_view(&self, view: &View) -> Result<(), StateError> {
-        let guarding = if view.applied_index()? == Index::ZERO || view.acl_mode()? != AclMode::Off {
+        let enforcement = if view.applied_index()? == Index::ZERO || view.acl_mode()? != AclMode::Off {
             AclEnforcement::On
         } else if view.cluster_version()? < VERSION_OF_SESSIONS {
             AclEnforcement::Unsupported
         } else {
             AclEnforcement::Off { revocation_index: view.revocation_index()? }
         };
-        *lock(&self.acl_enforcement) = guarding;
+        *lock(&self.acl_enforcement) = enforcement;
         self.clock.load_from_view(view)
     }
 

@@ -74,15 +74,15 @@ impl FullDiskRetrier {
         mut write: impl FnMut(u32) -> Result<T, StateError>,
     ) -> Result<T, StateError> {
         let mut written = self.write_unless_closed(|| write(0));
-        let mut had_room = false;
+        let mut had_space = false;
         let mut failed = 0;
         while let Err(error) = &written {
             let is_full = self.record_if_unwritable(error);
             // Space may have become free since the attempt. So an I/O error beside free space counts only the second time.
-            if !is_full && (had_room || !is_io_failure(error)) {
+            if !is_full && (had_space || !is_io_failure(error)) {
                 break;
             }
-            had_room = !is_full;
+            had_space = !is_full;
             trim();
             failed += 1;
             if failed > SHRINK_ATTEMPTS_MAX {

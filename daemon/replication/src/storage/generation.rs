@@ -153,7 +153,9 @@ impl StateGeneration {
     pub(super) fn trim_data_file(&self) {
         let trimmed = env::trim_data_file(&self.path, self.store.env());
         let has_failed_before = self.has_trim_failed.swap(trimmed.is_err(), Ordering::Relaxed);
-        if let Some(error) = trimmed.err().filter(|_| !has_failed_before) {
+        if let Err(error) = trimmed
+            && !has_failed_before
+        {
             tracing::warn!(%error, path = %self.path.display(), "cannot shorten the file of the state");
         }
     }
@@ -444,10 +446,15 @@ impl GenerationManager {
         };
         let written = field("place").unwrap_or_default();
         let is_same_file = field("file") == Some(file_id(&data_file(&self.path(generation)))?.as_str());
-        let here = is_same_file && mount_of(&self.dir)?.is_uninterrupted_since(written, self.is_held_open()?);
-        let clean = field("clean") == Some("yes");
+        let is_uninterrupted =
+            is_same_file && mount_of(&self.dir)?.is_uninterrupted_since(written, self.is_held_open()?);
+        let was_stopped_cleanly = field("clean") == Some("yes");
         let checksum = field("checksum").map(StateChecksum::parse);
-        Ok(if here || clean { Ok(TrustRecord { generation, checksum }) } else { Err(DistrustReason::UncleanShutdown) })
+        Ok(if is_uninterrupted || was_stopped_cleanly {
+            Ok(TrustRecord { generation, checksum })
+        } else {
+            Err(DistrustReason::UncleanShutdown)
+        })
     }
 
     fn write_trust_file(&self, generation: &StateGeneration, seal: StateChecksum) -> Result<(), GenerationError> {

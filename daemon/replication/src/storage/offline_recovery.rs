@@ -74,20 +74,14 @@ pub fn inspect_node(data_dir: &Path) -> Result<OfflineNodeSummary, InspectError>
     let found = match found {
         Ok(found) => found,
         Err(OpenError::DamagedLog { why, .. }) => {
-            let none = StoredMembership::default();
-            let identity = None;
-            let vote = None;
-            let committed = None;
-            let last_purged = None;
-            let last = None;
             return Ok(OfflineNodeSummary {
-                identity,
-                vote,
-                committed,
-                last_purged,
-                last,
+                identity: None,
+                vote: None,
+                committed: None,
+                last_purged: None,
+                last: None,
                 snapshot_last_id: None,
-                membership: none,
+                membership: StoredMembership::default(),
                 damage: Some(why),
             });
         }
@@ -256,8 +250,8 @@ pub fn quarantine_if_requested(config: &StorageConfig, name: &str) -> Result<Opt
         let path = path.to_owned();
         move |source| OpenError::FileIo { op, path, source }
     };
-    let order = config.data_dir.join(QUARANTINE_MARKER);
-    let Some(why) = read_marker(&order).map_err(failed("read", &order))? else { return Ok(None) };
+    let marker = config.data_dir.join(QUARANTINE_MARKER);
+    let Some(why) = read_marker(&marker).map_err(failed("read", &marker))? else { return Ok(None) };
     let _lock = recovery::lock_data_dir(&config.data_dir)?;
     let aside = Storage::quarantine(config, name)?;
     for part in [TLS_DIR, ROLLBACK_MARKER] {
@@ -267,6 +261,6 @@ pub fn quarantine_if_requested(config: &StorageConfig, name: &str) -> Result<Opt
         }
     }
     // The request is removed last, so that the next start completes what a crash interrupted.
-    durable::remove(&order).map_err(|error| failed("remove", &order)(io::Error::other(error)))?;
+    durable::remove(&marker).map_err(|error| failed("remove", &marker)(io::Error::other(error)))?;
     Ok(Some((aside, why)))
 }

@@ -78,7 +78,12 @@ impl ReadAheadBudget {
             return false;
         }
         self.unchecked_bytes = 0;
-        self.disk_bytes_max.take_if(|max| thread_disk_read_bytes().is_none_or(|read| read >= *max)).is_some()
+        let Some(bytes_max) = self.disk_bytes_max else { return false };
+        let is_exhausted = thread_disk_read_bytes().is_none_or(|read| read >= bytes_max);
+        if is_exhausted {
+            self.disk_bytes_max = None;
+        }
+        is_exhausted
     }
 }
 

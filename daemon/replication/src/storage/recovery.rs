@@ -143,7 +143,9 @@ impl Storage {
         })?;
         let position = found.as_ref().map(|found| found.meta.last_log_id);
         // The checksum of the offered snapshot is unknown after a start. A newer file is still being built or installed.
-        if let Some(found) = found.filter(|_| position == offered) {
+        if let Some(found) = found
+            && position == offered
+        {
             state.set_newest_snapshot(found);
         }
         Ok(is_intact && position >= offered)

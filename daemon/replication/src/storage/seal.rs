@@ -30,7 +30,9 @@ impl StateChecksum {
                 return Ok(StateChecksum::OfClosedFile(crc));
             }
             crc = crc32c::crc32c_append(crc, &buffer[..read]);
-            progress.iter_mut().for_each(|progress| progress.advance(to_u64(read)));
+            if let Some(progress) = &mut progress {
+                progress.advance(to_u64(read));
+            }
         }
     }
 

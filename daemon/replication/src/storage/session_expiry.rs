@@ -66,10 +66,10 @@ impl SessionExpiryTracker {
             let session = session?.value;
             found.push((session.id, session.ttl_ms));
         }
-        if let Some(kept) = self.term_sessions().as_mut() {
-            let now = kept.clock.now();
-            found.into_iter().for_each(|(id, ttl_ms)| kept.queue.add(id, ttl_ms, now));
-            kept.has_all_sessions = true;
+        if let Some(sessions) = self.term_sessions().as_mut() {
+            let now = sessions.clock.now();
+            found.into_iter().for_each(|(id, ttl_ms)| sessions.queue.add(id, ttl_ms, now));
+            sessions.has_all_sessions = true;
         }
         Ok(())
     }
@@ -85,15 +85,15 @@ impl SessionExpiryTracker {
         if changes.is_empty() || !self.is_tracking.load(Ordering::SeqCst) {
             return;
         }
-        let mut kept = self.term_sessions();
-        let Some(kept) = kept.as_mut() else { return };
-        let now = kept.clock.now();
+        let mut sessions = self.term_sessions();
+        let Some(sessions) = sessions.as_mut() else { return };
+        let now = sessions.clock.now();
         for change in changes {
             match *change {
-                SessionChange::Created { id, ttl_ms } => kept.queue.add(id, ttl_ms, now),
+                SessionChange::Created { id, ttl_ms } => sessions.queue.add(id, ttl_ms, now),
                 SessionChange::Ended { id, why } => {
-                    kept.queue.remove(id);
-                    kept.metrics.count_session_end(why);
+                    sessions.queue.remove(id);
+                    sessions.metrics.count_session_end(why);
                 }
             }
         }
@@ -101,37 +101,37 @@ impl SessionExpiryTracker {
 
     /// Restarts the time of a session. Returns whether a session with this id and a TTL exists, or `None` if this node does not know.
     pub fn renew(&self, id: SessionId) -> Option<bool> {
-        let mut kept = self.term_sessions();
-        let kept = kept.as_mut().filter(|kept| kept.has_all_sessions)?;
-        Some(kept.queue.renew(id, kept.clock.now()))
+        let mut sessions = self.term_sessions();
+        let sessions = sessions.as_mut().filter(|sessions| sessions.has_all_sessions)?;
+        Some(sessions.queue.renew(id, sessions.clock.now()))
     }
 
     /// Returns the remaining time of each of these sessions if it is not renewed. An inner `None` means that the session has no TTL or has
     /// ended.
     pub fn remaining_ttls(&self, ids: &[SessionId]) -> Option<Vec<Option<Duration>>> {
-        let kept = self.term_sessions();
-        let kept = kept.as_ref().filter(|kept| kept.has_all_sessions)?;
-        let now = kept.clock.now();
-        Some(ids.iter().map(|id| kept.queue.remaining_ttl(*id, now)).collect())
+        let sessions = self.term_sessions();
+        let sessions = sessions.as_ref().filter(|sessions| sessions.has_all_sessions)?;
+        let now = sessions.clock.now();
+        Some(ids.iter().map(|id| sessions.queue.remaining_ttl(*id, now)).collect())
     }
 
     /// Returns up to `sessions_max` expired sessions. From then on they cannot be renewed.
     pub fn take_expired(&self, sessions_max: usize) -> Vec<SessionId> {
-        let mut kept = self.term_sessions();
-        let kept = kept.as_mut().filter(|kept| kept.has_all_sessions);
-        kept.map(|kept| kept.queue.take_expired(kept.clock.now(), sessions_max)).unwrap_or_default()
+        let mut sessions = self.term_sessions();
+        let sessions = sessions.as_mut().filter(|sessions| sessions.has_all_sessions);
+        sessions.map(|sessions| sessions.queue.take_expired(sessions.clock.now(), sessions_max)).unwrap_or_default()
     }
 
     /// Removes sessions that have ended or did not exist.
     pub fn remove_ended(&self, ids: &[SessionId]) {
-        if let Some(kept) = self.term_sessions().as_mut() {
-            ids.iter().for_each(|id| kept.queue.remove(*id));
+        if let Some(sessions) = self.term_sessions().as_mut() {
+            ids.iter().for_each(|id| sessions.queue.remove(*id));
         }
     }
 
     /// Returns the time until the next session may expire, or `None` if there is none.
     pub fn time_to_next_expiry(&self) -> Option<Duration> {
-        self.term_sessions().as_ref().and_then(|kept| kept.queue.time_to_next_expiry(kept.clock.now()))
+        self.term_sessions().as_ref().and_then(|sessions| sessions.queue.time_to_next_expiry(sessions.clock.now()))
     }
 
     fn term_sessions(&self) -> MutexGuard<'_, Option<TermSessions>> {
@@ -171,20 +171,20 @@ impl SessionExpiryQueue {
 
     /// Removes a session that has ended.
     pub fn remove(&mut self, id: SessionId) {
-        if let Some(limit) = self.expiries.remove(&id) {
-            self.by_expiry.remove(&(limit.sort_key, id));
+        if let Some(expiry) = self.expiries.remove(&id) {
+            self.by_expiry.remove(&(expiry.sort_key, id));
         }
     }
 
     /// Restarts the time of a session. Returns whether the session exists and can still be renewed.
     pub fn renew(&mut self, id: SessionId, now: Timestamp) -> bool {
-        let Some(limit) = self.expiries.get_mut(&id).filter(|limit| !limit.is_end_proposed) else { return false };
-        limit.expires_at = limit.expires_at.max(now.plus(limit.lifetime));
+        let Some(expiry) = self.expiries.get_mut(&id).filter(|expiry| !expiry.is_end_proposed) else { return false };
+        expiry.expires_at = expiry.expires_at.max(now.plus(expiry.lifetime));
         true
     }
 
     fn remaining_ttl(&self, id: SessionId, now: Timestamp) -> Option<Duration> {
-        self.expiries.get(&id).map(|limit| limit.expires_at.since(now))
+        self.expiries.get(&id).map(|expiry| expiry.expires_at.since(now))
     }
 
     /// Returns up to `sessions_max` expired sessions. From then on they cannot be renewed.
@@ -192,24 +192,24 @@ impl SessionExpiryQueue {
         debug_assert_eq!(self.expiries.len(), self.by_expiry.len(), "each session has one position in the order");
         let mut expired = Vec::new();
         while expired.len() < sessions_max
-            && let Some((place, id)) = self.by_expiry.first().copied().filter(|(place, _)| *place <= now)
+            && let Some((sort_key, id)) = self.by_expiry.first().copied().filter(|(sort_key, _)| *sort_key <= now)
         {
-            self.by_expiry.remove(&(place, id));
-            let Some(limit) = self.expiries.get_mut(&id) else { continue };
-            if limit.expires_at <= now {
-                limit.is_end_proposed = true;
-                limit.sort_key = now.plus(EXPIRY_RETRY_INTERVAL);
+            self.by_expiry.remove(&(sort_key, id));
+            let Some(expiry) = self.expiries.get_mut(&id) else { continue };
+            if expiry.expires_at <= now {
+                expiry.is_end_proposed = true;
+                expiry.sort_key = now.plus(EXPIRY_RETRY_INTERVAL);
                 expired.push(id);
             } else {
-                limit.sort_key = limit.expires_at;
+                expiry.sort_key = expiry.expires_at;
             }
-            self.by_expiry.insert((limit.sort_key, id));
+            self.by_expiry.insert((expiry.sort_key, id));
         }
         expired
     }
 
     fn time_to_next_expiry(&self, now: Timestamp) -> Option<Duration> {
-        self.by_expiry.first().map(|(place, _)| place.since(now))
+        self.by_expiry.first().map(|(sort_key, _)| sort_key.since(now))
     }
 }
 

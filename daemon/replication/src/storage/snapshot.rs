@@ -355,7 +355,9 @@ pub fn verify(path: &Path, metrics: Option<&StorageMetrics>) -> Result<VerifiedS
         }
         hash.update(&buffer[..n]);
         let n = to_u64(n);
-        progress.iter_mut().for_each(|progress| progress.advance(n));
+        if let Some(progress) = &mut progress {
+            progress.advance(n);
+        }
         left -= n;
     }
     let mut expected = [0; 32];

@@ -260,22 +260,22 @@ impl SpaceMonitor {
         if self.is_short_of_space() { self.read_only_reason() } else { None }
     }
 
-    fn describe_shortage(&self, judgement: SpaceAssessment, disks: &FreeSpaceByDisk, files: &StorageUsage) -> String {
+    fn describe_shortage(&self, assessment: SpaceAssessment, disks: &FreeSpaceByDisk, files: &StorageUsage) -> String {
         let SpaceConfig { data_dir, state_dir, reserve_bytes, .. } = &self.config;
-        match judgement.level {
+        match assessment.level {
             SpaceLevel::Enough => String::new(),
             SpaceLevel::StateFull => format!(
                 "the state is full: it has nearly reached `storage.map_size`, {} MiB; delete keys, or raise the limit on every node",
                 files.state_bytes_max >> 20
             ),
             SpaceLevel::DiskLow | SpaceLevel::DiskFull => {
-                let (dir, disk, reserve) = if judgement.is_only_state_disk_low {
+                let (dir, disk, reserve) = if assessment.is_only_state_disk_low {
                     (state_dir, disks.state.unwrap_or(disks.data), disks.state_disk_reserve(*reserve_bytes))
                 } else {
                     (data_dir, disks.data, *reserve_bytes)
                 };
                 let dir = dir.display();
-                let is_waiting = if judgement.is_only_state_disk_low {
+                let is_waiting = if assessment.is_only_state_disk_low {
                     files.state_waits_for_space
                 } else {
                     files.log_waits_for_space
@@ -313,12 +313,12 @@ impl SpaceMonitor {
     /// adds data.
     pub fn admit_write(&self, bytes: usize, grows: impl FnOnce() -> bool) -> Result<(), String> {
         self.record_write(bytes);
-        let is_let_in = match self.level() {
+        let is_admitted = match self.level() {
             SpaceLevel::Enough => true,
             SpaceLevel::StateFull | SpaceLevel::DiskLow => !grows(),
             SpaceLevel::DiskFull => false,
         };
-        if is_let_in { Ok(()) } else { Err(self.read_only_reason().unwrap_or_default()) }
+        if is_admitted { Ok(()) } else { Err(self.read_only_reason().unwrap_or_default()) }
     }
 
     /// Returns what an operator has to do before one entry can add this many bytes to the file of the state, which may be more than the reserve.
@@ -363,14 +363,14 @@ impl SpaceMonitor {
     /// Measures again after many accepted bytes, because a fast disk can fill up within half a second.
     fn record_write(&self, bytes: usize) {
         let bytes = to_u64(bytes).saturating_mul(COPIES_PER_ENTRY);
-        let let_in = self.bytes_since_measurement.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if let_in < (self.config.reserve_bytes / 8).max(REMEASURE_BYTES_MIN) {
+        let admitted_bytes = self.bytes_since_measurement.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if admitted_bytes < (self.config.reserve_bytes / 8).max(REMEASURE_BYTES_MIN) {
             return;
         }
         let mut files = *lock(&self.last_usage);
         for file in [&mut files.log, &mut files.state] {
-            file.free_bytes = file.free_bytes.saturating_sub(let_in);
-            file.used_bytes += let_in / COPIES_PER_ENTRY;
+            file.free_bytes = file.free_bytes.saturating_sub(admitted_bytes);
+            file.used_bytes += admitted_bytes / COPIES_PER_ENTRY;
         }
         if let Err(error) = self.measure(files) {
             tracing::error!(%error, "cannot determine the free space");
@@ -383,8 +383,8 @@ impl SpaceMonitor {
         let free = disks.data;
         let reserve = self.config.reserve_bytes;
         let before = self.level();
-        let judgement = assess_space(&disks, &files, reserve, before);
-        let now = judgement.level;
+        let assessment = assess_space(&disks, &files, reserve, before);
+        let now = assessment.level;
         let is_waiting = files.log_waits_for_space || files.state_waits_for_space;
         if is_waiting || free.bytes < reserve / 8 || free.inodes < INODES_CRITICAL {
             self.release_ballast()?;
@@ -393,14 +393,14 @@ impl SpaceMonitor {
         }
         *lock(&self.last_usage) = files;
         if now != SpaceLevel::Enough {
-            *lock(&self.level_reason) = self.describe_shortage(judgement, &disks, &files);
+            *lock(&self.level_reason) = self.describe_shortage(assessment, &disks, &files);
         }
         self.bytes_since_measurement.store(0, Ordering::Relaxed);
         self.level.store(now.to_byte(), Ordering::Relaxed);
         self.is_exhausted.store(before >= SpaceLevel::DiskFull && now >= SpaceLevel::DiskFull, Ordering::Relaxed);
         self.metrics.free_bytes.set(free.bytes);
         self.metrics.read_only.set(u64::from(now != SpaceLevel::Enough));
-        let short = if judgement.is_only_state_disk_low { disks.state.unwrap_or(free) } else { free };
+        let short = if assessment.is_only_state_disk_low { disks.state.unwrap_or(free) } else { free };
         self.is_unwritable.store(is_waiting && !short.is_low(0, reserve, SpaceLevel::Enough), Ordering::Relaxed);
         self.log_level_change(before, now, short);
         Ok(())

@@ -131,17 +131,17 @@ impl PassedSockets {
     }
 
     fn take_named(&mut self, name: &str, wanted: SocketKind) -> Result<Vec<OwnedFd>, SocketsError> {
-        let (of_name, others) = std::mem::take(&mut self.sockets).into_iter().partition(|socket| socket.name == name);
+        let (of_name, others): (Vec<Socket>, Vec<Socket>) =
+            std::mem::take(&mut self.sockets).into_iter().partition(|socket| socket.name == name);
         self.sockets = others;
-        let owned = |socket: Socket| match socket.kind {
-            found if found == wanted => Ok(socket.fd),
-            found => {
-                let found = found.to_string();
-                let wanted = wanted.to_string();
-                Err(SocketsError::WrongKind { name: name.to_owned(), found, wanted })
-            }
-        };
-        Vec::into_iter(of_name).map(owned).collect()
+        if let Some(socket) = of_name.iter().find(|socket| socket.kind != wanted) {
+            return Err(SocketsError::WrongKind {
+                name: name.to_owned(),
+                found: socket.kind.to_string(),
+                wanted: wanted.to_string(),
+            });
+        }
+        Ok(of_name.into_iter().map(|socket| socket.fd).collect())
     }
 }
 

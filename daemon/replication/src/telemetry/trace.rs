@@ -180,24 +180,21 @@ pub fn sent_spans() -> u64 {
 /// Parses the header `version-trace-span-flags` with lower-case hexadecimal digits, see
 /// <https://www.w3.org/TR/trace-context/#traceparent-header>.
 fn parse_traceparent(traceparent: Option<&[u8]>) -> SamplingRequest {
-    let parsed = || {
-        let text = traceparent?;
-        let version = from_hex::<1>(text.get(..2)?)?[0];
-        let rest = text.get(2..)?;
-        // Later versions may have more fields after the flags. Version 0 does not.
-        let ends = if version == 0 { rest.len() == 53 } else { rest.len() == 53 || rest.get(53) == Some(&b'-') };
-        let dashes = [rest.first(), rest.get(33), rest.get(50)] == [Some(&b'-'); 3];
-        if version == u8::MAX || !ends || !dashes {
-            return None;
-        }
-        let parent = Parent::remote(from_hex(&rest[1..33])?, from_hex(&rest[34..50])?)?;
-        Some(if from_hex::<1>(&rest[51..53])?[0] & 1 == 1 {
-            SamplingRequest::Sampled(parent)
-        } else {
-            SamplingRequest::Unsampled
-        })
-    };
-    parsed().unwrap_or(SamplingRequest::Nothing)
+    traceparent.and_then(parse_valid_traceparent).unwrap_or(SamplingRequest::Nothing)
+}
+
+fn parse_valid_traceparent(text: &[u8]) -> Option<SamplingRequest> {
+    let version = from_hex::<1>(text.get(..2)?)?[0];
+    let rest = text.get(2..)?;
+    // Later versions may have more fields after the flags. Version 0 does not.
+    let ends = if version == 0 { rest.len() == 53 } else { rest.len() == 53 || rest.get(53) == Some(&b'-') };
+    let dashes = [rest.first(), rest.get(33), rest.get(50)] == [Some(&b'-'); 3];
+    if version == u8::MAX || !ends || !dashes {
+        return None;
+    }
+    let parent = Parent::remote(from_hex(&rest[1..33])?, from_hex(&rest[34..50])?)?;
+    let is_sampled = from_hex::<1>(&rest[51..53])?[0] & 1 == 1;
+    Some(if is_sampled { SamplingRequest::Sampled(parent) } else { SamplingRequest::Unsampled })
 }
 
 #[cfg(test)]

@@ -159,18 +159,22 @@ pub(super) fn claimed_name_and_key_hash(
     connection: &CommonState,
     needs_binding: bool,
 ) -> io::Result<(String, [u8; 32])> {
-    let shown = || {
-        let (leaf, others) = connection.peer_certificates()?.split_first()?;
-        let facts = CertInfo::parse(leaf).ok()?;
-        let binding = binding_certificate::find(leaf, others);
-        let key = binding
-            .as_ref()
-            .map(|binding| binding.spki_sha256)
-            .or_else(|| (!needs_binding).then_some(facts.spki_sha256))?;
-        let identity =
-            facts.identity.or_else(|| binding?.identity.filter(|bound| facts.hosts.contains(&bound.name)))?;
-        Some((identity.name, key))
-    };
-    let identity = shown().filter(|(name, _)| is_node_name(name));
+    let identity = presented_name_and_key_hash(connection, needs_binding).filter(|(name, _)| is_node_name(name));
     identity.ok_or_else(|| io::Error::other("the certificates of the host contain no valid name or key"))
+}
+
+fn presented_name_and_key_hash(connection: &CommonState, needs_binding: bool) -> Option<(String, [u8; 32])> {
+    let (leaf, others) = connection.peer_certificates()?.split_first()?;
+    let leaf_info = CertInfo::parse(leaf).ok()?;
+    let binding = binding_certificate::find(leaf, others);
+    let key_hash = match &binding {
+        Some(binding) => binding.spki_sha256,
+        None if needs_binding => return None,
+        None => leaf_info.spki_sha256,
+    };
+    let identity = match leaf_info.identity {
+        Some(identity) => identity,
+        None => binding?.identity.filter(|bound| leaf_info.hosts.contains(&bound.name))?,
+    };
+    Some((identity.name, key_hash))
 }

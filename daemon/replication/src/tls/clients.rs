@@ -109,7 +109,9 @@ impl ApiServerTls {
         let count_max = self.node_tls.as_ref().map_or(0, |tls| tls.api_cross_certs_max.load(Ordering::Relaxed));
         let cross_signed = material.cross_signed.into_iter().filter(is_signed_by_other_ca).take(count_max);
         let chain: Vec<_> = material.chain.into_iter().chain(cross_signed).collect();
-        if let Some(server) = loaded.server_config.as_ref().filter(|_| loaded.chain == chain) {
+        if let Some(server) = &loaded.server_config
+            && loaded.chain == chain
+        {
             return Ok(Arc::clone(server));
         }
         let client_cas = loaded.client_cas.clone();

@@ -161,17 +161,24 @@ impl Sources {
         let leaf =
             leaf.map_err(|error| TlsError::NotX509 { file_kind: "certificate", path: path(), reason: error.reason });
         let CertInfo { identity, hosts, .. } = leaf?;
-        match (identity, self.dns_name.clone().filter(|_| !hosts.is_empty())) {
-            (Some(identity), _) => Ok(identity),
-            (None, Some(name)) if hosts.contains(&name) => Ok(CertIdentity { name, member: None }),
-            (None, Some(node)) => Err(TlsError::OtherDnsNames { path: path(), names: hosts.join(", "), node }),
-            (None, None) => Err(TlsError::NoNodeName { path: path() }),
+        if let Some(identity) = identity {
+            return Ok(identity);
+        }
+        match self.dns_name.clone() {
+            Some(name) if hosts.contains(&name) => Ok(CertIdentity { name, member: None }),
+            Some(node) if !hosts.is_empty() => {
+                Err(TlsError::OtherDnsNames { path: path(), names: hosts.join(", "), node })
+            }
+            Some(_) | None => Err(TlsError::NoNodeName { path: path() }),
         }
     }
 
     /// A certificate from files is followed by the proof of membership: a binding certificate, and the certificate of the cluster's own CA.
     fn chain_for_members(&self, own: &TlsCredentials, name: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-        let (Some(_), Some(issued)) = (&self.files, &self.issued) else { return Ok(own.chain.clone()) };
+        let issued = match &self.issued {
+            Some(issued) if self.files.is_some() => issued,
+            Some(_) | None => return Ok(own.chain.clone()),
+        };
         let binding =
             KeyPair::try_from(&issued.key).and_then(|key| binding_certificate::create(&key, name, &own.chain[0]));
         let binding = binding.map_err(|source| TlsError::CreateCertFromOwnKey { source })?;

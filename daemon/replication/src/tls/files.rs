@@ -136,7 +136,10 @@ pub(super) fn read_roots(file_kind: &'static str, path: &Path) -> Result<Vec<Cer
             Err(error) => return Err(error),
         }
     }
-    expired.filter(|_| roots.is_empty()).map_or(Ok(roots), Err)
+    match expired {
+        Some(error) if roots.is_empty() => Err(error),
+        Some(_) | None => Ok(roots),
+    }
 }
 
 pub(super) fn read_certs(file_kind: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {

@@ -11,25 +11,28 @@ use std::io;
 impl LoadedConfigs {
     /// Returns the owner of a certificate that TLS has verified. Once the cluster has its own CA, only that can name a member.
     pub(super) fn peer_identity(&self, connection: &CommonState) -> io::Result<CertIdentity> {
-        let identity = connection.peer_certificates().and_then(<[_]>::split_first).and_then(|(leaf, others)| {
-            let proof = binding_certificate::proof_of_membership(leaf, others);
-            let identity_in = |certificate| CertInfo::parse(certificate).ok()?.identity;
-            // Without files, TLS has verified the proof instead of the leaf.
-            if self.sources.files.is_none() {
-                return identity_in(proof);
-            }
-            let issuer =
-                self.sources.issued.as_ref().filter(|issued| verify_chain(proof, others, &issued.roots).is_ok());
-            let proven = issuer.and_then(|_| identity_in(proof));
-            let CertInfo { identity, hosts, .. } = CertInfo::parse(leaf).ok()?;
-            match identity {
-                Some(named) if self.sources.issued.is_none() => Some(named),
-                Some(named) => Some(CertIdentity { member: proven.and_then(|proven| proven.member), ..named }),
-                // Every host of a company has a DNS name, so it counts only together with the proof.
-                None => proven.filter(|proven| hosts.contains(&proven.name)),
-            }
-        });
-        identity.ok_or_else(|| missing_proof_error(connection, nameless_message()))
+        self.proven_identity(connection).ok_or_else(|| missing_proof_error(connection, nameless_message()))
+    }
+
+    fn proven_identity(&self, connection: &CommonState) -> Option<CertIdentity> {
+        let (leaf, others) = connection.peer_certificates()?.split_first()?;
+        let proof = binding_certificate::proof_of_membership(leaf, others);
+        let identity_in_proof = || CertInfo::parse(proof).ok()?.identity;
+        // Without files, TLS has verified the proof instead of the leaf.
+        if self.sources.files.is_none() {
+            return identity_in_proof();
+        }
+        let proven = match &self.sources.issued {
+            Some(issued) if verify_chain(proof, others, &issued.roots).is_ok() => identity_in_proof(),
+            Some(_) | None => None,
+        };
+        let CertInfo { identity, hosts, .. } = CertInfo::parse(leaf).ok()?;
+        match identity {
+            Some(named) if self.sources.issued.is_none() => Some(named),
+            Some(named) => Some(CertIdentity { member: proven.and_then(|proven| proven.member), ..named }),
+            // Every host of a company has a DNS name, so it counts only together with the proof.
+            None => proven.filter(|proven| hosts.contains(&proven.name)),
+        }
     }
 
     /// Returns whether a client that has passed TLS proves its membership only by an earlier CA.
@@ -47,9 +50,10 @@ impl LoadedConfigs {
     }
 
     pub(super) fn joiner_certificate(&self, connection: &CommonState) -> JoinerCertificate {
-        let (Some(_), Some(MemberConfigs { client_verifier, .. })) = (&self.sources.files, &self.member) else {
+        if self.sources.files.is_none() {
             return JoinerCertificate::NotRequired;
-        };
+        }
+        let Some(MemberConfigs { client_verifier, .. }) = &self.member else { return JoinerCertificate::NotRequired };
         let Some((leaf, others)) = connection.peer_certificates().and_then(<[_]>::split_first) else {
             return JoinerCertificate::Missing;
         };

@@ -113,8 +113,11 @@ impl IndexWaiters {
         let is_first = index < self.lowest_awaited_index.load(Ordering::SeqCst);
         self.update_lowest_awaited(&queue);
         // For a later index, the thread looks at `lowest_awaited_index` after it has applied the entries.
-        if is_first && index <= self.acked_index.load(Ordering::SeqCst) {
-            queue.apply_thread.iter().for_each(Thread::unpark);
+        if is_first
+            && index <= self.acked_index.load(Ordering::SeqCst)
+            && let Some(thread) = &queue.apply_thread
+        {
+            thread.unpark();
         }
         let is_reached = self.applied_index.load(Ordering::SeqCst) >= index;
         drop(queue);

@@ -26,7 +26,8 @@ impl Invariant for OneLockHolder {
                 if *token < last || (*token == last && of != *session) {
                     return Err(format!("session {session:x} got the token {token} after {last}"));
                 }
-                (self.holder_session, self.last_session_and_token) = (Some(*session), (*session, *token));
+                self.holder_session = Some(*session);
+                self.last_session_and_token = (*session, *token);
             }
             Event::LockLeft { session } => {
                 self.holder_session.take_if(|holder| holder == session);

@@ -278,11 +278,10 @@ fn put_token(w: &mut Writes<'_>, index: Index, token: &AclToken<'_>) -> Result<O
         return Ok(Outcome::Refused(format!("the auth method {:?} no longer exists", token.auth_method)));
     }
     let before = token_secret_hash(w, &token.accessor)?;
-    match w.tables.at(ACL_SECRETS).get(&w.txn, &token.secret_hash)? {
-        Some(other) if other != token.accessor => {
-            return Ok(Outcome::Refused("Invalid Token: SecretID is already in use".to_owned()));
-        }
-        Some(_) | None => {}
+    if let Some(owner) = w.tables.at(ACL_SECRETS).get(&w.txn, &token.secret_hash)?
+        && owner != token.accessor
+    {
+        return Ok(Outcome::Refused("Invalid Token: SecretID is already in use".to_owned()));
     }
     if let Some(before) = before.filter(|before| *before != token.secret_hash) {
         w.delete(ACL_SECRETS, &before)?;

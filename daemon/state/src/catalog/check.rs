@@ -32,9 +32,9 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result
     }
     let old = old.as_deref().map(rows::decode::<Check<'_>>).transpose().map_err(|e| CHECKS.damaged(e))?;
     let moved = old.as_ref().filter(|old| !old.value.service_id.eq_ignore_ascii_case(check.service_id));
-    let has_status = |old: &Row<Check<'_>>| moved.is_none() && old.value.status == check.status;
+    let keeps_status = moved.is_none() && old.as_ref().is_some_and(|old| old.value.status == check.status);
     // Before cluster version 4, every change writes this row, as the older version does, which members of both have to count alike.
-    if !w.history.is_on || !old.as_ref().is_some_and(has_status) {
+    if !w.history.is_on || !keeps_status {
         let time = w.times.wall_ms.to_le_bytes();
         // Members of older versions write no times, and all members must have the same records.
         let time: &[&[u8]] = if w.history.is_on { &[&time] } else { &[] };

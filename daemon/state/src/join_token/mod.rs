@@ -93,26 +93,19 @@ impl<'a> LogCommand<'a> for CreateJoinToken<'a> {
         }
         let CreateJoinToken { id, public_key, role, uses_max, created_ms, expires_ms, requested_by, client_address } =
             *self;
-        let requested_by = requested_by.to_owned();
-        let client_address = client_address.to_owned();
-        let revoked = None;
-        let uses = Vec::new();
-        create(
-            w,
-            index,
-            &JoinToken {
-                id,
-                public_key,
-                role,
-                uses_max,
-                created_ms,
-                expires_ms,
-                created_by: requested_by,
-                client_address,
-                revoked,
-                uses,
-            },
-        )
+        let token = JoinToken {
+            id,
+            public_key,
+            role,
+            uses_max,
+            created_ms,
+            expires_ms,
+            created_by: requested_by.to_owned(),
+            client_address: client_address.to_owned(),
+            revoked: None,
+            uses: Vec::new(),
+        };
+        create(w, index, &token)
     }
 }
 
@@ -206,8 +199,10 @@ impl<'a> LogCommand<'a> for UseJoinToken<'a> {
             Some(token) => token.was_used_by(&spki_hash),
             None => false,
         };
-        let checked =
-            token.as_ref().map_or(Err(JoinTokenRefusal::Unknown), |token| token.authorize_join(now_ms, has_joined));
+        let checked = match &token {
+            Some(token) => token.authorize_join(now_ms, has_joined),
+            None => Err(JoinTokenRefusal::Unknown),
+        };
         // The same node repeats its request because it missed the response. The first request is already in the audit.
         if checked.is_ok() && has_joined {
             return Ok(Outcome::JoinTokenUsed(checked));
@@ -225,7 +220,8 @@ impl<'a> LogCommand<'a> for UseJoinToken<'a> {
             outcome: &outcome,
         };
         audit::append(w, index, &[event])?;
-        let (Ok(role), Some(mut token)) = (checked, token) else { return Ok(Outcome::JoinTokenUsed(checked)) };
+        let Ok(role) = checked else { return Ok(Outcome::JoinTokenUsed(checked)) };
+        let Some(mut token) = token else { return Ok(Outcome::JoinTokenUsed(checked)) };
         if role == JoinRole::Agent {
             let is_autoscaled = token.is_for_autoscaling();
             agent_host::add(

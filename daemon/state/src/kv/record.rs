@@ -226,8 +226,11 @@ pub(crate) fn list_index(
     newest: Option<u64>,
 ) -> Result<Index, StateError> {
     let indexes = TableIndexes::load(tables, txn)?;
-    let newest = newest.filter(|_| !prefix.is_empty());
-    Ok(Index::new(newest.map_or_else(|| newest_kv_index(&indexes), |n| n.max(indexes.reaped_tombstone_index)).max(1)))
+    let index = match newest {
+        Some(newest) if !prefix.is_empty() => newest.max(indexes.reaped_tombstone_index),
+        Some(_) | None => newest_kv_index(&indexes),
+    };
+    Ok(Index::new(index.max(1)))
 }
 
 /// Returns the reason why a key is invalid; `None`: it is valid. The HTTP API checks this first, but log entries are permanent, so the

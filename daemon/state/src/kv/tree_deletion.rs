@@ -47,7 +47,10 @@ impl View {
     ) -> Result<Option<Vec<DeletionTarget>>, StateError> {
         let entries = entries_under(&self.store.tables, &self.txn, prefix)?.take(keys_max + 1);
         let mut keys = entries.map(|entry| entry.map(|entry| entry.key)).collect::<Result<Vec<_>, _>>()?;
-        let Some(rest) = keys.pop().filter(|_| keys.len() == keys_max) else { return Ok(None) };
+        if keys.len() <= keys_max {
+            return Ok(None);
+        }
+        let Some(rest) = keys.pop() else { return Ok(None) };
         let mut parts: Vec<DeletionTarget> = Vec::new();
         let mut bytes: usize = 0;
         for key in keys {

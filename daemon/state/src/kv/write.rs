@@ -90,15 +90,18 @@ impl Proposal for KvWrite<'_> {
 
 impl<'a> LogCommand<'a> for KvWrite<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        let why = match (invalid_write_reason(self), *self) {
-            (None, KvWrite::DeleteTree { prefix }) => history::retention_refusal(w, prefix, true)?,
-            (None, write) => history::retention_refusal(w, write.key().unwrap_or_default(), false)?,
-            (why, _) => why,
-        };
-        match why {
-            Some(why) => Ok(Outcome::Refused(why)),
-            None => Ok(Outcome::Written(write(w, index, self)? != WriteEffect::ConditionFailed)),
+        if let Some(why) = invalid_write_reason(self) {
+            return Ok(Outcome::Refused(why));
         }
+        let is_tree = matches!(self, KvWrite::DeleteTree { .. });
+        let path = match *self {
+            KvWrite::DeleteTree { prefix } => prefix,
+            of_key => of_key.key().unwrap_or_default(),
+        };
+        if let Some(why) = history::retention_refusal(w, path, is_tree)? {
+            return Ok(Outcome::Refused(why));
+        }
+        Ok(Outcome::Written(write(w, index, self)? != WriteEffect::ConditionFailed))
     }
 
     fn changed_rows(&self) -> Option<ChangedRows<'a>> {
@@ -167,7 +170,10 @@ pub(crate) fn put_with_lock_change(
     value: &[u8],
 ) -> Result<(), StateError> {
     let old = read_record_parts(w, key)?;
-    if let Some(old) = old.filter(|old| old.head.flags == head.flags && old.value == value) {
+    if let Some(old) = old
+        && old.head.flags == head.flags
+        && old.value == value
+    {
         let stamp = history::stamp_of(&w.tables, &old);
         return w.put(KV, key, &[head.encode(&stamp).bytes(), &stamp, value]);
     }
@@ -189,7 +195,10 @@ fn set(
     if expected.is_some_and(|e| e != old.map_or(0, |old| old.head.modify_index)) {
         return Ok(WriteEffect::ConditionFailed);
     }
-    if let Some(old) = old.filter(|old| old.head.flags == flags && old.value == value) {
+    if let Some(old) = old
+        && old.head.flags == flags
+        && old.value == value
+    {
         return Ok(WriteEffect::Stored(old.head));
     }
     let is_new = old.is_none();

@@ -189,19 +189,22 @@ pub struct EndSessionsAndRestore<'a> {
 
 impl Encode for EndSessionsAndRestore<'_> {
     fn put(&self, to: &mut Writer) {
-        let ending = |id: &[u8; 16]| {
-            let end = SessionWrite::End { id: *id, is_expired: false };
-            // The node checked the permission to restore, which includes this. Leaders refuse changes of sessions without a check of
-            // permissions.
-            encoded_command(&AclChecked {
-                known_revocation_index: Index::new(u64::MAX),
-                basis: None,
-                attribution: None,
-                proposal: &end,
-            })
-        };
-        self.session_ids.iter().map(ending).chain([encoded_command(self.step)]).collect::<Vec<_>>().put(to);
+        let mut commands: Vec<_> = self.session_ids.iter().map(encoded_session_end).collect();
+        commands.push(encoded_command(self.step));
+        commands.put(to);
     }
+}
+
+/// Returns the command that ends a session. The node checked the permission to restore, which includes this. Leaders refuse changes of
+/// sessions without a check of permissions.
+fn encoded_session_end(id: &[u8; 16]) -> Vec<u8> {
+    let end = SessionWrite::End { id: *id, is_expired: false };
+    encoded_command(&AclChecked {
+        known_revocation_index: Index::new(u64::MAX),
+        basis: None,
+        attribution: None,
+        proposal: &end,
+    })
 }
 
 impl Proposal for EndSessionsAndRestore<'_> {

@@ -206,7 +206,7 @@ impl View {
 
     /// Returns every failed operation of a transaction that only reads.
     pub fn txn_failures(&self, ops: &[TxnOp<'_>]) -> Result<Vec<TxnFailure>, StateError> {
-        let writes = (0..).zip(ops).filter(|(_, op_index)| op_index.is_write());
+        let writes = (0..).zip(ops).filter(|(_, op)| op.is_write());
         let what = "a transaction that only reads cannot write";
         let writes: Vec<TxnFailure> =
             writes.map(|(op_index, _)| TxnFailure { op_index, what: what.to_owned() }).collect();

@@ -49,12 +49,11 @@ impl ResultCollector {
     }
 
     fn push(&mut self, bytes: usize, result: impl FnOnce() -> TxnResult) {
-        match self.bytes_left.checked_sub(bytes).filter(|_| self.is_complete) {
-            Some(left) => {
-                self.bytes_left = left;
-                self.collected_results.push(result());
-            }
-            None => self.is_complete = false,
+        if self.is_complete && bytes <= self.bytes_left {
+            self.bytes_left -= bytes;
+            self.collected_results.push(result());
+        } else {
+            self.is_complete = false;
         }
     }
 

@@ -24,7 +24,9 @@ pub(in crate::peer) async fn server_handshake(
         let version = check_hello(&hello, wire.cert_identity.as_ref(), local)?;
         let is_proven = certifies_node_id(wire.cert_identity.as_ref(), hello.cluster_id, hello.node_id);
         let status = (hello.node_id != 0).then(|| known(hello.node_id));
-        status.iter().try_for_each(|status| check_id_status(&hello, is_proven, status))?;
+        if let Some(status) = &status {
+            check_id_status(&hello, is_proven, status)?;
+        }
         if !is_proven && !is_trusted_by_name(trusted(&hello.name), status.as_ref()) {
             return Err(local_refusal(RefusedCode::WrongNodeId, missing_proof_message(&hello.name)));
         }

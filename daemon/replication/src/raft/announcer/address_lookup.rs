@@ -18,18 +18,22 @@ pub(super) async fn look_up_silent_members(replica: &Replica) -> Vec<(Peer, Stri
     let others = replica.other_members();
     let requested =
         others.iter().map(|other| replica.call::<PeerAddresses>(other, &Request::PeerAddresses, RESPONSE_TIMEOUT));
-    let mut lost = Vec::new();
+    let mut silent = Vec::new();
     let mut hints = BTreeSet::new();
     for (other, response) in others.iter().zip(join_all(requested).await) {
         match response {
             Ok(PeerAddresses(addresses)) => hints.extend(addresses),
-            Err(CallFailed::Transport(_)) => lost.push(other),
+            Err(CallFailed::Transport(_)) => silent.push(other),
             Err(CallFailed::Decode(_) | CallFailed::Refused(_)) => {}
         }
     }
-    let elsewhere = |(id, address): (u64, String)| {
-        let member = *lost.iter().find(|member| member.id == id)?;
-        (address != replica.pool.address_of(id, &member.info)).then(|| (member.clone(), address))
-    };
-    hints.into_iter().filter_map(elsewhere).collect()
+    let mut other_addresses = Vec::new();
+    for (id, address) in hints {
+        if let Some(member) = silent.iter().find(|member| member.id == id)
+            && address != replica.pool.address_of(id, &member.info)
+        {
+            other_addresses.push((Peer::clone(member), address));
+        }
+    }
+    other_addresses
 }

@@ -33,8 +33,8 @@ impl Announcer {
             tracing::info!(node = peer.node_id, name = %peer.name, address, "found a member at an address from \
                                                                              discovery");
         }
-        if let Some(standing) = decode_reported_status(&response) {
-            self.handle_own_membership_status(&peer.name, standing);
+        if let Some(status) = decode_reported_status(&response) {
+            self.handle_own_membership_status(&peer.name, status);
         }
     }
 }

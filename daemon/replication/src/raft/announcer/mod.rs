@@ -96,14 +96,14 @@ impl Announcer {
         let mut pause = ANNOUNCE_BACKOFF_MIN;
         loop {
             let wait = match self.reason_to_announce() {
-                Some(why) => {
-                    self.announce_to_all(why).await;
-                    if why != AnnounceReason::Leaving {
+                Some(reason) => {
+                    self.announce_to_all(reason).await;
+                    if reason != AnnounceReason::Leaving {
                         Box::pin(self.announce_to_silent_members()).await;
                     }
                     let jittered = pause.mul_f64(rand::rng().random_range(0.75..1.25));
                     let longest =
-                        if why == AnnounceReason::Leaving { LEAVING_BACKOFF_MAX } else { ANNOUNCE_BACKOFF_MAX };
+                        if reason == AnnounceReason::Leaving { LEAVING_BACKOFF_MAX } else { ANNOUNCE_BACKOFF_MAX };
                     pause = (pause * 2).min(longest);
                     jittered
                 }
@@ -172,12 +172,12 @@ impl Announcer {
         }
     }
 
-    async fn announce_to_all(&self, why: AnnounceReason) {
+    async fn announce_to_all(&self, reason: AnnounceReason) {
         let myself = self.replica.identity.node_id;
         let info = self.replica.info();
         let members = self.replica.status().members;
         // A leader writes its own address as soon as another member has reached it there. The only voter cannot wait for that.
-        let mut is_unwritten = why == AnnounceReason::Moved && self.replica.leading_term().is_some();
+        let mut is_unwritten = reason == AnnounceReason::Moved && self.replica.leading_term().is_some();
         if is_unwritten && members.iter().all(|member| member.peer.id == myself || !member.is_voter) {
             self.write_member_address(myself, info).await;
             return;
@@ -198,11 +198,12 @@ impl Announcer {
             }
         }
         while let Some(greeted) = greetings.join_next().await {
-            let Ok(Some((by, standing))) = greeted else { continue };
-            if self.handle_own_membership_status(&by, standing) {
+            let Ok(Some((by, status))) = greeted else { continue };
+            if self.handle_own_membership_status(&by, status) {
                 return;
             }
-            if standing == MembershipStatus::Member && std::mem::take(&mut is_unwritten) {
+            if status == MembershipStatus::Member && is_unwritten {
+                is_unwritten = false;
                 self.write_member_address(myself, info.clone()).await;
             }
         }
@@ -212,14 +213,14 @@ impl Announcer {
     async fn announce_to_silent_members(&self) {
         let lost = address_lookup::look_up_silent_members(&self.replica).await;
         let greetings = lost.into_iter().map(|(member, address)| self.announce_to(member, Some(address)));
-        for (by, standing) in join_all(greetings).await.into_iter().flatten() {
-            self.handle_own_membership_status(&by, standing);
+        for (by, status) in join_all(greetings).await.into_iter().flatten() {
+            self.handle_own_membership_status(&by, status);
         }
     }
 
     /// Handles what another member reports about this node. Returns whether that is final, so that this node departs.
-    pub(super) fn handle_own_membership_status(&self, by: &str, standing: MembershipStatus) -> bool {
-        match standing {
+    pub(super) fn handle_own_membership_status(&self, by: &str, status: MembershipStatus) -> bool {
+        match status {
             MembershipStatus::Member | MembershipStatus::Unknown => return false,
             MembershipStatus::Removed => {
                 let myself = self.replica.identity.node_id;
@@ -263,7 +264,7 @@ impl Announcer {
         if let Ok(Err(PeerRefusal::UnreadableRequest(why))) = PeerResult::<MembershipStatus>::decode(&response) {
             self.log_address_refusal(&name, &why);
         }
-        decode_reported_status(&response).map(|standing| (name, standing))
+        decode_reported_status(&response).map(|status| (name, status))
     }
 
     /// Answers a member that announces its address.
@@ -303,7 +304,7 @@ impl Announcer {
 
     /// Writes the announced name and addresses of a member into the membership, as the leader.
     async fn write_member_address(&self, id: u64, info: NodeInfo) {
-        let Some(_turn) = self.membership.acquire_change_permit().await else { return };
+        let Some(_permit) = self.membership.acquire_change_permit().await else { return };
         let seen = match self.membership.observe_as_leader() {
             Ok(Some(seen)) => seen,
             Ok(None) => return,
@@ -313,8 +314,8 @@ impl Announcer {
             }
         };
         // A repeated announcement is written only once. An unfinished change is completed first, by autopilot.
-        let news = seen.member(id).is_some_and(|member| member.peer.info != info);
-        if !news || seen.is_joint_config || !seen.is_committed {
+        let has_changed = seen.member(id).is_some_and(|member| member.peer.info != info);
+        if !has_changed || seen.is_joint_config || !seen.is_committed {
             return;
         }
         // Autopilot treats a newer member of the same name as the replacement of the older one.
@@ -348,7 +349,7 @@ impl Announcer {
     }
 }
 
-/// Returns the standing from the response to an announcement.
+/// Returns the status from the response to an announcement.
 fn decode_reported_status(response: &[u8]) -> Option<MembershipStatus> {
     PeerResult::decode(response).ok()?.ok()
 }

@@ -44,7 +44,8 @@ impl Announcer {
     /// Logs that a member has refused the announcement of this node, once for each address.
     pub(super) fn log_address_refusal(&self, by: &str, why: &str) {
         let rpc = self.replica.info().peer_address;
-        if std::mem::replace(&mut *lock(&self.last_refused_address), rpc.clone()) != rpc {
+        let last_refused = std::mem::replace(&mut *lock(&self.last_refused_address), rpc.clone());
+        if last_refused != rpc {
             tracing::warn!(
                 peer = by,
                 why,

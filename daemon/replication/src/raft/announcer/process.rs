@@ -85,14 +85,13 @@ impl Announcer {
     /// Whether this process may act as that member, which claims to listen at `rpc`.
     pub(super) async fn accept_process(&self, member: &Peer, process: ProcessRunId, rpc: &str) -> bool {
         let processes = &self.processes;
-        let seated = |id| lock(&processes.accepted_by_node).get(&id).copied();
-        if seated(member.id) == Some(process) {
+        let accepted = lock(&processes.accepted_by_node).get(&member.id).copied();
+        if accepted == Some(process) {
             return true;
         }
         let first = self.fetch_process_id(member).await;
         if first.is_none_or(|first| first == process) {
-            let mut seated = lock(&processes.accepted_by_node);
-            seated.insert(member.id, process);
+            lock(&processes.accepted_by_node).insert(member.id, process);
             return true;
         }
         let id = member.id;

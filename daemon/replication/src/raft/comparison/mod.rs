@@ -68,10 +68,10 @@ struct PolledMember {
 }
 
 /// Returns the digest that a majority of the voters holds, the number of voters that hold it, and the number of all voters.
-fn majority_digest(heard: &[PolledMember]) -> Option<(Digest, u64, u64)> {
-    let voters = heard.iter().filter(|member| member.is_voter).count();
+fn majority_digest(polled: &[PolledMember]) -> Option<(Digest, u64, u64)> {
+    let voters = polled.iter().filter(|member| member.is_voter).count();
     let mut holders: BTreeMap<[u8; 32], usize> = BTreeMap::new();
-    for member in heard.iter().filter(|member| member.is_voter) {
+    for member in polled.iter().filter(|member| member.is_voter) {
         if let Some(Ok(digest)) = member.digest {
             *holders.entry(digest.0).or_default() += 1;
         }
@@ -166,16 +166,16 @@ impl StateComparer {
         let members = self.replica.status().members;
         let requested =
             members.iter().map(|member| async move { (member.peer.id, self.fetch_report(&member.peer).await.ok()) });
-        let examined = join_all(requested).await;
+        let report = join_all(requested).await;
         let participation = &self.replica.participation;
         participation.retain_fenced(|id| members.iter().any(|member| member.peer.id == id));
-        for (id, examined) in &examined {
+        for (id, report) in &report {
             // A member that does not answer keeps its last known status.
-            if let Some(examined) = examined {
-                participation.set_fenced(*id, examined.fence.is_fenced());
+            if let Some(report) = report {
+                participation.set_fenced(*id, report.fence.is_fenced());
             }
         }
-        examined.iter().any(|(_, examined)| examined.as_ref().is_some_and(|it| it.fence == FenceStatus::WantsRecheck))
+        report.iter().any(|(_, report)| report.as_ref().is_some_and(|report| report.fence == FenceStatus::WantsRecheck))
     }
 
     /// Returns the report of a member about itself, or the reason why there is none.
@@ -190,14 +190,14 @@ impl StateComparer {
     }
 
     async fn compare_as_leader(&self) -> Result<ComparisonResult, CompareError> {
-        let _turn = self.runs.run_lock.lock().await;
+        let _running = self.runs.run_lock.lock().await;
         self.check_cluster_version()?;
         let index = self.write_check_point().await?;
-        let mut heard = self.collect_digests(index).await;
-        let agreed = majority_digest(&heard);
+        let mut polled = self.collect_digests(index).await;
+        let agreed = majority_digest(&polled);
         if let Some((digest, agreeing_voters, voter_count)) = agreed {
             self.send_majority_digest(
-                &mut heard,
+                &mut polled,
                 &MajorityDigest { check_point: IndexedDigest { index, digest }, agreeing_voters, voter_count },
             )
             .await;
@@ -206,7 +206,7 @@ impl StateComparer {
             index,
             at_ms: self.replica.clock.wall().as_millis(),
             majority_digest: agreed.map(|(digest, _, _)| digest),
-            members: heard.into_iter().map(member_digest).collect(),
+            members: polled.into_iter().map(member_digest).collect(),
         };
         self.record_result(&comparison);
         self.runs.last_result.send_replace(Some(comparison.clone()));
@@ -235,7 +235,7 @@ impl StateComparer {
     async fn collect_digests(&self, index: Index) -> Vec<PolledMember> {
         let started = Instant::now();
         let members = self.replica.status().members.into_iter();
-        let mut heard: Vec<PolledMember> = members
+        let mut polled: Vec<PolledMember> = members
             .map(|member| PolledMember {
                 peer: member.peer,
                 is_voter: member.is_voter,
@@ -246,23 +246,23 @@ impl StateComparer {
             })
             .collect();
         loop {
-            let open = heard.iter_mut().filter(|member| member.digest.is_none());
+            let open = polled.iter_mut().filter(|member| member.digest.is_none());
             join_all(open.map(|member| async move {
                 match self.fetch_report(&member.peer).await {
-                    Ok(examined) => member.record_report(index, &examined),
+                    Ok(report) => member.record_report(index, &report),
                     Err(why) => member.no_digest_reason = why,
                 }
             }))
             .await;
             let waited = started.elapsed();
-            for member in heard.iter_mut().filter(|member| member.digest.is_none()) {
+            for member in polled.iter_mut().filter(|member| member.digest.is_none()) {
                 let longest = if member.has_responded { COLLECT_DIGESTS_TIMEOUT } else { SILENCE_TIMEOUT };
                 if waited >= longest {
                     member.digest = Some(Err(std::mem::take(&mut member.no_digest_reason)));
                 }
             }
-            if heard.iter().all(|member| member.digest.is_some()) || self.replica.tasks.stop.is_cancelled() {
-                return heard;
+            if polled.iter().all(|member| member.digest.is_some()) || self.replica.tasks.stop.is_cancelled() {
+                return polled;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -270,9 +270,9 @@ impl StateComparer {
 
     /// Sends the digest of the majority to every member that reported one. A member that does not answer learns it from the next
     /// comparison.
-    async fn send_majority_digest(&self, heard: &mut [PolledMember], verdict: &MajorityDigest) {
+    async fn send_majority_digest(&self, polled: &mut [PolledMember], verdict: &MajorityDigest) {
         debug_assert!(verdict.agreeing_voters > verdict.voter_count / 2, "only the state of a majority fences a node");
-        let holders = heard.iter_mut().filter(|member| matches!(member.digest, Some(Ok(_))));
+        let holders = polled.iter_mut().filter(|member| matches!(member.digest, Some(Ok(_))));
         let reported = holders.map(|member| async move {
             let fenced = if member.peer.id == self.replica.identity.node_id {
                 Ok(self.apply_majority_digest(verdict).await)
@@ -332,10 +332,10 @@ impl StateComparer {
 }
 
 impl PolledMember {
-    fn record_report(&mut self, index: Index, examined: &MemberReport) {
+    fn record_report(&mut self, index: Index, report: &MemberReport) {
         self.has_responded = true;
-        self.fence = examined.fence;
-        match examined.digest {
+        self.fence = report.fence;
+        match report.digest {
             Some(taken) if taken.index == index => self.digest = Some(Ok(taken.digest)),
             Some(taken) if taken.index > index => {
                 self.digest = Some(Err(format!("it is already at a later check point, {}", taken.index)));
@@ -355,13 +355,13 @@ fn describe_call_failure(error: &CallFailed) -> String {
     }
 }
 
-fn member_digest(heard: PolledMember) -> MemberDigest {
+fn member_digest(polled: PolledMember) -> MemberDigest {
     MemberDigest {
-        id: heard.peer.id,
-        name: heard.peer.info.name,
-        is_voter: heard.is_voter,
-        digest: heard.digest.unwrap_or_else(|| Err("this node is stopping".to_owned())),
-        is_fenced: heard.fence.is_fenced(),
+        id: polled.peer.id,
+        name: polled.peer.info.name,
+        is_voter: polled.is_voter,
+        digest: polled.digest.unwrap_or_else(|| Err("this node is stopping".to_owned())),
+        is_fenced: polled.fence.is_fenced(),
     }
 }
 

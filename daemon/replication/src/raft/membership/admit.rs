@@ -72,7 +72,7 @@ impl Membership {
 
     /// Adds the learner once no other change is in progress, because the previous node may just be receiving its vote.
     async fn add_learner(&self, id: u64, info: NodeInfo) -> Result<(), AdmitError> {
-        let Some(_turn) = self.acquire_change_permit().await else { return Err(AdmitError::NotLeader) };
+        let Some(_permit) = self.acquire_change_permit().await else { return Err(AdmitError::NotLeader) };
         loop {
             // This does not wait for the replication, because openraft reports a learner that it never reached as caught up.
             let Err(error) = self.replica.raft.add_learner(id, info.clone(), false).await else { return Ok(()) };

@@ -35,7 +35,10 @@ impl Membership {
     /// such voter.
     pub async fn step_down_if_faulty(&self) -> Option<(LeaderFault, Result<Peer, TransferError>)> {
         let replica = &*self.replica;
-        let from = replica.peer(replica.identity.node_id).filter(|_| replica.claims_leadership())?;
+        let from = replica.peer(replica.identity.node_id)?;
+        if !replica.claims_leadership() {
+            return None;
+        }
         let (fault, successor) = find_fault_and_successor(replica, &from).await?;
         if matches!(fault, LeaderFault::NoProgress | LeaderFault::Unreachable) {
             replica.progress_meter().record_handover(replica.clock.now());
@@ -54,7 +57,11 @@ pub(in crate::raft) async fn is_leader_unreachable(replica: &Replica) -> bool {
         voters.iter().map(|voter| reaches(replica, voter, replica.identity.node_id)).collect();
     let mut failure_count = 0;
     while failure_count < needed && failure_count + attempts.len() >= needed {
-        failure_count += usize::from(attempts.next().await == Some(Some(false)));
+        if let Some(Some(is_reached)) = attempts.next().await
+            && !is_reached
+        {
+            failure_count += 1;
+        }
     }
     failure_count >= needed
 }
@@ -130,7 +137,7 @@ fn cut_off_voters(mut ids: Vec<u64>, reports: &BTreeMap<u64, MemberProgress>, is
     let are_all_cut_off = is_port_closed && reports.values().any(|report| report.misses_leader);
     // The successor needs a majority that stores its entries.
     ids.retain(|id| {
-        reports.get(id).is_some_and(|it| (are_all_cut_off || it.misses_leader) && !it.progress.is_stalled())
+        reports.get(id).is_some_and(|report| (are_all_cut_off || report.misses_leader) && !report.progress.is_stalled())
     });
     ids.sort_by_key(|id| (!reports[id].has_space, reports[id].progress.recent_handovers));
     ids

@@ -84,8 +84,8 @@ impl Membership {
         for _ in 0..WRITE_ATTEMPTS_MAX {
             let PermanentLearners { mut ids, index } =
                 self.current_permanent_learners().map_err(|source| RecordWriteError::ReadState { source })?;
-            let as_wished = if stays { !ids.insert(id) } else { !ids.remove(&id) };
-            if as_wished || self.compare_and_set_record(RECORD_KEY, &encode(&ids), index).await? {
+            let has_changed = if stays { ids.insert(id) } else { ids.remove(&id) };
+            if !has_changed || self.compare_and_set_record(RECORD_KEY, &encode(&ids), index).await? {
                 return Ok(());
             }
         }

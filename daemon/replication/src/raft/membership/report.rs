@@ -19,7 +19,8 @@ impl Membership {
     pub(in crate::raft) fn own_autopilot_report(&self) -> Option<Bytes> {
         let term = self.replica.leading_term()?;
         let report = lock(&self.autopilot_report);
-        report.as_ref().filter(|(of, _)| *of == term).map(|(_, report)| report.clone())
+        let (report_term, report) = report.as_ref()?;
+        (*report_term == term).then(|| report.clone())
     }
 
     /// Returns the last report of the leader's autopilot. This works on every node. `None` means that there is no leader, or that it has

@@ -118,15 +118,15 @@ impl Membership {
     ) -> Result<MembershipOutcome, MembershipError> {
         let started = Instant::now();
         let mut backoff = RETRY_BACKOFF_MIN;
-        let mut requested = false;
+        let mut was_sent = false;
         loop {
-            if !requested && Requester::current().has_given_up() {
+            if !was_sent && Requester::current().has_given_up() {
                 return Err(MembershipError::NoLeader { waited_ms: millis(started.elapsed()) });
             }
             let response = if self.replica.claims_leadership() {
                 Some(self.change_in_own_task(request.clone()).await)
             } else {
-                self.forward_to_leader(&request, &mut requested).await
+                self.forward_to_leader(&request, &mut was_sent).await
             };
             match response {
                 Some(Ok(Ok(done))) => {
@@ -142,11 +142,11 @@ impl Membership {
                 Some(Err(PeerRefusal::NotLeader)) | None => {}
             }
             let waited = started.elapsed();
-            let election_grace =
+            let wait_max =
                 if self.replica.leader().is_some() { REQUEST_TIMEOUT } else { self.replica.settings.leader_wait };
-            if waited >= election_grace {
+            if waited >= wait_max {
                 let waited_ms = millis(waited);
-                return Err(if requested {
+                return Err(if was_sent {
                     MembershipError::OutcomeUnknown { waited_ms }
                 } else {
                     MembershipError::NoLeader { waited_ms }
@@ -156,11 +156,11 @@ impl Membership {
         }
     }
 
-    /// Returns `None` if there was no leader to ask, or if the response was lost. In the second case `requested` is set.
+    /// Returns `None` if there was no leader to ask, or if the response was lost. In the second case `was_sent` is set.
     async fn forward_to_leader(
         &self,
         request: &MembershipRequest,
-        requested: &mut bool,
+        was_sent: &mut bool,
     ) -> Option<PeerResult<ChangeResult>> {
         let leader = self.replica.claimed_leader()?;
         let bytes = Bytes::from(Request::ChangeMembership { request: request.clone() }.encode());
@@ -170,7 +170,7 @@ impl Membership {
             }
             Err(CallError::NotSent { .. }) => None,
             Err(CallError::NoResponse { .. }) => {
-                *requested = true;
+                *was_sent = true;
                 None
             }
         }
@@ -178,11 +178,11 @@ impl Membership {
 
     /// Makes this node depart if the request removed it, without waiting for other members to report that.
     fn depart_if_removed(&self, request: &MembershipRequest, done: &MembershipOutcome) {
-        let goes = match request.op {
+        let is_removal = match request.op {
             MembershipOp::Leave | MembershipOp::Remove => true,
             MembershipOp::Promote | MembershipOp::Demote => false,
         };
-        if goes && done.id == self.replica.identity.node_id {
+        if is_removal && done.id == self.replica.identity.node_id {
             self.replica.depart(format!("node {} ({}) has left the cluster, as requested", done.id, done.name));
         }
     }
@@ -197,7 +197,7 @@ impl Membership {
     }
 
     async fn change_as_leader(&self, request: &MembershipRequest) -> PeerResult<ChangeResult> {
-        let Some(_turn) = self.acquire_change_permit().await else { return Err(PeerRefusal::NotLeader) };
+        let Some(_permit) = self.acquire_change_permit().await else { return Err(PeerRefusal::NotLeader) };
         for _ in 0..CHANGE_ATTEMPTS_MAX {
             match self.try_change(request).await {
                 Ok(done) => {

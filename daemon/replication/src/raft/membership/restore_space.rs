@@ -22,7 +22,8 @@ pub(super) async fn shortage_of_voters(replica: &Replica, entries: u64) -> Optio
     let mut needed = majority(responses.len());
     let mut shortages = Vec::new();
     let deadline = Instant::now() + STAGING_TIMEOUT;
-    while (1..=responses.len()).contains(&needed)
+    while needed > 0
+        && needed <= responses.len()
         && let Ok(Some(response)) = timeout_at(deadline, responses.next()).await
     {
         match response {
@@ -52,10 +53,10 @@ async fn shortage_of(replica: &Replica, voter: Peer, entries: u64) -> Option<Str
 
 /// Measures this node. If it cannot read its state, it reports no entries, and so counts as lagging.
 pub(in crate::raft) fn own_restore_space(replica: &Replica) -> RestoreSpace {
+    const UNMEASURED: RestoreSpace = RestoreSpace { staged_entries: 0, shortage: None };
     let state = replica.state();
-    let (Ok(staged), Ok(file)) = (state.view().and_then(|view| view.staged_size()), state.file_use()) else {
-        return RestoreSpace { staged_entries: 0, shortage: None };
-    };
+    let Ok(staged) = state.view().and_then(|view| view.staged_size()) else { return UNMEASURED };
+    let Ok(file) = state.file_use() else { return UNMEASURED };
     let shortage = replica.space.shortage_for_growth(staged.file_growth(file.free_bytes));
     RestoreSpace { staged_entries: staged.entries, shortage }
 }

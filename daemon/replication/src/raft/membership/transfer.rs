@@ -118,7 +118,10 @@ pub(super) async fn run_transfer(
     };
     loop {
         // A node with a stalled disk learns of the new leader, but cannot acknowledge it.
-        let leader = replica.leader().or_else(|| replica.overdue_write_wait().and_then(|_| replica.claimed_leader()));
+        let leader = match replica.leader() {
+            None if replica.overdue_write_wait().is_some() => replica.claimed_leader(),
+            acknowledged => acknowledged,
+        };
         if let Some(leader) = leader.filter(is_successor) {
             return Ok((from, leader, started.elapsed()));
         }
@@ -161,11 +164,13 @@ fn find_voter(replica: &Replica, to: &str, from: &Peer) -> Result<Peer, Transfer
         let names: Vec<&str> = members.iter().map(|m| m.peer.info.name.as_str()).collect();
         return Err(TransferError::NoSuchMember { to, members: names.join(", ") });
     };
-    match member {
-        m if !m.is_voter => Err(TransferError::TargetIsLearner { to }),
-        m if m.peer.id == from.id => Err(TransferError::AlreadyLeads { to }),
-        m => Ok(m.peer.clone()),
+    if !member.is_voter {
+        return Err(TransferError::TargetIsLearner { to });
     }
+    if member.peer.id == from.id {
+        return Err(TransferError::AlreadyLeads { to });
+    }
+    Ok(member.peer.clone())
 }
 
 /// Returns the same voter, unless it has a fault and another voter has none.

@@ -140,10 +140,11 @@ impl MemberDiskMonitor {
 
     /// Returns the description of a state that has reached its size limit. That is the same on every node.
     pub fn state_full_message(&self) -> Option<String> {
-        self.replica.space.read_only_reason().filter(|_| !self.replica.space.is_short_of_space())
+        let reason = self.replica.space.read_only_reason()?;
+        if self.replica.space.is_short_of_space() { None } else { Some(reason) }
     }
 
-    /// Returns whether no change of the leader would make the cluster accept new data again.
+    /// Returns whether the cluster refuses new data under any leader: the state is full, or the disks of all voters are.
     pub async fn cluster_lacks_space(&self) -> bool {
         if self.replica.space.is_short_of_space() {
             return are_all_disks_full(&fetch_voter_disks(&self.replica, |_| true).await);
@@ -177,15 +178,16 @@ impl MemberDiskMonitor {
 }
 
 /// Returns the voters that can lead instead of this one, best first.
-pub(super) async fn ranked_successors(replica: &Replica, of: &Peer) -> Vec<MemberDisk> {
-    fetch_voter_disks(replica, |id| id != of.id).await
+pub(super) async fn ranked_successors(replica: &Replica, leader: &Peer) -> Vec<MemberDisk> {
+    fetch_voter_disks(replica, |id| id != leader.id).await
 }
 
 /// Asks the voters with these ids, unless they are fenced. Returns those with space first, and among them the one that is least behind.
 pub(super) async fn fetch_voter_disks(replica: &Replica, is_asked: impl Fn(u64) -> bool) -> Vec<MemberDisk> {
     let fenced = replica.participation.fenced_members();
-    let may = |m: &MemberStatus| m.is_voter && is_asked(m.peer.id) && !fenced.contains(&m.peer.id);
-    let requested = replica.status().members.into_iter().filter(may);
+    let is_candidate =
+        |member: &MemberStatus| member.is_voter && is_asked(member.peer.id) && !fenced.contains(&member.peer.id);
+    let requested = replica.status().members.into_iter().filter(is_candidate);
     let limit = replica.settings.lease + replica.storage.log.election_grace().network_time_per_step();
     let mut disks = join_all(requested.map(|member| fetch_member_disk(replica, member, limit))).await;
     disks.sort_by_key(|disk| (disk.condition, disk.lag_entries.unwrap_or(u64::MAX), disk.peer.id));
@@ -216,11 +218,10 @@ async fn fetch_member_disk(replica: &Replica, member: MemberStatus, limit: Durat
 
 /// Asks the best of these voters about the silent ones. It can win an election with voters that this leader does not reach.
 pub(super) async fn probe_silent_via_successor(replica: &Replica, successors: &mut [MemberDisk]) {
-    let Some((best, others)) =
-        successors.split_first_mut().filter(|(best, _)| best.condition == DiskCondition::Healthy)
-    else {
+    let Some((best, others)) = successors.split_first_mut() else { return };
+    if best.condition != DiskCondition::Healthy {
         return;
-    };
+    }
     for silent in others.iter_mut().filter(|successor| successor.condition == DiskCondition::MemberSilent) {
         let request = Request::RelayMemberReport { id: silent.peer.id };
         if let Ok(report) = replica.call::<MemberReport>(&best.peer, &request, replica.settings.lease * 2).await {
@@ -247,8 +248,10 @@ pub(super) fn faster_successor(
 ) -> Option<&MemberDisk> {
     let has_faster_disk = |voter: &MemberDisk| write_wait.is_some_and(|waited| voter.is_faster_than_leader(waited));
     let mut faster = successors.iter().filter(|voter| has_faster_disk(voter) || outpaces_leader(voter.peer.id));
-    let is_majority = faster.clone().count() >= majority(voter_count);
-    faster.find(|voter| is_majority && (voter.condition < DiskCondition::Full || outpaces_leader(voter.peer.id)))
+    if faster.clone().count() < majority(voter_count) {
+        return None;
+    }
+    faster.find(|voter| voter.condition < DiskCondition::Full || outpaces_leader(voter.peer.id))
 }
 
 /// Whether every voter reports that it has no space. One that does not answer may have space, and an emptied history does not come back.

@@ -133,7 +133,9 @@ impl MemberReport {
         out.u64(u64::from(self.supported_versions.0));
         out.u64(u64::from(self.supported_versions.1));
         out.bool(self.digest.is_some());
-        self.digest.iter().for_each(|at| put_digest(out, at));
+        if let Some(digest) = &self.digest {
+            put_digest(out, digest);
+        }
         out.u8(self.fence.to_byte());
         out.bool(self.has_space);
         self.disk_speed.put(out);
@@ -163,7 +165,9 @@ impl DiskSpeed {
         out.u64(millis(self.slowest_recent_write));
         out.u64(millis(self.slowest_write_last_2s));
         out.bool(self.stall_description.is_some());
-        self.stall_description.iter().for_each(|stall| out.str(stall));
+        if let Some(stall) = &self.stall_description {
+            out.str(stall);
+        }
     }
 
     fn read(from: &mut Reader<'_>) -> Result<DiskSpeed, DecodeError> {
@@ -212,7 +216,9 @@ impl ComparisonResult {
         out.u64(self.index.get());
         out.u64(self.at_ms);
         out.bool(self.majority_digest.is_some());
-        self.majority_digest.iter().for_each(|digest| out.raw(&digest.0));
+        if let Some(digest) = &self.majority_digest {
+            out.raw(&digest.0);
+        }
         out.usize(self.members.len());
         for member in &self.members {
             out.u64(member.id);

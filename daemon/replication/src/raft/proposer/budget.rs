@@ -92,8 +92,13 @@ impl InFlightBudget {
     }
 
     fn window_for(&self, bytes: usize) -> Option<&Window> {
-        let window = if bytes > GROUPABLE_BYTES_MAX { &self.large_window } else { &self.medium_window };
-        (bytes > SMALL_BYTES_MAX).then_some(window)
+        if bytes <= SMALL_BYTES_MAX {
+            None
+        } else if bytes <= GROUPABLE_BYTES_MAX {
+            Some(&self.medium_window)
+        } else {
+            Some(&self.large_window)
+        }
     }
 
     pub(super) fn report_overload(&self, faults: &LocalFaults) {
@@ -103,7 +108,8 @@ impl InFlightBudget {
             cause: "clients write more than the links or the disks of the servers carry".to_owned(),
             prevents_serving: false,
         });
-        if faults.set(OVERLOAD_FAULT, fault) && is_overloaded {
+        let has_changed = faults.set(OVERLOAD_FAULT, fault);
+        if has_changed && is_overloaded {
             tracing::warn!("large writes are refused, because they arrive faster than the cluster commits them");
         }
     }

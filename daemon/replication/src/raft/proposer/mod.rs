@@ -248,7 +248,9 @@ impl Proposer {
         }
         let mut spans = traced::ProposalSpans::begin(part_of, SpanKind::Internal, "raft.propose");
         let tried = self.admit_and_append(command, None).await;
-        tried.failure_description().into_iter().for_each(|why| spans.fail(why));
+        if let Some(why) = tried.failure_description() {
+            spans.fail(why);
+        }
         if let AttemptResult::Done(Ok(committed)) = &tried {
             let index = committed.index.get();
             spans.record_applied(
@@ -350,7 +352,9 @@ impl Proposer {
         let parents = spans.parents();
         let request = if parents.is_empty() { untraced } else { Request::ProposeTraced { parents, command } };
         let tried = self.forward(&leader, request).await;
-        tried.failure_description().into_iter().for_each(|why| spans.fail(why));
+        if let Some(why) = tried.failure_description() {
+            spans.fail(why);
+        }
         tried
     }
 
@@ -424,7 +428,10 @@ impl Proposer {
         } else {
             self.queue.budget.admit(command.len(), &self.replica).await
         };
-        let share = match self.check_acl_not_bypassed(&command).and(share) {
+        if let Err(error) = self.check_acl_not_bypassed(&command) {
+            return Ok(Err(error));
+        }
+        let share = match share {
             Ok(share) => share,
             Err(error) => return Ok(Err(error)),
         };

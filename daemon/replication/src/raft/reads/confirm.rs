@@ -30,10 +30,16 @@ fn is_quorum(voters: &[BTreeSet<u64>], agree: &BTreeSet<u64>) -> bool {
 /// leader that it had last voted for.
 pub(super) async fn confirm_leadership(replica: &Replica, asker: Option<(u64, LeaderId)>) -> bool {
     let leader = replica.identity.node_id;
-    let own = replica.last_vote().filter(|own| own.node_id == leader && replica.leadership.is_term_confirmed(own.term));
-    let Some(own) = own else { return false };
-    let asker = asker.filter(|(_, voted)| *voted == own).map(|(id, _)| id);
-    let mut agree: BTreeSet<u64> = asker.into_iter().chain([leader]).collect();
+    let Some(own_vote) = replica.last_vote() else { return false };
+    if own_vote.node_id != leader || !replica.leadership.is_term_confirmed(own_vote.term) {
+        return false;
+    }
+    let mut agree = BTreeSet::from([leader]);
+    if let Some((asker_id, voted)) = asker
+        && voted == own_vote
+    {
+        agree.insert(asker_id);
+    }
     let (voters, mut others) = {
         let metrics = replica.raft.metrics();
         let now = metrics.borrow_watched();
@@ -49,25 +55,25 @@ pub(super) async fn confirm_leadership(replica: &Replica, asker: Option<(u64, Le
     };
     // The nodes that answered last are asked first, and only as many as are needed.
     debug_assert!(others.iter().all(|peer| peer.id != leader), "the vote of the leader counts once");
-    let mut rest = others.split_off(votes_needed(&voters, &agree, &others));
+    let mut unasked = others.split_off(votes_needed(&voters, &agree, &others));
     let mut requested: FuturesUnordered<_> = others.into_iter().map(|peer| fetch_last_vote(replica, peer)).collect();
-    let mut late = std::pin::pin!(tokio::time::sleep(FAN_OUT_DELAY));
+    let mut fan_out_timer = std::pin::pin!(tokio::time::sleep(FAN_OUT_DELAY));
     loop {
         let response = tokio::select! {
             biased;
             Some(response) = requested.next() => Some(response),
-            () = &mut late, if !rest.is_empty() => None,
+            () = &mut fan_out_timer, if !unasked.is_empty() => None,
             else => return false,
         };
         match response {
-            Some((id, Some(voted))) if voted == own => {
+            Some((id, Some(voted))) if voted == own_vote => {
                 agree.insert(id);
                 if is_quorum(&voters, &agree) {
                     return true;
                 }
             }
             // Without this response, the others are needed.
-            Some(_) | None => requested.extend(rest.drain(..).map(|peer| fetch_last_vote(replica, peer))),
+            Some(_) | None => requested.extend(unasked.drain(..).map(|peer| fetch_last_vote(replica, peer))),
         }
     }
 }
@@ -75,11 +81,13 @@ pub(super) async fn confirm_leadership(replica: &Replica, asker: Option<(u64, Le
 /// Returns how many of the others must agree in addition, if the first ones do.
 fn votes_needed(voters: &[BTreeSet<u64>], agree: &BTreeSet<u64>, others: &[Peer]) -> usize {
     let mut agree = agree.clone();
-    let last = others.iter().position(|peer| {
+    for (position, peer) in others.iter().enumerate() {
         agree.insert(peer.id);
-        is_quorum(voters, &agree)
-    });
-    last.map_or(others.len(), |last| last + 1)
+        if is_quorum(voters, &agree) {
+            return position + 1;
+        }
+    }
+    others.len()
 }
 
 /// Asks a node for the leader that it last voted for.

@@ -89,13 +89,13 @@ struct BatcherState {
 impl ReadIndexBatcher {
     /// Joins the next round. Returns `true` if the caller has to start it.
     fn join(&self) -> (oneshot::Receiver<Option<Index>>, bool) {
-        let (tell, reported) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let mut state = lock(&self.state);
-        state.waiting_readers.push(tell);
+        state.waiting_readers.push(sender);
         self.window.record_waiting_count(state.waiting_readers.len());
-        let start = !state.is_running;
+        let must_start = !state.is_running;
         state.is_running = true;
-        (reported, start)
+        (receiver, must_start)
     }
 
     fn waiting_count(&self) -> usize {
@@ -214,7 +214,10 @@ impl ReadGate {
 
     /// Returns an error if this node is fenced, because its state must not be shown then.
     fn check_unfenced(&self) -> Result<(), ReadError> {
-        self.replica.fence_reason().map_or(Ok(()), |why| Err(ReadError::Fenced { why }))
+        match self.replica.fence_reason() {
+            Some(why) => Err(ReadError::Fenced { why }),
+            None => Ok(()),
+        }
     }
 
     /// Returns an error if this node needs a snapshot from a leader that it hears. Its permissions are older than those of the leader then.
@@ -240,13 +243,13 @@ impl ReadGate {
             Consistency::Stale | Consistency::Leader => &self.batchers.leader_reads,
             Consistency::Strong => &self.batchers.strong_reads,
         };
-        let (reported, start) = rounds.join();
-        if start {
+        let (index, must_start) = rounds.join();
+        if must_start {
             let this = self.clone();
             self.replica.tasks.spawn_for_clients(async move { this.run_batches(consistency).await });
         }
         // The task answers every reader, unless the runtime stops.
-        reported.await.unwrap_or(None)
+        index.await.unwrap_or(None)
     }
 
     async fn run_batches(self, consistency: Consistency) {
@@ -303,7 +306,7 @@ impl ReadGate {
         debug_assert_ne!(consistency, Consistency::Stale, "a stale read asks no other node");
         let leader = self.replica.claimed_leader()?;
         // The vote is read after the readers asked, because it has to prove that no other node had been elected by then.
-        let last_vote = self.replica.last_vote().filter(|_| consistency == Consistency::Strong);
+        let last_vote = if consistency == Consistency::Strong { self.replica.last_vote() } else { None };
         let request = Request::ReadIndex { consistency, last_vote };
         let index = call_leader(&self.replica, &leader, &request).await?;
         self.replica.participation.log_agreement.is_comparable(index).then_some(index)

@@ -45,13 +45,13 @@ impl DiskSpeedMeter {
     }
 
     fn stall_longer_than(&self, waited_min: Duration) -> Option<StalledWrite> {
-        [("the raft log", &self.log_writer), ("the state", &self.apply_thread)].into_iter().find_map(
-            |(write_target, progress)| {
-                let waited = progress.current_write_time();
-                (waited >= waited_min && !progress.is_thread_runnable())
-                    .then_some(StalledWrite { write_target, waited })
-            },
-        )
+        for (write_target, progress) in [("the raft log", &self.log_writer), ("the state", &self.apply_thread)] {
+            let waited = progress.current_write_time();
+            if waited >= waited_min && !progress.is_thread_runnable() {
+                return Some(StalledWrite { write_target, waited });
+            }
+        }
+        None
     }
 
     /// Returns how long a flush of the log takes at present, at most.

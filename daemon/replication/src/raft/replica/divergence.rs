@@ -33,27 +33,36 @@ pub(in crate::raft) async fn check_leader_log(
     commit: Option<LogId>,
 ) -> Result<(), String> {
     let Some(own) = last_committed(replica) else { return Ok(()) };
-    // A restored majority may repeat a term, which only the entries themselves show. They may be on the disk, so one of each leader has
-    // to suffice, and only after a start.
-    let is_unconfirmed = !replica.participation.log_agreement.is_comparable(Index::new(own.index));
-    let mut previous_leader = None;
-    let mut contradicts = |entry: LogId| {
-        let is_first = previous_leader.replace(entry.leader_id) != Some(entry.leader_id);
-        let is_looked_up = is_first && is_unconfirmed && entry.index <= own.index;
-        !can_share_a_log(own, entry) || (is_looked_up && has_other_entry(replica, entry))
-    };
-    let has_contradiction = entries.chain(commit).any(&mut contradicts);
+
+    let has_contradiction = contradicts_committed(replica, own, entries.chain(commit));
     // A deposed leader may lack committed entries. openraft refuses it.
     if has_contradiction
         && replica.raft.with_raft_state(move |core| core.vote_ref().leader_id <= leader).await == Ok(true)
     {
         *lock(&replica.participation.log_agreement.diverged_leader) = Some(leader);
     }
-    check_not_diverged(replica, leader.node_id).inspect_err(|_| {
-        if commit.is_some_and(|commit| commit.leader_id == leader) {
-            replica.pool.disk_states().record_discarded_entries(own.index);
+    let checked = check_not_diverged(replica, leader.node_id);
+    if checked.is_err() && commit.is_some_and(|commit| commit.leader_id == leader) {
+        replica.pool.disk_states().record_discarded_entries(own.index);
+    }
+    checked
+}
+
+/// Returns whether one of these entries of a leader contradicts `own`, the last committed entry of this node.
+fn contradicts_committed(replica: &Replica, own: LogId, entries: impl Iterator<Item = LogId>) -> bool {
+    // A restored majority may repeat a term, which only the entries themselves show. They may be on the disk, so one of each leader has
+    // to suffice, and only after a start.
+    let is_unconfirmed = !replica.participation.log_agreement.is_comparable(Index::new(own.index));
+    let mut previous_leader = None;
+    for entry in entries {
+        let is_first_of_leader = previous_leader != Some(entry.leader_id);
+        previous_leader = Some(entry.leader_id);
+        let is_looked_up = is_first_of_leader && is_unconfirmed && entry.index <= own.index;
+        if !can_share_a_log(own, entry) || (is_looked_up && has_other_entry(replica, entry)) {
+            return true;
         }
-    })
+    }
+    false
 }
 
 /// Returns whether the log of this node still has an entry with this index, and that is another one.

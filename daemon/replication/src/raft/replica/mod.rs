@@ -144,10 +144,11 @@ impl Replica {
         let leader = self.leadership.leader(myself);
         let is_leader = leader == Some(myself);
         let since_heard = if is_leader { Some(Duration::ZERO) } else { self.leadership.since_leader_heard() };
-        let staleness = match since_heard.filter(|_| is_leader || self.participation.has_caught_up()) {
-            Some(silence) => silence.max(self.overdue_entry_wait().unwrap_or_default()),
+        let is_current = is_leader || self.participation.has_caught_up();
+        let staleness = match since_heard {
+            Some(silence) if is_current => silence.max(self.overdue_entry_wait().unwrap_or_default()),
             // The cluster may have changed at any time since the newest entry that this node has.
-            None => self
+            Some(_) | None => self
                 .state()
                 .cluster_clock()
                 .newest_entry_age()
@@ -193,9 +194,12 @@ impl Replica {
         let contact = self.leader_contact();
         let silent_max = self.settings.lease * LEADERLESS_AFTER_LEASES;
         // A restarted voter respects the lease that it may have granted before.
-        let up_long = self.participation.uptime(self.clock.now()) >= self.settings.lease + silent_max;
-        let silent = contact.since_heard.map_or(up_long, |since| since >= silent_max);
-        !contact.is_leader_known && silent
+        let has_run_long = self.participation.uptime(self.clock.now()) >= self.settings.lease + silent_max;
+        let is_silent = match contact.since_heard {
+            Some(silence) => silence >= silent_max,
+            None => has_run_long,
+        };
+        !contact.is_leader_known && is_silent
     }
 
     /// Returns how long a request waits for a leader. In an outage, the wait would only delay a node that is stopping.
@@ -270,8 +274,8 @@ impl Replica {
 
     /// Enables elections if this node may campaign. It may not while it stops, nor while it is fenced, unless no other node could lead.
     pub(super) fn update_campaigning(&self) {
-        let may = self.participation.first_vote.may_campaign() && !self.participation.is_draining();
-        self.raft.runtime_config().elect(may && (!self.is_fenced() || self.is_only_voter()));
+        let may_campaign = self.participation.first_vote.may_campaign() && !self.participation.is_draining();
+        self.raft.runtime_config().elect(may_campaign && (!self.is_fenced() || self.is_only_voter()));
     }
 
     /// Makes this node depart, because it no longer belongs to the cluster. It must not disturb the cluster with elections either.

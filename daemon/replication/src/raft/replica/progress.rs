@@ -129,8 +129,11 @@ impl ProgressMeter {
         let since =
             history.commits.first_time_beyond(sample.applied_index).map(|since| since.max(history.leader_since));
         self.unapplied_since_ns.store(since.map_or(NO_ENTRY_WAITING, Timestamp::as_nanos), Ordering::Relaxed);
-        let unchanged = history.commit_waiting_since.filter(|(index, _)| *index == committed);
-        history.commit_waiting_since = sample.has_uncommitted.then(|| unchanged.unwrap_or((committed, now)));
+        history.commit_waiting_since = match history.commit_waiting_since {
+            _ if !sample.has_uncommitted => None,
+            Some((index, since)) if index == committed => Some((index, since)),
+            Some(_) | None => Some((committed, now)),
+        };
         history.large_write_allowance =
             if sample.has_uncommitted { transfer_time.min(STALL_THRESHOLD) } else { Duration::ZERO };
     }

@@ -120,23 +120,23 @@ impl Status {
         };
         let who = match &self.leader {
             Some(_) if self.contact.is_leader => {
-                let responses =
-                    |m: &&MemberStatus| m.is_voter && m.last_contact.is_some_and(|age| age < SILENCE_THRESHOLD);
-                let voters = self.members.iter().filter(|m| m.is_voter).count();
-                let response = self.members.iter().filter(responses).count();
-                format!("leader, {response} of {voters} voters answer")
+                let voters = self.members.iter().filter(|member| member.is_voter);
+                let voter_count = voters.clone().count();
+                let answering =
+                    voters.filter(|voter| voter.last_contact.is_some_and(|age| age < SILENCE_THRESHOLD)).count();
+                format!("leader, {answering} of {voter_count} voters answer")
             }
             Some(leader) => format!("{role} of {}", leader.info.name),
             None if self.role == Role::Leader => "leader without a majority: refuses writes".to_owned(),
             None => format!("{role}, no leader is known"),
         };
         let is_stalled = |member: &&MemberStatus| member.progress.is_some_and(|progress| progress.is_stalled());
-        let lag = match self.members.iter().find(is_stalled) {
-            _ if !self.contact.is_leader => {
-                format!(", {} entries behind", self.commit_index.saturating_sub(self.applied_index))
-            }
-            Some(member) => format!(", {} does not keep up", member.peer.info.name),
-            None => String::new(),
+        let lag = if !self.contact.is_leader {
+            format!(", {} entries behind", self.commit_index.saturating_sub(self.applied_index))
+        } else if let Some(member) = self.members.iter().find(is_stalled) {
+            format!(", {} does not keep up", member.peer.info.name)
+        } else {
+            String::new()
         };
         let read_only = self.read_only_reason.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
         let fenced =
@@ -225,12 +225,9 @@ impl Replica {
         // If all servers wait alike, a load balancer has no better one as long as requests do not fail.
         let progress = self.progress();
         let is_failing = self.progress_meter().is_outpaced() || progress.oldest_entry_wait >= self.settings.leader_wait;
-        reasons.extend(
-            progress
-                .stall_description()
-                .filter(|_| is_failing)
-                .map(|stall| format!("the node does not keep up: {stall}")),
-        );
+        if is_failing && let Some(stall) = progress.stall_description() {
+            reasons.push(format!("the node does not keep up: {stall}"));
+        }
         // A full state is the same on every node, and keeps none of them from answering reads.
         reasons.extend(
             self.space.disk_full_reason().or_else(|| self.disk_meter().stalled_write().map(|stall| stall.to_string())),

@@ -49,8 +49,8 @@ impl CoreObserver {
         let mut server = self.replica.raft.server_metrics();
         let mut announced = None;
         let mut seen = LastObserved::default();
-        let mut reported = false;
-        let mut ended = false;
+        let mut was_announced = false;
+        let mut has_core_ended = false;
         loop {
             // The guard is dropped at once, because the core waits for it.
             let now = metrics.borrow_watched().clone();
@@ -67,7 +67,7 @@ impl CoreObserver {
                 }
                 return;
             }
-            if ended {
+            if has_core_ended {
                 self.replica.participation.fail("the raft core ended".to_owned());
                 return;
             }
@@ -79,12 +79,12 @@ impl CoreObserver {
                     .pool
                     .update_members(now.membership_config.membership().nodes().map(|(id, info)| (*id, info)));
             }
-            let pause = if reported { REREAD_DELAY } else { self.poll_delay(now.state) };
-            reported = tokio::select! {
+            let pause = if was_announced { REREAD_DELAY } else { self.poll_delay(now.state) };
+            was_announced = tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
                 more = until_announcement(&mut server, &mut announced) => {
                     // The state is read once more after the core has ended, because it may name the reason.
-                    ended = more.is_err();
+                    has_core_ended = more.is_err();
                     true
                 }
                 () = tokio::time::sleep(pause) => false,
@@ -176,17 +176,19 @@ impl CoreObserver {
         if seen.state == Some(ServerState::Leader) && now.state != ServerState::Leader {
             raft.clear_peer_progress();
         }
-        (seen.leader, seen.term, seen.state) = (now.current_leader, now.current_term, Some(now.state));
+        seen.leader = now.current_leader;
+        seen.term = now.current_term;
+        seen.state = Some(now.state);
     }
 
     /// Confirms the term of a new leader. It answers by its lease only when it has applied everything that was acknowledged before.
     async fn confirm_term(self, term: u64) {
-        let still = || {
+        let leads_term = || {
             let metrics = self.replica.raft.metrics();
             let now = metrics.borrow_watched();
             now.state == ServerState::Leader && now.current_term == term
         };
-        while still() && !self.replica.tasks.stop.is_cancelled() {
+        while leads_term() && !self.replica.tasks.stop.is_cancelled() {
             // Each attempt sends a heartbeat.
             if self.replica.leadership.sends_heartbeats()
                 && self.replica.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok()
@@ -217,13 +219,13 @@ async fn until_announcement(
 
 /// Returns how a candidacy ended, if one did. A candidate that campaigns again in a later term has lost the previous election.
 fn election_outcome(before: &LastObserved, now: &RaftMetrics<TypeConfig>) -> Option<Election> {
-    let stood = before.state == Some(ServerState::Candidate);
+    let was_candidate = before.state == Some(ServerState::Candidate);
     if now.state == ServerState::Leader {
-        let new = before.state != Some(ServerState::Leader) || before.term != now.current_term;
-        return new.then_some(Election::Won);
+        let is_new_term = before.state != Some(ServerState::Leader) || before.term != now.current_term;
+        return is_new_term.then_some(Election::Won);
     }
-    let over = now.state != ServerState::Candidate || before.term != now.current_term;
-    (stood && over).then_some(Election::Lost)
+    let is_over = now.state != ServerState::Candidate || before.term != now.current_term;
+    (was_candidate && is_over).then_some(Election::Lost)
 }
 
 fn role_metric(state: ServerState) -> RoleMetric {

@@ -31,7 +31,7 @@ impl Housekeeper {
     pub(super) async fn run(self) {
         let mut tick = tokio::time::interval(HOUSEKEEPING_INTERVAL);
         let mut rounds = 0u64;
-        let mut missed = false;
+        let mut lacked_quorum = false;
         loop {
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
@@ -39,14 +39,14 @@ impl Housekeeper {
             }
             rounds += 1;
             // A leader counts as cut off only after two rounds, because a new leader is not acknowledged yet in the first one.
-            let misses = self.replica.leads_without_quorum();
-            if misses
-                && missed
+            let lacks_quorum = self.replica.leads_without_quorum();
+            if lacks_quorum
+                && lacked_quorum
                 && self.replica.cluster_version().is_ok_and(|version| version >= VERSION_OF_QUORUM_LOSS_FLAG)
             {
                 self.replica.pool.set_quorum_status(LeaderQuorumStatus::CutOff);
             }
-            missed = misses;
+            lacked_quorum = lacks_quorum;
             self.gauges.proposer.report_overload();
             let files = self.gauges.file_usage();
             if let Err(error) = self.replica.space.measure(files) {

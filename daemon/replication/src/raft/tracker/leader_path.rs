@@ -19,24 +19,31 @@ pub(super) async fn watch_path_to_leader(replica: Arc<Replica>) {
     let rounds = async {
         loop {
             tick.tick().await;
-            let Some(leader) = other_leader(&replica) else { continue };
-            let mut failed_for = Duration::ZERO;
-            // A node that hears no leader is not ready for that reason, and a new leader has another path.
-            while other_leader(&replica).is_some_and(|now| now.id == leader.id) {
-                let began = Instant::now();
-                let failure = tokio::select! {
-                    response = probe(&replica, &leader, !failed_for.is_zero()) => response.err(),
-                    () = replica.leadership.until_leader_changes(leader.id) => break,
-                };
-                let took = began.elapsed().clamp(PROBE_INTERVAL, FORWARD_TIMEOUT);
-                failed_for = if failure.is_some() { failed_for + took } else { Duration::ZERO };
-                report(&replica, &leader, failure.filter(|_| failed_for >= LEADER_PATH_FAILURE_TIME));
-                tick.tick().await;
+            if let Some(leader) = other_leader(&replica) {
+                probe_while_leading(&replica, &leader, &mut tick).await;
+                report(&replica, &leader, None);
             }
-            report(&replica, &leader, None);
         }
     };
     replica.tasks.stop.run_until_cancelled(rounds).await;
+}
+
+/// Probes one leader. A node that hears no leader is not ready for that reason, and a new leader has another path.
+async fn probe_while_leading(replica: &Replica, leader: &Peer, tick: &mut tokio::time::Interval) {
+    let mut failed_for = Duration::ZERO;
+    while other_leader(replica).is_some_and(|now| now.id == leader.id) {
+        let began = Instant::now();
+        let is_padded = !failed_for.is_zero();
+        let failure = tokio::select! {
+            response = probe(replica, leader, is_padded) => response.err(),
+            () = replica.leadership.until_leader_changes(leader.id) => return,
+        };
+        let took = began.elapsed().clamp(PROBE_INTERVAL, FORWARD_TIMEOUT);
+        failed_for = if failure.is_some() { failed_for + took } else { Duration::ZERO };
+        let lasting_failure = if failed_for >= LEADER_PATH_FAILURE_TIME { failure } else { None };
+        report(replica, leader, lasting_failure);
+        tick.tick().await;
+    }
 }
 
 fn other_leader(replica: &Replica) -> Option<Peer> {

@@ -20,11 +20,11 @@ use std::sync::Arc;
 
 /// Starts the tasks. `form` means that this node is the first of a new cluster.
 pub(super) fn start(replica: &Arc<Replica>, announcer: &Announcer, gauges: &Gauges, form: bool) {
-    let left_behind = announcer.clone();
-    let in_touch = announcer.clone();
-    replica.tasks.spawn(async move { left_behind.depart_on_outdated_epoch().await });
-    let follower = CoreObserver { replica: Arc::clone(replica), proposer: gauges.proposer.clone() };
-    replica.tasks.spawn(async move { follower.run().await });
+    let epoch_watcher = announcer.clone();
+    let announcing = announcer.clone();
+    replica.tasks.spawn(async move { epoch_watcher.depart_on_outdated_epoch().await });
+    let observer = CoreObserver { replica: Arc::clone(replica), proposer: gauges.proposer.clone() };
+    replica.tasks.spawn(async move { observer.run().await });
     let candidate = Arc::clone(replica);
     let announcer = announcer.clone();
     replica.tasks.spawn(async move { campaign::allow_campaign_when_safe(candidate, announcer, form).await });
@@ -34,5 +34,5 @@ pub(super) fn start(replica: &Arc<Replica>, announcer: &Announcer, gauges: &Gaug
     replica.tasks.spawn(leader_path::watch_path_to_leader(Arc::clone(replica)));
     replica.tasks.spawn(peer_port::watch_peer_port(Arc::clone(replica)));
     replica.tasks.spawn(super::snapshot::verify_periodically(Arc::clone(replica)));
-    replica.tasks.spawn(async move { in_touch.run().await });
+    replica.tasks.spawn(async move { announcing.run().await });
 }

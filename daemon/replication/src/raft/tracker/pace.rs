@@ -3,6 +3,7 @@
 
 use super::super::messages::{MemberReport, PeerResponse as _, PeerResult, Request};
 use super::super::replica::{LEADER_PATH, MemberProgress, Peer, Replica};
+use crate::clock::Timestamp;
 use crate::peer::HealthProbeConnection;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -56,23 +57,32 @@ async fn fetch_report(replica: &Replica, mut probe: HealthProbeConnection, peer:
     (peer.id, probe)
 }
 
+/// Whether this node is stalled, and another one is clearly faster.
+fn is_behind(replica: &Replica, waited: Duration, now: Timestamp) -> bool {
+    if waited < replica.progress().stall_threshold {
+        return false;
+    }
+    let members = replica.progress_meter().member_reports(now);
+    // Whatever keeps entries away may keep reports away, too. Then it suffices that a leader has committed the entries.
+    let is_left_out = members.is_empty() && !replica.claims_leadership() && replica.leader_contact().is_leader_known;
+    is_left_out || members.values().any(|member| member.is_faster(waited))
+}
+
+/// Whether a local fault prevents this node from serving, and another one can serve instead.
+fn is_blocked(replica: &Replica, now: Timestamp) -> bool {
+    if !replica.progress().is_blocked_locally {
+        return false;
+    }
+    // The agents of a follower can use the leader, and those of the leader need a member that works.
+    let members = replica.progress_meter().member_reports(now);
+    !replica.claims_leadership() || members.values().any(|member| member.progress.unhealthy_reason().is_none())
+}
+
 /// Decides whether the agents of this node are better served by another one.
 pub(super) fn update_outpaced(replica: &Replica) {
     let now = replica.clock.now();
     let waited = replica.progress_meter().apply_wait(now);
-    let is_behind = waited >= replica.progress().stall_threshold && {
-        let members = replica.progress_meter().member_reports(now);
-        // Whatever keeps entries away may keep reports away, too. Then it suffices that a leader has committed the entries.
-        let is_left_out =
-            members.is_empty() && !replica.claims_leadership() && replica.leader_contact().is_leader_known;
-        is_left_out || members.values().any(|member| member.is_faster(waited))
-    };
-    // The agents of a follower can use the leader, and those of the leader need a member that works.
-    let is_blocked = replica.progress().is_blocked_locally && {
-        let members = replica.progress_meter().member_reports(now);
-        !replica.claims_leadership() || members.values().any(|member| member.progress.unhealthy_reason().is_none())
-    };
-    let is_outpaced = is_behind || is_blocked;
+    let is_outpaced = is_behind(replica, waited, now) || is_blocked(replica, now);
     if !replica.progress_meter().set_outpaced(is_outpaced) {
         return;
     }

@@ -108,7 +108,9 @@ fn read_log(
         ..LogSummary::default()
     };
     let scanned = scan(&txn, tables, opened.last_purged, progress).map_err(|why| damaged_log_error(path, why))?;
-    (opened.last, opened.sizes, opened.entry_count) = (scanned.last, scanned.sizes, scanned.entry_count);
+    opened.last = scanned.last;
+    opened.sizes = scanned.sizes;
+    opened.entry_count = scanned.entry_count;
     opened.membership = scanned.membership;
     // The commit index may have been written ahead of its entries, which a crash of the machine then lost.
     opened.committed = committed_in_log(opened.committed, opened.last_or_purged_id());
@@ -197,7 +199,9 @@ fn scan(
         entry_count += 1;
         let bytes = to_u64(record.len());
         sizes.push(index, bytes);
-        progress.iter_mut().for_each(|progress| progress.advance(bytes));
+        if let Some(progress) = &mut progress {
+            progress.advance(bytes);
+        }
     }
     let last = last.map(|(index, record)| parse_record(index, record)).transpose()?;
     Ok(ScanSummary { last: last.map(|entry| entry.log_id), membership, entry_count, sizes })

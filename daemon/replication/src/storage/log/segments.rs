@@ -143,7 +143,7 @@ pub(super) fn identity_of(state: &LogMetadata) -> Result<Option<Identity>, Decod
 }
 
 fn read_summary(state: &LogMetadata, reader: &Reader<Directory>) -> Result<LogSummary, String> {
-    let what = |name: &'static str| move |error: DecodeError| format!("{name}: {error}");
+    let in_field = |name: &'static str| move |error: DecodeError| format!("{name}: {error}");
     let log_id = |position: &Option<EntryPosition>| {
         let named = position.as_ref().filter(|position| !position.id.is_empty());
         named.map(|position| codec::decode_versioned(&position.id, codec::read_log_id)).transpose()
@@ -152,10 +152,10 @@ fn read_summary(state: &LogMetadata, reader: &Reader<Directory>) -> Result<LogSu
         .value_slot(VOTE_KEY)
         .map(|bytes| codec::decode_versioned(bytes, codec::read_vote))
         .transpose()
-        .map_err(what("vote"))?;
-    let committed = log_id(&state.committed).map_err(what("commit index"))?;
-    let last_purged = log_id(&state.purged).map_err(what("purged index"))?;
-    let identity = identity_of(state).map_err(what("identity"))?;
+        .map_err(in_field("vote"))?;
+    let committed = log_id(&state.committed).map_err(in_field("commit index"))?;
+    let last_purged = log_id(&state.purged).map_err(in_field("purged index"))?;
+    let identity = identity_of(state).map_err(in_field("identity"))?;
 
     // The checksum of every batch was correct. The records are read for their lengths.
     let mut sizes = LogSizes::default();
@@ -230,7 +230,10 @@ impl SegmentLog {
 
     /// Allows a log to begin after index 0, as in openraft's own tests. The indexes before it then count as purged, without a log id.
     fn set_first_index(&mut self, entries: &[Entry]) {
-        let Some(first) = entries.first().filter(|_| self.is_new) else { return };
+        if !self.is_new {
+            return;
+        }
+        let Some(first) = entries.first() else { return };
         if let Some(before) = first.log_id.index.checked_sub(1) {
             self.batch.purge(&EntryPosition { index: before, id: Vec::new() });
         }
@@ -262,18 +265,18 @@ impl SegmentLog {
 
 impl SegmentReader {
     pub(super) fn read(&self, start: u64, end: u64, each: &mut dyn FnMut(Entry) -> ControlFlow<()>) -> io::Result<()> {
-        let mut wrong = None;
+        let mut record_error = None;
         // Purged entries are skipped.
         let start = self.0.first_index().map_or(start, |first| first.max(start));
         let read = self.0.read(start, end, |index, record| match parse_record(index, record) {
             Ok(entry) => each(entry),
             Err(error) => {
-                wrong = Some(error);
+                record_error = Some(error);
                 ControlFlow::Break(())
             }
         });
         read.map_err(io::Error::other)?;
-        wrong.map_or(Ok(()), |error| Err(error.into()))
+        record_error.map_or(Ok(()), |error| Err(error.into()))
     }
 
     pub(super) fn file_use(&self) -> FileSpaceUsage {

@@ -35,8 +35,10 @@ pub(super) struct SharedLog {
 /// The state of the log that is known without reading the disk.
 pub(super) struct InMemoryLog {
     pub(super) vote: Option<Vote>,
-    /// The commit index that openraft reported last, and whether it still has to be written.
-    pub(super) committed_and_is_dirty: (Option<LogId>, bool),
+    /// The commit index that openraft reported last.
+    pub(super) committed: Option<LogId>,
+    /// Whether it still has to be written.
+    is_commit_unwritten: bool,
     pub(super) last_purged: Option<LogId>,
     pub(super) last: Option<LogId>,
     pub(super) durable_index: u64,
@@ -62,7 +64,8 @@ impl SharedLog {
             disk_reader: OnceLock::new(),
             inner: Mutex::new(InMemoryLog {
                 vote: opened.vote,
-                committed_and_is_dirty: (opened.committed, false),
+                committed: opened.committed,
+                is_commit_unwritten: false,
                 last_purged: opened.last_purged,
                 last,
                 durable_index,
@@ -86,7 +89,8 @@ impl SharedLog {
     pub(super) fn set_committed(&self, committed: Option<LogId>) {
         let index = committed.map_or(0, |id| id.index);
         let mut inner = self.lock();
-        inner.committed_and_is_dirty = (committed, true);
+        inner.committed = committed;
+        inner.is_commit_unwritten = true;
         if inner.last.is_some_and(|last| index <= last.index) {
             inner.last_committed_entry = index;
         }
@@ -116,10 +120,12 @@ impl SharedLog {
     /// Returns the commit index if it is not written yet, as far as a log that ends with `end` on disk can prove it.
     pub(super) fn take_unwritten_commit(&self, end: Option<LogId>) -> Option<LogId> {
         let mut inner = self.lock();
-        let (committed, new) = inner.committed_and_is_dirty;
-        let written = committed_in_log(committed.filter(|_| new), end);
+        if !inner.is_commit_unwritten {
+            return None;
+        }
+        let written = committed_in_log(inner.committed, end);
         // The rest waits for the transaction that writes the entries.
-        inner.committed_and_is_dirty.1 = new && written != committed;
+        inner.is_commit_unwritten = written != inner.committed;
         written
     }
 

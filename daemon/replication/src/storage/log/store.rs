@@ -79,7 +79,7 @@ impl LogStore {
 
     /// Returns the last entry that openraft reported as committed.
     pub fn committed(&self) -> Option<LogId> {
-        self.shared.lock().committed_and_is_dirty.0
+        self.shared.lock().committed
     }
 
     /// Returns the last commit index that openraft reported. It reports the index before it applies the entries.
@@ -138,14 +138,14 @@ impl LogStore {
     pub fn watched_thread(&self) -> WatchedThread {
         let progress = Arc::clone(&self.shared.writer_status.progress);
         let queue = self.writer_queue.clone();
-        let requested = Arc::clone(&progress);
-        let poke = move || {
-            requested.count_request();
+        let counters = Arc::clone(&progress);
+        let send_probe = move || {
+            counters.count_request();
             if queue.try_send(WriterOp::LivenessProbe).is_err() {
-                requested.count_completed(1);
+                counters.count_completed(1);
             }
         };
-        WatchedThread { progress, send_probe: Box::new(poke) }
+        WatchedThread { progress, send_probe: Box::new(send_probe) }
     }
 
     fn send(&self, op: WriterOp) -> io::Result<()> {

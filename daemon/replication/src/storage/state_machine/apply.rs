@@ -149,9 +149,10 @@ impl StateStore {
         let (last_index, outcomes) = loop {
             let AppliedEntries { last_index, outcomes, has_membership } =
                 self.apply_each(&mut batch, &items[next.clone()])?;
-            let Some(keys) = batch.change_count_if_kv_only().filter(|_| !has_membership) else {
+            if has_membership {
                 break (last_index, outcomes);
-            };
+            }
+            let Some(keys) = batch.change_count_if_kv_only() else { break (last_index, outcomes) };
             debug_assert!(
                 !batch.is_at_check_point(),
                 "every node commits at a check point, so that it digests the same state"
@@ -160,9 +161,10 @@ impl StateStore {
             next.start += send_outcomes(&mut items[next.clone()], outcomes);
             let may_wait = failed == 0 && next.is_empty() && keys >= DELAYED_COMMIT_KEYS_MIN;
             busy_time += resumed.elapsed();
-            let more = may_wait.then(|| jobs.wait_for_more(*txn_deadline, || self.watches.is_awaited(last_index)));
+            let more =
+                if may_wait { jobs.wait_for_more(*txn_deadline, || self.watches.is_awaited(last_index)) } else { None };
             resumed = Instant::now();
-            let Some(more) = more.flatten() else { break (last_index, Vec::new()) };
+            let Some(more) = more else { break (last_index, Vec::new()) };
             items.extend(more);
             next.end = items.len();
         };
@@ -205,10 +207,10 @@ impl StateStore {
                 break;
             }
         }
-        let (last_index, _) = entries[..outcomes.len()].last().expect("a run has at least one entry");
+        let (last_entry, _) = entries[..outcomes.len()].last().expect("a run has at least one entry");
         let mut id = Writer::new();
-        codec::put_log_id(&mut id, &last_index.log_id);
-        let last_index = Index::new(last_index.log_id.index);
+        codec::put_log_id(&mut id, &last_entry.log_id);
+        let last_index = Index::new(last_entry.log_id.index);
         batch.set_raft_position(last_index, &id.into_vec(), membership.as_deref())?;
         // The times must be known before the callers are answered, because they may read them.
         self.apply_times.record_period(last_index.get(), began);

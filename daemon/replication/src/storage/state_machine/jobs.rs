@@ -92,14 +92,16 @@ impl JobReceiver {
     /// Reports that the entries so far are applied, and waits for further ones for the same transaction. Returns `None` if the caller has to
     /// commit: at `until`, for a job without entries, or as soon as `is_needed` holds. A thread that makes it hold must unpark this one.
     pub(super) fn wait_for_more(&mut self, until: Instant, is_needed: impl Fn() -> bool) -> Option<ApplyItems> {
-        while let Some(left) = until.checked_duration_since(Instant::now()).filter(|_| !is_needed()) {
+        while let Some(left) = until.checked_duration_since(Instant::now())
+            && !is_needed()
+        {
             self.send_reply(Ok(()));
             match self.queue.try_recv() {
                 Ok(ApplyJob { items, reply }) => {
                     // The supervisor sees one unfinished job until the commit.
                     self.progress.count_completed(1);
                     self.pending_reply = Some(reply);
-                    return Some(items).filter(|items| !items.is_empty());
+                    return if items.is_empty() { None } else { Some(items) };
                 }
                 Err(TryRecvError::Empty) => thread::park_timeout(left),
                 Err(TryRecvError::Disconnected) => break,

@@ -131,17 +131,18 @@ impl View {
     /// Returns when and by whom the value of a key was written; `None`: the key does not exist.
     pub fn kv_write_info(&self, key: &[u8]) -> Result<Option<WriteInfo<'_>>, StateError> {
         let Some(record) = self.store.tables.at(KV).get(&self.txn, key)? else { return Ok(None) };
-        let decode = || {
-            let switch = &self.store.tables.switch;
-            let parts = RecordParts::decode(record, switch.index)?;
-            if parts.is_restored() {
-                let index = Index::new(switch.index);
-                return Ok(WriteInfo { index, time_ms: Some(switch.wall_ms), author: Author::Restore });
-            }
-            let stamp = WriteStamp::decode(parts.stamp)?;
-            decode_write_info(stamp.map_or(parts.head.modify_index, |stamp| stamp.change_index), stamp.as_ref())
-        };
-        decode().map(Some).map_err(|e| KV.damaged(e))
+        self.write_info_of_record(record).map(Some).map_err(|e| KV.damaged(e))
+    }
+
+    fn write_info_of_record<'v>(&self, record: &'v [u8]) -> Result<WriteInfo<'v>, DecodeError> {
+        let switch = &self.store.tables.switch;
+        let parts = RecordParts::decode(record, switch.index)?;
+        if parts.is_restored() {
+            let index = Index::new(switch.index);
+            return Ok(WriteInfo { index, time_ms: Some(switch.wall_ms), author: Author::Restore });
+        }
+        let stamp = WriteStamp::decode(parts.stamp)?;
+        decode_write_info(stamp.map_or(parts.head.modify_index, |stamp| stamp.change_index), stamp.as_ref())
     }
 
     /// Returns the changes of a key, newest first. The first one describes the current value, if the key exists.
