@@ -92,7 +92,7 @@ function signInForm(view, permissions) {
     event.preventDefault();
     signIn(input.value.trim()).catch((error) => {
       if (view.signal.aborted) return;
-      const isUnknown = error.message.includes('ACL not found');
+      const isUnknown = error.reason === 'unknown-token';
       complain(isUnknown ? 'This token is unknown or has expired.' : error.message);
     });
   };

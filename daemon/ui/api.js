@@ -84,11 +84,13 @@ export class Refusal extends Error {
    * @param {number} status
    * @param {string} text
    * @param {string | null} missing the permission that the token lacks
+   * @param {string | null} reason the value by which the page decides, such as `no-leader`
    */
-  constructor(status, text, missing) {
+  constructor(status, text, missing, reason = null) {
     super(text);
     this.status = status;
     this.missing = missing;
+    this.reason = reason;
   }
 }
 
@@ -157,8 +159,8 @@ export async function askUndoable(path, options) {
   try {
     return await ask(`${path}&undoable`, options);
   } catch (error) {
-    const why = error instanceof Refusal && /could not be undone: ([^;]*)/.exec(error.message)?.[1];
-    if (!why) throw error;
+    if (!(error instanceof Refusal) || error.reason !== 'not-undoable') throw error;
+    const why = /could not be undone: ([^;]*)/.exec(error.message)?.[1] ?? error.message;
     if (confirm(`This cannot be undone: ${why}. Continue anyway?`)) return ask(path, options);
     throw new Refusal(409, 'you cancelled the change.', null);
   }
@@ -187,12 +189,33 @@ async function send(path, { method = 'GET', body, signal, isLinked }, headers) {
   const index = Number(response.headers.get('X-Consul-Index') ?? 0);
   const filtered = response.headers.get('X-Consul-Results-Filtered-By-ACLs') === 'true';
   if (response.status === 404 && method === 'GET' && path.startsWith('kv/')) return { data: null, index, filtered };
-  if (!response.ok) throw new Refusal(response.status, reason(text), response.headers.get('X-Konsul-Missing'));
+  if (!response.ok) throw refusalOf(response, text);
   return { data: parse(text), index, filtered };
 }
 
+/**
+ * @param {Response} response
+ * @param {string} body
+ */
+function refusalOf({ status, headers }, body) {
+  const message = messageOf(body);
+  const reason = headers.get('X-Konsul-Reason') ?? reasonOfOlderServer(message);
+  return new Refusal(status, message, headers.get('X-Konsul-Missing'), reason);
+}
+
+/**
+ * Servers up to 1.0.0 send no reason. An agent may forward their errors during an upgrade.
+ *
+ * @param {string} message
+ */
+function reasonOfOlderServer(message) {
+  if (message.includes('ACL not found')) return 'unknown-token';
+  if (message.includes('could not be undone: ')) return 'not-undoable';
+  return message.startsWith('No cluster leader') ? 'no-leader' : null;
+}
+
 /** @param {string} text */
-function reason(text) {
+function messageOf(text) {
   try {
     return JSON.parse(text).error ?? text;
   } catch {

@@ -132,7 +132,7 @@ function failure(error) {
     return [title('Unexpected error in the web UI'), h('pre', {}, String(error))];
   }
   const toSignIn = h('p', {}, link('access', '', session.token ? 'Use another token' : 'Sign in'));
-  if (error.status === 403 && error.message.includes('ACL not found')) {
+  if (error.reason === 'unknown-token') {
     return [title('Your token is unknown or has expired'), toSignIn];
   }
   if (error.status === 403) {
@@ -143,12 +143,12 @@ function failure(error) {
     const step = nextStep('', 'sudo konsulctl cluster links', 'link-down.md');
     return [title(`${linked.name} cannot be reached`), h('p', {}, error.message), step];
   }
+  const isCutOff = error.reason === 'agent-cut-off';
   return [
     title('The request failed'),
     h('p', {}, error.message || `Status ${error.status}`),
-    error.message.startsWith('No cluster leader') && nextStep('start the servers that are down', '', 'no-leader.md'),
-    error.message.includes('reaches none of its servers') &&
-      nextStep('if they are running, check the connection from this host', '', 'agent-silent.md'),
+    (error.reason === 'no-leader' || isCutOff) && nextStep('start the servers that are down', '', 'no-leader.md'),
+    isCutOff && nextStep('if they are running, check the connection from this host', '', 'agent-silent.md'),
   ];
 }
 

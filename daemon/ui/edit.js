@@ -110,7 +110,7 @@ function isObject(value) {
 
 /** @param {Error} error */
 function explain(error) {
-  const hasEnded = error instanceof Refusal && error.message.includes('ACL not found');
+  const hasEnded = error instanceof Refusal && error.reason === 'unknown-token';
   const why = hasEnded ? 'your token has expired. Sign in again under “Access”. Your draft is kept.' : error.message;
   complain(`Not saved: ${why}`);
 }

@@ -2,15 +2,8 @@
 
 use crate::client::server::{AddressOrigin, ServerAddress};
 use hyper::{Method, StatusCode};
+use konsul_api::error_reason::{ErrorReason, from_message};
 use std::{fmt, io, path::PathBuf, time::Duration};
-
-/// Messages by which servers report that their cluster has no leader, including those of earlier releases.
-const NO_LEADER_MESSAGES: [&str; 4] = [
-    "no cluster leader",
-    "no leader to transfer from",
-    "the leader does that, and there is none",
-    "no leader is known",
-];
 
 /// A request to a server, as errors name it.
 #[derive(Debug, Clone)]
@@ -56,7 +49,7 @@ pub(crate) enum ClientError {
     ConnectionLost { call: RequestInfo, reason: String },
     /// The server refused the request, or failed. Its message has the cause and the next step, so it comes first.
     #[error("{}", describe_error_status(.call, *.status, .text))]
-    ErrorStatus { call: RequestInfo, status: StatusCode, text: String },
+    ErrorStatus { call: RequestInfo, status: StatusCode, reason: Option<ErrorReason>, text: String },
     /// The response does not have the form that the API specifies.
     #[error("{} sent an unexpected response to {call}; is that a Konsul server?", .call.server)]
     Decode {
@@ -97,20 +90,35 @@ impl ClientError {
         self.is_unresponsive() || self.status().is_some_and(|status| status == 429 || status >= 500)
     }
 
-    /// Returns whether the cluster had no leader.
+    /// Returns why the server has refused the request, if it has named a reason that this version knows.
+    pub(crate) fn reason(&self) -> Option<ErrorReason> {
+        let Self::ErrorStatus { reason, .. } = self else { return None };
+        *reason
+    }
+
+    /// Returns whether the answering node reached no leader.
     pub(crate) fn is_leaderless(&self) -> bool {
-        let is_refusal = |status: StatusCode| status.is_server_error() || status == StatusCode::CONFLICT;
-        self.status_and_text().is_some_and(|(status, text)| is_refusal(status) && is_no_leader_message(text))
+        matches!(self.reason(), Some(ErrorReason::NoLeader | ErrorReason::AgentCutOff))
     }
 
     /// Returns whether the server reported that it has no leader, and nothing else.
     pub(crate) fn only_says_no_leader(&self) -> bool {
-        self.status_and_text().is_some_and(|(_, text)| text.eq_ignore_ascii_case(NO_LEADER_MESSAGES[0]))
+        self.status_and_text().is_some_and(|(_, text)| from_message::only_reports_missing_leader(text))
     }
 
     /// Returns whether an agent reports that no server answers it. The cluster may well have a leader.
     pub(crate) fn is_cut_off_agent(&self) -> bool {
-        self.status_and_text().is_some_and(|(_, text)| text.contains("this host reaches none of its servers"))
+        self.reason() == Some(ErrorReason::AgentCutOff)
+    }
+
+    /// Returns whether a node cannot form or join a cluster yet, because it has only just started.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.reason() == Some(ErrorReason::Starting)
+    }
+
+    /// Returns whether Consul lacks the feature that the request is about.
+    pub(crate) fn is_unsupported_by_consul(&self) -> bool {
+        self.status_and_text().is_some_and(|(_, text)| from_message::consul_lacks_feature(text))
     }
 
     fn status_and_text(&self) -> Option<(StatusCode, &str)> {
@@ -128,12 +136,6 @@ impl ClientError {
 
 pub(crate) fn is_transient(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(ClientError::is_transient)
-}
-
-/// Returns whether this message of a server reports that its cluster has no leader.
-pub(crate) fn is_no_leader_message(text: &str) -> bool {
-    let text = text.to_lowercase();
-    NO_LEADER_MESSAGES.iter().any(|words| text.contains(words))
 }
 
 fn format_connect_failures(attempts: &[(ServerAddress, String)]) -> String {

@@ -11,7 +11,7 @@ mod response;
 pub(crate) mod server;
 pub(crate) mod tls;
 
-pub(crate) use error::{ClientError, is_no_leader_message, is_transient};
+pub(crate) use error::{ClientError, is_transient};
 pub(crate) use response::ApiResponse;
 
 use crate::format::duration;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use http_body_util::BodyDataStream;
 use hyper::{StatusCode, body::Incoming, header};
-use konsul_api::{cluster::ErrorResponse, error::root_cause_text, headers, link::LINK_POLICY_IN_ERRORS, sync::lock};
+use konsul_api::{cluster::ErrorResponse, error::root_cause_text, error_reason::ErrorReason, headers, sync::lock};
 use serde::de::DeserializeOwned;
 use std::time::SystemTime;
 use tokio::time;
@@ -90,23 +90,34 @@ impl ApiResponse<'_> {
         self.json().await
     }
 
+    /// Reads and decodes a body that may describe a refusal. Also returns the reason of that refusal, given the message in the body.
+    pub(crate) async fn json_with_reason<T: DeserializeOwned>(
+        self,
+        message_of: impl Fn(&T) -> Option<&str>,
+    ) -> Result<(T, Option<ErrorReason>), ClientError> {
+        let status = self.status.as_u16();
+        let reason_header = self.header(headers::REASON).map(str::to_owned);
+        let body = self.json().await?;
+        let reason = ErrorReason::of_response(status, reason_header.as_deref(), message_of(&body).unwrap_or_default());
+        Ok((body, reason))
+    }
+
     /// Turns the response into an error with the server's message.
     pub(crate) async fn into_error(self) -> ClientError {
-        const PERMISSION_REMEDY: &str =
-            "use sudo on a server, or set KONSUL_HTTP_TOKEN to a token with this permission";
         let call = self.call.clone();
         let status = self.status;
-        let moved = self.head.headers.get(header::LOCATION).and_then(|l| l.to_str().ok()).map(str::to_owned);
         let client = self.client;
-        let at = self.connection.server_index;
-        let missing = self.header(headers::MISSING_PERMISSION).map(str::to_owned);
+        let server_index = self.connection.server_index;
+        let location = self.header(header::LOCATION.as_str()).map(str::to_owned);
+        let reason_header = self.header(headers::REASON).map(str::to_owned);
+        let missing_permission = self.header(headers::MISSING_PERMISSION).map(str::to_owned);
         let bytes = match self.bytes().await {
             Ok(bytes) => bytes,
             Err(e) => return e,
         };
-        let text = match serde_json::from_slice(&bytes) {
+        let mut message = match serde_json::from_slice(&bytes) {
             Ok(ErrorResponse { error }) => error,
-            Err(_) if status == StatusCode::NOT_FOUND && client.is_consul(at).await => {
+            Err(_) if status == StatusCode::NOT_FOUND && client.is_consul(server_index).await => {
                 return ClientError::ServerIsConsul {
                     server: call.server,
                     address_source: client.source,
@@ -115,24 +126,30 @@ impl ApiResponse<'_> {
             }
             Err(_) => String::from_utf8_lossy(&bytes).trim().to_owned(),
         };
-        let text = match moved {
-            Some(to) if text.is_empty() => format!("it moved to {to}"),
-            Some(_) | None => text,
-        };
-        let text = match missing {
-            // Servers before 0.6.0 name it only in the header.
-            Some(missing) if !text.contains(&missing) && !text.contains(" lacks permission ") => {
-                format!("{text}: this needs {missing}; {PERMISSION_REMEDY}")
-            }
-            Some(_) if text.contains(LINK_POLICY_IN_ERRORS) => {
-                format!("{text}; allow it on a server of that datacenter with `konsulctl cluster link-policy`")
-            }
-            Some(_) => format!("{text}; {PERMISSION_REMEDY}"),
-            _ if status == StatusCode::FORBIDDEN && text == "ACL not found" => {
-                format!("{text}: {} is unknown, or it has expired", super::bearer::describe_token())
-            }
-            _ => text,
-        };
-        ClientError::ErrorStatus { call, status, text }
+        if message.is_empty()
+            && let Some(location) = location
+        {
+            message = format!("it moved to {location}");
+        }
+        let reason = ErrorReason::of_response(status.as_u16(), reason_header.as_deref(), &message);
+        let text = with_access_hint(message, reason, missing_permission.as_deref());
+        ClientError::ErrorStatus { call, status, reason, text }
+    }
+}
+
+/// Adds the next step to the message of a server that has refused the client's token.
+fn with_access_hint(message: String, reason: Option<ErrorReason>, missing_permission: Option<&str>) -> String {
+    const PERMISSION_REMEDY: &str = "use sudo on a server, or set KONSUL_HTTP_TOKEN to a token with this permission";
+    if reason == Some(ErrorReason::UnknownToken) {
+        return format!("{message}: {} is unknown, or it has expired", super::bearer::describe_token());
+    }
+    let Some(permission) = missing_permission else { return message };
+    if reason == Some(ErrorReason::LinkPolicy) {
+        format!("{message}; allow it on a server of that datacenter with `konsulctl cluster link-policy`")
+    } else if reason == Some(ErrorReason::MissingPermission) || message.contains(permission) {
+        format!("{message}; {PERMISSION_REMEDY}")
+    } else {
+        // Servers before 0.6.0 name it only in the header.
+        format!("{message}: this needs {permission}; {PERMISSION_REMEDY}")
     }
 }

@@ -24,6 +24,8 @@ pub const UNREACHED_SERVERS: &str = "X-Konsul-Unreached";
 pub const DENIALS_RECORDED_SINCE: &str = "X-Konsul-Recorded-Since";
 /// The permission that a client lacks, on 403.
 pub const MISSING_PERMISSION: &str = "X-Konsul-Missing";
+/// Why a request has failed: an [`ErrorReason`](crate::error_reason::ErrorReason).
+pub const REASON: &str = "X-Konsul-Reason";
 /// Marks a change of services and checks that waits on its host until a server answers.
 pub const REGISTRATION_PENDING: &str = "X-Konsul-Pending";
 /// The scheme of a `Proxy-Authorization` header that may be followed by the name of the person who has used `sudo`.

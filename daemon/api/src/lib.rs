@@ -6,7 +6,8 @@
 //!
 //! The programs also share small functions: `text` decodes files that users edit, `hcl` parses them, `time` formats times, `duration` and
 //! `quote` use the notation of Go, `epoch` orders recoveries, `availability` decides whether a host may stop, `unit_report` carries the
-//! state of a systemd unit, and `error`, `number` and `sync` are used everywhere. This crate does no I/O and does not know where values come from.
+//! state of a systemd unit, `error_reason` names why a request has failed, `text_formats` reads the other texts that carry a fact, and
+//! `error`, `number` and `sync` are used everywhere. This crate does no I/O and does not know where values come from.
 
 #![warn(missing_docs)]
 
@@ -23,6 +24,7 @@ pub mod cluster;
 pub mod duration;
 pub mod epoch;
 pub mod error;
+pub mod error_reason;
 pub mod event;
 pub mod hcl;
 pub mod headers;
@@ -46,6 +48,7 @@ pub mod recover;
 pub mod session;
 pub mod sync;
 pub mod text;
+pub mod text_formats;
 pub mod time;
 pub mod token;
 pub mod txn;

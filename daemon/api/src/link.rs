@@ -6,9 +6,6 @@ use serde::{Deserialize, Serialize};
 pub const DEFAULT_LINK_POLICY: &str =
     "node_prefix \"\" { policy = \"read\" }\nservice_prefix \"\" { policy = \"read\" }\n";
 
-/// How an error names the policy of a link, if that lacks a permission.
-pub const LINK_POLICY_IN_ERRORS: &str = "the policy of the link";
-
 /// `POST /v1/cluster/links`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct LinkRequest {

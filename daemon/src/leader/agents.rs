@@ -8,7 +8,7 @@
 //! waits in full again.
 
 use super::LeaderDeps;
-use super::members::{CatalogRows, DesiredHost, HostUpdate, UNREACHABLE_OUTPUT, propose};
+use super::members::{CatalogRows, DesiredHost, HostUpdate, propose};
 use crate::audit::{Event, Outcome, event, split_origin};
 use crate::checks::{CatalogSubscription, subscribe_to_hosts};
 use crate::clock::Timestamp;
@@ -19,6 +19,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_api::number::to_u64;
+use konsul_api::text_formats::check::unreachable_since;
 use konsul_api::time::{millis, rfc3339};
 use konsul_state::{AgentHost, CatalogWrite, CheckReport, CheckStatus, RemoveAgent, SERF_HEALTH, StateError, View};
 use std::time::Duration;
@@ -38,9 +39,6 @@ const OUTAGE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// A host of an autoscaling group that is silent for this long is removed.
 const AUTOSCALED_REMOVAL_DELAY: Duration = Duration::from_secs(3_600);
-
-/// Stands between the text about a silent host and the time at which it was heard last.
-const LAST_HEARD_SEPARATOR: &str = " since ";
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
@@ -275,15 +273,10 @@ fn scan_hosts(view: &View, agents: &AgentLiveness, times: HealthTiming, wall_ms:
 fn critical_output(known: &CatalogRows<'_>, status: Option<CheckStatus>, heard_ms: u64) -> String {
     match (&known.check, status) {
         (Some(check), _) if check.status == CheckStatus::Critical => check.output.to_owned(),
-        (_, Some(CheckStatus::Critical)) => format!("{UNREACHABLE_OUTPUT}{LAST_HEARD_SEPARATOR}{}", rfc3339(heard_ms)),
+        (_, Some(CheckStatus::Critical)) => unreachable_since(&rfc3339(heard_ms)),
         // The host does not become critical now.
         _ => String::new(),
     }
-}
-
-/// Returns when a host was heard last (RFC 3339), according to the output of its check.
-pub fn last_heard_in_output(output: &str) -> Option<&str> {
-    output.strip_prefix(UNREACHABLE_OUTPUT)?.strip_prefix(LAST_HEARD_SEPARATOR)
 }
 
 /// Returns the intended rows of a host. Its first address is the one from which it joined. The host itself registers a new one.
@@ -388,6 +381,7 @@ impl HostChange {
 mod tests {
     use super::*;
     use CheckStatus::{Critical, Passing};
+    use konsul_api::text_formats::check::{UNREACHABLE_OUTPUT, last_heard};
     use konsul_state::{Check, Node};
 
     fn at(seconds: u64) -> Timestamp {
@@ -507,11 +501,11 @@ mod tests {
     fn a_critical_host_keeps_its_last_contact_time() {
         let problem_at = |known: &CatalogRows<'_>, heard_ms| critical_output(known, Some(Critical), heard_ms);
         let output = problem_at(&CatalogRows::default(), 1_000);
-        assert_eq!(last_heard_in_output(&output), Some("1970-01-01T00:00:01.000Z"));
+        assert_eq!(last_heard(&output), Some("1970-01-01T00:00:01.000Z"));
         let check = Check { status: Critical, output: &output, ..Check::default() };
         let known = CatalogRows { check: Some(check), ..CatalogRows::default() };
         assert_eq!(problem_at(&known, 9_000), output);
-        assert_eq!(last_heard_in_output(UNREACHABLE_OUTPUT), None, "a member");
+        assert_eq!(last_heard(UNREACHABLE_OUTPUT), None, "a member");
     }
 
     #[test]

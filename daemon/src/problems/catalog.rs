@@ -7,6 +7,7 @@ use konsul_api::catalog::SHUTDOWN_CHECK_ID;
 use konsul_api::cluster::Member;
 use konsul_api::number::to_u64;
 use konsul_api::problems::{Explanation, NextStep, Problem, ProblemReason, Severity};
+use konsul_api::text_formats::check::{maintenance_reason, split_http_output};
 use konsul_api::unit_report::{self, UnitReport, guarded_service};
 use konsul_state::{Check, Row, SERF_HEALTH, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,8 +18,6 @@ const HOSTS_PER_PROBLEM_MAX: usize = 10;
 const OUTPUT_CHARS_MAX: usize = 1_000;
 /// The longest cause.
 const CAUSE_CHARS_MAX: usize = 300;
-/// The end of the text that stands for a missing reason of a maintenance, as in Consul.
-const NO_MAINTENANCE_REASON_SUFFIX: &str = "no reason was provided. This is a default message.";
 
 pub(super) struct CatalogProblems {
     pub(super) problems: Vec<Problem>,
@@ -145,7 +144,7 @@ fn maintenance_problem(check: &Check<'_>) -> Problem {
     };
     let reason =
         if check.service_id.is_empty() { ProblemReason::HostMaintenance } else { ProblemReason::ServiceMaintenance };
-    let cause = if check.notes.ends_with(NO_MAINTENANCE_REASON_SUFFIX) { "" } else { check.notes };
+    let cause = maintenance_reason(check.notes).unwrap_or_default();
     Problem {
         name: name.to_owned(),
         hosts: vec![host.to_owned()],
@@ -242,9 +241,12 @@ fn journal_step(host: &str, output: &str) -> Option<NextStep> {
 /// Returns the line of a check's output that names the reason: the last one, or the status of an HTTP check that received a web page.
 fn cause_from_output(output: &str) -> String {
     let output = unit_report::text_of(output);
-    let (status, body) = output.split_once(" Output: ").unwrap_or(("", output));
-    let last = body.lines().rev().map(str::trim).find(|line| !line.is_empty());
-    let line = last.filter(|_| status.is_empty() || !body.trim_start().starts_with('<')).unwrap_or(status).trim();
+    let (status, body) = split_http_output(output).unwrap_or(("", output));
+    let is_web_page = !status.is_empty() && body.trim_start().starts_with('<');
+    let line = match body.lines().map(str::trim).rfind(|line| !line.is_empty()) {
+        Some(last_line) if !is_web_page => last_line,
+        Some(_) | None => status.trim(),
+    };
     // A long line ends with the reason.
     let Some((cut, _)) = line.char_indices().rev().nth(CAUSE_CHARS_MAX) else { return line.to_owned() };
     let rest = &line[cut..];

@@ -1,5 +1,6 @@
 //! Members, backups and certificates that need an operator. The limits are those of the alerts in `grafana/alerts`.
 
+use super::wording::{about_member, with_effect};
 use crate::backup::{BackupRun, LastBackupRuns};
 use crate::cluster::ca::RotationStage;
 use crate::cluster::identity::{CA_WARNING_PERIOD_MS, CertificateStatus};
@@ -52,7 +53,7 @@ pub(super) fn member_problems(
             output: member.problem.clone().unwrap_or_default(),
             explanation: Explanation { cause, ..Explanation::default() },
             since: silence_ms.map(|silence_ms| now_ms.saturating_sub(silence_ms)),
-            ..Problem::new(member_problem_id(name), reason, Severity::Warning, format!("the member {name} {what}"))
+            ..Problem::new(member_problem_id(name), reason, Severity::Warning, about_member(name, what))
         }
     };
     let mut found: Vec<Problem> = missed.iter().map(one).collect();
@@ -72,7 +73,8 @@ pub(super) fn awaits_state(status: &ClusterStatus, member: &Member) -> bool {
 /// Replaces the claim that the cluster has no leader, because this member leads it.
 pub(super) fn blame_own_host(found: &mut [Problem], status: &ClusterStatus, leader: &str) {
     for problem in found.iter_mut().filter(|problem| problem.id == QUORUM_PROBLEM_ID) {
-        problem.text = format!("{} has no contact with the leader {leader}: writes fail there", status.node.name);
+        problem.text =
+            with_effect(&format!("{} has no contact with the leader {leader}", status.node.name), "writes fail there");
         problem.explanation.cause =
             format!("check that {leader} can connect to its port for other nodes, or set peer.advertise");
     }
@@ -93,9 +95,9 @@ fn quorum_problem(status: &ClusterStatus, learners: &BTreeSet<u64>, missed: Opti
         // The others may have a leader that this node does not reach.
         let is_alone = reached < majority(voters.count());
         let text = if is_alone {
-            format!("no quorum: writes on {} fail", status.node.name)
+            with_effect("no quorum", &format!("writes on {} fail", status.node.name))
         } else {
-            "the cluster has no leader: writes fail".to_owned()
+            with_effect("the cluster has no leader", "writes fail")
         };
         return found(Severity::Critical, text);
     }

@@ -1,6 +1,7 @@
 //! Members without progress, the disks that explain that, the faults that members observe on their hosts, and a state that has reached its size limit.
 
 use super::cluster::{AWAITS_STATE_TEXT, awaits_state, member_problem_id};
+use super::wording::{about_member, with_effect};
 use crate::raft::{LocalFault, MemberFault};
 use konsul_api::cluster::ClusterStatus;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
@@ -17,7 +18,7 @@ pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BT
             MemberFault::RepeatedHandovers(count) => {
                 let cause = format!("it handed over {count} times in ten minutes; check the MTU between the servers");
                 (
-                    format!("the member {name} repeatedly made no progress as the leader"),
+                    about_member(name, "repeatedly made no progress as the leader"),
                     "may fail",
                     cause,
                     ProblemReason::NoProgress,
@@ -33,7 +34,7 @@ pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BT
                 let cause = progress.stall_description().unwrap_or_default();
                 let is_new = status.members.iter().any(|member| member.name == *name && awaits_state(status, member));
                 let what = if is_new { AWAITS_STATE_TEXT } else { "does not keep up" };
-                (format!("the member {name} {what}"), "wait", cause, ProblemReason::NoProgress)
+                (about_member(name, what), "wait", cause, ProblemReason::NoProgress)
             }
         };
         let id = member_problem_id(name);
@@ -66,13 +67,13 @@ fn add_local_fault(found: &mut Vec<Problem>, status: &ClusterStatus, name: &str,
         hosts: vec![name.to_owned()],
         output: fault.cause.clone(),
         explanation: Explanation { cause: fault.cause.clone(), ..Explanation::default() },
-        ..Problem::new(id, ProblemReason::LocalFault, Severity::Warning, format!("the member {name} {}", fault.text))
+        ..Problem::new(id, ProblemReason::LocalFault, Severity::Warning, about_member(name, &fault.text))
     });
 }
 
 /// `why`: the message with which writes are refused.
 pub(super) fn state_full_problem(why: &str) -> Problem {
-    let text = "the state is full: writes fail".to_owned();
+    let text = with_effect("the state is full", "writes fail");
     Problem {
         output: why.to_owned(),
         ..Problem::new("state".to_owned(), ProblemReason::StateFull, Severity::Critical, text)

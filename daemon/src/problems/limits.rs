@@ -1,5 +1,6 @@
 //! Objects whose number approaches its limit. One client may cause that, and then no client can create another one.
 
+use super::wording::with_effect;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use konsul_state::{RowLimit, StateError, View};
 
@@ -18,7 +19,7 @@ fn problem(limit: RowLimit, count: u64) -> Option<Problem> {
     let rows_max = limit.rows_max();
     let noun = limit.noun();
     let (severity, text) = if count >= rows_max {
-        (Severity::Critical, format!("the limit of {rows_max} {noun} is reached: new ones are refused"))
+        (Severity::Critical, with_effect(&format!("the limit of {rows_max} {noun} is reached"), "new ones are refused"))
     } else if count * 100 >= rows_max * WARNING_PERCENT {
         (Severity::Warning, format!("the limit of {rows_max} {noun} is nearly reached"))
     } else {

@@ -25,6 +25,7 @@ mod summary;
 #[cfg(test)]
 mod tests;
 mod two_voters;
+mod wording;
 
 use crate::acl::{AclGuard, Visibility, api_mode};
 use crate::backup::{BackupRun, LastBackupRuns, read_failures};

@@ -1,5 +1,6 @@
 //! Former members that continue the cluster separately, as the leader has recorded them after a recovery.
 
+use super::wording::with_effect;
 use crate::cluster::quorum_loss_recovery::QuorumLossRecovery;
 use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use konsul_state::{StateError, View};
@@ -15,7 +16,8 @@ pub(super) fn find_problem(view: &View) -> Result<Option<Problem>, StateError> {
         return Ok(None);
     };
     let hosts: Vec<String> = excluded_members.into_iter().map(|member| member.name).collect();
-    let text = format!("the cluster also continues on {}: both sides may accept writes", hosts.join(", "));
+    let text =
+        with_effect(&format!("the cluster also continues on {}", hosts.join(", ")), "both sides may accept writes");
     let explanation = Explanation {
         cause: format!("this side has epoch {epoch} since its take-over, and the other side runs in another epoch"),
         ..Explanation::default()

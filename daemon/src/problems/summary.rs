@@ -1,5 +1,6 @@
 //! Puts the found problems into an order and into words: which one explains which, and the response in one sentence. Pure functions.
 
+use super::wording::{as_one_clause, split_effect, without_member_prefix};
 use konsul_api::number::to_u64;
 use konsul_api::problems::{Explanation, HiddenByAcl, Problem, ProblemKind, ProblemReason, Severity};
 use std::cmp::Reverse;
@@ -112,11 +113,13 @@ fn title(problem: &Problem, explained: &[String]) -> String {
         return describe(problem);
     }
     let explained = explained.join(", ");
-    match problem.text.split_once(": ").filter(|_| problem.reason == Some(ProblemReason::NoLeader)) {
+    if problem.reason == Some(ProblemReason::NoLeader)
+        && let Some((condition, effect)) = split_effect(&problem.text)
+    {
         // The missing members are the reason, so they stand before the effect on writes.
-        Some((state, effect)) => format!("{state}: {explained}; {effect}"),
-        None => format!("{}: {explained}", describe(problem)),
+        return format!("{condition}: {explained}; {effect}");
     }
+    format!("{}: {explained}", describe(problem))
 }
 
 /// Returns "web is down", "db and web are down", or "30 services are down".
@@ -149,9 +152,9 @@ fn describe(problem: &Problem) -> String {
         (ProblemKind::Service, Severity::Warning) => {
             format!("{name} fails{on}, and {} of {total} instances work", total.saturating_sub(*count))
         }
-        (ProblemKind::Member, _) => text.strip_prefix("the member ").unwrap_or(text).to_owned(),
+        (ProblemKind::Member, _) => without_member_prefix(text).to_owned(),
         // A colon follows before what it explains.
-        (ProblemKind::Quorum, _) => text.replace(": ", ", so "),
+        (ProblemKind::Quorum, _) => as_one_clause(text),
         (
             ProblemKind::Host
             | ProblemKind::Certificate

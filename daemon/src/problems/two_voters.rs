@@ -3,6 +3,7 @@
 //! A cluster passes through two voters while an operator joins its servers, so the leader records them only after a while. The record gives all
 //! nodes the same response, also after a restart. They count at once if no such join is expected: after a removal, or with a bootstrap token.
 
+use super::wording::with_effect;
 use crate::clock::Clock;
 use crate::cluster::origin::Origin;
 use crate::raft::{Consensus, ProposeError};
@@ -45,7 +46,7 @@ pub(super) fn find_problem(view: &View, status: &ClusterStatus) -> Result<Option
 fn describe(since: Option<u64>, counts_at_once: bool, status: &ClusterStatus) -> Option<Problem> {
     let is_lasting =
         (since.is_some() || counts_at_once) && status.members.iter().filter(|member| member.voter).count() == 2;
-    let text = "the cluster has only two voters: the next failure stops it".to_owned();
+    let text = with_effect("the cluster has only two voters", "the next failure stops it");
     is_lasting.then(|| Problem {
         since,
         ..Problem::new("voters".to_owned(), ProblemReason::TwoVoters, Severity::Warning, text)

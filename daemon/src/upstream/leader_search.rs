@@ -9,6 +9,8 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use hyper::{Response, StatusCode};
+use konsul_api::error_reason::ErrorReason;
+use konsul_api::headers::REASON;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +20,15 @@ use tokio::time::{sleep, timeout};
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1_500);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(8);
 
+/// Returns why a server has refused a request.
+pub fn error_reason(response: &Response<Bytes>) -> Option<ErrorReason> {
+    let header = response.headers().get(REASON).and_then(|value| value.to_str().ok());
+    ErrorReason::of_response(response.status().as_u16(), header, &String::from_utf8_lossy(response.body()))
+}
+
 /// Returns whether a server has refused a request because it has no leader.
 pub fn is_no_leader_error(response: &Response<Bytes>) -> bool {
-    response.status() == StatusCode::INTERNAL_SERVER_ERROR && response.body() == "No cluster leader"
+    response.status() == StatusCode::INTERNAL_SERVER_ERROR && error_reason(response) == Some(ErrorReason::NoLeader)
 }
 
 /// Records that the server in use answers, but has no leader, and begins to look for one that has.

@@ -38,7 +38,7 @@ use hyper::{Request, Response};
 use konsul_api::sync::lock;
 use konsul_state::Index;
 pub use last_responses::LastResponses;
-pub use leader_search::{is_no_leader_error, report_missing_leader, seek_channel_with_leader};
+pub use leader_search::{error_reason, is_no_leader_error, report_missing_leader, seek_channel_with_leader};
 pub use link_grant::LinkGrant;
 pub use nearness::known_server_count;
 pub use request::{Body, LEADER_PATH, RENEW_SESSION_PATH, build_request, clone_if_buffered};

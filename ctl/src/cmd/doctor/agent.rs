@@ -2,10 +2,9 @@
 
 use super::finding::{Finding, ok, problem, warning};
 use crate::{client::ClientError, cluster::fetch_health, context::Context};
+use konsul_api::text_formats::node::{DATACENTER_KEY, is_datacenter_mismatch};
 
 const CHECK_NAME: &str = "server";
-/// The key that an agent names in its warning about another name of the datacenter.
-const DATACENTER_CONFIG_KEY: &str = "http.datacenter";
 
 /// The node at the address.
 pub(super) enum DetectedNode {
@@ -27,7 +26,7 @@ pub(super) async fn detect_node(context: &Context) -> DetectedNode {
     let Some(server) = health.server else { return DetectedNode::Server };
     let uses = format!("this host is an agent, and uses the server {server}");
     let mut found = if health.ok { vec![uses] } else { health.reasons };
-    let has_other_datacenter = health.warnings.iter().any(|text| text.contains(DATACENTER_CONFIG_KEY));
+    let has_other_datacenter = health.warnings.iter().any(|warning| is_datacenter_mismatch(warning));
     // They also name the changes that wait for a server.
     found.extend(health.warnings);
     let found = found.join("; ");
@@ -35,7 +34,7 @@ pub(super) async fn detect_node(context: &Context) -> DetectedNode {
         warning(
             CHECK_NAME,
             found,
-            format!("remove {DATACENTER_CONFIG_KEY} from the configuration of this host, and restart konsul"),
+            format!("remove {DATACENTER_KEY} from the configuration of this host, and restart konsul"),
         )
     } else if health.ok {
         ok(CHECK_NAME, found)

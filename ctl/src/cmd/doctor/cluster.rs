@@ -15,6 +15,7 @@ use konsul_api::{
     ca::file_warning_period,
     cluster::{ClusterStatus, Role},
     number::to_u64,
+    text_formats::node::awaits_operator,
     upgrade::{UpgradeMember, UpgradeStatus},
 };
 use std::{
@@ -92,7 +93,7 @@ pub(super) async fn check(settings: &DaemonSettings, is_agent: bool, context: &C
 fn diagnose_no_cluster(activity: Option<&str>) -> Finding {
     let sudo = server::sudo_prefix();
     // A node that is already joining refuses `cluster init`.
-    let remedy = if activity.is_none_or(|text| text.contains("konsulctl cluster init")) {
+    let remedy = if activity.is_none_or(awaits_operator) {
         format!("{sudo}konsulctl cluster init on the first node, {sudo}konsulctl cluster join - on the others")
     } else {
         "fix the cause, if one is named; the node retries by itself. To follow it: sudo journalctl --unit konsul --follow"

@@ -4,14 +4,11 @@ use super::{forget::fetch_newest_change, key::Key};
 use crate::{
     client::{ApiRequest, ClientError, path::Path},
     context::Context,
-    keys::writes::no_undo_reason,
     terminal::prompt,
 };
 use anyhow::bail;
 use hyper::StatusCode;
-
-/// The words of a server whose cluster version has no history yet.
-const HISTORY_UNSUPPORTED_TEXT: &str = "and this needs version";
+use konsul_api::{error_reason::ErrorReason, text_formats::refusal};
 
 /// What a change does to the old values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,8 +63,10 @@ pub(super) async fn send(
 
 /// Returns the reason why the history cannot keep the old values; `None`: the request failed for another reason.
 fn not_undoable_reason(error: &ClientError) -> Option<&str> {
-    let ClientError::ErrorStatus { status: StatusCode::CONFLICT, text, .. } = error else { return None };
-    no_undo_reason(text).or_else(|| {
-        text.contains(HISTORY_UNSUPPORTED_TEXT).then_some("the history of keys begins with the next cluster version")
-    })
+    let ClientError::ErrorStatus { status: StatusCode::CONFLICT, reason, text, .. } = error else { return None };
+    match reason {
+        Some(ErrorReason::NotUndoable) => Some(refusal::undo_obstacle(text)),
+        Some(ErrorReason::ClusterVersionTooOld) => Some("the history of keys begins with the next cluster version"),
+        Some(_) | None => None,
+    }
 }

@@ -8,6 +8,7 @@ use crate::{
 use anyhow::Context as _;
 use hyper::StatusCode;
 use konsul_api::{
+    error_reason::ErrorReason,
     kv::KvEntry,
     session::SessionCreated,
     txn::{KvOp, TxnOp, TxnResponse},
@@ -178,20 +179,16 @@ impl<'c> Session<'c> {
         let ops: Vec<TxnOp> = condition.into_iter().chain([lock]).map(|kv| TxnOp { kv }).collect();
         let request = ApiRequest::put("/v1/txn").json(&ops)?;
         let sent = Uptime::now();
-        let response: TxnResponse =
-            self.context.client.send_allowing_status(&request, StatusCode::CONFLICT).await?.json().await?;
-        if let Some(locked) = response.results.unwrap_or_default().pop() {
+        let response = self.context.client.send_allowing_status(&request, StatusCode::CONFLICT).await?;
+        let (outcome, reason) = response.json_with_reason(first_failure).await?;
+        if let Some(locked) = outcome.results.iter().flatten().last() {
             self.confirmed_at.set(sent);
             return Ok(LockResponse::Locked { fencing_token: locked.kv.lock_index });
         }
-        // These texts are part of Consul's API.
-        let why = response.errors.unwrap_or_default().into_iter().next().map(|error| error.what).unwrap_or_default();
-        Ok(if why.ends_with("lock is already held") {
-            LockResponse::HeldByOther
-        } else if why.ends_with("due to lock delay") {
-            LockResponse::InLockDelay
-        } else {
-            LockResponse::Refused(why)
+        Ok(match reason {
+            Some(ErrorReason::LockHeld) => LockResponse::HeldByOther,
+            Some(ErrorReason::LockDelay) => LockResponse::InLockDelay,
+            Some(_) | None => LockResponse::Refused(first_failure(&outcome).unwrap_or_default().to_owned()),
         })
     }
 
@@ -307,12 +304,17 @@ impl<'c> Session<'c> {
     }
 }
 
+/// Returns the message of the first operation that has failed.
+fn first_failure(outcome: &TxnResponse) -> Option<&str> {
+    outcome.errors.iter().flatten().next().map(|error| error.what.as_str())
+}
+
 /// Returns whether the cluster may elect a leader soon. A server that cannot be reached, or is in no cluster, is reported at once.
 pub(super) fn may_elect_leader_soon(error: &anyhow::Error, begun: Instant) -> bool {
     let may_pass = match error.downcast_ref::<ClientError>() {
         Some(ClientError::Timeout { .. } | ClientError::ConnectionLost { .. }) => true,
         // The leader failed after it received the request. A session whose id this client never received expires by itself.
-        Some(ClientError::ErrorStatus { text, .. }) if text.contains("outcome unknown") => true,
+        Some(error) if error.reason() == Some(ErrorReason::OutcomeUnknown) => true,
         Some(error) => error.is_leaderless(),
         None => false,
     };

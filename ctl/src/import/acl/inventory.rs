@@ -12,7 +12,10 @@ use crate::{
     import::transfer::Datacenters,
 };
 use hyper::{StatusCode, header::HeaderValue};
-use konsul_api::acl::{ModeResponse, PermissionCheck};
+use konsul_api::{
+    acl::{ModeResponse, PermissionCheck},
+    error_reason::from_message::consul_lacks_local_tokens,
+};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -105,7 +108,7 @@ pub(super) fn index_by_accessor(tokens: Vec<Value>) -> BTreeMap<String, Value> {
 /// A secondary datacenter of Consul that does not replicate tokens has no auth methods and binding rules, and refuses to list them.
 fn empty_without_local_tokens(listed: anyhow::Result<Vec<Value>>) -> anyhow::Result<Vec<Value>> {
     match listed {
-        Err(error) if format!("{error:#}").contains("Token replication is required") => Ok(Vec::new()),
+        Err(error) if consul_lacks_local_tokens(&format!("{error:#}")) => Ok(Vec::new()),
         listed => listed,
     }
 }

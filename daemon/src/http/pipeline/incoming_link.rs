@@ -35,7 +35,7 @@ pub(super) fn admit<'l>(
     if is_probe(route.template()) {
         return Ok(None);
     }
-    if !route.crosses_links && route.permission != RequiredPermission::LinkConnection {
+    if !route.crosses_links() && route.permission != RequiredPermission::LinkConnection {
         return Err(ApiError::forbidden("Permission denied: a linked datacenter cannot use this route"));
     }
     let slot =

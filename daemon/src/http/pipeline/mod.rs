@@ -295,7 +295,7 @@ async fn dispatch_by_node_state(
     body: Upload,
 ) -> Result<Response<Body>, ApiError> {
     // The protocols of other servers have their own parameters.
-    if route.template().starts_with("/v1/") {
+    if route.is_in_api() {
         scope::require_default_scope(&request.query, request.headers)?;
     }
     match node {

@@ -14,7 +14,7 @@ use crate::http::protocol::upload::Upload;
 use crate::http::proxy::client_shares::{QUERIES_PER_CLIENT_MAX, ShareGuard};
 use crate::http::proxy::forwarded_read::{ForwardedRead, is_blocking_param, without_params};
 use crate::http::proxy::relay::Relay;
-use crate::http::route::{ErrorFormat, Method, RequiredPermission, Route};
+use crate::http::route::{ErrorFormat, LinkSupport, Method, RequiredPermission, Route};
 use crate::http::validity::CacheValidity;
 use crate::link::{Access, LinkDown, LinkRoute, RouteError, all_links_topic};
 use crate::raft::Consistency;
@@ -31,7 +31,7 @@ use tokio::time::sleep;
 /// Returns the other datacenter that a local client asks for, if the route crosses links. Everything else is refused later.
 pub(super) fn requested_datacenter(route: &Route, request: &ApiRequest<'_>) -> Option<String> {
     let named = request.query.datacenters().next().filter(|named| *named != request.datacenter.as_bytes())?;
-    let may_cross = route.crosses_links && !request.caller.is_via_link();
+    let may_cross = route.crosses_links() && !request.caller.is_via_link();
     let is_unambiguous = request.query.datacenters().all(|other| other == named);
     (may_cross && is_unambiguous).then(|| String::from_utf8_lossy(named).into_owned())
 }
@@ -42,7 +42,7 @@ pub(super) fn refuse_local_route(
     route: &Route,
     request: &ApiRequest<'_>,
 ) -> Result<(), ApiError> {
-    let is_local = route.checks_datacenter() && !route.crosses_links && !request.caller.is_via_link();
+    let is_local = route.checks_datacenter() && !route.crosses_links() && !request.caller.is_via_link();
     let Some(named) = request.query.datacenters().find(|named| is_local && *named != request.datacenter.as_bytes())
     else {
         return Ok(());
@@ -113,12 +113,7 @@ impl LinkedRequest<'_> {
     /// token, and can record what it lacks.
     fn check_named_object(&self) -> Result<(), ApiError> {
         let LinkedRequest { context, route, request, datacenter } = *self;
-        let resource = match route.template().rsplit('/').next() {
-            Some("{key}") => Resource::Key,
-            Some("{service}") => Resource::Service,
-            Some("{node}") => Resource::Node,
-            Some(_) | None => return Ok(()),
-        };
+        let LinkSupport::Crosses { path_names: Some(resource) } = route.link_support else { return Ok(()) };
         let view = context.cluster.consensus.state().view()?;
         let guard = context.cluster.acl.guard_in_datacenter(&request.caller, Some(datacenter), &view)?;
         let level = if route.method == Method::Get { Level::Read } else { Level::Write };

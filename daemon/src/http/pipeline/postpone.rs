@@ -156,7 +156,7 @@ async fn apply_or_queue_body(node: &impl HostChangeBackend, request: &ApiRequest
         if let EnqueueError::WriteFile(_) = error {
             tracing::warn!(error = chain(&error), "a change was refused: no server answers, and it was not stored");
         }
-        return Err(ApiError::NoServerReachable { why: error.to_string() });
+        return Err(ApiError::NotQueued { why: error.to_string() });
     }
     Ok(change::queued_response())
 }

@@ -1,4 +1,4 @@
-//! The errors of the API: for each its status code, the text for the client, and the text for the log.
+//! The errors of the API: for each its status code, its reason for programs, the text for the client, and the text for the log.
 //!
 //! Consul returns 500 and plain text for nearly all errors, and clients match on the texts. So errors of Consul's endpoints have
 //! exactly Consul's texts (recorded pairs in `tests/wire`). Konsul's own endpoints return JSON and accurate status codes.
@@ -9,15 +9,20 @@ use crate::go_format::object::JsonError;
 use crate::http::limits::MemoryFull;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::headers::{self, name, value};
+use crate::http::protocol::reason::{self, reason_of};
 use crate::link::{LinkDown, RouteError};
 use crate::raft::{CompareError, MembershipError, NotCommitted, ProposeError, ReadError, TransferError};
 use crate::telemetry::chain;
 use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::{Response, StatusCode};
 use konsul_api::cluster::ErrorResponse;
+use konsul_api::error::error_and_causes;
+use konsul_api::error_reason::ErrorReason;
 use konsul_api::link::LinkState;
+use konsul_api::text_formats::refusal;
 use konsul_state::{DecodeError, NotApplied};
 use std::borrow::Cow;
+use std::error::Error;
 use std::io;
 use tokio::task::JoinError;
 
@@ -56,9 +61,9 @@ const LOGIN_LIMIT_WINDOW_S: u32 = 6;
 /// The reason why a request failed. `Display` is the text for the client; if it is empty, the response has no body.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
-    /// An error that has only a status and a text.
+    /// An error that has only a status and a text, and perhaps a reason.
     #[error("{text}")]
-    StatusAndText { status: StatusCode, text: Cow<'static, str> },
+    StatusAndText { status: StatusCode, text: Cow<'static, str>, reason: Option<ErrorReason> },
     #[error("Konsul has no such route; its page on compatibility lists the parts of Consul's API that it lacks")]
     UnknownPath,
     #[error("")]
@@ -78,15 +83,18 @@ pub(crate) enum ApiError {
     Denied(#[from] Denied),
     /// A server refuses the request of an agent. If a permission is missing, a header names it.
     #[error("{text}")]
-    DeniedByServer { text: String, missing_permission: Option<String> },
+    DeniedByServer { text: String, missing_permission: Option<String>, reason: Option<ErrorReason> },
     #[error("this node is not the leader; send the request to {leader} at {url}")]
     NotLeader { leader: String, url: String },
     /// The client is an agent that the cluster does not know.
     #[error("this host is not in the cluster, or it was removed; join it with a new token")]
     UnknownAgent,
-    /// An agent cannot answer, because it reaches none.
+    /// An agent reaches none of its servers.
     #[error("{}: {why}", NO_LEADER_MESSAGE)]
     NoServerReachable { why: String },
+    /// No leader takes a change of this host's services, and the host cannot store it for later.
+    #[error("{}: {why}", NO_LEADER_MESSAGE)]
+    NotQueued { why: String },
     /// A linked datacenter does not take requests.
     #[error(transparent)]
     LinkDown(#[from] LinkDown),
@@ -168,7 +176,10 @@ impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> ApiError {
         match error {
             ProposeError::NotCommitted(error) => error.into(),
-            ProposeError::NotApplied(NotApplied::Refused(text)) => ApiError::refused_with_500(text),
+            ProposeError::NotApplied(NotApplied::Refused(text)) => {
+                let reason = refusal::reason(&text);
+                ApiError::refused_with_500(text).with_reason(reason)
+            }
             ProposeError::NotApplied(NotApplied::UnexpectedOutcome(outcome)) => {
                 ApiError::Unexpected { what: format!("outcome {outcome:?}") }
             }
@@ -180,8 +191,8 @@ impl From<CatalogError> for ApiError {
     fn from(error: CatalogError) -> ApiError {
         let failed = match error {
             CatalogError::Refused(refused) => return ProposeError::NotApplied(refused).into(),
-            CatalogError::PermissionDenied { text, missing_permission } => {
-                return ApiError::DeniedByServer { text, missing_permission };
+            CatalogError::PermissionDenied { text, missing_permission, reason } => {
+                return ApiError::DeniedByServer { text, missing_permission, reason };
             }
             CatalogError::Unavailable(failed) => failed,
         };
@@ -229,37 +240,41 @@ impl From<konsul_state::StateError> for ApiError {
 }
 
 impl ApiError {
+    pub(crate) fn new(status: StatusCode, text: impl Into<Cow<'static, str>>) -> ApiError {
+        ApiError::StatusAndText { status, text: text.into(), reason: None }
+    }
+
     pub(crate) fn bad_request(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::StatusAndText { status: StatusCode::BAD_REQUEST, text: text.into() }
+        ApiError::new(StatusCode::BAD_REQUEST, text)
     }
 
     /// A semantic error of Consul's endpoints: 500, regardless of the cause.
     pub(crate) fn refused_with_500(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::StatusAndText { status: StatusCode::INTERNAL_SERVER_ERROR, text: text.into() }
+        ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, text)
     }
 
     pub(crate) fn forbidden(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::StatusAndText { status: StatusCode::FORBIDDEN, text: text.into() }
+        ApiError::new(StatusCode::FORBIDDEN, text)
     }
 
     pub(crate) fn not_found(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::StatusAndText { status: StatusCode::NOT_FOUND, text: text.into() }
+        ApiError::new(StatusCode::NOT_FOUND, text)
     }
 
     pub(crate) fn conflict(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::StatusAndText { status: StatusCode::CONFLICT, text: text.into() }
+        ApiError::new(StatusCode::CONFLICT, text)
     }
 
     pub(crate) fn too_large(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::StatusAndText { status: StatusCode::PAYLOAD_TOO_LARGE, text: text.into() }
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text)
     }
 
     pub(crate) fn too_many_requests(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::StatusAndText { status: StatusCode::TOO_MANY_REQUESTS, text: text.into() }
+        ApiError::new(StatusCode::TOO_MANY_REQUESTS, text)
     }
 
     pub(crate) fn timed_out(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::StatusAndText { status: StatusCode::GATEWAY_TIMEOUT, text: text.into() }
+        ApiError::new(StatusCode::GATEWAY_TIMEOUT, text)
     }
 
     pub(crate) fn given_up() -> ApiError {
@@ -268,7 +283,7 @@ impl ApiError {
 
     /// The node is in no cluster yet, or not connected to it, so it can answer hardly any request.
     pub(crate) fn no_cluster(text: impl Into<Cow<'static, str>>) -> ApiError {
-        ApiError::StatusAndText { status: StatusCode::SERVICE_UNAVAILABLE, text: text.into() }
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
     }
 
     /// Returned for work that this node does not begin because it is stopping.
@@ -279,8 +294,59 @@ impl ApiError {
     /// Converts the error of a request that returns 409 if the state machine refuses its command.
     pub(crate) fn conflict_if_refused(error: impl Into<ApiError>) -> ApiError {
         match error.into() {
-            ApiError::StatusAndText { status: StatusCode::INTERNAL_SERVER_ERROR, text } => ApiError::conflict(text),
+            ApiError::StatusAndText { status: StatusCode::INTERNAL_SERVER_ERROR, text, reason } => {
+                ApiError::conflict(text).with_reason(reason)
+            }
             other => other,
+        }
+    }
+
+    /// Sets the reason of an error that was made from a text. The reason of any other error follows from its variant.
+    pub(crate) fn with_reason(mut self, known: Option<ErrorReason>) -> ApiError {
+        if let ApiError::StatusAndText { reason, .. } | ApiError::DeniedByServer { reason, .. } = &mut self {
+            *reason = known;
+        }
+        self
+    }
+
+    /// Takes over the reason of the error whose text this one repeats, or of one of its causes.
+    pub(crate) fn with_reason_of(self, original: &(dyn Error + 'static)) -> ApiError {
+        let reason = error_and_causes(original).find_map(|error| match error.downcast_ref::<ApiError>() {
+            Some(error) => error.reason(),
+            None => reason_of(error),
+        });
+        self.with_reason(reason)
+    }
+
+    /// Returns the reason by which programs decide.
+    fn reason(&self) -> Option<ErrorReason> {
+        match self {
+            ApiError::StatusAndText { reason, .. } | ApiError::DeniedByServer { reason, .. } => *reason,
+            ApiError::UnknownToken => Some(ErrorReason::UnknownToken),
+            ApiError::NoServerReachable { .. } => Some(ErrorReason::AgentCutOff),
+            ApiError::NotQueued { .. } => Some(ErrorReason::NoLeader),
+            ApiError::Denied(error) => reason_of(error),
+            ApiError::Read(error) => reason_of(error),
+            ApiError::Propose(error) => reason_of(error),
+            ApiError::LeaderTransfer(error) => reason_of(error),
+            ApiError::Membership(error) => reason_of(error),
+            ApiError::CompareStates(error) => reason_of(error),
+            ApiError::UnknownPath
+            | ApiError::BadPath
+            | ApiError::BadQuery
+            | ApiError::MethodNotAllowed { .. }
+            | ApiError::AclsDisabled
+            | ApiError::NotLeader { .. }
+            | ApiError::UnknownAgent
+            | ApiError::LinkDown(_)
+            | ApiError::ReadBody { .. }
+            | ApiError::TempFileIo { .. }
+            | ApiError::Unexpected { .. }
+            | ApiError::RateLimited { .. }
+            | ApiError::SlowBody { .. }
+            | ApiError::MemoryFull(_)
+            | ApiError::TooManyLogins
+            | ApiError::TooManyBlockingQueries { .. } => None,
         }
     }
 
@@ -322,6 +388,7 @@ impl ApiError {
             ApiError::MethodNotAllowed { .. } => StatusCode::METHOD_NOT_ALLOWED,
             ApiError::BadQuery
             | ApiError::NoServerReachable { .. }
+            | ApiError::NotQueued { .. }
             | ApiError::TempFileIo { .. }
             | ApiError::Unexpected { .. } => StatusCode::INTERNAL_SERVER_ERROR,
             // After 403, agents drop their cached response.
@@ -427,6 +494,7 @@ impl ApiError {
         if let Some(content_type) = content_type {
             headers.insert(CONTENT_TYPE, content_type);
         }
+        reason::add_header(headers, self.reason());
         if let Some(seconds) = self.retry_after_s() {
             headers.insert(RETRY_AFTER, HeaderValue::from(seconds));
         }
@@ -475,6 +543,16 @@ mod tests {
         let explained = ApiError::NoServerReachable { why: "no network".to_owned() };
         assert_eq!(explained.status(), StatusCode::INTERNAL_SERVER_ERROR);
         assert_eq!(explained.to_string(), "No cluster leader: no network");
+    }
+
+    #[test]
+    fn an_error_keeps_its_reason_when_it_becomes_a_text() {
+        let header = |error: ApiError| error.to_response(false).headers().get(name::ERROR_REASON).cloned().unwrap();
+        let no_leader = ProposeError::from(NotCommitted::NoLeader { waited_ms: 7000 });
+        let wrapped = crate::issuer::IssuerError::Propose(no_leader);
+        assert_eq!(header(ApiError::conflict(chain(&wrapped)).with_reason_of(&wrapped)), "no-leader");
+        let too_old = NotApplied::Refused("the cluster is at version 3, and this needs version 4".to_owned());
+        assert_eq!(header(ApiError::conflict_if_refused(ProposeError::from(too_old))), "cluster-version-too-old");
     }
 
     #[test]

@@ -23,6 +23,8 @@ pub(crate) mod name {
     pub(crate) const LOG_SEGMENT_INFO: HeaderName = HeaderName::from_static("x-konsul-segment");
     /// The permission that a client lacks.
     pub(crate) const MISSING_PERMISSION: HeaderName = HeaderName::from_static("x-konsul-missing");
+    /// Why a request has failed, as a value for programs.
+    pub(crate) const ERROR_REASON: HeaderName = HeaderName::from_static("x-konsul-reason");
     /// Marks a list from which elements are missing because the client lacks the permissions for them.
     pub(crate) const FILTERED_BY_ACLS: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
     /// The number of refusals that are missing from a list.
@@ -195,6 +197,7 @@ mod tests {
             (name::LEADER_NAME, api::LEADER_NAME),
             (name::LEADER_URL, api::LEADER_URL),
             (name::MISSING_PERMISSION, api::MISSING_PERMISSION),
+            (name::ERROR_REASON, api::REASON),
             (name::FILTERED_BY_ACLS, api::FILTERED_BY_ACLS),
             (name::DROPPED_REFUSAL_COUNT, api::DROPPED_DENIAL_COUNT),
             (name::UNREACHED_MEMBERS, api::UNREACHED_SERVERS),

@@ -10,4 +10,5 @@ pub(crate) mod json;
 pub(crate) mod pace;
 pub(crate) mod path;
 pub(crate) mod query;
+pub(crate) mod reason;
 pub(crate) mod upload;

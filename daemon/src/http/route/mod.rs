@@ -26,7 +26,7 @@ pub struct Route {
     /// The permission that the client's token needs if access control is on.
     pub permission: RequiredPermission,
     /// Whether a client may send it to a linked datacenter, with `?dc=`.
-    pub crosses_links: bool,
+    pub(crate) link_support: LinkSupport,
     /// Whether errors are text, as in Consul, or JSON.
     pub error_format: ErrorFormat,
     /// The body of its requests, for the OpenAPI document.
@@ -80,6 +80,16 @@ pub enum ReadParamSupport {
     Blocking,
     /// Waits until this node has applied an index.
     WaitForIndex,
+}
+
+/// Whether a route is available in linked datacenters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LinkSupport {
+    LocalOnly,
+    Crosses {
+        /// The kind of object that the variable part of the path names. The client's own datacenter checks the permission for it.
+        path_names: Option<Resource>,
+    },
 }
 
 /// The permission that a client needs.
@@ -155,7 +165,7 @@ impl RouteBuilder {
             read_params: ReadParamSupport::Ignored,
             reports_consistency: false,
             permission: RequiredPermission::Public,
-            crosses_links: false,
+            link_support: LinkSupport::LocalOnly,
             error_format: ErrorFormat::Text,
             body: RequestBody::None,
             summary,
@@ -224,7 +234,12 @@ impl RouteBuilder {
 
     /// Lets clients send the request to a linked datacenter. The parameters include [`LINKED_DC`].
     pub(crate) const fn crosses_links(self) -> RouteBuilder {
-        RouteBuilder(Route { crosses_links: true, ..self.0 })
+        RouteBuilder(Route { link_support: LinkSupport::Crosses { path_names: None }, ..self.0 })
+    }
+
+    /// Does the same for a route whose path names a key, a service or a host.
+    pub(crate) const fn crosses_links_naming(self, resource: Resource) -> RouteBuilder {
+        RouteBuilder(Route { link_support: LinkSupport::Crosses { path_names: Some(resource) }, ..self.0 })
     }
 
     /// Completes the route.
@@ -239,10 +254,20 @@ impl Route {
         self.pattern.template
     }
 
+    /// Returns whether a client may send the request to a linked datacenter.
+    pub fn crosses_links(&self) -> bool {
+        self.link_support != LinkSupport::LocalOnly
+    }
+
+    /// Returns whether the route is a part of the API, and not of the web UI, the probes or the protocols of other servers.
+    pub(crate) fn is_in_api(&self) -> bool {
+        self.template().starts_with("/v1/")
+    }
+
     /// Returns whether another datacenter is refused. Consul ignores `dc` on some routes. Konsul's own routes, which have errors in JSON,
     /// ignore it only for health probes, OAuth and the description of the API.
     pub(crate) fn checks_datacenter(&self) -> bool {
-        let is_about_cluster = self.template().starts_with("/v1/") && self.template() != "/v1/openapi.json";
+        let is_about_cluster = self.is_in_api() && self.template() != "/v1/openapi.json";
         self.has_param(DC) || (self.error_format == ErrorFormat::Json && is_about_cluster)
     }
 

@@ -117,7 +117,7 @@ pub(crate) enum RouteMatch<'p> {
 /// Returns the names of the methods that the route answers. `HEAD` works wherever `GET` does, except below `/v1/`, where Consul refuses it.
 fn allowed_method_names(route: &Route) -> &'static str {
     match route.method {
-        Method::Get if !route.template().starts_with("/v1/") => "GET,HEAD",
+        Method::Get if !route.is_in_api() => "GET,HEAD",
         method => method.name(),
     }
 }

@@ -148,3 +148,14 @@ fn only_reads_of_replicated_state_support_blocking_queries() {
         assert_eq!(supports_blocking_query(path), expected, "{path}");
     }
 }
+
+#[test]
+fn a_route_that_crosses_links_declares_what_its_path_names() {
+    use crate::http::route::LinkSupport;
+    for route in &ROUTES {
+        let LinkSupport::Crosses { path_names } = route.link_support else { continue };
+        // The status of a check is no object with permissions.
+        let variable = route.pattern.variable_name().filter(|name| *name != "state");
+        assert_eq!(path_names.map(|resource| resource.keyword()), variable, "{}", route.template());
+    }
+}

@@ -7,6 +7,7 @@ mod tests;
 
 use crate::http::route::{ErrorFormat, ReadParamSupport, RequiredPermission, Route, WritesState};
 use crate::http::router::ROUTES;
+use konsul_api::headers::REASON;
 use serde_json::{Map, Value, json};
 
 /// Returns the document.
@@ -53,7 +54,7 @@ fn describe_operation(route: &Route, section: Option<&&str>) -> Value {
         "x-konsul-acl": permission_text(route.permission),
         "responses": {
             "200": { "description": "Done" },
-            "default": { "description": "Refused or failed", "content": errors },
+            "default": { "description": "Refused or failed", "headers": error_headers(), "content": errors },
         },
     });
     if let Some(content) =
@@ -65,6 +66,12 @@ fn describe_operation(route: &Route, section: Option<&&str>) -> Value {
         operation["requestBody"] = body;
     }
     operation
+}
+
+/// Describes the headers of an error. The reasons are no `enum`, because a generated client would refuse those of later versions.
+fn error_headers() -> Value {
+    let description = "Why the request has failed, such as no-leader. Many errors have none; ignore unknown values.";
+    json!({ (REASON): { "description": description, "schema": { "type": "string" } } })
 }
 
 /// Returns the permission that a client needs, in the words of the documents.

@@ -9,12 +9,10 @@ use crate::cluster::cluster_host::ClusterHost;
 use crate::http::context::MemberContext;
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
+use konsul_api::text_formats::txn_failure;
 use konsul_state::{
     CatalogOp, CatalogRow, CatalogVerb, DecodeError, HostRows, StateError, TxnFailure, TxnOp, TxnOutcome, View,
 };
-
-/// The end of the error of a `cas` whose row has another index.
-const STALE_INDEX_SUFFIX: &str = "index is stale";
 
 /// For each operation, the row that it replaces; `None`: it writes no service or check on a host of the cluster.
 pub(crate) struct ReplacedRows(Vec<Option<HostRows>>);
@@ -107,7 +105,7 @@ impl OwnerPreservingTxn<'_> {
     pub(crate) fn outcome_of_client_ops(&self, response: TxnOutcome) -> Option<TxnOutcome> {
         let of_client = |TxnFailure { op_index, what }| {
             let at = usize::try_from(op_index).ok()?.checked_sub(self.condition_count)?;
-            let was_created = self.create_op_positions.contains(&at) && what.ends_with(STALE_INDEX_SUFFIX);
+            let was_created = self.create_op_positions.contains(&at) && txn_failure::is_stale_index(&what);
             (!was_created).then_some(TxnFailure { op_index: u32::try_from(at).ok()?, what })
         };
         match response {

@@ -1,0 +1,66 @@
+//! Gives the errors of lower modules the reason that a response reports in its header.
+
+use super::headers::name;
+use crate::acl::Denied;
+use crate::cluster::identity::ClusterCaError;
+use crate::issuer::IssuerError;
+use crate::raft::{CompareError, MembershipError, NotCommitted, ProposeError, ReadError, TransferError};
+use hyper::header::{HeaderMap, HeaderValue};
+use konsul_api::error_reason::ErrorReason;
+use konsul_api::text_formats::{refusal, txn_failure};
+use konsul_state::{NotApplied, TxnOutcome};
+use std::error::Error;
+
+/// Returns the reason of this error alone, without its causes.
+pub(super) fn reason_of(error: &(dyn Error + 'static)) -> Option<ErrorReason> {
+    if let Some(error) = error.downcast_ref::<ProposeError>() {
+        return match error {
+            ProposeError::NotCommitted(error) => reason_of(error),
+            ProposeError::NotApplied(NotApplied::Refused(text)) => refusal::reason(text),
+            ProposeError::NotApplied(NotApplied::UnexpectedOutcome(_)) => None,
+        };
+    }
+    if let Some(denied) = error.downcast_ref::<Denied>() {
+        return Some(if denied.is_by_link_policy() { ErrorReason::LinkPolicy } else { ErrorReason::MissingPermission });
+    }
+    if is_missing_leader(error) {
+        Some(ErrorReason::NoLeader)
+    } else if is_unknown_outcome(error) {
+        Some(ErrorReason::OutcomeUnknown)
+    } else if let Some(CompareError::ClusterVersionTooOld { .. }) = error.downcast_ref() {
+        Some(ErrorReason::ClusterVersionTooOld)
+    } else {
+        None
+    }
+}
+
+fn is_missing_leader(error: &(dyn Error + 'static)) -> bool {
+    matches!(error.downcast_ref(), Some(ReadError::NoLeader { .. }))
+        || matches!(error.downcast_ref(), Some(NotCommitted::NoLeader { .. }))
+        || matches!(error.downcast_ref(), Some(MembershipError::NoLeader { .. }))
+        || matches!(error.downcast_ref(), Some(TransferError::NoLeader))
+        || matches!(error.downcast_ref(), Some(CompareError::NoLeader))
+        || matches!(error.downcast_ref(), Some(ClusterCaError::NoLeader))
+        || matches!(error.downcast_ref(), Some(IssuerError::NoLeader))
+}
+
+fn is_unknown_outcome(error: &(dyn Error + 'static)) -> bool {
+    matches!(error.downcast_ref(), Some(NotCommitted::OutcomeUnknown { .. }))
+        || matches!(error.downcast_ref(), Some(MembershipError::OutcomeUnknown { .. }))
+}
+
+/// Adds the header, if there is a reason.
+pub(super) fn add_header(headers: &mut HeaderMap, reason: Option<ErrorReason>) {
+    if let Some(reason) = reason {
+        headers.insert(name::ERROR_REASON, HeaderValue::from_static(reason.as_str()));
+    }
+}
+
+/// Adds the reason of the first failed operation to the response of a transaction that was rolled back.
+pub(crate) fn add_txn_header(headers: &mut HeaderMap, outcome: &TxnOutcome) {
+    if let Err(failures) = outcome
+        && let Some(first) = failures.first()
+    {
+        add_header(headers, txn_failure::reason(&first.what));
+    }
+}
