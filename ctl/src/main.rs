@@ -43,6 +43,7 @@ use crate::{
     output::{Output, StdoutClosed},
     terminal::{complete, hint, waiting},
 };
+use konsul_api::cluster::ClusterStatus;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
@@ -129,14 +130,13 @@ async fn report_failure(error: &anyhow::Error, context: &Context) -> Exit {
     if error.is::<StdoutClosed>() {
         return Exit::Done;
     }
-    let of_client = || error.chain().filter_map(|cause| cause.downcast_ref::<ClientError>());
     let mut exit = match error.downcast_ref::<ExitError>() {
         Some(stopped) => stopped.exit,
-        None if of_client().any(ClientError::is_leaderless) => Exit::Leaderless,
+        None if client_errors(error).any(ClientError::is_leaderless) => Exit::Leaderless,
         None => Exit::Failed,
     };
     let mut text = format!("{error:#}");
-    let may_be_leaderless = exit == Exit::Failed && of_client().any(ClientError::may_be_leaderless);
+    let may_be_leaderless = exit == Exit::Failed && client_errors(error).any(ClientError::may_be_leaderless);
     // The status of this cluster would not explain the error of another one.
     if let Some(datacenter) = context.client.datacenter() {
         text = format!("in datacenter {datacenter}: {text}");
@@ -145,23 +145,32 @@ async fn report_failure(error: &anyhow::Error, context: &Context) -> Exit {
         && (exit == Exit::Leaderless || !status.has_quorum)
     {
         exit = Exit::Leaderless;
-        let diagnosis = leaderless::describe_missing_quorum(&status);
-        let can_read_stale = hint::has_unused_option("stale", &command_line(), &args::command());
-        let stale = if can_read_stale { ", or read with `--stale`" } else { "" };
-        // Any other error says more than the diagnosis, for example that the outcome of a write is unknown.
-        let is_redundant =
-            error.chain().next().and_then(|first| first.downcast_ref()).is_some_and(ClientError::only_says_no_leader);
-        text = if is_redundant { format!("{diagnosis}{stale}") } else { format!("{diagnosis}{stale}\n{text}") };
+        text = with_diagnosis(error, &status);
     }
-    if let Some(consul) = context
-        .client
-        .unexpected_consul_error()
-        .filter(|_| !of_client().any(|error| matches!(error, ClientError::ServerIsConsul { .. })))
-    {
+    let names_consul = client_errors(error).any(|error| matches!(error, ClientError::ServerIsConsul { .. }));
+    if !names_consul && let Some(consul) = context.client.unexpected_consul_error() {
         text = format!("{text}\n{consul}");
     }
     context.output.error(&text);
     exit
+}
+
+fn client_errors(error: &anyhow::Error) -> impl Iterator<Item = &ClientError> {
+    error.chain().filter_map(|cause| cause.downcast_ref())
+}
+
+/// Describes a failure in a cluster without a leader, beginning with the nodes that are missing.
+fn with_diagnosis(error: &anyhow::Error, status: &ClusterStatus) -> String {
+    let diagnosis = leaderless::describe_missing_quorum(status);
+    let can_read_stale = hint::has_unused_option("stale", &command_line(), &args::command());
+    let stale = if can_read_stale { ", or read with `--stale`" } else { "" };
+    // Any other error says more than the diagnosis, for example that the outcome of a write is unknown.
+    let outermost = error.chain().next().and_then(|first| first.downcast_ref());
+    if outermost.is_some_and(ClientError::only_says_no_leader) {
+        format!("{diagnosis}{stale}")
+    } else {
+        format!("{diagnosis}{stale}\n{error:#}")
+    }
 }
 
 fn command_line() -> Vec<String> {

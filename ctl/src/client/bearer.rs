@@ -53,14 +53,14 @@ pub(super) fn describe_token() -> String {
 }
 
 fn load_token() -> Result<Option<HeaderValue>, String> {
-    let from_file = || {
-        tls::first_set_variable(&TOKEN_FILE_VARIABLES).map(|(name, path)| {
-            let text = file::read_any_encoding(path.as_ref());
-            text.map(|text| (name, text)).map_err(|error| format!("{name}: read {path}: {error}"))
-        })
+    let (name, token) = if let Some(given) = tls::first_set_variable(&TOKEN_VARIABLES) {
+        given
+    } else if let Some((name, path)) = tls::first_set_variable(&TOKEN_FILE_VARIABLES) {
+        let text = file::read_any_encoding(path.as_ref()).map_err(|error| format!("{name}: read {path}: {error}"))?;
+        (name, text)
+    } else {
+        return Ok(None);
     };
-    let given = tls::first_set_variable(&TOKEN_VARIABLES).map(Ok).or_else(from_file).transpose()?;
-    let Some((name, token)) = given else { return Ok(None) };
     let wrong = |_| format!("{name} does not contain a valid token");
     let mut token = HeaderValue::from_str(token.trim()).map_err(wrong)?;
     token.set_sensitive(true);

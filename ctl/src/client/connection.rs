@@ -91,10 +91,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
         let before = buf.filled().len();
         let read = ready!(Pin::new(&mut self.stream).poll_read(cx, buf));
         let is_over = read.is_err() || buf.filled().len() == before;
-        Poll::Ready(match self.write_error.take_if(|_| is_over) {
-            Some(failure) => Err(failure),
-            None => read,
-        })
+        if is_over && let Some(failure) = self.write_error.take() {
+            return Poll::Ready(Err(failure));
+        }
+        Poll::Ready(read)
     }
 }
 

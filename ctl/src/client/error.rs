@@ -143,19 +143,21 @@ fn format_connect_failures(attempts: &[(ServerAddress, String)]) -> String {
 }
 
 fn unreachable_remedy(attempts: &[(ServerAddress, String)]) -> String {
-    let usual = || "is konsuld running there? try `konsulctl --server URL …`".to_owned();
-    attempts.iter().find_map(|(server, _)| server.correction_hint()).unwrap_or_else(usual)
+    let correction = attempts.iter().find_map(|(server, _)| server.correction_hint());
+    correction.unwrap_or_else(|| "is konsuld running there? try `konsulctl --server URL …`".to_owned())
 }
 
 fn connection_hint_suffix(call: &RequestInfo, reason: &str) -> String {
     // A port for TLS responds to plain HTTP with an alert.
     let may_be_tls =
         matches!(call.server, ServerAddress::Tcp { tls: false, .. }) && reason.contains("invalid HTTP version");
-    let of_tls = || format!("if this port uses TLS, set KONSUL_HTTP_ADDR=https://{}", call.server.authority());
-    call.server
-        .correction_hint()
-        .or_else(|| may_be_tls.then(of_tls))
-        .map_or_else(String::new, |hint| format!("; {hint}"))
+    match call.server.correction_hint() {
+        Some(hint) => format!("; {hint}"),
+        None if may_be_tls => {
+            format!("; if this port uses TLS, set KONSUL_HTTP_ADDR=https://{}", call.server.authority())
+        }
+        None => String::new(),
+    }
 }
 
 fn withheld_write_suffix(is_refused: bool) -> &'static str {

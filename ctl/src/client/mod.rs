@@ -344,7 +344,11 @@ impl Client {
             let response = self.send_to_any(request).await;
             // A refused request has had no effect. Another request may have found the new token meanwhile.
             let is_refused = response.as_ref().is_ok_and(|response| response.status == StatusCode::FORBIDDEN);
-            if !is_refused || !bearer::reread() && bearer::token() == sent_token {
+            if !is_refused {
+                break response;
+            }
+            let has_new_token = bearer::reread() || bearer::token() != sent_token;
+            if !has_new_token {
                 break response;
             }
         };
@@ -429,12 +433,7 @@ impl Client {
         let mut attempts = Vec::new();
         for n in 0..self.servers.len() {
             let server_index = (first + n) % self.servers.len();
-            let guard = || self.port_owner_check.as_ref().map_or(Ok(()), |guard| guard());
-            let opened = match guard() {
-                Ok(()) => open_connection(&self.servers[server_index], CONNECT_TIMEOUT.min(self.timeout)).await,
-                Err(reason) => Err(reason),
-            };
-            match opened.and_then(|opened| guard().map(|()| opened)) {
+            match self.open_checked_connection(&self.servers[server_index]).await {
                 Ok((sender, _driver)) => {
                     self.last_server_index.store(server_index, Ordering::Relaxed);
                     return Ok(Connection { server_index, sender, _driver });
@@ -443,6 +442,23 @@ impl Client {
             }
         }
         Err(ClientError::Unreachable(attempts))
+    }
+
+    async fn open_checked_connection(
+        &self,
+        server: &ServerAddress,
+    ) -> Result<(SendRequest<Body>, ConnectionTask), String> {
+        self.check_port_owner()?;
+        let opened = open_connection(server, CONNECT_TIMEOUT.min(self.timeout)).await?;
+        self.check_port_owner()?;
+        Ok(opened)
+    }
+
+    fn check_port_owner(&self) -> Result<(), String> {
+        match &self.port_owner_check {
+            Some(check) => check(),
+            None => Ok(()),
+        }
     }
 
     /// Returns `None` if the connection was already closed, so that the request was certainly not sent.
@@ -507,7 +523,9 @@ async fn build_http_request(
     if let Some(token) = client.token_override.clone().or_else(|| bearer::token().ok().flatten()) {
         builder = builder.header(headers::TOKEN, token);
     }
-    if let Some(person) = bearer::sudo_user().filter(|_| matches!(server, ServerAddress::Unix(_))) {
+    if let ServerAddress::Unix(_) = server
+        && let Some(person) = bearer::sudo_user()
+    {
         builder = builder.header(header::PROXY_AUTHORIZATION, person);
     }
     let body = match &api_request.payload {

@@ -142,9 +142,8 @@ pub(crate) fn default_servers() -> anyhow::Result<(Vec<ServerAddress>, AddressOr
     if let Some((variable, addresses)) = tls::first_set_variable(&["KONSUL_HTTP_ADDR", "CONSUL_HTTP_ADDR"]) {
         // Consul's clients use `https://` for such an address if another variable enables TLS.
         let is_tls = variable == "CONSUL_HTTP_ADDR" && tls::is_https_default();
-        let server = |address: &str| match address.contains("://") {
-            false if is_tls => format!("https://{address}").parse(),
-            _ => address.parse(),
+        let server = |address: &str| {
+            if is_tls && !address.contains("://") { format!("https://{address}").parse() } else { address.parse() }
         };
         let servers: Result<Vec<ServerAddress>, String> = addresses.split(',').map(server).collect();
         let servers = servers.map_err(|e| usage_error(format!("{variable}: {e}")))?;
@@ -180,8 +179,11 @@ impl FromStr for ServerAddress {
         };
         let rest = rest.trim_end_matches('/');
         let (host, port) = split_host_port(rest).ok_or_else(wrong)?;
-        let port = port
-            .map_or(Ok(if tls { DEFAULT_HTTPS_PORT } else { DEFAULT_HTTP_PORT }), |p| p.parse().map_err(|_| wrong()))?;
+        let port = match port {
+            Some(port) => port.parse().map_err(|_| wrong())?,
+            None if tls => DEFAULT_HTTPS_PORT,
+            None => DEFAULT_HTTP_PORT,
+        };
         if host.is_empty() || host.contains(['/', '?', '#', '@', ' ']) {
             return Err(wrong());
         }

@@ -112,23 +112,44 @@ fn client_config_from_env() -> Result<ClientConfig, String> {
     } else {
         builder.with_root_certificates(load_root_cas()?)
     };
-    let file = |names| first_set_variable(names).map(|(name, path)| (name, PathBuf::from(path)));
-    let ((of_cert, cert), (of_key, key)) = match (
-        file(&["KONSUL_CLIENT_CERT", "CONSUL_CLIENT_CERT"]),
-        file(&["KONSUL_CLIENT_KEY", "CONSUL_CLIENT_KEY"]),
-        LOCAL_ONLY_CLIENT_CERT.get().cloned().flatten(),
-    ) {
-        (Some(cert), Some(key), _) => (cert, key),
-        (None, None, Some(ClientCertFiles { cert, key })) => (("cert_file", cert), ("key_file", key)),
-        (None, None, None) => return Ok(builder.with_no_client_auth()),
-        (Some((name, _)), None, _) => return Err(format!("{name} is set, but not KONSUL_CLIENT_KEY, its key")),
-        (None, Some((name, _)), _) => {
-            return Err(format!("{name} is set, but not KONSUL_CLIENT_CERT, its certificate"));
+    let Some([cert, key]) = client_cert_and_key()? else { return Ok(builder.with_no_client_auth()) };
+    let secret = PrivateKeyDer::from_pem_slice(&read_pem(key.setting, &key.path)?);
+    let secret = secret.map_err(|error| format!("{}={}: {error}", key.setting, key.path.display()))?;
+    builder
+        .with_client_auth_cert(read_certificates(cert.setting, &cert.path)?, secret)
+        .map_err(|error| error.to_string())
+}
+
+/// A file, with the variable or key that names it, for errors.
+struct ConfiguredFile {
+    setting: &'static str,
+    path: PathBuf,
+}
+
+impl ConfiguredFile {
+    fn from_variables(names: &[&'static str]) -> Option<Self> {
+        first_set_variable(names).map(|(setting, path)| Self { setting, path: path.into() })
+    }
+}
+
+/// Returns the files with which this client identifies itself, if there are any.
+fn client_cert_and_key() -> Result<Option<[ConfiguredFile; 2]>, String> {
+    let cert = ConfiguredFile::from_variables(&["KONSUL_CLIENT_CERT", "CONSUL_CLIENT_CERT"]);
+    let key = ConfiguredFile::from_variables(&["KONSUL_CLIENT_KEY", "CONSUL_CLIENT_KEY"]);
+    match (cert, key) {
+        (Some(cert), Some(key)) => Ok(Some([cert, key])),
+        (Some(cert), None) => Err(format!("{} is set, but not KONSUL_CLIENT_KEY, its key", cert.setting)),
+        (None, Some(key)) => Err(format!("{} is set, but not KONSUL_CLIENT_CERT, its certificate", key.setting)),
+        (None, None) => {
+            let Some(ClientCertFiles { cert, key }) = LOCAL_ONLY_CLIENT_CERT.get().cloned().flatten() else {
+                return Ok(None);
+            };
+            Ok(Some([
+                ConfiguredFile { setting: "cert_file", path: cert },
+                ConfiguredFile { setting: "key_file", path: key },
+            ]))
         }
-    };
-    let secret = PrivateKeyDer::from_pem_slice(&read_pem(of_key, &key)?);
-    let secret = secret.map_err(|error| format!("{of_key}={}: {error}", key.display()))?;
-    builder.with_client_auth_cert(read_certificates(of_cert, &cert)?, secret).map_err(|error| error.to_string())
+    }
 }
 
 /// Returns the configured CAs, otherwise those of this host.

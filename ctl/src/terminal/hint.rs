@@ -70,14 +70,13 @@ const OPTION_ADVICE: [(&[&str], &str, &str); 10] = [
 
 /// Returns the error, except for Consul's `-http-addr=…`. The parser reads it as `-h`, and the printed help would look like success.
 pub(crate) fn reject_accidental_help(error: Error, args: &[String]) -> Error {
-    let is_address = |arg: &&String| arg.starts_with("-http-addr");
-    match args.iter().find(is_address).filter(|_| error.kind() == ErrorKind::DisplayHelp) {
-        Some(arg) => {
-            let text = format!("unexpected argument '{arg}': the server is named with --server URL\n");
-            Error::raw(ErrorKind::UnknownArgument, text)
-        }
-        None => error,
+    if error.kind() == ErrorKind::DisplayHelp
+        && let Some(arg) = args.iter().find(|arg| arg.starts_with("-http-addr"))
+    {
+        let text = format!("unexpected argument '{arg}': the server is named with --server URL\n");
+        return Error::raw(ErrorKind::UnknownArgument, text);
     }
+    error
 }
 
 /// Adds a suggestion to an error of the parser.
@@ -135,40 +134,50 @@ fn suggest_command(word: &str, args: &[String], whole: &Command) -> Option<Strin
     let is_first = path.len() == 1;
     let names: Vec<&str> = path.iter().map(|command| command.get_name()).collect();
     let text = [&names[1..], &[word]].concat().join(" ");
-    // `kv rm` matches the entry for `rm`, because its equivalent is also in the group `kv`.
     let group = format!("{} ", names.join(" "));
+    // The next word may show which command is meant: `token list`.
+    let by_two_words = args.get(before.len() + 1).and_then(|next| equivalent_of(&format!("{text} {next}")));
+    // `kv rm` matches the entry for `rm`, because its equivalent is also in the group `kv`.
     let is_meant =
         |(known, here): &&(&str, &str)| *known == text || (!is_first && *known == word && here.starts_with(&group));
-    // The next word may show which command is meant: `token list`.
-    let with_next = args.get(before.len() + 1).map(|next| format!("{text} {next}"));
-    let of_two_words = COMMAND_EQUIVALENTS.iter().find(|(known, _)| with_next.as_deref() == Some(known));
-    if let Some((_, here)) = of_two_words.or_else(|| COMMAND_EQUIVALENTS.iter().find(is_meant)) {
+    if let Some(here) = by_two_words.or_else(|| COMMAND_EQUIVALENTS.iter().find(is_meant).map(|(_, here)| *here)) {
         return Some(format!("did you mean `{here}`?"));
     }
     if text == "keygen" {
         return Some("Konsul needs no gossip key; hosts join with `konsulctl cluster generate-token`".to_owned());
     }
     // The word is a command of a group, written without the group.
-    let inside = |group: &Command| group.find_subcommand(word).map(|_| group.get_name().to_owned());
-    if let Some(group) = whole.get_subcommands().find_map(inside).filter(|_| is_first) {
-        return Some(format!("did you mean `konsulctl {group} {word}`?"));
+    if is_first && let Some(group) = whole.get_subcommands().find(|group| group.find_subcommand(word).is_some()) {
+        return Some(format!("did you mean `konsulctl {} {word}`?", group.get_name()));
     }
-    let last = path.last()?;
-    let mut synonyms =
-        VERB_SYNONYMS.iter().filter(|verbs| verbs.contains(&word)).flat_map(|verbs| verbs.iter().copied());
-    let synonym = synonyms.find(|verb| last.find_subcommand(verb).is_some());
-    let near = last.get_subcommands().map(|known| (damerau_levenshtein(known.get_name(), word), known.get_name()));
-    let near = near.min().filter(|(distance, _)| *distance * 3 <= word.len()).map(|(_, known)| known);
-    if let Some(known) = synonym.or(near) {
+    if let Some(known) = similar_subcommand(path.last()?, word) {
         return Some(format!("did you mean `{group}{known}`?"));
     }
-    (names[1..] == ["watch"]).then(|| {
-        let (kind, option) = if word.ends_with('/') { ("prefix", "--prefix ") } else { ("key", "") };
-        format!(
-            "to print changes, use `konsulctl kv watch {option}{word}`; to run a command, `konsulctl watch {kind} {word} -- \
-             COMMAND`"
-        )
-    })
+    if names[1..] != ["watch"] {
+        return None;
+    }
+    let (kind, option) = if word.ends_with('/') { ("prefix", "--prefix ") } else { ("key", "") };
+    Some(format!(
+        "to print changes, use `konsulctl kv watch {option}{word}`; to run a command, `konsulctl watch {kind} {word} -- COMMAND`"
+    ))
+}
+
+/// Returns the command that does here what these words do in another tool.
+fn equivalent_of(words: &str) -> Option<&'static str> {
+    COMMAND_EQUIVALENTS.iter().find(|(known, _)| *known == words).map(|(_, here)| *here)
+}
+
+/// Returns a command of this group that is a synonym of the word, or else one with nearly the same spelling.
+fn similar_subcommand<'c>(group: &'c Command, word: &str) -> Option<&'c str> {
+    let mut synonyms =
+        VERB_SYNONYMS.iter().filter(|verbs| verbs.contains(&word)).flat_map(|verbs| verbs.iter().copied());
+    if let Some(synonym) = synonyms.find(|verb| group.find_subcommand(verb).is_some()) {
+        return Some(synonym);
+    }
+    let by_distance =
+        group.get_subcommands().map(|known| (damerau_levenshtein(known.get_name(), word), known.get_name()));
+    let (distance, nearest) = by_distance.min()?;
+    (distance * 3 <= word.len()).then_some(nearest)
 }
 
 /// Suggests a line like `konsulctl services show web` or `konsulctl checks list` without its verb, which these commands do not have.

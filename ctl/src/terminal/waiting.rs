@@ -15,8 +15,10 @@ pub(crate) async fn report_slow_request(context: &Context) -> Infallible {
     }
     loop {
         time::sleep(POLL_INTERVAL).await;
-        let waits = |since: std::time::Instant| since.elapsed() >= NOTICE_DELAY;
-        let Some(pending) = context.client.pending_request().filter(|pending| waits(pending.sent_at)) else { continue };
+        let Some(pending) = context.client.pending_request() else { continue };
+        if pending.sent_at.elapsed() < NOTICE_DELAY {
+            continue;
+        }
         let timeout = pending.timeout;
         let leaderless = leaderless::fetch_status(&context.client).await.filter(|status| !status.has_quorum);
         // The request may have been answered in the meantime.

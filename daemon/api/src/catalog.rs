@@ -255,19 +255,25 @@ const PASSWORD_MASK: &str = "***";
 fn split_at_password(url: &str) -> Option<[&str; 3]> {
     let start = url.find("://")? + "://".len();
     let authority = url.get(start..)?.split(['/', '?', '#']).next()?;
-    let credentials = authority.rsplit_once('@')?.0;
+    let (credentials, _host) = authority.rsplit_once('@')?;
     let (offset, password) = match credentials.split_once(':') {
         None => (0, credentials),
         Some((token, "")) => (0, token),
         Some((user, password)) => (user.len() + 1, password),
     };
+    if password.is_empty() {
+        return None;
+    }
     let (before, rest) = url.split_at(start + offset);
-    Some([before, password, rest.strip_prefix(password)?]).filter(|_| !password.is_empty())
+    Some([before, password, rest.strip_prefix(password)?])
 }
 
 /// Returns the URL with a mask in place of its password, if it has one.
 pub fn mask_password(url: &str) -> String {
-    split_at_password(url).map_or_else(|| url.to_owned(), |[before, _, after]| [before, PASSWORD_MASK, after].concat())
+    match split_at_password(url) {
+        Some([before, _password, after]) => [before, PASSWORD_MASK, after].concat(),
+        None => url.to_owned(),
+    }
 }
 
 /// Returns whether the URL comes from [`mask_password`], and so lacks its password.

@@ -53,9 +53,12 @@ pub struct SyntaxError {
 /// Parses the whole text and returns its fields.
 pub fn parse(text: &str, dialect: Dialect) -> Result<Vec<(String, Value)>, SyntaxError> {
     let is_lenient = dialect == Dialect::LenientConfig;
-    let read = |has_templates| Parser { text, offset: 0, is_lenient, has_templates }.parse_document();
+    let mistake = match (Parser { text, offset: 0, is_lenient, has_templates: true }).parse_document() {
+        Err(mistake) if is_lenient => mistake,
+        parsed => return parsed,
+    };
     // Releases have accepted a `${` that is not closed.
-    read(true).or_else(|mistake| is_lenient.then(|| read(false).ok()).flatten().ok_or(mistake))
+    Parser { text, offset: 0, is_lenient, has_templates: false }.parse_document().map_err(|_second_mistake| mistake)
 }
 
 struct Parser<'t> {
@@ -72,7 +75,9 @@ impl Parser<'_> {
         self.skip_trivia()?;
         let at = self.offset;
         let is_json = self.is_lenient && self.eat("{");
-        self.has_templates &= !is_json;
+        if is_json {
+            self.has_templates = false;
+        }
         let fields = self.parse_fields(is_json.then_some(at), 0)?;
         self.skip_trivia()?;
         if self.rest().is_empty() { Ok(fields) } else { self.error("there is text after the end") }
@@ -88,7 +93,9 @@ impl Parser<'_> {
 
     fn eat(&mut self, token: &str) -> bool {
         let is_next = self.rest().starts_with(token);
-        self.offset += if is_next { token.len() } else { 0 };
+        if is_next {
+            self.offset += token.len();
+        }
         is_next
     }
 
@@ -214,10 +221,13 @@ impl Parser<'_> {
             _ => {}
         }
         let is_number = word.trim_start_matches(['-', '+']).starts_with(|c: char| c.is_ascii_digit());
-        let number = if is_number { parse_number(&word) } else { None };
-        let reason = "expressions are not supported; write the value itself";
-        let bare = (self.is_lenient && !word.is_empty()).then_some(ValueKind::Text(word));
-        number.or(bare).ok_or(SyntaxError { offset, reason })
+        if is_number && let Some(number) = parse_number(&word) {
+            return Ok(number);
+        }
+        if self.is_lenient && !word.is_empty() {
+            return Ok(ValueKind::Text(word));
+        }
+        Err(SyntaxError { offset, reason: "expressions are not supported; write the value itself" })
     }
 
     /// Reads a quoted string. `${…}` stays as it is, with the quotes inside it, because scripts use it.
@@ -252,7 +262,10 @@ impl Parser<'_> {
         let mut rest = self.rest();
         loop {
             let (escape, after) = rest.split_at_checked(3)?;
-            let (digits, radix) = escape.strip_prefix('x').map_or((escape, 8), |digits| (digits, 16));
+            let (digits, radix) = match escape.strip_prefix('x') {
+                Some(hex_digits) => (hex_digits, 16),
+                None => (escape, 8),
+            };
             bytes.push(u8::from_str_radix(digits, radix).ok().filter(|byte| !byte.is_ascii())?);
             match str::from_utf8(&bytes) {
                 Ok(character) => {
@@ -355,7 +368,10 @@ fn template_len(text: &str) -> Option<usize> {
 
 /// Reads decimal, hexadecimal and octal numbers. A whole number may be written as `80.0` or `8e1`.
 fn parse_number(word: &str) -> Option<ValueKind> {
-    let (sign, digits) = word.strip_prefix('-').map_or((1, word), |digits| (-1, digits));
+    let (sign, digits) = match word.strip_prefix('-') {
+        Some(digits) => (-1, digits),
+        None => (1, word),
+    };
     let of_radix = |digits, radix| i64::from_str_radix(digits, radix).ok()?.checked_mul(sign).map(ValueKind::Integer);
     if let Some(digits) = digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X")) {
         return of_radix(digits, 16);
@@ -363,11 +379,14 @@ fn parse_number(word: &str) -> Option<ValueKind> {
     if digits.len() > 1 && digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return of_radix(digits, 8);
     }
-    let whole = |number: f64| format!("{number}").parse().ok().map(ValueKind::Integer);
-    of_radix(digits, 10).or_else(|| {
-        let number = word.parse::<f64>().ok().filter(|number| number.is_finite())?;
-        whole(number).or(Some(ValueKind::Float(number)))
-    })
+    if let Some(integer) = of_radix(digits, 10) {
+        return Some(integer);
+    }
+    let number = word.parse::<f64>().ok().filter(|number| number.is_finite())?;
+    match number.to_string().parse() {
+        Ok(whole) => Some(ValueKind::Integer(whole)),
+        Err(_has_fraction) => Some(ValueKind::Float(number)),
+    }
 }
 
 #[cfg(test)]

@@ -138,7 +138,7 @@ impl fmt::Display for NextStep {
     }
 }
 
-/// A row of the table in [`ProblemReason::remedy`].
+/// What follows from one reason.
 struct Remedy {
     kind: ProblemKind,
     runbook: &'static str,
@@ -152,100 +152,127 @@ struct Remedy {
 const NAME_PLACEHOLDER: &str = " NAME";
 
 impl Remedy {
-    fn advice(self, advice: &'static str) -> Remedy {
+    const fn advice(self, advice: &'static str) -> Remedy {
         Remedy { advice, ..self }
     }
 }
 
-/// Returns a row whose command runs on any server.
-fn on_any_server(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
+/// Returns a remedy whose command runs on any server.
+const fn on_any_server(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
     Remedy { kind, runbook, command, advice: "", runs_on_affected_host: false }
 }
 
-/// Returns a row whose command runs on the host that has the problem.
-fn on_its_host(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
+/// Returns a remedy whose command runs on the host that has the problem.
+const fn on_its_host(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
     Remedy { runs_on_affected_host: true, ..on_any_server(kind, runbook, command) }
 }
+
+const NO_LEADER: Remedy = on_any_server(Quorum, "no-leader.md", "sudo konsulctl cluster leader")
+    .advice("start the nodes that are down, or repair the network; to find them");
+const TOLERANCE_REDUCED: Remedy = on_any_server(Quorum, "quorum-at-risk.md", "sudo konsulctl autopilot state");
+const TWO_VOTERS: Remedy =
+    on_any_server(Quorum, "add-node.md", "sudo konsulctl cluster generate-token").advice("add a third voter");
+const SPLIT_BRAIN: Remedy =
+    on_any_server(Quorum, "split-brain.md", "sudo konsulctl recover rejoin --allow-lost-writes -")
+        .advice("send all clients to one side, and create a token there; on each server of the other side");
+const STATE_FULL: Remedy = on_any_server(Quorum, "disk-full.md", "konsulctl health --ready")
+    .advice("delete keys, or raise storage.map_size on every node, then check");
+const OBJECT_LIMIT: Remedy = on_any_server(Quorum, "disk-full.md", "sudo konsulctl metrics")
+    .advice("remove unused objects, then check konsul_state_objects");
+const SERVICE_FAILING: Remedy = on_any_server(Service, "services-failing.md", "konsulctl services NAME");
+const MEMBER_DOWN: Remedy = on_its_host(Member, "node-down.md", "systemctl status konsul");
+const MEMBER_UNHEALTHY: Remedy = on_any_server(Member, "quorum-at-risk.md", "sudo konsulctl autopilot state");
+const NO_PROGRESS: Remedy = on_its_host(Member, "replication-lag.md", "sudo konsulctl doctor");
+const LOCAL_FAULT: Remedy = on_its_host(Member, "local-fault.md", "sudo journalctl --unit konsul");
+const DISK_FULL: Remedy =
+    on_its_host(Member, "disk-full.md", "konsulctl health --ready").advice("free space, then check");
+const DISK_READ_ONLY: Remedy = on_its_host(Member, "disk-full.md", "sudo journalctl --dmesg");
+const DISK_STALLED: Remedy = on_its_host(Member, "slow-disk.md", "sudo journalctl --dmesg");
+const HOST_SILENT: Remedy = on_any_server(Host, "agent-silent.md", "konsulctl nodes NAME");
+const HOST_CHECK_FAILING: Remedy = on_any_server(Host, "services-failing.md", "konsulctl nodes NAME");
+const DEFINITIONS_IGNORED: Remedy = on_its_host(Host, "services-failing.md", "sudo konsulctl doctor");
+const DATACENTER_DIFFERS: Remedy = on_its_host(Host, "dns-failing.md", "sudo systemctl restart konsul")
+    .advice("set http.datacenter as on the other servers, then run");
+const FORMER_DATACENTER_NAMED: Remedy = on_any_server(Quorum, "access-denied.md", "sudo konsulctl status")
+    .advice("give them the new name as the runbook shows, then check");
+const SETTINGS_DIFFER: Remedy = on_its_host(Host, "replace-node.md", "sudo systemctl restart konsul")
+    .advice("set these keys in /etc/konsul/konsul.toml as on the other servers, then run");
+const CERTIFICATE_EXPIRING: Remedy = on_its_host(Certificate, "certificates.md", "sudo journalctl --unit konsul");
+const CA_EXPIRING: Remedy = on_any_server(Certificate, "certificates.md", "sudo konsulctl ca status");
+const BACKUP_OVERDUE: Remedy = on_any_server(Backup, "backup-restore.md", "sudo konsulctl snapshot status");
+const BACKUP_FAILED: Remedy = on_its_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-backup")
+    .advice("correct the cause; then there and on the leader");
+const BACKUP_TEST_FAILED: Remedy = on_any_server(Backup, "backup-restore.md", "sudo systemctl restart konsul-verify")
+    .advice("correct the cause; then on each server");
+const LOG_NOT_ARCHIVED: Remedy = on_its_host(Backup, "backup-restore.md", "sudo journalctl --unit konsul-archive");
+const BACKUP_SETTINGS_WRONG: Remedy =
+    on_its_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive konsul-notify")
+        .advice("correct the file, then run");
+const BACKUP_SETTINGS_DIFFER: Remedy =
+    on_its_host(Backup, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
+        .advice("copy /etc/konsul/backup.conf and the keys in /etc/credstore from that server, then run");
+const BACKUP_SETTINGS_OUTDATED: Remedy =
+    on_its_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive");
+const RECEIVER_DIFFERS: Remedy =
+    on_its_host(Notification, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
+        .advice("set KONSUL_NOTIFY_TO in /etc/konsul/backup.conf as on that server, then run");
+const HOST_MAINTENANCE: Remedy =
+    on_its_host(Maintenance, "services-failing.md", "konsulctl maintenance off").advice("to end it");
+const SERVICE_MAINTENANCE: Remedy =
+    on_its_host(Maintenance, "services-failing.md", "konsulctl maintenance off NAME").advice("to end it");
+const NOTIFICATIONS_REFUSED: Remedy =
+    on_any_server(Notification, "secure-cluster.md", "sudo konsulctl notify --test").advice("on the leader");
+const REBOOTING: Remedy = on_any_server(Maintenance, "update-os.md", "konsulctl nodes NAME");
+const REBOOT_OVERDUE: Remedy = on_any_server(Host, "update-os.md", "sudo konsulctl reboot --cancel NAME")
+    .advice("start or repair the host; or, to let the others continue without it");
+const REBOOT_WAITING: Remedy = on_its_host(Host, "update-os.md", "sudo konsulctl reboot --dry-run");
+const JOB_FAILED: Remedy = on_its_host(Host, "services-failing.md", "systemctl list-timers");
+const LINK_DOWN: Remedy = on_any_server(Host, "link-down.md", "sudo konsulctl cluster links");
+const FAILOVER_WITHOUT_LINK: Remedy = on_any_server(Quorum, "link-down.md", "sudo konsulctl cluster links")
+    .advice("create the link, or change the failover of the queries; to list the links");
 
 impl ProblemReason {
     fn remedy(self) -> Remedy {
         match self {
-            Self::NoLeader => on_any_server(Quorum, "no-leader.md", "sudo konsulctl cluster leader")
-                .advice("start the nodes that are down, or repair the network; to find them"),
-            Self::ToleranceReduced => on_any_server(Quorum, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
-            Self::TwoVoters => on_any_server(Quorum, "add-node.md", "sudo konsulctl cluster generate-token")
-                .advice("add a third voter"),
-            Self::SplitBrain => {
-                on_any_server(Quorum, "split-brain.md", "sudo konsulctl recover rejoin --allow-lost-writes -")
-                    .advice("send all clients to one side, and create a token there; on each server of the other side")
-            }
-            Self::StateFull => on_any_server(Quorum, "disk-full.md", "konsulctl health --ready")
-                .advice("delete keys, or raise storage.map_size on every node, then check"),
-            Self::ObjectLimit => on_any_server(Quorum, "disk-full.md", "sudo konsulctl metrics")
-                .advice("remove unused objects, then check konsul_state_objects"),
-            Self::ServiceFailing => on_any_server(Service, "services-failing.md", "konsulctl services NAME"),
-            Self::MemberDown => on_its_host(Member, "node-down.md", "systemctl status konsul"),
-            Self::MemberUnhealthy => on_any_server(Member, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
-            Self::NoProgress => on_its_host(Member, "replication-lag.md", "sudo konsulctl doctor"),
-            Self::LocalFault => on_its_host(Member, "local-fault.md", "sudo journalctl --unit konsul"),
-            Self::DiskFull => {
-                on_its_host(Member, "disk-full.md", "konsulctl health --ready").advice("free space, then check")
-            }
-            Self::DiskReadOnly => on_its_host(Member, "disk-full.md", "sudo journalctl --dmesg"),
-            Self::DiskStalled => on_its_host(Member, "slow-disk.md", "sudo journalctl --dmesg"),
-            Self::HostSilent => on_any_server(Host, "agent-silent.md", "konsulctl nodes NAME"),
-            Self::HostCheckFailing => on_any_server(Host, "services-failing.md", "konsulctl nodes NAME"),
-            Self::DefinitionsIgnored => on_its_host(Host, "services-failing.md", "sudo konsulctl doctor"),
-            Self::DatacenterDiffers => on_its_host(Host, "dns-failing.md", "sudo systemctl restart konsul")
-                .advice("set http.datacenter as on the other servers, then run"),
-            Self::FormerDatacenterNamed => on_any_server(Quorum, "access-denied.md", "sudo konsulctl status")
-                .advice("give them the new name as the runbook shows, then check"),
-            Self::SettingsDiffer => on_its_host(Host, "replace-node.md", "sudo systemctl restart konsul")
-                .advice("set these keys in /etc/konsul/konsul.toml as on the other servers, then run"),
-            Self::CertificateExpiring => on_its_host(Certificate, "certificates.md", "sudo journalctl --unit konsul"),
-            Self::CaExpiring => on_any_server(Certificate, "certificates.md", "sudo konsulctl ca status"),
-            Self::BackupOverdue | Self::BackupUntested => {
-                on_any_server(Backup, "backup-restore.md", "sudo konsulctl snapshot status")
-            }
-            Self::BackupFailed => on_its_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-backup")
-                .advice("correct the cause; then there and on the leader"),
-            Self::BackupTestFailed => {
-                on_any_server(Backup, "backup-restore.md", "sudo systemctl restart konsul-verify")
-                    .advice("correct the cause; then on each server")
-            }
-            Self::LogNotArchived => on_its_host(Backup, "backup-restore.md", "sudo journalctl --unit konsul-archive"),
-            Self::BackupSettingsWrong => {
-                on_its_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive konsul-notify")
-                    .advice("correct the file, then run")
-            }
-            Self::BackupSettingsDiffer => {
-                on_its_host(Backup, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
-                    .advice("copy /etc/konsul/backup.conf and the keys in /etc/credstore from that server, then run")
-            }
-            Self::BackupSettingsOutdated => {
-                on_its_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive")
-            }
-            Self::ReceiverDiffers => {
-                on_its_host(Notification, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
-                    .advice("set KONSUL_NOTIFY_TO in /etc/konsul/backup.conf as on that server, then run")
-            }
-            Self::HostMaintenance => {
-                on_its_host(Maintenance, "services-failing.md", "konsulctl maintenance off").advice("to end it")
-            }
-            Self::ServiceMaintenance => {
-                on_its_host(Maintenance, "services-failing.md", "konsulctl maintenance off NAME").advice("to end it")
-            }
-            Self::NotificationsRefused => {
-                on_any_server(Notification, "secure-cluster.md", "sudo konsulctl notify --test").advice("on the leader")
-            }
-            Self::Rebooting => on_any_server(Maintenance, "update-os.md", "konsulctl nodes NAME"),
-            Self::RebootOverdue => on_any_server(Host, "update-os.md", "sudo konsulctl reboot --cancel NAME")
-                .advice("start or repair the host; or, to let the others continue without it"),
-            Self::RebootWaiting => on_its_host(Host, "update-os.md", "sudo konsulctl reboot --dry-run"),
-            Self::JobFailed => on_its_host(Host, "services-failing.md", "systemctl list-timers"),
-            Self::LinkDown => on_any_server(Host, "link-down.md", "sudo konsulctl cluster links"),
-            Self::FailoverWithoutLink => on_any_server(Quorum, "link-down.md", "sudo konsulctl cluster links")
-                .advice("create the link, or change the failover of the queries; to list the links"),
+            Self::NoLeader => NO_LEADER,
+            Self::ToleranceReduced => TOLERANCE_REDUCED,
+            Self::TwoVoters => TWO_VOTERS,
+            Self::SplitBrain => SPLIT_BRAIN,
+            Self::StateFull => STATE_FULL,
+            Self::ObjectLimit => OBJECT_LIMIT,
+            Self::ServiceFailing => SERVICE_FAILING,
+            Self::MemberDown => MEMBER_DOWN,
+            Self::MemberUnhealthy => MEMBER_UNHEALTHY,
+            Self::NoProgress => NO_PROGRESS,
+            Self::LocalFault => LOCAL_FAULT,
+            Self::DiskFull => DISK_FULL,
+            Self::DiskReadOnly => DISK_READ_ONLY,
+            Self::DiskStalled => DISK_STALLED,
+            Self::HostSilent => HOST_SILENT,
+            Self::HostCheckFailing => HOST_CHECK_FAILING,
+            Self::DefinitionsIgnored => DEFINITIONS_IGNORED,
+            Self::DatacenterDiffers => DATACENTER_DIFFERS,
+            Self::FormerDatacenterNamed => FORMER_DATACENTER_NAMED,
+            Self::SettingsDiffer => SETTINGS_DIFFER,
+            Self::CertificateExpiring => CERTIFICATE_EXPIRING,
+            Self::CaExpiring => CA_EXPIRING,
+            Self::BackupOverdue | Self::BackupUntested => BACKUP_OVERDUE,
+            Self::BackupFailed => BACKUP_FAILED,
+            Self::BackupTestFailed => BACKUP_TEST_FAILED,
+            Self::LogNotArchived => LOG_NOT_ARCHIVED,
+            Self::BackupSettingsWrong => BACKUP_SETTINGS_WRONG,
+            Self::BackupSettingsDiffer => BACKUP_SETTINGS_DIFFER,
+            Self::BackupSettingsOutdated => BACKUP_SETTINGS_OUTDATED,
+            Self::ReceiverDiffers => RECEIVER_DIFFERS,
+            Self::HostMaintenance => HOST_MAINTENANCE,
+            Self::ServiceMaintenance => SERVICE_MAINTENANCE,
+            Self::NotificationsRefused => NOTIFICATIONS_REFUSED,
+            Self::Rebooting => REBOOTING,
+            Self::RebootOverdue => REBOOT_OVERDUE,
+            Self::RebootWaiting => REBOOT_WAITING,
+            Self::JobFailed => JOB_FAILED,
+            Self::LinkDown => LINK_DOWN,
+            Self::FailoverWithoutLink => FAILOVER_WITHOUT_LINK,
         }
     }
 

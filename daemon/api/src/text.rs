@@ -98,7 +98,10 @@ impl Decoder {
     }
 
     fn convert_to_utf8<'p>(&mut self, bytes: Cow<'p, [u8]>) -> Result<Cow<'p, [u8]>, TextDecodeError> {
-        let (encoding, mark) = self.encoding.map_or_else(|| Encoding::detect(&bytes), |known| (known, 0));
+        let (encoding, mark) = match self.encoding {
+            Some(known) => (known, 0),
+            None => Encoding::detect(&bytes),
+        };
         self.encoding = Some(encoding);
         let from_pair = match encoding {
             Encoding::Utf8 => {
@@ -116,10 +119,12 @@ impl Decoder {
         let (pairs, odd) = bytes[mark..].as_chunks::<2>();
         let mut units: Vec<u16> = pairs.iter().map(|pair| from_pair(*pair)).collect();
         // A high surrogate is held back until the low surrogate arrives.
-        let waits = units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit));
-        let held_from = bytes.len() - odd.len() - if waits { 2 } else { 0 };
+        let mut held_from = bytes.len() - odd.len();
+        if units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit)) {
+            units.pop();
+            held_from -= 2;
+        }
         self.incomplete_bytes = bytes[held_from..].to_vec();
-        units.truncate(units.len() - usize::from(waits));
         String::from_utf16(&units)
             .map(|text| Cow::Owned(text.into_bytes()))
             .map_err(|_half| TextDecodeError::TruncatedUtf16)

@@ -21,7 +21,10 @@ pub fn rfc3339(ms: u64) -> String {
 /// Formats a time as clients write it: with an offset from [`utc_offset`], and without zeros at the end of the seconds.
 pub fn rfc3339_with_offset(ms: u64, offset: &str) -> String {
     let local = offset_seconds(offset).and_then(|seconds| ms.checked_add_signed(seconds * 1_000));
-    let (local, offset) = local.map_or((ms, "Z"), |local| (local, offset));
+    let (local, offset) = match local {
+        Some(local) => (local, offset),
+        None => (ms, "Z"),
+    };
     let text = rfc3339(local);
     format!("{}{offset}", text.trim_end_matches('Z').trim_end_matches('0').trim_end_matches('.'))
 }
@@ -36,7 +39,10 @@ fn offset_seconds(offset: &str) -> Option<i64> {
     let (sign, clock) = offset.split_at_checked(1)?;
     let [hours, minutes] = parse_separated_numbers(clock, ':')?;
     let is_valid = offset.len() == "+00:00".len() && clock.find(':') == Some(2) && hours < 24 && minutes < 60;
-    let seconds = i64::try_from((hours * 60 + minutes) * 60).ok().filter(|_| is_valid)?;
+    if !is_valid {
+        return None;
+    }
+    let seconds = i64::try_from((hours * 60 + minutes) * 60).ok()?;
     Some(if sign == "-" { -seconds } else { seconds })
 }
 
@@ -66,8 +72,14 @@ pub fn parse_rfc3339(text: &str) -> Option<u64> {
 
 /// Parses `COUNT` numbers of at most four digits each.
 fn parse_separated_numbers<const COUNT: usize>(text: &str, separator: char) -> Option<[u64; COUNT]> {
-    let number = |part: &str| part.parse().ok().filter(|_| part.len() <= 4 && !part.starts_with('+'));
-    text.split(separator).map(number).collect::<Option<Vec<u64>>>()?.try_into().ok()
+    let mut numbers = Vec::new();
+    for part in text.split(separator) {
+        if part.len() > 4 || part.starts_with('+') {
+            return None;
+        }
+        numbers.push(part.parse().ok()?);
+    }
+    numbers.try_into().ok()
 }
 
 /// The inverse of [`civil_from_days`]. `None`: there is no such day, or it is before 1970.

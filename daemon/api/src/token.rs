@@ -157,12 +157,14 @@ impl Token {
 
     /// Parses a token with which a host joins.
     pub fn parse(text: &str) -> Result<Token, BadToken> {
-        Some(Token::parse_any(text)?).filter(|token| !token.is_for_link()).ok_or(BadToken::ForLink)
+        let token = Token::parse_any(text)?;
+        if token.is_for_link() { Err(BadToken::ForLink) } else { Ok(token) }
     }
 
     /// Parses a token with which a cluster links to another one.
     pub fn parse_for_link(text: &str) -> Result<Token, BadToken> {
-        Some(Token::parse_any(text)?).filter(Token::is_for_link).ok_or(BadToken::NotForLink)
+        let token = Token::parse_any(text)?;
+        if token.is_for_link() { Ok(token) } else { Err(BadToken::NotForLink) }
     }
 
     fn is_for_link(&self) -> bool {

@@ -95,20 +95,7 @@ pub(crate) async fn forward(via: Forwarding<'_>, route: &Route, request: &ApiReq
     };
     let answered = match read.wait_mode {
         WaitMode::BlockingCoalesced | WaitMode::BlockingUncoalesced => blocking_query(via, &read).await,
-        WaitMode::NonBlocking => {
-            let request = if reach == Connectivity::NoLeader {
-                read.forwarded.request()
-            } else {
-                // A request whose body is a stream could neither be repeated nor offer differences.
-                upstream_request(route.method, request, Upload::empty())
-            };
-            let response = via.relay.send(request, RESPONSE_BYTES_MAX, read.cache_key).await;
-            let is_local = response.as_ref().is_ok_and(|it| it.extensions().get::<FromOtherDatacenter>().is_none());
-            if is_local && reach != Connectivity::NoLeader && is_refreshable(route, read.request) {
-                read.start_refresh(via);
-            }
-            response
-        }
+        WaitMode::NonBlocking => read_at_once(via, route, &read, reach).await,
     };
     match answered {
         Ok(error) if error.status().is_server_error() => Ok(read.cached_if_newer(via).unwrap_or(error)),
@@ -116,6 +103,27 @@ pub(crate) async fn forward(via: Forwarding<'_>, route: &Route, request: &ApiReq
         Err(full @ RelayError::TooManyInFlight(_)) => Err(failed(full)),
         Err(why) => read.cached_response(via).ok_or_else(|| failed(why)),
     }
+}
+
+/// Sends a read that does not wait, and begins to keep its response current.
+async fn read_at_once(
+    via: Forwarding<'_>,
+    route: &Route,
+    read: &BlockingOrCachedRead<'_>,
+    reach: Connectivity,
+) -> Result<Response<Body>, RelayError> {
+    let request = if reach == Connectivity::NoLeader {
+        read.forwarded.request()
+    } else {
+        // A request whose body is a stream could neither be repeated nor offer differences.
+        upstream_request(route.method, read.request, Upload::empty())
+    };
+    let response = via.relay.send(request, RESPONSE_BYTES_MAX, read.cache_key).await?;
+    let is_local = response.extensions().get::<FromOtherDatacenter>().is_none();
+    if is_local && reach != Connectivity::NoLeader && is_refreshable(route, read.request) {
+        read.start_refresh(via);
+    }
+    Ok(response)
 }
 
 /// Returns the request as the client sent it.
@@ -149,20 +157,16 @@ fn no_response_error(why: RelayError, method: Method, waited: Duration) -> ApiEr
 
 /// Adds the reason to the error of a missing leader if this host reaches no server, because its network may be at fault.
 pub(crate) fn with_outage_reason(agent: &AgentNode, error: ApiError) -> ApiError {
-    match agent.upstream.servers_if_unreachable().filter(|_| error.lacks_leader()) {
-        Some(mut servers) => {
-            servers.sort();
-            let cause = agent.host.faults.cause_of(CERTIFICATE_FAULT).map(|cause| format!(": {cause}"));
-            ApiError::NoServerReachable {
-                why: format!(
-                    "this host reaches none of its servers ({}){}",
-                    servers.join(", "),
-                    cause.unwrap_or_default()
-                ),
-            }
-        }
-        None => error,
+    if !error.lacks_leader() {
+        return error;
     }
+    let Some(mut servers) = agent.upstream.servers_if_unreachable() else { return error };
+    servers.sort();
+    let mut why = format!("this host reaches none of its servers ({})", servers.join(", "));
+    if let Some(cause) = agent.host.faults.cause_of(CERTIFICATE_FAULT) {
+        why = format!("{why}: {cause}");
+    }
+    ApiError::NoServerReachable { why }
 }
 
 /// Returns the error of a member without a leader: as there, another attempt is safe.
@@ -204,12 +208,15 @@ impl<'r> BlockingOrCachedRead<'r> {
         }
         // Servers refuse invalid parameters.
         let options = request.query.read_options(request.headers).ok()?;
-        let wait_mode = match effective_consistency(via, request, options, Duration::ZERO) {
-            _ if options.seen_index.is_none() => WaitMode::NonBlocking,
-            Consistency::Strong => WaitMode::BlockingUncoalesced,
-            Consistency::Leader | Consistency::Stale => WaitMode::BlockingCoalesced,
+        let consistency = effective_consistency(via, request, options, Duration::ZERO);
+        let wait_mode = if options.seen_index.is_none() {
+            WaitMode::NonBlocking
+        } else if consistency == Consistency::Strong {
+            WaitMode::BlockingUncoalesced
+        } else {
+            WaitMode::BlockingCoalesced
         };
-        let is_kept = effective_consistency(via, request, options, Duration::ZERO) == Consistency::Stale;
+        let is_kept = consistency == Consistency::Stale;
         if wait_mode == WaitMode::NonBlocking && !is_kept {
             return None;
         }
@@ -218,7 +225,7 @@ impl<'r> BlockingOrCachedRead<'r> {
         // The server does not know that `?cached` or the default of this host accept stale data.
         let stale = if is_kept && reach == Connectivity::NoLeader { forwarded.with_stale_param() } else { None };
         // As in Consul, the header does not apply to routes whose responses an agent can keep current.
-        let cache_age_max = options.age_max.filter(|_| !is_refreshable_route(route));
+        let cache_age_max = if is_refreshable_route(route) { None } else { options.age_max };
         Some(BlockingOrCachedRead {
             request,
             options,
@@ -240,23 +247,27 @@ impl<'r> BlockingOrCachedRead<'r> {
 
     /// Returns the same, unless the client knows this response. If it waits for a change, it would ask again at once.
     fn cached_if_newer(&self, via: Forwarding<'_>) -> Option<Response<Body>> {
-        let seen = self.options.seen_index.map(HeaderValue::from);
-        self.cached_response(via).filter(|cached| seen.is_none() || cached.headers().get(name::INDEX) != seen.as_ref())
+        let cached = self.cached_response(via)?;
+        let is_known_to_client = self
+            .options
+            .seen_index
+            .is_some_and(|seen| cached.headers().get(name::INDEX) == Some(&HeaderValue::from(seen)));
+        if is_known_to_client { None } else { Some(cached) }
     }
 
     /// Returns the response that this host keeps current, if the client accepts its age.
     fn cached_if_fresh(&self, via: Forwarding<'_>) -> Option<Response<Body>> {
-        let read = self.cache_key.filter(|_| self.wait_mode == WaitMode::NonBlocking)?;
-        let upstream = &via.relay.upstream;
-        self.response_if_age_accepted(
-            via,
-            via.relay.shared.cache.find_fresh(
-                &read,
-                upstream.revocation_index(),
-                upstream.leader_contact_age(),
-                Instant::now(),
-            )?,
-        )
+        if self.wait_mode != WaitMode::NonBlocking {
+            return None;
+        }
+        let Relay { upstream, shared, .. } = via.relay;
+        let cached = shared.cache.find_fresh(
+            &self.cache_key?,
+            upstream.revocation_index(),
+            upstream.leader_contact_age(),
+            Instant::now(),
+        )?;
+        self.response_if_age_accepted(via, cached)
     }
 
     fn response_if_age_accepted(&self, via: Forwarding<'_>, cached: CacheHit) -> Option<Response<Body>> {
@@ -351,8 +362,12 @@ async fn coalesced_query(
     match place {
         ResponseReceiver::FirstClient(response) => response.await.ok(),
         ResponseReceiver::InGroup(mut response) => {
-            let response = response.wait_for(Option::is_some).await.ok().and_then(|response| response.clone());
-            response.and_then(Result::transpose).map(|response| response.map(|whole| whole.map(Body::Full)))
+            let shared = response.wait_for(Option::is_some).await.ok()?.clone()?;
+            match shared {
+                Ok(Some(whole)) => Some(Ok(whole.map(Body::Full))),
+                Ok(None) => None,
+                Err(error) => Some(Err(error)),
+            }
         }
     }
 }

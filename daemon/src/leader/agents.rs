@@ -150,7 +150,9 @@ enum HostChange {
 impl AgentMonitor {
     async fn run_round(&mut self) {
         let failed = self.update_catalog().await.err();
-        if let Some(error) = failed.as_ref().filter(|_| failed != self.last_error) {
+        if failed != self.last_error
+            && let Some(error) = &failed
+        {
             tracing::warn!(error, "not all agents were written to the catalog; the leader tries again");
         }
         self.last_error = failed;
@@ -175,7 +177,10 @@ impl AgentMonitor {
         let agents = deps.agent_liveness.clone();
         let wall_ms = deps.clock.wall().as_millis();
         let has_changed = self.host_subscription.next().now_or_never().is_some();
-        if let Some(hosts) = self.cached_hosts.take().filter(|_| !has_changed) {
+        if has_changed {
+            self.cached_hosts = None;
+        }
+        if let Some(hosts) = self.cached_hosts.take() {
             let seen =
                 hosts.iter().map(|(name, seen)| ObservedHost { silence: agents.time_since_heard(name), ..*seen });
             let seen: Vec<ObservedHost> = seen.collect();
@@ -198,8 +203,9 @@ impl AgentMonitor {
             due_changes.retain(|change| !change.is_due_to_silence());
             written = Err("the other voters cannot reach this leader, so silent agents may be alive".to_owned());
         }
-        for due_changes in due_changes.chunks(CONCURRENT_WRITES) {
-            let results = join_all(due_changes.iter().map(|due_changes| due_changes.write(&self.deps))).await;
+        for batch in due_changes.chunks(CONCURRENT_WRITES) {
+            let results = join_all(batch.iter().map(|change| change.write(&self.deps))).await;
+            // The first error stays.
             written = results.into_iter().fold(written, Result::and);
         }
         written
@@ -313,14 +319,20 @@ fn plan_health(hosts: &[ObservedHost], times: HealthTiming) -> HealthPlan {
     let is_braked = outage_since.is_some_and(|since| times.now.since(since) < OUTAGE_GRACE_PERIOD);
     // Hosts show only every 2.5 seconds that they are alive.
     let critical_after = times.critical_after.max(OUTAGE_SILENCE_THRESHOLD);
-    let status = |host: &ObservedHost| match host.silence {
-        Some(silence) if silence < critical_after => Some(CheckStatus::Passing),
-        Some(_) | None => {
-            ((!is_braked || host.is_shutting_down) && is_silent(host, critical_after)).then_some(CheckStatus::Critical)
-        }
-    };
+    let mut new_statuses = Vec::with_capacity(hosts.len());
+    for host in hosts {
+        let is_heard = host.silence.is_some_and(|silence| silence < critical_after);
+        let may_turn_critical = !is_braked || host.is_shutting_down;
+        new_statuses.push(if is_heard {
+            Some(CheckStatus::Passing)
+        } else if may_turn_critical && is_silent(host, critical_after) {
+            Some(CheckStatus::Critical)
+        } else {
+            None
+        });
+    }
     HealthPlan {
-        new_statuses: hosts.iter().map(status).collect(),
+        new_statuses,
         is_removed_per_host: hosts
             .iter()
             .map(|host| host.is_autoscaled && is_silent(host, AUTOSCALED_REMOVAL_DELAY))

@@ -10,15 +10,16 @@ use konsul_state::{StateError, View};
 
 /// Returns one problem for each failure of a member.
 pub(super) fn failed_jobs(failures: Vec<(BackupOperation, BackupJobFailure)>, members: &[Member]) -> Vec<Problem> {
-    let of_member = |(kind, failure): (BackupOperation, BackupJobFailure)| {
+    let mut problems = Vec::new();
+    for (kind, failure) in failures {
         if let Some(member) = members.iter().find(|member| member.id == failure.node_id) {
-            return Some(failed_job_problem(kind, failure, &member.name));
+            problems.push(failed_job_problem(kind, failure, &member.name));
+        } else if failure.survives_server_removal(kind) {
+            let of_former_server = failed_job_problem(kind, failure, FORMER_SERVER_LABEL);
+            problems.push(Problem { name: String::new(), hosts: Vec::new(), ..of_former_server });
         }
-        let of_former =
-            failure.survives_server_removal(kind).then(|| failed_job_problem(kind, failure, FORMER_SERVER_LABEL))?;
-        Some(Problem { name: String::new(), hosts: Vec::new(), ..of_former })
-    };
-    failures.into_iter().filter_map(of_member).collect()
+    }
+    problems
 }
 
 fn failed_job_problem(kind: BackupOperation, failure: BackupJobFailure, host: &str) -> Problem {
@@ -69,18 +70,20 @@ fn lost_destination(former: &BackupDestination, servers: &[MemberBackupSettings]
 }
 
 fn differing_settings(servers: &[MemberBackupSettings]) -> Vec<Problem> {
-    let of_server = |server| {
-        [
-            destination_mismatch(server, servers),
-            outdated_log_destination(server),
-            notify_receiver_mismatch(server, servers),
-        ]
-    };
-    servers.iter().flat_map(of_server).flatten().collect()
+    let mut problems = Vec::new();
+    for server in servers {
+        problems.extend(destination_mismatch(server, servers));
+        problems.extend(outdated_log_destination(server));
+        problems.extend(notify_receiver_mismatch(server, servers));
+    }
+    problems
 }
 
 fn destination_mismatch(server: &MemberBackupSettings, servers: &[MemberBackupSettings]) -> Option<Problem> {
-    let (wanted, model) = cluster_destination(servers).filter(|_| server.voter && !server.settings.own_copy)?;
+    if !server.voter || server.settings.own_copy {
+        return None;
+    }
+    let (wanted, model) = cluster_destination(servers)?;
     let own = match &server.settings.destination {
         Some(own) if own != wanted => format!("saves to {own}"),
         None if server.must_report && (wanted.is_configured() || !wanted.encryption.is_empty()) => {
@@ -94,8 +97,11 @@ fn destination_mismatch(server: &MemberBackupSettings, servers: &[MemberBackupSe
 }
 
 fn outdated_log_destination(server: &MemberBackupSettings) -> Option<Problem> {
-    let both = server.settings.log.as_ref().zip(server.settings.destination.as_ref());
-    let (log, daily) = both.filter(|(log, daily)| log != daily)?;
+    let log = server.settings.log.as_ref()?;
+    let daily = server.settings.destination.as_ref()?;
+    if log == daily {
+        return None;
+    }
     let text = format!("{} archives the log with earlier settings", server.node);
     let cause = format!("the log goes to {log}, but backups go to {daily}");
     Some(server_problem(server, "backup-outdated", ProblemReason::BackupSettingsOutdated, text, cause))
@@ -110,11 +116,12 @@ fn notify_receiver_mismatch(server: &MemberBackupSettings, servers: &[MemberBack
     // Of several maxima, the last one is returned.
     let model = servers.iter().rev().filter(has_one).max_by_key(users)?;
     let is_known = server.must_report || server.settings.receiver.is_some();
-    (server.voter && is_known && server.settings.receiver != model.settings.receiver).then(|| {
-        let text = format!("{} lacks the address for notifications of {}", server.node, model.node);
-        let cause = format!("messages that only {} can send do not reach that receiver", server.node);
-        server_problem(server, "receiver", ProblemReason::ReceiverDiffers, text, cause)
-    })
+    if !server.voter || !is_known || server.settings.receiver == model.settings.receiver {
+        return None;
+    }
+    let text = format!("{} lacks the address for notifications of {}", server.node, model.node);
+    let cause = format!("messages that only {} can send do not reach that receiver", server.node);
+    Some(server_problem(server, "receiver", ProblemReason::ReceiverDiffers, text, cause))
 }
 
 fn server_problem(

@@ -114,8 +114,11 @@ pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, S
             let own = checks.iter().copied().filter(|check| !is_member || !shows_absence(check));
             host_problem(host, &own.collect::<Vec<_>>(), to_u64(on_host.len()))
         };
-        let of_member = (is_silent_member && maintenance.is_none()).then(|| member_problem_id(host));
-        let problem_id = of_member.or_else(|| problem.as_ref().map(|problem| problem.id.clone()));
+        let problem_id = if is_silent_member && maintenance.is_none() {
+            Some(member_problem_id(host))
+        } else {
+            problem.as_ref().map(|problem| problem.id.clone())
+        };
         let failure = Failure { host, check: check_facts(first), problem_id, critical_since_ms };
         for Row { value: service, .. } in &on_host {
             services.add(service.name, service.id, failure.clone());
@@ -208,10 +211,12 @@ fn service_problem(service: &FailingService<'_>, total: u64) -> Option<Problem> 
         ..Explanation::default()
     };
     let severity = if is_down { Severity::Critical } else { Severity::Warning };
-    let text = match is_down {
-        true if standbys > 0 => format!("{name} has no active instance"),
-        true => format!("{name} has no healthy instance"),
-        false => format!("{count} of {total} instances of {name} do not work"),
+    let text = if !is_down {
+        format!("{count} of {total} instances of {name} do not work")
+    } else if standbys > 0 {
+        format!("{name} has no active instance")
+    } else {
+        format!("{name} has no healthy instance")
     };
     Some(Problem {
         name: name.to_owned(),

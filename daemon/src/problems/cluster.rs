@@ -36,33 +36,40 @@ pub(super) fn member_problems(
     let is_well = |member: &Member| member.state.is_none_or(|state| state == MemberState::Alive);
     let is_missed = |member: &&Member| !is_well(member) && !maintained.contains(&member.name.to_ascii_lowercase());
     let missed: Vec<&Member> = status.members.iter().filter(is_missed).collect();
-    let one = |member: &&Member| {
-        let name = &member.name;
-        let (reason, what, silence_ms) = match member.state {
-            Some(MemberState::Down) => (ProblemReason::MemberDown, "does not answer", member.last_contact_ms),
-            Some(MemberState::Unhealthy | MemberState::Alive) | None => {
-                let what = if awaits_state(status, member) { AWAITS_STATE_TEXT } else { "is unhealthy" };
-                (ProblemReason::MemberUnhealthy, what, None)
-            }
-        };
-        // That of a silent member only repeats how long it has been silent.
-        let cause = member.problem.clone().filter(|_| silence_ms.is_none()).unwrap_or_default();
-        Problem {
-            name: name.clone(),
-            hosts: vec![name.clone()],
-            output: member.problem.clone().unwrap_or_default(),
-            explanation: Explanation { cause, ..Explanation::default() },
-            since: silence_ms.map(|silence_ms| now_ms.saturating_sub(silence_ms)),
-            ..Problem::new(member_problem_id(name), reason, Severity::Warning, about_member(name, what))
-        }
-    };
-    let mut found: Vec<Problem> = missed.iter().map(one).collect();
+    let mut found: Vec<Problem> = missed.iter().map(|member| member_problem(status, member, now_ms)).collect();
     if status.leader.is_none() {
         // One problem in all: the missing members are why no other one can lead.
         found.iter_mut().for_each(|problem| problem.explanation.explained_by = Some(QUORUM_PROBLEM_ID.to_owned()));
+        found.push(no_leader_problem(status));
+    } else if let Some(first_missed) = missed.first() {
+        found.extend(tolerance_problem(status, learners, first_missed));
     }
-    found.extend(quorum_problem(status, learners, missed.first().copied()));
     found
+}
+
+/// Describes a member that does not work.
+fn member_problem(status: &ClusterStatus, member: &Member, now_ms: u64) -> Problem {
+    let name = &member.name;
+    let is_down = member.state == Some(MemberState::Down);
+    let (reason, condition) = if is_down {
+        (ProblemReason::MemberDown, "does not answer")
+    } else if awaits_state(status, member) {
+        (ProblemReason::MemberUnhealthy, AWAITS_STATE_TEXT)
+    } else {
+        (ProblemReason::MemberUnhealthy, "is unhealthy")
+    };
+    let silence_ms = if is_down { member.last_contact_ms } else { None };
+    let output = member.problem.clone().unwrap_or_default();
+    // The output of a silent member only repeats how long it has been silent.
+    let cause = if silence_ms.is_some() { String::new() } else { output.clone() };
+    Problem {
+        name: name.clone(),
+        hosts: vec![name.clone()],
+        output,
+        explanation: Explanation { cause, ..Explanation::default() },
+        since: silence_ms.map(|silence_ms| now_ms.saturating_sub(silence_ms)),
+        ..Problem::new(member_problem_id(name), reason, Severity::Warning, about_member(name, condition))
+    }
 }
 
 /// Returns whether this is a learner that lacks most of the log, as a new server does during its first snapshot.
@@ -85,38 +92,38 @@ pub(super) fn member_problem_id(name: &str) -> String {
     format!("member/{name}")
 }
 
-/// `missed`: a member that should work and does not.
-fn quorum_problem(status: &ClusterStatus, learners: &BTreeSet<u64>, missed: Option<&Member>) -> Option<Problem> {
-    let reason = if status.leader.is_none() { ProblemReason::NoLeader } else { ProblemReason::ToleranceReduced };
-    let found = |severity, text| Some(Problem::new(QUORUM_PROBLEM_ID.to_owned(), reason, severity, text));
-    if status.leader.is_none() {
-        let voters = status.members.iter().filter(|member| member.voter);
-        let reached = voters.clone().filter(|voter| voter.state.is_none_or(|state| state != MemberState::Down)).count();
-        // The others may have a leader that this node does not reach.
-        let is_alone = reached < majority(voters.count());
-        let text = if is_alone {
-            with_effect("no quorum", &format!("writes on {} fail", status.node.name))
-        } else {
-            with_effect("the cluster has no leader", "writes fail")
-        };
-        return found(Severity::Critical, text);
-    }
+fn no_leader_problem(status: &ClusterStatus) -> Problem {
+    let voters = status.members.iter().filter(|member| member.voter);
+    let reached = voters.clone().filter(|voter| voter.state != Some(MemberState::Down)).count();
+    // The others may have a leader that this node does not reach.
+    let is_alone = reached < majority(voters.count());
+    let text = if is_alone {
+        with_effect("no quorum", &format!("writes on {} fail", status.node.name))
+    } else {
+        with_effect("the cluster has no leader", "writes fail")
+    };
+    Problem::new(QUORUM_PROBLEM_ID.to_owned(), ProblemReason::NoLeader, Severity::Critical, text)
+}
+
+/// Returns a problem if the cluster survives fewer failures than intended. `missed`: a member that should work and does not.
+fn tolerance_problem(status: &ClusterStatus, learners: &BTreeSet<u64>, missed: &Member) -> Option<Problem> {
     // A silent voter loses its vote after a while, and gets it back later.
-    let counts =
+    let is_meant_to_vote =
         |member: &&Member| member.voter || (member.state == Some(MemberState::Down) && !learners.contains(&member.id));
-    let intended = status.members.iter().filter(counts).count().saturating_sub(1) / 2;
+    let intended = status.members.iter().filter(is_meant_to_vote).count().saturating_sub(1) / 2;
     let left = status.failure_tolerance;
     // Without a report of the leader, nothing is known about the other members.
-    let missed = missed.filter(|_| status.healthy.is_some())?;
-    if usize::try_from(left).is_ok_and(|left| left >= intended) {
+    if status.healthy.is_none() || u64::from(left) >= to_u64(intended) {
         return None;
     }
-    let reserve = match left {
-        0 => found(Severity::Critical, "the next failure stops the cluster".to_owned()),
-        _ => found(Severity::Warning, format!("the cluster tolerates only {left} of the intended {intended} failures")),
+    let (severity, text) = match left {
+        0 => (Severity::Critical, "the next failure stops the cluster".to_owned()),
+        _ => (Severity::Warning, format!("the cluster tolerates only {left} of the intended {intended} failures")),
     };
-    let explained_by = Some(member_problem_id(&missed.name));
-    reserve.map(|reserve| Problem { explanation: Explanation { explained_by, ..reserve.explanation }, ..reserve })
+    Some(Problem {
+        explanation: Explanation { explained_by: Some(member_problem_id(&missed.name)), ..Explanation::default() },
+        ..Problem::new(QUORUM_PROBLEM_ID.to_owned(), ProblemReason::ToleranceReduced, severity, text)
+    })
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -148,10 +155,10 @@ pub(super) fn overdue_backups(reported: &LastBackupRuns, times: NowAndClusterAge
         return vec![found("backup", ProblemReason::BackupOverdue, text)];
     }
     let is_untested = reported.saved.is_some() && age_ms(reported.verified) > BACKUP_TEST_AGE_MS_MAX;
-    is_untested
-        .then(|| found("backup-test", ProblemReason::BackupUntested, "no backup was tested for a week".to_owned()))
-        .into_iter()
-        .collect()
+    if is_untested {
+        return vec![found("backup-test", ProblemReason::BackupUntested, "no backup was tested for a week".to_owned())];
+    }
+    Vec::new()
 }
 
 /// The part of the notifier's record that concerns messages which wait for the receiver, the oldest first.
@@ -197,23 +204,29 @@ impl CertificateExpiries {
 
     /// `node`: the name of this node.
     pub(super) fn problems(&self, node: &str, now_ms: u64) -> Vec<Problem> {
-        let left = |end_ms: Option<u64>| end_ms.map(|end_ms| end_ms.saturating_sub(now_ms));
-        let own = left(self.node_cert_ms).map(|left_ms| {
-            let severity = if left_ms < CERT_EXPIRY_CRITICAL_MS { Severity::Critical } else { Severity::Warning };
-            let text = match left_ms {
-                0 => format!("the certificate of {node} has expired"),
-                _ if left_ms < 2 * HOUR_MS => format!("the certificate of {node} expires in less than 2 hours"),
-                _ => format!("the certificate of {node} expires in {} hours", left_ms / HOUR_MS),
-            };
-            let found = Problem::new(format!("certificate/{node}"), ProblemReason::CertificateExpiring, severity, text);
-            Problem { name: node.to_owned(), hosts: vec![node.to_owned()], ..found }
-        });
-        let ca = left(self.ca_ms).filter(|left_ms| *left_ms < CA_WARNING_PERIOD_MS).map(|left_ms| {
+        let mut problems = Vec::new();
+        if let Some(end_ms) = self.node_cert_ms {
+            problems.push(node_certificate_problem(node, end_ms.saturating_sub(now_ms)));
+        }
+        if let Some(left_ms) = self.ca_ms.map(|end_ms| end_ms.saturating_sub(now_ms))
+            && left_ms < CA_WARNING_PERIOD_MS
+        {
             let text = format!("the certificate authority of the cluster expires in {} days", left_ms / DAY_MS);
-            Problem::new("authority".to_owned(), ProblemReason::CaExpiring, Severity::Warning, text)
-        });
-        own.into_iter().chain(ca).collect()
+            problems.push(Problem::new("authority".to_owned(), ProblemReason::CaExpiring, Severity::Warning, text));
+        }
+        problems
     }
+}
+
+fn node_certificate_problem(node: &str, left_ms: u64) -> Problem {
+    let severity = if left_ms < CERT_EXPIRY_CRITICAL_MS { Severity::Critical } else { Severity::Warning };
+    let text = match left_ms {
+        0 => format!("the certificate of {node} has expired"),
+        _ if left_ms < 2 * HOUR_MS => format!("the certificate of {node} expires in less than 2 hours"),
+        _ => format!("the certificate of {node} expires in {} hours", left_ms / HOUR_MS),
+    };
+    let problem = Problem::new(format!("certificate/{node}"), ProblemReason::CertificateExpiring, severity, text);
+    Problem { name: node.to_owned(), hosts: vec![node.to_owned()], ..problem }
 }
 
 #[cfg(test)]

@@ -8,48 +8,86 @@ use konsul_api::problems::{Explanation, Problem, ProblemReason, Severity};
 use std::collections::BTreeMap;
 
 /// Adds the faults that members report of themselves. Such a member is also silent or behind, and its report is the better description.
-pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BTreeMap<String, Vec<MemberFault>>) {
-    for (name, fault) in faults.iter().flat_map(|(name, faults)| faults.iter().map(move |fault| (name, fault))) {
-        let disk = |condition| format!("the disk of {name} is {condition}");
-        let (text, writes, cause, reason) = match fault {
-            MemberFault::DiskFull => (disk("full"), "fail", String::new(), ProblemReason::DiskFull),
-            MemberFault::DiskReadOnly => (disk("read-only"), "fail", String::new(), ProblemReason::DiskReadOnly),
-            MemberFault::DiskStalled(stall) => (disk("stalled"), "wait", stall.clone(), ProblemReason::DiskStalled),
-            MemberFault::RepeatedHandovers(count) => {
-                let cause = format!("it handed over {count} times in ten minutes; check the MTU between the servers");
-                (
-                    about_member(name, "repeatedly made no progress as the leader"),
-                    "may fail",
-                    cause,
-                    ProblemReason::NoProgress,
-                )
-            }
-            MemberFault::Local { subject, fault } => {
+pub(super) fn add_reported_faults(
+    found: &mut Vec<Problem>,
+    status: &ClusterStatus,
+    faults: &BTreeMap<String, Vec<MemberFault>>,
+) {
+    for (name, faults) in faults {
+        for fault in faults {
+            if let MemberFault::Local { subject, fault } = fault {
                 add_local_fault(found, status, name, subject, fault);
-                continue;
+            } else if let Some(obstacle) = WriteObstacle::of(fault, name, status) {
+                obstacle.replace_member_problem(found, status, name);
             }
-            // No member makes progress without a leader.
-            MemberFault::NoProgress(_) if status.leader.is_none() => continue,
-            MemberFault::NoProgress(progress) => {
-                let cause = progress.stall_description().unwrap_or_default();
-                let is_new = status.members.iter().any(|member| member.name == *name && awaits_state(status, member));
-                let what = if is_new { AWAITS_STATE_TEXT } else { "does not keep up" };
-                (about_member(name, what), "wait", cause, ProblemReason::NoProgress)
-            }
+        }
+    }
+}
+
+/// A fault that keeps a member from storing or applying writes.
+struct WriteObstacle {
+    reason: ProblemReason,
+    text: String,
+    cause: String,
+    /// What writes do if this member leads, such as "fail".
+    effect_on_writes: &'static str,
+}
+
+impl WriteObstacle {
+    fn of(fault: &MemberFault, name: &str, status: &ClusterStatus) -> Option<WriteObstacle> {
+        let of_disk = |reason, condition: &str| WriteObstacle {
+            reason,
+            text: format!("the disk of {name} is {condition}"),
+            cause: String::new(),
+            effect_on_writes: "fail",
         };
+        Some(match fault {
+            MemberFault::DiskFull => of_disk(ProblemReason::DiskFull, "full"),
+            MemberFault::DiskReadOnly => of_disk(ProblemReason::DiskReadOnly, "read-only"),
+            MemberFault::DiskStalled(stall) => WriteObstacle {
+                cause: stall.clone(),
+                effect_on_writes: "wait",
+                ..of_disk(ProblemReason::DiskStalled, "stalled")
+            },
+            MemberFault::RepeatedHandovers(count) => WriteObstacle {
+                reason: ProblemReason::NoProgress,
+                text: about_member(name, "repeatedly made no progress as the leader"),
+                cause: format!("it handed over {count} times in ten minutes; check the MTU between the servers"),
+                effect_on_writes: "may fail",
+            },
+            MemberFault::Local { .. } => return None,
+            // No member makes progress without a leader.
+            MemberFault::NoProgress(_) if status.leader.is_none() => return None,
+            MemberFault::NoProgress(progress) => {
+                let is_new = status.members.iter().any(|member| member.name == name && awaits_state(status, member));
+                WriteObstacle {
+                    reason: ProblemReason::NoProgress,
+                    text: about_member(name, if is_new { AWAITS_STATE_TEXT } else { "does not keep up" }),
+                    cause: progress.stall_description().unwrap_or_default(),
+                    effect_on_writes: "wait",
+                }
+            }
+        })
+    }
+
+    fn replace_member_problem(self, found: &mut Vec<Problem>, status: &ClusterStatus, name: &str) {
+        let WriteObstacle { reason, text, cause, effect_on_writes } = self;
         let id = member_problem_id(name);
-        let silent = found.iter().position(|problem| problem.id == id).map(|at| found.remove(at));
-        let (severity, text) = if status.leader.as_ref().is_some_and(|leader| leader.name == *name) {
-            (Severity::Critical, format!("{text}, so writes {writes}"))
+        let since = match found.iter().position(|problem| problem.id == id) {
+            Some(at) => found.remove(at).since,
+            None => None,
+        };
+        let (severity, text) = if status.leader.as_ref().is_some_and(|leader| leader.name == name) {
+            (Severity::Critical, format!("{text}, so writes {effect_on_writes}"))
         } else {
             (Severity::Warning, text)
         };
         found.push(Problem {
-            name: name.clone(),
-            hosts: vec![name.clone()],
+            name: name.to_owned(),
+            hosts: vec![name.to_owned()],
             output: cause.clone(),
             explanation: Explanation { cause, ..Explanation::default() },
-            since: silent.and_then(|silent| silent.since),
+            since,
             ..Problem::new(id, reason, severity, text)
         });
     }
@@ -90,7 +128,7 @@ mod tests {
     fn problems_with_fault(states: &[&str], left: u32, member: &str, disk: MemberFault) -> Vec<Problem> {
         let status = status(states, left, true);
         let mut found = member_problems(&status, &BTreeSet::new(), &BTreeSet::new(), 0);
-        name(&mut found, &status, &BTreeMap::from([(member.to_owned(), vec![disk])]));
+        add_reported_faults(&mut found, &status, &BTreeMap::from([(member.to_owned(), vec![disk])]));
         found
     }
 

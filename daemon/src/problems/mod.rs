@@ -28,7 +28,7 @@ mod two_voters;
 mod wording;
 
 use crate::acl::{AclGuard, Visibility, api_mode};
-use crate::backup::{BackupRun, LastBackupRuns, read_failures};
+use crate::backup::{LastBackupRuns, read_failures};
 use crate::cluster::datacenter::MemberDatacenter;
 use crate::cluster::replaced_servers::ReplacedServers;
 use crate::raft::MemberFault;
@@ -93,21 +93,27 @@ pub(crate) fn visible_problems(
     let Summary { headline, mut problems, planned_maintenance } = Summary::from_problems(found, &gaps, *now_ms);
     let count = to_u64(problems.len());
     problems.truncate(facts.problems_max);
-    let time = |done: Option<BackupRun>| done.filter(|_| is_operator).map(|done| done.reported_at_ms);
     let is_working = |member: &&Member| member.state == Some(MemberState::Alive);
     let status = &without_replaced_servers(status, view)?;
-    let cluster = ClusterSummary {
-        id: is_operator.then(|| status.cluster_id.clone()),
+    let mut cluster = ClusterSummary {
+        id: None,
         name: datacenter.clone(),
         members: to_u64(status.members.len()),
         working: to_u64(status.members.iter().filter(is_working).count()),
         may_fail: u64::from(status.failure_tolerance),
-        leader: status.leader.as_ref().filter(|_| is_operator).map(|leader| leader.name.clone()),
-        last_backup: time(reported.saved),
-        last_backup_test: time(reported.verified),
+        leader: None,
+        last_backup: None,
+        last_backup_test: None,
         acl: api_mode(view.acl_mode()?),
-        links: if is_operator { facts.links.clone() } else { Vec::new() },
+        links: Vec::new(),
     };
+    if is_operator {
+        cluster.id = Some(status.cluster_id.clone());
+        cluster.leader = status.leader.as_ref().map(|leader| leader.name.clone());
+        cluster.last_backup = reported.saved.map(|run| run.reported_at_ms);
+        cluster.last_backup_test = reported.verified.map(|run| run.reported_at_ms);
+        cluster.links.clone_from(&facts.links);
+    }
     let MissingInformation { hidden_by_acl, unavailable } = gaps;
     Ok(Problems {
         headline,
@@ -131,7 +137,10 @@ pub(crate) fn problems_for_metrics(view: &View, facts: &ProblemInputs) -> Result
 pub(crate) fn visible_in_metrics(problem: &Problem, guard: &AclGuard) -> Option<Problem> {
     let is_operator = guard.allows(Resource::Operator, b"", Level::Read);
     let may_read = |resource, name: &str| is_operator || guard.allows(resource, name.as_bytes(), Level::Read);
-    let mut visible = may_read(Resource::Service, &problem.name).then(|| problem.clone())?;
+    if !may_read(Resource::Service, &problem.name) {
+        return None;
+    }
+    let mut visible = problem.clone();
     visible.hosts.retain(|host| may_read(Resource::Node, host));
     Some(visible)
 }
@@ -157,10 +166,12 @@ fn all_problems(
         &facts.permanent_learner_ids,
         *now_ms,
     ));
-    if let Some(leader) = facts.unheard_leader.as_ref().filter(|_| status.leader.is_none()) {
+    if status.leader.is_none()
+        && let Some(leader) = &facts.unheard_leader
+    {
         cluster::blame_own_host(&mut found, status, leader);
     }
-    disks::name(&mut found, status, &facts.faults_by_member);
+    disks::add_reported_faults(&mut found, status, &facts.faults_by_member);
     found.extend(facts.state_full_message.as_deref().map(disks::state_full_problem));
     found.extend(limits::find_problems(view, *now_ms)?);
     found.extend(settings::ignored_file_problems(view)?);
@@ -234,16 +245,21 @@ fn redacted(mut problem: Problem, guard: &AclGuard) -> Option<Problem> {
 
 /// Lists what a client may not see without the permission to read everything about the cluster.
 fn hidden_scopes(guard: &AclGuard) -> Vec<HiddenByAcl> {
-    let of = |resource, all: &str| {
+    let scopes = [
+        (Resource::Service, ALL_SERVICES_SCOPE),
+        (Resource::Node, "hosts"),
+        (Resource::Operator, "backups, certificates and the leader"),
+    ];
+    let mut hidden = Vec::new();
+    for (resource, scope) in scopes {
         let what = match guard.visibility(resource) {
-            Visibility::Everything => return None,
-            Visibility::Part => format!("some {all}"),
-            Visibility::Nothing => all.to_owned(),
+            Visibility::Everything => continue,
+            Visibility::Part => format!("some {scope}"),
+            Visibility::Nothing => scope.to_owned(),
         };
-        Some(HiddenByAcl { what, right: format!("{}:read", resource.keyword()) })
-    };
-    let cluster = of(Resource::Operator, "backups, certificates and the leader");
-    of(Resource::Service, ALL_SERVICES_SCOPE).into_iter().chain(of(Resource::Node, "hosts")).chain(cluster).collect()
+        hidden.push(HiddenByAcl { what, right: format!("{}:read", resource.keyword()) });
+    }
+    hidden
 }
 
 /// Lists what this node cannot know at the moment.

@@ -26,14 +26,10 @@ pub(super) fn add_turn(
 ) -> Result<(), StateError> {
     let host = turn.host.name.as_str();
     let id = format!("reboot/{host}");
-    let own_ids = [format!("host/{host}"), member_problem_id(host)];
-    let is_effect = |problem: &Problem| match (problem.kind, &problem.explanation.explained_by) {
-        (ProblemKind::Service, _) => problem.hosts.iter().all(|failing| failing.eq_ignore_ascii_case(host)),
-        (_, cause) => own_ids.iter().any(|own| own.eq_ignore_ascii_case(cause.as_ref().unwrap_or(&problem.id))),
-    };
+    let is_effect = |problem: &Problem| is_caused_by_absence(problem, host);
     if !turn.is_overdue(now_ms) {
         let is_down =
-            |problem: &Problem| (problem.kind, problem.severity) == (ProblemKind::Service, Severity::Critical);
+            |problem: &Problem| problem.kind == ProblemKind::Service && problem.severity == Severity::Critical;
         let count = to_u64(found.extract_if(.., |problem| is_effect(problem)).filter(is_down).count());
         let text = match count {
             0 => format!("{host} is rebooting"),
@@ -59,19 +55,34 @@ pub(super) fn add_turn(
     Ok(())
 }
 
+/// Returns whether a problem reports that this host is away, or follows from that.
+fn is_caused_by_absence(problem: &Problem, host: &str) -> bool {
+    if problem.kind == ProblemKind::Service {
+        return problem.hosts.iter().all(|failing| failing.eq_ignore_ascii_case(host));
+    }
+    let cause_id = problem.explanation.explained_by.as_ref().unwrap_or(&problem.id);
+    [format!("host/{host}"), member_problem_id(host)].iter().any(|id| id.eq_ignore_ascii_case(cause_id))
+}
+
 /// Returns one problem for each host that has needed a reboot for a week.
 pub(super) fn long_waits(waiting: &[RebootWait], turn: Option<&RebootTurn>, now_ms: u64) -> Vec<Problem> {
     let blocker = turn.filter(|turn| turn.is_overdue(now_ms)).map(|turn| format!("reboot/{}", turn.host.name));
-    let is_long = |wait: &&RebootWait| {
-        now_ms.saturating_sub(wait.since_ms) >= WAIT_MS_MAX && turn.is_none_or(|turn| turn.host.name != wait.host.name)
-    };
-    let problem = |RebootWait { host, since_ms }: &RebootWait| {
-        let text = format!("{} has waited for its reboot for {} days", host.name, (now_ms - since_ms) / DAY_MS);
+    let mut problems = Vec::new();
+    for RebootWait { host, since_ms } in waiting {
+        let waited_ms = now_ms.saturating_sub(*since_ms);
+        let holds_lock = turn.is_some_and(|turn| turn.host.name == host.name);
+        if waited_ms < WAIT_MS_MAX || holds_lock {
+            continue;
+        }
+        let text = format!("{} has waited for its reboot for {} days", host.name, waited_ms / DAY_MS);
         let id = format!("reboot-wait/{}", host.name);
         let explanation = Explanation { explained_by: blocker.clone(), ..Explanation::default() };
-        Problem { explanation, ..host_problem(id, &host.name, ProblemReason::RebootWaiting, *since_ms, text) }
-    };
-    waiting.iter().filter(is_long).map(problem).collect()
+        problems.push(Problem {
+            explanation,
+            ..host_problem(id, &host.name, ProblemReason::RebootWaiting, *since_ms, text)
+        });
+    }
+    problems
 }
 
 #[cfg(test)]

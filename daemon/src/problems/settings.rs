@@ -55,19 +55,16 @@ pub(super) fn datacenter_mismatches(members: &[MemberDatacenter]) -> Vec<Problem
     let users = |one: &&MemberDatacenter| members.iter().filter(|other| other.name == one.name).count();
     // Of several maxima, the last one is returned.
     let Some(MemberDatacenter { name: usual, .. }) = members.iter().rev().max_by_key(users) else { return Vec::new() };
-    let problem = |MemberDatacenter { member, name }: &MemberDatacenter| Problem {
-        explanation: Explanation {
-            cause: "DNS names, ?dc= and policies have another meaning on this server".to_owned(),
-            ..Explanation::default()
-        },
-        ..host_problem(
-            member,
-            "datacenter",
-            ProblemReason::DatacenterDiffers,
-            format!("{member} calls the datacenter {name} instead of {usual}"),
-        )
-    };
-    members.iter().filter(|member| member.name != *usual).map(problem).collect()
+    let mut problems = Vec::new();
+    for MemberDatacenter { member, name } in members.iter().filter(|member| member.name != *usual) {
+        let text = format!("{member} calls the datacenter {name} instead of {usual}");
+        let cause = "DNS names, ?dc= and policies have another meaning on this server".to_owned();
+        problems.push(Problem {
+            explanation: Explanation { cause, ..Explanation::default() },
+            ..host_problem(member, "datacenter", ProblemReason::DatacenterDiffers, text)
+        });
+    }
+    problems
 }
 
 fn host_problem(host: &str, subject: &str, reason: ProblemReason, text: String) -> Problem {

@@ -57,17 +57,23 @@ pub(crate) async fn record_shared_settings(consensus: Consensus, in_force: watch
 /// Writes nothing to the log if the settings are known.
 async fn record(consensus: &Consensus, settings: Vec<SharedSetting>) -> Result<(), ReportError> {
     let own = MemberSettings { node_id: consensus.identity().node_id, settings };
-    let change = |stored: Option<&[u8]>| {
-        let mut record: SettingsRecord = decode_or_default(RECORD_VERSION, stored)?;
-        if record.members.contains(&own) {
-            return Ok(None);
-        }
-        record.members.retain(|member| member.node_id != own.node_id && consensus.member(member.node_id).is_some());
-        record.members.push(own.clone());
-        record.members.sort_by_key(|member| member.node_id);
-        Ok(Some(encode_versioned(RECORD_VERSION, &record)))
-    };
-    update_record(consensus, RECORD_KEY, change).await
+    update_record(consensus, RECORD_KEY, |stored| record_with(&own, stored, consensus)).await
+}
+
+/// Returns the encoded record with these settings and without former members; `None`: it has them already.
+fn record_with(
+    own: &MemberSettings,
+    stored: Option<&[u8]>,
+    consensus: &Consensus,
+) -> Result<Option<Vec<u8>>, StateError> {
+    let mut record: SettingsRecord = decode_or_default(RECORD_VERSION, stored)?;
+    if record.members.contains(own) {
+        return Ok(None);
+    }
+    record.members.retain(|member| member.node_id != own.node_id && consensus.member(member.node_id).is_some());
+    record.members.push(own.clone());
+    record.members.sort_by_key(|member| member.node_id);
+    Ok(Some(encode_versioned(RECORD_VERSION, &record)))
 }
 
 /// Returns one problem for each voter with other settings than most voters have.
@@ -92,27 +98,40 @@ impl Voter<'_> {
     }
 }
 
-/// In a tie, the first voter decides.
 fn mismatches(voters: &[Voter<'_>]) -> Vec<Problem> {
-    let difference = |SharedSetting { key, value }: &SharedSetting| {
-        let known = voters.iter().filter_map(|voter| Some((voter.name, voter.value(key)?)));
-        let users = |value: &str| known.clone().filter(|(_, other)| *other == value).count();
-        // Of several maxima, the last one is returned.
-        let (model, usual) = known.clone().rev().max_by_key(|(_, value)| users(value))?;
-        (usual != value).then(|| (key.clone(), format!("{key} is {value}, but {usual} on {model}")))
-    };
-    let problem = |voter: &Voter<'_>| {
-        let (keys, causes): (Vec<_>, Vec<_>) = voter.settings.iter().filter_map(difference).unzip();
-        let name = voter.name.to_owned();
-        let text = format!("{name} differs from other servers in {}", keys.join(", "));
-        (!keys.is_empty()).then(|| Problem {
-            name: name.clone(),
-            hosts: vec![name.clone()],
-            explanation: Explanation { cause: causes.join("; "), ..Explanation::default() },
-            ..Problem::new(format!("settings/{name}"), ProblemReason::SettingsDiffer, Severity::Warning, text)
-        })
-    };
-    voters.iter().filter_map(problem).collect()
+    voters.iter().filter_map(|voter| mismatch(voter, voters)).collect()
+}
+
+fn mismatch(voter: &Voter<'_>, voters: &[Voter<'_>]) -> Option<Problem> {
+    let mut keys = Vec::new();
+    let mut causes = Vec::new();
+    for SharedSetting { key, value } in voter.settings {
+        if let Some((model, usual)) = usual_value(key, voters)
+            && usual != value
+        {
+            keys.push(key.as_str());
+            causes.push(format!("{key} is {value}, but {usual} on {model}"));
+        }
+    }
+    if keys.is_empty() {
+        return None;
+    }
+    let name = voter.name;
+    let text = format!("{name} differs from other servers in {}", keys.join(", "));
+    Some(Problem {
+        name: name.to_owned(),
+        hosts: vec![name.to_owned()],
+        explanation: Explanation { cause: causes.join("; "), ..Explanation::default() },
+        ..Problem::new(format!("settings/{name}"), ProblemReason::SettingsDiffer, Severity::Warning, text)
+    })
+}
+
+/// Returns the name of a voter that has the most frequent value of this key, and that value. In a tie, the first voter decides.
+fn usual_value<'v>(key: &str, voters: &'v [Voter<'_>]) -> Option<(&'v str, &'v str)> {
+    let known = voters.iter().filter_map(|voter| Some((voter.name, voter.value(key)?)));
+    let user_count = |value: &str| known.clone().filter(|(_, other)| *other == value).count();
+    // Of several maxima, the last one is returned.
+    known.clone().rev().max_by_key(|(_, value)| user_count(value))
 }
 
 #[cfg(test)]

@@ -79,7 +79,8 @@ fn link_causes(problems: &mut [Problem]) {
         let Some(cause) = &problem.explanation.explained_by else { continue };
         let known = effects.entry(cause.clone()).or_default();
         known.count += 1;
-        known.worst_severity = known.worst_severity.into_iter().chain([problem.severity]).min();
+        // The worst severity is the least one.
+        known.worst_severity = Some(known.worst_severity.unwrap_or(problem.severity).min(problem.severity));
         match problem.kind {
             ProblemKind::Service if problem.severity == Severity::Critical => {
                 known.down_services.push(problem.name.clone())
@@ -170,7 +171,7 @@ fn describe(problem: &Problem) -> String {
 fn headline(problems: &[Problem], planned: &[Problem], gaps: &MissingInformation) -> String {
     let causes: Vec<&Problem> = problems.iter().filter(|problem| problem.explanation.explained_by.is_none()).collect();
     let Some(first) = causes.first() else { return no_problem_headline(planned, gaps) };
-    let is_down = |problem: &&&Problem| (problem.kind, problem.severity) == (ProblemKind::Service, Severity::Critical);
+    let is_down = |problem: &&&Problem| problem.kind == ProblemKind::Service && problem.severity == Severity::Critical;
     let down: Vec<String> = causes.iter().filter(is_down).map(|problem| problem.name.clone()).collect();
     let (text, reported) = if is_down(&first) && down.len() > 1 {
         (services_down_text(&down), down.len())
@@ -191,14 +192,18 @@ fn headline(problems: &[Problem], planned: &[Problem], gaps: &MissingInformation
 }
 
 fn no_problem_headline(planned: &[Problem], gaps: &MissingInformation) -> String {
-    let sees_no_service = gaps.hidden_by_acl.iter().find(|hidden| hidden.what == ALL_SERVICES_SCOPE);
-    let text = match (sees_no_service, gaps.unavailable.is_empty(), gaps.hidden_by_acl.is_empty()) {
-        (Some(_), _, _) => return "You lack permission to see services".to_owned(),
-        // A reboot interrupts services.
-        _ if planned.iter().any(|problem| problem.count > 0) => "Nothing fails unexpectedly",
-        (None, false, _) => "No failure is known",
-        (None, true, false) => "No problems visible with your permissions",
-        (None, true, true) => "Everything works",
+    if gaps.hidden_by_acl.iter().any(|hidden| hidden.what == ALL_SERVICES_SCOPE) {
+        return "You lack permission to see services".to_owned();
+    }
+    let is_service_interrupted = planned.iter().any(|problem| problem.count > 0);
+    let text = if is_service_interrupted {
+        "Nothing fails unexpectedly"
+    } else if !gaps.unavailable.is_empty() {
+        "No failure is known"
+    } else if !gaps.hidden_by_acl.is_empty() {
+        "No problems visible with your permissions"
+    } else {
+        "Everything works"
     };
     match planned {
         [] => text.to_owned(),

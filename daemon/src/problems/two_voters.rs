@@ -32,14 +32,19 @@ enum UpdateRecordError {
 /// Returns the recorded time, and the index of the record.
 fn read_since_ms_and_index(view: &View) -> Result<(Option<u64>, u64), StateError> {
     let Some((record, index)) = view.cluster_record(RECORD_KEY)? else { return Ok((None, 0)) };
-    let since_ms = (!record.is_empty()).then(|| decode_versioned(RECORD_VERSION, "two voters", record)).transpose();
-    Ok((since_ms.map_err(|source| StateError::DamagedRecord { table: "records", source })?, index.get()))
+    if record.is_empty() {
+        return Ok((None, index.get()));
+    }
+    let since_ms = decode_versioned(RECORD_VERSION, "two voters", record)
+        .map_err(|source| StateError::DamagedRecord { table: "records", source })?;
+    Ok((Some(since_ms), index.get()))
 }
 
 pub(super) fn find_problem(view: &View, status: &ClusterStatus) -> Result<Option<Problem>, StateError> {
     let has_shrunk = view.members()?.iter().any(|member| member.retired);
     let is_unattended = Origin::read(view)?.is_some_and(|(origin, _)| origin.bootstrap_token_id.is_some());
-    Ok(describe(read_since_ms_and_index(view)?.0, has_shrunk || is_unattended, status))
+    let (since_ms, _index) = read_since_ms_and_index(view)?;
+    Ok(describe(since_ms, has_shrunk || is_unattended, status))
 }
 
 /// `since`: the recorded time. The voters are counted again, because a leader of an older version does not clear the record.
@@ -86,7 +91,10 @@ async fn update_record(
 /// Returns the time to record. `observed`: how long this node has seen two voters; `None`: it sees another number.
 fn since_ms_to_record(recorded: Option<u64>, observed: Option<Duration>, now_ms: u64) -> Option<u64> {
     let observed = observed?;
-    recorded.or_else(|| (observed >= GRACE_PERIOD).then(|| now_ms.saturating_sub(millis(observed))))
+    if recorded.is_none() && observed >= GRACE_PERIOD {
+        return Some(now_ms.saturating_sub(millis(observed)));
+    }
+    recorded
 }
 
 #[cfg(test)]

@@ -12,10 +12,12 @@ pub fn concerns_all_servers(upstream: &Upstream) -> bool {
 
 /// Returns a server that is too old for a channel, unless another one accepts it. Such a server still answers heartbeats.
 pub async fn find_outdated_server(upstream: &Upstream) -> Option<String> {
-    let known = || lock(&upstream.shared.outdated_server).clone();
-    known()?;
+    let is_suspected = lock(&upstream.shared.outdated_server).is_some();
     // The servers may have been upgraded since the last request.
-    let server = upstream.channel().await.err().and_then(|_failure| known())?;
+    if !is_suspected || upstream.channel().await.is_ok() {
+        return None;
+    }
+    let server = lock(&upstream.shared.outdated_server).clone()?;
     // A server of another cluster would refuse this connection, too.
     upstream.dialer(&server).connect(RECONNECT_TIMEOUT).await.is_ok().then_some(server)
 }

@@ -96,8 +96,12 @@ impl HeartbeatStream {
                 }
                 // If the connection has ended, the library returns an error for the request.
                 drop(self.send(b"\r\n").await);
-                if timeout(HEARTBEAT_TIMEOUT, confirmed.notified()).await.is_err() || was_paused() {
-                    return if was_paused() { SilenceCause::LocalHostPaused } else { SilenceCause::ServerUnresponsive };
+                let is_confirmed = timeout(HEARTBEAT_TIMEOUT, confirmed.notified()).await.is_ok();
+                if was_paused() {
+                    return SilenceCause::LocalHostPaused;
+                }
+                if !is_confirmed {
+                    return SilenceCause::ServerUnresponsive;
                 }
                 heard();
             }

@@ -57,6 +57,7 @@ impl<Q: Clone + Eq + Hash, A, const BYTES_MAX: usize> LastResponses<Q, A, BYTES_
     pub fn get_if_permitted(&mut self, request: &Q, now: Instant, holds: impl FnOnce(&A) -> bool) -> Option<&mut A> {
         if !holds(&self.entries.get(request)?.response) {
             self.remove(request);
+            return None;
         }
         let last = self.entries.get_mut(request)?;
         last.last_needed = now;

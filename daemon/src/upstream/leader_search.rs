@@ -69,20 +69,33 @@ fn has_leader_address(response: &Response<Bytes>) -> bool {
     response.status() == StatusCode::OK && response.body().trim_ascii() != b"\"\""
 }
 
+/// What a search for another server starts from. When it changes, the search is outdated.
+#[derive(PartialEq, Eq)]
+struct SearchPremise {
+    last_leader_contact: Option<Duration>,
+    servers: BTreeSet<String>,
+}
+
+impl SearchPremise {
+    fn of(upstream: &Upstream) -> SearchPremise {
+        let state = upstream.state();
+        SearchPremise {
+            last_leader_contact: state.last_contact.with_leader,
+            servers: BTreeSet::from_iter(state.servers.all()),
+        }
+    }
+}
+
 impl Upstream {
     /// Whenever the server in use reports that it has no leader, changes to the first other one that has a leader.
     pub async fn seek_server_with_leader(self) {
-        let known = || {
-            let state = self.state();
-            (state.last_contact.with_leader, BTreeSet::from_iter(state.servers.all()))
-        };
         loop {
             self.shared.leader_lost.notified().await;
-            let before = known();
+            let before = SearchPremise::of(&self);
             let mut searches: FuturesUnordered<_> =
-                before.1.iter().map(|server| self.wait_for_leader_at(server)).collect();
+                before.servers.iter().map(|server| self.wait_for_leader_at(server)).collect();
             let outdated = async {
-                while known() == before {
+                while SearchPremise::of(&self) == before {
                     sleep(POLL_INTERVAL_MIN).await;
                 }
             };

@@ -139,7 +139,8 @@ struct ConnectionState {
 impl ConnectionState {
     /// Ends the blocking queries at the former server. Its connections close when their other requests are complete.
     fn switch_server(&mut self) {
-        (self.heartbeat_connection, self.channel) = (None, None);
+        self.heartbeat_connection = None;
+        self.channel = None;
         std::mem::take(&mut self.server_switch_token).cancel();
     }
 
@@ -407,12 +408,13 @@ impl Upstream {
             let _counted = if is_limited { Some(channel.acquire_slot(self.is_for_blocking_queries)?) } else { None };
             // A server that is cut off would hold the request for `raft.hold`. Blocking queries follow this host by themselves.
             let may_follow = again.is_some() && !self.is_for_blocking_queries;
-            let moved = may_follow.then(|| self.server_switch_token());
-            let sent = match moved {
-                Some(moved) => moved.run_until_cancelled(channel.send(request)).await,
-                None => Some(channel.send(request).await),
+            let sent = if may_follow {
+                let moved = self.server_switch_token();
+                moved.run_until_cancelled(channel.send(request)).await.unwrap_or(Err(SendFailure::StreamReset))
+            } else {
+                channel.send(request).await
             };
-            request = match sent.unwrap_or(Err(SendFailure::StreamReset)) {
+            request = match sent {
                 Ok(response) => {
                     if closes_connection(&response) {
                         self.switch_away_from(&channel.server);
@@ -446,7 +448,7 @@ impl Upstream {
                 }
                 let attempt = state.connect_attempt.clone().unwrap_or_else(|| self.spawn_connect_attempt());
                 // A host that stops waits for its tasks, so the attempt has to end with its request.
-                state.connect_attempt = Some(attempt.clone()).filter(|_| !self.shared.tasks.is_closed());
+                state.connect_attempt = if self.shared.tasks.is_closed() { None } else { Some(attempt.clone()) };
                 (attempt, state.servers.all())
             };
             let round = servers.iter().map(|_| CONNECT_TIMEOUT).sum::<Duration>() + RETRY_DELAY;
@@ -480,28 +482,34 @@ impl Upstream {
             let Some(server) = self.current_server() else { break };
             let opened = moved.run_until_cancelled(Box::pin(open_channel(&self, &server, limit))).await;
             let mut state = self.state();
-            match opened.filter(|_| !moved.is_cancelled()) {
-                Some(Ok(channel)) => {
+            // The heartbeats have chosen another server.
+            if moved.is_cancelled() {
+                continue;
+            }
+            let Some(opened) = opened else { continue };
+            match opened {
+                Ok(channel) => {
                     let channel = Arc::new(channel);
-                    state.channel = Some(Arc::clone(&channel)).filter(|_| !self.shared.tasks.is_closed());
-                    (state.connect_attempt, state.all_connects_failed) = (None, false);
+                    state.channel = if self.shared.tasks.is_closed() { None } else { Some(Arc::clone(&channel)) };
+                    state.connect_attempt = None;
+                    state.all_connects_failed = false;
                     *lock(&self.shared.outdated_server) = None;
                     return Ok(channel);
                 }
-                Some(Err(error)) => {
-                    outdated_server =
-                        outdated_server.or_else(|| channel::may_be_unsupported(&error).then(|| server.clone()));
+                Err(error) => {
+                    if outdated_server.is_none() && channel::may_be_unsupported(&error) {
+                        outdated_server = Some(server.clone());
+                    }
                     why = format!("{server}: {}", chain(&error));
                     state.switch_away_from(&server);
                     untried -= 1;
                 }
-                // The heartbeats have chosen another server.
-                None => {}
             }
         }
         *lock(&self.shared.outdated_server) = outdated_server;
         let mut state = self.state();
-        (state.connect_attempt, state.all_connects_failed) = (None, true);
+        state.connect_attempt = None;
+        state.all_connects_failed = true;
         Err(why)
     }
 

@@ -47,11 +47,12 @@ impl Upstream {
                 }
                 let awaits_better =
                     times.iter().any(|(server, time)| time.is_none() && state.servers.outranks_current(server));
-                (checks, backoff) = if awaits_better {
-                    (backoff, CHECKS_PER_MEASUREMENT_MAX.min(backoff * 2))
+                if awaits_better {
+                    checks = backoff;
+                    backoff = CHECKS_PER_MEASUREMENT_MAX.min(backoff * 2);
                 } else {
-                    (CHECKS_PER_MEASUREMENT_MAX, 1)
-                };
+                    backoff = 1;
+                }
             }
             let used = self.current_server();
             for _ in 0..checks {

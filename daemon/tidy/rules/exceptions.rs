@@ -1,7 +1,6 @@
 //! Files that currently exceed the limits of `shape`. A value may only decrease. A new line needs the same reason as its neighbours.
 
-/// A table with one arm for each reason.
-pub(super) const LONG_FUNCTIONS: &[(&str, usize)] = &[("daemon/api/src/reason.rs remedy", 80)];
+pub(super) const LONG_FUNCTIONS: &[(&str, usize)] = &[];
 
 /// Most of these are tables: of metrics, of settings, or of the fields of a JSON object.
 pub(super) const WIDE_TYPES: &[(&str, usize)] = &[

@@ -137,12 +137,12 @@ fn diagnose_no_status(error: &anyhow::Error, settings: &DaemonSettings) -> Findi
     if is_refused {
         return unknown("cluster", error.to_string(), SUDO_REMEDY);
     }
-    let service = SystemdUnitProperties::query();
-    let ended = explain_exit(service.as_ref().and_then(SystemdUnitProperties::exit_code), settings);
-    ended.or_else(|| service.as_ref().and_then(check_restart_loop)).unwrap_or_else(|| {
-        let remedy = "start it (systemctl start konsul), or name a node with --server URL";
-        unknown("cluster", error.to_string(), remedy)
-    })
+    if let Some(service) = SystemdUnitProperties::query()
+        && let Some(finding) = explain_exit(service.exit_code(), settings).or_else(|| check_restart_loop(&service))
+    {
+        return finding;
+    }
+    unknown("cluster", error.to_string(), "start it (systemctl start konsul), or name a node with --server URL")
 }
 
 /// The daemon's service, as systemd describes it.
@@ -162,7 +162,7 @@ impl SystemdUnitProperties {
     /// Returns the exit code of the daemon, if it has ended.
     fn exit_code(&self) -> Option<u8> {
         let has_ended = self.value("MainPID") == Some("0") && self.value("ExecMainPID") != Some("0");
-        self.value("ExecMainStatus")?.parse().ok().filter(|_| has_ended)
+        if has_ended { self.value("ExecMainStatus")?.parse().ok() } else { None }
     }
 }
 
@@ -298,8 +298,9 @@ fn unhealthy_members(status: &ClusterStatus) -> String {
 fn check_versions(status: &ClusterStatus, others: &[UpgradeMember], installed: Option<String>) -> Finding {
     const CHECK_NAME: &str = "versions";
     let own = &status.node;
-    let is_here = |installed: &String| *installed != own.version;
-    if let Some(installed) = installed.filter(is_here) {
+    if let Some(installed) = installed
+        && installed != own.version
+    {
         let found = format!("{} runs {}, but {installed} is installed here", own.name, own.version);
         let remedy = "the package restarts it as soon as the cluster can do without it; `konsulctl cluster can-restart` \
                       names the reason if it cannot";

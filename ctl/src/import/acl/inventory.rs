@@ -162,8 +162,11 @@ impl AclInventory {
         let tokens = read_tokens(source, cache).await?;
         let mut policies = read_objects(&POLICY_KIND, source, cache).await?;
         // Konsul's built-in policy is not copied until a client writes it. Older versions of Consul would refuse it.
-        policies
-            .retain(|policy| settings.is_consul || policy["ID"] != READ_ONLY_POLICY_ID || policy["ModifyIndex"] != 1);
+        if !settings.is_consul {
+            let is_unwritten_builtin =
+                |policy: &Value| policy["ID"] == READ_ONLY_POLICY_ID && policy["ModifyIndex"] == 1;
+            policies.retain(|policy| !is_unwritten_builtin(policy));
+        }
         let roles = read_objects(&ROLE_KIND, source, cache).await?;
         let binding_rules = empty_without_local_tokens(BINDING_RULE_KIND.list_summaries(source).await)?;
         let holders: Vec<&Value> = tokens.iter().chain(&roles).chain(&binding_rules).collect();

@@ -31,6 +31,15 @@ impl<'c> From<&'c Check> for CheckFacts<'c> {
     }
 }
 
+/// How well a check explains the state of its instance. The fields are compared in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct CauseRank {
+    state: InstanceState,
+    is_of_instance: bool,
+    /// A crashed unit says more than the closed port that follows from it.
+    is_crash: bool,
+}
+
 impl CheckFacts<'_> {
     /// Returns the state that this check alone indicates.
     fn indicated_state(&self) -> InstanceState {
@@ -83,7 +92,7 @@ impl InstanceState {
     pub fn with_cause<'c>(
         checks: impl IntoIterator<Item = impl Into<CheckFacts<'c>>>,
     ) -> (InstanceState, Option<CheckFacts<'c>>) {
-        let mut worst: Option<(_, CheckFacts<'c>)> = None;
+        let mut worst: Option<(CauseRank, CheckFacts<'c>)> = None;
         let mut host_failure = None;
         for check in checks {
             let check: CheckFacts<'c> = check.into();
@@ -94,18 +103,18 @@ impl InstanceState {
             if check.is_of_host && state == InstanceState::Failing {
                 host_failure.get_or_insert(check);
             }
-            // A crashed unit says more than the closed port that follows from it.
-            let rank = (state, !check.is_of_host, UnitState::of(check.output) == Some(UnitState::Crashed));
+            let is_crash = UnitState::of(check.output) == Some(UnitState::Crashed);
+            let rank = CauseRank { state, is_of_instance: !check.is_of_host, is_crash };
             if worst.is_none_or(|(known, _)| rank > known) {
                 worst = Some((rank, check));
             }
         }
         match worst {
             None => (InstanceState::Passing, None),
-            Some(((state, ..), _)) if state.is_passive() && host_failure.is_some() => {
+            Some((rank, _)) if rank.state.is_passive() && host_failure.is_some() => {
                 (InstanceState::Failing, host_failure)
             }
-            Some(((state, ..), check)) => (state, Some(check)),
+            Some((rank, check)) => (rank.state, Some(check)),
         }
     }
 
@@ -164,6 +173,10 @@ impl InstanceFacts<'_> {
     pub fn is_on(&self, host: &str) -> bool {
         self.host.eq_ignore_ascii_case(host)
     }
+
+    fn has_tag(&self, tag: &str) -> bool {
+        self.tags.iter().any(|own| own.eq_ignore_ascii_case(tag))
+    }
 }
 
 /// The lock that a host holds while it applies a change to its instances of one service.
@@ -217,37 +230,48 @@ pub struct Stop<'s> {
 impl Stop<'_> {
     /// Returns why the host has to wait, given all instances of one service and its rollout lock.
     pub fn obstacle(&self, instances: &[InstanceFacts<'_>], rollout: Option<&Rollout>) -> Option<Obstacle> {
-        if let Some(rollout) = rollout.filter(|it| self.is_automatic || !it.host.eq_ignore_ascii_case(self.host)) {
+        if let Some(rollout) = rollout
+            && (self.is_automatic || !rollout.host.eq_ignore_ascii_case(self.host))
+        {
             return Some(Obstacle::Rollout(rollout.clone()));
         }
         // Stopping an instance that does not work harms no client, and may repair it.
         let best = best_state(self.host, instances)?;
-        if let Some(host) = self.rebooting_host.filter(|host| instances.iter().any(|it| it.is_on(host))) {
+        if let Some(host) = self.rebooting_host
+            && instances.iter().any(|instance| instance.is_on(host))
+        {
             return Some(Obstacle::Reboot(host.to_owned()));
         }
-        let others = || instances.iter().filter(|it| !it.is_on(self.host));
+        let others = || instances.iter().filter(|instance| !instance.is_on(self.host));
         // Waiting cannot help a service that runs only on this host.
-        others().next()?;
-        if !others().any(|it| it.state.can_replace(best)) {
+        if others().count() == 0 {
+            return None;
+        }
+        if !others().any(|instance| instance.state.can_replace(best)) {
             return Some(Obstacle::LastInstance);
         }
-        let is_degraded = instances.iter().any(|it| !it.state.works());
-        let remaining = others().filter(|it| it.state.works()).count();
+        let is_degraded = instances.iter().any(|instance| !instance.state.works());
+        let remaining = others().filter(|instance| instance.state.works()).count();
         (self.is_automatic && is_degraded && remaining < majority(instances.len())).then_some(Obstacle::Minority)
     }
 
     /// Returns what clients would no longer find, as DNS names it: the service, or else each `TAG.SERVICE`.
     pub fn interruptions(&self, service: &str, instances: &[InstanceFacts<'_>]) -> Vec<String> {
-        let is_lost = |own: &InstanceFacts<'_>, tag: Option<&str>| {
-            let mut others = instances.iter().filter(|it| !it.is_on(self.host) && it.state.can_replace(own.state));
-            !others.any(|it| tag.is_none_or(|tag| it.tags.iter().any(|other| other.eq_ignore_ascii_case(tag))))
-        };
         let mut names = BTreeSet::new();
-        for own in instances.iter().filter(|it| it.is_on(self.host) && it.state.works()) {
-            if is_lost(own, None) {
+        for stopped in instances.iter().filter(|instance| instance.is_on(self.host) && instance.state.works()) {
+            let replacements = || {
+                instances
+                    .iter()
+                    .filter(|instance| !instance.is_on(self.host) && instance.state.can_replace(stopped.state))
+            };
+            if replacements().next().is_none() {
                 return vec![service.to_owned()];
             }
-            names.extend(own.tags.iter().filter(|tag| is_lost(own, Some(tag))).map(|tag| format!("{tag}.{service}")));
+            for tag in &stopped.tags {
+                if !replacements().any(|instance| instance.has_tag(tag)) {
+                    names.insert(format!("{tag}.{service}"));
+                }
+            }
         }
         names.into_iter().collect()
     }
@@ -255,8 +279,8 @@ impl Stop<'_> {
 
 /// Returns the best state among the working instances on a host.
 fn best_state(host: &str, instances: &[InstanceFacts<'_>]) -> Option<InstanceState> {
-    let working = instances.iter().filter(|it| it.is_on(host) && it.state.works());
-    working.map(|it| it.state).min_by_key(|state| *state == InstanceState::Warning)
+    let working = instances.iter().filter(|instance| instance.is_on(host) && instance.state.works());
+    working.map(|instance| instance.state).min_by_key(|state| *state == InstanceState::Warning)
 }
 
 /// The votes that the cluster would have while one of several voters is stopped.
@@ -297,25 +321,26 @@ impl Baseline {
     /// Returns `None` if no instance works on the host.
     pub fn of(host: &str, instances: &[InstanceFacts<'_>]) -> Option<Baseline> {
         let state = best_state(host, instances)?;
-        let counted = || instances.iter().filter(|it| it.state.can_replace(state));
-        let host_count = to_u64(counted().filter(|it| it.is_on(host)).count());
+        let counted = || instances.iter().filter(|instance| instance.state.can_replace(state));
+        let host_count = to_u64(counted().filter(|instance| instance.is_on(host)).count());
         Some(Baseline { state, host_count, cluster_count: Some(to_u64(counted().count())) })
     }
 
     /// Returns whether any host serves clients, if this one did. A host that returns as a standby may have left the service to one that is
     /// still starting it.
     pub fn is_served(&self, instances: &[InstanceFacts<'_>]) -> bool {
-        self.state == InstanceState::Standby || instances.iter().any(|it| it.state.is_active())
+        self.state == InstanceState::Standby || instances.iter().any(|instance| instance.state.is_active())
     }
 
     /// Returns whether the host has recovered. The caller ensures that the states come from results after the restart.
     pub fn is_met(&self, host: &str, instances: &[InstanceFacts<'_>]) -> bool {
-        let counted = || instances.iter().filter(|it| it.state.can_replace(self.state));
-        if to_u64(counted().filter(|it| it.is_on(host)).count()) >= self.host_count {
+        let counted = || instances.iter().filter(|instance| instance.state.can_replace(self.state));
+        if to_u64(counted().filter(|instance| instance.is_on(host)).count()) >= self.host_count {
             return true;
         }
         // A scheduler, such as Nomad, may have moved the missing instances to other hosts.
-        let has_broken_instance = instances.iter().any(|it| it.is_on(host) && !it.state.can_replace(self.state));
+        let has_broken_instance =
+            instances.iter().any(|instance| instance.is_on(host) && !instance.state.can_replace(self.state));
         !has_broken_instance && self.cluster_count.is_some_and(|before| to_u64(counted().count()) >= before)
     }
 }

@@ -14,7 +14,8 @@ pub(super) async fn encode(
     context: &MemberContext,
     request: &ApiRequest<'_>,
     response: &mut Response<Body>,
-    (offer, digest): (Offer, SharedDigest),
+    offer: Offer,
+    digest: SharedDigest,
     key: impl FnOnce() -> Option<RequestKey>,
 ) {
     let budget = context.host.limits.difference_budget();

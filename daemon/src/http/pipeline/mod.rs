@@ -94,25 +94,28 @@ async fn handle_parts(
 ) -> Response<Body> {
     let begun = Instant::now();
     let host = node.host();
-    let (route, response) = match client
-        .address()
-        .map_or(Ok(()), |from| host.limits.check_rate(from, rate_limit_key(client, parts).as_ref()))
-    {
+    let (route, response) = match check_rate(host, client, parts) {
         Err(wait) => (None, rate_limited_response(host, client, wait)),
         Ok(()) => match trace::request(|| traceparent(&parts.headers)) {
             None => route_request(node, client, parts, body).await,
             // On the heap, so that requests without tracing stay small.
             Some(traced) => {
-                let answered = Box::pin(traced.scope(route_request(node, client, parts, body))).await;
-                let (endpoint, method) = metrics::label_values(answered.0);
-                traced.finish(method, endpoint, answered.1.status().as_u16());
-                answered
+                let (route, response) = Box::pin(traced.scope(route_request(node, client, parts, body))).await;
+                let (endpoint, method) = metrics::label_values(route);
+                traced.finish(method, endpoint, response.status().as_u16());
+                (route, response)
             }
         },
     };
-    let response = reserve_response_memory(host, (&parts.method, route), response);
+    let response = reserve_response_memory(host, &parts.method, route, response);
     metrics.record_response(route, response.status().as_u16(), begun.elapsed());
     response
+}
+
+/// Counts the request against the rate limit of its client. The error is the time until the next one is allowed.
+fn check_rate(host: &HostContext, client: &Client, parts: &Parts) -> Result<(), Duration> {
+    let Some(address) = client.address() else { return Ok(()) };
+    host.limits.check_rate(address, rate_limit_key(client, parts).as_ref())
 }
 
 /// Returns the name under which the request of an agent or a link counts against the rate limit. Heartbeats and session renewals have a budget of their
@@ -130,11 +133,11 @@ fn rate_limit_key(client: &Client, parts: &Parts) -> Option<Arc<str>> {
 /// Changes are not refused: they were already made, and their clients need the result.
 fn reserve_response_memory(
     host: &HostContext,
-    requested: (&Method, Option<usize>),
+    method: &Method,
+    route: Option<usize>,
     response: Response<Body>,
 ) -> Response<Body> {
     let (head, body) = response.into_parts();
-    let (method, route) = requested;
     let body = match body {
         Body::FullUnbudgeted(reply) if *method == Method::GET => match host.limits.reserve_response(reply) {
             Ok(reply) => Body::Full(reply),
@@ -142,7 +145,8 @@ fn reserve_response_memory(
                 host.refusal_metrics().memory_limit.inc();
                 let is_json = route.is_some_and(|at| ROUTES[at].error_format == ErrorFormat::Json);
                 let refusal = ApiError::MemoryFull(full).to_response(is_json);
-                return reserve_response_memory(host, (&Method::PUT, route), refusal);
+                // The refusal itself is never refused, like the response to a change.
+                return reserve_response_memory(host, &Method::PUT, route, refusal);
             }
         },
         Body::FullUnbudgeted(reply) => Body::Full(host.limits.force_reserve_response(reply)),
@@ -284,7 +288,8 @@ async fn handle_route_match(
 fn is_cut_off_by_stop(host: &HostContext, route: &Route, request: &ApiRequest<'_>) -> bool {
     host.are_ports_closing.load(Ordering::Relaxed)
         && !request.client.is_proxy()
-        && (route.method, route.error_format) == (RouteMethod::Get, ErrorFormat::Text)
+        && route.method == RouteMethod::Get
+        && route.error_format == ErrorFormat::Text
         && (request.query.has("index") || request.query.has("hash"))
 }
 
@@ -508,8 +513,10 @@ fn parse_common_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Resul
     if route.read_params != ReadParamSupport::Ignored && route.writes_state != WritesState::DependsOnBody {
         request.options = request.query.read_options(request.headers)?;
     }
-    for named in request.query.datacenters().filter(|_| route.checks_datacenter()) {
-        check_datacenter(named, request.datacenter)?;
+    for named in request.query.datacenters() {
+        if route.checks_datacenter() {
+            check_datacenter(named, request.datacenter)?;
+        }
     }
     Ok(())
 }

@@ -104,10 +104,10 @@ fn is_issuer_host(node: &NodeState<'_>, name: &str) -> bool {
 fn is_safe_from_dns_rebinding(name: &str) -> bool {
     // A host that ends in a number is an address, also in an old notation such as 127.1.
     let last = name.rsplit('.').next().unwrap_or(name);
-    let is_number = last.strip_prefix("0x").map_or_else(
-        || !last.is_empty() && last.bytes().all(|b| b.is_ascii_digit()),
-        |hex| hex.bytes().all(|b| b.is_ascii_hexdigit()),
-    );
+    let is_number = match last.strip_prefix("0x") {
+        Some(hex) => hex.bytes().all(|b| b.is_ascii_hexdigit()),
+        None => !last.is_empty() && last.bytes().all(|b| b.is_ascii_digit()),
+    };
     is_number || !name.contains('.') || name.starts_with('[') || last.eq_ignore_ascii_case("localhost")
 }
 

@@ -42,11 +42,12 @@ pub(super) fn refuse_local_route(
     route: &Route,
     request: &ApiRequest<'_>,
 ) -> Result<(), ApiError> {
-    let is_local = route.checks_datacenter() && !route.crosses_links() && !request.caller.is_via_link();
-    let Some(named) = request.query.datacenters().find(|named| is_local && *named != request.datacenter.as_bytes())
-    else {
+    let Some(named) = request.query.datacenters().find(|named| *named != request.datacenter.as_bytes()) else {
         return Ok(());
     };
+    if !route.checks_datacenter() || route.crosses_links() || request.caller.is_via_link() {
+        return Ok(());
+    }
     if context.cluster.consensus.state().view()?.linked_datacenters()?.iter().any(|name| name.as_bytes() == named) {
         return Err(ApiError::refused_with_500(
             "No path to datacenter: links carry only reads of the catalog, and requests for keys",
@@ -91,7 +92,7 @@ pub(super) async fn handle(
     context.cluster.consensus.permit(consistency).await?;
     linked.check_named_object()?;
     if is_read {
-        let _share = options.seen_index.map(|_| linked.acquire_share()).transpose()?;
+        let _share = if options.seen_index.is_some() { Some(linked.acquire_share()?) } else { None };
         linked.read(accepts_stale).await
     } else {
         linked.send(&linked.grant()?.link, &without_params(request.uri, is_secret_param), false, body).await
@@ -174,7 +175,10 @@ impl LinkedRequest<'_> {
                 () = watched.until_outdated() => None,
                 () = sleep(self.token_ttl(&link).unwrap_or(Duration::MAX)) => None,
             };
-            if let Some((response, grant)) = response.zip(Some(self.grant()?).filter(is_granted)) {
+            let grant = self.grant()?;
+            if let Some(response) = response
+                && is_granted(&grant)
+            {
                 return self.finish_read(response?, &grant, &target).await;
             }
             target = without_params(&target, is_blocking_param);
@@ -183,16 +187,17 @@ impl LinkedRequest<'_> {
 
     /// Adds what an agent needs to cache the response. It compares the index with the revocations of this cluster.
     async fn finish_read(&self, mut response: Response<Body>, grant: &Grant, target: &Uri) -> ApiResult {
-        // An agent before 1.0.0 makes no offer. It would take its contact to this server for that to the other datacenter.
-        let Some(offer) = self.request.client.agent().and_then(|_| Offer::from_headers(self.request.headers)) else {
+        if self.request.client.agent().is_none() {
             return Ok(response);
-        };
+        }
+        // An agent before 1.0.0 makes no offer. It would take its contact to this server for that to the other datacenter.
+        let Some(offer) = Offer::from_headers(self.request.headers) else { return Ok(response) };
         let validity = CacheValidity { state_index: grant.state_index, token_ttl: self.token_ttl(&grant.link) };
         validity.write_headers(response.headers_mut());
         let key =
             || Some(RequestKey::of(&ForwardedRead::from_request(target, &grant.link.headers).non_blocking().digest()));
         let digest = response.extensions_mut().remove().unwrap_or_default();
-        difference::encode(self.context, self.request, &mut response, (offer, digest), key).await;
+        difference::encode(self.context, self.request, &mut response, offer, digest, key).await;
         Ok(response)
     }
 

@@ -172,19 +172,21 @@ fn expects_leader(agent: &AgentNode) -> bool {
 /// Makes the changes that wait, whenever a server answers, until this future is dropped.
 pub(crate) async fn replay_pending(node: &impl HostChangeBackend) {
     loop {
-        let mut changes = node.pending_changes().next_batch().await;
+        let changes = node.pending_changes().next_batch().await;
         let count = changes.len();
-        if !node.reaches_leader().await {
-            changes.clear();
-        } else {
+        let mut settled = Vec::new();
+        if node.reaches_leader().await {
             let are_settled = join_all(changes.iter().map(|change| try_replay(node, change))).await;
             // Those without a result are repeated, which has no other effect.
-            let mut are_settled = are_settled.into_iter();
-            changes.retain(|_| are_settled.next() == Some(true));
+            for (change, is_settled) in changes.into_iter().zip(are_settled) {
+                if is_settled {
+                    settled.push(change);
+                }
+            }
         }
-        let is_complete = changes.len() == count;
-        if !changes.is_empty() {
-            node.pending_changes().remove_applied(changes).await;
+        let is_complete = settled.len() == count;
+        if !settled.is_empty() {
+            node.pending_changes().remove_applied(settled).await;
         }
         if !is_complete {
             sleep(RETRY_DELAY.mul_f64(rand::random_range(0.75..1.25))).await;

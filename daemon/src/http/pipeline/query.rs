@@ -29,7 +29,11 @@ pub(super) async fn handle(
         QueryWithCaller { query: Arc::clone(&query), caller: request.caller.clone(), acl: context.cluster.acl.clone() };
     let permit = context.permit(request.options).await?;
     let is_of_proxy = request.client.is_proxy();
-    let offer = Offer::from_headers(request.headers).filter(|_| is_of_proxy).map(|offer| (offer, caller_query.clone()));
+    let offer = if is_of_proxy {
+        Offer::from_headers(request.headers).map(|offer| (offer, caller_query.clone()))
+    } else {
+        None
+    };
     let began = Instant::now();
     // How long the client's token is still valid.
     let token_ttl = if is_of_proxy || request.options.seen_index.is_some() {
@@ -158,7 +162,7 @@ async fn respond_to_offer(
     }
     let digest = reply.shared_digest();
     let mut response = respond(context, request, reply)?;
-    difference::encode(context, request, &mut response, (offer, digest), || request_key(context, query)).await;
+    difference::encode(context, request, &mut response, offer, digest, || request_key(context, query)).await;
     Ok(response)
 }
 

@@ -16,13 +16,14 @@ use konsul_api::kv::LITERAL_KEY_PARAMETER;
 pub(super) fn unclean_path_response(strict: bool, parts: &Parts, decoded: &[u8]) -> Option<Response<Body>> {
     let refused = strict && !path::is_printable(decoded);
     let clean = path::clean_if_needed(decoded);
-    if (!refused && clean.is_none()) || skips_path_cleaning(parts, decoded) {
+    let is_unclean = refused || clean.is_some();
+    if !is_unclean || skips_path_cleaning(parts, decoded) {
         return None;
     }
-    match clean {
-        Some(clean) if !refused => Some(permanent_redirect(parts, &clean)),
-        Some(_) | None => Some(ApiError::BadPath.to_response(false)),
+    if refused {
+        return Some(ApiError::BadPath.to_response(false));
     }
+    Some(permanent_redirect(parts, &clean?))
 }
 
 /// Returns whether the path is used unchanged. Keys from a transaction or an import may contain any characters, and so may ids and

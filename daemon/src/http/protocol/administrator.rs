@@ -33,9 +33,12 @@ pub(crate) fn is_from_agent_administrator(client: &Client, headers: &HeaderMap) 
 impl AdministratorMark {
     /// Returns the mark that an agent adds to a request of this client.
     pub(crate) fn of(client: &Client, headers: &HeaderMap) -> Option<AdministratorMark> {
-        let named = || sudo_user(client, headers).and_then(|_| headers.get(PROXY_AUTHORIZATION)).cloned();
-        matches!(client, Client::AdminSocket(_))
-            .then(|| AdministratorMark(named().unwrap_or_else(|| HeaderValue::from_static(ADMINISTRATOR_SCHEME))))
+        let Client::AdminSocket(_) = client else { return None };
+        let value = match sudo_user(client, headers) {
+            Some(_) => headers.get(PROXY_AUTHORIZATION)?.clone(),
+            None => HeaderValue::from_static(ADMINISTRATOR_SCHEME),
+        };
+        Some(AdministratorMark(value))
     }
 }
 

@@ -64,8 +64,10 @@ impl<'r> QueryString<'r> {
         };
         // `;` is a separator as well, as in the Go version that Consul 1.8 was built with.
         for pair in raw.as_bytes().split(|b| matches!(b, b'&' | b';')).filter(|pair| !pair.is_empty()) {
-            let split = pair.iter().position(|b| *b == b'=');
-            let (name, value) = split.map_or((pair, &b""[..]), |at| (&pair[..at], &pair[at + 1..]));
+            let (name, value) = match pair.iter().position(|b| *b == b'=') {
+                Some(at) => (&pair[..at], &pair[at + 1..]),
+                None => (pair, &b""[..]),
+            };
             let decode = |part| path::unescape(part, true).ok_or(ApiError::BadQuery);
             query.pairs.push((decode(name)?, decode(value)?));
         }
@@ -119,7 +121,7 @@ impl<'r> QueryString<'r> {
             return Ok(());
         }
         let mut pairs: Vec<_> = self.pairs.iter().collect();
-        pairs.sort_by(|a, b| a.0.cmp(&b.0));
+        pairs.sort_by_key(|(name, _value)| name);
         let mut text = "Conflicting flags: ".to_owned();
         for (n, (name, value)) in pairs.into_iter().enumerate() {
             if n > 0 {
@@ -135,7 +137,7 @@ impl<'r> QueryString<'r> {
     /// Returns the parameters for consistency and waiting, checked in Consul's order.
     pub(crate) fn read_options(&self, headers: &HeaderMap) -> Result<ReadOptions, ApiError> {
         let requested_consistency = self.requested_consistency()?;
-        let age_max = cache_control_age_max(headers)?.filter(|_| self.has("cached"));
+        let age_max = cache_control_age_max(headers)?;
         let wait = match self.non_empty("wait") {
             None => 0,
             Some(text) => parse_nanos(text).ok_or_else(|| ApiError::bad_request("Invalid wait time"))?,
@@ -148,7 +150,7 @@ impl<'r> QueryString<'r> {
             requested_consistency,
             seen_index: (seen > 0).then_some(seen),
             wait: clamp_wait(wait),
-            age_max,
+            age_max: if self.has("cached") { age_max } else { None },
         })
     }
 
@@ -256,8 +258,10 @@ pub(crate) fn check_datacenter(named: &[u8], ours: &str) -> Result<(), ApiError>
 /// Parses a number like Go's `strconv.ParseUint(text, 10, 64)`, with its error text.
 pub(crate) fn parse_uint(text: &[u8]) -> Result<u64, String> {
     let refused = |why| format!("strconv.ParseUint: parsing {}: {why}", quoted(text));
-    let digits = std::str::from_utf8(text).ok().filter(|_| !text.is_empty() && text.iter().all(u8::is_ascii_digit));
-    let digits = digits.ok_or_else(|| refused("invalid syntax"))?;
+    if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
+        return Err(refused("invalid syntax"));
+    }
+    let digits = std::str::from_utf8(text).expect("digits are UTF-8");
     digits.parse().map_err(|_too_large| refused("value out of range"))
 }
 

@@ -195,10 +195,10 @@ struct BodyMemory {
 impl BodyMemory {
     /// Reserves memory for this many bytes in total. At least doubles the reservation, so that a chunked body rarely needs another one.
     fn grow_to(&mut self, bytes: u64) -> Result<(), ApiError> {
-        let Some(limits) = self.limits.as_ref().filter(|_| bytes > self.reserved_bytes.max(UNBUDGETED_BYTES_MAX))
-        else {
+        if bytes <= self.reserved_bytes.max(UNBUDGETED_BYTES_MAX) {
             return Ok(());
-        };
+        }
+        let Some(limits) = &self.limits else { return Ok(()) };
         let wanted = bytes.max(self.reserved_bytes * 2);
         // Released first, because the previous reservation is part of the new one.
         self.reservation = None;

@@ -93,12 +93,16 @@ impl DifferenceSender {
         // Held during the work, so that other threads wait for its result instead of repeating it.
         let mut history = lock(&history);
         let base = offer.base.and_then(|base| history.find(&base));
-        let body = digest.0.get().and_then(|digest| history.find(digest)).unwrap_or_else(|| {
-            let body = Arc::new(pool.split(body, history.newest.as_deref()));
-            digest.0.get_or_init(|| body.digest);
-            history.push(Arc::clone(&body), budget);
-            body
-        });
+        let SharedDigest(digest) = digest;
+        let body = match digest.get().and_then(|digest| history.find(digest)) {
+            Some(known) => known,
+            None => {
+                let body = Arc::new(pool.split(body, history.newest.as_deref()));
+                digest.get_or_init(|| body.digest);
+                history.push(Arc::clone(&body), budget);
+                body
+            }
+        };
         let difference = history.difference(base.as_deref(), &body, pool, budget);
         drop(history);
         self.histories.evict_to(budget);
@@ -143,7 +147,8 @@ impl History {
         pool: &ChunkPool,
         budget: Budget,
     ) -> Bytes {
-        if std::mem::replace(&mut self.differences_to, body.digest) != body.digest {
+        if self.differences_to != body.digest {
+            self.differences_to = body.digest;
             self.differences_by_base.clear();
         }
         let base_digest = base.map(|base| base.digest);

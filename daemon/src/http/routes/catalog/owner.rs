@@ -46,16 +46,19 @@ impl ReplacedRows {
         ops: &[TxnOp<'_>],
         is_of_cluster: impl Fn(&str) -> Result<bool, StateError>,
     ) -> Result<ReplacedRows, StateError> {
-        let replaced = |op| match written_row(op) {
-            Some(CatalogRow::Service { node, service }) if is_of_cluster(node)? => {
-                view.host_rows_subset(node, &[service.id], &[]).map(Some)
-            }
-            Some(CatalogRow::Check(check)) if is_of_cluster(check.node)? => {
-                view.host_rows_subset(check.node, &[], &[check.id]).map(Some)
-            }
-            Some(_) | None => Ok(None),
-        };
-        ops.iter().map(replaced).collect::<Result<_, _>>().map(ReplacedRows)
+        let mut rows = Vec::with_capacity(ops.len());
+        for op in ops {
+            rows.push(match written_row(op) {
+                Some(CatalogRow::Service { node, service }) if is_of_cluster(node)? => {
+                    Some(view.host_rows_subset(node, &[service.id], &[])?)
+                }
+                Some(CatalogRow::Check(check)) if is_of_cluster(check.node)? => {
+                    Some(view.host_rows_subset(check.node, &[], &[check.id])?)
+                }
+                Some(_) | None => None,
+            });
+        }
+        Ok(ReplacedRows(rows))
     }
 
     /// Returns whether no operation can replace a row that has an owner.
@@ -73,23 +76,21 @@ impl ReplacedRows {
         let mut conditions = Vec::new();
         let mut create_op_positions = Vec::new();
         for (at, (op, host)) in ops.iter_mut().zip(&self.0).enumerate() {
-            let (TxnOp::Catalog(op), Some(host)) = (op, host) else { continue };
+            let TxnOp::Catalog(op) = op else { continue };
+            let Some(host) = host else { continue };
             let mut earlier = wanted[..at].iter().filter_map(catalog_op);
-            match precondition(host, &op.row)? {
-                Some(stored) => {
-                    if !earlier.any(|earlier| deletes_row(earlier, &stored.row)) {
-                        keep_owner(&mut op.row, &stored.row);
-                    }
-                    conditions.push(TxnOp::Catalog(stored));
+            if let Some(stored) = precondition(host, &op.row)? {
+                if !earlier.any(|earlier| deletes_row(earlier, &stored.row)) {
+                    keep_owner(&mut op.row, &stored.row);
                 }
-                None if op.verb == CatalogVerb::Set
-                    && !earlier
-                        .any(|earlier| earlier.verb != CatalogVerb::Get && is_same_row(&earlier.row, &op.row)) =>
-                {
-                    op.verb = CatalogVerb::Cas(0);
-                    create_op_positions.push(at);
-                }
-                None => {}
+                conditions.push(TxnOp::Catalog(stored));
+                continue;
+            }
+            let changes_same_row =
+                |earlier: &CatalogOp<'_>| earlier.verb != CatalogVerb::Get && is_same_row(&earlier.row, &op.row);
+            if op.verb == CatalogVerb::Set && !earlier.any(changes_same_row) {
+                op.verb = CatalogVerb::Cas(0);
+                create_op_positions.push(at);
             }
         }
         Ok(OwnerPreservingTxn {
@@ -103,15 +104,22 @@ impl ReplacedRows {
 impl OwnerPreservingTxn<'_> {
     /// Returns the response to the operations of the client; `None`: a row has changed since it was read, and nothing was written.
     pub(crate) fn outcome_of_client_ops(&self, response: TxnOutcome) -> Option<TxnOutcome> {
-        let of_client = |TxnFailure { op_index, what }| {
-            let at = usize::try_from(op_index).ok()?.checked_sub(self.condition_count)?;
-            let was_created = self.create_op_positions.contains(&at) && txn_failure::is_stale_index(&what);
-            (!was_created).then_some(TxnFailure { op_index: u32::try_from(at).ok()?, what })
-        };
         match response {
             Ok(results) => Some(Ok(results.into_iter().skip(self.condition_count).collect())),
-            Err(failures) => failures.into_iter().map(of_client).collect::<Option<_>>().map(Err),
+            Err(failures) => {
+                let of_client = failures.into_iter().map(|failure| self.failure_of_client_op(failure));
+                Some(Err(of_client.collect::<Option<_>>()?))
+            }
         }
+    }
+
+    /// Gives a failure the position of the client's operation; `None`: a condition has failed, or the row was created meanwhile.
+    fn failure_of_client_op(&self, TxnFailure { op_index, what }: TxnFailure) -> Option<TxnFailure> {
+        let at = usize::try_from(op_index).ok()?.checked_sub(self.condition_count)?;
+        if self.create_op_positions.contains(&at) && txn_failure::is_stale_index(&what) {
+            return None;
+        }
+        Some(TxnFailure { op_index: u32::try_from(at).ok()?, what })
     }
 }
 

@@ -56,7 +56,9 @@ async fn apply_registration(context: &MemberContext, api_request: &ApiRequest<'_
         && context.cluster.consensus.state().view()?.node(registration.node.name)?.is_some();
     if !is_kept {
         let wrong = permissions::refused_node_id_changes(context, api_request, &[&registration.node]).await?;
-        wrong.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))?;
+        if let Some((_, error)) = wrong.into_iter().next() {
+            return Err(error);
+        }
     }
     propose_registration(context, api_request, &registration, is_kept).await?;
     Ok(api_request.respond_encoded_json(b"true".to_vec()))
