@@ -13,6 +13,7 @@ mod differences;
 mod host_settings;
 mod links;
 mod lock_command;
+mod reasons;
 mod reboot;
 mod recursors;
 mod redirects;

@@ -24,6 +24,7 @@ pub(crate) mod net;
 pub(crate) mod node;
 mod port;
 pub(crate) mod repeated;
+pub(crate) mod rewording;
 mod state_file;
 pub(crate) mod stopped_threads;
 mod subnet;
