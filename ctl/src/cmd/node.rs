@@ -1,13 +1,13 @@
 //! Information about one server: health, metrics, agent, status, OpenAPI.
 
 use crate::{
-    client::{ApiRequest, is_no_leader_message},
+    client::ApiRequest,
     cluster::{fetch_health, leaderless},
     context::Context,
     exit::Exit,
     output,
 };
-use konsul_api::{agent::AgentSelf, health};
+use konsul_api::{agent::AgentSelf, error_reason::from_message::mentions_missing_leader, health};
 use serde::Serialize;
 
 /// `konsulctl health`.
@@ -78,7 +78,8 @@ pub(crate) async fn run_health(args: &HealthArgs, context: &Context) -> anyhow::
     if unwell.is_empty() {
         return Ok(Exit::Done);
     }
-    let is_leaderless = unwell.iter().flat_map(|health| &health.reasons).any(|reason| is_no_leader_message(reason));
+    let is_leaderless = context.client.saw_no_leader()
+        || unwell.iter().flat_map(|health| &health.reasons).any(|reason| mentions_missing_leader(reason));
     Ok(if is_leaderless { leaderless::report_failure(context).await } else { Exit::Failed })
 }
 

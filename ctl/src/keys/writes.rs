@@ -6,7 +6,11 @@ use crate::{
 };
 use anyhow::bail;
 use hyper::StatusCode;
-use konsul_api::batch::{BatchOp, BatchRequest, BatchResponse};
+use konsul_api::{
+    batch::{BatchOp, BatchRequest, BatchResponse},
+    error_reason::ErrorReason,
+    text_formats::refusal,
+};
 use serde::Deserialize;
 use std::iter::Peekable;
 
@@ -17,8 +21,6 @@ const BATCH_BYTES_MAX: usize = 360 * 1024;
 const WRITE_OVERHEAD_BYTES: usize = 64;
 /// Maximum number of deletions in one request, whose values `kv undo` puts back together.
 const BATCH_DELETES_MAX: usize = 4096;
-/// The words of a server before the reason why the history cannot keep the old values.
-const NO_UNDO_MESSAGE_PREFIX: &str = "could not be undone: ";
 
 /// A write or deletion of a key.
 pub(crate) struct KeyWrite {
@@ -108,14 +110,13 @@ impl WriteResponse {
                 Ok(response.results.into_iter().filter(|written| *written).count())
             }
             WriteResponse::Made(_) => Ok(0),
-            WriteResponse::Refused { error } => match no_undo_reason(&error) {
-                Some(why) => bail!(
-                    "`konsulctl kv undo` could not restore the deleted keys: {why}; run this again in some minutes, or \
-                     delete them with `konsulctl kv delete`"
-                ),
-                None => bail!(error),
-            },
+            WriteResponse::Refused { error } => bail!(error),
         }
+    }
+
+    fn refusal_message(&self) -> Option<&str> {
+        let WriteResponse::Refused { error } = self else { return None };
+        Some(error)
     }
 }
 
@@ -156,11 +157,13 @@ fn batch_op(KeyWrite { key, value_and_flags, index }: KeyWrite) -> anyhow::Resul
 pub(crate) async fn send(batch: Vec<KeyWrite>, is_atomic: bool, context: &Context) -> anyhow::Result<usize> {
     let valid = if needs_own_request(&batch) { StatusCode::OK } else { StatusCode::CONFLICT };
     let response = context.client.send_allowing_status(&batch_request(batch, is_atomic)?, valid).await?;
-    response.json::<WriteResponse>().await?.applied_count()
-}
-
-/// Returns the reason in a server's message that a change could not be undone.
-pub(crate) fn no_undo_reason(text: &str) -> Option<&str> {
-    let (_, why) = text.split_once(NO_UNDO_MESSAGE_PREFIX)?;
-    why.split("; ").next()
+    let (outcome, reason) = response.json_with_reason(WriteResponse::refusal_message).await?;
+    if reason == Some(ErrorReason::NotUndoable) {
+        let why = refusal::undo_obstacle(outcome.refusal_message().unwrap_or_default());
+        bail!(
+            "`konsulctl kv undo` could not restore the deleted keys: {why}; run this again in some minutes, or delete them with \
+             `konsulctl kv delete`"
+        );
+    }
+    outcome.applied_count()
 }

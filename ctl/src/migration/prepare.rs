@@ -85,9 +85,7 @@ async fn form_or_join_cluster(request: &ApiRequest, konsul: &Client) -> anyhow::
     let end = Instant::now() + START_TIMEOUT;
     loop {
         match konsul.send_for_json::<Value>(request).await {
-            Err(error) if error.to_string().contains("busy: starting") && Instant::now() < end => {
-                sleep(POLL_INTERVAL).await
-            }
+            Err(error) if error.is_starting() && Instant::now() < end => sleep(POLL_INTERVAL).await,
             entered => return Ok(entered.map(drop)?),
         }
     }

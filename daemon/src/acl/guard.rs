@@ -22,10 +22,17 @@ pub struct Denied {
     pub missing: MissingPermission,
 }
 
+impl Denied {
+    /// Returns whether the policy of a link lacks the permission, and not the client's token.
+    pub fn is_by_link_policy(&self) -> bool {
+        self.accessor == LINK_POLICY_ACCESSOR
+    }
+}
+
 fn describe_token(accessor: &[u8; 16]) -> String {
     match *accessor {
         ANONYMOUS_ACCESSOR => "anonymous token".to_owned(),
-        LINK_POLICY_ACCESSOR => konsul_api::link::LINK_POLICY_IN_ERRORS.to_owned(),
+        LINK_POLICY_ACCESSOR => "the policy of the link".to_owned(),
         LINKED_CLIENT_ACCESSOR => "the token".to_owned(),
         accessor => format!("token with AccessorID '{}'", Uuid::from_bytes(accessor)),
     }

@@ -114,6 +114,8 @@ pub enum CatalogError {
         text: String,
         /// The permission that is missing, for example `service:write web`; `None`: no permission would allow the change.
         missing_permission: Option<String>,
+        /// The reason that the server has reported.
+        reason: Option<konsul_api::error_reason::ErrorReason>,
     },
     /// The catalog cannot be reached at present, or the outcome of a write is unknown. The cause depends on where the catalog is.
     #[error(transparent)]

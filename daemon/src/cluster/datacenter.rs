@@ -10,6 +10,7 @@ use crate::tls::is_node_name;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use konsul_api::text_formats::node::DATACENTER_KEY;
 use konsul_state::{Decode, DecodeError, Encode, Reader, Writer};
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +70,7 @@ impl ReportedDatacenter {
     pub fn describe_mismatch(&self, of_cluster: &str) -> Option<String> {
         let configured = self.0.as_ref().filter(|configured| *configured != of_cluster)?;
         Some(format!(
-            "the cluster is the datacenter {of_cluster}, but this host has http.datacenter = {configured:?}; remove or \
+            "the cluster is the datacenter {of_cluster}, but this host has {DATACENTER_KEY} = {configured:?}; remove or \
              correct this key, and restart the host's konsuld"
         ))
     }

@@ -317,16 +317,17 @@ fn error_for_status(response: Response<Bytes>) -> Result<Response<Bytes>, ApiErr
         Ok(ErrorResponse { error }) => error,
         Err(_) => String::from_utf8_lossy(response.body()).into_owned(),
     };
-    Err(match response.status() {
+    let error = match response.status() {
         StatusCode::NOT_FOUND => ApiError::not_found(text),
         StatusCode::FORBIDDEN => {
             let missing_permission =
                 response.headers().get(MISSING_PERMISSION).and_then(|right| right.to_str().ok()).map(str::to_owned);
-            ApiError::DeniedByServer { text, missing_permission }
+            ApiError::DeniedByServer { text, missing_permission, reason: None }
         }
         StatusCode::CONFLICT => ApiError::conflict(text),
         _other => ApiError::refused_with_500(text),
-    })
+    };
+    Err(error.with_reason(upstream::error_reason(&response)))
 }
 
 fn parse_json_response<T: DeserializeOwned>(response: &Response<Bytes>) -> Result<T, ApiError> {

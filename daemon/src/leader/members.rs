@@ -11,6 +11,7 @@ use crate::raft::{Consensus, Consistency, node_uuid};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
 use konsul_api::catalog::IMPORTED_FROM_META_KEY;
+use konsul_api::text_formats::check::UNREACHABLE_OUTPUT;
 use konsul_state::{
     CatalogWrite, Check, CheckReport, CheckStatus, Deregistration, Locality, Node, Registration, RegistrationOrigin,
     SERF_HEALTH, Service, StateError, StringPairs, VERSION_OF_SESSIONS, View,
@@ -198,9 +199,6 @@ const CONSUL_SERVICE_NAME: &str = "consul";
 
 /// The version of Consul that this API is compatible with. Clients behave differently for different versions.
 pub const CONSUL_VERSION: &str = "1.8.7";
-
-/// Consul's text about a host that does not answer.
-pub(super) const UNREACHABLE_OUTPUT: &str = "Agent not live or unreachable";
 
 /// Metadata that every host in Consul has.
 const NETWORK_SEGMENT_META: (&str, &str) = ("consul-network-segment", "");

@@ -21,7 +21,6 @@ mod services;
 mod sessions;
 mod signing_keys;
 
-pub use agents::last_heard_in_output;
 pub use autopilot::{Report, ServerReport};
 pub use members::CONSUL_VERSION;
 

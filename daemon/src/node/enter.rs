@@ -15,6 +15,7 @@ use crate::cluster::token::{Purpose, Token};
 use crate::durable;
 use crate::storage::Identity;
 use crate::telemetry::chain;
+use konsul_api::text_formats::node::INIT_COMMAND;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,10 +117,8 @@ impl Node {
             }
             None => {
                 let lack = if discovery.is_off() { "" } else { DISCOVERY_LACKS_TOKEN };
-                init_or_join_handle.set_activity(
-                    format!("waiting for `konsulctl cluster init` or `konsulctl cluster join`{lack}"),
-                    true,
-                );
+                init_or_join_handle
+                    .set_activity(format!("waiting for `{INIT_COMMAND}` or `konsulctl cluster join`{lack}"), true);
                 let init = if me.may_form_cluster {
                     "run `konsulctl cluster init` on this host to form one, or "
                 } else {

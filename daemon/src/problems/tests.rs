@@ -4,6 +4,7 @@
 use super::catalog::tests::{CriticalCheck, put, state_with_checks};
 use super::cluster::tests::status;
 use super::*;
+use crate::backup::BackupRun;
 use konsul_api::acl::{AgentEnforcedPermissions, AgentEnforcedRule};
 use std::path::Path;
 

@@ -110,7 +110,7 @@ fn reworded_refusals_lead_to_the_same_retries_exit_codes_and_hints_through_an_ag
 
     dc1.run("kv put vault/a secret");
     dc1.run("kv forget vault/ --recurse --always");
-    let line = "kv delete vault/ --recurse --yes";
+    let line = "kv delete vault/ --recurse";
     Case { line, reason: "not-undoable", hint: "this cannot be undone: ", ..Case::default() }.check_at(agent);
 
     ok(&send_as(server, "", &format!("PUT /v1/session/destroy/{}", lock(server, "delayed")), ""));
@@ -142,5 +142,7 @@ fn reworded_refusals_lead_to_the_same_retries_exit_codes_and_hints_through_an_ag
     server.kill9();
     wait_reason(agent, "/v1/cluster/status", "agent-cut-off");
     let hint = "This agent cannot reach any server";
-    Case { line: "status", token: &root, reason: "agent-cut-off", exit_code: 10, hint, retried: None }.check_at(agent);
+    // The second request is that for the diagnosis of a missing leader.
+    let retried = Some("GET /v1/cluster/status");
+    Case { line: "status", token: &root, reason: "agent-cut-off", exit_code: 10, hint, retried }.check_at(agent);
 }

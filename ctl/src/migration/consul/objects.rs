@@ -27,8 +27,6 @@ const CONFIG_ENTRY_KINDS: &str = "api-gateway control-plane-request-limit export
                            ingress-gateway inline-certificate jwt-provider mesh proxy-defaults sameness-group \
                            service-defaults service-resolver service-router service-splitter tcp-route \
                            terminating-gateway";
-/// The ways in which Consul says that it lacks a feature, besides status 404.
-const MISSING_FEATURE_MESSAGES: [&str; 2] = ["must be enabled", "invalid config entry kind"];
 
 pub(crate) async fn cluster_findings(source: &Client, address: &ServerAddress) -> anyhow::Result<Vec<Finding>> {
     // Reports a server that does not respond, or an unknown token, in the usual words.
@@ -168,7 +166,7 @@ async fn read_list_if_supported(path: &str, source: &Client) -> anyhow::Result<V
     match source.send_allowing_status(&ApiRequest::get(path), StatusCode::NOT_FOUND).await {
         Ok(response) if response.status == StatusCode::NOT_FOUND => Ok(response.list().await?),
         Ok(response) => Ok(response.json::<Option<_>>().await?.unwrap_or_default()),
-        Err(error) if MISSING_FEATURE_MESSAGES.iter().any(|words| error.to_string().contains(words)) => Ok(Vec::new()),
+        Err(error) if error.is_unsupported_by_consul() => Ok(Vec::new()),
         Err(error) => Err(error.into()),
     }
 }

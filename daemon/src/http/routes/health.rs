@@ -9,21 +9,21 @@ use crate::http::route::{Handler, LINKED_DC, PRETTY, Param, Route, RouteBuilder}
 use crate::http::routes::catalog::catalog_query;
 use crate::http::routes::catalog::query::LookupKind;
 use crate::http::routes::catalog::selection::{CACHED, FILTER, NEAR, NODE_META, TAG};
-use konsul_state::CheckStatus;
+use konsul_state::{CheckStatus, Resource};
 use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::catalog_read("/v1/health/service/{service}", "List the instances of a service with their checks")
         .params(&[SERVICE, PASSING, WITH_STATE, TAG, NODE_META, NEAR, FILTER, CACHED, LINKED_DC, PRETTY])
-        .crosses_links()
+        .crosses_links_naming(Resource::Service)
         .handler(Handler::StateQuery(service_health_query)),
     RouteBuilder::catalog_read("/v1/health/checks/{service}", "List the checks of a service")
         .params(&[SERVICE, NODE_META, NEAR, FILTER, LINKED_DC, PRETTY])
-        .crosses_links()
+        .crosses_links_naming(Resource::Service)
         .handler(Handler::StateQuery(service_checks_query)),
     RouteBuilder::catalog_read("/v1/health/node/{node}", "List the checks of a host")
         .params(&[NODE, FILTER, LINKED_DC, PRETTY])
-        .crosses_links()
+        .crosses_links_naming(Resource::Node)
         .handler(Handler::StateQuery(node_checks_query)),
     RouteBuilder::catalog_read("/v1/health/state/{state}", "List the checks with a status")
         .params(&[STATE, NODE_META, NEAR, FILTER, LINKED_DC, PRETTY])

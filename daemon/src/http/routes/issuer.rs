@@ -171,7 +171,7 @@ async fn issue_token(context: &MemberContext, request: &ApiRequest<'_>, body: Up
     };
     let name = match tenant {
         Ok(tenant) => tenant.name,
-        Err(ApiError::StatusAndText { status: status @ StatusCode::NOT_FOUND, text }) => {
+        Err(ApiError::StatusAndText { status: status @ StatusCode::NOT_FOUND, text, .. }) => {
             return Ok(oauth_error_response(&OauthError {
                 status,
                 code: "invalid_request",

@@ -9,10 +9,10 @@ use crate::http::route::{
 };
 use crate::http::routes::catalog::lookup::{Lookup, LookupError, LookupQuery, ResponseWriter};
 use crate::http::routes::catalog::query::{all_topics, newest_index};
-use crate::leader::last_heard_in_output;
 use crate::watch::Topic;
 use konsul_api::availability::InstanceState;
 use konsul_api::catalog::{NodeKind, NodeOverview, ServiceOverview, VERSION_META_KEY};
+use konsul_api::text_formats::check::last_heard;
 use konsul_state::{
     CheckStatus, Index, Level, NodeSummary, RegistrationOrigin, Resource, SERF_HEALTH, ServiceSummary, StateError, View,
 };
@@ -130,6 +130,6 @@ fn node_overview(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, St
         silent: silent.is_some(),
         unchecked: !node.is_checked,
         version,
-        heard: silent.and_then(|check| last_heard_in_output(check.output).map(str::to_owned)),
+        heard: silent.and_then(|check| last_heard(check.output).map(str::to_owned)),
     })
 }

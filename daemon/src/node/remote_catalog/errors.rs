@@ -2,7 +2,7 @@
 
 use crate::checks::CatalogError;
 use crate::raft::NotCommitted;
-use crate::upstream::is_no_leader_error;
+use crate::upstream::{error_reason, is_no_leader_error};
 use bytes::Bytes;
 use hyper::{Response, StatusCode};
 use konsul_api::headers::MISSING_PERMISSION;
@@ -23,7 +23,7 @@ pub(super) fn refusal_error(response: &Response<Bytes>, waited: Duration) -> Cat
         (StatusCode::FORBIDDEN, text) => {
             let missing_permission =
                 response.headers().get(MISSING_PERMISSION).and_then(|right| right.to_str().ok()).map(str::to_owned);
-            CatalogError::PermissionDenied { text, missing_permission }
+            CatalogError::PermissionDenied { text, missing_permission, reason: error_reason(response) }
         }
         (_, text) => CatalogError::Refused(NotApplied::Refused(text)),
     }
@@ -64,7 +64,7 @@ mod tests {
     fn a_refusal_names_the_missing_permission() {
         let mut denied = response(StatusCode::FORBIDDEN, "not this service");
         let missing_permission = |reply: &Response<Bytes>| match refusal_error(reply, Duration::ZERO) {
-            CatalogError::PermissionDenied { text, missing_permission } if text == "not this service" => {
+            CatalogError::PermissionDenied { text, missing_permission, .. } if text == "not this service" => {
                 missing_permission
             }
             other => panic!("{other:?}"),

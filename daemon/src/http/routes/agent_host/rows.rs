@@ -214,7 +214,7 @@ fn check_role_allows_service(view: &View, datacenter: &str, service: &str) -> Re
     let text = format!("agents may not have the service {service}: the role `{AGENTS_ROLE_NAME}` lacks service:write");
     let missing =
         MissingPermission { resource: Resource::Service, name: service.into(), is_prefix: false, level: Level::Write };
-    Err(ApiError::DeniedByServer { text, missing_permission: Some(missing.to_string()) })
+    Err(ApiError::DeniedByServer { text, missing_permission: Some(missing.to_string()), reason: None })
 }
 
 /// Returns the row of a host, with the new address in the write if the host may have it.

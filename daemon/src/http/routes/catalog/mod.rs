@@ -20,6 +20,7 @@ use crate::http::read::Query;
 use crate::http::route::{
     DC, Handler, LINKED_DC, Method, PRETTY, Param, RequestBody, RequiredPermission, Route, RouteBuilder, ready_future,
 };
+use konsul_state::Resource;
 use lookup::LookupQuery;
 use query::{CatalogLookup, LookupKind};
 use selection::{CACHED, CatalogSelector, FILTER, NEAR, NODE_META, TAG};
@@ -28,7 +29,7 @@ use std::sync::Arc;
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::catalog_read("/v1/catalog/service/{service}", "List the instances of a service with their hosts")
         .params(&[SERVICE_NAME, TAG, NODE_META, NEAR, FILTER, CACHED, LINKED_DC, PRETTY])
-        .crosses_links()
+        .crosses_links_naming(Resource::Service)
         .handler(Handler::StateQuery(service_query)),
     RouteBuilder::catalog_read("/v1/catalog/services", "List the names of all services with their tags")
         .params(&[NODE_META, INSTANCE_FILTER, LINKED_DC, PRETTY])
@@ -40,11 +41,11 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::StateQuery(nodes_query)),
     RouteBuilder::catalog_read("/v1/catalog/node/{node}", "Read a host and its services, by id")
         .params(&[NODE_NAME, FILTER, LINKED_DC, PRETTY])
-        .crosses_links()
+        .crosses_links_naming(Resource::Node)
         .handler(Handler::StateQuery(node_query)),
     RouteBuilder::catalog_read("/v1/catalog/node-services/{node}", "Read a host and a list of its services")
         .params(&[NODE_NAME, FILTER, LINKED_DC, PRETTY])
-        .crosses_links()
+        .crosses_links_naming(Resource::Node)
         .handler(Handler::StateQuery(node_services_query)),
     RouteBuilder::get("/v1/catalog/datacenters", "List this datacenter, and then the linked ones")
         .params(&[PRETTY])

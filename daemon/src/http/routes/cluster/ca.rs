@@ -35,7 +35,7 @@ impl MemberContext {
         let Some(setup) = &self.cluster.certificates.join_prerequisites else { return Ok(()) };
         setup.ensure_ca().await.map_err(|error| match error {
             JoinPrerequisitesError::Stopping => ApiError::stopping(),
-            error => ApiError::conflict(chain(&error)),
+            error => ApiError::conflict(chain(&error)).with_reason_of(&error),
         })
     }
 }
@@ -47,7 +47,7 @@ async fn cluster_ca(context: &MemberContext) -> Result<&ClusterCa, ApiError> {
 
 /// All of these errors depend on the present state of the cluster, so the same request may succeed later.
 fn to_api_error(error: &ClusterCaError) -> ApiError {
-    ApiError::conflict(chain(error))
+    ApiError::conflict(chain(error)).with_reason_of(error)
 }
 
 async fn status(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {

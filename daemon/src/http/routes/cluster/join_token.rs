@@ -141,13 +141,13 @@ pub(crate) async fn ensure_own_ca(context: &MemberContext) -> Result<[u8; 32], A
         setup.ensure_joinable().await.map_err(|error| match error {
             JoinPrerequisitesError::Stopping => ApiError::stopping(),
             JoinPrerequisitesError::AddressNotCommitted => ApiError::timed_out(error.to_string()),
-            error => ApiError::conflict(chain(&error)),
+            error => ApiError::conflict(chain(&error)).with_reason_of(&error),
         })?;
     }
     if let Some(ca) = context.cluster.certificates.ca.as_ref().filter(|ca| ca.tls().lacks_join_tokens()) {
         // Without a leader, that is the error to report.
         drop(context.view(Consistency::Leader).await?);
-        ca.enable_join_tokens().await.map_err(|error| ApiError::conflict(chain(&error)))?;
+        ca.enable_join_tokens().await.map_err(|error| ApiError::conflict(chain(&error)).with_reason_of(&error))?;
     }
     ca_pin(context).await
 }

@@ -131,7 +131,7 @@ fn api_error(error: IssuerError) -> ApiError {
         IssuerError::NotFound(text) => ApiError::not_found(text),
         IssuerError::Read(error) => error.into(),
         IssuerError::Propose(error) => error.into(),
-        error => ApiError::conflict(chain(&error)),
+        error => ApiError::conflict(chain(&error)).with_reason_of(&error),
     }
 }
 

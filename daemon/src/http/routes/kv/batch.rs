@@ -11,6 +11,7 @@ use crate::http::routes::kv;
 use crate::http::routes::kv::command_cost;
 use crate::raft::Consistency;
 use konsul_api::batch::BatchResponse;
+use konsul_api::error_reason::ErrorReason;
 use konsul_api::number::to_u64;
 use konsul_state::{Command, KeepHistory, KvBatch, KvBatchOutcome, KvWrite, View};
 use std::borrow::Cow;
@@ -152,7 +153,7 @@ async fn check_undoable(
     let now = consensus.state().cluster_clock().now();
     let refusal = consensus.view(&permit)?.kv_retention_refusal(deleted, now.cluster_ms)?;
     match refusal {
-        Some(text) => Err(ApiError::conflict(text)),
+        Some(text) => Err(ApiError::conflict(text).with_reason(Some(ErrorReason::NotUndoable))),
         None => Ok(()),
     }
 }

@@ -33,20 +33,20 @@ pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get(PATH_TEMPLATE, "Read a key, a tree or a list of keys")
         .read_params(ReadParamSupport::Blocking)
         .params(&[KEY, RAW, RECURSE_GET, KEYS, SEPARATOR, LITERAL_KEY, LINKED_DC, PRETTY])
-        .crosses_links()
+        .crosses_links_naming(Resource::Key)
         .permission(RequiredPermission::Read(Resource::Key))
         .handler(Handler::StateQuery(parse_query)),
     RouteBuilder::write(Method::Put, PATH_TEMPLATE, "Write a key; the body is the value")
         .read_params(ReadParamSupport::ValidatedOnly)
         .params(&[KEY, CAS_PUT, FLAGS, ACQUIRE, RELEASE, UNDOABLE, LITERAL_KEY, LINKED_DC])
-        .crosses_links()
+        .crosses_links_naming(Resource::Key)
         .permission(RequiredPermission::Write(Resource::Key))
         .body(RequestBody::Bytes { description: "The value." })
         .handler(Handler::OnMember(|context, request, body| Box::pin(put(context, request, body)))),
     RouteBuilder::write(Method::Delete, PATH_TEMPLATE, "Delete a key or a tree")
         .read_params(ReadParamSupport::ValidatedOnly)
         .params(&[KEY, RECURSE_DELETE, CAS_DELETE, UNDOABLE, LITERAL_KEY, LINKED_DC])
-        .crosses_links()
+        .crosses_links_naming(Resource::Key)
         .permission(RequiredPermission::Write(Resource::Key))
         .handler(Handler::OnMember(|context, request, _| Box::pin(delete(context, request)))),
     RouteBuilder::get("/v1/internal/validate/key", "Check whether a key and a value of these sizes can be written")

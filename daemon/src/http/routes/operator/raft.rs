@@ -103,7 +103,7 @@ async fn remove_peer(context: &MemberContext, api_request: &ApiRequest<'_>) -> A
     let node_id_or_name = member.peer.id.to_string();
     let request = MembershipRequest { op: MembershipOp::Remove, node_id_or_name, force: false };
     let done = membership::apply_change(context, api_request, request).await;
-    done.map_err(|error| ApiError::refused_with_500(error.to_string()))?;
+    done.map_err(|error| ApiError::refused_with_500(error.to_string()).with_reason_of(&error))?;
     Ok(headers::empty_ok())
 }
 
@@ -133,6 +133,6 @@ async fn transfer_leader(context: &MemberContext, request: &ApiRequest<'_>) -> A
         Some(id) => Some(member_with_id(&context.cluster.consensus.status(), id)?.peer.id.to_string()),
     };
     let moved = audited::transfer_leadership(context, request, to.as_deref()).await;
-    moved.map_err(|error| ApiError::refused_with_500(error.to_string()))?;
+    moved.map_err(|error| ApiError::refused_with_500(error.to_string()).with_reason_of(&error))?;
     Ok(request.respond_json(&TransferLeaderResult { success: true }))
 }

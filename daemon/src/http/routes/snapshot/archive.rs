@@ -183,7 +183,7 @@ impl From<RestoreFailure> for ApiError {
             } => ApiError::timed_out(format!("the cluster did not confirm a write within {waited_ms} ms")),
             other => other.into(),
         };
-        ApiError::StatusAndText { status: cause.status(), text: format!("{cause}; {changes}").into() }
+        ApiError::new(cause.status(), format!("{cause}; {changes}")).with_reason_of(&cause)
     }
 }
 

@@ -13,6 +13,7 @@ use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::gzip;
 use crate::http::protocol::headers::{self, value};
 use crate::http::protocol::json;
+use crate::http::protocol::reason;
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::read::large::{PIECE_BYTES, QueryThrottle, SharedListView};
 use crate::http::route::{
@@ -268,5 +269,6 @@ fn respond(
     }
     let mut response = headers::response(status::STATUS_ROLLED_BACK, Body::from(out));
     response.headers_mut().insert(CONTENT_TYPE, value::MIME_JSON);
+    reason::add_txn_header(response.headers_mut(), result);
     Ok(response)
 }
