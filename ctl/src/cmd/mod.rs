@@ -6,10 +6,10 @@ pub(crate) mod audit;
 pub(crate) mod autopilot;
 pub(crate) mod bench;
 pub(crate) mod ca;
+pub(crate) mod catalog;
 pub(crate) mod check;
 pub(crate) mod cluster;
 pub(crate) mod compare;
-pub(crate) mod discovery;
 pub(crate) mod docs;
 pub(crate) mod doctor;
 pub(crate) mod drain;
@@ -57,16 +57,16 @@ pub(crate) enum Command {
     /// Write many keys in one log entry
     Batch(txn::BatchArgs),
     /// List services, or the instances of one
-    Services(discovery::services::ServicesArgs),
+    Services(catalog::services::ServicesArgs),
     /// Put a host or a service into maintenance mode, or take it out
     #[command(subcommand)]
-    Maintenance(discovery::registration::MaintenanceCommand),
+    Maintenance(catalog::registration::MaintenanceCommand),
     /// List the hosts in the catalog, or show one
-    Nodes(discovery::nodes::NodesArgs),
+    Nodes(catalog::nodes::NodesArgs),
     /// List health checks
-    Checks(discovery::checks::ChecksArgs),
+    Checks(catalog::checks::ChecksArgs),
     /// List events, or fire one
-    Events(discovery::events::EventsArgs),
+    Events(catalog::events::EventsArgs),
     /// Run a command whenever something changes
     Watch(watch::WatchArgs),
     /// Run a command while holding a lock
@@ -155,11 +155,11 @@ pub(crate) async fn run(command: Command, whole: clap::Command, context: &Contex
         Command::Apply(apply) => apply::run(&apply, context).await,
         Command::Txn(txn) => txn::run(&txn, context).await,
         Command::Batch(batch) => txn::run_batch(&batch, context).await,
-        Command::Maintenance(maintenance) => discovery::registration::run_maintenance(&maintenance, context).await,
-        Command::Services(services) => discovery::services::run(&services, context).await,
-        Command::Nodes(nodes) => discovery::nodes::run(&nodes, context).await,
-        Command::Checks(checks) => discovery::checks::run(&checks, context).await,
-        Command::Events(events) => discovery::events::run(&events, context).await,
+        Command::Maintenance(maintenance) => catalog::registration::run_maintenance(&maintenance, context).await,
+        Command::Services(services) => catalog::services::run(&services, context).await,
+        Command::Nodes(nodes) => catalog::nodes::run(&nodes, context).await,
+        Command::Checks(checks) => catalog::checks::run(&checks, context).await,
+        Command::Events(events) => catalog::events::run(&events, context).await,
         Command::Watch(watch) => watch::run(&watch, context).await,
         Command::Lock(lock) => lock::run(&lock, context).await,
         Command::Sessions(sessions) => sessions::run(sessions, context).await,

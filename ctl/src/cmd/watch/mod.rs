@@ -11,7 +11,7 @@ mod handler;
 mod rollout_lock;
 mod unit_status;
 
-use super::discovery;
+use super::catalog;
 use crate::{
     client::{is_transient, path::Path},
     context::Context,
@@ -101,7 +101,7 @@ enum WatchTarget {
     Checks {
         /// Only checks in this state
         #[arg(long, value_name = "STATE", default_value = "any")]
-        state: discovery::StatusFilter,
+        state: catalog::StatusFilter,
         #[command(flatten)]
         handler: HandlerArgs,
     },
@@ -132,7 +132,7 @@ impl WatchTarget {
                 (Path::kv(prefix).with_flag("recurse", true), encode_entries, handler)
             }
             WatchTarget::Service { name, passing, tag, handler } => {
-                (discovery::instances_path(name, *passing, tag.as_deref()), encode_whole_body, handler)
+                (catalog::instances_path(name, *passing, tag.as_deref()), encode_whole_body, handler)
             }
             WatchTarget::Services(handler) => (Path::new("/v1/catalog/services"), encode_whole_body, handler),
             WatchTarget::Nodes(handler) => (Path::new("/v1/catalog/nodes"), encode_whole_body, handler),
