@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-/// The directory of the records. It is not the unit's `StateDirectory=`, because a full disk would then keep the fence from starting.
+/// The directory of the records. It is not the unit's `StateDirectory=`, because a full disk would then keep the emergency stop from starting.
 const STATE_DIRECTORY: &str = "/var/lib/konsul-lock";
 /// The pause after the first failure. It doubles with each further one.
 const BACKOFF_MIN: Duration = Duration::from_secs(5);

@@ -1,9 +1,9 @@
 //! `konsulctl lock --unit`: the main process of a holder unit, which has systemd run another service while it holds the lock.
 //!
-//! The holder's runtime directory records what the service may do. The condition in the service's drop-in reads it, and so does the fence,
-//! which systemd runs after each end of the holder:
+//! The holder's runtime directory records what the service may do. The condition in the service's drop-in reads it, and so
+//! does the emergency stop (`--fence`), which systemd runs after each end of the holder:
 //!
-//! | file | exists while | the fence |
+//! | file | exists while | the emergency stop |
 //! |---|---|---|
 //! | `held` | the service may start | stops the service |
 //! | `stopping` | the holder stops the service | stops the service |
@@ -52,7 +52,7 @@ const STOP_TIME: Duration = Duration::from_secs(12);
 pub(super) const LEASE: Lease = Lease { trust: Duration::from_secs(11), stop_time: STOP_TIME };
 /// Interval between two notifications of the watchdog.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
-/// How long after the deadline systemd takes the holder for frozen, and runs the fence.
+/// How long after the deadline systemd takes the holder for frozen, and runs the emergency stop.
 const WATCHDOG_MARGIN: Duration = Duration::from_millis(500);
 /// Pause between two kills. After each, systemd may run another `ExecStop=` line.
 const KILL_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,7 +70,7 @@ const PROBATION_FILE: &str = "probation";
 
 /// The way in which the holder's time with the lock has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum UnitOutcome {
+pub(super) enum ServiceOutcome {
     /// The service has ended with this code, and none of its processes is left.
     Exited(u8),
     /// The holder was asked to end, and has stopped the service.
@@ -83,7 +83,7 @@ pub(super) enum UnitOutcome {
     Restarting,
 }
 
-pub(super) struct HolderUnit {
+pub(super) struct ServiceHolder {
     service: Service,
     /// Whether the service runs for good, and is not a job.
     is_standby: bool,
@@ -100,8 +100,8 @@ pub(super) struct HolderUnit {
     is_active: Cell<bool>,
 }
 
-impl HolderUnit {
-    pub(super) fn new(unit: &str, is_standby: bool, output: Output) -> anyhow::Result<HolderUnit> {
+impl ServiceHolder {
+    pub(super) fn new(unit: &str, is_standby: bool, output: Output) -> anyhow::Result<ServiceHolder> {
         // In a shell, nothing would stop the service after this process was killed.
         let directory = env::var_os("RUNTIME_DIRECTORY").ok_or_else(|| {
             usage_error(
@@ -109,7 +109,7 @@ impl HolderUnit {
             )
         })?;
         let name = if unit.ends_with(".service") { unit.to_owned() } else { format!("{unit}.service") };
-        Ok(HolderUnit {
+        Ok(ServiceHolder {
             service: Service::new(name, output),
             is_standby,
             directory: directory.into(),
@@ -129,7 +129,7 @@ impl HolderUnit {
         &self.directory
     }
 
-    /// Prepares what the holder needs beyond the fence.
+    /// Prepares what the holder needs beyond the emergency stop.
     pub(super) fn prepare(&self) {
         // systemd has passed a copy of this file, which it never updates.
         let stem = self.service.name.trim_end_matches(".service");
@@ -144,8 +144,8 @@ impl HolderUnit {
         }
     }
 
-    /// Stops the service, if a holder has ended without doing so.
-    pub(super) async fn fence(&self) {
+    /// The emergency stop: stops the service, if a holder has ended without doing so.
+    pub(super) async fn stop_abandoned_service(&self) {
         // A holder of 1.0.0 leaves these files empty, and may have used up the time to stop.
         for (file, default_time) in [(HELD_FILE, STOP_TIME), (STOPPING_FILE, Duration::ZERO)] {
             let Ok(text) = fs::read_to_string(self.directory.join(file)) else { continue };
@@ -161,7 +161,7 @@ impl HolderUnit {
         environment.lines().find_map(|line| line.strip_prefix("KONSUL_LOCK_SESSION=")).map(str::to_owned)
     }
 
-    /// Records when the service has to be gone, for the watchdog and the fence.
+    /// Records when the service has to be gone, for the watchdog and the emergency stop.
     pub(super) fn set_deadline(&self, deadline: Uptime) {
         if self.deadline.replace(Some(deadline)) != Some(deadline)
             && let Some(file) = self.deadline_file.get()
@@ -181,7 +181,7 @@ impl HolderUnit {
         tokio::join!(self.serve_watchdog(), self.stand_by()).0
     }
 
-    /// Shortens the watchdog as the deadline comes near, so that the fence meets it if this process freezes.
+    /// Shortens the watchdog as the deadline comes near, so that the emergency stop meets it if this process freezes.
     async fn serve_watchdog(&self) -> Infallible {
         let Some(timeout_max) = watchdog_timeout() else { return pending().await };
         loop {
@@ -223,7 +223,7 @@ impl HolderUnit {
         }
     }
 
-    /// Runs the service to its end. `lost` has to call [`HolderUnit::set_deadline`] until it returns.
+    /// Runs the service to its end. `lost` has to call [`ServiceHolder::set_deadline`] until it returns.
     pub(super) async fn run(
         &self,
         key: &str,
@@ -231,7 +231,7 @@ impl HolderUnit {
         lost: impl Future<Output = LockLoss>,
         standby: Option<&Standby<'_>>,
         stop: &mut StopSignals,
-    ) -> anyhow::Result<UnitOutcome> {
+    ) -> anyhow::Result<ServiceOutcome> {
         let _control = self.control.lock().await;
         self.active_since.set(None);
         self.is_active.set(false);
@@ -239,13 +239,13 @@ impl HolderUnit {
             biased;
             LockLoss { kill_at, .. } = lost => {
                 self.stop_by(kill_at).await;
-                Ok(UnitOutcome::LockLost)
+                Ok(ServiceOutcome::LockLost)
             }
             outcome = Box::pin(self.run_with_lock(key, environment, standby, stop)) => outcome,
         };
         self.deadline.set(None);
         // A release whose response is lost could arrive after the next holder has taken the lock with the same session.
-        if !matches!(outcome, Ok(UnitOutcome::Restarting)) {
+        if !matches!(outcome, Ok(ServiceOutcome::Restarting)) {
             self.remove(ENVIRONMENT_FILE);
         }
         outcome
@@ -257,10 +257,10 @@ impl HolderUnit {
         environment: &[(&str, String)],
         standby: Option<&Standby<'_>>,
         stop: &mut StopSignals,
-    ) -> anyhow::Result<UnitOutcome> {
+    ) -> anyhow::Result<ServiceOutcome> {
         let mut kill_at = None;
         let outcome = tokio::select! {
-            code = self.start_and_wait(key, environment, standby) => code.map(UnitOutcome::Exited),
+            code = self.start_and_wait(key, environment, standby) => code.map(ServiceOutcome::Exited),
             () = stop.recv() => Ok(self.outcome_of_signal(standby).await),
             handover = self.wait_for_handover(standby) => {
                 self.service.output.note(&format!("{}; another host takes over", handover.describe()));
@@ -269,13 +269,13 @@ impl HolderUnit {
                 if let (Some(standby), Handover::InstanceFailing(cause)) = (standby, handover) {
                     standby.failures.add(cause);
                 }
-                Ok(UnitOutcome::HandedOver)
+                Ok(ServiceOutcome::HandedOver)
             }
         };
         if let Err(error) = &outcome {
             self.record_if_start_failed(standby, format!("{error:#}"));
         }
-        if matches!(outcome, Ok(UnitOutcome::Restarting)) {
+        if matches!(outcome, Ok(ServiceOutcome::Restarting)) {
             self.deadline_file.set(None);
             self.remove(HELD_FILE);
             // The next holder may fail before it has the lock.
@@ -385,14 +385,14 @@ impl HolderUnit {
 
     /// Decides what SIGTERM means. systemd stops the service before its holder, so in a restart the service waits for its start by now.
     /// The `Restart=` of a crashed service also sends it, and then another host gets its turn.
-    async fn outcome_of_signal(&self, standby: Option<&Standby<'_>>) -> UnitOutcome {
+    async fn outcome_of_signal(&self, standby: Option<&Standby<'_>>) -> ServiceOutcome {
         let state = self.service.state().await;
         if state.has_crashed() {
             self.note_end(standby, format!("{} has ended with code {}", self.service.name, state.exit_code(true)));
-            return UnitOutcome::Stopped;
+            return ServiceOutcome::Stopped;
         }
         let is_restarting = self.is_standby && !state.is_running() && state.has_job();
-        if is_restarting { UnitOutcome::Restarting } else { UnitOutcome::Stopped }
+        if is_restarting { ServiceOutcome::Restarting } else { ServiceOutcome::Stopped }
     }
 
     /// Stops a service that has no lock.
@@ -466,7 +466,7 @@ impl HolderUnit {
     #[expect(clippy::disallowed_methods, reason = "the directory is in memory, and has to vanish at a power cut")]
     fn write(&self, file: &str, text: &str) -> anyhow::Result<()> {
         let path = self.directory.join(file);
-        // The fence must not find an empty file if this process is killed meanwhile.
+        // The emergency stop must not find an empty file if this process is killed meanwhile.
         let partial = path.with_extension("partial");
         let written = fs::write(&partial, text).and_then(|()| fs::rename(&partial, &path));
         written.with_context(|| format!("write {}", path.display()))

@@ -25,7 +25,7 @@ use crate::{
 use child::CommandOutcome;
 use contender::{AcquiredLock, Acquisition, Contender, describe_holder, lock_value};
 use futures_util::FutureExt as _;
-use holder::{HolderUnit, UnitOutcome};
+use holder::{ServiceHolder, ServiceOutcome};
 use konsul_api::{
     kv::{JOBS_PREFIX, JobRun},
     text::escape_single_line,
@@ -37,7 +37,7 @@ use standby::Standby;
 use std::{convert::Infallible, ffi::OsString, time::Duration};
 use systemctl::NOT_STARTED_CODE;
 use tokio::time::{sleep, timeout};
-use unit_status::{Unit, waiting_status, waiting_text};
+use unit_status::{CommandNotifier, waiting_status, waiting_text};
 
 const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Pause before another session is created during an outage.
@@ -126,7 +126,8 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
 }
 
 impl LockArgs {
-    /// Returns whether this only stops a service. That sends no request, and must not fail for lack of a token.
+    /// Returns whether `--fence` asks only for the emergency stop of a service. That sends no request, and must not fail
+    /// for lack of a token.
     pub(crate) fn is_fence(&self) -> bool {
         self.fence
     }
@@ -161,13 +162,13 @@ impl LockArgs {
 /// The command or service that runs under the lock.
 enum Work {
     /// A child process. This process may be the main process of its unit.
-    Command(Unit),
-    /// A service of its own.
-    Unit(HolderUnit),
+    Command(CommandNotifier),
+    /// A service of systemd. This process is the main process of its holder unit.
+    Service(ServiceHolder),
 }
 
 /// The work with all that was learned about it at the start.
-struct Job<'a> {
+struct Invocation<'a> {
     args: &'a LockArgs,
     schedule: Option<Schedule>,
     work: Work,
@@ -175,13 +176,13 @@ struct Job<'a> {
     standby: Option<Standby<'a>>,
 }
 
-impl Job<'_> {
+impl Invocation<'_> {
     /// Notifies systemd for as long as this process runs.
     async fn attend(&self, context: &Context) -> Infallible {
         match (&self.work, &self.standby) {
-            (Work::Command(unit), _) => unit.serve_watchdog(context).await,
-            (Work::Unit(holder), None) => Box::pin(holder.attend()).await,
-            (Work::Unit(holder), Some(standby)) => {
+            (Work::Command(notifier), _) => notifier.serve_watchdog(context).await,
+            (Work::Service(holder), None) => Box::pin(holder.attend()).await,
+            (Work::Service(holder), Some(standby)) => {
                 tokio::join!(Box::pin(holder.attend()), Box::pin(standby.attend())).0
             }
         }
@@ -189,7 +190,7 @@ impl Job<'_> {
 }
 
 /// The next step of this process after an attempt to get the lock.
-enum Sequel {
+enum NextStep {
     Exit(Exit),
     /// This process was asked to end, so it must not wait for an outage.
     Stop,
@@ -207,8 +208,8 @@ pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
     let mut stop = StopSignals::listen()?;
     let mut standby = None;
     let work = if let Some(unit) = &args.unit {
-        let holder = HolderUnit::new(unit, args.standby, context.output)?;
-        holder.fence().await;
+        let holder = ServiceHolder::new(unit, args.standby, context.output)?;
+        holder.stop_abandoned_service().await;
         if args.fence {
             return Ok(Exit::Done);
         }
@@ -219,23 +220,23 @@ pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
         } else {
             holder.service().require_loaded().await?;
         }
-        Work::Unit(holder)
+        Work::Service(holder)
     } else {
         child::ignore_reloads_in_unit()?;
-        Work::Command(Unit::new(args.standby, context))
+        Work::Command(CommandNotifier::new(args.standby, context))
     };
     match &standby {
         // A holder tries the lock before it is ready.
         Some(standby) => standby.show_waiting_for_any_holder(),
         None => own_unit::report(&waiting_status(&waiting_text(&args.key, ""), None), args.standby)?,
     }
-    let job = Job { args, schedule, work, standby };
+    let invocation = Invocation { args, schedule, work, standby };
     let ended = tokio::select! {
-        ended = Box::pin(run_through_outages(&job, &mut stop, context)) => ended?,
-        never = job.attend(context) => match never {},
+        ended = Box::pin(run_through_outages(&invocation, &mut stop, context)) => ended?,
+        never = invocation.attend(context) => match never {},
     };
     // An operator who restarts a failed service expects an attempt at once.
-    if let (Some(standby), Exit::Interrupted) = (&job.standby, ended) {
+    if let (Some(standby), Exit::Interrupted) = (&invocation.standby, ended) {
         standby.failures.end_back_off();
     }
     // With these codes, systemd would count a stop as a failure.
@@ -243,22 +244,26 @@ pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
     Ok(if is_stop { Exit::Done } else { ended })
 }
 
-async fn run_through_outages(job: &Job<'_>, stop: &mut StopSignals, context: &Context) -> anyhow::Result<Exit> {
+async fn run_through_outages(
+    invocation: &Invocation<'_>,
+    stop: &mut StopSignals,
+    context: &Context,
+) -> anyhow::Result<Exit> {
     loop {
         // The admin socket may have been missing at the start.
         let context = &Context::new(context.client.recreate(), context.output);
-        let error = match run_with_session(job, stop, context).await {
-            Ok(Sequel::Exit(exit)) => return Ok(exit),
-            Ok(Sequel::Stop) => return Ok(Exit::ChildCode(TERMINATED_CODE)),
-            Ok(Sequel::Restart) => return Ok(Exit::Done),
-            Ok(Sequel::Wait) => continue,
+        let error = match run_with_session(invocation, stop, context).await {
+            Ok(NextStep::Exit(exit)) => return Ok(exit),
+            Ok(NextStep::Stop) => return Ok(Exit::ChildCode(TERMINATED_CODE)),
+            Ok(NextStep::Restart) => return Ok(Exit::Done),
+            Ok(NextStep::Wait) => continue,
             Err(error) => error,
         };
-        match &job.standby {
-            _ if job.args.waits_through_outages() && error.is::<SessionLost>() => {}
+        match &invocation.standby {
+            _ if invocation.args.waits_through_outages() && error.is::<SessionLost>() => {}
             // A holder that ended could not report why its host is not a standby.
             Some(standby) => standby.show_error(&error),
-            None if job.args.waits_through_outages() && is_transient(&error) => {}
+            None if invocation.args.waits_through_outages() && is_transient(&error) => {}
             None => return Err(error),
         }
         context.output.warn(&format!("{error:#}; trying again"));
@@ -268,45 +273,49 @@ async fn run_through_outages(job: &Job<'_>, stop: &mut StopSignals, context: &Co
     }
 }
 
-async fn run_with_session(job: &Job<'_>, stop: &mut StopSignals, context: &Context) -> anyhow::Result<Sequel> {
-    let previous = match &job.work {
+async fn run_with_session(
+    invocation: &Invocation<'_>,
+    stop: &mut StopSignals,
+    context: &Context,
+) -> anyhow::Result<NextStep> {
+    let previous = match &invocation.work {
         Work::Command(_) => None,
-        Work::Unit(holder) => holder.previous_session(),
+        Work::Service(holder) => holder.previous_session(),
     };
     let session = tokio::select! {
-        session = Session::open(job.args.name(), job.args.lease(), previous, context) => session?,
-        () = stop.recv() => return Ok(Sequel::Exit(Exit::Interrupted)),
+        session = Session::open(invocation.args.name(), invocation.args.lease(), previous, context) => session?,
+        () = stop.recv() => return Ok(NextStep::Exit(Exit::Interrupted)),
     };
-    let ended = Box::pin(acquire_and_run(job, &session, stop, context)).await;
-    if !matches!(ended, Ok(Sequel::Restart)) {
+    let ended = Box::pin(acquire_and_run(invocation, &session, stop, context)).await;
+    if !matches!(ended, Ok(NextStep::Restart)) {
         session.end().await;
     }
     ended
 }
 
 async fn acquire_and_run(
-    job: &Job<'_>,
+    invocation: &Invocation<'_>,
     session: &Session<'_>,
     stop: &mut StopSignals,
     context: &Context,
-) -> anyhow::Result<Sequel> {
-    let args = job.args;
+) -> anyhow::Result<NextStep> {
+    let args = invocation.args;
     let slots = args.candidate_keys();
-    let contender = Contender::new(session, job.schedule.as_ref(), job.standby.as_ref(), context);
+    let contender = Contender::new(session, invocation.schedule.as_ref(), invocation.standby.as_ref(), context);
     let acquisition = tokio::select! {
         why = session.keep_alive() => return Err(SessionLost(why).into()),
         acquisition = contender.acquire(&slots, args.acquire_timeout) => acquisition?,
-        () = stop.recv() => return Ok(Sequel::Exit(Exit::Interrupted)),
+        () = stop.recv() => return Ok(NextStep::Exit(Exit::Interrupted)),
     };
     let AcquiredLock { held, run, start_delay } = match acquisition {
         Some(Acquisition::Locked(taken)) => taken,
-        Some(Acquisition::AlreadyRun(run)) => return Ok(Sequel::Exit(skip(&run, context))),
+        Some(Acquisition::AlreadyRun(run)) => return Ok(NextStep::Exit(skip(&run, context))),
         None => {
             let holder = describe_holder(&slots[0], context).await;
             return Err(precondition_error(format!("{} is locked{holder}; the command was not run", args.key)));
         }
     };
-    if let Some(standby) = &job.standby
+    if let Some(standby) = &invocation.standby
         && !start_delay.is_zero()
     {
         standby
@@ -315,32 +324,33 @@ async fn acquire_and_run(
         tokio::select! {
             () = sleep(start_delay) => {}
             loss = session.hold(&held, drop) => return Err(SessionLost(loss.why).into()),
-            () = stop.recv() => return Ok(Sequel::Exit(Exit::Interrupted)),
+            () = stop.recv() => return Ok(NextStep::Exit(Exit::Interrupted)),
         }
     }
-    let ended = Box::pin(run_with_lock(job, session, &held, stop, context)).await;
+    let ended = Box::pin(run_with_lock(invocation, session, &held, stop, context)).await;
     let exit_code = match &ended {
-        Ok(Sequel::Restart) => return ended,
-        Ok(Sequel::Exit(Exit::ChildCode(code))) => Some(*code),
-        Ok(Sequel::Stop) => Some(TERMINATED_CODE),
+        Ok(NextStep::Restart) => return ended,
+        Ok(NextStep::Exit(Exit::ChildCode(code))) => Some(*code),
+        Ok(NextStep::Stop) => Some(TERMINATED_CODE),
         Err(error) if !error.is::<ExitError>() => Some(NOT_STARTED_CODE),
         // The lock was lost.
-        Ok(Sequel::Exit(_) | Sequel::Wait) | Err(_) => None,
+        Ok(NextStep::Exit(_) | NextStep::Wait) | Err(_) => None,
     };
-    if job.schedule.is_some() && exit_code != Some(0) && !held.key.starts_with(JOBS_PREFIX) {
+    if invocation.schedule.is_some() && exit_code != Some(0) && !held.key.starts_with(JOBS_PREFIX) {
         context
             .output
             .note(&format!("`konsulctl status` would report this failure if the key began with {JOBS_PREFIX}"));
     }
-    if let Some(standby) = &job.standby {
+    if let Some(standby) = &invocation.standby {
         standby.show_waiting_for_any_holder();
     }
-    let run = run.map(|run| if job.schedule.is_some() { JobRun { exit_code, ..run } } else { run });
+    let run = run.map(|run| if invocation.schedule.is_some() { JobRun { exit_code, ..run } } else { run });
     let value = lock_value(run.as_ref());
     // This happens before the session ends, because a released lock is free at once, without a lock delay.
     let mut release = Box::pin(session.release(&held, &value));
-    let outlasts_outages = args.waits_through_outages() && (job.standby.is_some() || job.schedule.is_some());
-    if outlasts_outages && !matches!(ended, Ok(Sequel::Stop)) {
+    let outlasts_outages =
+        args.waits_through_outages() && (invocation.standby.is_some() || invocation.schedule.is_some());
+    if outlasts_outages && !matches!(ended, Ok(NextStep::Stop)) {
         tokio::select! {
             () = &mut release => return ended,
             () = stop.recv() => {}
@@ -349,7 +359,7 @@ async fn acquire_and_run(
     if timeout(CLEANUP_TIMEOUT, release).await.is_err() {
         context.output.note("no server has answered; the lock is released when the session expires");
     }
-    if job.standby.is_some() { Ok(Sequel::Stop) } else { ended }
+    if invocation.standby.is_some() { Ok(NextStep::Stop) } else { ended }
 }
 
 /// Reports a skip. The host of the run repeats its exit code, so that a retry of a failed unit does not turn it into a success.
@@ -368,22 +378,22 @@ fn skip(JobRun { host, started, exit_code, .. }: &JobRun, context: &Context) -> 
 
 /// Runs the command or the unit while the session holds the lock.
 async fn run_with_lock(
-    job: &Job<'_>,
+    invocation: &Invocation<'_>,
     session: &Session<'_>,
     held: &HeldLock,
     stop: &mut StopSignals,
     context: &Context,
-) -> anyhow::Result<Sequel> {
+) -> anyhow::Result<NextStep> {
     let key = &held.key;
-    let subject = job.args.unit.as_deref().unwrap_or("the command");
+    let subject = invocation.args.unit.as_deref().unwrap_or("the command");
     let environment = [
         ("KONSUL_LOCK_INDEX", held.fencing_token.to_string()),
         ("KONSUL_LOCK_KEY", key.clone()),
         ("KONSUL_LOCK_SESSION", session.id()),
     ];
-    let set_deadline = |deadline| match &job.work {
+    let set_deadline = |deadline| match &invocation.work {
         Work::Command(_) => {}
-        Work::Unit(holder) => holder.set_deadline(deadline),
+        Work::Service(holder) => holder.set_deadline(deadline),
     };
     let lost = async {
         let loss = session.hold(held, set_deadline).await;
@@ -391,26 +401,26 @@ async fn run_with_lock(
         loss
     };
     let lost_error = |end: &str| ExitError::with_code(Exit::PartlyDone, format!("the lock on {key} was lost, {end}"));
-    let standby = job.standby.as_ref();
-    match &job.work {
-        Work::Command(unit) => {
-            unit.hand_over(key)?;
-            match child::run(&job.args.command, environment, lost.map(drop)).await? {
-                CommandOutcome::Exited(code) => Ok(Sequel::Exit(Exit::ChildCode(code))),
+    let standby = invocation.standby.as_ref();
+    match &invocation.work {
+        Work::Command(notifier) => {
+            notifier.hand_over(key)?;
+            match child::run(&invocation.args.command, environment, lost.map(drop)).await? {
+                CommandOutcome::Exited(code) => Ok(NextStep::Exit(Exit::ChildCode(code))),
                 CommandOutcome::Stopped => Err(lost_error("and the command was stopped")),
                 CommandOutcome::PartlyStopped => {
                     Err(lost_error("but processes of the command still run, because they belong to another user"))
                 }
             }
         }
-        Work::Unit(holder) => match Box::pin(holder.run(key, &environment, lost, standby, stop)).await? {
+        Work::Service(holder) => match Box::pin(holder.run(key, &environment, lost, standby, stop)).await? {
             // The `Restart=` of the service may be about to restart this holder, too. The next one stands by.
-            UnitOutcome::Exited(_) if standby.is_some() => Ok(Sequel::Exit(Exit::Done)),
-            UnitOutcome::Exited(code) => Ok(Sequel::Exit(Exit::ChildCode(code))),
-            UnitOutcome::Stopped => Ok(Sequel::Stop),
-            UnitOutcome::LockLost if standby.is_none() => Err(lost_error(&format!("and {subject} was stopped"))),
-            UnitOutcome::LockLost | UnitOutcome::HandedOver => Ok(Sequel::Wait),
-            UnitOutcome::Restarting => Ok(Sequel::Restart),
+            ServiceOutcome::Exited(_) if standby.is_some() => Ok(NextStep::Exit(Exit::Done)),
+            ServiceOutcome::Exited(code) => Ok(NextStep::Exit(Exit::ChildCode(code))),
+            ServiceOutcome::Stopped => Ok(NextStep::Stop),
+            ServiceOutcome::LockLost if standby.is_none() => Err(lost_error(&format!("and {subject} was stopped"))),
+            ServiceOutcome::LockLost | ServiceOutcome::HandedOver => Ok(NextStep::Wait),
+            ServiceOutcome::Restarting => Ok(NextStep::Restart),
         },
     }
 }

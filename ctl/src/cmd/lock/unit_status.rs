@@ -15,14 +15,14 @@ use konsul_api::unit_report::{STANDBY_TEXT, UnitReport, UnitState};
 use sd_notify::NotifyState;
 use std::{cell::Cell, convert::Infallible, env, time::Duration};
 
-/// The unit whose main process this is, if any.
-pub(super) struct Unit {
+/// Notifies systemd on behalf of a command, if this process is the main process of a unit.
+pub(super) struct CommandNotifier {
     is_ready_with_lock: bool,
     has_handed_over: Cell<bool>,
 }
 
-impl Unit {
-    pub(super) fn new(is_standby: bool, context: &Context) -> Unit {
+impl CommandNotifier {
+    pub(super) fn new(is_standby: bool, context: &Context) -> CommandNotifier {
         if is_supervised() && env::var_os("PIDFILE").is_some() {
             context.output.warn(
                 "if the unit has a PIDFile=, clear it, or systemd may take the command for the main process, and let it \
@@ -36,7 +36,7 @@ impl Unit {
                 context.output.warn(&format!("{error:#}; the unit is ready as soon as it holds the lock"));
                 false
             });
-        Unit { is_ready_with_lock: !command_reports_readiness, has_handed_over: Cell::new(false) }
+        CommandNotifier { is_ready_with_lock: !command_reports_readiness, has_handed_over: Cell::new(false) }
     }
 
     /// Serves `WatchdogSec=` until the command starts. From then on, a command that hangs has to be noticed.
