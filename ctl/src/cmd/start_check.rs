@@ -1,5 +1,8 @@
 //! Finds out whether the node of this host would start. `can-restart`, `reboot` and `doctor` use this answer, and package upgrades through
 //! `can-restart`. Only systemd knows the user, variables, credentials and sandbox of the next start, so it starts a copy of the unit.
+//!
+//! This check is frozen. A case that it cannot imitate is reported as not checked, by [`describe_unchecked`], and is not added
+//! to the imitation.
 
 use crate::{
     backup::archive::daemon::KonsuldRunner,
