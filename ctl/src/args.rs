@@ -88,10 +88,15 @@ pub(crate) fn command() -> clap::Command {
 /// Parses the command line.
 pub(crate) fn parse() -> Result<Args, clap::Error> {
     let mut whole = command();
-    let text = whole.try_get_matches_from_mut(std::env::args_os())?;
-    let args = Args::from_arg_matches(&text).map_err(|error| error.format(&mut whole))?;
-    let innermost = std::iter::successors(Some(&text), |text| Some(text.subcommand()?.1)).last().unwrap_or(&text);
-    Ok(Args { datacenter: innermost.try_get_one(DATACENTER_OPTION).ok().flatten().cloned(), ..args })
+    let matches = whole.try_get_matches_from_mut(std::env::args_os())?;
+    let args = Args::from_arg_matches(&matches).map_err(|error| error.format(&mut whole))?;
+    let mut innermost = &matches;
+    while let Some((_name, subcommand)) = innermost.subcommand() {
+        innermost = subcommand;
+    }
+    // Most commands do not have this option.
+    let datacenter = innermost.try_get_one(DATACENTER_OPTION).unwrap_or(None).cloned();
+    Ok(Args { datacenter, ..args })
 }
 
 /// `path`: the words of a command below `parent`.

@@ -5,7 +5,7 @@ use crate::{
     client::ApiRequest,
     context::Context,
     exit::{Exit, ExitError},
-    output::{self, ApiNameCell, yes_no},
+    output::{self, ApiNameCell, Cell, yes_no},
     terminal::prompt,
 };
 use konsul_api::ca::{CaInfo, CaRotation, CaStatus};
@@ -57,15 +57,16 @@ pub(crate) async fn run(ca: &CaCommand, context: &Context) -> anyhow::Result<Exi
         CaCommand::Status => context.send_and_print(&ApiRequest::get("/v1/cluster/ca"), describe).await,
         CaCommand::Export => export(context).await,
         CaCommand::Rotate { compromised: true, .. } => replace_compromised(context).await,
-        CaCommand::Rotate { compromised: false, .. } => {
-            let begun = |begun: &CaRotation| {
-                format!("the replacement by CA {} has started; see `konsulctl ca status`", begun.number)
-            };
-            context
-                .send_and_print(&ApiRequest::post("/v1/cluster/ca/rotate").extend_timeout(CHANGE_TIMEOUT), begun)
-                .await
-        }
+        CaCommand::Rotate { compromised: false, .. } => begin_rotation(context).await,
     }
+}
+
+async fn begin_rotation(context: &Context) -> anyhow::Result<Exit> {
+    let request = ApiRequest::post("/v1/cluster/ca/rotate").extend_timeout(CHANGE_TIMEOUT);
+    let describe = |rotation: &CaRotation| {
+        format!("the replacement by CA {} has started; see `konsulctl ca status`", rotation.number)
+    };
+    context.send_and_print(&request, describe).await
 }
 
 /// The result of `rotate --compromised`.
@@ -136,22 +137,17 @@ async fn wait_for_single_ca(number_min: u64, context: &Context) -> anyhow::Resul
 }
 
 fn describe(status: &CaStatus) -> String {
-    let row = |a: &CaInfo| {
-        output::row(&[
-            &a.number,
-            &ApiNameCell(a.stage),
-            &a.not_after,
-            &a.sealing_key,
-            &yes_no(a.can_sign),
-            &a.fingerprint,
-        ])
-    };
     let columns = ["CA", "STAGE", "VALID UNTIL", "SEALING KEY", "CAN SIGN HERE", "FINGERPRINT"];
-    let authorities = output::table(&columns, status.authorities.iter().map(row));
+    let authorities = output::table(&columns, status.authorities.iter().map(ca_row));
     match describe_rotation(status) {
         Some(progress) => format!("{authorities}\n\n{progress}"),
         None => authorities,
     }
+}
+
+fn ca_row(ca: &CaInfo) -> Vec<Cell> {
+    let CaInfo { number, not_after, sealing_key, fingerprint, .. } = ca;
+    output::row(&[number, &ApiNameCell(ca.stage), not_after, sealing_key, &yes_no(ca.can_sign), fingerprint])
 }
 
 async fn export(context: &Context) -> anyhow::Result<Exit> {
@@ -184,9 +180,11 @@ fn describe_rotation(status: &CaStatus) -> Option<String> {
         }
         Some(waiting) if waiting.is_empty() => "The CA is being replaced.".to_owned(),
         Some(waiting) => {
-            let each: Vec<String> =
-                waiting.iter().map(|w| format!("  {} (node {}): {}", w.name, w.id, w.why)).collect();
-            format!("The CA is being replaced. The replacement waits for\n{}", each.join("\n"))
+            let lines: Vec<String> = waiting
+                .iter()
+                .map(|server| format!("  {} (node {}): {}", server.name, server.id, server.why))
+                .collect();
+            format!("The CA is being replaced. The replacement waits for\n{}", lines.join("\n"))
         }
     })
 }

@@ -80,55 +80,54 @@ pub(crate) async fn run(check: &CheckArgs, context: &Context) -> anyhow::Result<
         let plan = planned_checks(servers, check.write);
         return context.output.print_result(&plan, || plan.join("\n"));
     }
-    let requested = servers.iter().map(|server| check_server(server, context));
-    let checked = future::join_all(requested).await;
+    let checked = future::join_all(servers.iter().map(|server| check_server(server, context))).await;
     let is_reached = checked.iter().any(|checked| checked.cluster_id.is_some());
     let mut findings = merge_findings(checked);
-    let mut is_leaderless = false;
-    if is_reached {
-        let client = context.client.with_servers(servers.to_vec(), REQUEST_TIMEOUT);
-        let leader = check_leader(&client).await;
-        is_leaderless = !leader.ok;
-        findings.push(leader);
-        if !is_leaderless {
-            match check_voters(&client).await {
-                Some(voters) => findings.push(voters),
-                None => context.output.note("unknown: whether all servers are healthy; to see it, run this with sudo"),
-            }
-            findings.push(check_linearizable_read(&client).await);
-        }
-        if !is_leaderless && check.write {
-            findings.extend(check_write_round_trip(&client, context).await?);
-        }
-    }
-    context.output.print_result(&findings, || {
-        let line = |finding: &Finding| format!("{}  {}", if finding.ok { "ok " } else { "BAD" }, finding.found);
-        findings.iter().map(line).collect::<Vec<_>>().join("\n")
-    })?;
     if !is_reached {
+        print_findings(&findings, context)?;
         return Err(precondition_error("no server answers; name others with --server, or start konsuld"));
     }
-    Ok(match (is_leaderless, findings.iter().all(|finding| finding.ok)) {
-        (true, _) => leaderless::report_failure(context).await,
-        (false, true) => Exit::Done,
-        (false, false) => Exit::Failed,
-    })
+    let client = context.client.with_servers(servers.to_vec(), REQUEST_TIMEOUT);
+    let leader = check_leader(&client).await;
+    let has_leader = leader.ok;
+    findings.push(leader);
+    if !has_leader {
+        print_findings(&findings, context)?;
+        return Ok(leaderless::report_failure(context).await);
+    }
+    match check_voters(&client).await {
+        Some(voters) => findings.push(voters),
+        None => context.output.note("unknown: whether all servers are healthy; to see it, run this with sudo"),
+    }
+    findings.push(check_linearizable_read(&client).await);
+    if check.write {
+        findings.extend(check_write_round_trip(&client, context).await?);
+    }
+    print_findings(&findings, context)?;
+    Ok(if findings.iter().all(|finding| finding.ok) { Exit::Done } else { Exit::Failed })
+}
+
+fn print_findings(findings: &[Finding], context: &Context) -> anyhow::Result<Exit> {
+    let line = |finding: &Finding| format!("{}  {}", if finding.ok { "ok " } else { "BAD" }, finding.found);
+    context.output.print_result(&findings, || findings.iter().map(line).collect::<Vec<_>>().join("\n"))
 }
 
 fn planned_checks(servers: &[ServerAddress], write: bool) -> Vec<String> {
     let mut plan: Vec<String> =
         servers.iter().map(|server| format!("would ask {server} for health and metrics")).collect();
     plan.push("would ask for the leader, the servers' health, and one linearizable read".to_owned());
-    plan.extend(write.then(|| "would write, read and delete one key below smoke/".to_owned()));
+    if write {
+        plan.push("would write, read and delete one key below smoke/".to_owned());
+    }
     plan
 }
 
 async fn check_server(server: &ServerAddress, context: &Context) -> ServerFindings {
     let client = context.client.with_servers(vec![server.clone()], REQUEST_TIMEOUT);
-    let checked = |cluster_id, findings| ServerFindings { server: server.clone(), cluster_id, findings };
+
     if let Err(error) = fetch_health(&client, "/health/live").await {
         let text = format!("{server} does not answer ({error:#}): is konsuld running there? journalctl -u konsul");
-        return checked(None, vec![bad_finding(text)]);
+        return ServerFindings { server: server.clone(), cluster_id: None, findings: vec![bad_finding(text)] };
     }
     let mut findings = vec![match fetch_health(&client, "/health/ready").await {
         Ok(health) => ok_or_bad(
@@ -139,14 +138,14 @@ async fn check_server(server: &ServerAddress, context: &Context) -> ServerFindin
         Err(error) => bad_finding(format!("{server} is not ready: {error:#}")),
     }];
     let status = client.get::<ClusterStatus>("/v1/cluster/status").await;
-    let cluster_id = status.map_or_else(|_| String::new(), |status| status.cluster_id);
+    let cluster_id = status.map(|status| status.cluster_id).unwrap_or_default();
     // The time is taken before the request, so that a slow response does not look like a slow clock.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
     match fetch_metrics(&client).await {
         Ok(metrics) => findings.extend(check_metrics(server, &metrics, now)),
         Err(error) => findings.push(bad_finding(format!("{server} returns no metrics: {error:#}"))),
     }
-    checked(Some(cluster_id), findings)
+    ServerFindings { server: server.clone(), cluster_id: Some(cluster_id), findings }
 }
 
 /// Returns all findings in order. A server that belongs to another cluster than the first one adds a finding.
@@ -175,11 +174,10 @@ async fn fetch_metrics(client: &Client) -> anyhow::Result<String> {
 
 /// Returns the value of a metric with this label.
 fn metric_value(metrics: &str, name: &str, label: &str) -> Option<f64> {
-    let of = |line: &str| {
+    metrics.lines().find_map(|line| {
         let (labels, value) = line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once(' ')?;
         if labels.contains(label) { value.parse().ok() } else { None }
-    };
-    metrics.lines().find_map(of)
+    })
 }
 
 /// Returns the findings about the server's disk, clock and certificate. `now` is the time of this host.
@@ -230,16 +228,18 @@ async fn check_voters(client: &Client) -> Option<Finding> {
         Err(error) if error.status() == Some(STATUS_FORBIDDEN) => return None,
         Err(_) => {}
     }
-    let found = client.get::<Problems>("/v1/cluster/problems").await.map(|found| found.problems).unwrap_or_default();
-    let of_servers = found.into_iter().find(|found| matches!(found.kind, ProblemKind::Member | ProblemKind::Quorum));
-    // Without the permission to read it, or while the health has just changed, only autopilot knows more.
-    let runbook =
-        of_servers.as_ref().and_then(|found| found.reason).unwrap_or(ProblemReason::MemberUnhealthy).runbook();
-    let what = of_servers.map_or_else(
-        || "a server is not healthy".to_owned(),
-        |found| escape_single_line(found.explanation.title.as_bytes()),
-    );
-    Some(bad_finding(format!("{what}; see `konsulctl autopilot state` and runbooks/{runbook}")))
+    let problems = client.get::<Problems>("/v1/cluster/problems").await.map(|response| response.problems);
+    let server_problem = problems
+        .unwrap_or_default()
+        .into_iter()
+        .find(|problem| matches!(problem.kind, ProblemKind::Member | ProblemKind::Quorum));
+    let (title, reason) = match server_problem {
+        Some(problem) => (escape_single_line(problem.explanation.title.as_bytes()), problem.reason),
+        // Without the permission to read it, or while the health has just changed, only autopilot knows more.
+        None => ("a server is not healthy".to_owned(), None),
+    };
+    let runbook = reason.unwrap_or(ProblemReason::MemberUnhealthy).runbook();
+    Some(bad_finding(format!("{title}; see `konsulctl autopilot state` and runbooks/{runbook}")))
 }
 
 /// Performs a linearizable read. The key does not matter: a majority has to confirm the leader.
@@ -262,20 +262,28 @@ async fn check_write_round_trip(client: &Client, context: &Context) -> anyhow::R
     }
     let mut findings = Vec::new();
     for server in context.client.servers() {
-        let one = context.client.with_servers(vec![server.clone()], REQUEST_TIMEOUT);
-        let request = ApiRequest::get(Path::kv(&key).with_flag("consistent", true).with_flag("raw", true));
-        let read: anyhow::Result<Vec<u8>> =
-            async { Ok(one.send_expecting_success(&request).await?.bytes().await?) }.await;
-        let is_same = read.as_ref().is_ok_and(|value| *value == key.as_bytes());
-        let wrong =
-            read.map_or_else(|error| format!("{error:#}"), |value| String::from_utf8_lossy(&value).into_owned());
-        let wrong = format!("{server} does not return {key}: {wrong}");
-        findings.push(ok_or_bad(is_same, format!("{server} returns the written key"), wrong));
+        findings.push(check_written_key(server, &key, context).await);
     }
-    let deleted = client.send_expecting_success(&ApiRequest::delete(Path::kv(&key))).await;
-    let wrong = deleted.as_ref().err().map_or_else(String::new, |error| format!("could not delete {key}: {error:#}"));
-    findings.push(ok_or_bad(deleted.is_ok(), "the written key was deleted".to_owned(), wrong));
+    findings.push(match client.send_expecting_success(&ApiRequest::delete(Path::kv(&key))).await {
+        Ok(_) => ok_finding("the written key was deleted".to_owned()),
+        Err(error) => bad_finding(format!("could not delete {key}: {error:#}")),
+    });
     Ok(findings)
+}
+
+/// Checks that this server returns the written key, whose value is its name.
+async fn check_written_key(server: &ServerAddress, key: &str, context: &Context) -> Finding {
+    let client = context.client.with_servers(vec![server.clone()], REQUEST_TIMEOUT);
+    match read_consistently(key, &client).await {
+        Ok(value) if value == key.as_bytes() => ok_finding(format!("{server} returns the written key")),
+        Ok(value) => bad_finding(format!("{server} does not return {key}: {}", String::from_utf8_lossy(&value))),
+        Err(error) => bad_finding(format!("{server} does not return {key}: {error:#}")),
+    }
+}
+
+async fn read_consistently(key: &str, client: &Client) -> anyhow::Result<Vec<u8>> {
+    let request = ApiRequest::get(Path::kv(key).with_flag("consistent", true).with_flag("raw", true));
+    Ok(client.send_expecting_success(&request).await?.bytes().await?)
 }
 
 #[cfg(test)]

@@ -214,17 +214,12 @@ pub(crate) async fn run(cluster: ClusterCommand, context: &Context) -> anyhow::R
         ClusterCommand::Check(args) => check::run(&args, context).await,
         ClusterCommand::Leader => show_leader(context).await,
         ClusterCommand::Peers => {
-            context
-                .send_and_print(&ApiRequest::get("/v1/cluster/peers"), |peers: &Vec<Member>| members_table(peers))
-                .await
+            let request = ApiRequest::get("/v1/cluster/peers");
+            context.send_and_print(&request, |peers: &Vec<Member>| members_table(peers)).await
         }
         ClusterCommand::Snapshot { action: None } => {
-            context
-                .send_and_print(
-                    &ApiRequest::put("/v1/cluster/snapshot").extend_timeout(SNAPSHOT_TIMEOUT),
-                    describe_snapshot,
-                )
-                .await
+            let request = ApiRequest::put("/v1/cluster/snapshot").extend_timeout(SNAPSHOT_TIMEOUT);
+            context.send_and_print(&request, describe_snapshot).await
         }
         ClusterCommand::Snapshot { action: Some(SnapshotAction::Save { file, konsuld }) } => {
             cmd_snapshot::run(SnapshotCommand::Save(SaveArgs::to_file(file, konsuld)), context).await
@@ -279,7 +274,7 @@ async fn show_status(context: &Context) -> anyhow::Result<Exit> {
     let problems = if has_headline { cluster::fetch_problems(&context.client).await } else { None };
     context.output.print_result(&status, || match status.members.as_slice() {
         [] => status_summary(&status, problems, agent),
-        them => format!("{}\n\n{}", status_summary(&status, problems, agent), members_table(them)),
+        members => format!("{}\n\n{}", status_summary(&status, problems, agent), members_table(members)),
     })?;
     context.has_printed_reachability.set(true);
     Ok(Exit::Done)
@@ -305,24 +300,23 @@ async fn partial_status(error: &ClientError, context: &Context) -> Option<Vec<pr
 async fn describe_agent(context: &Context) -> Option<String> {
     let health = cluster::fetch_health(&context.client, "/health/ready").await.ok()?;
     let server = format!("an agent that uses the server {}", health.server?);
-    // They name the changes that wait for a server.
-    Some(std::iter::once(server).chain(health.warnings).collect::<Vec<_>>().join("; "))
+    let mut parts = vec![server];
+    // The warnings name the changes that wait for a server.
+    parts.extend(health.warnings);
+    Some(parts.join("; "))
 }
 
 /// `agent`: the description of the answering host if it is an agent.
 fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Option<String>) -> String {
     let node = &status.node;
     if let Some(waiting) = &node.waiting {
-        let mut pairs = vec![("Cluster", "none yet".to_owned()), ("Node", node.name.clone())];
-        pairs.push(("Now", waiting.clone()));
-        if !node.contacts.is_empty() {
-            pairs.push(("Contacts", node.contacts.join(", ")));
-        }
-        return output::format_fields(&pairs);
+        return waiting_node_summary(node, waiting);
     }
-    let links = problems.iter().flat_map(|found| &found.cluster.links);
-    let mut pairs =
-        problems.as_ref().map(|found| problems::status_fields(found, !status.has_quorum)).unwrap_or_default();
+    let links = problems.iter().flat_map(|problems| &problems.cluster.links);
+    let mut pairs = match &problems {
+        Some(problems) => problems::status_fields(problems, !status.has_quorum),
+        None => Vec::new(),
+    };
     pairs.extend([
         ("Cluster", Cell::new(if status.cluster_id.is_empty() { "none yet" } else { &status.cluster_id })),
         ("Leader", leader_cell(status)),
@@ -343,16 +337,26 @@ fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Opt
     }
     pairs.extend(links.map(|link| ("Link", Cell::new(cluster::links::describe(link)))));
     pairs.extend(agent.map(|agent| ("This host", Cell::new(agent))));
-    pairs.extend(status.tls_enabled.map(|is_on| ("TLS between nodes", Cell::new(if is_on { "yes" } else { "no" }))));
-    if let Some(own) = &node.certificate {
-        let by = own
-            .authority
-            .map_or_else(|| "from files".to_owned(), |number| format!("CA {number}, renews automatically"));
-        pairs.push(("Certificate", Cell::new(format!("until {} ({by})", own.not_after))));
+    pairs.extend(status.tls_enabled.map(|is_on| ("TLS between nodes", Cell::new(yes_no(is_on)))));
+    if let Some(certificate) = &node.certificate {
+        let issuer = match certificate.authority {
+            Some(number) => format!("CA {number}, renews automatically"),
+            None => "from files".to_owned(),
+        };
+        pairs.push(("Certificate", Cell::new(format!("until {} ({issuer})", certificate.not_after))));
     }
     pairs.extend(node.warnings.iter().map(|warning| ("Warning", problem_cell(warning))));
     pairs.extend(node.read_only.iter().map(|reason| ("Read only", problem_cell(reason))));
     pairs.extend(node.fenced.iter().map(|reason| ("Fenced", problem_cell(reason))));
+    output::format_fields(&pairs)
+}
+
+/// Describes a node that is not in a cluster yet. `activity`: what it does now.
+fn waiting_node_summary(node: &NodeStatus, activity: &str) -> String {
+    let mut pairs = vec![("Cluster", "none yet".to_owned()), ("Node", node.name.clone()), ("Now", activity.to_owned())];
+    if !node.contacts.is_empty() {
+        pairs.push(("Contacts", node.contacts.join(", ")));
+    }
     output::format_fields(&pairs)
 }
 
@@ -366,19 +370,20 @@ fn leader_cell(status: &ClusterStatus) -> Cell {
 
 /// Returns whether a server advertises its HTTP API on loopback, but has its peers on other hosts. On those, the URL leads to another server.
 fn is_local_only(http_url: &str, rpc_address: &str) -> bool {
-    let is_loopback = |address: &str| {
-        let Ok(uri) = address.parse::<Uri>() else { return false };
-        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-    };
     is_loopback(http_url) && !is_loopback(rpc_address)
+}
+
+fn is_loopback(address: &str) -> bool {
+    let Ok(uri) = address.parse::<Uri>() else { return false };
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 /// Describes the role of the node that answers. A leader that is cut off does not know yet whether another node leads.
 fn responding_node_role(status: &ClusterStatus) -> String {
     match (status.node.role, &status.leader) {
         (Role::Leader, None) => "leader without a majority".to_owned(),
-        (own, _) => ApiNameCell(own).to_string(),
+        (role, _) => ApiNameCell(role).to_string(),
     }
 }
 
@@ -390,13 +395,17 @@ fn quorum_cell(status: &ClusterStatus) -> Cell {
 }
 
 fn failure_tolerance_cell(status: &ClusterStatus) -> Cell {
-    let is_small = status.members.iter().filter(|member| member.voter).count() < 3;
-    match (status.leader.is_some(), status.healthy, status.failure_tolerance) {
-        (false, ..) => problem_cell("0"),
-        (true, None, _) => Cell::new("unknown: the leader has not reported yet"),
-        (true, Some(_), 0) if !is_small => problem_cell("0"),
-        (true, Some(_), may_fail) => Cell::new(may_fail),
+    if status.leader.is_none() {
+        return problem_cell("0");
     }
+    if status.healthy.is_none() {
+        return Cell::new("unknown: the leader has not reported yet");
+    }
+    let should_tolerate_failure = status.members.iter().filter(|member| member.voter).count() >= 3;
+    if should_tolerate_failure && status.failure_tolerance == 0 {
+        return problem_cell("0");
+    }
+    Cell::new(status.failure_tolerance)
 }
 
 fn health_cell(status: &ClusterStatus) -> Cell {
@@ -415,22 +424,29 @@ fn index(node: &NodeStatus) -> String {
 
 fn members_table(members: &[Member]) -> String {
     let has_problems = members.iter().any(|member| member.problem.is_some());
-    let row = |m: &Member| {
-        let role = ApiNameCell(m.role);
-        let voter = yes_no(m.voter);
-        let contact = m.last_contact_ms.map_or_else(unknown_placeholder, format_last_contact);
-        let encryption = m.encryption.clone().unwrap_or_else(unknown_placeholder);
-        let state = member_state_cell(m.state);
-        let http = if is_local_only(&m.http, &m.rpc) { "local only" } else { m.http.as_str() };
-        let mut cells =
-            output::row(&[&m.name, &m.id, &role, &voter, &m.rpc, &http, &format_lag(m), &contact, &encryption, &state]);
-        cells.extend(has_problems.then(|| Cell::new(m.problem.as_deref().unwrap_or_default())));
-        cells
-    };
     let mut columns = vec!["NODE", "ID", "ROLE", "VOTER", "RPC", "HTTP", "LAG", "LAST CONTACT", "ENCRYPTION", "STATE"];
-    columns.extend(has_problems.then_some("PROBLEM"));
+    if has_problems {
+        columns.push("PROBLEM");
+    }
     let dispensable = ["HTTP", "ENCRYPTION", "ID", "RPC", "LAST CONTACT", "LAG"];
-    output::table_with_optional_columns(&columns, &dispensable, members.iter().map(row))
+    let rows = members.iter().map(|member| member_row(member, has_problems));
+    output::table_with_optional_columns(&columns, &dispensable, rows)
+}
+
+fn member_row(member: &Member, has_problem_column: bool) -> Vec<Cell> {
+    let Member { name, id, rpc, .. } = member;
+    let role = ApiNameCell(member.role);
+    let voter = yes_no(member.voter);
+    let http = if is_local_only(&member.http, rpc) { "local only" } else { member.http.as_str() };
+    let lag = format_lag(member);
+    let contact = member.last_contact_ms.map_or_else(unknown_placeholder, format_last_contact);
+    let encryption = member.encryption.clone().unwrap_or_else(unknown_placeholder);
+    let state = member_state_cell(member.state);
+    let mut cells = output::row(&[name, id, &role, &voter, rpc, &http, &lag, &contact, &encryption, &state]);
+    if has_problem_column {
+        cells.push(Cell::new(member.problem.as_deref().unwrap_or_default()));
+    }
+    cells
 }
 
 fn member_state_cell(state: Option<MemberState>) -> Cell {
@@ -465,18 +481,17 @@ async fn show_leader(context: &Context) -> anyhow::Result<Exit> {
         Err(error) if error.is_leaderless() => None,
         Err(error) => return Err(error.into()),
     };
-    let Some(found) = &leader else {
+    let Some(Leader { name, id, rpc, http, .. }) = &leader else {
         context.output.print_result(&leader, || "no leader".to_owned())?;
         return Ok(leaderless::report_failure(context).await);
     };
-    let scope =
-        if is_local_only(&found.http, &found.rpc) { format!(" (only on {})", found.name) } else { String::new() };
+    let scope = if is_local_only(http, rpc) { format!(" (only on {name})") } else { String::new() };
     context.output.print_result(&leader, || {
         output::format_fields(&[
-            ("Node", found.name.clone()),
-            ("Id", found.id.to_string()),
-            ("RPC", found.rpc.clone()),
-            ("HTTP", format!("{}{scope}", found.http)),
+            ("Node", name.clone()),
+            ("Id", id.to_string()),
+            ("RPC", rpc.clone()),
+            ("HTTP", format!("{http}{scope}")),
         ])
     })
 }

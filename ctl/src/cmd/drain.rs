@@ -39,24 +39,7 @@ pub(crate) async fn run(DrainArgs { id, wait }: &DrainArgs, context: &Context) -
     if has_ended(context) {
         return context.output.print_result(&false, || format!("{id} has ended already"));
     }
-    let mut is_in_use = false;
-    let withdrawn = timeout(WITHDRAWAL_TIMEOUT, async {
-        let unknown = || format!("this host has no service with the id {id}");
-        while !is_critical_on_host(&context.client, id, None).await?.with_context(unknown)? {
-            is_in_use = true;
-            sleep(POLL_INTERVAL).await;
-        }
-        anyhow::Ok(())
-    });
-    match withdrawn.await {
-        Ok(withdrawn) => withdrawn?,
-        Err(_) if is_in_use => {
-            bail!(
-                "{id} is still in DNS; this command is for ExecStop= of a unit that a `unit` check of the service names"
-            )
-        }
-        Err(_) => bail!("it is unknown whether {id} has left DNS, because konsuld has not answered"),
-    }
+    wait_until_withdrawn(id, context).await?;
     // Load balancers that ask this host get their time even without a leader.
     let (recorded, ()) =
         tokio::join!(timeout(WITHDRAWAL_TIMEOUT, Box::pin(wait_until_recorded(id, context))), sleep(*wait));
@@ -65,28 +48,58 @@ pub(crate) async fn run(DrainArgs { id, wait }: &DrainArgs, context: &Context) -
     context.output.print_result(&true, || format!("clients have had {wait:?} to leave {id}"))
 }
 
+/// Waits until this host has a critical check of the instance.
+async fn wait_until_withdrawn(id: &str, context: &Context) -> anyhow::Result<()> {
+    let mut has_answered = false;
+    let poll = async {
+        loop {
+            match is_critical_on_host(&context.client, id, None).await? {
+                Some(true) => return anyhow::Ok(()),
+                Some(false) => has_answered = true,
+                None => bail!("this host has no service with the id {id}"),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    match timeout(WITHDRAWAL_TIMEOUT, poll).await {
+        Ok(withdrawn) => withdrawn,
+        Err(_) if has_answered => {
+            bail!(
+                "{id} is still in DNS; this command is for ExecStop= of a unit that a `unit` check of the service names"
+            )
+        }
+        Err(_) => bail!("it is unknown whether {id} has left DNS, because konsuld has not answered"),
+    }
+}
+
 /// Returns whether the application has ended by itself, so that a delay would only postpone its restart.
 fn has_ended(context: &Context) -> bool {
     // systemd sets this if the main process has ended. A start script ends at once, and leaves the application running.
-    std::env::var_os("EXIT_CODE").is_some()
-        && program::own_unit_property("RemainAfterExit").map_or_else(
-            |error| {
-                context.output.warn(&format!("{error:#}; the application may still be running"));
-                false
-            },
-            |remains| remains == "no",
-        )
+    if std::env::var_os("EXIT_CODE").is_none() {
+        return false;
+    }
+    match program::own_unit_property("RemainAfterExit") {
+        Ok(remains) => remains == "no",
+        Err(error) => {
+            context.output.warn(&format!("{error:#}; the application may still be running"));
+            false
+        }
+    }
 }
 
 /// Waits until the catalog, from which DNS answers, has a critical check that withdraws the instance.
 async fn wait_until_recorded(id: &str, context: &Context) -> anyhow::Result<()> {
     let host = fetch_host_name(&context.client).await?;
-    let withdraws = |check: &Check| {
-        let applies = check.service_id.is_empty() || check.service_id.eq_ignore_ascii_case(id);
-        applies && check.status == "critical" && check.check_id != SHUTDOWN_CHECK_ID
-    };
-    while !context.client.get::<Vec<Check>>(Path::of_object("/v1/health/node/", &host)).await?.iter().any(withdraws) {
+    loop {
+        let checks: Vec<Check> = context.client.get(Path::of_object("/v1/health/node/", &host)).await?;
+        if checks.iter().any(|check| withdraws_instance(check, id)) {
+            return Ok(());
+        }
         sleep(POLL_INTERVAL).await;
     }
-    Ok(())
+}
+
+fn withdraws_instance(check: &Check, id: &str) -> bool {
+    let applies = check.service_id.is_empty() || check.service_id.eq_ignore_ascii_case(id);
+    applies && check.status == "critical" && check.check_id != SHUTDOWN_CHECK_ID
 }

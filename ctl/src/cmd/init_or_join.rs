@@ -7,7 +7,7 @@ use crate::{
     context::Context,
     exit::{Exit, usage_error},
 };
-use anyhow::Context as _;
+use anyhow::bail;
 use konsul_api::{
     cluster::{JoinClusterRequest, JoinedResponse},
     join_token::{JoinTokenRequest, JoinTokenResponse, JoinTokenRevoked},
@@ -23,25 +23,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) async fn init(datacenter: Option<&str>, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::new("/v1/cluster/init").with_optional_param("datacenter", datacenter);
     let request = ApiRequest::post(path).extend_timeout(JOIN_TIMEOUT);
-    let text = |entered: &JoinedResponse| {
-        let sudo = server::sudo_prefix();
-        format!(
-            "Cluster {} is formed; {} is its first member.\n\nTo add a node, here:       {sudo}konsulctl cluster generate-token\n\
-             then on the new node:    {sudo}konsulctl cluster join -    # and paste the token",
-            entered.cluster_id, entered.name
-        )
-    };
+
     let entered: JoinedResponse = context.client.send_for_json(&request).await?;
     warn_if_host_was_renamed(&entered, context);
-    if let Some(name) = datacenter {
-        timeout(JOIN_TIMEOUT, until_named(name, context)).await.ok().with_context(|| {
-            format!(
-                "the cluster is formed, but does not answer as the datacenter {name}; see `systemctl status konsul`. A \
-                 konsuld before 1.1 takes the name only from http.datacenter"
-            )
-        })?;
+    if let Some(name) = datacenter
+        && timeout(JOIN_TIMEOUT, until_named(name, context)).await.is_err()
+    {
+        bail!(
+            "the cluster is formed, but does not answer as the datacenter {name}; see `systemctl status konsul`. A \
+             konsuld before 1.1 takes the name only from http.datacenter"
+        );
     }
-    context.output.print_result(&entered, || text(&entered))
+    context.output.print_result(&entered, || describe_formed(&entered))
+}
+
+fn describe_formed(entered: &JoinedResponse) -> String {
+    let sudo = server::sudo_prefix();
+    format!(
+        "Cluster {} is formed; {} is its first member.\n\nTo add a node, here:       {sudo}konsulctl cluster generate-token\n\
+         then on the new node:    {sudo}konsulctl cluster join -    # and paste the token",
+        entered.cluster_id, entered.name
+    )
 }
 
 /// Waits until the node has restarted with this name of its datacenter, and leads again.
@@ -74,25 +76,28 @@ pub(super) async fn join(token: &str, via: Vec<String>, context: &Context) -> an
     let request = ApiRequest::post("/v1/cluster/join")
         .json(&JoinClusterRequest::with_token(token, via))?
         .extend_timeout(JOIN_TIMEOUT);
-    let text = |entered: &JoinedResponse| {
-        if entered.restarts {
-            return format!(
-                "{} leaves its present cluster, starts again and joins with the token; `konsulctl cluster status` shows its \
-                 progress",
-                entered.name
-            );
-        }
-        if entered.node_id == 0 {
-            return format!("{} joined cluster {} as an agent", entered.name, entered.cluster_id);
-        }
-        describe_new_member(entered)
-    };
+
     let entered: JoinedResponse = context.client.send_for_json(&request).await?;
     warn_if_host_was_renamed(&entered, context);
-    if entered.node_id == 0 && !entered.restarts && !cluster::wait_for_agent(&context.client).await {
+    let is_new_agent = entered.node_id == 0 && !entered.restarts;
+    if is_new_agent && !cluster::wait_for_agent(&context.client).await {
         context.output.warn("this host has joined, but its agent does not answer yet; see `systemctl status konsul`");
     }
-    context.output.print_result(&entered, || text(&entered))
+    context.output.print_result(&entered, || describe_joined(&entered))
+}
+
+fn describe_joined(entered: &JoinedResponse) -> String {
+    if entered.restarts {
+        return format!(
+            "{} leaves its present cluster, starts again and joins with the token; `konsulctl cluster status` shows its \
+             progress",
+            entered.name
+        );
+    }
+    if entered.node_id == 0 {
+        return format!("{} joined cluster {} as an agent", entered.name, entered.cluster_id);
+    }
+    describe_new_member(entered)
 }
 
 /// Creates a token for one node, and has the answering member hand it over.

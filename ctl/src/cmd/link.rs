@@ -146,26 +146,35 @@ async fn create(token: &str, via: Vec<String>, context: &Context) -> anyhow::Res
 
 async fn list(context: &Context) -> anyhow::Result<Exit> {
     let links = fetch_links(&context.client).await?;
-    let row = |link: &LinkInfo| {
-        let outgoing = link.outgoing.as_ref().map_or_else(|| "-".to_owned(), describe_outgoing);
-        let is_down = servers(link).any(|server| server.state.is_down());
-        let incoming = link.incoming.as_ref().map_or("-", |incoming| {
-            if incoming.policy == DEFAULT_LINK_POLICY { "reads hosts and services" } else { "has its own policy" }
-        });
-        let addresses = link.outgoing.as_ref().map_or_else(|| "-".to_owned(), |outgoing| outgoing.addresses.join(", "));
-        let outgoing = if is_down { problem_cell(outgoing) } else { Cell::new(outgoing) };
-        output::row(&[&link.datacenter, &outgoing, &incoming, &addresses])
-    };
-    context.output.print_list(&links, "no links; create one with `konsulctl cluster link`", || {
-        let header = ["DATACENTER", "OUTGOING", "INCOMING", "ADDRESSES"];
-        let mut text = output::table_with_optional_columns(&header, &["ADDRESSES"], links.iter().map(row));
-        for link in &links {
-            for LinkHealth { server, cause, .. } in servers(link).filter(|server| server.state.is_down()) {
-                text.push_str(&format!("\n{server} to {}: {cause}", link.datacenter));
-            }
+    context.output.print_list(&links, "no links; create one with `konsulctl cluster link`", || describe_links(&links))
+}
+
+/// Returns a table of the links, and a line for each server that cannot use one.
+fn describe_links(links: &[LinkInfo]) -> String {
+    let header = ["DATACENTER", "OUTGOING", "INCOMING", "ADDRESSES"];
+    let mut text = output::table_with_optional_columns(&header, &["ADDRESSES"], links.iter().map(link_row));
+    for link in links {
+        for LinkHealth { server, cause, .. } in servers(link).filter(|server| server.state.is_down()) {
+            text.push_str(&format!("\n{server} to {}: {cause}", link.datacenter));
         }
-        text
-    })
+    }
+    text
+}
+
+fn link_row(link: &LinkInfo) -> Vec<Cell> {
+    let is_down = servers(link).any(|server| server.state.is_down());
+    let outgoing = match &link.outgoing {
+        Some(outgoing) if is_down => problem_cell(describe_outgoing(outgoing)),
+        Some(outgoing) => Cell::new(describe_outgoing(outgoing)),
+        None => Cell::new("-"),
+    };
+    let incoming = match &link.incoming {
+        Some(incoming) if incoming.policy == DEFAULT_LINK_POLICY => "reads hosts and services",
+        Some(_) => "has its own policy",
+        None => "-",
+    };
+    let addresses = link.outgoing.as_ref().map_or_else(|| "-".to_owned(), |outgoing| outgoing.addresses.join(", "));
+    output::row(&[&link.datacenter, &outgoing, &incoming, &addresses])
 }
 
 async fn show_policy(datacenter: &str, context: &Context) -> anyhow::Result<Exit> {
@@ -212,14 +221,18 @@ async fn remove(datacenter: &str, only: Option<Direction>, context: &Context) ->
     let path = item_path(datacenter).with_optional_param("only", only.map(|only| ApiNameCell(only).to_string()));
     let _left: Option<LinkInfo> = context.client.send_for_json(&ApiRequest::delete(path)).await?;
     let name = &before.datacenter;
-    let incoming = before.incoming.as_ref().filter(|_| only != Some(Direction::Outgoing));
-    let removed = match (before.outgoing.is_some() && only != Some(Direction::Incoming), incoming.is_some()) {
+    let removes_outgoing = before.outgoing.is_some() && only != Some(Direction::Incoming);
+    let removes_incoming = before.incoming.is_some() && only != Some(Direction::Outgoing);
+    let removed = match (removes_outgoing, removes_incoming) {
         (true, true) => "links to and from",
         (true, false) => "link to",
         (false, _) => "link from",
     };
     context.output.print_result(&before, || format!("removed the {removed} {name}"))?;
-    if let Some(incoming) = incoming.filter(|incoming| incoming.policy != DEFAULT_LINK_POLICY) {
+    if removes_incoming
+        && let Some(incoming) = &before.incoming
+        && incoming.policy != DEFAULT_LINK_POLICY
+    {
         context.output.note(&format!("Its policy was:\n{}", incoming.policy.trim_end()));
     }
     let option = match only {

@@ -101,33 +101,29 @@ enum MoveVotesStep {
 
 /// Returns the steps. Votes are added before others are taken, so that no step leaves fewer voters than the result has.
 fn plan_vote_move(status: &ClusterStatus, wanted: &[&Member]) -> Vec<MoveVotesStep> {
-    let is_wanted = |member: &Member| wanted.iter().any(|other| other.id == member.id);
-    let leader = status.leader.as_ref().map(|leader| leader.id);
-    let new = wanted.iter().filter(|member| !member.voter).map(|member| MoveVotesStep::Promote(member.id));
-    let leads = leader.is_some_and(|leader| wanted.iter().any(|member| member.id == leader));
-    let lead = wanted.first().filter(|_| !leads).map(|first| MoveVotesStep::TransferLeadership(first.id));
+    let mut steps = Vec::new();
+    steps.extend(wanted.iter().filter(|member| !member.voter).map(|member| MoveVotesStep::Promote(member.id)));
+    let leader_stays = status.leader.as_ref().is_some_and(|leader| has_member(wanted, leader.id));
+    if !leader_stays && let Some(successor) = wanted.first() {
+        steps.push(MoveVotesStep::TransferLeadership(successor.id));
+    }
     // A member that does not vote yet may be about to.
-    let mut others: Vec<&Member> = status.members.iter().filter(|member| !is_wanted(member)).collect();
+    let mut others: Vec<&Member> = status.members.iter().filter(|member| !has_member(wanted, member.id)).collect();
     // Members that are down come first, so that no step leaves a cluster that survives no failure.
     others.sort_by_key(|member| member.state != Some(MemberState::Down));
-    new.chain(lead).chain(others.into_iter().map(|member| MoveVotesStep::Demote(member.id))).collect()
+    steps.extend(others.into_iter().map(|member| MoveVotesStep::Demote(member.id)));
+    steps
+}
+
+fn has_member(members: &[&Member], id: u64) -> bool {
+    members.iter().any(|member| member.id == id)
 }
 
 /// Gives the votes to these members, and takes those of the others.
 pub(crate) async fn move_votes(args: &MoveVotesArgs, context: &Context) -> anyhow::Result<Exit> {
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
     check_majority(&status)?;
-    let member = |name: &String| {
-        let by_id = || status.members.iter().find(|member| member.id.to_string() == *name);
-        let found = find_by_name(&status.members, name, |member| &member.name).or_else(by_id);
-        found.ok_or_else(|| precondition_error(format!("{name} is not a member of this cluster; nothing was changed")))
-    };
-    let mut wanted = args.voters.iter().map(member).collect::<anyhow::Result<Vec<_>>>()?;
-    wanted.sort_by_key(|member| member.id);
-    wanted.dedup_by_key(|member| member.id);
-    if let Some(problem) = wanted.iter().find_map(|member| member.problem.as_ref().map(|why| (&member.name, why))) {
-        return Err(precondition_error(format!("{} cannot vote now: {}; nothing was changed", problem.0, problem.1)));
-    }
+    let wanted = find_new_voters(&status, &args.voters)?;
     let before = status.members.iter().filter(|member| member.voter).count();
     // Fewer voters may be the end of an interrupted move. A cluster that survives no failure at all is a mistake.
     if wanted.len() < 3 && before >= 3 && !args.force.force {
@@ -137,23 +133,13 @@ pub(crate) async fn move_votes(args: &MoveVotesArgs, context: &Context) -> anyho
         );
         return Err(precondition_error(text));
     }
-    let is_wanted = |member: &Member| wanted.iter().any(|other| other.id == member.id);
+    let is_wanted = |member: &Member| has_member(&wanted, member.id);
     let is_forced = wanted.len() < 3 || args.force.force || is_below_min_quorum(wanted.len(), context).await?;
     let mut is_changed = false;
     for step in plan_vote_move(&status, &wanted) {
         match step {
             MoveVotesStep::Promote(id) => promote(id, args.wait, context).await?,
-            MoveVotesStep::TransferLeadership(id) => {
-                // The answering node refuses a successor until it has learnt of its promotion.
-                verify_voters(|member| member.voter || member.id != id, context).await?;
-                let request = LeaderTransferRequest { to: Some(id.to_string()) };
-                let request =
-                    ApiRequest::put("/v1/cluster/transfer-leadership").json(&request)?.extend_timeout(CHANGE_TIMEOUT);
-                // Each request names the wanted state, so it may be sent twice.
-                let response: LeaderTransferResponse =
-                    context.client.json_with_retry(&request, CHANGE_TIMEOUT).await.context(INCOMPLETE_MOVE_HINT)?;
-                context.output.print_step_result("lead", &response, || format!("{} leads", response.to.name))?;
-            }
+            MoveVotesStep::TransferLeadership(id) => transfer_leadership(id, context).await?,
             MoveVotesStep::Demote(id) => {
                 verify_voters(|member| member.voter || !is_wanted(member), context).await?;
                 // Only the leader can check the number of voters at the moment of the change.
@@ -173,6 +159,38 @@ pub(crate) async fn move_votes(args: &MoveVotesArgs, context: &Context) -> anyho
         context.output.print_step_result("done", &args.voters, || "these members vote already".to_owned())?;
     }
     Ok(Exit::Done)
+}
+
+/// Returns the members with these names or ids, sorted by id. Fails if one of them cannot vote.
+fn find_new_voters<'s>(status: &'s ClusterStatus, names: &[String]) -> anyhow::Result<Vec<&'s Member>> {
+    let mut voters = Vec::new();
+    for name in names {
+        let by_name = find_by_name(&status.members, name, |member| &member.name);
+        let by_id = status.members.iter().find(|member| member.id.to_string() == *name);
+        let Some(member) = by_name.or(by_id) else {
+            return Err(precondition_error(format!("{name} is not a member of this cluster; nothing was changed")));
+        };
+        voters.push(member);
+    }
+    voters.sort_by_key(|member| member.id);
+    voters.dedup_by_key(|member| member.id);
+    for voter in &voters {
+        if let Some(problem) = &voter.problem {
+            return Err(precondition_error(format!("{} cannot vote now: {problem}; nothing was changed", voter.name)));
+        }
+    }
+    Ok(voters)
+}
+
+async fn transfer_leadership(id: u64, context: &Context) -> anyhow::Result<()> {
+    // The answering node refuses a successor until it has learnt of its promotion.
+    verify_voters(|member| member.voter || member.id != id, context).await?;
+    let request = LeaderTransferRequest { to: Some(id.to_string()) };
+    let request = ApiRequest::put("/v1/cluster/transfer-leadership").json(&request)?.extend_timeout(CHANGE_TIMEOUT);
+    // Each request names the wanted state, so it may be sent twice.
+    let response: LeaderTransferResponse =
+        context.client.json_with_retry(&request, CHANGE_TIMEOUT).await.context(INCOMPLETE_MOVE_HINT)?;
+    context.output.print_step_result("lead", &response, || format!("{} leads", response.to.name))
 }
 
 /// Returns whether autopilot's `MinQuorum` is above this number of voters, and warns if so. The voters that the user names take precedence.

@@ -69,9 +69,9 @@ pub(crate) async fn run_health(args: &HealthArgs, context: &Context) -> anyhow::
         ready: if args.live { None } else { Some(fetch_health(&context.client, "/health/ready").await?) },
     };
     context.output.print_result(&result, || {
-        let reported = [("live", &result.live), ("ready", &result.ready)];
-        let lines: Vec<String> =
-            reported.iter().filter_map(|(what, health)| health.as_ref().map(|h| describe(what, h))).collect();
+        let mut lines = Vec::new();
+        lines.extend(result.live.as_ref().map(|health| describe("live", health)));
+        lines.extend(result.ready.as_ref().map(|health| describe("ready", health)));
         lines.join("\n")
     })?;
     let unwell: Vec<&health::Health> = result.live.iter().chain(&result.ready).filter(|health| !health.ok).collect();
@@ -104,15 +104,16 @@ pub(crate) async fn print_raw_response(path: &str, context: &Context) -> anyhow:
 
 pub(crate) async fn run_agent(agent: &AgentCommand, context: &Context) -> anyhow::Result<Exit> {
     let AgentCommand::This = agent;
-    let text = |AgentSelf { config, .. }: &AgentSelf| {
-        output::format_fields(&[
-            ("Node", config.node_name.clone()),
-            ("Node id", config.node_id.clone()),
-            ("Datacenter", config.datacenter.clone()),
-            ("Contract", format!("Consul {}", config.version)),
-        ])
-    };
-    context.send_and_print(&ApiRequest::get("/v1/agent/self"), text).await
+    context.send_and_print(&ApiRequest::get("/v1/agent/self"), describe_agent).await
+}
+
+fn describe_agent(AgentSelf { config, .. }: &AgentSelf) -> String {
+    output::format_fields(&[
+        ("Node", config.node_name.clone()),
+        ("Node id", config.node_id.clone()),
+        ("Datacenter", config.datacenter.clone()),
+        ("Contract", format!("Consul {}", config.version)),
+    ])
 }
 
 pub(crate) async fn show_raft_addresses(address: &StatusCommand, context: &Context) -> anyhow::Result<Exit> {

@@ -141,9 +141,10 @@ pub(crate) async fn run(args: &RebootArgs, context: &Context) -> anyhow::Result<
         return candidate.report_new_boot().await;
     }
     if args.if_required {
-        let is_required = shutdown::is_reboot_required();
-        if !matches!(is_required, Ok(true)) {
-            return report_no_reboot(is_required.err(), args, context);
+        match shutdown::is_reboot_required() {
+            Ok(true) => {}
+            Ok(false) => return report_no_reboot(None, args, context),
+            Err(doubt) => return report_no_reboot(Some(doubt), args, context),
         }
     }
     if args.dry_run {
@@ -182,11 +183,19 @@ fn report_no_reboot(doubt: Option<anyhow::Error>, args: &RebootArgs, context: &C
         return context.output.print_result(&verdict, || verdict.reason.clone());
     }
     if let Some(warning) = warning
-        && !fs::File::create_new(UNKNOWN_MARK_PATH).is_err_and(|error| error.kind() == ErrorKind::AlreadyExists)
+        && claim_first_warning_of_boot()
     {
         context.output.warn(&warning);
     }
     Ok(Exit::Done)
+}
+
+/// Leaves a mark, and returns false if that exists already.
+fn claim_first_warning_of_boot() -> bool {
+    match fs::File::create_new(UNKNOWN_MARK_PATH) {
+        Ok(_) => true,
+        Err(error) => error.kind() != ErrorKind::AlreadyExists,
+    }
 }
 
 impl Candidate<'_> {
@@ -261,11 +270,14 @@ impl Candidate<'_> {
         }
         // The outcome of the request may stay unknown.
         let has_taken_earlier = self.may_have_lock;
-        self.may_have_lock |= !before.held_lock;
+        if !before.held_lock {
+            self.may_have_lock = true;
+        }
         let path = Path::new(TURN_PATH).with_param("boot", &self.boot_id).with_param("limit", &millis(args.time_limit));
         let request = ApiRequest::post(path.with_flag("automatic", args.if_required));
         let taken: RebootAssessment = context.client.send_for_json(&request).await?;
-        self.may_have_lock = has_taken_earlier || (taken.obstacle.is_none() && !taken.held_lock);
+        let has_taken_now = taken.obstacle.is_none() && !taken.held_lock;
+        self.may_have_lock = has_taken_earlier || has_taken_now;
         if let Some(refusal) = RebootVerdict::refusal(&taken) {
             return Ok(refusal);
         }
@@ -283,8 +295,10 @@ impl Candidate<'_> {
         let Candidate { args, context, .. } = *self;
         let path = Path::new(TURN_PATH).with_flag("complete", args.dry_run).with_flag("automatic", args.if_required);
         let assessment: RebootAssessment = context.client.get(path).await?;
-        let futility = || (args.if_required && was_reboot_ineffective()).then(|| INEFFECTIVE_REASON.to_owned());
-        let obstacle = assessment.obstacle.or_else(|| local_obstacle(context)).or_else(futility);
+        let mut obstacle = assessment.obstacle.or_else(|| local_obstacle(context));
+        if obstacle.is_none() && args.if_required && was_reboot_ineffective() {
+            obstacle = Some(INEFFECTIVE_REASON.to_owned());
+        }
         Ok(RebootAssessment { obstacle, ..assessment })
     }
 
@@ -335,8 +349,10 @@ impl Candidate<'_> {
     /// Releases the lock. With `--if-required`, the host continues to count as waiting, because the next run will ask again.
     async fn give_up(&mut self) {
         self.release_lock().await;
-        let is_stale_wait =
-            self.is_wait_reported && !self.args.if_required && self.report_boot(Some(false)).await.is_err();
+        let mut is_stale_wait = false;
+        if self.is_wait_reported && !self.args.if_required {
+            is_stale_wait = self.report_boot(Some(false)).await.is_err();
+        }
         if self.may_have_lock || is_stale_wait {
             self.context.output.warn(MAY_BE_EXPECTED);
         }

@@ -22,7 +22,7 @@ use hyper::StatusCode;
 use konsul_api::{
     availability::Quorum,
     cluster::{ClusterStatus, LeaderTransferResponse, RestartPermit},
-    operator::ServerHealth,
+    operator::{AutopilotHealth, ServerHealth},
     reboot::RebootAssessment,
 };
 use serde::Serialize;
@@ -73,6 +73,12 @@ struct RequiredVoterProgress {
     index: u64,
 }
 
+impl RequiredVoterProgress {
+    fn is_shown_by(self, server: &ServerHealth) -> bool {
+        has_recent_contact(server, self.contact_within) && server.last_index >= self.index
+    }
+}
+
 /// The verdict and its reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(super) struct RestartDecision {
@@ -89,6 +95,16 @@ pub(super) struct RestartDecision {
     /// Whether the health of the others is unknown because the cluster has no leader.
     #[serde(skip)]
     is_leaderless: bool,
+}
+
+impl RestartDecision {
+    fn allow(self, reason: String) -> RestartDecision {
+        RestartDecision { can_restart: true, reason, ..self }
+    }
+
+    fn refuse(self, reason: String) -> RestartDecision {
+        RestartDecision { can_restart: false, reason, ..self }
+    }
 }
 
 pub(crate) async fn run(args: &CanRestartArgs, context: &Context) -> anyhow::Result<Exit> {
@@ -148,8 +164,9 @@ pub(super) fn describe_interruptions(services: &[String]) -> String {
 /// another user than root.
 pub(super) fn configuration_mistake(next: NextStart, context: &Context) -> Option<String> {
     match start_check::check_restart(next, context)? {
-        Ok(mistake) => {
-            Some(format!("the configuration has a mistake, so the node would not start again: {}", mistake?))
+        Ok(None) => None,
+        Ok(Some(mistake)) => {
+            Some(format!("the configuration has a mistake, so the node would not start again: {mistake}"))
         }
         Err(error) => Some(format!("it is unknown whether the node would start again: {error:#}")),
     }
@@ -171,7 +188,8 @@ pub(super) async fn decide_for_host(context: &Context) -> anyhow::Result<Restart
 
 async fn decide(args: &CanRestartArgs, context: &Context) -> anyhow::Result<RestartDecision> {
     let verdict = decide_for_host(context).await?;
-    if !(verdict.can_restart && verdict.others_may_restart && args.hand_over) {
+    let needs_restart_lock = args.hand_over && verdict.can_restart && verdict.others_may_restart;
+    if !needs_restart_lock {
         return Ok(verdict);
     }
     match context.client.send_for_json::<RestartPermit>(&ApiRequest::post("/v1/cluster/restart-turn")).await {
@@ -189,7 +207,9 @@ async fn decide(args: &CanRestartArgs, context: &Context) -> anyhow::Result<Rest
 /// Returns the verdict of an agent; `None`: the node is a server. An agent answers only this request itself. It would forward
 /// the others to its server, which then acts for itself.
 async fn decision_if_agent(context: &Context) -> Option<RestartDecision> {
-    cluster::fetch_health(&context.client, "/health/ready").await.ok()?.server?;
+    let health = cluster::fetch_health(&context.client, "/health/ready").await.ok()?;
+    // Only an agent names a server that it uses.
+    let _server = health.server?;
     let reason = "this host is an agent, and the cluster continues without it".to_owned();
     Some(RestartDecision { can_restart: true, reason, ..RestartDecision::default() })
 }
@@ -222,13 +242,7 @@ async fn check_majority_once(
     if status.members.is_empty() {
         return Ok(evaluate_majority(status, None, &RestartRisks::default(), needed));
     }
-    let facts = async {
-        let health = autopilot::fetch_health(&context.client).await?;
-        let is_alone = status.members.len() == 1;
-        let risks = if is_alone { RestartRisks::default() } else { fetch_restart_risks(&context.client).await? };
-        Ok::<_, ClientError>((health, risks))
-    };
-    match Box::pin(facts).await {
+    match Box::pin(fetch_health_and_risks(status, context)).await {
         Ok((health, risks)) => Ok(evaluate_majority(status, health.servers.as_deref(), &risks, needed)),
         Err(error) => {
             let is_leaderless = error.is_leaderless();
@@ -246,72 +260,87 @@ async fn check_majority_once(
     }
 }
 
+async fn fetch_health_and_risks(
+    status: &ClusterStatus,
+    context: &Context,
+) -> Result<(AutopilotHealth, RestartRisks), ClientError> {
+    let health = autopilot::fetch_health(&context.client).await?;
+    let is_alone = status.members.len() == 1;
+    let risks = if is_alone { RestartRisks::default() } else { fetch_restart_risks(&context.client).await? };
+    Ok((health, risks))
+}
+
 /// Decides by the node's own status and the leader's report. `None` means that the leader is new and has no report yet. A node does not
 /// count without the `needed` evidence, or if it is leaving.
 fn evaluate_majority(
     status: &ClusterStatus,
     servers: Option<&[ServerHealth]>,
-    RestartRisks { leaving, firewalled }: &RestartRisks,
+    risks: &RestartRisks,
     needed: RequiredVoterProgress,
 ) -> MajorityCheck {
     let name = &status.node.name;
     let voters = status.members.iter().filter(|member| member.voter).count();
     let is_leader = status.leader.as_ref().is_some_and(|leader| leader.id == status.node.id);
-    let is_one_of_many = voters > 1 && status.members.iter().any(|member| member.id == status.node.id && member.voter);
-    let verdict = |can_restart, reason| RestartDecision {
-        can_restart,
-        reason,
+    let myself = status.members.iter().find(|member| member.id == status.node.id);
+    let decision = RestartDecision {
         leads_others: is_leader && voters > 1,
-        others_may_restart: is_one_of_many,
+        others_may_restart: voters > 1 && myself.is_some_and(|member| member.voter),
         ..RestartDecision::default()
     };
-    let sure = |can_restart, reason| MajorityCheck::Certain(verdict(can_restart, reason));
-    let Some(myself) = status.members.iter().find(|member| member.id == status.node.id) else {
-        return sure(true, format!("{name} is not in a cluster yet"));
+    let Some(myself) = myself else {
+        return MajorityCheck::Certain(decision.allow(format!("{name} is not in a cluster yet")));
     };
     if !myself.voter {
-        return sure(true, format!("{name} is a learner: the others do not need its vote"));
+        return MajorityCheck::Certain(decision.allow(format!("{name} is a learner: the others do not need its vote")));
     }
     if voters == 1 {
-        return sure(true, format!("{name} is the only voter: requests wait until it is back"));
+        let reason = format!("{name} is the only voter: requests wait until it is back");
+        return MajorityCheck::Certain(decision.allow(reason));
     }
     let Some(servers) = servers else {
-        return sure(
-            false,
-            "the leader is new and does not know the health of the other nodes yet; try again".to_owned(),
-        );
+        let reason = "the leader is new and does not know the health of the other nodes yet; try again";
+        return MajorityCheck::Certain(decision.refuse(reason.to_owned()));
     };
-    let others = |is_selected: &dyn Fn(&ServerHealth) -> bool| -> Vec<&str> {
-        let selected = servers.iter().filter(|server| server.voter && server.name != *name && is_selected(server));
-        selected.map(|server| server.name.as_str()).collect()
-    };
-    let is_heard =
-        |server: &ServerHealth| has_recent_contact(server, needed.contact_within) && server.last_index >= needed.index;
-    let heard = Quorum::without(name, leaving, &others(&|server| server.healthy && is_heard(server)), voters);
-    if heard.is_kept() && !firewalled.is_empty() {
-        let names = firewalled.join(", ");
-        return sure(false, format!("after a restart, the servers could not connect to {names}; open the port first"));
+    let others: Vec<&ServerHealth> = servers.iter().filter(|server| server.voter && server.name != *name).collect();
+    let heard = names_where(&others, |server| server.healthy && needed.is_shown_by(server));
+    let heard_quorum = Quorum::without(name, &risks.leaving, &heard, voters);
+    if heard_quorum.is_kept() && !risks.firewalled.is_empty() {
+        let names = risks.firewalled.join(", ");
+        let reason = format!("after a restart, the servers could not connect to {names}; open the port first");
+        return MajorityCheck::Certain(decision.refuse(reason));
     }
-    if heard.is_kept() {
-        return sure(true, format!("{} of {voters} voters are healthy without {name}", heard.remaining));
+    if heard_quorum.is_kept() {
+        let reason = format!("{} of {voters} voters are healthy without {name}", heard_quorum.remaining);
+        return MajorityCheck::Certain(decision.allow(reason));
     }
-    let quorum = Quorum::without(name, leaving, &others(&|server| server.healthy), voters);
+    let quorum = Quorum::without(name, &risks.leaving, &names_where(&others, |server| server.healthy), voters);
     if quorum.is_kept() {
-        let unheard = others(&|server| server.healthy && !is_heard(server)).join(", ");
+        let unheard = names_where(&others, |server| server.healthy && !needed.is_shown_by(server)).join(", ");
         let reason = format!("the leader has not heard from {unheard} recently; try again");
-        return MajorityCheck::AwaitingContact(verdict(false, reason));
+        return MajorityCheck::AwaitingContact(decision.refuse(reason));
     }
     let Quorum { remaining, needed } = quorum;
-    let mut reason =
-        format!("without {name}, {remaining} of {voters} voters would be healthy, but {needed} are needed");
-    let unwell = others(&|server| !server.healthy);
-    let stopping = others(&|server| server.healthy && leaving.contains(&server.name));
-    for (label, names) in [("not healthy", unwell), ("shutting down", stopping)] {
+    let missing = describe_missing_voters(&others, risks);
+    let reason =
+        format!("without {name}, {remaining} of {voters} voters would be healthy, but {needed} are needed{missing}");
+    MajorityCheck::Certain(decision.refuse(reason))
+}
+
+fn names_where<'s>(servers: &[&'s ServerHealth], is_selected: impl Fn(&ServerHealth) -> bool) -> Vec<&'s str> {
+    servers.iter().filter(|server| is_selected(server)).map(|server| server.name.as_str()).collect()
+}
+
+/// Names the voters that do not count, as further parts of a sentence.
+fn describe_missing_voters(voters: &[&ServerHealth], risks: &RestartRisks) -> String {
+    let unhealthy = names_where(voters, |server| !server.healthy);
+    let stopping = names_where(voters, |server| server.healthy && risks.leaving.contains(&server.name));
+    let mut text = String::new();
+    for (label, names) in [("not healthy", unhealthy), ("shutting down", stopping)] {
         if !names.is_empty() {
-            reason = format!("{reason}; {label}: {}", names.join(", "));
+            text += &format!("; {label}: {}", names.join(", "));
         }
     }
-    sure(false, reason)
+    text
 }
 
 /// Returns whether the leader has heard from the server within the time `waited`.
@@ -326,7 +355,7 @@ pub(super) async fn hand_over_if_leader(
     verdict: RestartDecision,
     context: &Context,
 ) -> anyhow::Result<RestartDecision> {
-    if !(verdict.can_restart && verdict.leads_others) {
+    if !verdict.can_restart || !verdict.leads_others {
         return Ok(verdict);
     }
     let request = ApiRequest::put("/v1/cluster/transfer-leadership");

@@ -82,19 +82,22 @@ fn open_addresses(process: &Path) -> String {
 pub(super) fn describe_unchecked(context: &Context) -> Option<String> {
     if !is_node_of_unit(context) {
         let text = "whether the node would start again was not checked; that needs sudo on its host, and no other server address";
-        return listening_daemon(context).is_none().then(|| text.to_owned());
+        return if listening_daemon(context).is_some() { None } else { Some(text.to_owned()) };
     }
     if is_edited_since_reload() {
         return Some(format!(
             "{UNIT} has changed on disk, but a restart uses its old settings; run `systemctl daemon-reload`, and ask again"
         ));
     }
-    let may_fail = |setting: &&str| {
-        let value = unit_property(setting).unwrap_or_default();
-        value.contains("ignore_errors=no") || ["file", "append", "truncate"].contains(&value.as_str())
-    };
-    let setting = OTHER_COMMANDS.into_iter().chain(["StandardOutput", "StandardError"]).find(may_fail)?;
+    let mut omitted = OTHER_COMMANDS.into_iter().chain(["StandardOutput", "StandardError"]);
+    let setting = omitted.find(|setting| may_fail_start(setting))?;
     Some(format!("the check has left out the unit's {setting}=, which may change the outcome of the start"))
+}
+
+/// Returns whether this setting of the unit has a command whose failure counts, or a file that has to be opened.
+fn may_fail_start(setting: &str) -> bool {
+    let value = unit_property(setting).unwrap_or_default();
+    value.contains("ignore_errors=no") || ["file", "append", "truncate"].contains(&value.as_str())
 }
 
 fn is_node_of_unit(context: &Context) -> bool {
@@ -113,7 +116,7 @@ pub(super) fn check_start(config: Option<&Path>) -> anyhow::Result<Option<String
 
 /// Returns `None` without systemd, and for a user who cannot add units.
 fn unit_property(name: &str) -> Option<String> {
-    geteuid().is_root().then(|| program::unit_property(UNIT, name).ok()).flatten()
+    if geteuid().is_root() { program::unit_property(UNIT, name).ok() } else { None }
 }
 
 /// Removes files as soon as it is dropped, or this process ends. A signal would skip the destructors of temporary files.
@@ -151,24 +154,33 @@ fn check_in_unit(variables: &str) -> anyhow::Result<Option<String>> {
     let name = copy.path().file_name().unwrap_or_default().to_string_lossy();
     let started = program::run("systemctl", &["start", &name]);
     let printed = String::from_utf8_lossy(&fs::read(&output)?).trim().to_owned();
-    match (started, printed.is_empty()) {
-        (Ok(_), false) => Ok(None),
-        (Ok(_), true) => bail!("systemd has not run konsuld; see the conditions in `systemctl cat konsul`"),
-        (Err(_), false) => Ok(Some(printed)),
-        // systemd has failed before it ran konsuld, for example because a credential is missing.
-        (Err(error), true) => {
-            let journal = |arguments: &[&str]| program::run("journalctl", arguments).unwrap_or_default();
-            journal(&["--sync"]);
-            let reason = journal(&["--quiet", "--output=cat", "--unit", &name]).replace(&*name, UNIT);
-            if reason.contains("Control process exited, code=exited, status=1/") {
-                let settings = OTHER_COMMANDS.join("=, ");
-                return Ok(Some(format!(
-                    "a program in {settings}= of {UNIT} is not executable, or not in its ExecPaths="
-                )));
-            }
-            if reason.is_empty() { Err(error) } else { Ok(Some(reason.trim().to_owned())) }
+    match started {
+        Ok(_) if printed.is_empty() => {
+            bail!("systemd has not run konsuld; see the conditions in `systemctl cat konsul`")
         }
+        Ok(_) => Ok(None),
+        // systemd has failed before it ran konsuld, for example because a credential is missing.
+        Err(error) if printed.is_empty() => match failure_in_journal(&name) {
+            Some(reason) => Ok(Some(reason)),
+            None => Err(error),
+        },
+        Err(_) => Ok(Some(printed)),
     }
+}
+
+/// Returns why the copy with this name has failed, in terms of the real unit.
+fn failure_in_journal(copy_name: &str) -> Option<String> {
+    // Without this, the newest lines may be missing. The others are still worth reading.
+    drop(program::run("journalctl", &["--sync"]));
+    let journal = program::run("journalctl", &["--quiet", "--output=cat", "--unit", copy_name]).unwrap_or_default();
+    if journal.is_empty() {
+        return None;
+    }
+    if journal.contains("Control process exited, code=exited, status=1/") {
+        let settings = OTHER_COMMANDS.join("=, ");
+        return Some(format!("a program in {settings}= of {UNIT} is not executable, or not in its ExecPaths="));
+    }
+    Some(journal.replace(copy_name, UNIT).trim().to_owned())
 }
 
 /// Returns why systemd cannot load the unit, or one that it requires. The copy has no dependencies, and may have several `ExecStart=`.
@@ -197,40 +209,28 @@ fn is_edited_since_reload() -> bool {
 }
 
 fn unit_directories() -> Vec<String> {
-    let paths_of = |(setting, parent)| {
+    let mut directories = Vec::new();
+    for (setting, parent) in DIRECTORY_SETTINGS {
         let names = unit_property(setting).unwrap_or_default();
-        names.split_whitespace().map(|name| format!("{parent}/{name}")).collect::<Vec<_>>()
-    };
-    DIRECTORY_SETTINGS.into_iter().flat_map(paths_of).collect()
+        directories.extend(names.split_whitespace().map(|name| format!("{parent}/{name}")));
+    }
+    directories
 }
 
 /// Returns a setting that fails if the program of this command cannot be executed. Prefixes such as `-` and `+` keep their effect.
 fn test_of_program(command: &str) -> Option<String> {
     let Some(first_word) = command.split_whitespace().next() else { return Some("ExecStartPre=".to_owned()) };
-    let (prefixes, program) = first_word.split_at(first_word.find(|char| !"@-:+!".contains(char))?);
-    program.starts_with('/').then(|| format!("ExecStartPre={}{TEST_PROGRAM} -x {program}", prefixes.replace('@', "")))
+    let program_start = first_word.find(|char| !"@-:+!".contains(char))?;
+    let (prefixes, program) = first_word.split_at(program_start);
+    if !program.starts_with('/') {
+        return None;
+    }
+    Some(format!("ExecStartPre={}{TEST_PROGRAM} -x {program}", prefixes.replace('@', "")))
 }
 
 /// Returns a unit that starts `konsuld` as these files do, for the check only. It has no dependencies, so it affects no other unit.
 fn copy_of_unit(files: &str, variables: &str, directories: &[String], output: &Path) -> String {
-    let lines = files.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
-    let text = lines.collect::<Vec<_>>().join("\n").replace("\\\n", " ");
-    let with_own_name = |text: &str| text.replace("%n", UNIT).replace("%N", "konsul").replace("%p", "konsul");
-    let text = text.split("%%").map(with_own_name).collect::<Vec<_>>().join("%%");
-    let mut section = "";
-    let kept = text.lines().filter_map(|line| {
-        let is_kept = match line.split_once('=').map(|(key, value)| (key.trim(), value)) {
-            None => {
-                section = if line.starts_with('[') { line } else { section };
-                true
-            }
-            Some((_, command)) if command.contains(STATE_DIR_COMMAND) => true,
-            Some((key, command)) if OTHER_COMMANDS.contains(&key) => return test_of_program(command),
-            Some((key, _)) if section == "[Service]" => !OMITTED_SETTINGS.split(' ').any(|omitted| omitted == key),
-            Some((key, _)) => key.starts_with("Condition") || key.starts_with("Assert"),
-        };
-        is_kept.then(|| line.to_owned())
-    });
+    let kept = lines_for_copy(&expand_unit_name(&logical_lines(files)));
     // konsul.toml cannot use `%d`, so it names the credentials by the path that they have in the real unit. The directories are writable
     // as with `StateDirectory=`, but keep their owner.
     let writable: String = directories.iter().map(|dir| format!("ReadWritePaths=-{dir}\n")).collect();
@@ -239,10 +239,54 @@ fn copy_of_unit(files: &str, variables: &str, directories: &[String], output: &P
          [Service]\nType=oneshot\nEnvironment={variables} KONSULD_UNIT_DIRECTORIES={}\n{writable}\
          BindReadOnlyPaths=-%d:/run/credentials/{UNIT}\nExecPaths=-{TEST_PROGRAM}\n\
          StandardOutput=append:{}\nStandardError=inherit\nLogLevelMax=notice\n",
-        kept.collect::<Vec<_>>().join("\n"),
+        kept.join("\n"),
         directories.join(":"),
         output.display()
     )
+}
+
+/// Removes the comments, and joins each line that ends with a backslash to the next one.
+fn logical_lines(files: &str) -> String {
+    let lines = files.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
+    lines.collect::<Vec<_>>().join("\n").replace("\\\n", " ")
+}
+
+/// Replaces the specifiers for the name of the unit, because the copy has another name. `%%` is an escaped percent sign.
+fn expand_unit_name(text: &str) -> String {
+    let parts = text.split("%%").map(|part| part.replace("%n", UNIT).replace("%N", "konsul").replace("%p", "konsul"));
+    parts.collect::<Vec<_>>().join("%%")
+}
+
+/// Returns the lines that the copy keeps, with a test in place of each other command.
+fn lines_for_copy(text: &str) -> Vec<String> {
+    let mut section = "";
+    let mut kept = Vec::new();
+    for line in text.lines() {
+        let Some((key, value)) = line.split_once('=') else {
+            if line.starts_with('[') {
+                section = line;
+            }
+            kept.push(line.to_owned());
+            continue;
+        };
+        let key = key.trim();
+        if value.contains(STATE_DIR_COMMAND) {
+            kept.push(line.to_owned());
+        } else if OTHER_COMMANDS.contains(&key) {
+            kept.extend(test_of_program(value));
+        } else if is_copied_setting(section, key) {
+            kept.push(line.to_owned());
+        }
+    }
+    kept
+}
+
+fn is_copied_setting(section: &str, key: &str) -> bool {
+    if section == "[Service]" {
+        !OMITTED_SETTINGS.split(' ').any(|omitted| omitted == key)
+    } else {
+        key.starts_with("Condition") || key.starts_with("Assert")
+    }
 }
 
 /// Returns the directory in /proc of the daemon that has opened the socket of this client itself.

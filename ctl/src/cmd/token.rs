@@ -5,7 +5,7 @@ use crate::{
     context::Context,
     exit::{Exit, usage_error},
     format::duration,
-    output::{self, ApiNameCell},
+    output::{self, ApiNameCell, Cell},
 };
 use anyhow::anyhow;
 use konsul_api::{
@@ -121,12 +121,15 @@ pub(super) async fn generate(args: &GenerateTokenArgs, context: &Context) -> any
 /// Returns an address in the token if all of them are loopback addresses, so that nodes on other hosts cannot use it.
 fn loopback_only_address(token: &str) -> Option<String> {
     let token = Token::parse_any(token).ok()?;
-    let is_loopback = |contact: &String| {
-        let address = contact.parse::<SocketAddr>().map(|address| address.ip().is_loopback());
-        address.unwrap_or_else(|_name| contact.starts_with("localhost:"))
-    };
     let contacts = token.contacts();
-    contacts.first().filter(|_| contacts.iter().all(is_loopback)).cloned()
+    if contacts.iter().all(|contact| is_loopback(contact)) { contacts.first().cloned() } else { None }
+}
+
+fn is_loopback(contact: &str) -> bool {
+    match contact.parse::<SocketAddr>() {
+        Ok(address) => address.ip().is_loopback(),
+        Err(_name) => contact.starts_with("localhost:"),
+    }
 }
 
 /// Creates a bootstrap token locally, because there is no cluster yet.
@@ -162,23 +165,21 @@ fn state_label(state: JoinTokenState) -> &'static str {
 
 pub(super) async fn list(context: &Context) -> anyhow::Result<Exit> {
     let tokens: Vec<JoinTokenInfo> = context.client.get("/v1/cluster/join-token").await?;
-    let row = |t: &JoinTokenInfo| {
-        let uses = t.uses.map_or_else(|| "any number".to_owned(), |uses| uses.to_string());
-        let used = format!("{} of {uses}", t.used_by.len());
-        let expires = t.expires_at.as_deref().unwrap_or("until revoked");
-        output::row(&[
-            &t.id,
-            &state_label(t.state),
-            &ApiNameCell(t.role),
-            &used,
-            &expires,
-            &t.created_from,
-            &joined_node_names(&t.used_by),
-        ])
-    };
+
     context.output.print_list(&tokens, "no tokens; create one with `konsulctl cluster generate-token`", || {
-        output::table(&["ID", "STATE", "ROLE", "USED", "EXPIRES", "MADE FROM", "USED BY"], tokens.iter().map(row))
+        output::table(&["ID", "STATE", "ROLE", "USED", "EXPIRES", "MADE FROM", "USED BY"], tokens.iter().map(token_row))
     })
+}
+
+fn token_row(token: &JoinTokenInfo) -> Vec<Cell> {
+    let state = state_label(token.state);
+    let used = match token.uses {
+        Some(uses) => format!("{} of {uses}", token.used_by.len()),
+        None => format!("{} of any number", token.used_by.len()),
+    };
+    let expires = token.expires_at.as_deref().unwrap_or("until revoked");
+    let nodes = joined_node_names(&token.used_by);
+    output::row(&[&token.id, &state, &ApiNameCell(token.role), &used, &expires, &token.created_from, &nodes])
 }
 
 /// Returns the names of the first nodes that joined with a token, because there may be thousands.

@@ -6,7 +6,7 @@ use crate::{
     exit::Exit,
     file,
     keys::display,
-    output,
+    output::{self, Cell},
 };
 use anyhow::bail;
 use hyper::StatusCode;
@@ -53,15 +53,12 @@ fn format_results(results: &[TxnResult]) -> String {
     if results.is_empty() {
         return "done".to_owned();
     }
-    let row = |TxnResult { kv }: &TxnResult| {
-        output::row(&[
-            &text::escape_single_line(kv.name()),
-            &kv.modify_index,
-            &kv.flags,
-            &display::value_as_table_cell(&kv.value),
-        ])
-    };
-    output::table(&["KEY", "INDEX", "FLAGS", "VALUE"], results.iter().map(row))
+    output::table(&["KEY", "INDEX", "FLAGS", "VALUE"], results.iter().map(result_row))
+}
+
+fn result_row(TxnResult { kv }: &TxnResult) -> Vec<Cell> {
+    let key = text::escape_single_line(kv.name());
+    output::row(&[&key, &kv.modify_index, &kv.flags, &display::value_as_table_cell(&kv.value)])
 }
 
 fn format_failures(errors: &[TxnError]) -> String {

@@ -30,7 +30,10 @@ pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
     // A host that is in no cluster yet cannot answer, and its cluster begins without access control.
     let access = context.client.get::<ModeResponse>("/v1/acl/mode").await;
     // Watch mode refuses nothing.
-    let is_open = access.map_or(true, |access| access.mode != Mode::On);
+    let is_open = match access {
+        Ok(access) => access.mode != Mode::On,
+        Err(_) => true,
+    };
     context.output.print_result(&ways, || describe(&ways, is_open, server::sudo_prefix()))
 }
 
@@ -39,7 +42,9 @@ fn access_methods(server: &ServerAddress, this_host: &str) -> UiAccessMethods {
     let (host, port) = match server {
         ServerAddress::Tcp { host, port, tls } => {
             let is_here = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-            (if is_here { this_host } else { host.as_str() }, if *tls { DEFAULT_HTTP_PORT } else { *port })
+            let host = if is_here { this_host } else { host.as_str() };
+            let plain_port = if *tls { DEFAULT_HTTP_PORT } else { *port };
+            (host, plain_port)
         }
         ServerAddress::Unix(_) => (this_host, DEFAULT_HTTP_PORT),
     };

@@ -191,15 +191,17 @@ async fn enable(args: &EnableArgs, context: &Context) -> anyhow::Result<Exit> {
     }
     let token = secret.as_deref().map(HeaderValue::from_str).transpose()?;
     let client = context.client.recreate().with_token(token);
-    let at_first = secret.as_ref().map(|_| AnonymousAccess::Discovery);
-    if let Some(anonymous) = args.anonymous.or(at_first) {
-        grant_anonymous(anonymous, &client).await?;
+    let is_first = secret.is_some();
+    match args.anonymous {
+        Some(anonymous) => grant_anonymous(anonymous, &client).await?,
+        None if is_first => grant_anonymous(AnonymousAccess::Discovery, &client).await?,
+        None => {}
     }
+    let changes_key_list = args.key_list.is_some_and(|key_list| key_list != now.key_list);
     // Setting the mode `watch` clears the list of refusals.
-    if args.watch || now.mode != wanted || args.key_list.is_some_and(|key_list| key_list != now.key_list) {
+    if args.watch || now.mode != wanted || changes_key_list {
         now = set_mode(wanted, args.key_list, &client).await?;
     }
-    let is_first = secret.is_some();
     let secret = secret.unwrap_or_default();
     context.output.print_result(&json!({ "mode": now.mode, "token": secret }), || secret.clone())?;
     let reported = match wanted {
@@ -272,9 +274,9 @@ fn describe_mode(now: &ModeResponse) -> String {
 impl PermissionArgs {
     /// Returns the kind of rule and the access level.
     fn resource_and_access(&self) -> anyhow::Result<(&str, &str)> {
-        let wrong =
-            || usage_error(format!("{:?} is not a permission; write it like key:write or service:read", self.access));
-        self.access.split_once(':').ok_or_else(wrong)
+        self.access.split_once(':').ok_or_else(|| {
+            usage_error(format!("{:?} is not a permission; write it like key:write or service:read", self.access))
+        })
     }
 }
 
@@ -298,7 +300,8 @@ async fn list_permitted_tokens(permission: &PermissionArgs, context: &Context) -
     let path = Path::new("/v1/acl/who").with_param("right", &permission.access).with_param("name", &permission.name);
     let tokens: Vec<Token> = context.client.get(path).await?;
     // Earlier servers have no links, and the client may not be allowed to list them.
-    for link in fetch_links(&context.client).await.into_iter().flatten().filter(|link| link.incoming.is_some()) {
+    let links = fetch_links(&context.client).await.unwrap_or_default();
+    for link in links.into_iter().filter(|link| link.incoming.is_some()) {
         let name = link.datacenter;
         context
             .output

@@ -118,8 +118,11 @@ pub(super) async fn run_rule_command(rules: BindingRuleCommand, context: &Contex
 
 impl AclObjectKind {
     pub(super) async fn write(&self, wanted: &Value, context: &Context) -> anyhow::Result<Exit> {
-        let written = |written: &Value| format!("written: {}", str_field(written, self.columns[0].1));
-        context.send_and_print(&self.upsert_request(wanted, context).await?, written).await
+        let request = self.upsert_request(wanted, context).await?;
+        let (_heading, name_member) = self.columns[0];
+        context
+            .send_and_print(&request, |written: &Value| format!("written: {}", str_field(written, name_member)))
+            .await
     }
 
     async fn write_file(&self, JsonFileArg { file }: &JsonFileArg, context: &Context) -> anyhow::Result<Exit> {

@@ -66,10 +66,8 @@ async fn write(args: &WritePolicyArgs, context: &Context) -> anyhow::Result<Exit
     // Not in the servers: all of their versions must read a stored policy alike.
     let rules = hcl::convert_cr_line_ends(file::read_text(file)?);
     let before = POLICY_KIND.find_summary(&[name], context).await?.unwrap_or_default();
-    if rules.trim().is_empty()
-        && !before.is_null()
-        && !str_field(&POLICY_KIND.read(name, context).await?, "Rules").trim().is_empty()
-    {
+    let exists = !before.is_null();
+    if rules.trim().is_empty() && exists && has_rules(name, context).await? {
         anyhow::bail!(
             "the file is empty, so the policy {name} was not changed; to remove all its rules, write a file with only a comment"
         );
@@ -80,6 +78,11 @@ async fn write(args: &WritePolicyArgs, context: &Context) -> anyhow::Result<Exit
     let datacenters = before["Datacenters"].as_array().cloned().unwrap_or_default();
     let policy = json!({ "Name": name, "Rules": rules, "Description": description, "Datacenters": datacenters });
     POLICY_KIND.write(&policy, context).await
+}
+
+async fn has_rules(name: &str, context: &Context) -> anyhow::Result<bool> {
+    let policy = POLICY_KIND.read(name, context).await?;
+    Ok(!str_field(&policy, "Rules").trim().is_empty())
 }
 
 /// Creates a policy, unless there is one of this name, which an operator may have changed.

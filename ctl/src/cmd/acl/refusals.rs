@@ -56,11 +56,21 @@ pub(super) async fn run(args: &RefusalsArgs, context: &Context) -> anyhow::Resul
         let result = if args.with_period { json!({ "since": since, "refusals": refusals }) } else { json!(refusals) };
         context.output.print_result(&result, || refusals_table(&refusals, &descriptions, nothing))?;
     }
-    context.output.note(&match since.map(|since| output::with_age(&since, now_ms())) {
-        Some(since) => format!("This covers the time since {since}, when the list was cleared or a server started."),
-        None => "The period that this covers is unknown, because a server runs an older version.".to_owned(),
-    });
-    match unreached.as_deref() {
+    context.output.note(&describe_period(since.as_deref()));
+    require_complete(unreached.as_deref(), &silent, context)
+}
+
+fn describe_period(since: Option<&str>) -> String {
+    let Some(since) = since else {
+        return "The period that this covers is unknown, because a server runs an older version.".to_owned();
+    };
+    let since = output::with_age(since, now_ms());
+    format!("This covers the time since {since}, when the list was cleared or a server started.")
+}
+
+/// Fails if the list lacks a server or an agent. `unreached`: the names of such servers, which an older server does not report.
+fn require_complete(unreached: Option<&str>, silent: &[String], context: &Context) -> anyhow::Result<Exit> {
+    match unreached {
         Some("") => {}
         Some(names) => {
             let text =
@@ -126,31 +136,53 @@ fn client_label(refusal: &PermissionDenial) -> String {
 
 /// Returns the rules that each client lacks. A rule covers the prefix of a key, because applications create new keys.
 fn missing_rules_by_client(refusals: &[PermissionDenial]) -> BTreeMap<String, String> {
-    let mut rules: BTreeMap<String, BTreeMap<(String, String), BTreeSet<&str>>> = BTreeMap::new();
+    let mut rules_by_client: BTreeMap<String, AccessesByTarget<'_>> = BTreeMap::new();
     // A refusal without a resource was caused by an unknown token, and no rule would help.
     for refusal in refusals.iter().filter(|refusal| !refusal.resource.is_empty()) {
-        let directory = refusal.name.rfind('/').filter(|_| refusal.resource == "key" && !refusal.prefix);
-        let (kind, name) = match directory {
-            Some(at) => ("key_prefix".to_owned(), refusal.name[..=at].to_owned()),
-            None if refusal.prefix => (format!("{}_prefix", refusal.resource), refusal.name.clone()),
-            None => (refusal.resource.clone(), refusal.name.clone()),
-        };
-        rules.entry(client_label(refusal)).or_default().entry((kind, name)).or_default().insert(&refusal.access);
+        let rules = rules_by_client.entry(client_label(refusal)).or_default();
+        rules.entry(RuleTarget::covering(refusal)).or_default().insert(&refusal.access);
     }
-    let text = |rules: BTreeMap<(String, String), BTreeSet<&str>>| {
-        let mut text = String::new();
-        for ((kind, name), accesses) in rules {
-            let strongest = ["write", "list", "read"].into_iter().find(|access| accesses.contains(access));
-            let access = strongest.unwrap_or("read");
-            let written = match kind.as_str() {
-                "acl" | "keyring" | "operator" => writeln!(text, "{kind} = \"{access}\""),
-                _ => writeln!(text, "{kind} {name:?} {{ policy = \"{access}\" }}"),
-            };
-            written.expect("a String takes everything");
+    rules_by_client.into_iter().map(|(client, rules)| (client, policy_text(rules))).collect()
+}
+
+/// What a rule applies to, such as `key_prefix "app/"`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RuleTarget {
+    kind: String,
+    name: String,
+}
+
+impl RuleTarget {
+    fn covering(refusal: &PermissionDenial) -> RuleTarget {
+        let PermissionDenial { resource, name, .. } = refusal;
+        if refusal.prefix {
+            return RuleTarget { kind: format!("{resource}_prefix"), name: name.clone() };
         }
-        text
-    };
-    rules.into_iter().map(|(client, rules)| (client, text(rules))).collect()
+        if resource == "key"
+            && let Some(last_slash) = name.rfind('/')
+        {
+            return RuleTarget { kind: "key_prefix".to_owned(), name: name[..=last_slash].to_owned() };
+        }
+        RuleTarget { kind: resource.clone(), name: name.clone() }
+    }
+}
+
+/// The access levels that a client was refused.
+type AccessesByTarget<'r> = BTreeMap<RuleTarget, BTreeSet<&'r str>>;
+
+/// Returns one rule for each target, with the strongest of its access levels.
+fn policy_text(rules: AccessesByTarget<'_>) -> String {
+    let mut text = String::new();
+    for (RuleTarget { kind, name }, accesses) in rules {
+        let strongest = ["write", "list", "read"].into_iter().find(|access| accesses.contains(access));
+        let access = strongest.unwrap_or("read");
+        let written = match kind.as_str() {
+            "acl" | "keyring" | "operator" => writeln!(text, "{kind} = \"{access}\""),
+            _ => writeln!(text, "{kind} {name:?} {{ policy = \"{access}\" }}"),
+        };
+        written.expect("a String takes everything");
+    }
+    text
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use crate::{
     exit::{Exit, usage_error},
     file,
     format::duration,
-    output,
+    output::{self, Cell},
 };
 use konsul_api::acl::{PolicyOrRoleLink, ServiceIdentity, Token};
 use serde_json::json;
@@ -109,26 +109,26 @@ async fn create(args: &CreateTokenArgs, context: &Context) -> anyhow::Result<Exi
     if args.management {
         policies.push("global-management".to_owned());
     }
-    let known = args.client.as_deref().map(preset_policy).transpose()?;
-    if policies.is_empty() && args.role.is_empty() && args.service.is_empty() && known.is_none() {
+    let preset = args.client.as_deref().map(preset_policy).transpose()?;
+    if policies.is_empty() && args.role.is_empty() && args.service.is_empty() && preset.is_none() {
         return Err(usage_error(
             "specify what the token allows with --policy, --role, --service, --for or --management",
         ));
     }
-    if let Some((name, rules)) = known {
+    if let Some((name, rules)) = preset {
         policy::create_if_missing(&json!({ "Name": name, "Rules": rules }), &context.client).await?;
         policies.push(name);
     }
-    let secret = args.secret_file.as_deref().map(file::read_text).transpose()?.unwrap_or_default();
-    let links = |names: Vec<String>| -> Vec<PolicyOrRoleLink> {
-        names.into_iter().map(|name| PolicyOrRoleLink { name, ..PolicyOrRoleLink::default() }).collect()
+    let secret = match &args.secret_file {
+        Some(path) => file::read_text(path)?,
+        None => String::new(),
     };
     let services = args.service.iter().map(|name| ServiceIdentity { service_name: name.clone(), ..Default::default() });
     let body = json!({
         "SecretID": secret.trim(),
         "Description": args.description.clone().or_else(|| args.client.clone()).unwrap_or_default(),
-        "Policies": links(policies),
-        "Roles": links(args.role.clone()),
+        "Policies": links_by_name(policies),
+        "Roles": links_by_name(args.role.clone()),
         "ServiceIdentities": services.collect::<Vec<_>>(),
         "ExpirationTTL": args.ttl.map(duration::to_query_value).unwrap_or_default(),
     });
@@ -138,18 +138,22 @@ async fn create(args: &CreateTokenArgs, context: &Context) -> anyhow::Result<Exi
     Ok(Exit::Done)
 }
 
+fn links_by_name(names: Vec<String>) -> Vec<PolicyOrRoleLink> {
+    names.into_iter().map(|name| PolicyOrRoleLink { name, ..PolicyOrRoleLink::default() }).collect()
+}
+
 /// Returns a table of tokens with their permissions.
 pub(super) fn tokens_table(tokens: &[Token]) -> String {
-    let row = |token: &Token| {
-        let policies = token.policies.iter().chain(&token.roles).map(|link| link.name.clone());
-        let services = token.service_identities.iter().map(|service| format!("service {}", service.service_name));
-        let nodes = token.node_identities.iter().map(|node| format!("node {}", node.node_name));
-        let allows: Vec<String> = policies.chain(services).chain(nodes).collect();
-        let expires = token.expiration_time.clone().unwrap_or_else(|| "-".to_owned());
-        output::row(&[&token.accessor_id, &allows.join(", "), &expires, &token.description])
-    };
-    let columns = ["ACCESSOR", "ALLOWS", "EXPIRES", "DESCRIPTION"];
-    output::table(&columns, tokens.iter().map(row))
+    output::table(&["ACCESSOR", "ALLOWS", "EXPIRES", "DESCRIPTION"], tokens.iter().map(token_row))
+}
+
+fn token_row(token: &Token) -> Vec<Cell> {
+    let policies = token.policies.iter().chain(&token.roles).map(|link| link.name.clone());
+    let services = token.service_identities.iter().map(|service| format!("service {}", service.service_name));
+    let nodes = token.node_identities.iter().map(|node| format!("node {}", node.node_name));
+    let allows: Vec<String> = policies.chain(services).chain(nodes).collect();
+    let expires = token.expiration_time.as_deref().unwrap_or("-");
+    output::row(&[&token.accessor_id, &allows.join(", "), &expires, &token.description])
 }
 
 async fn list(context: &Context) -> anyhow::Result<Exit> {

@@ -108,10 +108,8 @@ async fn show_differences(diff: &DiffArgs, context: &Context) -> anyhow::Result<
     let Differences { steps, unappliable_files } =
         find_differences(&directory, &ServerSideValidator::new(context), context).await?;
     let style = StepStyle { will_be_applied: false, hides_values: diff.hide_values };
-    match show::print_steps(&steps, style, context)
-        .await
-        .and_then(|()| show::print_skipped(&unappliable_files, context))
-    {
+    let printed = show::print_steps(&steps, style, context).await;
+    match printed.and_then(|()| show::print_skipped(&unappliable_files, context)) {
         // A closed pipe does not change the exit code.
         Err(error) if error.is::<StdoutClosed>() => {}
         printed => printed?,
@@ -159,10 +157,12 @@ pub(crate) async fn run(apply: &ApplyArgs, context: &Context) -> anyhow::Result<
     loop {
         match Box::pin(try_apply(apply, &directory, &validator, &mut progress, context)).await {
             Ok(true) => break,
+            // Another client has changed something, so the cluster answers.
             Ok(false) => deadline = None,
             // Each step names the wanted state, so the next plan contains what is still missing.
             Err(error) if !progress.shown_steps.is_empty() && is_retryable(&error) => {
-                if Instant::now() > *deadline.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT) {
+                let deadline = *deadline.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
+                if Instant::now() > deadline {
                     return Err(error.context(format!("{}; run this again to continue", progress.describe())));
                 }
                 context.output.print_wait_notice("the cluster does not answer; trying again");
@@ -197,60 +197,80 @@ async fn try_apply(
     context: &Context,
 ) -> anyhow::Result<bool> {
     let Differences { mut steps, unappliable_files } = find_differences(directory, validator, context).await?;
-    let all = steps.len();
-    steps.retain(|step| {
-        step.conflicting_lock().is_none() && (apply.prune.is_some() || !matches!(step, ApplyStep::Delete { .. }))
-    });
-    progress.remaining_differences = all - steps.len() + unappliable_files.len();
+    let difference_count = steps.len();
+    steps.retain(|step| step.conflicting_lock().is_none());
+    if apply.prune.is_none() {
+        steps.retain(|step| !matches!(step, ApplyStep::Delete { .. }));
+    }
+    progress.remaining_differences = difference_count - steps.len() + unappliable_files.len();
     progress.unappliable_files = unappliable_files;
     if steps.is_empty() {
         return Ok(true);
     }
-    let of_most = steps.iter().find(|step| matches!(step, ApplyStep::Delete { is_mass_deletion: true, .. }));
-    if let Some(step) = of_most.filter(|_| apply.prune != Some(PruneLimit::All)) {
-        let place = match directory.scope.owning_prefix(step.kind_and_name().1).unwrap_or_default() {
-            "" => "of the cluster".to_owned(),
-            prefix => format!("below {prefix}"),
-        };
-        return Err(usage_error(format!(
-            "this would delete more than half of the keys {place}; --prune=all confirms that"
-        )));
+    if apply.prune != Some(PruneLimit::All) {
+        refuse_mass_deletion(&steps, directory)?;
     }
     let new: Vec<ApplyStep> = steps.iter().filter(|step| !progress.shown_steps.contains(&step.id())).cloned().collect();
     if !new.is_empty() {
-        let is_repeated = !progress.shown_steps.is_empty();
-        if apply.yes && is_repeated {
-            let names: Vec<String> = new.iter().map(|step| text::escape_single_line(step.kind_and_name().1)).collect();
-            let made = progress.describe();
-            let names = names.join(", ");
-            let why = format!("another client changed this meanwhile, so it was not overwritten: {names}; {made}");
-            return Err(precondition_error(why));
-        }
-        match show::print_steps(&new, StepStyle { will_be_applied: true, hides_values: apply.hide_values }, context)
-            .await
-        {
-            // The changes are confirmed, whether somebody reads them or not.
-            Err(error) if apply.yes && error.is::<StdoutClosed>() => {}
-            printed => printed?,
-        }
-        let allowed = cluster::check_permissions(&new, context).await;
-        // After a change, the caller adds how many were made.
-        if progress.applied_count == 0 {
-            allowed.context("nothing was changed")?;
-        } else {
-            allowed?;
-        }
-        let prompt = match (count_with_noun(to_u64(steps.len()), "change"), steps.len() - new.len()) {
-            (all, 0) => format!("Make {all}?"),
-            (all, before) => {
-                format!("Other clients changed these meanwhile. Make {all}, {before} of them as shown before?")
-            }
-        };
-        if !apply.yes && !prompt::ask_confirmation(&prompt, "use --yes to confirm the changes", context.output)? {
-            bail!(progress.describe());
-        }
+        confirm_new_steps(apply, &new, steps.len(), progress, context).await?;
         progress.shown_steps.extend(new.iter().map(ApplyStep::id));
     }
     let _busy = context.output.spinner(format!("making {}", count_with_noun(to_u64(steps.len()), "change")));
     cluster::apply_steps(steps, &mut progress.applied_count, context).await
+}
+
+fn refuse_mass_deletion(steps: &[ApplyStep], directory: &ConfigDirectory) -> anyhow::Result<()> {
+    let Some(step) = steps.iter().find(|step| matches!(step, ApplyStep::Delete { is_mass_deletion: true, .. })) else {
+        return Ok(());
+    };
+    let (_kind, key) = step.kind_and_name();
+    let place = match directory.scope.owning_prefix(key).unwrap_or_default() {
+        "" => "of the cluster".to_owned(),
+        prefix => format!("below {prefix}"),
+    };
+    Err(usage_error(format!("this would delete more than half of the keys {place}; --prune=all confirms that")))
+}
+
+/// Shows the steps that the user has not seen yet, and fails unless they are permitted and confirmed. `step_count` also includes
+/// the steps that were shown before.
+async fn confirm_new_steps(
+    apply: &ApplyArgs,
+    new: &[ApplyStep],
+    step_count: usize,
+    progress: &ApplyProgress,
+    context: &Context,
+) -> anyhow::Result<()> {
+    let is_repeated = !progress.shown_steps.is_empty();
+    if apply.yes && is_repeated {
+        return Err(concurrent_change_error(new, progress));
+    }
+    let style = StepStyle { will_be_applied: true, hides_values: apply.hide_values };
+    match show::print_steps(new, style, context).await {
+        // With --yes, the changes are confirmed even if the reader has closed the pipe.
+        Err(error) if apply.yes && error.is::<StdoutClosed>() => {}
+        printed => printed?,
+    }
+    let allowed = cluster::check_permissions(new, context).await;
+    // After a change, the caller adds how many were made.
+    if progress.applied_count == 0 {
+        allowed.context("nothing was changed")?;
+    } else {
+        allowed?;
+    }
+    let changes = count_with_noun(to_u64(step_count), "change");
+    let prompt = match step_count - new.len() {
+        0 => format!("Make {changes}?"),
+        before => format!("Other clients changed these meanwhile. Make {changes}, {before} of them as shown before?"),
+    };
+    if !apply.yes && !prompt::ask_confirmation(&prompt, "use --yes to confirm the changes", context.output)? {
+        bail!(progress.describe());
+    }
+    Ok(())
+}
+
+fn concurrent_change_error(steps: &[ApplyStep], progress: &ApplyProgress) -> anyhow::Error {
+    let names = steps.iter().map(ApplyStep::kind_and_name).map(|(_kind, name)| text::escape_single_line(name));
+    let names = names.collect::<Vec<_>>().join(", ");
+    let made = progress.describe();
+    precondition_error(format!("another client changed this meanwhile, so it was not overwritten: {names}; {made}"))
 }

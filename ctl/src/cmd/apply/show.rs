@@ -83,10 +83,7 @@ fn describe_step(step: &ApplyStep, last: Option<&KeyChange>, style: StepStyle) -
     let (kind, name) = step.kind_and_name();
     let name = escape_line(name);
     let mark = if step.index() == 0 { '+' } else { '~' };
-    let by = last.map_or_else(String::new, |change| {
-        let what = if change.kind == ChangeKind::Deleted { "deleted by" } else { "last change:" };
-        format!("  ({what} {}, {})", describe_writer(&change.writer), format_time(change.time))
-    });
+    let by = last.map(describe_last_change).unwrap_or_default();
     match step {
         ApplyStep::WriteAcl { stored, wanted, .. } => {
             let stored = stored.as_ref().map(|stored| stored.text.as_bytes());
@@ -115,23 +112,44 @@ fn describe_step(step: &ApplyStep, last: Option<&KeyChange>, style: StepStyle) -
     }
 }
 
+fn describe_last_change(change: &KeyChange) -> String {
+    let label = if change.kind == ChangeKind::Deleted { "deleted by" } else { "last change:" };
+    format!("  ({label} {}, {})", describe_writer(&change.writer), format_time(change.time))
+}
+
 /// Describes the change of a value. `notes` end the first line.
 fn describe_put(before: Option<&KvEntry>, value: &KvValue, notes: &str, style: StepStyle) -> String {
-    let flags = before.map_or(0, |before| before.flags);
-    let flags = if flags == value.flags { String::new() } else { format!("  flags {flags} → {}", value.flags) };
-    let now = before.map(|before| before.value.as_slice());
-    match (now, now.map(inline_value), inline_value(&value.bytes)) {
-        (Some(now), ..) if now == value.bytes => format!("{flags}{notes}"),
-        _ if style.hides_values => format!("  (value hidden){flags}{notes}"),
-        (_, Some(Some(now)), Some(wanted)) => format!("  {now} → {wanted}{flags}{notes}"),
-        (_, None, Some(wanted)) => format!("  {wanted}{flags}{notes}"),
-        _ => format!("{flags}{notes}{}", indented(&diff_lines(now, &value.bytes))),
+    let old_flags = before.map_or(0, |before| before.flags);
+    let flags =
+        if old_flags == value.flags { String::new() } else { format!("  flags {old_flags} → {}", value.flags) };
+    let stored = before.map(|before| before.value.as_slice());
+    if stored == Some(&value.bytes[..]) {
+        return format!("{flags}{notes}");
+    }
+    if style.hides_values {
+        return format!("  (value hidden){flags}{notes}");
+    }
+    match inline_change(stored, &value.bytes) {
+        Some(change) => format!("  {change}{flags}{notes}"),
+        None => format!("{flags}{notes}{}", indented(&diff_lines(stored, &value.bytes))),
+    }
+}
+
+/// Returns `blue → red`, or only `red` for a new key. Returns `None` if a value does not fit beside its key.
+fn inline_change(stored: Option<&[u8]>, wanted: &[u8]) -> Option<String> {
+    let wanted = inline_value(wanted)?;
+    match stored {
+        Some(stored) => Some(format!("{} → {wanted}", inline_value(stored)?)),
+        None => Some(wanted),
     }
 }
 
 /// Returns a value that fits beside its key. It is quoted if its ends would be invisible.
 fn inline_value(value: &[u8]) -> Option<String> {
-    let text = std::str::from_utf8(value).ok().filter(|text| text.len() <= INLINE_BYTES_MAX && !text.contains('\n'))?;
+    let text = std::str::from_utf8(value).ok()?;
+    if text.len() > INLINE_BYTES_MAX || text.contains('\n') {
+        return None;
+    }
     let shown = escape_line(value);
     Some(if text.is_empty() || text.trim() != text { format!("\"{shown}\"") } else { shown })
 }

@@ -6,7 +6,7 @@ use crate::{
     context::Context,
     exit::Exit,
     feed::OptionalBody,
-    output,
+    output::{self, Cell},
 };
 use konsul_api::{event::Event, text};
 
@@ -65,14 +65,19 @@ pub(crate) async fn run(args: &EventsArgs, context: &Context) -> anyhow::Result<
 
 fn show(bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> {
     let events: Vec<Event> = decode_or_default(&bodies[0])?;
-    let row = |event: &Event| {
-        let filters = [("node", &event.node_filter), ("service", &event.service_filter), ("tag", &event.tag_filter)];
-        let filters = filters.iter().filter(|(_, filter)| !filter.is_empty());
-        let filters: Vec<String> = filters.map(|(what, filter)| format!("{what} {filter}")).collect();
-        output::row(&[&event.l_time, &event.name, &text::escape_multiline(&event.payload), &filters.join(", ")])
-    };
     let columns = ["INDEX", "NAME", "PAYLOAD", "ONLY FOR"];
-    context.output.print_list(&events, "no events", || output::table(&columns, events.iter().map(row)))
+    context.output.print_list(&events, "no events", || output::table(&columns, events.iter().map(event_row)))
+}
+
+fn event_row(event: &Event) -> Vec<Cell> {
+    let mut filters = Vec::new();
+    for (kind, filter) in [("node", &event.node_filter), ("service", &event.service_filter), ("tag", &event.tag_filter)]
+    {
+        if !filter.is_empty() {
+            filters.push(format!("{kind} {filter}"));
+        }
+    }
+    output::row(&[&event.l_time, &event.name, &text::escape_multiline(&event.payload), &filters.join(", ")])
 }
 
 async fn fire(args: &FireArgs, context: &Context) -> anyhow::Result<Exit> {

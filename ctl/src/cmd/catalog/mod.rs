@@ -67,9 +67,12 @@ async fn name_unless_list_keyword<'a>(
     path: impl FnOnce(&String) -> Path,
     context: &Context,
 ) -> anyhow::Result<Option<&'a String>> {
-    let Some(name) = name.filter(|name| *name == "list") else { return Ok(name) };
-    let found: Vec<IgnoredAny> = context.client.get(path(name)).await?;
-    Ok((!found.is_empty()).then_some(name))
+    let Some(name) = name else { return Ok(None) };
+    if name != "list" {
+        return Ok(Some(name));
+    }
+    let named_list: Vec<IgnoredAny> = context.client.get(path(name)).await?;
+    Ok(if named_list.is_empty() { None } else { Some(name) })
 }
 
 /// Returns a cell with `passing`, `warning` or `critical`.

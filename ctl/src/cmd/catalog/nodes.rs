@@ -104,7 +104,9 @@ fn select(bodies: &[OptionalBody], is_silent: bool) -> anyhow::Result<Vec<NodeOv
     if is_silent && nodes.iter().any(|node| node.kind.is_none()) {
         anyhow::bail!("the server does not report which hosts are silent; it runs an earlier version");
     }
-    nodes.retain(|node| node.silent || !is_silent);
+    if is_silent {
+        nodes.retain(|node| node.silent);
+    }
     Ok(nodes)
 }
 
@@ -117,7 +119,7 @@ fn show_all(
     context.output.print_result(&nodes, || match nodes {
         [] if is_silent => "no server and no agent is silent".to_owned(),
         [] => "no nodes".to_owned(),
-        them => nodes_table(them, servers),
+        nodes => nodes_table(nodes, servers),
     })
 }
 
@@ -125,25 +127,38 @@ fn show_all(
 fn nodes_table(nodes: &[NodeOverview], servers: Option<&UpgradeStatus>) -> String {
     let has_versions = nodes.iter().any(|node| node.version.is_some());
     let has_times = nodes.iter().any(|node| node.heard.is_some());
-    let known = |text: &Option<String>| Cell::new(text.as_deref().unwrap_or("-"));
-    let version = |node: &NodeOverview| {
-        let mut members = servers.iter().flat_map(|servers| &servers.members);
-        let member = members.find(|member| node.kind == Some(NodeKind::Server) && member.name == node.name);
-        known(member.map_or(&node.version, |member| &member.version))
-    };
-    let row = |node: &NodeOverview| {
+    let mut rows = Vec::new();
+    for node in nodes {
         let kind = node.kind.map_or_else(|| "-".to_owned(), |kind| ApiNameCell(kind).to_string());
-        let status = status_cell(&node.status);
-        let mut cells = output::row(&[&node.name, &node.address, &kind, &status, &node.services]);
-        cells.extend(has_versions.then(|| version(node)));
-        cells.extend(has_times.then(|| known(&node.heard)));
-        cells
-    };
+        let mut cells = output::row(&[&node.name, &node.address, &kind, &status_cell(&node.status), &node.services]);
+        if has_versions {
+            cells.push(Cell::new(node_version(node, servers).unwrap_or("-")));
+        }
+        if has_times {
+            cells.push(Cell::new(node.heard.as_deref().unwrap_or("-")));
+        }
+        rows.push(cells);
+    }
     let mut header = vec!["NODE", "ADDRESS", "KIND", "STATUS", "SERVICES"];
     let version_column = if servers.is_some() { "VERSION" } else { "AGENT VERSION" };
-    header.extend(has_versions.then_some(version_column));
-    header.extend(has_times.then_some("HEARD"));
-    output::table_with_optional_columns(&header, &["SERVICES", version_column], nodes.iter().map(row))
+    if has_versions {
+        header.push(version_column);
+    }
+    if has_times {
+        header.push("HEARD");
+    }
+    output::table_with_optional_columns(&header, &["SERVICES", version_column], rows)
+}
+
+/// Returns the version that a server reports itself, or else the one in the catalog.
+fn node_version<'v>(node: &'v NodeOverview, servers: Option<&'v UpgradeStatus>) -> Option<&'v str> {
+    if node.kind == Some(NodeKind::Server)
+        && let Some(servers) = servers
+        && let Some(member) = servers.members.iter().find(|member| member.name == node.name)
+    {
+        return member.version.as_deref();
+    }
+    node.version.as_deref()
 }
 
 fn show_one(name: &str, bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> {
@@ -156,31 +171,29 @@ fn show_one(name: &str, bodies: &[OptionalBody], context: &Context) -> anyhow::R
 }
 
 fn describe_host(host: &HostDetails) -> String {
-    let pairs = |pairs: &Option<std::collections::BTreeMap<String, String>>| {
-        let pairs = pairs.iter().flatten().map(|(name, value)| format!("{name}={value}"));
-        pairs.collect::<Vec<_>>().join(", ")
-    };
+    let meta: Vec<String> = host.node.meta.iter().flatten().map(|(name, value)| format!("{name}={value}")).collect();
     let mut fields = vec![("Node", host.node.node.clone()), ("Address", host.node.address.clone())];
-    for (name, value) in [("Id", host.node.id.clone()), ("Meta", pairs(&host.node.meta))] {
+    for (name, value) in [("Id", host.node.id.clone()), ("Meta", meta.join(", "))] {
         if !value.is_empty() {
             fields.push((name, value));
         }
     }
     let mut parts = vec![output::format_fields(&fields)];
     if !host.services.is_empty() {
-        let row = |service: &Service| {
-            let own = |check: &&Check| check.service_id == service.id;
-            let checks: Vec<Check> = host.checks.iter().filter(own).cloned().collect();
-            let address = if service.address.is_empty() { &host.node.address } else { &service.address };
-            let status = status_cell(worst_failing_check(&checks).map_or("passing", |check| &check.status));
-            let address = format_address(address, service.port);
-            output::row(&[&service.service, &service.id, &address, &status, &service.tags.join(", ")])
-        };
+        let rows = host.services.iter().map(|service| service_row(service, host));
         let header = ["SERVICE", "ID", "ADDRESS", "STATUS", "TAGS"];
-        parts.push(output::table_with_optional_columns(&header, &["TAGS"], host.services.iter().map(row)));
+        parts.push(output::table_with_optional_columns(&header, &["TAGS"], rows));
     }
     if !host.checks.is_empty() {
         parts.push(checks::checks_table(&host.checks));
     }
     parts.join("\n\n")
+}
+
+fn service_row(service: &Service, host: &HostDetails) -> Vec<Cell> {
+    let checks: Vec<Check> = host.checks.iter().filter(|check| check.service_id == service.id).cloned().collect();
+    let status = status_cell(worst_failing_check(&checks).map_or("passing", |check| &check.status));
+    let address = if service.address.is_empty() { &host.node.address } else { &service.address };
+    let address = format_address(address, service.port);
+    output::row(&[&service.service, &service.id, &address, &status, &service.tags.join(", ")])
 }

@@ -120,11 +120,13 @@ pub(crate) enum MaintenanceCommand {
 
 impl CheckArgs {
     fn definition(&self, interval: &str) -> Option<Value> {
-        let http = self.http.as_ref().map(|url| json!({ "HTTP": url, "Interval": interval }));
-        let tcp = || self.tcp.as_ref().map(|address| json!({ "TCP": address, "Interval": interval }));
-        let unit = || self.unit.as_ref().map(|unit| json!({ "Unit": unit }));
-        let ttl = || self.ttl.as_ref().map(|ttl| json!({ "TTL": ttl }));
-        http.or_else(tcp).or_else(unit).or_else(ttl)
+        match self {
+            CheckArgs { http: Some(url), .. } => Some(json!({ "HTTP": url, "Interval": interval })),
+            CheckArgs { tcp: Some(address), .. } => Some(json!({ "TCP": address, "Interval": interval })),
+            CheckArgs { unit: Some(unit), .. } => Some(json!({ "Unit": unit })),
+            CheckArgs { ttl: Some(ttl), .. } => Some(json!({ "TTL": ttl })),
+            CheckArgs { .. } => None,
+        }
     }
 }
 
@@ -133,10 +135,12 @@ impl RegisterArgs {
     fn definition(&self, name: &str) -> Value {
         let Self { id, address, port, tags, .. } = self;
         let check = self.check.definition(&self.interval);
-        let tags = Some(tags).filter(|tags| !tags.is_empty());
+        let tags = if tags.is_empty() { None } else { Some(tags) };
         let mut service =
             json!({ "Name": name, "ID": id, "Address": address, "Port": port, "Tags": tags, "Check": check });
-        service.as_object_mut().into_iter().for_each(|members| members.retain(|_, value| !value.is_null()));
+        if let Some(members) = service.as_object_mut() {
+            members.retain(|_, value| !value.is_null());
+        }
         service
     }
 
@@ -230,18 +234,18 @@ async fn deregister_external(host: &str, id: &str, context: &Context) -> anyhow:
 
 pub(crate) async fn run_maintenance(maintenance: &MaintenanceCommand, context: &Context) -> anyhow::Result<Exit> {
     let (service, enable, reason) = match maintenance {
-        MaintenanceCommand::On { service, reason } => (service.as_deref(), "true", reason.as_str()),
-        MaintenanceCommand::Off { service } => (service.as_deref(), "false", ""),
+        MaintenanceCommand::On { service, reason } => (service.as_deref(), true, reason.as_str()),
+        MaintenanceCommand::Off { service } => (service.as_deref(), false, ""),
     };
     let path = match service {
         Some(id) => Path::of_object("/v1/agent/service/maintenance/", id),
         None => Path::new("/v1/agent/maintenance"),
     };
-    let path = path.with_param("enable", enable).with_param("reason", reason);
+    let path = path.with_param("enable", &enable).with_param("reason", reason);
     context.client.send_expecting_success(&ApiRequest::put(path)).await?;
-    let what = service.unwrap_or("this host");
-    let state = if enable == "true" { "in maintenance" } else { "in service" };
-    context.output.print_result(&true, || format!("{state}: {what}"))
+    let subject = service.unwrap_or("this host");
+    let state = if enable { "in maintenance" } else { "in service" };
+    context.output.print_result(&true, || format!("{state}: {subject}"))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use crate::{
 use anyhow::bail;
 use konsul_api::{
     availability::InstanceState,
-    catalog::{Instance, ServiceOverview},
+    catalog::{Check, Instance, ServiceOverview},
 };
 
 const SINCE: &str = "SINCE";
@@ -64,26 +64,21 @@ pub(crate) fn instances_path(name: &str, passing: bool, tag: Option<&str>) -> Pa
 
 fn show_all(bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> {
     let services: Vec<ServiceOverview> = decode_or_default(&bodies[0])?;
-    let row = |service: &ServiceOverview| {
-        let warning = failing_count_cell(service.warning);
-        let critical = match service.standby {
-            0 => failing_count_cell(service.critical),
-            standby if standby == service.critical && service.passing > 0 => Cell::new(format!("{standby} (standby)")),
-            standby => output::problem_cell(format!("{} ({standby} standby)", service.critical)),
-        };
-        output::row(&[
-            &service.name,
-            &service.passing,
-            &warning,
-            &critical,
-            &service.tags.join(", "),
-            &since(service.failing_since),
-        ])
-    };
     let header = vec!["SERVICE", "PASSING", "WARNING", "CRITICAL", "TAGS", SINCE];
     let has_times = services.iter().any(|service| service.failing_since.is_some());
-    let table = || table(header, has_times, services.iter().map(row).collect());
+    let table = || table(header, has_times, services.iter().map(service_row).collect());
     context.output.print_list(&services, "no services", table)
+}
+
+fn service_row(service: &ServiceOverview) -> Vec<Cell> {
+    let warning = failing_count_cell(service.warning);
+    let critical = match service.standby {
+        0 => failing_count_cell(service.critical),
+        standby if standby == service.critical && service.passing > 0 => Cell::new(format!("{standby} (standby)")),
+        standby => output::problem_cell(format!("{} ({standby} standby)", service.critical)),
+    };
+    let tags = service.tags.join(", ");
+    output::row(&[&service.name, &service.passing, &warning, &critical, &tags, &since(service.failing_since)])
 }
 
 fn show_one(args: &ServicesArgs, name: &str, bodies: &[OptionalBody], context: &Context) -> anyhow::Result<Exit> {
@@ -107,16 +102,13 @@ fn instance_row(instance: &Instance) -> Vec<Cell> {
     let address = if service.address.is_empty() { &node.address } else { &service.address };
     let address = format_address(address, service.port);
     let (state, cause) = InstanceState::with_cause(&instance.checks);
-    let cause_id = if state == InstanceState::Standby { None } else { cause.map(|check| check.id) };
+    let cause_id = cause.map(|check| check.id);
     let worst = instance.checks.iter().find(|check| Some(check.check_id.as_str()) == cause_id);
-    let status = match worst {
-        None if state == InstanceState::Standby => Cell::new(state.api_name()),
-        worst => status_cell(worst.map_or("passing", |check| &check.status)),
+    let (status, problem) = match worst {
+        _ if state == InstanceState::Standby => (Cell::new(state.api_name()), String::new()),
+        Some(check) => (status_cell(&check.status), describe_problem(check)),
+        None => (status_cell("passing"), String::new()),
     };
-    let problem = worst.map_or_else(String::new, |check| match output_summary(check) {
-        output if output.is_empty() => check.name.clone(),
-        output => format!("{}: {output}", check.name),
-    });
     output::row(&[
         &node.node,
         &service.id,
@@ -126,6 +118,11 @@ fn instance_row(instance: &Instance) -> Vec<Cell> {
         &since(instance.failing_since),
         &problem,
     ])
+}
+
+fn describe_problem(check: &Check) -> String {
+    let output = output_summary(check);
+    if output.is_empty() { check.name.clone() } else { format!("{}: {output}", check.name) }
 }
 
 fn since(failing_since_ms: Option<u64>) -> String {

@@ -26,21 +26,19 @@ pub(super) fn render_page(command: Command) -> io::Result<Vec<u8>> {
         man.render_subcommands_section(&mut page)?;
     }
     let paragraphs: Vec<&str> = help.split("\n\n").map(str::trim_end).filter(|text| !text.is_empty()).collect();
-    let is_about = |text: &str, word: &str| text.starts_with(word);
+    let starting_with = |word: &'static str| paragraphs.iter().copied().filter(move |text| text.starts_with(word));
+    let is_note = |text: &&str| !["Exit code", "Examples:", "Environment:"].iter().any(|word| text.starts_with(word));
     let mut more = Roff::new();
-    let notes = paragraphs
-        .iter()
-        .filter(|text| !["Exit code", "Examples:", "Environment:"].iter().any(|word| is_about(text, word)));
-    add_section(&mut more, "NOTES", notes.copied());
-    add_section(&mut more, "ENVIRONMENT", paragraphs.iter().copied().filter(|text| is_about(text, "Environment:")));
+    add_section(&mut more, "NOTES", paragraphs.iter().copied().filter(is_note));
+    add_section(&mut more, "ENVIRONMENT", starting_with("Environment:"));
     more.control("SH", ["EXIT STATUS"]);
     for (code, meaning) in EXIT_CODES {
         more.control("TP", []).text([bold(code)]).text([roman(meaning)]);
     }
-    for own in paragraphs.iter().filter(|text| is_about(text, "Exit code")) {
-        more.control("PP", []).text([roman(own.replace('\n', " "))]);
+    for further_codes in starting_with("Exit code") {
+        more.control("PP", []).text([roman(further_codes.replace('\n', " "))]);
     }
-    add_section(&mut more, "EXAMPLES", paragraphs.iter().copied().filter(|text| is_about(text, "Examples:")));
+    add_section(&mut more, "EXAMPLES", starting_with("Examples:"));
     more.control("SH", ["SEE ALSO"]).text([roman("konsulctl(1), konsuld(8), konsul.toml(5), konsul.service(8)")]);
     more.to_writer(&mut page)?;
     Ok(page)
@@ -52,18 +50,14 @@ fn add_section<'t>(page: &mut Roff, heading: &str, paragraphs: impl Iterator<Ite
         if at == 0 {
             page.control("SH", [heading]);
         }
-        let listed = text.split_once(":\n").filter(|(first, _)| matches!(*first, "Examples" | "Environment"));
-        match listed {
-            Some((_, lines)) => {
-                page.control("nf", []);
-                lines.lines().for_each(|line| {
-                    page.text([roman(line.trim_start())]);
-                });
-                page.control("fi", []);
+        if let Some(("Examples" | "Environment", lines)) = text.split_once(":\n") {
+            page.control("nf", []);
+            for line in lines.lines() {
+                page.text([roman(line.trim_start())]);
             }
-            None => {
-                page.control("PP", []).text([roman(text.replace('\n', " "))]);
-            }
+            page.control("fi", []);
+        } else {
+            page.control("PP", []).text([roman(text.replace('\n', " "))]);
         }
     }
 }

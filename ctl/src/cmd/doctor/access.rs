@@ -22,10 +22,8 @@ pub(super) async fn check(settings: &DaemonSettings, is_agent: bool, context: &C
         let administration = if is_agent { AdminAccess::Hosts } else { now.administration };
         return Some(disabled_finding(settings, administration));
     }
-    let in_clear_text = api_addresses(settings).into_iter().find(|(key, address)| {
-        let is_for_others = !address.ip().is_loopback();
-        *key == "http.listen" && is_for_others
-    });
+    let in_clear_text =
+        api_addresses(settings).into_iter().find(|(key, address)| *key == "http.listen" && !address.ip().is_loopback());
     if let Some((_, address)) = in_clear_text {
         let found = format!("{}: clients can send their tokens in clear text to {address}", now.mode.as_str());
         let remedy = "set https.listen for Prometheus and other remote clients, and http.listen to 127.0.0.1:8500";
@@ -52,7 +50,10 @@ pub(super) async fn check(settings: &DaemonSettings, is_agent: bool, context: &C
 /// Checks the default token that is in use, by a request without a token. Returns `None` if there is none, or access control is off.
 pub(super) async fn check_default_token(settings: &DaemonSettings, context: &Context) -> Option<Finding> {
     const CHECK_NAME: &str = "default token";
-    let file = settings.default_token_file().filter(|_| !crate::migration::is_konsul_on_side_ports())?;
+    let file = settings.default_token_file()?;
+    if crate::migration::is_konsul_on_side_ports() {
+        return None;
+    }
     let (_, address) = settings.listen_addresses().into_iter().find(|(key, _)| *key == "http.listen")?;
     let server = ServerAddress::Tcp { host: address.ip().to_string(), port: address.port(), tls: false };
     // An empty token counts as none, and replaces that of this user.
@@ -117,7 +118,10 @@ fn check_token_expiry(tokens: &[JoinTokenInfo]) -> Option<Finding> {
         let remedy = format!("if no autoscaling group needs it: sudo konsulctl cluster revoke-token {}", first.id);
         return Some(warning(CHECK_NAME, found, remedy));
     }
-    (!used.is_empty()).then(|| ok(CHECK_NAME, format!("valid until revoked, for autoscaling groups: {}", ids(&used))))
+    if used.is_empty() {
+        return None;
+    }
+    Some(ok(CHECK_NAME, format!("valid until revoked, for autoscaling groups: {}", ids(&used))))
 }
 
 #[cfg(test)]

@@ -59,29 +59,39 @@ pub(super) async fn check_files(conf: &BackupConf, context: &Context) -> Vec<Fin
 /// Reports the archives of other epochs, and those that have stayed in the default directory after a change of the destination.
 async fn check_unpruned(conf: &BackupConf, context: &Context) -> Vec<Finding> {
     let Ok(status) = context.client.get::<ClusterStatus>("/v1/cluster/status").await else { return Vec::new() };
-    // The check of the restorable period reports a destination that cannot be listed.
-    let list = async |location: &BackupLocation| {
-        let listed = tokio::time::timeout(LIST_TIMEOUT, listing::archives(location, context.output)).await;
-        listed.ok().and_then(Result::ok).unwrap_or_default()
-    };
     let destination = destination(conf);
-    let own = History::of_node(&status);
-    let mut others = list(&destination).await;
-    others.retain(|it| it.cluster_id == own.cluster_id && !own.contains(&it.cluster_id, it.epoch));
-    let of_epoch = |archives: &[StoredArchive]| {
-        let StoredArchive { cluster_id, epoch, .. } = archives.first()?;
-        let quoted = shell::quoted(&destination.to_string());
-        let removal =
-            format!("run: konsulctl snapshot prune {quoted} --of-cluster {cluster_id} --of-epoch {epoch} --remove-all");
-        unpruned_finding(&format!("epoch {epoch} in {destination}"), archives, &removal, now_ms())
-    };
-    let mut findings: Vec<Finding> = others.chunk_by(|a, b| a.epoch == b.epoch).filter_map(of_epoch).collect();
+    let own_history = History::of_node(&status);
+    let mut of_other_epochs = list_archives(&destination, context).await;
+    of_other_epochs.retain(|archive| {
+        archive.cluster_id == own_history.cluster_id && !own_history.contains(&archive.cluster_id, archive.epoch)
+    });
+    let epochs = of_other_epochs.chunk_by(|a, b| a.epoch == b.epoch);
+    let mut findings: Vec<Finding> =
+        epochs.filter_map(|archives| other_epoch_finding(archives, &destination)).collect();
     let default = BackupLocation::Path(DEFAULT_DIRECTORY.into());
     if !destination.is_same(&default) {
         let removal = "delete the files in that directory";
-        findings.extend(unpruned_finding(DEFAULT_DIRECTORY, &list(&default).await, removal, now_ms()));
+        let archives = list_archives(&default, context).await;
+        findings.extend(unpruned_finding(DEFAULT_DIRECTORY, &archives, removal, now_ms()));
     }
     findings
+}
+
+/// Returns none for a destination that cannot be listed, which the check of the restorable period reports.
+async fn list_archives(location: &BackupLocation, context: &Context) -> Vec<StoredArchive> {
+    match tokio::time::timeout(LIST_TIMEOUT, listing::archives(location, context.output)).await {
+        Ok(Ok(archives)) => archives,
+        Ok(Err(_)) | Err(_) => Vec::new(),
+    }
+}
+
+/// Reports these archives, which all belong to one epoch.
+fn other_epoch_finding(archives: &[StoredArchive], destination: &BackupLocation) -> Option<Finding> {
+    let StoredArchive { cluster_id, epoch, .. } = archives.first()?;
+    let quoted = shell::quoted(&destination.to_string());
+    let removal =
+        format!("run: konsulctl snapshot prune {quoted} --of-cluster {cluster_id} --of-epoch {epoch} --remove-all");
+    unpruned_finding(&format!("epoch {epoch} in {destination}"), archives, &removal, now_ms())
 }
 
 fn unpruned_finding(place: &str, archives: &[StoredArchive], removal: &str, now_ms: u64) -> Option<Finding> {
@@ -107,12 +117,11 @@ async fn check_restorable_period(conf: &BackupConf, context: &Context) -> Option
     if status.cluster_id.is_empty() {
         return None;
     }
+    let is_learner = status.members.iter().any(|member| member.id == status.node.id && !member.voter);
     if conf.keeps_own_backups() {
         // This host has to keep the log, whichever node leads.
         status.leader = None;
-    } else if conf.file_access == FileAccess::Readable
-        && status.members.iter().any(|one| one.id == status.node.id && !one.voter)
-    {
+    } else if conf.file_access == FileAccess::Readable && is_learner {
         let remedy = format!(
             "in a second site, set {ENV_BACKUP_OWN_COPY}=yes in {CONF_PATH}, then run: systemctl restart konsul-archive"
         );
@@ -141,8 +150,10 @@ async fn check_restorable_period(conf: &BackupConf, context: &Context) -> Option
         Ok(span) => span.flatten(),
         Err(error) => return Some(problem(CHECK_NAME, format!("{error:#}"), RUNBOOK_HINT)),
     };
-    // All hosts see the same bucket.
-    status.leader = status.leader.filter(|_| destination.path().is_some());
+    if destination.path().is_none() {
+        // All hosts see the same bucket, so this one can judge it, whichever node leads.
+        status.leader = None;
+    }
     let remedy =
         if destination.path().is_some_and(is_nearly_full) { DISK_FULL_REMEDY } else { ARCHIVER_STOPPED_REMEDY };
     Some(restorable_period_finding(span, &status, now_ms(), remedy))
@@ -151,8 +162,11 @@ async fn check_restorable_period(conf: &BackupConf, context: &Context) -> Option
 /// Returns what the list of files would not show: a service with earlier settings, or a test that has failed.
 fn check_reports(conf: &BackupConf, reported: &BackupStatus, node: &str) -> Option<Finding> {
     let wanted = destination(conf).to_report(&Recipients::from_conf(conf));
-    let running = reported.settings_of(node).and_then(|own| own.log.as_ref());
-    if let Some(running) = running.filter(|running| conf.file_access == FileAccess::Readable && **running != wanted) {
+    if conf.file_access == FileAccess::Readable
+        && let Some(settings) = reported.settings_of(node)
+        && let Some(running) = &settings.log
+        && *running != wanted
+    {
         return Some(problem(
             CHECK_NAME,
             format!("the log still goes to {running}, but {CONF_PATH} says {wanted}"),
@@ -236,20 +250,18 @@ pub(super) fn check_settings(conf: &BackupConf) -> Vec<Finding> {
 /// Reports whether others who get the backups can read the keys in them, and whether the encryption works.
 pub(super) fn check_encryption(conf: &BackupConf) -> Option<Finding> {
     const CHECK_NAME: &str = "encryption of backups";
+    if conf.file_access != FileAccess::Readable {
+        return None;
+    }
     let recipients = Recipients::from_conf(conf);
-    (conf.file_access == FileAccess::Readable).then(|| {
-        if recipients.is_empty() {
-            let how = "--recipient in KONSUL_BACKUP_OPTIONS encrypts them";
-            return ok(CHECK_NAME, format!("off: a backup reveals every key; {how}"));
-        }
-        match recipients.check_accepted_by_age() {
-            Ok(()) => ok(CHECK_NAME, "on"),
-            Err(error) => problem(
-                CHECK_NAME,
-                format!("{error:#}"),
-                format!("install age, or correct the recipients in {CONF_PATH}"),
-            ),
-        }
+    if recipients.is_empty() {
+        let how = "--recipient in KONSUL_BACKUP_OPTIONS encrypts them";
+        return Some(ok(CHECK_NAME, format!("off: a backup reveals every key; {how}")));
+    }
+    let remedy = format!("install age, or correct the recipients in {CONF_PATH}");
+    Some(match recipients.check_accepted_by_age() {
+        Ok(()) => ok(CHECK_NAME, "on"),
+        Err(error) => problem(CHECK_NAME, format!("{error:#}"), remedy),
     })
 }
 

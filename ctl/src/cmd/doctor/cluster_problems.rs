@@ -14,8 +14,9 @@ const CHECK_NAME: &str = "failures";
 
 /// Returns whether the response is from the time without a leader. An agent may have cached an older one.
 pub(super) fn reports_no_leader(response: &Problems) -> bool {
-    response.problems.iter().any(|problem| {
-        problem.reason.map_or(problem.kind == ProblemKind::Quorum, |reason| reason == ProblemReason::NoLeader)
+    response.problems.iter().any(|problem| match problem.reason {
+        Some(reason) => reason == ProblemReason::NoLeader,
+        None => problem.kind == ProblemKind::Quorum,
     })
 }
 
@@ -41,11 +42,18 @@ pub(super) fn findings(response: &Problems, now_ms: u64) -> Vec<Finding> {
 
 fn finding(problem: &Problem, now_ms: u64) -> Finding {
     let explanation = &problem.explanation;
-    let since = problem.since.map(|since| format!(", since {}", with_age(&rfc3339(since), now_ms)));
-    let cause = Some(&explanation.cause).filter(|cause| !cause.is_empty()).map(|cause| format!(": {cause}"));
-    let found = format!("{}{}{}", explanation.title, since.unwrap_or_default(), cause.unwrap_or_default());
-    let runbook = runbook_path(explanation).map(|path| format!("\nsee {path}"));
-    warning(CHECK_NAME, found, format!("{}{}", explanation.next, runbook.unwrap_or_default()))
+    let mut found = explanation.title.clone();
+    if let Some(since) = problem.since {
+        found += &format!(", since {}", with_age(&rfc3339(since), now_ms));
+    }
+    if !explanation.cause.is_empty() {
+        found += &format!(": {}", explanation.cause);
+    }
+    let mut remedy = explanation.next.clone();
+    if let Some(path) = runbook_path(explanation) {
+        remedy += &format!("\nsee {path}");
+    }
+    warning(CHECK_NAME, found, remedy)
 }
 
 /// Returns the first sentence of the doctor: what fails in the cluster or why that is unknown, else the worst problem of this host.
@@ -60,8 +68,10 @@ pub(super) fn headline(response: Option<&Problems>, findings: &[Finding]) -> Str
         return response.headline.clone();
     }
     let first_line = |finding: &Finding| finding.found.lines().next().unwrap_or_default().to_owned();
-    if let Some((state, finding)) = findings.iter().find_map(|finding| Some((unavailability(finding)?, finding))) {
-        return format!("{state}: {}", first_line(finding));
+    for finding in findings {
+        if let Some(state) = unavailability(finding) {
+            return format!("{state}: {}", first_line(finding));
+        }
     }
     let worst = findings.iter().find(|finding| finding.verdict == FindingLevel::Problem);
     match (worst, response) {

@@ -24,9 +24,11 @@ pub(super) struct DaemonProcess {
 impl DaemonProcess {
     /// Finds the process that listens on a configured address, or else the main process of this host's unit.
     pub(super) fn find(settings: &DaemonSettings) -> Option<DaemonProcess> {
-        let of_unit = || SystemdUnitProperties::query()?.value("MainPID")?.parse().ok().filter(|pid| *pid != 0);
-        let holders = settings.listen_addresses().into_iter().find_map(|(_, address)| net::port_owner(address));
-        let pid = holders.filter(|(_, name)| name == "konsuld").map(|(pid, _)| pid).or_else(of_unit)?;
+        let port_owner = settings.listen_addresses().into_iter().find_map(|(_, address)| net::port_owner(address));
+        let pid = match port_owner {
+            Some((pid, name)) if name == "konsuld" => pid,
+            Some(_) | None => main_process_of_unit()?,
+        };
         let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
         Some(DaemonProcess { pid, proc_status: read("status"), proc_limits: read("limits") })
     }
@@ -42,6 +44,11 @@ impl DaemonProcess {
         let line = self.proc_limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
         line.split_whitespace().next()?.parse().ok()
     }
+}
+
+fn main_process_of_unit() -> Option<u32> {
+    let pid = SystemdUnitProperties::query()?.value("MainPID")?.parse().ok()?;
+    if pid == 0 { None } else { Some(pid) }
 }
 
 pub(super) fn check(settings: &DaemonSettings, process: Option<&DaemonProcess>) -> Vec<Finding> {
@@ -60,10 +67,11 @@ pub(super) fn check(settings: &DaemonSettings, process: Option<&DaemonProcess>) 
 /// Finds a service that would not start at boot. The package enables no unit if a port is taken, which is right only beside Consul.
 fn check_enabled() -> Option<Finding> {
     let has_state = |unit, wanted| program::unit_property(unit, "UnitFileState").is_ok_and(|state| state == wanted);
-    (has_state("konsul.service", "disabled") && !has_state("consul.service", "enabled")).then(|| {
-        let found = "konsul.service is disabled, so it does not start at boot";
-        warning("boot", found, "sudo systemctl enable --now konsul konsul-backup.timer konsul-verify.timer")
-    })
+    if !has_state("konsul.service", "disabled") || has_state("consul.service", "enabled") {
+        return None;
+    }
+    let found = "konsul.service is disabled, so it does not start at boot";
+    Some(warning("boot", found, "sudo systemctl enable --now konsul konsul-backup.timer konsul-verify.timer"))
 }
 
 /// Checks the clock. The cluster does not depend on wall clocks, but certificates, tokens and the audit do.
@@ -109,19 +117,23 @@ fn check_open_files_limit(settings: &DaemonSettings, process: &DaemonProcess) ->
 /// Checks the sandbox. The kernel reports the actual restrictions, including those of a drop-in or of another way to start the process.
 fn check_sandbox(process: &DaemonProcess) -> Finding {
     const CHECK_NAME: &str = "sandbox";
-    let is = |name: &str, wanted: &str| process.status_field(name).is_some_and(|found| found == wanted);
+
     if process.proc_status.is_empty() {
         return unknown(CHECK_NAME, "cannot read the restrictions of konsuld", SUDO_REMEDY);
     }
-    let holes: Vec<&str> = [
-        (is("Uid", "0"), "it runs as root"),
-        (!is("CapEff", "0000000000000000"), "it has capabilities"),
-        (!is("NoNewPrivs", "1"), "it may gain privileges"),
-        (!is("Seccomp", "2"), "it may use every system call"),
-    ]
-    .into_iter()
-    .filter_map(|(hole, text)| hole.then_some(text))
-    .collect();
+    let mut holes = Vec::new();
+    if process.status_field("Uid") == Some("0") {
+        holes.push("it runs as root");
+    }
+    if process.status_field("CapEff") != Some("0000000000000000") {
+        holes.push("it has capabilities");
+    }
+    if process.status_field("NoNewPrivs") != Some("1") {
+        holes.push("it may gain privileges");
+    }
+    if process.status_field("Seccomp") != Some("2") {
+        holes.push("it may use every system call");
+    }
     if holes.is_empty() {
         return ok(CHECK_NAME, format!("konsuld (process {}) is confined", process.pid));
     }

@@ -49,13 +49,21 @@ fn unguarded_lines(unit: &str) -> Option<Finding> {
 fn unguarded_timer(unit: &str) -> Option<Finding> {
     let timer = property(unit, "Id");
     let job = format!("{}.service", timer.strip_suffix(".timer")?);
-    let is_for_jobs =
-        |path: &str| fs::read_to_string(path).is_ok_and(|text| text.lines().any(|line| line.starts_with(JOB_HOLDER)));
     let (setting, started) = direct_start(unit, &job)?;
-    property(unit, "DropInPaths").split(' ').any(is_for_jobs).then(|| {
-        let remedy = format!("remove the timer's own {setting}= with `systemctl edit --full {}`", shell::quoted(timer));
-        warning(CHECK_NAME, format!("{timer} starts {started} without its lock"), remedy)
-    })
+    if !property(unit, "DropInPaths").split(' ').any(is_drop_in_for_jobs) {
+        return None;
+    }
+    let remedy = format!("remove the timer's own {setting}= with `systemctl edit --full {}`", shell::quoted(timer));
+    Some(warning(CHECK_NAME, format!("{timer} starts {started} without its lock"), remedy))
+}
+
+fn is_drop_in_for_jobs(path: &str) -> bool {
+    fs::read_to_string(path).is_ok_and(|text| names_job_holder(&text))
+}
+
+/// Returns whether these settings or properties of a timer start the holder of a job.
+fn names_job_holder(settings: &str) -> bool {
+    settings.lines().any(|line| line.starts_with(JOB_HOLDER))
 }
 
 /// Finds a job whose holder has failed, or will. The cluster cannot report one that has never got its lock.
@@ -68,24 +76,28 @@ fn failing_job(unit: &str) -> Option<Finding> {
             format!("`journalctl --unit {}` has the reason", shell::quoted(id)),
         ));
     }
-    let has_no_period =
-        unit.lines().any(|line| line.starts_with(JOB_HOLDER)) && property(unit, "TimersCalendar").is_empty();
-    has_no_period.then(|| warning(CHECK_NAME, format!("{id} has no period for its job"), "give it an OnCalendar="))
+    if names_job_holder(unit) && property(unit, "TimersCalendar").is_empty() {
+        return Some(warning(CHECK_NAME, format!("{id} has no period for its job"), "give it an OnCalendar="));
+    }
+    None
 }
 
 /// Finds a service under `konsul-lock@`. That works as it was set up, so it gets no warning.
 fn pair_without_failover(unit: &str) -> Option<Finding> {
     let service = property(unit, "Id").strip_prefix("konsul-lock@")?;
+    if property(unit, "ActiveState") != "active" {
+        return None;
+    }
     let found = format!(
         "{service} does not move for a failing check or a maintenance; for that, replace its drop-in with \
          /usr/share/konsul/failover.conf and keep its key, as \"Convert a pair\" in {PAGE} describes"
     );
-    (property(unit, "ActiveState") == "active").then(|| ok(CHECK_NAME, found))
+    Some(ok(CHECK_NAME, found))
 }
 
 /// Returns the setting with which a timer bypasses the holder, and the unit that it starts. A timer's own `Unit=` wins over a drop-in.
 fn direct_start<'u>(timer: &'u str, job: &'u str) -> Option<(&'static str, &'u str)> {
-    if !timer.lines().any(|line| line.starts_with(JOB_HOLDER)) {
+    if !names_job_holder(timer) {
         return Some(("Unit", property(timer, "Unit")));
     }
     let starts_job = |setting: &&str| property(timer, setting).split(' ').any(|unit| unit == job);

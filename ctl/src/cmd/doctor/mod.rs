@@ -57,7 +57,7 @@ pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Resul
     let conf = BackupConf::read_file_only();
     let node = agent::detect_node(context).await;
     let is_agent = matches!(node, DetectedNode::Agent(_));
-    let responses = !matches!(node, DetectedNode::Unreachable(_));
+    let is_reachable = !matches!(node, DetectedNode::Unreachable(_));
     if !is_agent {
         // An agent stores no data of the cluster.
         findings.extend(disk::check(&settings));
@@ -71,7 +71,8 @@ pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Resul
     let process = DaemonProcess::find(&settings);
     findings.extend(host::check(&settings, process.as_ref()));
     findings.extend(locked_units::check());
-    findings.extend(net::check_ports(&settings, is_agent, process.filter(|_| responses).map(|process| process.pid)));
+    let running_pid = if is_reachable { process.map(|process| process.pid) } else { None };
+    findings.extend(net::check_ports(&settings, is_agent, running_pid));
     let cluster = match node {
         DetectedNode::Unreachable(error) => cluster::unreachable_findings(&error, &settings),
         DetectedNode::Agent(found) => {
@@ -83,10 +84,12 @@ pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Resul
     findings.push(net::check_name_resolution(&settings, cluster.peer_addresses).await);
     findings.extend(cluster.findings);
     let mut failures = None;
-    if responses {
-        failures = crate::cluster::fetch_problems(&context.client)
-            .await
-            .filter(|response| !cluster.is_leaderless || cluster_problems::reports_no_leader(response));
+    if is_reachable {
+        failures = crate::cluster::fetch_problems(&context.client).await;
+        if cluster.is_leaderless {
+            // Any other response is outdated.
+            failures = failures.filter(cluster_problems::reports_no_leader);
+        }
         findings.extend(definitions::check(context, failures.as_mut()).await);
         findings.extend(access::check(&settings, is_agent, context).await);
         findings.extend(access::check_join_tokens(context).await);
@@ -101,12 +104,11 @@ pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Resul
     let report = Report { headline: cluster_problems::headline(failures.as_ref(), &findings), verdict, findings };
     context.output.print_result(&report, || describe(&report))?;
     context.has_printed_reachability.set(true);
-    let bad = if doctor.strict { FindingLevel::Warning } else { FindingLevel::Problem };
-    Ok(match (verdict >= bad, cluster.is_leaderless) {
-        (false, _) => Exit::Done,
-        (true, true) => Exit::Leaderless,
-        (true, false) => Exit::Failed,
-    })
+    let failing_level = if doctor.strict { FindingLevel::Warning } else { FindingLevel::Problem };
+    if verdict < failing_level {
+        return Ok(Exit::Done);
+    }
+    Ok(if cluster.is_leaderless { Exit::Leaderless } else { Exit::Failed })
 }
 
 /// Prints the verdict in one sentence, a table of all findings, then the remedies, the worst problem first.

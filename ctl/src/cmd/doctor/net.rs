@@ -46,29 +46,38 @@ const ALLOWED_PORT_OWNERS: [&str; 2] = ["konsuld", "systemd"];
 pub(super) fn check_ports(settings: &DaemonSettings, is_agent: bool, running_pid: Option<u32>) -> Vec<Finding> {
     let is_running = running_pid.is_some();
     let listening = listening_sockets(Path::new("/proc/self"));
-    let used = settings.listen_addresses().into_iter().filter(|(key, _)| !is_agent || *key != "peer.listen");
-    let is_aside = migration::is_konsul_on_side_ports();
-    let look = |(key, address)| match key {
-        _ if is_missing_on_host(address) => warning(
-            PORT_CHECK_NAME,
-            format!("{key} {address} cannot be reached, because this host does not have that address"),
-            format!("unless it is a floating address, correct {key}, and run: sudo systemctl restart konsul"),
-        ),
-        // A cluster of one keeps this port closed.
-        "peer.listen" => check_port(key, address, &listening, false),
-        _ if is_aside => {
-            ok(PORT_CHECK_NAME, format!("{key} {address} is not used until `konsulctl migrate switch` has finished"))
+    let is_on_side_ports = migration::is_konsul_on_side_ports();
+    let mut findings = Vec::new();
+    for (key, address) in settings.listen_addresses() {
+        let is_for_peers = key == "peer.listen";
+        if is_for_peers && is_agent {
+            continue;
         }
-        _ => check_port(key, address, &listening, is_running),
-    };
-    let mut findings: Vec<Finding> = used.map(look).collect();
-    if let Some(pid) = running_pid.filter(|_| !is_aside) {
+        findings.push(if is_missing_on_host(address) {
+            missing_address_finding(key, address)
+        } else if is_on_side_ports && !is_for_peers {
+            ok(PORT_CHECK_NAME, format!("{key} {address} is not used until `konsulctl migrate switch` has finished"))
+        } else {
+            // A cluster of one keeps the port for peers closed.
+            let should_be_open = is_running && !is_for_peers;
+            check_port(key, address, &listening, should_be_open)
+        });
+    }
+    if !is_on_side_ports && let Some(pid) = running_pid {
         let configured: Vec<SocketAddr> = settings.listen_addresses().into_iter().map(|(_, address)| address).collect();
         let open = listening_addresses(Path::new(&format!("/proc/{pid}")));
         let others = open.into_iter().filter(|open| !configured.iter().any(|wanted| is_socket_for(*wanted, *open)));
         findings.extend(others.map(check_unconfigured_address));
     }
     findings
+}
+
+fn missing_address_finding(key: &str, address: SocketAddr) -> Finding {
+    warning(
+        PORT_CHECK_NAME,
+        format!("{key} {address} cannot be reached, because this host does not have that address"),
+        format!("unless it is a floating address, correct {key}, and run: sudo systemctl restart konsul"),
+    )
 }
 
 /// systemd also opens such an address, because the network may come up later.
@@ -111,7 +120,13 @@ fn check_unconfigured_address(open: SocketAddr) -> Finding {
 fn unit_file_that_adds(units: &str, open: SocketAddr) -> Option<&str> {
     let mut file = "";
     for line in units.lines() {
-        file = line.strip_prefix("# ").filter(|path| path.starts_with('/') && !path.contains(' ')).unwrap_or(file);
+        // A comment with its path precedes each file.
+        if let Some(path) = line.strip_prefix("# ")
+            && path.starts_with('/')
+            && !path.contains(' ')
+        {
+            file = path;
+        }
         let Some(value) = line.strip_prefix("ListenStream=").map(str::trim) else { continue };
         let is_named = value.parse() == Ok(open) || (value.parse() == Ok(open.port()) && open.ip().is_unspecified());
         if is_named && (file.starts_with("/etc/") || file.starts_with("/run/systemd/system/")) {
@@ -121,14 +136,16 @@ fn unit_file_that_adds(units: &str, open: SocketAddr) -> Option<&str> {
     None
 }
 
-fn check_port(key: &'static str, wanted: SocketAddr, listening: &[(SocketAddr, String)], is_expected: bool) -> Finding {
-    let clash = |found: &SocketAddr| {
-        let same_ip = found.ip() == wanted.ip() || found.ip().is_unspecified() || wanted.ip().is_unspecified();
-        found.port() == wanted.port() && same_ip
-    };
+fn check_port(
+    key: &'static str,
+    wanted: SocketAddr,
+    listening: &[(SocketAddr, String)],
+    should_be_open: bool,
+) -> Finding {
     let exact = listening.iter().find(|(address, _)| *address == wanted);
-    let Some((open, inode)) = exact.or_else(|| listening.iter().find(|(address, _)| clash(address))) else {
-        if is_expected && wanted.port() != 0 {
+    let clashing = listening.iter().find(|(address, _)| addresses_clash(*address, wanted));
+    let Some((open, inode)) = exact.or(clashing) else {
+        if should_be_open && wanted.port() != 0 {
             return warning(
                 PORT_CHECK_NAME,
                 format!("{key} {wanted} is configured, but the node does not listen there"),
@@ -157,6 +174,11 @@ fn check_port(key: &'static str, wanted: SocketAddr, listening: &[(SocketAddr, S
     }
 }
 
+fn addresses_clash(a: SocketAddr, b: SocketAddr) -> bool {
+    let ips_overlap = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
+    a.port() == b.port() && ips_overlap
+}
+
 /// Returns the process that listens on this address.
 pub(super) fn port_owner(address: SocketAddr) -> Option<(u32, String)> {
     let listening = listening_sockets(Path::new("/proc/self"));
@@ -168,8 +190,13 @@ pub(super) fn port_owner(address: SocketAddr) -> Option<(u32, String)> {
 fn list_processes() -> Vec<(u32, String)> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    let named = |pid| Some((pid, fs::read_to_string(format!("/proc/{pid}/comm")).ok()?.trim_end().to_owned()));
-    pids.filter_map(named).collect()
+    let mut processes = Vec::new();
+    for pid in pids {
+        if let Ok(name) = fs::read_to_string(format!("/proc/{pid}/comm")) {
+            processes.push((pid, name.trim_end().to_owned()));
+        }
+    }
+    processes
 }
 
 /// Returns the process that has this socket open. If there are several, prefers konsuld or systemd.
@@ -198,24 +225,28 @@ pub(super) async fn check_name_resolution(settings: &DaemonSettings, members: Ve
             Err(_) => bad.push(format!("{name} ({key}): the resolver does not answer")),
         }
     }
-    match (bad.is_empty(), names.len()) {
-        (true, 0) => ok(CHECK_NAME, "the configuration contains no names"),
-        (true, all) => ok(CHECK_NAME, format!("{all} of {all} resolve")),
-        (false, _) => problem(
-            CHECK_NAME,
-            bad.join("; "),
-            "correct the name, /etc/hosts or /etc/resolv.conf; every node has to resolve it",
-        ),
+    if !bad.is_empty() {
+        let remedy = "correct the name, /etc/hosts or /etc/resolv.conf; every node has to resolve it";
+        return problem(CHECK_NAME, bad.join("; "), remedy);
+    }
+    match names.len() {
+        0 => ok(CHECK_NAME, "the configuration contains no names"),
+        count => ok(CHECK_NAME, format!("{count} of {count} resolve")),
     }
 }
 
 /// Reports that Konsul and systemd-resolved ask each other for unknown names.
 pub(super) fn check_recursor_loop(settings: &DaemonSettings) -> Option<Finding> {
     let recursor = settings.recursors().into_iter().find(|recursor| recursor.starts_with(SYSTEMD_RESOLVED_ADDRESS))?;
-    Path::new(SYSTEMD_RESOLVED_DROP_IN).symlink_metadata().is_ok().then(|| {
-        let found = format!("{recursor} sends queries back to Konsul, so each name that does not exist takes 4 s");
-        warning("recursors", found, "set dns.recursors to the servers that `resolvectl dns` shows, or remove the key")
-    })
+    if !has_resolved_drop_in() {
+        return None;
+    }
+    let found = format!("{recursor} sends queries back to Konsul, so each name that does not exist takes 4 s");
+    Some(warning("recursors", found, "set dns.recursors to the servers that `resolvectl dns` shows, or remove the key"))
+}
+
+fn has_resolved_drop_in() -> bool {
+    Path::new(SYSTEMD_RESOLVED_DROP_IN).symlink_metadata().is_ok()
 }
 
 /// Returns a file of a resolver that names a port of Konsul's DNS interface.
@@ -224,10 +255,18 @@ fn resolver_file_for_konsul(settings: &DaemonSettings) -> Option<PathBuf> {
     let ports: Vec<String> =
         addresses.flat_map(|(_, at)| ['#', '@', ':'].map(|mark| format!("{mark}{}", at.port()))).collect();
     let names_port = |line: &str| !line.trim_start().starts_with('#') && ports.iter().any(|port| line.contains(port));
-    let files = RESOLVER_CONFIG_PATHS.into_iter().flat_map(|path| {
-        fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()).chain([PathBuf::from(path)])
-    });
-    files.into_iter().find(|file| fs::read_to_string(file).is_ok_and(|text| text.lines().any(names_port)))
+    let mut files = RESOLVER_CONFIG_PATHS.into_iter().flat_map(files_at);
+    files.find(|file| fs::read_to_string(file).is_ok_and(|text| text.lines().any(names_port)))
+}
+
+/// Returns the entries of this path if it is a directory, and then the path itself.
+fn files_at(path: &str) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    if let Ok(entries) = fs::read_dir(path) {
+        files.extend(entries.flatten().map(|entry| entry.path()));
+    }
+    files.push(PathBuf::from(path));
+    files
 }
 
 /// Checks whether applications on this host find services by name.
@@ -235,10 +274,12 @@ pub(super) async fn check_service_dns(settings: &DaemonSettings) -> Finding {
     const CHECK_NAME: &str = "dns";
     let name = format!("{SERVER_SERVICE_NAME}.service.{}", settings.domain());
     let response = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
-    if response.is_ok_and(|found| found.is_ok_and(|mut addresses| addresses.next().is_some())) {
+    if let Ok(Ok(mut addresses)) = response
+        && addresses.next().is_some()
+    {
         return ok(CHECK_NAME, format!("applications on this host resolve {name}"));
     }
-    if Path::new(SYSTEMD_RESOLVED_DROP_IN).symlink_metadata().is_ok() {
+    if has_resolved_drop_in() {
         let remedy =
             "systemctl restart systemd-resolved; if that does not help: resolvectl query, and konsulctl health";
         return problem(CHECK_NAME, format!("{SYSTEMD_RESOLVED_DROP_IN} exists, but {name} is not found"), remedy);

@@ -29,9 +29,14 @@ pub(super) fn installed_version() -> Option<String> {
 
 /// Checks whether the running node would start again, or else whether one would start with this file.
 fn check_start(config: Option<&Path>, context: &Context) -> Finding {
-    let of_running_node =
-        config.is_none().then(|| start_check::check_restart(start_check::NextStart::Boot, context)).flatten();
-    match of_running_node.unwrap_or_else(|| start_check::check_start(config)) {
+    let mistake = if config.is_none()
+        && let Some(of_running_node) = start_check::check_restart(start_check::NextStart::Boot, context)
+    {
+        of_running_node
+    } else {
+        start_check::check_start(config)
+    };
+    match mistake {
         Ok(None) => ok(CHECK_NAME, "valid"),
         Ok(Some(mistake)) => problem(CHECK_NAME, mistake, MISTAKE_REMEDY),
         Err(error) => unknown(CHECK_NAME, format!("{error:#}"), SUDO_REMEDY),
@@ -105,8 +110,10 @@ impl DaemonSettings {
 
     /// Returns the file with the key that a node needs to admit others.
     pub(super) fn sealing_key_path(&self) -> PathBuf {
-        let usual = || self.data_dir().join("secrets/sealing.key");
-        self.get_str("cluster", "sealing_key_file").map_or_else(usual, PathBuf::from)
+        match self.get_str("cluster", "sealing_key_file") {
+            Some(path) => PathBuf::from(path),
+            None => self.data_dir().join("secrets/sealing.key"),
+        }
     }
 
     /// Returns the directory of the state, if it is not in the data directory.
@@ -138,29 +145,41 @@ impl DaemonSettings {
 
     /// Returns the addresses on which the node listens: for clients, resolvers and other nodes.
     pub(super) fn listen_addresses(&self) -> Vec<(&'static str, SocketAddr)> {
-        let http = self.get_str_list("http", "listen");
-        let http = if self.get("http", "listen").is_none() { vec!["127.0.0.1:8500"] } else { http };
-        let rpc = self.get_str("peer", "listen").unwrap_or("0.0.0.0:8300");
-        let dns = self.get_str_list("dns", "listen").into_iter().map(|address| ("dns.listen", address));
-        let https = self.get_str_list("https", "listen").into_iter().map(|address| ("https.listen", address));
-        let http = http.into_iter().map(|address| ("http.listen", address)).chain(https);
-        let issuers = self.get_str_list("https", "issuer_listen").into_iter();
-        let all = http
-            .chain(issuers.map(|address| ("https.issuer_listen", address)))
-            .chain(dns)
-            .chain([("peer.listen", rpc)]);
-        all.filter_map(|(key, address)| Some((key, address.parse().ok()?))).collect()
+        let http = match self.get("http", "listen") {
+            Some(_) => self.get_str_list("http", "listen"),
+            None => vec!["127.0.0.1:8500"],
+        };
+        let configured = [
+            ("http.listen", http),
+            ("https.listen", self.get_str_list("https", "listen")),
+            ("https.issuer_listen", self.get_str_list("https", "issuer_listen")),
+            ("dns.listen", self.get_str_list("dns", "listen")),
+            ("peer.listen", vec![self.get_str("peer", "listen").unwrap_or("0.0.0.0:8300")]),
+        ];
+        let mut addresses = Vec::new();
+        for (key, texts) in configured {
+            let valid = texts.into_iter().filter_map(|text| text.parse::<SocketAddr>().ok());
+            addresses.extend(valid.map(|address| (key, address)));
+        }
+        addresses
     }
 
     /// Returns the names and addresses that the node connects to, or announces to others: key and `host:port`.
     pub(super) fn host_names(&self) -> Vec<(&'static str, String)> {
-        let advertised = self.get_str("peer", "advertise").map(|name| ("peer.advertise", name.to_owned()));
-        let seeds =
-            self.get_str_list("discovery", "seeds").into_iter().map(|seed| ("discovery.seeds", seed.to_owned()));
-        // ID=NAME@HOST:PORT
-        let peers = self.get_str_list("cluster", "peers").into_iter();
-        let peers = peers.filter_map(|peer| Some(("cluster.peers", peer.split_once('@')?.1.to_owned())));
-        advertised.into_iter().chain(seeds).chain(peers).collect()
+        let mut names = Vec::new();
+        if let Some(name) = self.get_str("peer", "advertise") {
+            names.push(("peer.advertise", name.to_owned()));
+        }
+        for seed in self.get_str_list("discovery", "seeds") {
+            names.push(("discovery.seeds", seed.to_owned()));
+        }
+        for peer in self.get_str_list("cluster", "peers") {
+            // ID=NAME@HOST:PORT
+            if let Some((_, address)) = peer.split_once('@') {
+                names.push(("cluster.peers", address.to_owned()));
+            }
+        }
+        names
     }
 
     /// Returns the lifetime of certificates from the cluster's own CA. The text has the form `259200000ms`.
@@ -171,10 +190,14 @@ impl DaemonSettings {
 
     /// Returns the certificates that the operator provides: key and file.
     pub(super) fn certificate_paths(&self) -> Vec<(&'static str, PathBuf)> {
-        let path_of = |key: &'static str| {
-            let (section, name) = key.split_once('.')?;
-            Some((key, self.get_str(section, name)?.into()))
-        };
-        ["tls.cert_file", "tls.ca_file", "https.cert_file"].into_iter().filter_map(path_of).collect()
+        let mut paths = Vec::new();
+        for key in ["tls.cert_file", "tls.ca_file", "https.cert_file"] {
+            if let Some((section, name)) = key.split_once('.')
+                && let Some(path) = self.get_str(section, name)
+            {
+                paths.push((key, PathBuf::from(path)));
+            }
+        }
+        paths
     }
 }

@@ -4,7 +4,7 @@ use crate::{
     client::{ApiRequest, path::Path},
     context::Context,
     exit::{Exit, usage_error},
-    output,
+    output::{self, Cell},
 };
 use konsul_api::identity::{DeleteResponse, Tenant, TenantClient, TenantClientRequest};
 
@@ -107,12 +107,12 @@ pub(crate) async fn run(clients: ClientCommand, context: &Context) -> anyhow::Re
             let request = TenantClientRequest { audiences: Some(audience), scopes: Some(scope), enabled: None };
             create(&client, &request, context).await
         }
-        ClientCommand::List(of) => list(&of, context).await,
+        ClientCommand::List(tenant) => list(&tenant, context).await,
         ClientCommand::Show(client) => context.send_and_print(&ApiRequest::get(client.path("client")), describe).await,
         ClientCommand::Set { client, audience, scope, no_scopes } => {
             let request = TenantClientRequest {
-                audiences: (!audience.is_empty()).then_some(audience),
-                scopes: (no_scopes || !scope.is_empty()).then_some(scope),
+                audiences: if audience.is_empty() { None } else { Some(audience) },
+                scopes: if scope.is_empty() && !no_scopes { None } else { Some(scope) },
                 enabled: None,
             };
             if request == TenantClientRequest::default() {
@@ -122,20 +122,12 @@ pub(crate) async fn run(clients: ClientCommand, context: &Context) -> anyhow::Re
         }
         ClientCommand::Secret { client, delete_old } => add_or_delete_secret(&client, delete_old, context).await,
         ClientCommand::Disable(client) => {
-            update_client(
-                &client,
-                &TenantClientRequest { enabled: Some(false), ..TenantClientRequest::default() },
-                context,
-            )
-            .await
+            let request = TenantClientRequest { enabled: Some(false), ..TenantClientRequest::default() };
+            update_client(&client, &request, context).await
         }
         ClientCommand::Enable(client) => {
-            update_client(
-                &client,
-                &TenantClientRequest { enabled: Some(true), ..TenantClientRequest::default() },
-                context,
-            )
-            .await
+            let request = TenantClientRequest { enabled: Some(true), ..TenantClientRequest::default() };
+            update_client(&client, &request, context).await
         }
         ClientCommand::Delete(client) => {
             let deleted = |_: &DeleteResponse| format!("deleted: {}", client.id);
@@ -157,18 +149,21 @@ async fn create(client: &ClientName, request: &TenantClientRequest, context: &Co
     Ok(Exit::Done)
 }
 
-async fn list(of: &TenantArg, context: &Context) -> anyhow::Result<Exit> {
-    let path = Path::of_object("/v1/identity/clients/", &of.tenant);
+async fn list(TenantArg { tenant }: &TenantArg, context: &Context) -> anyhow::Result<Exit> {
+    let path = Path::of_object("/v1/identity/clients/", tenant);
     let all: Vec<TenantClient> = context.client.get(path).await?;
-    let row = |client: &TenantClient| {
-        let secrets = client.secrets.last().map(|newest| format!("{}, newest {newest}", client.secrets.len()));
-        let secrets = secrets.as_deref().unwrap_or("none");
-        let audiences = client.audiences.join(" ");
-        let scopes = client.scopes.join(" ");
-        output::row(&[&client.id, &output::yes_no(client.enabled), &audiences, &scopes, &secrets])
-    };
     let columns = ["CLIENT", "ENABLED", "AUDIENCES", "SCOPES", "SECRETS"];
-    context.output.print_result(&all, || output::table(&columns, all.iter().map(row)))
+    context.output.print_result(&all, || output::table(&columns, all.iter().map(client_row)))
+}
+
+fn client_row(client: &TenantClient) -> Vec<Cell> {
+    let secrets = match client.secrets.last() {
+        Some(newest) => format!("{}, newest {newest}", client.secrets.len()),
+        None => "none".to_owned(),
+    };
+    let audiences = client.audiences.join(" ");
+    let scopes = client.scopes.join(" ");
+    output::row(&[&client.id, &output::yes_no(client.enabled), &audiences, &scopes, &secrets])
 }
 
 fn describe(client: &TenantClient) -> String {

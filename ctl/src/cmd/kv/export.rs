@@ -1,7 +1,7 @@
 //! `konsulctl kv export`: writes every entry as it arrives.
 
 use super::{
-    ConsistencyArgs, get_optional,
+    ConsistencyArgs, get_optional, get_optional_unfiltered,
     key::{Key, note_if_not_normalized},
 };
 use crate::{
@@ -58,7 +58,6 @@ enum Format {
 impl Format {
     /// Returns the entry, with the separator after the previous one.
     fn encode_entry(self, entry: ExportedEntry<'_>, is_first: bool) -> anyhow::Result<Vec<u8>> {
-        let encoded = |text: &str| serde_json::to_string(text).context("encode an entry");
         match self {
             Self::Konsul => {
                 let mut line = serde_json::to_vec(&entry.with_exact_key()).context("encode an entry")?;
@@ -66,20 +65,8 @@ impl Format {
                 Ok(line)
             }
             Self::Consul => {
-                let Some(key) = entry.key_text() else {
-                    let name = text::escape_single_line(&entry.name()?);
-                    bail!(
-                        "the key '{name}' is not UTF-8 text, which Consul's format cannot hold; export without --format consul"
-                    );
-                };
-                let key = encoded(key)?;
-                let value = encoded(entry.value.as_deref().unwrap_or_default())?;
-                let before = if is_first { "[" } else { "," };
-                let flags = entry.flags;
-                Ok(format!(
-                    "{before}\n\t{{\n\t\t\"key\": {key},\n\t\t\"flags\": {flags},\n\t\t\"value\": {value}\n\t}}"
-                )
-                .into_bytes())
+                let separator = if is_first { "[" } else { "," };
+                Ok(format!("{separator}\n{}", encode_for_consul(&entry)?).into_bytes())
             }
         }
     }
@@ -94,12 +81,28 @@ impl Format {
     }
 }
 
+/// Returns an element of Consul's array, indented as `consul kv export` does it.
+fn encode_for_consul(entry: &ExportedEntry<'_>) -> anyhow::Result<String> {
+    let Some(key) = entry.key_text() else {
+        let name = text::escape_single_line(&entry.name()?);
+        bail!("the key '{name}' is not UTF-8 text, which Consul's format cannot hold; export without --format consul");
+    };
+    let key = serde_json::to_string(key).context("encode an entry")?;
+    let value = serde_json::to_string(entry.value.as_deref().unwrap_or_default()).context("encode an entry")?;
+    let flags = entry.flags;
+    Ok(format!("\t{{\n\t\t\"key\": {key},\n\t\t\"flags\": {flags},\n\t\t\"value\": {value}\n\t}}"))
+}
+
 pub(super) async fn run(export: &ExportArgs, context: &Context) -> anyhow::Result<Exit> {
     let mut sink = Sink::open(export.output.as_deref(), context.output)?;
     let path = export.consistency.add_to(Path::kv(&export.prefix)).with_flag("recurse", true);
     let mut objects = JsonObjectReader::default();
     let mut doubtful = Vec::new();
-    let response = get_optional(context, &path, export.partial).await?;
+    let response = if export.partial {
+        get_optional(context, &path).await?
+    } else {
+        get_optional_unfiltered(context, &path).await?
+    };
     if !export.partial && may_filter_lists_silently(&context.client).await? {
         context.output.note(
             "Warning: this export may be incomplete, because Consul silently omits the keys that a token may not read. \
@@ -119,7 +122,7 @@ pub(super) async fn run(export: &ExportArgs, context: &Context) -> anyhow::Resul
         note_if_not_normalized(&export.prefix, context);
     }
     for key in doubtful {
-        if get_optional(context, &export.consistency.add_to(Path::kv(&key)), true).await?.is_none() {
+        if get_optional(context, &export.consistency.add_to(Path::kv(&key))).await?.is_none() {
             bail!(
                 "cannot export the key '{key}': its name is not UTF-8 text, and this server has an older version, \
                  which does not return the exact bytes; upgrade konsuld first"
@@ -146,7 +149,11 @@ fn copy_entries(
         let Some(entry) = objects.next::<ExportedEntry<'_>>().context("read the server's response")? else {
             break;
         };
-        doubtful.extend(entry.key_text().filter(|key| key.contains(char::REPLACEMENT_CHARACTER)).map(str::to_owned));
+        if let Some(key) = entry.key_text()
+            && key.contains(char::REPLACEMENT_CHARACTER)
+        {
+            doubtful.push(key.to_owned());
+        }
         sink.write(&format.encode_entry(entry, is_first)?)?;
     }
     bar.set_message(format!("{} keys", objects.count()));

@@ -46,14 +46,14 @@ pub(super) async fn run(args: &ForgetArgs, context: &Context) -> anyhow::Result<
         bail!("{}{hint}", no_history_message(key));
     }
     forget_old_values(key, is_tree, args.always, context).await?;
-    let of = if args.all { "all keys".to_owned() } else { key.to_string() };
+    let subject = if args.all { "all keys".to_owned() } else { key.to_string() };
     if args.always != Some(false) {
-        return context.output.print_result(&true, || format!("forgot the old values: {of}"));
+        return context.output.print_result(&true, || format!("forgot the old values: {subject}"));
     }
     if let Some(why_not) = fetch_newest_change(key, is_tree, context).await?.why_not {
-        bail!("no old values are kept of {of}: {why_not}");
+        bail!("no old values are kept of {subject}: {why_not}");
     }
-    context.output.print_result(&true, || format!("old values are kept again: {of}"))
+    context.output.print_result(&true, || format!("old values are kept again: {subject}"))
 }
 
 /// Returns the newest change of a key, or of all keys under a prefix, and whether old values are kept.

@@ -63,16 +63,22 @@ pub(super) async fn run(args: &HistoryArgs, context: &Context) -> anyhow::Result
     history.changes.truncate(limit);
     context.output.print_result(&history, || {
         if args.recurse {
-            return changes_table(&history.changes, "KEY", |change| text::escape_single_line(change.name()));
+            changes_table(&history.changes, "KEY", |change| text::escape_single_line(change.name()))
+        } else {
+            changes_table(&history.changes, "OLD VALUE", old_value_cell)
         }
-        let value =
-            |change: &KeyChange| change.old.as_ref().and_then(|old| old.value.as_deref()).map(value_as_table_cell);
-        changes_table(&history.changes, "OLD VALUE", |change| value(change).unwrap_or_else(|| "-".to_owned()))
     })?;
     if may_have_more {
         context.output.note("there may be older changes; --limit shows more");
     }
     Ok(Exit::Done)
+}
+
+fn old_value_cell(change: &KeyChange) -> String {
+    match change.old.as_ref().and_then(|old| old.value.as_deref()) {
+        Some(value) => value_as_table_cell(value),
+        None => "-".to_owned(),
+    }
 }
 
 /// Returns the message that there is nothing to show, to undo or to forget.

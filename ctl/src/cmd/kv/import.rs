@@ -53,25 +53,18 @@ fn strip_at_sign(given: &str) -> Result<String, Infallible> {
 }
 
 pub(super) async fn run(import: &ImportArgs, context: &Context) -> anyhow::Result<Exit> {
-    let (source, length): (Box<dyn Read>, _) = match import.file.as_str() {
-        "-" if io::stdin().is_terminal() => {
-            return Err(usage_error("name a file, or pipe an export into this command"));
-        }
-        "-" => (Box::new(io::stdin().lock()), None),
-        path => {
-            let file = File::open(path).with_context(|| format!("open {path}"))?;
-            let about = file.metadata().with_context(|| format!("open {path}"))?;
-            (Box::new(file), about.is_file().then_some(about.len()))
-        }
-    };
+    let Input { source, length } = Input::open(&import.file)?;
     if length.is_none() && import.resume {
         return Err(usage_error(format!("{} cannot be resumed: use a file", display_name(&import.file))));
     }
     let renaming = Renaming { stripped: import.strip_prefix.clone(), added: import.prefix.clone() };
-    // A stream can be read only once, so its import cannot be resumed.
-    let mut state = length
-        .map(|size| ProgressFile::open(&import.file, size, &renaming, context.client.datacenter(), import.resume))
-        .transpose()?;
+    let mut state = match length {
+        Some(size) => {
+            Some(ProgressFile::open(&import.file, size, &renaming, context.client.datacenter(), import.resume)?)
+        }
+        // A stream can be read only once, so its import cannot be resumed.
+        None => None,
+    };
     let skipped = state.as_ref().map_or(0, ProgressFile::confirmed_entries);
     let bar = context.output.progress_bar(length);
     let entries = EntryReader::new(bar.wrap_read(source), skipped, renaming);
@@ -88,6 +81,26 @@ pub(super) async fn run(import: &ImportArgs, context: &Context) -> anyhow::Resul
     report_outcome(result, state, skipped, context)
 }
 
+struct Input {
+    source: Box<dyn Read>,
+    /// `None` for a stream.
+    length: Option<u64>,
+}
+
+impl Input {
+    fn open(path: &str) -> anyhow::Result<Input> {
+        if path == "-" {
+            if io::stdin().is_terminal() {
+                return Err(usage_error("name a file, or pipe an export into this command"));
+            }
+            return Ok(Input { source: Box::new(io::stdin().lock()), length: None });
+        }
+        let file = File::open(path).with_context(|| format!("open {path}"))?;
+        let metadata = file.metadata().with_context(|| format!("open {path}"))?;
+        Ok(Input { source: Box::new(file), length: metadata.is_file().then_some(metadata.len()) })
+    }
+}
+
 /// Prints the outcome, and keeps the progress file if a later run can resume.
 fn report_outcome(
     result: anyhow::Result<u64>,
@@ -95,26 +108,36 @@ fn report_outcome(
     skipped: u64,
     context: &Context,
 ) -> anyhow::Result<Exit> {
-    let error = match result {
-        Ok(total) => {
-            state.map_or(Ok(()), ProgressFile::remove)?;
-            if total == 0 {
-                context.output.note("the input has no keys; if it should have some, the export has failed");
+    let total = match result {
+        Ok(total) => total,
+        Err(error) => {
+            if let Some(state) = state {
+                keep_progress(state, context)?;
             }
-            let response = serde_json::json!({"imported": total - skipped, "skipped": skipped});
-            return context
-                .output
-                .print_result(&response, || format!("{} imported", count_with_noun(total - skipped, "key")));
+            return Err(error);
         }
-        Err(e) => e,
     };
+    if let Some(state) = state {
+        state.remove()?;
+    }
+    if total == 0 {
+        context.output.note("the input has no keys; if it should have some, the export has failed");
+    }
+    let imported = total - skipped;
+    let response = serde_json::json!({"imported": imported, "skipped": skipped});
+    context.output.print_result(&response, || format!("{} imported", count_with_noun(imported, "key")))
+}
+
+fn keep_progress(mut state: ProgressFile, context: &Context) -> anyhow::Result<()> {
     // A file that is not an export gets no progress file.
-    let Some(mut state) = state.filter(|state| state.confirmed_entries() > 0) else { return Err(error) };
+    if state.confirmed_entries() == 0 {
+        return Ok(());
+    }
     state.write()?;
     context.output.note(&format!(
         "{} entries were imported; continue with --resume (progress in {})",
         state.confirmed_entries(),
         state.path().display()
     ));
-    Err(error)
+    Ok(())
 }

@@ -54,16 +54,13 @@ fn may_be_lossy(name: &str) -> bool {
 
 /// Returns the exact bytes of the names.
 async fn exact_keys(names: Vec<String>, wanted: &ListQuery<'_>, context: &Context) -> anyhow::Result<Vec<Vec<u8>>> {
-    // A name is exact up to its first replacement character.
-    let certain = |name: &String| name.find(char::REPLACEMENT_CHARACTER).map(|end| name.as_bytes()[..end].to_vec());
-    let common = |a: Vec<u8>, b: Vec<u8>| a.into_iter().zip(b).take_while(|(a, b)| a == b).map(|(a, _)| a).collect();
-    let Some(below) = names.iter().filter_map(certain).reduce(common) else {
+    let Some(below) = common_prefix_of_lossy(&names) else {
         return Ok(names.into_iter().map(String::into_bytes).collect());
     };
     let below = if below.len() < wanted.prefix.as_ref().len() { wanted.prefix.as_ref().to_vec() } else { below };
     let mut all = BTreeSet::new();
     let path = wanted.consistency.add_to(Path::kv(&below)).with_flag("recurse", true);
-    let Some(mut response) = get_optional(context, &path, true).await? else {
+    let Some(mut response) = get_optional(context, &path).await? else {
         return Ok(names.into_iter().map(String::into_bytes).collect());
     };
     let mut objects = JsonObjectReader::default();
@@ -81,11 +78,28 @@ async fn exact_keys(names: Vec<String>, wanted: &ListQuery<'_>, context: &Contex
     Ok(all.into_iter().collect())
 }
 
+/// Returns the bytes with which all lossy names certainly begin, or `None` if no name is lossy.
+fn common_prefix_of_lossy(names: &[String]) -> Option<Vec<u8>> {
+    // A name is exact up to its first replacement character.
+    let exact_starts = names.iter().filter_map(|name| name.split_once(char::REPLACEMENT_CHARACTER));
+    let mut exact_starts = exact_starts.map(|(start, _)| start.as_bytes());
+    let mut common = exact_starts.next()?;
+    for start in exact_starts {
+        let length = common.iter().zip(start).take_while(|(a, b)| a == b).count();
+        common = &common[..length];
+    }
+    Some(common.to_vec())
+}
+
 /// Cuts a key as the server does.
 fn cut_at_separator(key: &[u8], wanted: &ListQuery<'_>) -> Vec<u8> {
     let separator = wanted.separator.unwrap_or_default().as_bytes();
-    let from = wanted.prefix.as_ref().len().min(key.len());
-    let found =
-        if separator.is_empty() { None } else { key[from..].windows(separator.len()).position(|w| w == separator) };
-    found.map_or(key, |at| &key[..from + at + separator.len()]).to_vec()
+    if separator.is_empty() {
+        return key.to_vec();
+    }
+    let prefix_length = wanted.prefix.as_ref().len().min(key.len());
+    match key[prefix_length..].windows(separator.len()).position(|window| window == separator) {
+        Some(offset) => key[..prefix_length + offset + separator.len()].to_vec(),
+        None => key.to_vec(),
+    }
 }

@@ -200,7 +200,7 @@ async fn run_get(get: &GetArgs, context: &Context) -> anyhow::Result<Exit> {
     }
     let path = consistency.add_to(Path::kv(key.require_non_empty()?));
     if get.raw {
-        let Some(response) = get_optional(context, &path.with_flag("raw", true), true).await? else {
+        let Some(response) = get_optional(context, &path.with_flag("raw", true)).await? else {
             bail!(not_found_message(key))
         };
         context.output.print_raw(&response.bytes().await?)?;
@@ -248,10 +248,9 @@ async fn run_put(put: &PutArgs, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::kv(key).with_param("flags", &put.flags.unwrap_or_default());
     let value = read_value_argument(given)?;
     let request = |path| ApiRequest::put(path).bytes(value.clone());
-    if !undoable::send(MutationKind::Write, key, &format!("Replace the value of {key}"), request, path, context)
-        .await?
-        .is_applied
-    {
+    let action = format!("Replace the value of {key}");
+    let outcome = undoable::send(MutationKind::Write, key, &action, request, path, context).await?;
+    if !outcome.is_applied {
         bail!("{key} was not written");
     }
     context.output.print_result(&true, || format!("written: {key}"))
@@ -294,7 +293,8 @@ async fn run_delete(delete: &DeleteArgs, context: &Context) -> anyhow::Result<Ex
     // The API also confirms the deletion of a key that does not exist. With `--forget`, such a key may still have a history.
     let was_missing = !delete.forget && fetch_entry(context, Path::kv(key)).await?.is_none();
     let path = Path::kv(key).with_optional_param("cas", delete.cas);
-    if !send_deletion(MutationKind::Delete, key, &format!("Delete {key}"), path, delete, context).await?.is_applied {
+    let outcome = send_deletion(MutationKind::Delete, key, &format!("Delete {key}"), path, delete, context).await?;
+    if !outcome.is_applied {
         bail!("{key} was not deleted: {}", describe_modify_index(context, key).await?);
     }
     forget_deleted_values(key, delete, context).await?;
@@ -350,9 +350,10 @@ async fn run_delete_tree(prefix: &Key, delete: &DeleteArgs, context: &Context) -
     // The server does not return a count. A key that is created after this count is deleted as well.
     let keys: Vec<IgnoredAny> = context.client.list(Path::kv(prefix).with_flag("keys", true)).await?;
     let count = output::count_with_noun(to_u64(keys.len()), "key");
-    let what = if all { format!("Delete {count}") } else { format!("Delete {count} under {prefix}") };
+    let subject = if all { count } else { format!("{count} under {prefix}") };
     let path = Path::kv(prefix).with_flag("recurse", true);
-    let sent = send_deletion(MutationKind::DeleteTree, prefix, &what, path, delete, context).await?;
+    let sent =
+        send_deletion(MutationKind::DeleteTree, prefix, &format!("Delete {subject}"), path, delete, context).await?;
     if !sent.is_applied {
         bail!("the keys under {prefix} were not deleted");
     }
@@ -363,9 +364,7 @@ async fn run_delete_tree(prefix: &Key, delete: &DeleteArgs, context: &Context) -
         let place = context.client.datacenter().map(|name| format!(" on a host of {name}")).unwrap_or_default();
         context.output.note(&format!("to restore them, run `konsulctl kv undo '{prefix}' --recurse`{place}"));
     }
-    context.output.print_result(&true, || {
-        if all { format!("deleted {count}") } else { format!("deleted {count} under {prefix}") }
-    })
+    context.output.print_result(&true, || format!("deleted {subject}"))
 }
 
 async fn run_cas(cas: &CasArgs, context: &Context) -> anyhow::Result<Exit> {
@@ -392,11 +391,20 @@ async fn fetch_entry(context: &Context, path: Path) -> anyhow::Result<Option<KvE
     Ok(context.client.list(path).await?.pop())
 }
 
-/// Returns the response, or `None` if nothing was found. With `partial`, it may omit entries that the client's token may not read.
-async fn get_optional<'a>(context: &'a Context, path: &Path, partial: bool) -> anyhow::Result<Option<ApiResponse<'a>>> {
+/// Returns the response, or `None` if nothing was found. It may omit entries that the client's token may not read.
+async fn get_optional<'a>(context: &'a Context, path: &Path) -> anyhow::Result<Option<ApiResponse<'a>>> {
     let response = context.client.send_allowing_status(&ApiRequest::get(path.clone()), StatusCode::NOT_FOUND).await?;
-    let response = if partial { response } else { response.require_unfiltered()? };
-    Ok(Some(response).filter(|response| response.status != StatusCode::NOT_FOUND))
+    Ok(unless_not_found(response))
+}
+
+/// Like [`get_optional`], but fails if the server has omitted entries.
+async fn get_optional_unfiltered<'a>(context: &'a Context, path: &Path) -> anyhow::Result<Option<ApiResponse<'a>>> {
+    let response = context.client.send_allowing_status(&ApiRequest::get(path.clone()), StatusCode::NOT_FOUND).await?;
+    Ok(unless_not_found(response.require_unfiltered()?))
+}
+
+fn unless_not_found(response: ApiResponse<'_>) -> Option<ApiResponse<'_>> {
+    if response.status == StatusCode::NOT_FOUND { None } else { Some(response) }
 }
 
 /// Reads a value in the notation of the command line.

@@ -69,7 +69,7 @@ async fn undo_change(undo: &UndoArgs, context: &Context) -> anyhow::Result<Exit>
     let now = fetch_entry(context, Path::kv(key)).await?;
     let history = fetch(key, context).await?;
     let change = change_to_undo(undo, now.as_ref(), &history)?;
-    let Some((old, value)) = change.old.as_ref().and_then(|old| Some((old, old.value.as_ref()?))) else {
+    let Some(old @ OldValue { value: Some(value), .. }) = &change.old else {
         bail!(explain_no_old_value(undo, now.as_ref(), change));
     };
     if matches_old_value(now.as_ref(), old) {
@@ -195,19 +195,28 @@ async fn undo_deletion(undo: &UndoArgs, context: &Context) -> anyhow::Result<Exi
 /// Returns whether the deletion that is the last one now may belong to the same command as the undone one.
 async fn deletion_has_earlier_part(undone: &KeyChange, prefix: &Key, context: &Context) -> bool {
     let Ok(Some(earlier)) = last_deletion(prefix, context).await else { return false };
-    let apart_ms = undone.time.zip(earlier.time).map(|(undone, earlier)| undone.saturating_sub(earlier));
-    earlier.writer == undone.writer && apart_ms.is_some_and(|apart_ms| apart_ms < millis(DELETION_PART_INTERVAL_MAX))
+    let Some(undone_ms) = undone.time else { return false };
+    let Some(earlier_ms) = earlier.time else { return false };
+    earlier.writer == undone.writer && undone_ms.saturating_sub(earlier_ms) < millis(DELETION_PART_INTERVAL_MAX)
+}
+
+/// Whether a page of the history includes the old values.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Detail {
+    KeysOnly,
+    WithValues,
 }
 
 /// Returns the changes under a prefix before this index and key, newest first. After the last one, the response is empty.
 async fn fetch_history_page(
     prefix: &Key,
     before: Option<(u64, &[u8])>,
-    full: bool,
+    detail: Detail,
     context: &Context,
 ) -> anyhow::Result<Vec<KeyChange>> {
+    let is_full = detail == Detail::WithValues;
     let mut path =
-        Path::history(prefix).with_flag("recurse", true).with_flag("full", full).with_param("limit", PAGE_SIZE);
+        Path::history(prefix).with_flag("recurse", true).with_flag("full", is_full).with_param("limit", PAGE_SIZE);
     if let Some((index, key)) = before {
         path = path.with_param("before", &index).with_bytes_param("before_key", key);
     }
@@ -220,7 +229,7 @@ async fn last_deletion(prefix: &Key, context: &Context) -> anyhow::Result<Option
     // If the history had no space, it lacks the keys that were restored.
     let existing: Vec<String> = context.client.list(Path::kv(prefix).with_flag("keys", true)).await?;
     let existing: HashSet<String> = existing.into_iter().collect();
-    let mut changes = fetch_history_page(prefix, None, false, context).await?;
+    let mut changes = fetch_history_page(prefix, None, Detail::KeysOnly, context).await?;
     let mut is_undone = false;
     while let Some(last) = changes.last() {
         for change in changes.iter().filter(|change| change.kind == ChangeKind::Deleted) {
@@ -229,7 +238,7 @@ async fn last_deletion(prefix: &Key, context: &Context) -> anyhow::Result<Option
             }
             is_undone = true;
         }
-        changes = fetch_history_page(prefix, Some((last.index, last.name())), false, context).await?;
+        changes = fetch_history_page(prefix, Some((last.index, last.name())), Detail::KeysOnly, context).await?;
     }
     if is_undone {
         bail!("nothing was restored, because the keys that were deleted exist again");
@@ -243,19 +252,18 @@ async fn irreversible_deletion(last: &KeyChange, prefix: &Key, context: &Context
     let path =
         Path::new("/v1/cluster/audit").with_param("after", &format!("{}.0", last.index)).with_param("limit", "10000");
     let rows: Vec<AuditRow> = context.client.get(path).await.ok()?;
-    let own_until = rfc3339(last.time? + millis(AUDIT_DELAY_MAX));
+    // An earlier row may be that of `last` itself.
+    let newer_than = rfc3339(last.time? + millis(AUDIT_DELAY_MAX));
     let prefix: &[u8] = prefix.as_ref();
-    let is_newer = |row: &AuditRow| {
-        let is_near = DeletedPrefixes::decode(&row.what).overlaps(prefix);
-        row.event == "kv.delete" && row.outcome == "ok" && row.time > own_until && is_near
-    };
-    rows.into_iter().rfind(is_newer)
+    let mut deletions = rows.into_iter().filter(|row| row.event == "kv.delete" && row.outcome == "ok");
+    deletions.rfind(|row| row.time > newer_than && DeletedPrefixes::decode(&row.what).overlaps(prefix))
 }
 
 /// Returns every key that was deleted together with this one, with its value.
 async fn keys_of_deletion(deletion: &KeyChange, prefix: &Key, context: &Context) -> anyhow::Result<Vec<KeyChange>> {
     let mut deleted = Vec::new();
-    let mut changes = fetch_history_page(prefix, Some((deletion.index + 1, b"".as_slice())), true, context).await?;
+    let mut changes =
+        fetch_history_page(prefix, Some((deletion.index + 1, b"".as_slice())), Detail::WithValues, context).await?;
     while let Some(last) = changes.last().cloned() {
         // Deletions by other clients may have the same index.
         let is_part = |change: &KeyChange| {
@@ -265,7 +273,7 @@ async fn keys_of_deletion(deletion: &KeyChange, prefix: &Key, context: &Context)
         if last.index < deletion.index {
             break;
         }
-        changes = fetch_history_page(prefix, Some((last.index, last.name())), true, context).await?;
+        changes = fetch_history_page(prefix, Some((last.index, last.name())), Detail::WithValues, context).await?;
     }
     Ok(deleted)
 }

@@ -92,13 +92,8 @@ async fn follow(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
             pause = RETRY_DELAY_MIN;
         }
         let is_first = index.is_none();
-        if is_first && entries.is_empty() {
-            watch.key.iter().chain(&watch.prefix).for_each(|key| note_if_not_normalized(key, context));
-        }
-        if let Some(key) = watch.key.as_ref().filter(|key| is_first && (*key).as_ref().ends_with(b"/")) {
-            context
-                .output
-                .note(&format!("Note: this watches only the key {key}; for the keys under it, use --prefix {key}"));
+        if is_first {
+            note_likely_mistakes(watch, &entries, context);
         }
         let changed = print_changes(&mut seen, &entries, is_first, context)?;
         if watch.once && changed && !is_first {
@@ -108,11 +103,27 @@ async fn follow(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
     }
 }
 
+/// Prints a note if the first entries or the key suggest that the user meant other keys.
+fn note_likely_mistakes(watch: &WatchArgs, entries: &[KvEntry], context: &Context) {
+    if entries.is_empty() {
+        for key in watch.key.iter().chain(&watch.prefix) {
+            note_if_not_normalized(key, context);
+        }
+    }
+    if let Some(key) = &watch.key
+        && key.as_ref().ends_with(b"/")
+    {
+        context
+            .output
+            .note(&format!("Note: this watches only the key {key}; for the keys under it, use --prefix {key}"));
+    }
+}
+
 /// Returns the current entries, as soon as the index has passed `after`.
 async fn poll_entries(watch: &WatchArgs, context: &Context, after: u64) -> anyhow::Result<(Vec<KvEntry>, u64)> {
     let path = match (&watch.key, &watch.prefix) {
         (Some(key), _) => Path::kv(key),
-        (None, prefix) => Path::kv(prefix.as_ref().map_or(&b""[..], AsRef::as_ref)).with_flag("recurse", true),
+        (None, prefix) => Path::kv(&prefix.clone().unwrap_or_default()).with_flag("recurse", true),
     };
     // If the token loses a permission during the watch, the missing keys would look deleted.
     let (body, index) =
@@ -152,9 +163,10 @@ fn print(event: KeyEventKind, key: &[u8], entry: Option<&KvEntry>, context: &Con
         return context.output.print_json_line(&line);
     }
     let word = format!("{} ", ApiNameCell(event));
-    let rest = entry
-        .map_or_else(String::new, |entry| format!(" {} {}", entry.modify_index, value_as_table_cell(&entry.value)));
-    context
-        .output
-        .print_line([word.as_bytes(), &escape_if_terminal(key, text::escape_single_line), rest.as_bytes()].concat())
+    let key = escape_if_terminal(key, text::escape_single_line);
+    let rest = match entry {
+        Some(entry) => format!(" {} {}", entry.modify_index, value_as_table_cell(&entry.value)),
+        None => String::new(),
+    };
+    context.output.print_line([word.as_bytes(), &key, rest.as_bytes()].concat())
 }

@@ -5,15 +5,14 @@ use crate::{
     exit::child_exit_code,
     host::{child::Child, own_unit, process::signal_as_user_of},
 };
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail};
 use rustix::{
     io::Errno,
-    process::{Signal, kill_process, kill_process_group},
+    process::{Pid, Signal, kill_process, kill_process_group},
 };
 use std::{
     ffi::OsString,
     fs::File,
-    io,
     os::unix::process::{CommandExt as _, ExitStatusExt as _},
     process::{Command, ExitStatus},
     time::Duration,
@@ -53,8 +52,62 @@ pub(super) fn ignore_reloads_in_unit() -> anyhow::Result<()> {
 }
 
 fn listen(signals: impl IntoIterator<Item = Signal>) -> anyhow::Result<Vec<(Signals, Signal)>> {
-    let listeners = signals.into_iter().map(|passed| Ok((signal(SignalKind::from_raw(passed.as_raw()))?, passed)));
-    listeners.collect::<io::Result<_>>().context("wait for signals")
+    let mut listeners = Vec::new();
+    for forwarded in signals {
+        let listener = signal(SignalKind::from_raw(forwarded.as_raw())).context("wait for signals")?;
+        listeners.push((listener, forwarded));
+    }
+    Ok(listeners)
+}
+
+/// The process of the command, as the target of signals.
+#[derive(Clone, Copy)]
+struct SignalTarget {
+    pid: Pid,
+    /// Whether the command has a process group of its own.
+    has_group: bool,
+    /// Whether its parent, this process, is the main process of a unit.
+    is_in_unit: bool,
+}
+
+impl SignalTarget {
+    /// Sends a signal, and returns whether this process had the permission.
+    fn send(self, signal: Signal) -> bool {
+        let is_reload = self.is_in_unit && RELOAD_SIGNALS.contains(&signal);
+        let kill = if self.has_group && !is_reload { kill_process_group } else { kill_process };
+        let sent = signal_as_user_of(self.pid, || kill(self.pid, signal));
+        debug_assert!(matches!(sent, Ok(()) | Err(Errno::SRCH | Errno::PERM)), "{sent:?}");
+        sent != Err(Errno::PERM)
+    }
+
+    /// Forwards a signal that this process has received, unless the terminal has sent it to the command, too.
+    fn forward(self, signal: Signal) {
+        let is_from_terminal = !self.has_group && matches!(signal, Signal::INT | Signal::QUIT);
+        if !is_from_terminal {
+            self.send(signal);
+        }
+    }
+}
+
+fn start(
+    command: &[OsString],
+    environment: impl IntoIterator<Item = (&'static str, String)>,
+) -> anyhow::Result<(Child, SignalTarget)> {
+    // At a terminal, the command has no process group of its own, because it could not read from the terminal then.
+    let has_group = File::open("/dev/tty").is_err();
+    let mut prepared = Command::new(&command[0]);
+    prepared.args(&command[1..]).envs(environment);
+    if has_group {
+        prepared.process_group(0);
+    }
+    let is_in_unit = own_unit::is_main_process();
+    if is_in_unit {
+        // An application serves the watchdog only if this variable names it or is absent.
+        prepared.env_remove("WATCHDOG_PID");
+    }
+    let child = Child::start(&mut prepared)?;
+    let target = SignalTarget { pid: child.pid(), has_group, is_in_unit };
+    Ok((child, target))
 }
 
 /// Runs the command to its end. Stops it when `lost` completes.
@@ -63,58 +116,36 @@ pub(super) async fn run(
     environment: impl IntoIterator<Item = (&'static str, String)>,
     lost: impl Future<Output = ()>,
 ) -> anyhow::Result<CommandOutcome> {
-    let mut passed_on = listen(RELOAD_SIGNALS.into_iter().chain(STOP_SIGNALS))?;
-    // At a terminal, the command has no process group of its own, because it could not read from the terminal then. There, the terminal also
-    // sends signals such as Ctrl-C to the command directly.
-    let has_group = File::open("/dev/tty").is_err();
-    let mut prepared = Command::new(&command[0]);
-    prepared.args(&command[1..]).envs(environment);
-    if has_group {
-        prepared.process_group(0);
-    }
-    let is_main_process = own_unit::is_main_process();
-    if is_main_process {
-        // An application serves the watchdog only if this variable names it or is absent.
-        prepared.env_remove("WATCHDOG_PID");
-    }
-    let mut child = Child::start(&mut prepared)?;
-    let pid = child.pid();
-    // Returns whether this process had the permission.
-    let send = |signal: Signal| {
-        let is_reload = is_main_process && RELOAD_SIGNALS.contains(&signal);
-        let kill = if has_group && !is_reload { kill_process_group } else { kill_process };
-        let sent = signal_as_user_of(pid, || kill(pid, signal));
-        debug_assert!(matches!(sent, Ok(()) | Err(Errno::SRCH | Errno::PERM)), "{sent:?}");
-        sent != Err(Errno::PERM)
-    };
+    let mut listeners = listen(RELOAD_SIGNALS.into_iter().chain(STOP_SIGNALS))?;
+    let (mut child, target) = start(command, environment)?;
     tokio::pin!(lost);
     let mut kill_at: Option<Instant> = None;
     let mut is_killed = false;
     let mut orphans = None;
     let status = loop {
+        let is_lock_lost = kill_at.is_some();
+        let awaited_orphans = if is_killed { None } else { orphans.as_mut() };
         tokio::select! {
-            status = wait_for_end(&mut child, orphans.as_mut().filter(|_| !is_killed), kill_at.is_some()) => break status?,
-            passed = next_signal(&mut passed_on) => {
-                if has_group && is_main_process && passed == Signal::TERM {
-                    orphans.get_or_insert_with(|| Orphans::adopt(pid));
+            status = wait_for_end(&mut child, awaited_orphans, is_lock_lost) => break status?,
+            signal = next_signal(&mut listeners) => {
+                if target.has_group && target.is_in_unit && signal == Signal::TERM {
+                    orphans.get_or_insert_with(|| Orphans::adopt(target.pid));
                 }
-                if has_group || !matches!(passed, Signal::INT | Signal::QUIT) {
-                    send(passed);
-                }
+                target.forward(signal);
             }
-            () = &mut lost, if kill_at.is_none() => {
-                if has_group {
-                    orphans.get_or_insert_with(|| Orphans::adopt(pid));
+            () = &mut lost, if !is_lock_lost => {
+                if target.has_group {
+                    orphans.get_or_insert_with(|| Orphans::adopt(target.pid));
                 }
-                send(Signal::TERM);
+                target.send(Signal::TERM);
                 kill_at = Some(Instant::now() + GRACE_PERIOD);
             }
-            () = sleep_until(kill_at.unwrap_or_else(Instant::now)), if kill_at.is_some() && !is_killed => {
+            () = sleep_until(kill_at.unwrap_or_else(Instant::now)), if is_lock_lost && !is_killed => {
+                let was_permitted = target.send(Signal::KILL);
                 // The end of its main process makes systemd stop the rest of a unit.
-                ensure!(
-                    send(Signal::KILL) || !is_main_process,
-                    "the lock is lost, but this process may not stop the command; give the unit CAP_KILL"
-                );
+                if !was_permitted && target.is_in_unit {
+                    bail!("the lock is lost, but this process may not stop the command; give the unit CAP_KILL");
+                }
                 is_killed = true;
             }
         }
@@ -147,11 +178,12 @@ async fn wait_for_end(
 
 /// Returns the next signal that this process has to forward to the command.
 async fn next_signal(signals: &mut [(Signals, Signal)]) -> Signal {
-    let each = signals.iter_mut().map(|(signals, passed)| {
+    let arrivals = signals.iter_mut().map(|(listener, signal)| {
         Box::pin(async move {
-            signals.recv().await;
-            *passed
+            listener.recv().await;
+            *signal
         })
     });
-    futures_util::future::select_all(each).await.0
+    let (first, _position, _others) = futures_util::future::select_all(arrivals).await;
+    first
 }

@@ -69,17 +69,18 @@ impl Predecessor {
     /// `earlier`: the result of the previous read, which a deletion does not outdate.
     fn of(entry: Option<&KvEntry>, earlier: Option<Predecessor>) -> Predecessor {
         let Some(entry) = entry.filter(|entry| entry.lock_index > 0) else {
-            return Predecessor { lock_index: 0, stops_within: earlier.map_or(Duration::ZERO, |it| it.stops_within) };
+            let stops_within = earlier.map_or(Duration::ZERO, |earlier| earlier.stops_within);
+            return Predecessor { lock_index: 0, stops_within };
         };
         let seconds = serde_json::from_slice(&entry.value).map_or(0, |slow: SlowHolder| slow.stops_within_s);
         Predecessor { lock_index: entry.lock_index, stops_within: Duration::from_secs(seconds) }
     }
 
-    /// Returns how long it may still be running when the next holder has got this fencing token. `own`: how long that one needs to stop.
-    fn time_to_stop(self, fencing_token: u64, own: Duration) -> Duration {
+    /// Returns how long the predecessor may still be running when its successor has got this fencing token.
+    fn time_to_stop(self, fencing_token: u64, successor_stops_within: Duration) -> Duration {
         // The token also counts the holders that a deleted key has forgotten. A deletion has no lock delay.
         if self.lock_index == 0 && fencing_token > 1 {
-            return self.stops_within.max(own);
+            return self.stops_within.max(successor_stops_within);
         }
         self.stops_within.saturating_sub(LOCK_DELAY_MAX)
     }
@@ -87,7 +88,10 @@ impl Predecessor {
 
 /// Returns the value of a key that this process locks or releases: the record of a job, or else a description for operators.
 pub(super) fn lock_value(run: Option<&JobRun>) -> Vec<u8> {
-    run.map_or_else(describe_self, to_json).into_bytes()
+    match run {
+        Some(run) => to_json(run).into_bytes(),
+        None => describe_self().into_bytes(),
+    }
 }
 
 fn describe_self() -> String {
@@ -134,19 +138,20 @@ impl<'c> Contender<'c> {
         let mut has_waited = false;
         loop {
             // The index is read first, so that any later change wakes the query below.
-            let mut seen = None;
-            let tried = match self.index(slots, 0, Duration::ZERO).await {
+            let mut seen_index = None;
+            let attempt = match self.index(slots, 0, Duration::ZERO).await {
                 Ok(index) => {
-                    seen = Some(index);
+                    seen_index = Some(index);
                     self.try_any(slots).await
                 }
                 Err(error) => Err(error),
             };
-            if let Ok(tried) = &tried {
-                self.was_held = matches!(tried, Attempt::HeldByOther);
+            let is_answered = attempt.is_ok();
+            if is_answered {
+                self.was_held = matches!(attempt, Ok(Attempt::HeldByOther));
             }
-            let is_answered = tried.is_ok();
-            let delay = match tried {
+            // `None`: only a change of the keys can free the lock.
+            let retry_delay = match attempt {
                 Ok(Attempt::Decided(acquisition)) => return Ok(Some(acquisition)),
                 Ok(Attempt::HeldByOther) => None,
                 Ok(Attempt::NotYet) => Some(POLL_INTERVAL),
@@ -163,8 +168,11 @@ impl<'c> Contender<'c> {
                 }
                 Err(error) => return Err(error),
             };
-            let left = end.map(|end| end.saturating_duration_since(Instant::now()));
-            if left.is_some_and(|left| left.is_zero()) {
+            let time_left = match end {
+                Some(end) => end.saturating_duration_since(Instant::now()),
+                None => BLOCKING_WAIT,
+            };
+            if time_left.is_zero() {
                 return Ok(None);
             }
             if !has_waited {
@@ -174,9 +182,10 @@ impl<'c> Contender<'c> {
             if is_answered && own_unit::is_supervised() {
                 self.report(&slots[0]).await?;
             }
-            let pause = delay.unwrap_or(BLOCKING_WAIT).min(left.unwrap_or(BLOCKING_WAIT));
-            match seen {
-                Some(seen) if delay.is_none() => drop(self.index(slots, seen, pause).await),
+            let pause = retry_delay.unwrap_or(BLOCKING_WAIT).min(time_left);
+            match (seen_index, retry_delay) {
+                // After an error of this query, the next attempt finds out what is wrong.
+                (Some(index), None) => drop(self.index(slots, index, pause).await),
                 _ => sleep(pause).await,
             }
         }
@@ -202,7 +211,8 @@ impl<'c> Contender<'c> {
             [first, ..] => Path::kv(first.trim_end_matches('1')).with_flag("keys", true),
             [] => bail!("there is nothing to lock"),
         };
-        Ok(feed::blocking_query(&path, after, wait, false, self.context).await?.1)
+        let (_body, index) = feed::blocking_query(&path, after, wait, false, self.context).await?;
+        Ok(index)
     }
 
     async fn try_any(&mut self, slots: &[String]) -> anyhow::Result<Attempt> {
@@ -222,9 +232,11 @@ impl<'c> Contender<'c> {
     /// Reads a key, and fails if it holds data. A lock overwrites the value with its holder, so a key that was never locked must be empty.
     async fn read(&self, key: &str) -> anyhow::Result<Option<KvEntry>> {
         let entry = self.context.client.list::<KvEntry>(Path::kv(key)).await?.pop();
-        let is_data =
-            |entry: &KvEntry| entry.lock_index == 0 && entry.flags != CONSUL_LOCK_FLAGS && !entry.value.is_empty();
-        if entry.as_ref().is_some_and(is_data) {
+        if let Some(entry) = &entry
+            && entry.lock_index == 0
+            && entry.flags != CONSUL_LOCK_FLAGS
+            && !entry.value.is_empty()
+        {
             bail!("{key} has a value that a lock would overwrite; choose another key");
         }
         Ok(entry)
@@ -236,23 +248,18 @@ impl<'c> Contender<'c> {
             if let Some(decided) = self.decide_by_entry(key, entry.as_ref()).await? {
                 return Ok(decided);
             }
-            // A lock without a period keeps the record, so that a run by hand does not let the timer repeat the job.
-            let recorded = || serde_json::from_slice(&entry.as_ref()?.value).ok();
-            let run = self.schedule.map(Schedule::starting_run).transpose()?.or_else(recorded);
-            let exclusive_until = match (self.schedule, &run) {
-                (Some(schedule), Some(run)) => {
-                    Some(Uptime::now() + schedule.exclusive_time(run)?.saturating_sub(self.session.lease().stop_time))
-                }
-                _ => None,
+            let run = self.run_to_record(entry.as_ref())?;
+            let exclusive_until = self.exclusive_until(run.as_ref())?;
+            let value = match self.slow_holder() {
+                Some(slow) => to_json(&slow).into_bytes(),
+                None => lock_value(run.as_ref()),
             };
-            let value = self.slow_holder().map_or_else(|| lock_value(run.as_ref()), |slow| to_json(&slow).into_bytes());
             // Another host may take and release the lock between the read and this attempt.
             let depends_on_entry = self.schedule.is_some() || self.standby.is_some();
             let expected = if depends_on_entry { Expected::Unchanged(entry.as_ref()) } else { Expected::Any };
             match self.session.lock(key, &value, expected).await? {
                 LockResponse::Locked { fencing_token } => {
-                    let own = self.session.lease().stops_within();
-                    let start_delay = self.predecessor.map_or(Duration::ZERO, |it| it.time_to_stop(fencing_token, own));
+                    let start_delay = self.start_delay(fencing_token);
                     let held = HeldLock { key: key.to_owned(), fencing_token, value, exclusive_until };
                     return Ok(Attempt::Decided(Acquisition::Locked(AcquiredLock { held, run, start_delay })));
                 }
@@ -263,9 +270,35 @@ impl<'c> Contender<'c> {
                     }
                     return Ok(Attempt::NotYet);
                 }
+                // The key has changed since the read, so the decision is made again.
                 LockResponse::Refused(_) if depends_on_entry && self.read(key).await? != entry => {}
                 LockResponse::Refused(why) => bail!("lock {key}: {why}"),
             }
+        }
+    }
+
+    /// Returns the run of a job that the locked key is to record.
+    fn run_to_record(&self, entry: Option<&KvEntry>) -> anyhow::Result<Option<JobRun>> {
+        if let Some(schedule) = self.schedule {
+            return Ok(Some(schedule.starting_run()?));
+        }
+        // A lock without a period keeps the record, so that a run by hand does not let the timer repeat the job.
+        Ok(entry.and_then(|entry| serde_json::from_slice(&entry.value).ok()))
+    }
+
+    /// Returns until when the record of this run keeps other hosts from starting the job, less the time to stop it.
+    fn exclusive_until(&self, run: Option<&JobRun>) -> anyhow::Result<Option<Uptime>> {
+        let Some(schedule) = self.schedule else { return Ok(None) };
+        let Some(run) = run else { return Ok(None) };
+        let stop_time = self.session.lease().stop_time;
+        Ok(Some(Uptime::now() + schedule.exclusive_time(run)?.saturating_sub(stop_time)))
+    }
+
+    /// Returns how long this holder has to wait for the stop of its predecessor.
+    fn start_delay(&self, fencing_token: u64) -> Duration {
+        match self.predecessor {
+            Some(predecessor) => predecessor.time_to_stop(fencing_token, self.session.lease().stops_within()),
+            None => Duration::ZERO,
         }
     }
 
@@ -283,10 +316,12 @@ impl<'c> Contender<'c> {
                 // A held key is tried too, because only that shows whether the token may lock it.
                 return Ok(None);
             }
-            let may_try = standby.may_take(entry.map_or(0, |entry| entry.modify_index)).await;
-            return Ok((!may_try).then_some(Attempt::NotYet));
+            let modify_index = entry.map_or(0, |entry| entry.modify_index);
+            return Ok(if standby.may_take(modify_index).await { None } else { Some(Attempt::NotYet) });
         }
-        let Some(entry) = entry else { return Ok(self.was_held.then_some(Attempt::Deleted)) };
+        let Some(entry) = entry else {
+            return Ok(if self.was_held { Some(Attempt::Deleted) } else { None });
+        };
         let Some(schedule) = self.schedule else { return Ok(None) };
         let Some(run) = schedule.run_of_this_period(key, &entry.value)? else { return Ok(None) };
         // A skip repeats the result of this host's own run. That of a killed run is certain only when its session has expired.
@@ -300,24 +335,30 @@ impl<'c> Contender<'c> {
     /// this session may end before it has waited for that one.
     fn slow_holder(&self) -> Option<SlowHolder> {
         self.standby?;
-        let of_predecessor = self.predecessor.map_or(Duration::ZERO, |it| it.stops_within);
-        let time = self.session.lease().stops_within().max(of_predecessor);
-        let stops_within_s = time.as_secs().saturating_add(u64::from(time.subsec_nanos() > 0));
-        (time > LOCK_DELAY_MAX).then(|| SlowHolder { holder: describe_self(), stops_within_s })
+        let predecessor_time = self.predecessor.map_or(Duration::ZERO, |predecessor| predecessor.stops_within);
+        let time = self.session.lease().stops_within().max(predecessor_time);
+        if time <= LOCK_DELAY_MAX {
+            return None;
+        }
+        let rounded_up_s = time.as_secs().saturating_add(u64::from(time.subsec_nanos() > 0));
+        Some(SlowHolder { holder: describe_self(), stops_within_s: rounded_up_s })
     }
 }
 
 /// Describes the holder of the key, if it is known: ` by n1, process 7 (session …)`.
 pub(super) async fn describe_holder(key: &str, context: &Context) -> String {
-    let found = context.client.get::<Vec<KvEntry>>(Path::kv(key)).await;
-    let Some(KvEntry { session: Some(session), value, flags, .. }) = found.unwrap_or_default().pop() else {
+    let mut entries: Vec<KvEntry> = context.client.get(Path::kv(key)).await.unwrap_or_default();
+    let Some(KvEntry { session: Some(session), value, flags, .. }) = entries.pop() else {
         return String::new();
     };
-    let owner =
-        serde_json::from_slice(&value).map_or_else(|_| String::from_utf8(value), |slow: SlowHolder| Ok(slow.holder));
-    match owner {
-        Ok(owner) if !owner.is_empty() && flags == CONSUL_LOCK_FLAGS => format!(" by {owner} (session {session})"),
-        _ => format!(" by session {session}"),
+    let owner = match serde_json::from_slice::<SlowHolder>(&value) {
+        Ok(slow) => slow.holder,
+        Err(_) => String::from_utf8(value).unwrap_or_default(),
+    };
+    if flags == CONSUL_LOCK_FLAGS && !owner.is_empty() {
+        format!(" by {owner} (session {session})")
+    } else {
+        format!(" by session {session}")
     }
 }
 

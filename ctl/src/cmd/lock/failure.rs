@@ -51,9 +51,11 @@ impl FailureRecord {
 
     pub(super) fn read(&self) -> Option<Failure> {
         let bytes = self.paths.iter().find_map(|path| fs::read(path).ok())?;
-        // A holder of 1.0.0 leaves an empty file.
-        let unknown = |_| Failure { cause: "the last start has failed".to_owned(), count: 1, at_ms: 0 };
-        Some(serde_json::from_slice(&bytes).unwrap_or_else(unknown))
+        match serde_json::from_slice(&bytes) {
+            Ok(failure) => Some(failure),
+            // A holder of 1.0.0 leaves an empty file.
+            Err(_) => Some(Failure { cause: "the last start has failed".to_owned(), count: 1, at_ms: 0 }),
+        }
     }
 
     pub(super) fn add(&self, cause: String) {

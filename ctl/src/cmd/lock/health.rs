@@ -6,9 +6,9 @@ use crate::{
     client::{Client, path::Path},
     cluster::availability::fetch_host_name,
 };
-use anyhow::Context as _;
+use anyhow::bail;
 use konsul_api::{
-    availability::InstanceState,
+    availability::{CheckFacts, InstanceState},
     catalog::{Check, Instance, LIVENESS_CHECK_ID, is_maintenance_check},
     unit_report::{UnitReport, UnitState, guarded_service, key_word, text_of},
 };
@@ -60,8 +60,9 @@ pub(super) struct Rival {
 impl OwnInstance {
     /// Returns the state without the checks that depend on the application running.
     pub(super) fn state_as_standby(&self) -> InstanceState {
-        let counts = |check: &&Check| check.service_id.is_empty() || is_maintenance_check(&check.check_id);
-        InstanceState::of(self.checks.iter().filter(counts))
+        let independent_checks =
+            self.checks.iter().filter(|check| check.service_id.is_empty() || is_maintenance_check(&check.check_id));
+        InstanceState::of(independent_checks)
     }
 }
 
@@ -90,10 +91,10 @@ impl<'c> Health<'c> {
         };
         self.host.get_or_init(|| host.clone());
         let mut checks: Vec<Check> = client.get(Path::of_object("/v1/health/node/", &host)).await?;
-        let is_of_holder = |check: &&Check| UnitReport::parse(&check.output).is_some_and(|it| it.unit == self.holder);
-        let Check { service_id, service_name, .. } = checks.iter().find(is_of_holder).cloned().with_context(|| {
-            format!("no service has a check of {}, or its token lacks service:read or node:read", self.holder)
-        })?;
+        let Some(holder_check) = checks.iter().find(|check| self.is_check_of_holder(check)) else {
+            bail!("no service has a check of {}, or its token lacks service:read or node:read", self.holder);
+        };
+        let Check { service_id, service_name, .. } = holder_check.clone();
         checks.retain(|check| check.service_id.is_empty() || check.service_id == service_id);
         let mut others: Vec<Instance> = client.get(Path::of_object("/v1/health/service/", &service_name)).await?;
         others.retain(|instance| !instance.node.node.eq_ignore_ascii_case(&host));
@@ -104,14 +105,18 @@ impl<'c> Health<'c> {
         })
     }
 
+    fn is_check_of_holder(&self, check: &Check) -> bool {
+        UnitReport::parse(&check.output).is_some_and(|report| report.unit == self.holder)
+    }
+
     fn as_rival(&self, instance: &Instance) -> Option<Rival> {
         // The last report of a silent host says nothing about the present.
         if instance.checks.iter().any(|check| check.check_id == LIVENESS_CHECK_ID && check.status == "critical") {
             return None;
         }
-        let is_same_service = |report: &UnitReport<'_>| guarded_service(report.unit) == guarded_service(&self.holder);
-        let UnitReport { state, key, .. } =
-            instance.checks.iter().filter_map(|check| UnitReport::parse(&check.output)).find(is_same_service)?;
+        let service = guarded_service(&self.holder);
+        let mut reports = instance.checks.iter().filter_map(|check| UnitReport::parse(&check.output));
+        let UnitReport { state, key, .. } = reports.find(|report| guarded_service(report.unit) == service)?;
         if state != UnitState::Active || key.is_empty() || key == self.key {
             return None;
         }
@@ -124,40 +129,49 @@ impl<'c> Health<'c> {
 
     /// Returns when another host should run the service. The checks of a service count only while its unit `is_active`.
     pub(super) async fn wait_for_handover(&self, is_active: impl Fn() -> bool) -> Handover {
-        let mut failing_since = None;
+        let mut failing_since: Option<Instant> = None;
         let mut has_worked = false;
         loop {
             sleep(POLL_INTERVAL).await;
             // An outage of the servers may be the cause of a failure, so the time starts again after it.
-            let Ok(own) = self.own_instance().await else {
+            let Ok(instance) = self.own_instance().await else {
                 failing_since = None;
                 continue;
             };
-            if let Some(Rival { description, has_precedence: true }) = own.rival {
+            if let Some(Rival { description, has_precedence: true }) = instance.rival {
                 return Handover::OtherKey(description);
             }
-            let (state, cause) = InstanceState::with_cause(&own.checks);
-            let is_failing = state == InstanceState::Failing && is_active();
+            let (state, worst_check) = InstanceState::with_cause(&instance.checks);
             has_worked |= state.is_active();
-            failing_since = is_failing.then(|| failing_since.unwrap_or_else(Instant::now));
-            let handover = match cause {
-                _ if state == InstanceState::Maintenance => Handover::Maintenance,
-                Some(check) if failing_since.is_some_and(|since| since.elapsed() >= self.grace) => {
-                    let line = text_of(check.output).lines().next().unwrap_or_default();
-                    // The status would show only the part after this word.
-                    let line = line.replacen(" Output:", ":", 1);
-                    let output: String = line.trim_end_matches([':', ' ']).chars().take(OUTPUT_CHARS_MAX).collect();
-                    let cause = format!("the check {} was critical for {:?}: {output}", check.id, self.grace);
-                    if check.is_of_host { Handover::HostFailing(cause) } else { Handover::InstanceFailing(cause) }
-                }
-                Some(_) | None => continue,
+            if state == InstanceState::Failing && is_active() {
+                failing_since.get_or_insert_with(Instant::now);
+            } else {
+                failing_since = None;
+            }
+            let is_grace_over = failing_since.is_some_and(|since| since.elapsed() >= self.grace);
+            let handover = if state == InstanceState::Maintenance {
+                Handover::Maintenance
+            } else if is_grace_over && let Some(check) = worst_check {
+                self.handover_for_critical(check)
+            } else {
+                continue;
             };
             // If the instance has worked here, its failure is newer than that of any other host, which therefore gets another chance.
             let accepts_failed = has_worked && handover != Handover::Maintenance;
-            let has_other = |state| own.other_states.contains(&state);
-            if has_other(InstanceState::Standby) || accepts_failed && has_other(InstanceState::FailedStandby) {
+            let has_ready_standby = instance.other_states.contains(&InstanceState::Standby);
+            let has_failed_standby = instance.other_states.contains(&InstanceState::FailedStandby);
+            if has_ready_standby || (accepts_failed && has_failed_standby) {
                 return handover;
             }
         }
+    }
+
+    fn handover_for_critical(&self, check: CheckFacts<'_>) -> Handover {
+        let line = text_of(check.output).lines().next().unwrap_or_default();
+        // The status would show only the part after this word.
+        let line = line.replacen(" Output:", ":", 1);
+        let output: String = line.trim_end_matches([':', ' ']).chars().take(OUTPUT_CHARS_MAX).collect();
+        let cause = format!("the check {} was critical for {:?}: {output}", check.id, self.grace);
+        if check.is_of_host { Handover::HostFailing(cause) } else { Handover::InstanceFailing(cause) }
     }
 }

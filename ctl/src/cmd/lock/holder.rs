@@ -17,7 +17,7 @@ use super::{
     lease::{Lease, Uptime},
     session::LockLoss,
     standby::Standby,
-    systemctl::{POLL_INTERVAL, Service, ServiceState},
+    systemctl::{POLL_INTERVAL, Service, ServiceState, StartMode},
     unit_status::watchdog_timeout,
 };
 use crate::{
@@ -163,7 +163,8 @@ impl ServiceHolder {
 
     /// Records when the service has to be gone, for the watchdog and the emergency stop.
     pub(super) fn set_deadline(&self, deadline: Uptime) {
-        if self.deadline.replace(Some(deadline)) != Some(deadline)
+        let previous = self.deadline.replace(Some(deadline));
+        if previous != Some(deadline)
             && let Some(file) = self.deadline_file.get()
             && let Err(error) = self.write_deadline(file)
         {
@@ -178,14 +179,18 @@ impl ServiceHolder {
 
     /// Runs beside the work of the holder, in the same task, so that systemd notices if that task is frozen.
     pub(super) async fn attend(&self) -> Infallible {
-        tokio::join!(self.serve_watchdog(), self.stand_by()).0
+        let (never, ()) = tokio::join!(self.serve_watchdog(), self.stand_by());
+        never
     }
 
     /// Shortens the watchdog as the deadline comes near, so that the emergency stop meets it if this process freezes.
     async fn serve_watchdog(&self) -> Infallible {
         let Some(timeout_max) = watchdog_timeout() else { return pending().await };
         loop {
-            let left = self.deadline.get().map(Uptime::remaining).filter(|left| !left.is_zero()).unwrap_or(timeout_max);
+            let left = match self.deadline.get().map(Uptime::remaining) {
+                Some(left) if !left.is_zero() => left,
+                Some(_) | None => timeout_max,
+            };
             let timeout = left.saturating_add(WATCHDOG_MARGIN).min(timeout_max);
             let microseconds = u32::try_from(timeout.as_micros()).unwrap_or(u32::MAX);
             // This blocks if systemd hangs, and then only this process can stop the service.
@@ -265,7 +270,9 @@ impl ServiceHolder {
             handover = self.wait_for_handover(standby) => {
                 self.service.output.note(&format!("{}; another host takes over", handover.describe()));
                 // A hung service would keep the next host waiting for its whole `TimeoutStopSec=`.
-                kill_at = (handover != Handover::Maintenance).then(|| Uptime::now() + STOP_TIME);
+                if handover != Handover::Maintenance {
+                    kill_at = Some(Uptime::now() + STOP_TIME);
+                }
                 if let (Some(standby), Handover::InstanceFailing(cause)) = (standby, handover) {
                     standby.failures.add(cause);
                 }
@@ -297,6 +304,17 @@ impl ServiceHolder {
         environment: &[(&str, String)],
         standby: Option<&Standby<'_>>,
     ) -> anyhow::Result<u8> {
+        let has_started = self.start(key, environment, standby).await?;
+        Ok(self.wait_for_end(has_started, standby).await)
+    }
+
+    /// Allows the service to start, and starts it. Returns the result of [`Service::start`].
+    async fn start(
+        &self,
+        key: &str,
+        environment: &[(&str, String)],
+        standby: Option<&Standby<'_>>,
+    ) -> anyhow::Result<bool> {
         let name = &self.service.name;
         self.service.reset().await?;
         let lines: String = environment.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
@@ -311,21 +329,31 @@ impl ServiceHolder {
         self.service.output.note(&format!("{text}; {name} is started"));
         // A standby's service waits until its holder is ready. Its start is requested before that, because an earlier request has
         // skipped its socket.
-        let has_started = self.service.start(!self.is_standby).await?;
+        let mode = if self.is_standby { StartMode::RequestOnly } else { StartMode::Wait };
+        let has_started = self.service.start(mode).await?;
         own_unit::report(&status, true)?;
+        Ok(has_started)
+    }
+
+    /// Waits until the service has ended, and returns its exit code.
+    async fn wait_for_end(&self, has_started: bool, standby: Option<&Standby<'_>>) -> u8 {
+        let name = &self.service.name;
         let mut had_processes = false;
         loop {
             let state = self.service.state().await;
-            if state.has_crashed() || !state.is_running() && !state.has_job() {
+            let has_stopped = !state.is_running() && !state.has_job();
+            if state.has_crashed() || has_stopped {
                 let code = state.exit_code(has_started);
                 self.note_end(standby, format!("{name} has ended with code {code}"));
-                return Ok(code);
+                return code;
             }
             // A daemon may end before anything has seen it. Under `konsul-lock@`, a start script may also have none.
-            had_processes |= state.is_forking() && standby.is_some_and(|standby| standby.health.is_some());
+            if state.is_forking() && standby.is_some_and(Standby::follows_health) {
+                had_processes = true;
+            }
             if self.is_standby && self.has_lost_processes(&state, &mut had_processes).await {
                 self.note_end(standby, format!("all processes of {name} have ended"));
-                return Ok(1);
+                return 1;
             }
             self.is_active.set(state.is_active());
             if state.is_active() && self.active_since.get().is_none() {
@@ -343,19 +371,26 @@ impl ServiceHolder {
 
     /// Returns whether an active service has had processes, and has none now. One that never had any may only have added an address.
     async fn has_lost_processes(&self, state: &ServiceState, had_processes: &mut bool) -> bool {
-        let has_processes = || !state.is_unsupervised() || state.has_processes();
-        if !state.is_active() || has_processes() == *had_processes {
+        if !state.is_active() {
+            return false;
+        }
+        // systemd reports the end of the processes that it supervises.
+        let counts_as_running = !state.is_unsupervised() || state.has_processes();
+        if counts_as_running == *had_processes {
             return false;
         }
         // The second look rules out a reload, whose processes come and go.
         let again = self.service.state().await;
-        let has_processes = again.has_processes();
-        *had_processes |= again.is_active() && has_processes;
-        *had_processes && again.is_unsupervised() && !has_processes
+        if again.has_processes() {
+            *had_processes |= again.is_active();
+            return false;
+        }
+        *had_processes && again.is_unsupervised()
     }
 
     fn has_started_well(&self) -> bool {
-        self.has_run_for(if self.directory.join(PROBATION_FILE).exists() { PROBATION_TIME } else { START_TIME })
+        let is_on_probation = self.directory.join(PROBATION_FILE).exists();
+        self.has_run_for(if is_on_probation { PROBATION_TIME } else { START_TIME })
     }
 
     fn has_run_for(&self, time: Duration) -> bool {
@@ -365,8 +400,7 @@ impl ServiceHolder {
     fn note_end(&self, standby: Option<&Standby<'_>>, cause: String) {
         self.service.output.note(&cause);
         self.record_if_start_failed(standby, cause);
-        let follows_health = standby.is_some_and(|standby| standby.health.is_some());
-        if follows_health
+        if standby.is_some_and(Standby::follows_health)
             && self.has_started_well()
             && !self.has_run_for(PROBATION_TIME)
             && let Err(error) = self.write(PROBATION_FILE, "")
@@ -419,20 +453,24 @@ impl ServiceHolder {
     /// Has systemd stop the service, and then ends the processes that its unit leaves behind.
     async fn stop_in_order(&self) {
         let service = &self.service;
-        // The condition guards the next start of a standby. A stop would cancel that start, which an operator may have just requested.
-        let may_run = |state: &ServiceState| state.is_running() || !self.is_standby && state.has_job();
         let mut state = service.state().await;
         loop {
-            if let Err(error) = service.stop(&state, may_run(&state)).await {
+            if let Err(error) = service.stop(&state, self.needs_stop(&state)).await {
                 service.output.warn(&format!("{error:#}"));
             }
             state = service.state().await;
-            if !may_run(&state) {
+            if !self.needs_stop(&state) {
                 break;
             }
             sleep(POLL_INTERVAL).await;
         }
         self.end_leftovers(state).await;
+    }
+
+    /// Returns whether the service runs, or is a job that is about to start.
+    fn needs_stop(&self, state: &ServiceState) -> bool {
+        // The condition guards the next start of a standby. A stop would cancel that start, which an operator may have just requested.
+        state.is_running() || (!self.is_standby && state.has_job())
     }
 
     /// Ends the processes that a stopped service has left behind.

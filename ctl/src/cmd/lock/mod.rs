@@ -30,7 +30,7 @@ use konsul_api::{
     kv::{JOBS_PREFIX, JobRun},
     text::escape_single_line,
 };
-use lease::{Lease, TTL_MIN};
+use lease::{Lease, TTL_MIN, Uptime};
 use period::Schedule;
 use session::{CLEANUP_TIMEOUT, HeldLock, Session};
 use standby::Standby;
@@ -147,15 +147,14 @@ impl LockArgs {
 
     /// A job that gave up would lose its whole period.
     fn waits_through_outages(&self) -> bool {
-        self.standby || self.once_per.is_some() && self.acquire_timeout.is_none()
+        self.standby || (self.once_per.is_some() && self.acquire_timeout.is_none())
     }
 
     fn name(&self) -> String {
-        self.name
-            .as_ref()
-            .or(self.unit.as_ref())
-            .cloned()
-            .unwrap_or_else(|| self.command[0].to_string_lossy().into_owned())
+        match (&self.name, &self.unit) {
+            (Some(name), _) | (None, Some(name)) => name.clone(),
+            (None, None) => self.command[0].to_string_lossy().into_owned(),
+        }
     }
 }
 
@@ -177,13 +176,27 @@ struct Invocation<'a> {
 }
 
 impl Invocation<'_> {
+    /// Returns whether the release of the lock is retried until an outage has ended.
+    fn retries_release(&self) -> bool {
+        self.args.waits_through_outages() && (self.standby.is_some() || self.schedule.is_some())
+    }
+
+    /// Tells the holder of a service when that has to be gone. A command needs no deadline, because this process stops it.
+    fn set_deadline(&self, deadline: Uptime) {
+        match &self.work {
+            Work::Command(_) => {}
+            Work::Service(holder) => holder.set_deadline(deadline),
+        }
+    }
+
     /// Notifies systemd for as long as this process runs.
     async fn attend(&self, context: &Context) -> Infallible {
         match (&self.work, &self.standby) {
             (Work::Command(notifier), _) => notifier.serve_watchdog(context).await,
             (Work::Service(holder), None) => Box::pin(holder.attend()).await,
             (Work::Service(holder), Some(standby)) => {
-                tokio::join!(Box::pin(holder.attend()), Box::pin(standby.attend())).0
+                let (never, _) = tokio::join!(Box::pin(holder.attend()), Box::pin(standby.attend()));
+                never
             }
         }
     }
@@ -259,11 +272,12 @@ async fn run_through_outages(
             Ok(NextStep::Wait) => continue,
             Err(error) => error,
         };
+        let waits = invocation.args.waits_through_outages();
         match &invocation.standby {
-            _ if invocation.args.waits_through_outages() && error.is::<SessionLost>() => {}
+            _ if waits && error.is::<SessionLost>() => {}
             // A holder that ended could not report why its host is not a standby.
             Some(standby) => standby.show_error(&error),
-            None if invocation.args.waits_through_outages() && is_transient(&error) => {}
+            None if waits && is_transient(&error) => {}
             None => return Err(error),
         }
         context.output.warn(&format!("{error:#}; trying again"));
@@ -318,8 +332,8 @@ async fn acquire_and_run(
     if let Some(standby) = &invocation.standby
         && !start_delay.is_zero()
     {
-        standby
-            .show_waiting(format!("{}, whose last holder gets {start_delay:?} to stop", waiting_text(&held.key, "")));
+        let waiting = waiting_text(&held.key, "");
+        standby.show_waiting(format!("{waiting}, whose last holder gets {start_delay:?} to stop"));
         // Without a release, the next holder waits too.
         tokio::select! {
             () = sleep(start_delay) => {}
@@ -328,29 +342,16 @@ async fn acquire_and_run(
         }
     }
     let ended = Box::pin(run_with_lock(invocation, session, &held, stop, context)).await;
-    let exit_code = match &ended {
-        Ok(NextStep::Restart) => return ended,
-        Ok(NextStep::Exit(Exit::ChildCode(code))) => Some(*code),
-        Ok(NextStep::Stop) => Some(TERMINATED_CODE),
-        Err(error) if !error.is::<ExitError>() => Some(NOT_STARTED_CODE),
-        // The lock was lost.
-        Ok(NextStep::Exit(_) | NextStep::Wait) | Err(_) => None,
-    };
-    if invocation.schedule.is_some() && exit_code != Some(0) && !held.key.starts_with(JOBS_PREFIX) {
-        context
-            .output
-            .note(&format!("`konsulctl status` would report this failure if the key began with {JOBS_PREFIX}"));
+    if matches!(ended, Ok(NextStep::Restart)) {
+        return ended;
     }
+    let value = released_value(invocation, &held, run, &ended, context);
     if let Some(standby) = &invocation.standby {
         standby.show_waiting_for_any_holder();
     }
-    let run = run.map(|run| if invocation.schedule.is_some() { JobRun { exit_code, ..run } } else { run });
-    let value = lock_value(run.as_ref());
     // This happens before the session ends, because a released lock is free at once, without a lock delay.
     let mut release = Box::pin(session.release(&held, &value));
-    let outlasts_outages =
-        args.waits_through_outages() && (invocation.standby.is_some() || invocation.schedule.is_some());
-    if outlasts_outages && !matches!(ended, Ok(NextStep::Stop)) {
+    if invocation.retries_release() && !matches!(ended, Ok(NextStep::Stop)) {
         tokio::select! {
             () = &mut release => return ended,
             () = stop.recv() => {}
@@ -359,7 +360,34 @@ async fn acquire_and_run(
     if timeout(CLEANUP_TIMEOUT, release).await.is_err() {
         context.output.note("no server has answered; the lock is released when the session expires");
     }
+    // A standby gets here only if it was asked to end.
     if invocation.standby.is_some() { Ok(NextStep::Stop) } else { ended }
+}
+
+/// Returns the value that the release leaves in the key. For a job, it records the exit code of this run.
+fn released_value(
+    invocation: &Invocation<'_>,
+    held: &HeldLock,
+    run: Option<JobRun>,
+    ended: &anyhow::Result<NextStep>,
+    context: &Context,
+) -> Vec<u8> {
+    if invocation.schedule.is_none() {
+        return lock_value(run.as_ref());
+    }
+    let exit_code = match ended {
+        Ok(NextStep::Exit(Exit::ChildCode(code))) => Some(*code),
+        Ok(NextStep::Stop) => Some(TERMINATED_CODE),
+        Err(error) if !error.is::<ExitError>() => Some(NOT_STARTED_CODE),
+        // The lock was lost.
+        Ok(NextStep::Exit(_) | NextStep::Wait | NextStep::Restart) | Err(_) => None,
+    };
+    if exit_code != Some(0) && !held.key.starts_with(JOBS_PREFIX) {
+        let text = format!("`konsulctl status` would report this failure if the key began with {JOBS_PREFIX}");
+        context.output.note(&text);
+    }
+    let finished_run = run.map(|run| JobRun { exit_code, ..run });
+    lock_value(finished_run.as_ref())
 }
 
 /// Reports a skip. The host of the run repeats its exit code, so that a retry of a failed unit does not turn it into a success.
@@ -373,7 +401,13 @@ fn skip(JobRun { host, started, exit_code, .. }: &JobRun, context: &Context) -> 
     // Any client that may write the key has chosen these texts.
     let text = format!("skipped: {host} has started the command of this period at {started}{result}");
     context.output.note(&escape_single_line(text.as_bytes()));
-    if is_own { exit_code.map_or(Exit::PartlyDone, Exit::ChildCode) } else { Exit::Done }
+    if !is_own {
+        return Exit::Done;
+    }
+    match exit_code {
+        Some(code) => Exit::ChildCode(*code),
+        None => Exit::PartlyDone,
+    }
 }
 
 /// Runs the command or the unit while the session holds the lock.
@@ -391,12 +425,8 @@ async fn run_with_lock(
         ("KONSUL_LOCK_KEY", key.clone()),
         ("KONSUL_LOCK_SESSION", session.id()),
     ];
-    let set_deadline = |deadline| match &invocation.work {
-        Work::Command(_) => {}
-        Work::Service(holder) => holder.set_deadline(deadline),
-    };
     let lost = async {
-        let loss = session.hold(held, set_deadline).await;
+        let loss = session.hold(held, |deadline| invocation.set_deadline(deadline)).await;
         context.output.note(&format!("the lock on {key} is lost: {}; {subject} is stopped", loss.why));
         loss
     };

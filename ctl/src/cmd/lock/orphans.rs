@@ -30,8 +30,8 @@ impl Orphans {
     pub(super) async fn stop(&mut self) {
         loop {
             for child in own_children() {
-                let is_running = matches!(waitpid(Some(child), WaitOptions::NOHANG), Ok(None));
-                if is_running && getpgid(Some(child)) != Ok(self.group) && self.signalled.insert(child) {
+                let runs_outside_group = is_running(child) && getpgid(Some(child)) != Ok(self.group);
+                if runs_outside_group && self.signalled.insert(child) {
                     // Without the permission, the service manager has to stop it.
                     let _ = signal_as_user_of(child, || kill_process(child, Signal::TERM));
                 }
@@ -50,15 +50,24 @@ impl Orphans {
     pub(super) async fn kill(self) -> bool {
         loop {
             let children = own_children();
-            let is_running = |child: &Pid| matches!(waitpid(Some(*child), WaitOptions::NOHANG), Ok(None));
-            let is_protected = |child: &Pid| signal_as_user_of(*child, || kill_process(*child, Signal::KILL)).is_err();
-            // Each child that ends passes its own children on to this process.
-            if children.iter().copied().filter(is_running).filter(is_protected).count() == children.len() {
+            let mut protected_count = 0;
+            for &child in &children {
+                if is_running(child) && signal_as_user_of(child, || kill_process(child, Signal::KILL)).is_err() {
+                    protected_count += 1;
+                }
+            }
+            // Any other child ends, and passes its own children on to this process.
+            if protected_count == children.len() {
                 return children.is_empty();
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Returns whether a child still runs, and reaps it otherwise.
+fn is_running(child: Pid) -> bool {
+    matches!(waitpid(Some(child), WaitOptions::NOHANG), Ok(None))
 }
 
 /// The kernel gives orphans to the thread that has started the command.

@@ -46,14 +46,14 @@ impl Schedule {
         let expressions = match program::unit_property(timer, "TimersCalendar") {
             Ok(shown) => calendar_expressions(&shown),
             // D-Bus refuses dynamic users on Debian 12, and a hardened unit may not reach it at all.
-            Err(error) => program::run("systemd-analyze", &["cat-config", &format!("systemd/system/{timer}")])
-                .ok()
-                .map(|files| calendar_settings(&files))
-                .filter(|expressions| !expressions.is_empty())
-                .ok_or(error)
-                .with_context(|| {
-                    format!("read {timer}; a unit without D-Bus can give --once-per its calendar instead")
-                })?,
+            Err(error) => {
+                let in_files = calendar_in_files(timer);
+                if in_files.is_empty() {
+                    let hint = format!("read {timer}; a unit without D-Bus can give --once-per its calendar instead");
+                    return Err(error.context(hint));
+                }
+                in_files
+            }
         };
         if expressions.is_empty() {
             return Err(usage_error(format!(
@@ -77,14 +77,20 @@ impl Schedule {
             run.started
         );
         let has_ended = self.next_period_ms(started_ms)?.is_some_and(|next_ms| next_ms <= now_ms);
-        Ok((!has_ended).then_some(run))
+        Ok(if has_ended { None } else { Some(run) })
     }
 
     /// Returns the record of a run that begins now. A job that is started by hand need not run again.
     pub(super) fn starting_run(&self) -> anyhow::Result<JobRun> {
         let now_ms = now_ms();
-        let next_ms = if own_unit::is_main_process() { self.next_period_ms(now_ms)? } else { None };
-        let due_ms = next_ms.map(|next_ms| self.next_period_ms(next_ms)).transpose()?.flatten();
+        // The next run is overdue when the period after the next one begins.
+        let due_ms = if own_unit::is_main_process()
+            && let Some(next_ms) = self.next_period_ms(now_ms)?
+        {
+            self.next_period_ms(next_ms)?
+        } else {
+            None
+        };
         Ok(JobRun { host: host_name(), started: rfc3339(now_ms), exit_code: None, next_due_by: due_ms.map(rfc3339) })
     }
 
@@ -100,30 +106,43 @@ impl Schedule {
         let base_time = format!("--base-time=@{}", after_ms / 1_000);
         let mut times = Vec::new();
         for expression in &self.expressions {
-            times.extend(next_elapse_ms(&program::run(
-                "systemd-analyze",
-                &["calendar", &base_time, "--", expression],
-            )?)?);
+            let shown = program::run("systemd-analyze", &["calendar", &base_time, "--", expression])?;
+            times.extend(next_elapse_ms(&shown)?);
         }
         Ok(times.into_iter().min())
     }
 }
 
+/// Returns the calendars in the property `TimersCalendar` of a timer.
 fn calendar_expressions(shown: &str) -> Vec<String> {
-    let expression = |line: &str| Some(line.split_once("OnCalendar=")?.1.split_once(" ; ")?.0.to_owned());
-    shown.lines().filter_map(expression).collect()
+    let mut expressions = Vec::new();
+    for line in shown.lines() {
+        if let Some((_, value)) = line.split_once("OnCalendar=")
+            && let Some((expression, _)) = value.split_once(" ; ")
+        {
+            expressions.push(expression.to_owned());
+        }
+    }
+    expressions
+}
+
+/// Returns the calendars in the files of a timer, or none if those cannot be read.
+fn calendar_in_files(timer: &str) -> Vec<String> {
+    let files = program::run("systemd-analyze", &["cat-config", &format!("systemd/system/{timer}")]);
+    calendar_settings(&files.unwrap_or_default())
 }
 
 /// Returns the calendars in the text of a timer and its drop-ins. An empty value of any trigger clears the earlier ones.
 fn calendar_settings(files: &str) -> Vec<String> {
     let mut expressions = Vec::new();
     for (name, value) in files.lines().filter_map(|line| line.split_once('=')) {
-        match (name.trim(), value.trim()) {
-            (name, "") if name == "OnCalendar" || name.starts_with("On") && name.ends_with("Sec") => {
-                expressions.clear()
-            }
-            ("OnCalendar", value) => expressions.push(value.to_owned()),
-            _ => {}
+        let name = name.trim();
+        let value = value.trim();
+        let is_trigger = name == "OnCalendar" || (name.starts_with("On") && name.ends_with("Sec"));
+        if is_trigger && value.is_empty() {
+            expressions.clear();
+        } else if name == "OnCalendar" {
+            expressions.push(value.to_owned());
         }
     }
     expressions
@@ -133,10 +152,8 @@ fn calendar_settings(files: &str) -> Vec<String> {
 fn next_elapse_ms(shown: &str) -> anyhow::Result<Option<u64>> {
     let unreadable = || format!("systemd-analyze has printed no time: {shown}");
     // The second line is missing if the local time is UTC.
-    let time = shown
-        .lines()
-        .rev()
-        .find_map(|line| ["Next elapse: ", "(in UTC): "].iter().find_map(|label| line.trim().strip_prefix(label)));
+    let mut lines = shown.lines().rev().map(str::trim);
+    let time = lines.find_map(|line| line.strip_prefix("Next elapse: ").or_else(|| line.strip_prefix("(in UTC): ")));
     let time = time.with_context(unreadable)?;
     if time == "never" {
         return Ok(None);

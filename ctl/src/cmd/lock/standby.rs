@@ -84,6 +84,11 @@ impl<'c> Standby<'c> {
         })
     }
 
+    /// Returns whether the lock moves to another host when the instance fails or is in maintenance.
+    pub(super) fn follows_health(&self) -> bool {
+        self.health.is_some()
+    }
+
     /// Keeps the status current.
     pub(super) async fn attend(&self) -> Infallible {
         let report = async {
@@ -122,11 +127,15 @@ impl<'c> Standby<'c> {
             return Some(error.to_string());
         }
         let error = match self.health.as_ref()?.own_instance().await {
-            Ok(own) => return own.rival.map(|rival| rival.description),
+            Ok(instance) => return instance.rival.map(|rival| rival.description),
             Err(error) => error,
         };
+        if is_transient(&error) {
+            return None;
+        }
         // A missing permission only shortens a response, so no refusal has made the client look for a new token.
-        (!is_transient(&error) && !bearer::reread()).then(|| format!("the lock cannot follow health: {error:#}"))
+        let has_new_token = bearer::reread();
+        if has_new_token { None } else { Some(format!("the lock cannot follow health: {error:#}")) }
     }
 
     /// Reports that this holder waits, and that the cluster answers it.
@@ -156,11 +165,10 @@ impl<'c> Standby<'c> {
     fn report(&self) {
         let mut status = self.status.borrow_mut();
         let Some(text) = &status.waiting_text else { return };
-        let recorded = || {
-            let cause = self.failures.read()?.cause;
-            Some(format!("{cause}; `systemctl reload {}` clears this", shell::quoted(&self.holder)))
+        let cause = match (&status.error, &status.defect) {
+            (Some(cause), _) | (None, Some(cause)) => Some(cause.clone()),
+            (None, None) => self.describe_recorded_failure(),
         };
-        let cause = status.error.clone().or_else(|| status.defect.clone()).or_else(recorded);
         let line = waiting_status(text, cause.as_deref());
         if line == status.shown {
             return;
@@ -174,14 +182,29 @@ impl<'c> Standby<'c> {
         }
     }
 
+    fn describe_recorded_failure(&self) -> Option<String> {
+        let cause = self.failures.read()?.cause;
+        Some(format!("{cause}; `systemctl reload {}` clears this", shell::quoted(&self.holder)))
+    }
+
+    /// Records that the key is free, and returns whether the ready hosts have had their time to take it.
+    fn is_precedence_over(&self, modify_index: u64) -> bool {
+        let free = match self.free_lock.get() {
+            Some(known) if known.modify_index == modify_index => known,
+            Some(_) | None => FreeLock { modify_index, open_at: Instant::now() + PRECEDENCE_TIME },
+        };
+        self.free_lock.set(Some(free));
+        Instant::now() >= free.open_at
+    }
+
     /// Returns whether this host may try now to lock a key that no session holds.
     pub(super) async fn may_take(&self, modify_index: u64) -> bool {
-        let known = self.free_lock.get().filter(|free| free.modify_index == modify_index);
-        let free = known.unwrap_or_else(|| FreeLock { modify_index, open_at: Instant::now() + PRECEDENCE_TIME });
-        self.free_lock.set(Some(free));
-        let is_open = Instant::now() >= free.open_at;
-        if self.failures.read().is_some_and(|failure| !is_open || !failure.is_retry_due(now_ms())) {
-            return false;
+        let is_open = self.is_precedence_over(modify_index);
+        if let Some(failure) = self.failures.read() {
+            let may_retry = is_open && failure.is_retry_due(now_ms());
+            if !may_retry {
+                return false;
+            }
         }
         let state = match &self.health {
             Some(health) => match health.own_instance().await {
@@ -189,12 +212,12 @@ impl<'c> Standby<'c> {
                     self.set_defect(Some(rival.description));
                     return false;
                 }
-                Ok(own) => own.state_as_standby(),
+                Ok(instance) => instance.state_as_standby(),
                 Err(_) => InstanceState::Failing,
             },
             None => InstanceState::Passing,
         };
-        let is_eligible = state.is_active() || is_open && state == InstanceState::Failing;
+        let is_eligible = state.is_active() || (is_open && state == InstanceState::Failing);
         is_eligible && self.service.require_loaded().await.is_ok()
     }
 
@@ -205,7 +228,9 @@ impl<'c> Standby<'c> {
 
     /// Records that the lock delay is running, so that ready hosts also get their precedence after it.
     pub(super) fn await_lock_delay(&self, lock_delay: Duration) {
-        if let Some(free) = self.free_lock.get().filter(|free| Instant::now() >= free.open_at) {
+        if let Some(free) = self.free_lock.get()
+            && Instant::now() >= free.open_at
+        {
             self.free_lock.set(Some(FreeLock { open_at: Instant::now() + lock_delay, ..free }));
         }
     }

@@ -34,6 +34,13 @@ const KILLED_CODE: i32 = 2;
 const PROPERTIES: &str = "LoadState,ActiveState,SubState,Job,MainPID,NRestarts,Result,ExecMainCode,ExecMainStatus,\
                           ConditionResult,ControlPID,ControlGroup,TriggeredBy,Type";
 
+/// Whether [`Service::start`] waits until the service has started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StartMode {
+    Wait,
+    RequestOnly,
+}
+
 /// A service that systemd runs.
 pub(super) struct Service {
     pub(super) name: String,
@@ -72,11 +79,14 @@ impl Service {
         }
     }
 
-    /// Starts the service, and returns false if that has failed. Without `waits`, it only requests the start. Cancel safe.
-    pub(super) async fn start(&self, waits: bool) -> anyhow::Result<bool> {
+    /// Starts the service, and returns false if that has failed. Cancel safe.
+    pub(super) async fn start(&self, mode: StartMode) -> anyhow::Result<bool> {
         // With this mode, the start does not cancel a stop that an operator has just requested.
         let mut command = program::command("systemctl", &["start", "--job-mode=fail"]);
-        let has_succeeded = succeeds(command.args((!waits).then_some("--no-block")).args(["--", &self.name])).await?;
+        if mode == StartMode::RequestOnly {
+            command.arg("--no-block");
+        }
+        let has_succeeded = succeeds(command.args(["--", &self.name])).await?;
         // An upgrade of systemd or of the C library disconnects `systemctl`, while the start continues.
         Ok(has_succeeded || self.state().await.get("ActiveState") == "activating")
     }
@@ -86,11 +96,14 @@ impl Service {
         program::run_async("systemctl", &["reset-failed", "--", &self.name]).await.map(drop)
     }
 
-    /// Stops the sockets that would start the service again, and the service itself if `is_included`. The next state shows the result.
+    /// Stops the sockets that would start the service again, and the service itself if `includes_service`. The next state shows the result.
     /// Cancel safe.
-    pub(super) async fn stop(&self, state: &ServiceState, is_included: bool) -> anyhow::Result<()> {
-        let sockets = state.get("TriggeredBy").split(' ').filter(|unit| unit.ends_with(".socket"));
-        let units: Vec<&str> = is_included.then_some(self.name.as_str()).into_iter().chain(sockets).collect();
+    pub(super) async fn stop(&self, state: &ServiceState, includes_service: bool) -> anyhow::Result<()> {
+        let mut units = Vec::new();
+        if includes_service {
+            units.push(self.name.as_str());
+        }
+        units.extend(state.get("TriggeredBy").split(' ').filter(|unit| unit.ends_with(".socket")));
         if units.is_empty() {
             return Ok(());
         }
@@ -102,18 +115,23 @@ impl Service {
     /// Sends a signal to the processes of the service, and returns whether there were any. It spares those of `ExecStopPost=`, which may be
     /// releasing an address or a mount that the next host needs.
     pub(super) async fn signal(&self, signal: Signal) -> bool {
-        // A signal to a group also reaches the processes that its members have started meanwhile.
-        let read_group = |process: Pid| ProcessGroup::parse(&fs::read_to_string(format!("/proc/{process}/stat")).ok()?);
         if self.control_group.borrow().is_empty() {
             self.state().await;
         }
         let processes = processes_in(&self.control_group.borrow());
-        let groups: HashSet<ProcessGroup> = processes.into_iter().filter_map(read_group).collect();
-        // In this order, a line that has just begun is either known, or not among the groups.
-        let spared = timeout(ANSWER_TIMEOUT, self.state()).await.ok().and_then(|state| state.cleanup_session());
-        let targets = groups.into_iter().filter(|group| Some(group.session) != spared);
-        // A signal fails if its group has just ended.
-        targets.filter(|group| kill_process_group(group.id, signal).is_ok()).count() > 0
+        // A signal to a group also reaches the processes that its members have started meanwhile.
+        let groups: HashSet<ProcessGroup> = processes.into_iter().filter_map(ProcessGroup::of_process).collect();
+        // In this order, an `ExecStopPost=` line that has just begun is either spared, or not among the groups.
+        let spared_session = match timeout(ANSWER_TIMEOUT, self.state()).await {
+            Ok(state) => state.cleanup_session(),
+            Err(_elapsed) => None,
+        };
+        let mut has_signalled = false;
+        for group in groups.into_iter().filter(|group| Some(group.session) != spared_session) {
+            // A signal fails if its group has just ended.
+            has_signalled |= kill_process_group(group.id, signal).is_ok();
+        }
+        has_signalled
     }
 }
 
@@ -124,13 +142,22 @@ struct ProcessGroup {
 }
 
 impl ProcessGroup {
+    fn of_process(process: Pid) -> Option<ProcessGroup> {
+        ProcessGroup::parse(&fs::read_to_string(format!("/proc/{process}/stat")).ok()?)
+    }
+
     /// Reads `/proc/PID/stat`. Returns `None` for a process that is still in the group of systemd, because a signal to the group 1 would
     /// reach all processes of the host.
     fn parse(stat: &str) -> Option<ProcessGroup> {
         // The state and the parent follow the name, which may contain anything.
-        let fields = stat.rsplit_once(')')?.1.split_whitespace().skip(2);
-        let mut ids = fields.map(|field| Pid::from_raw(field.parse().ok()?).filter(|id| !id.is_init()));
-        Some(ProcessGroup { id: ids.next()??, session: ids.next()?? })
+        let (_, after_name) = stat.rsplit_once(')')?;
+        let mut fields = after_name.split_whitespace().skip(2);
+        let id = Pid::from_raw(fields.next()?.parse().ok()?)?;
+        let session = Pid::from_raw(fields.next()?.parse().ok()?)?;
+        if id.is_init() || session.is_init() {
+            return None;
+        }
+        Some(ProcessGroup { id, session })
     }
 }
 
@@ -198,7 +225,7 @@ impl ServiceState {
 
     /// Returns the session of the `ExecStopPost=` line that is running. systemd starts one for each line.
     fn cleanup_session(&self) -> Option<Pid> {
-        Pid::from_raw(self.number("ControlPID")).filter(|_| self.get("SubState") == "stop-post")
+        if self.get("SubState") == "stop-post" { Pid::from_raw(self.number("ControlPID")) } else { None }
     }
 
     /// Returns the exit code of a run that has ended. `has_started`: the result of [`Service::start`].
@@ -216,10 +243,17 @@ impl ServiceState {
         }
     }
 
+    /// Returns the main process, or else the oldest one of an active service.
+    fn watched_process(&self) -> Option<Pid> {
+        if let Some(main) = Pid::from_raw(self.number("MainPID")) {
+            return Some(main);
+        }
+        if self.is_active() { self.processes().first().copied() } else { None }
+    }
+
     /// Waits until the state may have changed.
     pub(super) async fn wait_for_change(&self) {
-        let oldest = || if self.is_active() { self.processes().first().copied() } else { None };
-        let Some(main) = Pid::from_raw(self.number("MainPID")).or_else(oldest) else {
+        let Some(main) = self.watched_process() else {
             return sleep(if self.is_active() { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         };
         let end = Instant::now() + IDLE_POLL_INTERVAL;
@@ -234,11 +268,21 @@ fn processes_in(group: &str) -> Vec<Pid> {
     if group.is_empty() {
         return Vec::new();
     }
-    let member = |process: fs::DirEntry| {
-        let id = Pid::from_raw(process.file_name().to_str()?.parse().ok()?)?;
-        is_in_group(&fs::read_to_string(process.path().join("cgroup")).ok()?, group).then_some(id)
-    };
-    fs::read_dir("/proc").expect("systemd needs /proc").flatten().filter_map(member).collect()
+    let mut members = Vec::new();
+    for entry in fs::read_dir("/proc").expect("systemd needs /proc").flatten() {
+        if let Some(process) = process_id(&entry)
+            && let Ok(groups) = fs::read_to_string(entry.path().join("cgroup"))
+            && is_in_group(&groups, group)
+        {
+            members.push(process);
+        }
+    }
+    members
+}
+
+/// Returns the process that an entry of `/proc` describes, if any.
+fn process_id(entry: &fs::DirEntry) -> Option<Pid> {
+    Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)
 }
 
 /// Returns whether a process is in this control group or below it. `groups`: the content of `/proc/PID/cgroup`.

@@ -29,13 +29,7 @@ impl CommandNotifier {
                  run on without the lock",
             );
         }
-        // The environment does not show whether the unit accepts notifications of the command.
-        let command_reports_readiness = is_supervised()
-            && !is_standby
-            && program::own_unit_property("NotifyAccess").map(|access| access == "all").unwrap_or_else(|error| {
-                context.output.warn(&format!("{error:#}; the unit is ready as soon as it holds the lock"));
-                false
-            });
+        let command_reports_readiness = is_supervised() && !is_standby && accepts_notifications_of_command(context);
         CommandNotifier { is_ready_with_lock: !command_reports_readiness, has_handed_over: Cell::new(false) }
     }
 
@@ -60,6 +54,17 @@ impl CommandNotifier {
             sd_notify::notify(&[NotifyState::Watchdog]).context("notify systemd")?;
         }
         report(&format!("holds the lock on {key}"), self.is_ready_with_lock)
+    }
+}
+
+/// Asks systemd, because the environment does not show `NotifyAccess=`.
+fn accepts_notifications_of_command(context: &Context) -> bool {
+    match program::own_unit_property("NotifyAccess") {
+        Ok(access) => access == "all",
+        Err(error) => {
+            context.output.warn(&format!("{error:#}; the unit is ready as soon as it holds the lock"));
+            false
+        }
     }
 }
 

@@ -48,7 +48,9 @@ impl FinishResponses {
     fn merged_paragraph(&self, heading: &str, list: impl Fn(&ConsulDependents) -> &BTreeSet<String>) -> String {
         let mut hosts = BTreeMap::<_, Vec<&str>>::new();
         for (name, dependencies) in &self.hosts {
-            list(dependencies).iter().for_each(|line| hosts.entry(line).or_default().push(name));
+            for line in list(dependencies) {
+                hosts.entry(line).or_default().push(name);
+            }
         }
         paragraph(heading, hosts.iter().map(|(line, names)| format!("on {}, {line}", names.join(", "))))
     }

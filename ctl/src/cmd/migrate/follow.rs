@@ -25,7 +25,7 @@ pub(crate) struct FollowArgs {
 pub(super) async fn run(args: &FollowArgs, konsul: &Context) -> anyhow::Result<Exit> {
     if args.can_restart {
         let is_relaying = host::attempt_that_blocked_consul()?.is_some() && host::is_konsul_on_side_ports();
-        if is_relaying || record::state_if_reachable(&konsul.client).await.is_some_and(|it| it.step.is_transient()) {
+        if is_relaying || is_attempt_running(konsul).await {
             return Err(precondition_error("`konsulctl migrate switch` or `back` is running"));
         }
         return konsul.output.print_result(&json!({ "can_restart": true }), || "no attempt is running".to_owned());
@@ -39,6 +39,10 @@ pub(super) async fn run(args: &FollowArgs, konsul: &Context) -> anyhow::Result<E
         failed = Box::pin(host::serve_reloads(&installation)) => match failed? {},
         failed = Box::pin(protocol::run_host(host, &cluster, installation.base_report())) => match failed? {},
     }
+}
+
+async fn is_attempt_running(konsul: &Context) -> bool {
+    record::state_if_reachable(&konsul.client).await.is_some_and(|state| state.step.is_transient())
 }
 
 pub(super) async fn reload_service_files(konsul: &Context) -> anyhow::Result<Exit> {

@@ -107,23 +107,40 @@ fn source(
     documents: &[ConfigSource],
     context: &Context,
 ) -> anyhow::Result<(ServerAddress, Client)> {
-    let client = |server| transfer::source(server, args.token_file.as_deref(), context);
+    let token_file = args.token_file.as_deref();
     if let Some(named) = &args.from {
-        return Ok((named.clone(), client(named)?));
+        return Ok((named.clone(), transfer::source(named, token_file, context)?));
     }
-    let agent = agents.first().filter(|_| agents.len() == 1 && args.config.is_empty());
-    let found = agent.and_then(|agent| host::find_api_address(agent, documents));
-    let agent = agent.filter(|_| found.is_some()).cloned();
-    let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, server::DEFAULT_HTTP_PORT));
-    let (server, address) = found.unwrap_or_else(|| {
-        (ServerAddress::Tcp { host: usual.ip().to_string(), port: usual.port(), tls: false }, usual)
-    });
+    let LocalApi { server, address, agent } = LocalApi::find(args, agents, documents);
     // Root and the caller can read the token anyway. They may publish the port of a container, or run a tunnel.
     let owners = agents.iter().flat_map(ConsulProcess::uid_and_gid).map(|(user, _)| user);
     let trusted: Vec<u32> = owners.chain([0, geteuid().as_raw()]).collect();
-    let guarded =
-        client(&server)?.with_port_owner_check(Arc::new(move || check_port_owner(address, agent.as_ref(), &trusted)));
+    let check_owner = Arc::new(move || check_port_owner(address, agent.as_ref(), &trusted));
+    let guarded = transfer::source(&server, token_file, context)?.with_port_owner_check(check_owner);
     Ok((server, guarded))
+}
+
+/// The HTTP API of Consul on this host.
+struct LocalApi {
+    server: ServerAddress,
+    address: SocketAddr,
+    /// The agent whose configuration names that address.
+    agent: Option<ConsulProcess>,
+}
+
+impl LocalApi {
+    /// Returns the API of the only running agent, or else the default address.
+    fn find(args: &PlanArgs, agents: &[ConsulProcess], documents: &[ConfigSource]) -> LocalApi {
+        if args.config.is_empty()
+            && let [agent] = agents
+            && let Some((server, address)) = host::find_api_address(agent, documents)
+        {
+            return LocalApi { server, address, agent: Some(agent.clone()) };
+        }
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, server::DEFAULT_HTTP_PORT));
+        let server = ServerAddress::Tcp { host: address.ip().to_string(), port: address.port(), tls: false };
+        LocalApi { server, address, agent: None }
+    }
 }
 
 /// Fails unless the port belongs to one of these users, and to the agent if its sockets are visible.
@@ -137,24 +154,29 @@ fn check_port_owner(address: SocketAddr, agent: Option<&ConsulProcess>, users: &
 
 /// Derives the setup as `prepare` does, or returns the reason why only Consul's files can be judged.
 async fn derive_setup(args: &PlanArgs, agents: &[ConsulProcess]) -> Result<HostSetupPlan, Finding> {
-    let why = if !args.config.is_empty() || agents.is_empty() {
-        "run the command on the host of the agent, without --config"
-    } else if !geteuid().is_root() {
-        "use sudo"
-    } else if agents.iter().all(|agent| agent.unit().is_none()) {
-        "`prepare` needs Consul to be a systemd service; from-consul.md describes the migration without systemd"
-    } else {
-        return Box::pin(HostSetupPlan::derive_despite_blockers()).await.map_err(|error| {
-            // The settings for TLS to a named URL may not suit the local agent.
-            let verdict = if is_precondition_error(&error) || args.from.is_none() {
-                MigrationImpact::BlocksPrepare
-            } else {
-                MigrationImpact::NotExamined
-            };
-            verdict.into_finding("this host", format!("{error:#}"))
-        });
+    if let Some(advice) = advice_if_not_examinable(args, agents) {
+        return Err(MigrationImpact::NotExamined.into_finding(HOST_FINDING_SUBJECT, advice));
+    }
+    let error = match Box::pin(HostSetupPlan::derive_despite_blockers()).await {
+        Ok(setup) => return Ok(setup),
+        Err(error) => error,
     };
-    Err(MigrationImpact::NotExamined.into_finding(HOST_FINDING_SUBJECT, why))
+    // The settings for TLS to a named URL may not suit the local agent.
+    let is_certain = is_precondition_error(&error) || args.from.is_none();
+    let impact = if is_certain { MigrationImpact::BlocksPrepare } else { MigrationImpact::NotExamined };
+    Err(impact.into_finding("this host", format!("{error:#}")))
+}
+
+fn advice_if_not_examinable(args: &PlanArgs, agents: &[ConsulProcess]) -> Option<&'static str> {
+    if !args.config.is_empty() || agents.is_empty() {
+        Some("run the command on the host of the agent, without --config")
+    } else if !geteuid().is_root() {
+        Some("use sudo")
+    } else if agents.iter().all(|agent| agent.unit().is_none()) {
+        Some("`prepare` needs Consul to be a systemd service; from-consul.md describes the migration without systemd")
+    } else {
+        None
+    }
 }
 
 impl<'f> GroupedFindings<'f> {
@@ -181,10 +203,7 @@ impl<'f> GroupedFindings<'f> {
 
 /// Lists what needs a decision, and counts the rest. The worst comes last, where it remains on the screen.
 fn describe(findings: &[Finding]) -> String {
-    let lines = |verdict| {
-        let own = findings.iter().filter(|it| it.impact == verdict);
-        own.map(|it| format!("  {}", it.report_line())).collect::<Vec<_>>().join("\n")
-    };
+    let lines = |impact| report_lines(findings, impact).join("\n");
     let losses = finding::collect_losses(findings);
     let groups = [
         ("Works differently", lines(MigrationImpact::BehaviorDiffers)),
@@ -194,7 +213,7 @@ fn describe(findings: &[Finding]) -> String {
         ("Not carried over", losses.to_string()),
         ("Blocks the migration", lines(MigrationImpact::BlocksPrepare)),
     ];
-    let has = |verdict| findings.iter().any(|it| it.impact == verdict);
+    let has = |impact| count_with_impact(findings, impact) > 0;
     let summary = if has(MigrationImpact::BlocksPrepare) {
         "`migrate prepare` would refuse this host.".to_owned()
     } else if has(MigrationImpact::UnreadableConfig) {
@@ -208,9 +227,18 @@ fn describe(findings: &[Finding]) -> String {
     };
     let groups = groups.iter().filter(|(_, lines)| !lines.is_empty());
     let groups: String = groups.map(|(heading, lines)| format!("{heading}:\n{lines}\n\n")).collect();
-    let [copied, not_needed] = [MigrationImpact::Copied, MigrationImpact::NotNeeded]
-        .map(|verdict| count_with_noun(to_u64(findings.iter().filter(|it| it.impact == verdict).count()), "item"));
+    let copied = count_with_noun(count_with_impact(findings, MigrationImpact::Copied), "item");
+    let not_needed = count_with_noun(count_with_impact(findings, MigrationImpact::NotNeeded), "item");
     format!("Carried over: {copied}. Not needed: {not_needed}. --json lists them.\n\n{groups}{summary}")
+}
+
+fn report_lines(findings: &[Finding], impact: MigrationImpact) -> Vec<String> {
+    let selected = findings.iter().filter(|finding| finding.impact == impact);
+    selected.map(|finding| format!("  {}", finding.report_line())).collect()
+}
+
+fn count_with_impact(findings: &[Finding], impact: MigrationImpact) -> u64 {
+    to_u64(findings.iter().filter(|finding| finding.impact == impact).count())
 }
 
 #[cfg(test)]

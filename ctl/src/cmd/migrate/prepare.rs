@@ -76,40 +76,31 @@ pub(super) async fn run(args: &PrepareArgs, context: &Context) -> anyhow::Result
     let setup = Box::pin(HostSetupPlan::derive()).await?;
     let installation = &setup.installation;
     // Consul has no servers after the switch. Konsul then replaces it at once, so no `switch` follows that could ask.
-    if !setup.can_reach_consul_servers && installation.losses.kinds().any(|kind| !args.accept_losses.contains(&kind)) {
-        return Err(precondition_error(format!(
-            "this would be lost; nothing was changed:\n{}\nIf no client needs it, repeat the command with {}",
-            installation.losses,
-            installation.losses.accept_losses_argument()
-        )));
+    if !setup.can_reach_consul_servers {
+        require_accepted(&installation.losses, &args.accept_losses)?;
     }
-    let join = args
-        .join
-        .clone()
-        .map(|given| join_token_for_host(&read_token(Some(given), None, context)?, installation))
-        .transpose()?;
+    let join_token = match &args.join {
+        Some(given) => Some(join_token_for_host(&read_token(Some(given.clone()), None, context)?, installation)?),
+        None => None,
+    };
     let is_member = is_member(konsul).await?;
-    if let Some(token) = join.as_ref().filter(|_| is_member) {
+    if is_member && let Some(token) = &join_token {
         check_same_cluster(&Token::parse(token)?, konsul).await?;
     }
-    let is_first = join.is_none() && !is_member;
-    let token =
-        args.token_file.as_deref().map(bearer::read_token_file).transpose()?.or(bearer::token().map_err(usage_error)?);
-    let consul =
-        installation.consul_client(PortTarget::PortOwner, token.unwrap_or_else(|| HeaderValue::from_static("")));
+    let consul = installation.consul_client(PortTarget::PortOwner, consul_token(args)?);
     let has_state = is_member && StoredMigrationState::read_with_retry(START_TIMEOUT, konsul).await?.index > 0;
-    let begins = join.is_none() && (!has_state || args.token_file.is_some());
-    if begins {
+    let begins_migration = join_token.is_none() && (!has_state || args.token_file.is_some());
+    if begins_migration {
+        let is_first = !is_member;
         check_may_begin_migration(installation, &consul, is_first).await?;
     }
-    let variables = TLS_VARIABLES.iter().filter_map(|name| Some(format!("{name}={}\n", env::var(name).ok()?)));
-    write_file_durably(&system::state_path("environment"), variables.collect::<String>(), ReadableBy::Root)?;
-    let invites = installation.is_server && join.is_none();
-    let mut live =
-        LiveSetupEffects { setup: &setup, context, join_token: join, is_member, consul: begins.then_some(consul) };
+    save_tls_variables()?;
+    let invites = installation.is_server && join_token.is_none();
+    let consul = begins_migration.then_some(consul);
+    let mut setup_effects = LiveSetupEffects { setup: &setup, context, join_token, is_member, consul };
     let cluster = LiveCluster { installation, konsul: context };
     Box::pin(protocol::prepare(
-        &mut live,
+        &mut setup_effects,
         &mut LiveHostEffects::new(installation, konsul)?,
         &cluster,
         &installation.base_report(),
@@ -122,6 +113,33 @@ pub(super) async fn run(args: &PrepareArgs, context: &Context) -> anyhow::Result
         wait_until_consul_replaced(konsul).await?;
     }
     context.output.print_result(&prepared, || describe(&prepared, &installation.losses, is_late))
+}
+
+fn require_accepted(losses: &Losses, accepted: &[LossKind]) -> anyhow::Result<()> {
+    if losses.kinds().all(|kind| accepted.contains(&kind)) {
+        return Ok(());
+    }
+    Err(precondition_error(format!(
+        "this would be lost; nothing was changed:\n{losses}\nIf no client needs it, repeat the command with {}",
+        losses.accept_losses_argument()
+    )))
+}
+
+/// Returns the token of `--token-file`, else that of the environment, else an empty one.
+fn consul_token(args: &PrepareArgs) -> anyhow::Result<HeaderValue> {
+    let from_file = args.token_file.as_deref().map(bearer::read_token_file).transpose()?;
+    let from_environment = bearer::token().map_err(usage_error)?;
+    Ok(from_file.or(from_environment).unwrap_or_else(|| HeaderValue::from_static("")))
+}
+
+fn save_tls_variables() -> anyhow::Result<()> {
+    let mut text = String::new();
+    for name in TLS_VARIABLES {
+        if let Ok(value) = env::var(name) {
+            text += &format!("{name}={value}\n");
+        }
+    }
+    write_file_durably(&system::state_path("environment"), text, ReadableBy::Root)
 }
 
 /// Prints a token for the clients of Consul that the switch has left out.

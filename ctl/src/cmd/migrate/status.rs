@@ -1,6 +1,7 @@
 //! `konsulctl migrate status`: shows how far each host is, and where the two systems differ.
 
 use crate::{
+    client::Client,
     context::Context,
     exit::{Exit, precondition_error},
     import::discovery::mirror,
@@ -35,9 +36,11 @@ struct MigrationStatus {
 
 /// Returns this host, which must be a server.
 pub(super) fn server_installation() -> anyhow::Result<ConsulInstallation> {
-    Some(ConsulInstallation::load()?)
-        .filter(|host| host.is_server)
-        .ok_or_else(|| precondition_error("this host is an agent; run this on a server"))
+    let host = ConsulInstallation::load()?;
+    if !host.is_server {
+        return Err(precondition_error("this host is an agent; run this on a server"));
+    }
+    Ok(host)
 }
 
 pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
@@ -60,18 +63,13 @@ pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
     };
     let mut losses = Losses::default();
     if step == Step::Prepared {
-        reports.iter().for_each(|(name, report)| losses.merge_host(name, &report.losses));
+        for (name, report) in &reports {
+            losses.merge_host(name, &report.losses);
+        }
         status.stays_behind = losses.lines();
-        let compared = async {
-            let consul = host.consul_client(PortTarget::PortOwner, state.read_management_token(konsul).await?);
-            let prepared: BTreeSet<String> = reports.keys().cloned().collect();
-            anyhow::Ok((
-                mirror::read_member_names(&consul).await?,
-                mirror::catalog_differences(&prepared, &consul, konsul).await?,
-            ))
-        };
-        match Box::pin(compared).await {
-            Ok((members, differences)) => {
+        let prepared_hosts: BTreeSet<String> = reports.keys().cloned().collect();
+        match Box::pin(compare_with_consul(&host, &state, &prepared_hosts, konsul)).await {
+            Ok(Comparison { members, differences }) => {
                 names.extend(members);
                 status.differences = differences;
             }
@@ -85,6 +83,24 @@ pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
         status.hosts.insert(name.clone(), HostState::from_report(reports.get(&name), is_silent, &state));
     }
     context.output.print_result(&status, || describe(&status, &losses))
+}
+
+struct Comparison {
+    /// The hosts of Consul.
+    members: BTreeSet<String>,
+    differences: Vec<String>,
+}
+
+async fn compare_with_consul(
+    host: &ConsulInstallation,
+    state: &MigrationState,
+    prepared_hosts: &BTreeSet<String>,
+    konsul: &Client,
+) -> anyhow::Result<Comparison> {
+    let consul = host.consul_client(PortTarget::PortOwner, state.read_management_token(konsul).await?);
+    let members = mirror::read_member_names(&consul).await?;
+    let differences = mirror::catalog_differences(prepared_hosts, &consul, konsul).await?;
+    Ok(Comparison { members, differences })
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -148,8 +164,12 @@ fn describe(status: &MigrationStatus, losses: &Losses) -> String {
     let rows = status.hosts.iter().map(|(name, state)| output::row(&[name, &state.to_string()]));
     let mut parts = vec![format!("Now: {}", status.step.describe()), output::table(&["HOST", "STATE"], rows)];
     parts.extend(status.failure.iter().map(|why| format!("The last attempt has failed: {why}")));
-    parts.extend((!losses.is_empty()).then(|| format!("Not carried over:\n{losses}")));
-    parts.extend((!status.differences.is_empty()).then(|| format!("Differs:\n  {}", status.differences.join("\n  "))));
+    if !losses.is_empty() {
+        parts.push(format!("Not carried over:\n{losses}"));
+    }
+    if !status.differences.is_empty() {
+        parts.push(format!("Differs:\n  {}", status.differences.join("\n  ")));
+    }
     parts.extend(status.unknown.clone());
     let is_ready = status.hosts.values().all(|state| *state == HostState::Prepared) && status.differences.is_empty();
     if is_ready && status.unknown.is_none() {

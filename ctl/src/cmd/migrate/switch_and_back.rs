@@ -111,7 +111,9 @@ pub(super) async fn switch_back_to_consul(args: &SwitchBackArgs, context: &Conte
     record.state.refuse_finished()?;
     if record.state.step == Step::Switched {
         check_switch_back(&options, konsul).await?;
-        if let Some(path) = args.token_file.as_ref().filter(|_| record.state.accessor.is_some()) {
+        if record.state.accessor.is_some()
+            && let Some(path) = &args.token_file
+        {
             copy::offer_token(&bearer::read_token_file(path)?, &mut record.state, konsul).await?;
         }
         record.state.read_management_token(konsul).await?;
@@ -122,7 +124,6 @@ pub(super) async fn switch_back_to_consul(args: &SwitchBackArgs, context: &Conte
 
 /// Shows the steps until the attempt is over, and then waits for the hosts to finish.
 async fn watch_attempt(mut state: MigrationState, goal: Step, context: &Context) -> anyhow::Result<Exit> {
-    let konsul = &context.client;
     let output = context.output;
     if state.step.is_transient() && state.step.rollback_step() == goal {
         return Err(precondition_error(format!(
@@ -130,24 +131,8 @@ async fn watch_attempt(mut state: MigrationState, goal: Step, context: &Context)
             state.step.describe()
         )));
     }
-    let mut seen = 0;
-    let mut shown = None;
-    let mut has_paused = false;
     let was_over = !state.step.is_transient();
-    while state.step.is_transient() {
-        if shown.replace(state.step) != Some(state.step) {
-            let name = json!(state.step);
-            output.print_step_result(name.as_str().unwrap_or_default(), &json!({}), || {
-                state.step.describe().to_owned()
-            })?;
-        }
-        has_paused |= state.step.pauses_clients();
-        let record = match StoredMigrationState::read_blocking(seen, PROGRESS_TIMEOUT, konsul).await {
-            Ok(record) => record,
-            Err(_restarting) => read_state(konsul).await?,
-        };
-        (state, seen) = (record.state, record.index);
-    }
+    let has_paused = show_steps(&mut state, context).await?;
     let losses = if was_over { Losses::default() } else { state.losses.clone() };
     if !losses.is_empty() {
         let heading = if state.step == goal { "Not carried over, or different" } else { "Would be lost, or differ" };
@@ -169,11 +154,38 @@ async fn watch_attempt(mut state: MigrationState, goal: Step, context: &Context)
     }
     output.print_step_result("decided", &json!({}), || goal.describe().to_owned())?;
     let outcome = AttemptOutcome { stays_behind: losses.lines(), ..wait_for_hosts(&state, context).await };
-    let pause = outcome.pause_ms.filter(|_| !was_over).map(Duration::from_millis);
-    let pause = pause.map(|pause| format!("; writes paused for up to {pause:.1?}")).unwrap_or_default();
+    let pause = match outcome.pause_ms {
+        Some(pause_ms) if !was_over => format!("; writes paused for up to {:.1?}", Duration::from_millis(pause_ms)),
+        Some(_) | None => String::new(),
+    };
     output.print_step_result("done", &outcome, || match outcome.unfinished.as_slice() {
         [] => format!("all hosts have finished{pause}"),
         names => format!("{} will finish when possible; see `sudo konsulctl migrate status`", names.join(", ")),
     })?;
     Ok(if outcome.unfinished.is_empty() { Exit::Done } else { Exit::PartlyDone })
+}
+
+/// Prints each step, and updates `state`, until the attempt is over. Returns whether clients had to wait during a step.
+async fn show_steps(state: &mut MigrationState, context: &Context) -> anyhow::Result<bool> {
+    let konsul = &context.client;
+    let mut seen_index = 0;
+    let mut shown_step = None;
+    let mut has_paused = false;
+    while state.step.is_transient() {
+        let step = state.step;
+        if shown_step != Some(step) {
+            shown_step = Some(step);
+            let name = json!(step);
+            let name = name.as_str().unwrap_or_default();
+            context.output.print_step_result(name, &json!({}), || step.describe().to_owned())?;
+        }
+        has_paused |= step.pauses_clients();
+        let record = match StoredMigrationState::read_blocking(seen_index, PROGRESS_TIMEOUT, konsul).await {
+            Ok(record) => record,
+            Err(_restarting) => read_state(konsul).await?,
+        };
+        *state = record.state;
+        seen_index = record.index;
+    }
+    Ok(has_paused)
 }

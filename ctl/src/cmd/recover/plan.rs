@@ -15,37 +15,12 @@ use konsul_api::{
 /// Chooses the survivor: the undamaged node of the newest epoch with the longest log.
 pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
     nodes.sort_by_key(|node| std::cmp::Reverse((node.damage.is_none(), node.epoch, node.last, node.node_id)));
-    let usable =
-        |node: &&StoppedNode| node.damage.is_none() && node.left_behind.is_none() && !node.cluster_id.is_empty();
-    let Some(survivor) = nodes.iter().find(usable).cloned() else {
-        if let Some(node) = nodes.iter().find(|node| node.left_behind.is_some()) {
-            let text = format!(
-                "the cluster continued without {}: to join it again, run `konsulctl recover rejoin -` there with a token of \
-                 the cluster. If the hosts that continued are lost, run `konsulctl recover run --allow-two-clusters` there",
-                node.name
-            );
-            return Err(precondition_error(text));
-        }
-        let text = "none of these nodes has undamaged data; restore a backup with `konsulctl snapshot restore`";
-        return Err(ExitError::with_code(Exit::DamagedArchive, text));
-    };
-    if let Some(other) = nodes.iter().filter(usable).find(|node| node.cluster_id != survivor.cluster_id) {
-        let text = format!(
-            "{} belongs to cluster {}, but {} to cluster {}: use only nodes of one cluster",
-            survivor.name, survivor.cluster_id, other.name, other.cluster_id
-        );
-        return Err(usage_error(text));
-    }
-    if let Some(other) = nodes.iter().filter(usable).find(|node| are_conflicting(node.epoch, survivor.epoch)) {
-        let text = format!(
-            "{} and {} continue the cluster after different take-overs: use only nodes of the side that is to continue",
-            survivor.name, other.name
-        );
-        return Err(usage_error(text));
-    }
+    let usable: Vec<&StoppedNode> = nodes.iter().filter(|node| is_usable(node)).collect();
+    let Some(survivor) = usable.first().copied().cloned() else { return Err(no_survivor_error(&nodes)) };
+    require_one_history(&survivor, &usable)?;
     let voters: Vec<_> = survivor.members.iter().filter(|member| member.voter).collect();
     let majority = majority(voters.len());
-    let is_there = |id: u64| nodes.iter().filter(usable).any(|node| node.node_id == id && node.epoch == survivor.epoch);
+    let is_there = |id: u64| usable.iter().any(|node| node.node_id == id && node.epoch == survivor.epoch);
     let there: Vec<&str> =
         voters.iter().filter(|member| is_there(member.id)).map(|member| member.name.as_str()).collect();
     if there.len() >= majority {
@@ -73,31 +48,70 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
     })
 }
 
+fn is_usable(node: &StoppedNode) -> bool {
+    node.damage.is_none() && node.left_behind.is_none() && !node.cluster_id.is_empty()
+}
+
+fn no_survivor_error(nodes: &[StoppedNode]) -> anyhow::Error {
+    if let Some(node) = nodes.iter().find(|node| node.left_behind.is_some()) {
+        return precondition_error(format!(
+            "the cluster continued without {}: to join it again, run `konsulctl recover rejoin -` there with a token of \
+             the cluster. If the hosts that continued are lost, run `konsulctl recover run --allow-two-clusters` there",
+            node.name
+        ));
+    }
+    let text = "none of these nodes has undamaged data; restore a backup with `konsulctl snapshot restore`";
+    ExitError::with_code(Exit::DamagedArchive, text)
+}
+
+/// Fails if a node belongs to another cluster than the survivor, or to the other side of a split.
+fn require_one_history(survivor: &StoppedNode, nodes: &[&StoppedNode]) -> anyhow::Result<()> {
+    if let Some(other) = nodes.iter().find(|node| node.cluster_id != survivor.cluster_id) {
+        return Err(usage_error(format!(
+            "{} belongs to cluster {}, but {} to cluster {}: use only nodes of one cluster",
+            survivor.name, survivor.cluster_id, other.name, other.cluster_id
+        )));
+    }
+    if let Some(other) = nodes.iter().find(|node| are_conflicting(node.epoch, survivor.epoch)) {
+        return Err(usage_error(format!(
+            "{} and {} continue the cluster after different take-overs: use only nodes of the side that is to continue",
+            survivor.name, other.name
+        )));
+    }
+    Ok(())
+}
+
 /// Adds the replies of the members to a plan: a voter that answers is not missing, and each member without a reply is named.
 pub(super) fn with_member_replies(mut plan: RecoverPlan, requested: &[SurveyedMember]) -> RecoverPlan {
-    let runs = |name: &String| requested.iter().any(|it| it.name == *name && matches!(it.reply, SurveyReply::Runs(_)));
-    plan.missing.retain(|name| !runs(name));
+    for member in requested.iter().filter(|member| matches!(member.reply, SurveyReply::Runs(_))) {
+        plan.missing.retain(|name| *name != member.name);
+    }
     let voters = plan.survivor.members.iter().filter(|member| member.voter).count();
     plan.warnings = warnings(&plan.survivor, &plan.nodes, &plan.missing, majority(voters));
-    plan.warnings.extend(requested.iter().filter_map(|member| {
-        let name = &member.name;
-        let runs = last_position(member)
-            .map(|last| format!("{name} answers, with index {}; it stops and has to rejoin", last.index));
-        runs.or_else(|| unreachable_reason(member).map(|why| format!("{name} could not be asked: {why}")))
-    }));
+    plan.warnings.extend(requested.iter().filter_map(reply_warning));
     plan
+}
+
+fn reply_warning(member: &SurveyedMember) -> Option<String> {
+    let name = &member.name;
+    if let Some(last) = last_position(member) {
+        return Some(format!("{name} answers, with index {}; it stops and has to rejoin", last.index));
+    }
+    let reason = unreachable_reason(member)?;
+    Some(format!("{name} could not be asked: {reason}"))
 }
 
 fn uninspected_learner_warning(survivor: &StoppedNode, nodes: &[StoppedNode]) -> Option<String> {
     let is_seen = |id: u64| nodes.iter().any(|node| node.node_id == id);
     let unseen = survivor.members.iter().filter(|member| !member.voter && !is_seen(member.id));
     let unseen: Vec<&str> = unseen.map(|member| member.name.as_str()).collect();
-    (!unseen.is_empty()).then(|| {
-        format!(
-            "{} may have newer writes, which would be lost: compare the last index in `konsulctl cluster status` there",
-            unseen.join(", ")
-        )
-    })
+    if unseen.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "{} may have newer writes, which would be lost: compare the last index in `konsulctl cluster status` there",
+        unseen.join(", ")
+    ))
 }
 
 fn warnings(survivor: &StoppedNode, nodes: &[StoppedNode], missing: &[String], majority: usize) -> Vec<String> {

@@ -48,38 +48,45 @@ pub(super) fn unreachable_reason(member: &SurveyedMember) -> Option<&str> {
 }
 
 fn working_majority_risk(here: &StoppedNode, survey: &PreRecoverySurvey) -> Option<String> {
-    let responses = |member: &SurveyedMember| {
-        member.voter
-            && matches!(member.reply, SurveyReply::Runs(_) | SurveyReply::Expired | SurveyReply::HandshakeFailed(_))
-    };
-    let others = member_names_where(survey, responses)?;
+    let others = member_names_where(survey, is_running_voter)?;
     let voters = here.members.iter().filter(|member| member.voter).count();
-    let votes = here.members.iter().any(|member| member.id == here.node_id && member.voter);
-    let available = survey.members.iter().filter(|member| responses(member)).count() + usize::from(votes);
-    let failed_handshake = survey.members.iter().find_map(|member| match &member.reply {
+    let votes_here = here.members.iter().any(|member| member.id == here.node_id && member.voter);
+    let available = survey.members.iter().filter(|member| is_running_voter(member)).count() + usize::from(votes_here);
+    if available < majority(voters) {
+        return None;
+    }
+    let handshake_advice = survey.members.iter().find_map(handshake_advice).unwrap_or_default();
+    Some(format!(
+        "{available} of {voters} voters are available, and a take-over would stop {others} for good: let the node of \
+         this host run, and no write is lost{handshake_advice}"
+    ))
+}
+
+fn is_running_voter(member: &SurveyedMember) -> bool {
+    member.voter
+        && matches!(member.reply, SurveyReply::Runs(_) | SurveyReply::Expired | SurveyReply::HandshakeFailed(_))
+}
+
+/// Returns a further sentence if the handshake with this voter fails.
+fn handshake_advice(member: &SurveyedMember) -> Option<String> {
+    match &member.reply {
         SurveyReply::HandshakeFailed(why) if member.voter => Some(format!(
             ". The handshake with {} fails ({why}): correct the certificates, or stop that node if it is no longer a member",
             member.name
         )),
         _ => None,
-    });
-    (available >= majority(voters)).then(|| {
-        format!(
-            "{available} of {voters} voters are available, and a take-over would stop {others} for good: let the node of \
-             this host run, and no write is lost{}",
-            failed_handshake.unwrap_or_default()
-        )
-    })
+    }
 }
 
 fn lost_writes_risk(here: &StoppedNode, survey: &PreRecoverySurvey) -> Option<String> {
     let (last, name) = survey.members.iter().filter_map(|member| Some((last_position(member)?, &member.name))).max()?;
-    (last > here.last).then(|| {
-        format!(
-            "{name} has newer writes, up to index {} of term {}, and {} only up to index {} of term {}: run this on {name}",
-            last.index, last.term, here.name, here.last.index, here.last.term
-        )
-    })
+    if last <= here.last {
+        return None;
+    }
+    Some(format!(
+        "{name} has newer writes, up to index {} of term {}, and {} only up to index {} of term {}: run this on {name}",
+        last.index, last.term, here.name, here.last.index, here.last.term
+    ))
 }
 
 fn two_clusters_risk(here: &StoppedNode, survey: &PreRecoverySurvey) -> Option<String> {
@@ -97,62 +104,81 @@ fn two_clusters_risk(here: &StoppedNode, survey: &PreRecoverySurvey) -> Option<S
 }
 
 fn missing_sealing_key_risk(here: &StoppedNode, survey: &PreRecoverySurvey) -> Option<String> {
-    survey.lacks_sealing_key.then(|| {
-        format!(
-            "{} lacks the sealing key, so it could neither admit hosts nor renew certificates: run this on another \
-             member, or copy secrets/sealing.key from the data directory of one",
-            here.name
-        )
-    })
+    if !survey.lacks_sealing_key {
+        return None;
+    }
+    Some(format!(
+        "{} lacks the sealing key, so it could neither admit hosts nor renew certificates: run this on another \
+         member, or copy secrets/sealing.key from the data directory of one",
+        here.name
+    ))
 }
 
-/// Returns an error with all reasons, each with the option that overrides it.
-fn refuse_if_any(reasons: impl IntoIterator<Item = (Option<String>, &'static str)>) -> anyhow::Result<()> {
-    let lines = reasons.into_iter().filter_map(|(why, option)| Some(format!("\n- {} (override: {option})", why?)));
-    let lines: String = lines.collect();
-    if lines.is_empty() { Ok(()) } else { Err(precondition_error(format!("no take-over; nothing was changed{lines}"))) }
+/// The reasons against a take-over, as lines of an error.
+#[derive(Default)]
+struct Objections(Vec<String>);
+
+impl Objections {
+    /// Adds a risk, if there is one, with the option that accepts it.
+    fn add(&mut self, risk: Option<String>, option: &str) {
+        if let Some(risk) = risk {
+            self.0.push(format!("\n- {risk} (override: {option})"));
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn refuse_if_any(self) -> anyhow::Result<()> {
+        if self.is_empty() {
+            return Ok(());
+        }
+        Err(precondition_error(format!("no take-over; nothing was changed{}", self.0.concat())))
+    }
 }
 
 impl AcceptedRisks {
     /// Checks the replies. `here`: the node of this host.
     pub(super) fn check(&self, here: &StoppedNode, survey: &PreRecoverySurvey) -> anyhow::Result<()> {
-        let majority = working_majority_risk(here, survey).filter(|_| !self.allow_ending_majority);
-        let recovered = two_clusters_risk(here, survey).filter(|_| !self.allow_two_clusters);
+        let mut objections = Objections::default();
+        if !self.allow_ending_majority {
+            objections.add(working_majority_risk(here, survey), "--allow-ending-majority");
+        }
+        if !self.allow_two_clusters {
+            objections.add(two_clusters_risk(here, survey), "--allow-two-clusters");
+        }
         // The advice to run the command on another host would be wrong while a cluster works.
-        let is_needed = majority.is_none() && recovered.is_none();
-        refuse_if_any([
-            (majority, "--allow-ending-majority"),
-            (recovered, "--allow-two-clusters"),
-            (lost_writes_risk(here, survey).filter(|_| is_needed && !self.allow_lost_writes), "--allow-lost-writes"),
-            (
-                missing_sealing_key_risk(here, survey).filter(|_| is_needed && !self.allow_missing_sealing_key),
-                "--allow-missing-sealing-key",
-            ),
-        ])
+        let is_recovery_needed = objections.is_empty();
+        if is_recovery_needed && !self.allow_lost_writes {
+            objections.add(lost_writes_risk(here, survey), "--allow-lost-writes");
+        }
+        if is_recovery_needed && !self.allow_missing_sealing_key {
+            objections.add(missing_sealing_key_risk(here, survey), "--allow-missing-sealing-key");
+        }
+        objections.refuse_if_any()
     }
 
     /// Checks the replies of the former members before a node starts that an interrupted command has made the only voter. The last entry
     /// of `here` is that of the take-over.
     pub(super) fn check_resumed_recovery(&self, here: &StoppedNode, survey: &PreRecoverySurvey) -> anyhow::Result<()> {
-        let has_more =
-            |member: &SurveyedMember| last_position(member).is_some_and(|last| last.index >= here.last.index);
-        let newer = member_names_where(survey, has_more).filter(|_| !self.allow_lost_writes).map(|names| {
-            format!(
-                "since the interrupted take-over, {names} answered with newer writes: do not start this node, and run \
-                 `konsulctl recover rejoin --allow-lost-writes -` here with a token from there"
-            )
-        });
-        let other = two_clusters_risk(here, survey).filter(|_| !self.allow_two_clusters);
-        refuse_if_any([(newer, "--allow-lost-writes"), (other, "--allow-two-clusters")])
+        let mut objections = Objections::default();
+        if !self.allow_lost_writes {
+            objections.add(writes_since_take_over_risk(here, survey), "--allow-lost-writes");
+        }
+        if !self.allow_two_clusters {
+            objections.add(two_clusters_risk(here, survey), "--allow-two-clusters");
+        }
+        objections.refuse_if_any()
     }
 
     /// Checks that the members that answered before this node was stopped still answer. `again`: their second replies.
     pub(super) fn check_still_reachable(&self, again: &PreRecoverySurvey) -> anyhow::Result<()> {
-        let is_gone = |member: &SurveyedMember| unreachable_reason(member).is_some();
-        let why = member_names_where(again, is_gone).filter(|_| !self.allow_two_clusters).map(|names| {
-            format!("{names} stopped answering just now, so another take-over may have begun there: run this on one host only")
-        });
-        refuse_if_any([(why, "--allow-two-clusters")])
+        let mut objections = Objections::default();
+        if !self.allow_two_clusters {
+            objections.add(concurrent_take_over_risk(again), "--allow-two-clusters");
+        }
+        objections.refuse_if_any()
     }
 
     /// Checks that no member is stopped on a host that is up, because a take-over looks like that. `is_known`: whether the user has
@@ -162,19 +188,42 @@ impl AcceptedRisks {
         survey: &PreRecoverySurvey,
         is_known: impl Fn(&str) -> bool,
     ) -> anyhow::Result<()> {
-        let why = survey.members.iter().find_map(|member| {
-            let name = &member.name;
-            let why = unreachable_reason(member)?;
-            let is_up = !matches!(member.reply, SurveyReply::Unreachable(_));
-            (is_up && !is_known(name) && !self.allow_two_clusters).then(|| {
-                format!(
-                    "{name} does not answer ({why}), but its host may be up, with newer writes or another take-over: \
-                     start its node, or make sure that it is off and stays off, then add --dead {name}"
-                )
-            })
-        });
-        refuse_if_any([(why, "--allow-two-clusters")])
+        let mut objections = Objections::default();
+        if !self.allow_two_clusters {
+            let mut unknown_members = survey.members.iter().filter(|member| !is_known(&member.name));
+            objections.add(unknown_members.find_map(stopped_member_risk), "--allow-two-clusters");
+        }
+        objections.refuse_if_any()
     }
+}
+
+fn writes_since_take_over_risk(here: &StoppedNode, survey: &PreRecoverySurvey) -> Option<String> {
+    let has_more = |member: &SurveyedMember| last_position(member).is_some_and(|last| last.index >= here.last.index);
+    let names = member_names_where(survey, has_more)?;
+    Some(format!(
+        "since the interrupted take-over, {names} answered with newer writes: do not start this node, and run \
+         `konsulctl recover rejoin --allow-lost-writes -` here with a token from there"
+    ))
+}
+
+fn concurrent_take_over_risk(second_survey: &PreRecoverySurvey) -> Option<String> {
+    let names = member_names_where(second_survey, |member| unreachable_reason(member).is_some())?;
+    Some(format!(
+        "{names} stopped answering just now, so another take-over may have begun there: run this on one host only"
+    ))
+}
+
+fn stopped_member_risk(member: &SurveyedMember) -> Option<String> {
+    let is_host_down = matches!(member.reply, SurveyReply::Unreachable(_));
+    if is_host_down {
+        return None;
+    }
+    let name = &member.name;
+    let why = unreachable_reason(member)?;
+    Some(format!(
+        "{name} does not answer ({why}), but its host may be up, with newer writes or another take-over: \
+         start its node, or make sure that it is off and stays off, then add --dead {name}"
+    ))
 }
 
 #[cfg(test)]

@@ -80,14 +80,12 @@ pub(super) async fn run(run: &RecoverRunArgs, context: &Context) -> anyhow::Resu
         }
     }
     let mut halted = run.service.halt(stopped.is_none(), output)?;
-    let decided = halted.run_step(|| {
-        let here = stopped.map_or_else(|| run.node.inspect(None), Ok)?;
-        let work = run.plan_remaining_work(&here, || run.survey_members(&here, earlier))?;
-        run.show_plan(&work, output)?;
-        Ok(work)
-    });
-    let decided = decided.await;
-    let work = match halted.check_signals().await.and(decided) {
+    let decided = halted.run_step(|| run.plan_for_stopped_node(stopped, earlier, output)).await;
+    // An interruption takes precedence over the decision.
+    if let Err(interruption) = halted.check_signals().await {
+        return Err(halted.restart_after_error(interruption));
+    }
+    let work = match decided {
         Ok(work) => work,
         Err(error) => return Err(halted.restart_after_error(error)),
     };
@@ -138,6 +136,22 @@ async fn complete_recovery(
 }
 
 impl RecoverRunArgs {
+    /// Decides and prints the work. `inspected`: the data of the node, if it was stopped from the beginning.
+    fn plan_for_stopped_node(
+        &self,
+        inspected: Option<StoppedNode>,
+        earlier_survey: Option<PreRecoverySurvey>,
+        output: Output,
+    ) -> anyhow::Result<RemainingWork> {
+        let here = match inspected {
+            Some(here) => here,
+            None => self.node.inspect(None)?,
+        };
+        let work = self.plan_remaining_work(&here, || self.survey_members(&here, earlier_survey))?;
+        self.show_plan(&work, output)?;
+        Ok(work)
+    }
+
     /// Prints the plan, and in a dry run the steps that would follow.
     fn show_plan(&self, work: &RemainingWork, output: Output) -> anyhow::Result<Exit> {
         let start = &self.service.start_with;
@@ -164,10 +178,8 @@ impl RecoverRunArgs {
         earlier: Option<PreRecoverySurvey>,
     ) -> anyhow::Result<PreRecoverySurvey> {
         let Some(mut survey) = earlier else { return self.node.survey_members(&here.members) };
-        let has_answered = |member: &&ArchivedMember| {
-            survey.members.iter().any(|it| it.name == member.name && last_position(it).is_some())
-        };
-        let answered: Vec<ArchivedMember> = here.members.iter().filter(has_answered).cloned().collect();
+        let answered: Vec<ArchivedMember> =
+            here.members.iter().filter(|member| has_answered(&survey, &member.name)).cloned().collect();
         let again = self.node.survey_members(&answered)?;
         self.risks.check_still_reachable(&again)?;
         survey.members.retain(|member| last_position(member).is_none());
@@ -181,10 +193,12 @@ impl RecoverRunArgs {
         here: &StoppedNode,
         ask: impl FnOnce() -> anyhow::Result<PreRecoverySurvey>,
     ) -> anyhow::Result<RemainingWork> {
-        let left_behind = here.left_behind.clone().filter(|_| !self.risks.allow_two_clusters);
+        let left_behind = if self.risks.allow_two_clusters { None } else { here.left_behind.clone() };
         let here = &StoppedNode { left_behind, ..here.clone() };
         let is_alone = matches!(here.members.as_slice(), [only] if only.id == here.node_id);
-        if here.epoch > 0 && is_alone && here.damage.is_none() && here.left_behind.is_none() {
+        let is_usable = here.damage.is_none() && here.left_behind.is_none();
+        let is_recovered_already = here.epoch > 0 && is_alone && is_usable;
+        if is_recovered_already {
             self.check_cluster_id(&here.cluster_id)?;
             self.risks.check_resumed_recovery(here, &ask()?)?;
             return Ok(RemainingWork::StartRecoveredNode(here.name.clone()));
@@ -215,37 +229,46 @@ impl RecoverRunArgs {
     }
 
     fn check_cluster_id(&self, id: &str) -> anyhow::Result<()> {
-        match self.cluster.as_deref().filter(|named| !self.dry_run && *named != id) {
-            Some(named) => Err(precondition_error(format!("this is cluster {id}, not {named}: nothing was changed"))),
-            None => Ok(()),
+        if !self.dry_run
+            && let Some(named) = &self.cluster
+            && named != id
+        {
+            return Err(precondition_error(format!("this is cluster {id}, not {named}: nothing was changed")));
         }
+        Ok(())
     }
 
     /// Checks that the user has confirmed the loss of each lost voter.
     fn check_dead_are_confirmed(&self, plan: &RecoverPlan, survey: &PreRecoverySurvey) -> anyhow::Result<()> {
-        let survivor = &plan.survivor.name;
-        let is_other =
-            |name: &&String| plan.survivor.members.iter().any(|member| member.name == **name && name != &survivor);
-        if let Some(name) = self.dead.iter().find(|name| !is_other(name)) {
+        let survivor = &plan.survivor;
+        let others: Vec<&String> =
+            survivor.members.iter().map(|member| &member.name).filter(|name| **name != survivor.name).collect();
+        if let Some(name) = self.dead.iter().find(|name| !others.contains(name)) {
             return Err(precondition_error(format!(
                 "--dead {name}: the cluster has no other member with this name; nothing was changed"
             )));
         }
-        let is_up = |name: &&String| {
-            survey.members.iter().any(|member| member.name == **name && matches!(member.reply, SurveyReply::Silent(_)))
-        };
-        let mut unconfirmed = plan.missing.iter().filter(|name| !self.dead.contains(name));
-        if let Some(name) = unconfirmed.clone().find(is_up) {
+        let unconfirmed: Vec<&String> = plan.missing.iter().filter(|name| !self.dead.contains(name)).collect();
+        if let Some(name) = unconfirmed.iter().find(|name| is_silent(survey, name)) {
             return Err(precondition_error(format!(
                 "according to the plan, {name} is lost, but its host may be up: start its node there with `sudo systemctl \
                  start konsul`. If it cannot run, make sure that it stays off, then add --dead {name}"
             )));
         }
-        match unconfirmed.next() {
+        match unconfirmed.first() {
             Some(name) => Err(precondition_error(format!(
                 "according to the plan, {name} is lost: make sure that it is off and stays off, then add --dead {name}"
             ))),
             None => Ok(()),
         }
     }
+}
+
+fn has_answered(survey: &PreRecoverySurvey, name: &str) -> bool {
+    survey.members.iter().any(|member| member.name == name && last_position(member).is_some())
+}
+
+/// Returns whether the host of this member may be up, although its node does not answer.
+fn is_silent(survey: &PreRecoverySurvey, name: &str) -> bool {
+    survey.members.iter().any(|member| member.name == name && matches!(member.reply, SurveyReply::Silent(_)))
 }

@@ -14,9 +14,7 @@ pub(super) async fn inspect(
     context: &Context,
 ) -> anyhow::Result<Option<(StoppedNode, PreRecoverySurvey)>> {
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await.unwrap_or_default();
-    let member =
-        |it: &Member| ArchivedMember { id: it.id, name: it.name.clone(), rpc: it.rpc.clone(), voter: it.voter };
-    let members: Vec<ArchivedMember> = status.members.iter().map(member).collect();
+    let members: Vec<ArchivedMember> = status.members.iter().map(archived_member).collect();
     // Without a status, this still refuses a host that is not a member, before its service is stopped.
     let survey = node.survey_members(&members)?;
     if members.is_empty() || status.cluster_id != survey.cluster_id || status.node.id != survey.node_id {
@@ -38,4 +36,8 @@ pub(super) async fn inspect(
         left_behind: None,
     };
     Ok(Some((here, survey)))
+}
+
+fn archived_member(member: &Member) -> ArchivedMember {
+    ArchivedMember { id: member.id, name: member.name.clone(), rpc: member.rpc.clone(), voter: member.voter }
 }

@@ -68,10 +68,10 @@ pub(super) async fn run(backup: BackupArgs, context: &Context) -> anyhow::Result
         backup.verify(&saved, context).await?;
     }
     if let Some(keep) = backup.retention() {
-        let fates = prune_own_history(&backup.destination(), &history, keep, false, context).await;
-        let fates =
-            fates.map_err(|error| anyhow!("the backup was saved, but older ones were not removed: {error:#}"))?;
-        show_pruned(&fates, false, context)?;
+        let pruned = prune_own_history(&backup.destination(), &history, keep, backup.dry_run, context).await;
+        let decisions =
+            pruned.map_err(|error| anyhow!("the backup was saved, but older ones were not removed: {error:#}"))?;
+        show_pruned(&decisions, backup.dry_run, context)?;
     }
     Ok(Exit::Done)
 }
@@ -83,18 +83,21 @@ impl BackupArgs {
 
     /// Returns the retention rules, or `None` to keep everything.
     fn retention(&self) -> Option<RetentionPolicy> {
-        match (self.keep_all, self.keep.options().keeps_nothing()) {
-            (true, _) => None,
-            // The service removes old archives there, by rules that may keep more than these.
-            (false, true) if self.destination().path() == Some(Path::new(DEFAULT_DIRECTORY)) => None,
-            (false, true)
-                if BackupLocation::from_conf(&BackupConf::read_file_only()).as_ref() == Some(&self.destination()) =>
-            {
-                None
-            }
-            (false, true) => Some(RetentionPolicy::standard()),
-            (false, false) => Some(self.keep.options()),
+        if self.keep_all {
+            return None;
         }
+        let given = self.keep.options();
+        if !given.keeps_nothing() {
+            return Some(given);
+        }
+        // The service removes old archives in its destination, by rules that may keep more than the standard ones.
+        if self.is_pruned_by_service() { None } else { Some(RetentionPolicy::standard()) }
+    }
+
+    fn is_pruned_by_service(&self) -> bool {
+        let destination = self.destination();
+        destination.path() == Some(Path::new(DEFAULT_DIRECTORY))
+            || BackupLocation::from_conf(&BackupConf::read_file_only()) == Some(destination)
     }
 
     /// Returns the history of the cluster, if a backup can be made now.
@@ -130,8 +133,13 @@ impl BackupArgs {
     /// Returns whether the destination of the services is no directory. A lack of permissions concerns only this user.
     fn is_configured_directory_missing(&self, dir: &Path) -> bool {
         let configured = BackupLocation::scheduled_destination(&BackupConf::read());
-        configured.is_some_and(|configured| configured.is_same(&self.destination()))
-            && dir.metadata().map_or_else(|error| error.kind() != ErrorKind::PermissionDenied, |found| !found.is_dir())
+        if !configured.is_some_and(|configured| configured.is_same(&self.destination())) {
+            return false;
+        }
+        match dir.metadata() {
+            Ok(metadata) => !metadata.is_dir(),
+            Err(error) => error.kind() != ErrorKind::PermissionDenied,
+        }
     }
 
     async fn show_plan(&self, history: &History, context: &Context) -> anyhow::Result<()> {
@@ -153,12 +161,9 @@ impl BackupArgs {
                 format!("the backup would not count, because {problem}"),
             ));
         }
-        match self.retention() {
-            Some(keep) => {
-                show_pruned(&prune_own_history(&self.destination(), history, keep, true, context).await?, true, context)
-            }
-            None => Ok(()),
-        }
+        let Some(keep) = self.retention() else { return Ok(()) };
+        let decisions = prune_own_history(&self.destination(), history, keep, self.dry_run, context).await?;
+        show_pruned(&decisions, self.dry_run, context)
     }
 
     async fn save(&self, context: &Context) -> anyhow::Result<SavedArchive> {

@@ -139,90 +139,102 @@ impl PastStateArgs {
             cluster_id: self.of_cluster.clone(),
             epoch: self.of_epoch,
         };
-        let then = point
-            .build_state(
-                RestoreSource::for_own_cluster(
-                    &self.destination,
-                    &self.decryption_key.options(),
-                    &self.konsuld.runner(),
-                ),
-                context,
-            )
-            .await?;
-        context.output.note(&then.describe());
-        let exact_command = ExactCommand::for_state(&then);
-        PastKeys::from_entries(
-            then.keys(prefix, &self.konsuld.runner())?,
-            then.replay.archive.cluster_id,
-            exact_command,
-        )
+        let decryption_key = self.decryption_key.options();
+        let konsuld = self.konsuld.runner();
+        let source = RestoreSource::for_own_cluster(&self.destination, &decryption_key, &konsuld);
+        let state = point.build_state(source, context).await?;
+        context.output.note(&state.describe());
+        let exact_command = ExactCommand::for_state(&state);
+        PastKeys::from_entries(state.keys(prefix, &konsuld)?, state.replay.archive.cluster_id, exact_command)
     }
 }
 
 pub(super) async fn get(args: &GetArgs, context: &Context) -> anyhow::Result<Exit> {
-    let PastKeys { keys: mut found, session_bound_keys, cluster_id, exact_command } =
-        args.past_state.keys_at(&args.past_state.at, &args.key, context).await?;
-    let is_prefix = args.key.ends_with('/') || args.key.is_empty();
-    if !is_prefix {
-        found.retain(|key, _| *key == args.key.as_bytes());
+    let mut past = args.past_state.keys_at(&args.past_state.at, &args.key, context).await?;
+    if !args.names_prefix() {
+        past.keys.retain(|key, _| *key == args.key.as_bytes());
     }
-    if found.is_empty() {
+    if past.keys.is_empty() {
         bail!("{} did not exist at that time", args.key);
     }
     if args.restore {
-        if !args.allow_cluster_change {
-            check_same_cluster(&cluster_id, context).await?;
-        }
-        let all = found.len();
-        // Nothing would delete such a key again, and it may have another holder now.
-        found.retain(|key, _| !session_bound_keys.contains(key));
-        let mut left_out = omitted_keys_note(to_u64(all - found.len()));
-        // The value of a lock names its present holders.
-        let present: Vec<KvEntry> = context.client.list(Path::kv(&args.key).with_flag("recurse", is_prefix)).await?;
-        let locks =
-            present.iter().filter(|entry| is_lock(entry)).filter_map(|entry| found.remove(entry.name())).count();
-        if locks > 0 {
-            left_out += &format!("; {} left unchanged", output::count_with_noun(to_u64(locks), "lock"));
-            context.output.note(LOCKS_NOTE);
-        }
-        if found.is_empty() {
-            bail!("nothing was restored{left_out}");
-        }
-        let restored = restore_keys(&found, &left_out, context).await;
-        exact_command.suggest_if_failed(&restored, context);
-        return restored;
+        return write_back(args, past, context).await;
     }
     if !args.raw {
-        exact_command.with("--restore").suggest(WRITE_BACK, context);
+        past.exact_command.with("--restore").suggest(WRITE_BACK, context);
     }
-    if let (1, Some((value, _)), false) = (found.len(), found.values().next(), context.output.is_json()) {
-        let value = STANDARD.decode(value)?;
-        let printed = if args.raw {
-            context.output.print_raw(&value)
+    print_values(args, &past.keys, context)
+}
+
+impl GetArgs {
+    fn names_prefix(&self) -> bool {
+        self.key.ends_with('/') || self.key.is_empty()
+    }
+}
+
+/// Writes earlier values into the cluster, except those of locks and of keys that belonged to a session.
+async fn write_back(args: &GetArgs, past: PastKeys, context: &Context) -> anyhow::Result<Exit> {
+    let PastKeys { mut keys, session_bound_keys, cluster_id, exact_command } = past;
+    if !args.allow_cluster_change {
+        check_same_cluster(&cluster_id, context).await?;
+    }
+    let count_before = keys.len();
+    // Nothing would delete such a key again, and it may have another holder now.
+    keys.retain(|key, _| !session_bound_keys.contains(key));
+    let mut left_out = omitted_keys_note(to_u64(count_before - keys.len()));
+    let path = Path::kv(&args.key).with_flag("recurse", args.names_prefix());
+    let present: Vec<KvEntry> = context.client.list(path).await?;
+    let mut lock_count = 0;
+    // The value of a lock names its present holders.
+    for lock in present.iter().filter(|entry| is_lock(entry)) {
+        if keys.remove(lock.name()).is_some() {
+            lock_count += 1;
+        }
+    }
+    if lock_count > 0 {
+        left_out += &format!("; {} left unchanged", output::count_with_noun(lock_count, "lock"));
+        context.output.note(LOCKS_NOTE);
+    }
+    if keys.is_empty() {
+        bail!("nothing was restored{left_out}");
+    }
+    let restored = restore_keys(&keys, &left_out, context).await;
+    exact_command.suggest_if_failed(&restored, context);
+    restored
+}
+
+/// Prints a single value by itself, and several as a table.
+fn print_values(args: &GetArgs, keys: &ValuesByKey, context: &Context) -> anyhow::Result<Exit> {
+    if keys.len() == 1
+        && !context.output.is_json()
+        && let Some((encoded, _flags)) = keys.values().next()
+    {
+        let value = STANDARD.decode(encoded)?;
+        if args.raw {
+            context.output.print_raw(&value)?;
         } else {
-            context.output.print_line(display::escape_if_terminal(&value, escape_multiline))
-        };
-        return printed.map(|()| Exit::Done);
+            context.output.print_line(display::escape_if_terminal(&value, escape_multiline))?;
+        }
+        return Ok(Exit::Done);
     }
     if args.raw {
-        return Err(usage_error(format!("--raw prints one value, but {} has {} keys", args.key, found.len())));
+        return Err(usage_error(format!("--raw prints one value, but {} has {} keys", args.key, keys.len())));
     }
-    let by_name: BTreeMap<String, &(String, u64)> =
-        found.iter().map(|(key, entry)| (display_key(key), entry)).collect();
-    context.output.print_result(&by_name, || {
-        let value = |value: &str| display::value_as_table_cell(&STANDARD.decode(value).unwrap_or_default());
-        output::table(&["KEY", "VALUE"], by_name.iter().map(|(key, (text, _))| output::row(&[key, &value(text)])))
-    })
+    let by_name: BTreeMap<String, &(String, u64)> = keys.iter().map(|(key, entry)| (display_key(key), entry)).collect();
+    let rows = by_name.iter().map(|(key, (encoded, _flags))| {
+        output::row(&[key, &display::value_as_table_cell(&STANDARD.decode(encoded).unwrap_or_default())])
+    });
+    context.output.print_result(&by_name, || output::table(&["KEY", "VALUE"], rows))
 }
 
 /// Checks that the keys belong to the cluster to which they would be written.
-async fn check_same_cluster(of: &str, context: &Context) -> anyhow::Result<()> {
+async fn check_same_cluster(cluster_id: &str, context: &Context) -> anyhow::Result<()> {
     let ours = precondition::require_working_cluster(context).await?.cluster_id;
-    if ours == of {
+    if ours == cluster_id {
         return Ok(());
     }
     Err(precondition_error(format!(
-        "the keys belong to cluster {of}, but this is cluster {ours}; nothing was written. To write them into this \
+        "the keys belong to cluster {cluster_id}, but this is cluster {ours}; nothing was written. To write them into this \
          cluster anyway, add --allow-cluster-change"
     )))
 }

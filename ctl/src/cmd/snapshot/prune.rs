@@ -62,19 +62,24 @@ impl PruneArgs {
             (None, [only]) => Some(*only),
             (named, _) => named.or(own).filter(|id| clusters.contains(id)),
         };
-        let unclear = || {
+        let Some(chosen) = chosen else {
             let destination = &self.destination;
             let ids = clusters.join(", ");
-            precondition_error(format!("choose one of the clusters in {destination} with --of-cluster: {ids}"))
+            return Err(precondition_error(format!(
+                "choose one of the clusters in {destination} with --of-cluster: {ids}"
+            )));
         };
-        Ok(Some(chosen.ok_or_else(unclear)?.to_owned()))
+        Ok(Some(chosen.to_owned()))
     }
 
     /// Shows what a history has in the destination, and asks before all of it is removed.
     async fn confirm_removal(&self, removed: &History, own: Option<&History>, context: &Context) -> anyhow::Result<()> {
         let id = &removed.cluster_id;
-        let is_other = |own: &History| own.cluster_id != *id || removed.epoch.is_some_and(|it| !own.contains(id, it));
-        if !own.is_some_and(is_other) {
+        let is_of_others = match own {
+            Some(own) => own.cluster_id != *id || removed.epoch.is_some_and(|epoch| !own.contains(id, epoch)),
+            None => false,
+        };
+        if !is_of_others {
             let other = if removed.epoch.is_some() { "another cluster or epoch" } else { "another cluster" };
             let text = format!("only a node of {other} can remove the backups of {id}; nothing was removed");
             return Err(precondition_error(text));
@@ -85,11 +90,15 @@ impl PruneArgs {
                 format!("{} has no files of this epoch; `konsulctl snapshot list` shows the epochs", self.destination);
             return Err(precondition_error(text));
         }
-        if let Some(own) = own.filter(|own| own.cluster_id == *id)
-            && Box::pin(listing::of_history(&self.destination, own, context.output)).await?.0.is_empty()
+        if let Some(own) = own
+            && own.cluster_id == *id
         {
-            let text = "the current epoch has no archive there yet; run `konsulctl snapshot backup` first";
-            return Err(precondition_error(text));
+            let (own_archives, _segments) =
+                Box::pin(listing::of_history(&self.destination, own, context.output)).await?;
+            if own_archives.is_empty() {
+                let text = "the current epoch has no archive there yet; run `konsulctl snapshot backup` first";
+                return Err(precondition_error(text));
+            }
         }
         context.output.note(&show::history_table(&archives, &segments));
         let what = if removed.epoch.is_some() { "epoch" } else { "cluster" };
@@ -119,10 +128,12 @@ pub(super) async fn run(args: &PruneArgs, context: &Context) -> anyhow::Result<E
     {
         return show::print_skip_reason(&why, context);
     }
-    // An operator may prune on a machine without a node.
     let own = match context.client.get::<ClusterStatus>("/v1/cluster/status").await {
+        Ok(status) if status.cluster_id.is_empty() => None,
+        Ok(status) => Some(History::of_node(&status)),
         Err(error) if *scheduled => return Err(error.into()),
-        status => status.ok().as_ref().map(History::of_node).filter(|own| !own.cluster_id.is_empty()),
+        // An operator may prune on a machine without a node.
+        Err(_) => None,
     };
     let chosen = args.choose_cluster(own.as_ref().map(|own| own.cluster_id.as_str()), context).await?;
     let fates = match (chosen, &own) {

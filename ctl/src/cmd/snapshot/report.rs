@@ -81,26 +81,15 @@ fn describe_last_run(done: Option<&CompletedBackup>) -> String {
     let Some(CompletedBackup { time, index, bytes, node, destination, .. }) = done else {
         return "never reported".to_owned();
     };
-    let source = node.as_ref().zip(destination.as_ref()).map(|(node, at)| format!(", by {node} in {at}"));
-    format!("{}, index {index}, {bytes} bytes{}", output::with_age(time, now_ms()), source.unwrap_or_default())
+    let text = format!("{}, index {index}, {bytes} bytes", output::with_age(time, now_ms()));
+    match (node, destination) {
+        (Some(node), Some(destination)) => format!("{text}, by {node} in {destination}"),
+        _ => text,
+    }
 }
 
 fn describe(status: &BackupStatus) -> String {
-    let mut rows = Vec::from_iter(status.destination.as_ref().map(|at| ("Destination", at.to_string())));
-    if let Some(at) = status.destination.as_ref().filter(|at| !at.is_bucket() && status.servers.len() > 1) {
-        let is_shared = recognition::is_shared_directory(status, &at.location);
-        let separate = "no: each server has only its own backups there, as far as the servers have seen";
-        rows.push(("Shared", if is_shared { "yes" } else { separate }.to_owned()));
-    }
-    for server in &status.servers {
-        let label = if server.settings.own_copy { "Own copy" } else { "Differs" };
-        let other = server
-            .settings
-            .destination
-            .as_ref()
-            .filter(|own| server.settings.own_copy || Some(*own) != status.destination.as_ref());
-        rows.extend(other.map(|own| (label, format!("{} has {own}", server.node))));
-    }
+    let mut rows = destination_rows(status);
     rows.push(("Saved", describe_last_run(status.saved.as_ref())));
     rows.push(("Verified", describe_last_run(status.verified.as_ref())));
     let has_failed = |job| status.failure(job).is_some();
@@ -123,6 +112,29 @@ fn describe(status: &BackupStatus) -> String {
         rows.push(("Failed", format!("{job} on {node}, since {}: {cause}", output::with_age(since, now_ms()))));
     }
     output::format_fields(&rows)
+}
+
+/// Describes the destination of the cluster, and those of the servers that have another one.
+fn destination_rows(status: &BackupStatus) -> Vec<(&'static str, String)> {
+    let mut rows = Vec::new();
+    if let Some(destination) = &status.destination {
+        rows.push(("Destination", destination.to_string()));
+        if !destination.is_bucket() && status.servers.len() > 1 {
+            let is_shared = recognition::is_shared_directory(status, &destination.location);
+            let separate = "no: each server has only its own backups there, as far as the servers have seen";
+            rows.push(("Shared", if is_shared { "yes" } else { separate }.to_owned()));
+        }
+    }
+    for server in &status.servers {
+        let Some(destination) = &server.settings.destination else { continue };
+        let text = format!("{} has {destination}", server.node);
+        if server.settings.own_copy {
+            rows.push(("Own copy", text));
+        } else if Some(destination) != status.destination.as_ref() {
+            rows.push(("Differs", text));
+        }
+    }
+    rows
 }
 
 pub(super) async fn show_status(context: &Context) -> anyhow::Result<Exit> {

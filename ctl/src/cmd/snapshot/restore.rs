@@ -58,11 +58,19 @@ pub(crate) struct RestoreArgs {
 impl RestoreArgs {
     /// Returns the options without which a suggested command would change more than this one, or something else.
     fn options_for_hints(&self) -> String {
-        let option = |name: &str, value: &str| format!(" --{name} {}", shell::quoted(value));
-        let mut options: String = self.only.iter().map(|object| option("only", object)).collect();
-        options.extend(self.point_in_time.options().cluster_id.as_ref().map(|id| option("of-cluster", id)));
-        options.extend(self.empty_host.then_some(" --empty-host"));
-        options.extend(self.config.as_ref().map(|file| option("config", &file.to_string_lossy())));
+        let mut options = String::new();
+        for object in &self.only {
+            options += &format!(" --only {}", shell::quoted(object));
+        }
+        if let Some(id) = &self.point_in_time.options().cluster_id {
+            options += &format!(" --of-cluster {}", shell::quoted(id));
+        }
+        if self.empty_host {
+            options += " --empty-host";
+        }
+        if let Some(file) = &self.config {
+            options += &format!(" --config {}", shell::quoted(&file.to_string_lossy()));
+        }
         options + &self.safety.options().options_for_hints()
     }
 
@@ -82,53 +90,49 @@ impl RestoreArgs {
 }
 
 pub(crate) async fn run(restore: RestoreArgs, context: &Context) -> anyhow::Result<Exit> {
-    let options_for_hints = &restore.options_for_hints();
-    let RestoreArgs { file, point_in_time, decryption_key, safety, only, empty_host, config, konsuld } = restore;
-    let point_in_time = point_in_time.options();
-    let decryption_key = decryption_key.options();
-    let safety = safety.options();
-    let konsuld = konsuld.runner();
-    let mut then = None;
-    let mut exact = None;
-    let fetched;
-    let readable = if point_in_time.is_given() || file.is_directory(context).await? {
-        let decryption_key = &decryption_key;
-        let konsuld = &konsuld;
-        // If all nodes are lost, there is no node to ask.
-        let may_query_node = !empty_host;
-        let source = RestoreSource {
-            destination: &file,
-            decryption_key,
-            konsuld,
-            may_query_node,
-            is_cross_cluster: safety.allow_cluster_change,
-            options_for_hints,
-        };
-        let made = then.insert(point_in_time.build_state(source, context).await?);
-        context.output.note(&made.describe());
-        if let Some(earlier) = made.predecessor.as_ref().filter(|_| only.is_empty()) {
-            earlier.require_user_keys(&made.archive, options_for_hints, konsuld, context)?;
-        }
-        exact = Some(ExactCommand::for_state(made));
-        &made.archive
-    } else {
-        fetched = file.fetch(context).await?.decrypted(&decryption_key)?;
-        &fetched
-    };
-    let done = if empty_host {
-        restore_empty_host(readable, config.as_deref(), &konsuld, context)
-    } else if only.is_empty() {
-        Box::pin(restore_all(readable, safety, context)).await
-    } else {
-        Box::pin(restore_acl(readable, &only, safety, context)).await
-    };
-    if let Some(exact) = exact {
-        exact.suggest_if_failed(&done, context);
-        if safety.dry_run && done.is_ok() {
-            exact.without("--dry-run").suggest("To restore exactly this state", context);
-        }
+    let point_in_time = restore.point_in_time.options();
+    let decryption_key = restore.decryption_key.options();
+    let is_single_archive = !point_in_time.is_given() && !restore.file.is_directory(context).await?;
+    if is_single_archive {
+        let archive = restore.file.fetch(context).await?.decrypted(&decryption_key)?;
+        return restore_archive(&restore, &archive, context).await;
     }
-    done
+    let konsuld = &restore.konsuld.runner();
+    let safety = restore.safety.options();
+    let options_for_hints = &restore.options_for_hints();
+    let source = RestoreSource {
+        destination: &restore.file,
+        decryption_key: &decryption_key,
+        konsuld,
+        // If all nodes are lost, there is no node to ask.
+        may_query_node: !restore.empty_host,
+        is_cross_cluster: safety.allow_cluster_change,
+        options_for_hints,
+    };
+    let state = point_in_time.build_state(source, context).await?;
+    context.output.note(&state.describe());
+    if restore.only.is_empty()
+        && let Some(predecessor) = &state.predecessor
+    {
+        predecessor.require_user_keys(&state.archive, options_for_hints, konsuld, context)?;
+    }
+    let exact = ExactCommand::for_state(&state);
+    let result = restore_archive(&restore, &state.archive, context).await;
+    exact.suggest_if_failed(&result, context);
+    if safety.dry_run && result.is_ok() {
+        exact.without("--dry-run").suggest("To restore exactly this state", context);
+    }
+    result
+}
+
+async fn restore_archive(args: &RestoreArgs, archive: &ArchiveFile, context: &Context) -> anyhow::Result<Exit> {
+    if args.empty_host {
+        restore_empty_host(archive, args.config.as_deref(), &args.konsuld.runner(), context)
+    } else if args.only.is_empty() {
+        Box::pin(restore_all(archive, args.safety.options(), context)).await
+    } else {
+        Box::pin(restore_acl(archive, &args.only, args.safety.options(), context)).await
+    }
 }
 
 /// Replaces the state of a running cluster.
@@ -284,19 +288,29 @@ async fn restore_acl(
             archive.name()
         )));
     }
-    let path =
-        || only.iter().fold(path::Path::new("/v1/cluster/archive/acl"), |path, name| path.with_param("only", name));
-    let in_words = |response: &AclRestoreResponse| match (response.restored.as_slice(), response.dry_run) {
-        ([], _) => "The cluster has them as in the archive; nothing was changed".to_owned(),
-        (all, true) => format!("Would restore these, and keep everything else:\n{}", summary::list_acl_objects(all)),
-        (all, false) => format!("Restored these, and kept everything else:\n{}", summary::list_acl_objects(all)),
-    };
+    let mut path = path::Path::new("/v1/cluster/archive/acl");
+    for name in only {
+        path = path.with_param("only", name);
+    }
     if !how.dry_run && !how.yes {
-        context.output.note(&in_words(&send(path(), archive, RestoreOptions { dry_run: true, ..how }, context).await?));
+        let preview = send(path.clone(), archive, RestoreOptions { dry_run: true, ..how }, context).await?;
+        context.output.note(&describe_acl_restore(&preview));
         confirm("Restore them?", "restoring changes permissions; use --yes to confirm it", context)?;
     }
-    let response: AclRestoreResponse = send(path(), archive, how, context).await?;
-    context.output.print_result(&response, || in_words(&response))
+    let response: AclRestoreResponse = send(path, archive, how, context).await?;
+    context.output.print_result(&response, || describe_acl_restore(&response))
+}
+
+fn describe_acl_restore(response: &AclRestoreResponse) -> String {
+    if response.restored.is_empty() {
+        return "The cluster has them as in the archive; nothing was changed".to_owned();
+    }
+    let objects = summary::list_acl_objects(&response.restored);
+    if response.dry_run {
+        format!("Would restore these, and keep everything else:\n{objects}")
+    } else {
+        format!("Restored these, and kept everything else:\n{objects}")
+    }
 }
 
 fn confirm(prompt: &str, refusal: &str, context: &Context) -> anyhow::Result<()> {

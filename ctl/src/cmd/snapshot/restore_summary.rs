@@ -27,9 +27,11 @@ pub(super) fn describe(response: &RestoreResponse) -> String {
         ("Settings from the archive", &response.coverage.settings_restored),
         ("Not restored", &response.coverage.left_behind),
     ] {
-        lines.extend((!parts.is_empty()).then(|| format!("{label}: {}", parts.join("; "))));
+        if !parts.is_empty() {
+            lines.push(format!("{label}: {}", parts.join("; ")));
+        }
     }
-    lines.extend(describe_acl_change(response, if response.dry_run { "would be" } else { "was" }));
+    lines.extend(describe_acl_change(response));
     if let [first, ..] = response.coverage.acl_not_restored.as_slice() {
         lines.push(format!(
             "Not restored; to get one of them back, and no key, use `konsulctl snapshot restore` with `--only {}`:\n{}",
@@ -44,10 +46,14 @@ pub(super) fn describe(response: &RestoreResponse) -> String {
 }
 
 fn name_instances(all: &[RestoredInstance]) -> Vec<String> {
-    let name = |it: &RestoredInstance| escape_single_line(format!("{} on {}", it.id, it.node).as_bytes());
-    let more = (all.len() > LISTED_INSTANCES_MAX)
-        .then(|| format!("and {} more, which --json lists", all.len() - LISTED_INSTANCES_MAX));
-    all.iter().take(LISTED_INSTANCES_MAX).map(name).chain(more).collect()
+    let mut names = Vec::new();
+    for RestoredInstance { id, node, .. } in all.iter().take(LISTED_INSTANCES_MAX) {
+        names.push(escape_single_line(format!("{id} on {node}").as_bytes()));
+    }
+    if all.len() > LISTED_INSTANCES_MAX {
+        names.push(format!("and {} more, which --json lists", all.len() - LISTED_INSTANCES_MAX));
+    }
+    names
 }
 
 pub(super) fn describe_newest_write(archive: &ArchiveInfo) -> String {
@@ -74,17 +80,20 @@ pub(super) fn datacenter_warning(archive: &ArchiveInfo, ours: &str) -> Option<St
 
 /// Lists policies, roles and tokens, one on each line.
 pub(super) fn list_acl_objects(all: &[AclDifference]) -> String {
-    let line = |it: &AclDifference| {
-        let change = if it.missing { "deleted" } else { "changed" };
-        format!("  {} ({change}) {}", it.object, output::shorten_for_cell(&it.description)).trim_end().to_owned()
-    };
-    let more = (all.len() > LISTED_ACL_OBJECTS_MAX)
-        .then(|| format!("  and {} more, which --json lists", all.len() - LISTED_ACL_OBJECTS_MAX));
-    all.iter().take(LISTED_ACL_OBJECTS_MAX).map(line).chain(more).collect::<Vec<_>>().join("\n")
+    let mut lines = Vec::new();
+    for difference in all.iter().take(LISTED_ACL_OBJECTS_MAX) {
+        let change = if difference.missing { "deleted" } else { "changed" };
+        let description = output::shorten_for_cell(&difference.description);
+        lines.push(format!("  {} ({change}) {description}", difference.object).trim_end().to_owned());
+    }
+    if all.len() > LISTED_ACL_OBJECTS_MAX {
+        lines.push(format!("  and {} more, which --json lists", all.len() - LISTED_ACL_OBJECTS_MAX));
+    }
+    lines.join("\n")
 }
 
-/// Describes the change of access control, or returns `None` if there is none. `was`: "was", or "would be" for a dry run.
-fn describe_acl_change(done: &RestoreResponse, was: &str) -> Option<String> {
+/// Describes the change of access control, or returns `None` if there is none.
+fn describe_acl_change(done: &RestoreResponse) -> Option<String> {
     if done.tokens_left_out > 0 {
         let tokens = done.tokens_left_out;
         return Some(format!(
@@ -93,11 +102,10 @@ fn describe_acl_change(done: &RestoreResponse, was: &str) -> Option<String> {
     }
     let revived = revoked_tokens_warning(done.tokens, &done.archive.created).map(|text| format!("\n{text}"));
     let Some(mode) = done.access_control else {
-        return Some(format!(
-            "Access control was restored earlier: all tokens of the archive are valid here{}",
-            revived?
-        ));
+        let revived = revived?;
+        return Some(format!("Access control was restored earlier: all tokens of the archive are valid here{revived}"));
     };
+    let was = if done.dry_run { "would be" } else { "was" };
     let mode = mode.as_str();
     let revived = revived.unwrap_or_default();
     Some(format!("Access control {was} restored from the archive: {mode}, with its policies and tokens{revived}"))

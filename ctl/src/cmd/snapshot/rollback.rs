@@ -95,10 +95,14 @@ pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Re
     };
     let exact = state.as_ref().map(ExactCommand::for_state);
     if dry_run {
-        let for_newest = || rollback.archive.is_none().then(|| ExactCommand::of_process().with(&archive.to_string()));
-        let confirmed =
-            exact.or_else(for_newest).map(|exact| exact.without("--dry-run").without("--yes").with("--yes"));
-        confirmed.iter().for_each(|command| command.suggest("To restore exactly this state", context));
+        match exact {
+            Some(exact) => suggest_confirmed(exact, context),
+            // The newest archive may be another one by then.
+            None if rollback.archive.is_none() => {
+                suggest_confirmed(ExactCommand::of_process().with(&archive.to_string()), context)
+            }
+            None => {}
+        }
         return Ok(Exit::Done);
     }
     let backup = if rollback.no_backup { "without a backup of it" } else { "after a backup of it" };
@@ -107,7 +111,9 @@ pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Re
         rollback.save_current_state(context).await?;
     }
     let restored = replace_state(readable, how, context).await;
-    exact.iter().for_each(|command| command.suggest_if_failed(&restored, context));
+    if let Some(exact) = &exact {
+        exact.suggest_if_failed(&restored, context);
+    }
     if restored.is_err() && rollback.archive.is_none() && !rollback.no_backup {
         let text = format!(
             "to try again, specify the archive {archive}, because the newest one is now the backup of the current state"
@@ -122,6 +128,11 @@ pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Re
         compare_nodes(context).await
     }))
     .await
+}
+
+/// Prints the command that carries out a dry run.
+fn suggest_confirmed(dry_run: ExactCommand, context: &Context) {
+    dry_run.without("--dry-run").without("--yes").with("--yes").suggest("To restore exactly this state", context);
 }
 
 impl RollbackArgs {
@@ -168,7 +179,8 @@ impl RollbackArgs {
         }
         let verified = restore::verify_and_preview(&state.archive, how, context).await;
         ExactCommand::for_state(&state).suggest_if_failed(&verified, context);
-        verified.map(|_| Some(state))
+        verified?;
+        Ok(Some(state))
     }
 
     /// Returns the archive after the cluster has accepted it in a dry run.
@@ -179,20 +191,15 @@ impl RollbackArgs {
         how: RestoreOptions,
         context: &Context,
     ) -> anyhow::Result<ArchiveFile> {
-        let verified = async {
-            let readable = archive.fetch(context).await?.decrypted(&self.decryption_key.options())?;
-            restore::verify_and_preview(&readable, how, context).await?;
-            anyhow::Ok(readable)
-        };
-        let verified = verified.await;
+        let verified = self.fetch_and_verify(archive, how, context).await;
         if self.archive.is_some() {
             return verified;
         }
-        let all = listing::archives_and_segments(&self.from, context.output).await?;
+        let (archives, segments) = listing::archives_and_segments(&self.from, context.output).await?;
         let options_for_hints = &how.options_for_hints();
         match verified {
             Ok(readable) => {
-                if let Some(earlier) = PredecessorCluster::find(cluster_id, &all.0, &self.from) {
+                if let Some(earlier) = PredecessorCluster::find(cluster_id, &archives, &self.from) {
                     earlier.require_user_keys(&readable, options_for_hints, &self.konsuld.runner(), context)?;
                 }
                 Ok(readable)
@@ -204,15 +211,21 @@ impl RollbackArgs {
                     options_for_hints,
                     ..RestoreSource::for_own_cluster(&self.from, &identity, &konsuld)
                 };
-                Err(suggest_older_archive(
-                    error,
-                    &ClusterBackups::for_cluster(all, cluster_id, now_ms()),
-                    source,
-                    context,
-                )
-                .await)
+                let backups = ClusterBackups::for_cluster((archives, segments), cluster_id, now_ms());
+                Err(suggest_older_archive(error, &backups, source, context).await)
             }
         }
+    }
+
+    async fn fetch_and_verify(
+        &self,
+        archive: &BackupLocation,
+        how: RestoreOptions,
+        context: &Context,
+    ) -> anyhow::Result<ArchiveFile> {
+        let readable = archive.fetch(context).await?.decrypted(&self.decryption_key.options())?;
+        restore::verify_and_preview(&readable, how, context).await?;
+        Ok(readable)
     }
 
     /// Returns the named archive, or else the newest one. If that may not be the intended one, the user has to name it.
@@ -222,19 +235,19 @@ impl RollbackArgs {
         }
         let from = &self.from;
         recognition::warn_unless_recognized(from, context).await;
-        let mut kept = ClusterBackups::for_cluster(
-            listing::archives_and_segments(from, context.output).await?,
-            cluster_id,
-            now_ms(),
-        );
-        if let Some(own) = Box::pin(LiveClusterInfo::fetch(context)).await.and_then(|present| present.epoch) {
-            kept.retain_history_of(own);
+        let files = listing::archives_and_segments(from, context.output).await?;
+        let mut kept = ClusterBackups::for_cluster(files, cluster_id, now_ms());
+        if let Some(live) = Box::pin(LiveClusterInfo::fetch(context)).await
+            && let Some(epoch) = live.epoch
+        {
+            kept.retain_history_of(epoch);
         }
-        let unclear =
-            |why| precondition_error(format!("{why}; specify an archive of `konsulctl snapshot list {from}`"));
-        kept.retain_history_for(RestoreTarget::Latest).map_err(unclear)?;
-        let missing = || precondition_error(format!("{from} contains no archive of cluster {cluster_id}; specify one"));
-        let newest = kept.base_archives(RestoreTarget::Latest).next().ok_or_else(missing)?;
+        if let Err(doubt) = kept.retain_history_for(RestoreTarget::Latest) {
+            return Err(precondition_error(format!("{doubt}; specify an archive of `konsulctl snapshot list {from}`")));
+        }
+        let Some(newest) = kept.base_archives(RestoreTarget::Latest).next() else {
+            return Err(precondition_error(format!("{from} contains no archive of cluster {cluster_id}; specify one")));
+        };
         if newest.is_before_rollback() {
             let earlier = kept.base_archives(RestoreTarget::Latest).find(|archive| !archive.is_before_rollback());
             let earlier = earlier.map(|archive| format!(", or {} for the backup before it", archive.file));
@@ -245,10 +258,9 @@ impl RollbackArgs {
                 earlier.unwrap_or_default()
             )));
         }
-        if let Some(newer) = report::cluster_status(context)
-            .await?
-            .on_shelf
-            .filter(|saved| saved.index > newest.index && !from.holds_only_extra_copies())
+        if let Some(newer) = report::cluster_status(context).await?.on_shelf
+            && newer.index > newest.index
+            && !from.holds_only_extra_copies()
         {
             return Err(precondition_error(format!(
                 "the newest backup, of {} with index {}, is not in {from}; nothing was changed. Run this on the host \

@@ -24,14 +24,13 @@ const UNIT_COMMAND_BY_VARIABLE: [(&str, &str); 5] = [
 /// Returns everything that is wrong, each in one sentence.
 pub(crate) fn find_mistakes(conf: &BackupConf) -> Vec<String> {
     let mut found = conf.mistakes.clone();
-    if conf.value(ENV_BACKUP_TO).is_some_and(|to| !Path::new(to).is_absolute() && !to.starts_with("s3://")) {
-        found.push(format!("{ENV_BACKUP_TO} is neither an absolute path nor an address like s3://bucket/prefix"));
-    }
-    if conf
-        .value(ENV_BACKUP_TO)
-        .is_some_and(|to| to.split('$').skip(1).any(|rest| !rest.is_empty() && !rest.starts_with('/')))
-    {
-        found.push(format!("{ENV_BACKUP_TO} contains a variable, which systemd does not replace"));
+    if let Some(destination) = conf.value(ENV_BACKUP_TO) {
+        if !Path::new(destination).is_absolute() && !destination.starts_with("s3://") {
+            found.push(format!("{ENV_BACKUP_TO} is neither an absolute path nor an address like s3://bucket/prefix"));
+        }
+        if contains_variable(destination) {
+            found.push(format!("{ENV_BACKUP_TO} contains a variable, which systemd does not replace"));
+        }
     }
     if conf.value(ENV_BACKUP_OWN_COPY).is_some_and(|own| !["yes", "no"].contains(&own)) {
         found.push(format!("{ENV_BACKUP_OWN_COPY} is neither yes nor no"));
@@ -41,6 +40,11 @@ pub(crate) fn find_mistakes(conf: &BackupConf) -> Vec<String> {
     }
     found.extend(notification::check_settings(conf).err().map(|error| error.to_string()));
     found
+}
+
+/// A `$` at the end of a name begins no variable.
+fn contains_variable(path: &str) -> bool {
+    path.split('$').skip(1).any(|rest| !rest.is_empty() && !rest.starts_with('/'))
 }
 
 /// Returns why the parser of the command line refuses these options, if it does.

@@ -78,15 +78,22 @@ fn histories<'f>(archives: &'f [StoredArchive], segments: &'f [StoredSegment]) -
 
 /// Lists the space that each history takes, and the time of its newest file.
 pub(super) fn history_table(archives: &[StoredArchive], segments: &[StoredSegment]) -> String {
-    let row = |(id, epoch): (&str, u32)| {
-        let of_archives = archives.iter().filter(|it| it.cluster_id == id && it.epoch == epoch);
-        let of_segments = segments.iter().filter(|it| it.cluster_id == id && it.epoch == epoch);
-        let files =
-            of_archives.map(|it| (it.bytes, it.created_ms())).chain(of_segments.map(|it| (it.bytes, it.until_ms)));
-        let size = HumanBytes(files.clone().map(|(bytes, _)| bytes).sum()).to_string();
-        output::row(&[&id, &epoch, &size, &rfc3339(files.map(|(_, time_ms)| time_ms).max().unwrap_or(0))])
-    };
-    output::table(&["Cluster", "Epoch", "Size", "Newest file"], histories(archives, segments).into_iter().map(row))
+    let rows = histories(archives, segments).into_iter().map(|(id, epoch)| history_row(id, epoch, archives, segments));
+    output::table(&["Cluster", "Epoch", "Size", "Newest file"], rows)
+}
+
+fn history_row(cluster_id: &str, epoch: u32, archives: &[StoredArchive], segments: &[StoredSegment]) -> Vec<Cell> {
+    let mut bytes = 0;
+    let mut newest_ms = 0;
+    for archive in archives.iter().filter(|archive| archive.cluster_id == cluster_id && archive.epoch == epoch) {
+        bytes += archive.bytes;
+        newest_ms = newest_ms.max(archive.created_ms());
+    }
+    for segment in segments.iter().filter(|segment| segment.cluster_id == cluster_id && segment.epoch == epoch) {
+        bytes += segment.bytes;
+        newest_ms = newest_ms.max(segment.until_ms);
+    }
+    output::row(&[&cluster_id, &epoch, &HumanBytes(bytes), &rfc3339(newest_ms)])
 }
 
 /// Lists archives. A whole path is too long for a row on most terminals, so each directory is a heading there.
@@ -101,12 +108,13 @@ fn archive_table(archives: &[StoredArchive]) -> String {
         let row = output::row(&[&archive.created, &archive.index, &archive.epoch, &archive.bytes, &name]);
         by_directory.entry(directory).or_default().push(row);
     }
-    let section = |(directory, rows): (&str, Vec<Vec<Cell>>)| {
+    let mut sections = Vec::new();
+    for (directory, rows) in by_directory {
         // The path contains the epoch, the index and the time, too.
         let table = output::table_with_optional_columns(&COLUMNS, &["Epoch", "Index", "Bytes", "Created"], rows);
-        format!("{}/\n{table}", escape_single_line(directory.as_bytes()))
-    };
-    by_directory.into_iter().map(section).collect::<Vec<_>>().join("\n\n")
+        sections.push(format!("{}/\n{table}", escape_single_line(directory.as_bytes())));
+    }
+    sections.join("\n\n")
 }
 
 pub(super) async fn list(destination: &BackupLocation, context: &Context) -> anyhow::Result<Exit> {

@@ -88,12 +88,8 @@ async fn run_weekly_restore_test(
         }),
         Err(error) => {
             if verify.reports_to_cluster {
-                report::send_failure(
-                    BackupOperation::Verified,
-                    (!destination.holds_only_extra_copies()).then_some(&error),
-                    context,
-                )
-                .await;
+                let cause = if destination.holds_only_extra_copies() { None } else { Some(&error) };
+                report::send_failure(BackupOperation::Verified, cause, context).await;
             }
             Err(error)
         }

@@ -34,19 +34,22 @@ impl AgentVersions {
 
     /// Returns one line for each version, or `None` if the cluster has no agents.
     pub(super) fn describe(&self) -> Option<String> {
-        let line = |(version, names): (&String, &Vec<String>)| {
-            let count = count_with_noun(to_u64(names.len()), "agent");
-            let shown = names[..names.len().min(NAMES_PER_VERSION_MAX)].join(", ");
-            let more =
-                if names.len() > NAMES_PER_VERSION_MAX { ", and others that `konsulctl nodes` lists" } else { "" };
-            konsul_api::text::escape_single_line(format!("version {version} on {count}: {shown}{more}").as_bytes())
-        };
         match self {
             Self::Known(by_version) if by_version.is_empty() => None,
-            Self::Known(by_version) => Some(by_version.iter().map(line).collect::<Vec<_>>().join("\n")),
+            Self::Known(by_version) => {
+                let lines = by_version.iter().map(|(version, names)| describe_version(version, names));
+                Some(lines.collect::<Vec<_>>().join("\n"))
+            }
             Self::Unknown(why) => Some(format!("the versions of the agents are unknown: {why}")),
         }
     }
+}
+
+fn describe_version(version: &str, names: &[String]) -> String {
+    let count = count_with_noun(to_u64(names.len()), "agent");
+    let shown = names[..names.len().min(NAMES_PER_VERSION_MAX)].join(", ");
+    let more = if names.len() > NAMES_PER_VERSION_MAX { ", and others that `konsulctl nodes` lists" } else { "" };
+    konsul_api::text::escape_single_line(format!("version {version} on {count}: {shown}{more}").as_bytes())
 }
 
 #[cfg(test)]

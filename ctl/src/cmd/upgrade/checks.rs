@@ -120,13 +120,8 @@ pub(super) async fn require_recent_backup(age_max: Duration, nodes: &NodeQueryRu
     if age_max.is_zero() {
         return Ok(());
     }
-    let status: Option<BackupStatus> = nodes.query_cluster(&["--json", "snapshot", "status"]).await?.json();
-    let verified = status
-        .into_iter()
-        .flat_map(|status| [status.verified, status.verified_copy])
-        .flatten()
-        .map(|done| done.time)
-        .max();
+    let status: BackupStatus = nodes.query_cluster(&["--json", "snapshot", "status"]).await?.json().unwrap_or_default();
+    let verified = [status.verified, status.verified_copy].into_iter().flatten().map(|backup| backup.time).max();
     // A clock that is ahead of this one makes the backup look younger.
     let age_ms = verified.as_deref().and_then(parse_rfc3339).map(|time_ms| now_ms().saturating_sub(time_ms));
     if age_ms.is_some_and(|age_ms| age_ms <= millis(age_max)) {

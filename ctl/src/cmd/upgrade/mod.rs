@@ -13,7 +13,7 @@ use crate::{
     client::{ApiRequest, path::Path},
     context::Context,
     exit::Exit,
-    output::{self, yes_no},
+    output::{self, Cell, yes_no},
 };
 use agents::AgentVersions;
 use konsul_api::upgrade::{FinalizeResponse, UpgradeMember, UpgradeStatus};
@@ -84,15 +84,15 @@ struct ServerAndAgentVersions {
 async fn show_status(context: &Context) -> anyhow::Result<Exit> {
     let servers = context.client.get("/v1/cluster/upgrade").await?;
     let hosts = context.client.get(Path::new("/v1/cluster/nodes").with_flag("stale", true)).await;
-    let agents = hosts.map_or_else(|error| AgentVersions::Unknown(format!("{error:#}")), AgentVersions::from_hosts);
+    let agents = match hosts {
+        Ok(hosts) => AgentVersions::from_hosts(hosts),
+        Err(error) => AgentVersions::Unknown(format!("{error:#}")),
+    };
     let versions = ServerAndAgentVersions { servers, agents };
     context.output.print_result(&versions, || {
-        let parts = [
-            Some(status_summary(&versions.servers)),
-            Some(members_table(&versions.servers.members)),
-            versions.agents.describe(),
-        ];
-        parts.into_iter().flatten().collect::<Vec<_>>().join("\n\n")
+        let mut parts = vec![status_summary(&versions.servers), members_table(&versions.servers.members)];
+        parts.extend(versions.agents.describe());
+        parts.join("\n\n")
     })
 }
 
@@ -116,16 +116,17 @@ fn status_summary(status: &UpgradeStatus) -> String {
 }
 
 fn members_table(members: &[UpgradeMember]) -> String {
-    let row = |member: &UpgradeMember| {
-        let supported = match (member.oldest, member.newest) {
-            (Some(oldest), Some(newest)) => format!("{oldest} to {newest}"),
-            _ => "-".to_owned(),
-        };
-        let version = member.version.as_deref().unwrap_or("-");
-        let why = member.why.as_deref().unwrap_or_default();
-        output::row(&[&member.name, &member.id, &yes_no(member.voter), &version, &supported, &why])
+    output::table(&["NODE", "ID", "VOTER", "VERSION", "SUPPORTED CLUSTER VERSIONS", ""], members.iter().map(member_row))
+}
+
+fn member_row(member: &UpgradeMember) -> Vec<Cell> {
+    let supported = match (member.oldest, member.newest) {
+        (Some(oldest), Some(newest)) => format!("{oldest} to {newest}"),
+        _ => "-".to_owned(),
     };
-    output::table(&["NODE", "ID", "VOTER", "VERSION", "SUPPORTED CLUSTER VERSIONS", ""], members.iter().map(row))
+    let version = member.version.as_deref().unwrap_or("-");
+    let why = member.why.as_deref().unwrap_or_default();
+    output::row(&[&member.name, &member.id, &yes_no(member.voter), &version, &supported, &why])
 }
 
 fn describe_finalize(FinalizeResponse { from, to }: &FinalizeResponse) -> String {

@@ -25,15 +25,17 @@ pub(super) fn upgrade_order(
     soak_s: u64,
     is_done: impl Fn(&str) -> bool,
 ) -> Option<Vec<NodeUpgrade>> {
+    if !members.iter().any(|member| member.role == Role::Leader) {
+        return None;
+    }
     let mut members: Vec<&Member> = members.iter().collect();
-    members.iter().find(|member| member.role == Role::Leader)?;
     members.sort_by_key(|member| (member.role == Role::Leader, member.name.clone()));
-    let turn = |(at, member): (usize, &&Member)| NodeUpgrade {
-        node: Node::from_member(member),
-        soak_s: if at == 0 { soak_s } else { soak_s / FIRST_SOAK_FACTOR },
-        done: is_done(&member.name),
-    };
-    Some(members.iter().enumerate().map(turn).collect())
+    let mut upgrades = Vec::new();
+    for member in members {
+        let soak_s = if upgrades.is_empty() { soak_s } else { soak_s / FIRST_SOAK_FACTOR };
+        upgrades.push(NodeUpgrade { node: Node::from_member(member), soak_s, done: is_done(&member.name) });
+    }
+    Some(upgrades)
 }
 
 #[cfg(test)]

@@ -127,13 +127,15 @@ impl<'a> RollingUpgrade<'a> {
         let servers: Vec<String> = context.client.servers().iter().map(ToString::to_string).collect();
         let query_runner = NodeQueryRunner { servers: servers.join(","), ssh, via_host: run.via };
         let cluster_id = checks::fetch_status_with_leader(&query_runner).await?.cluster_id;
-        let path = run.state.map_or_else(|| progress_file::default_path(&cluster_id), Ok)?;
+        let path = match run.state {
+            Some(path) => path,
+            None => progress_file::default_path(&cluster_id)?,
+        };
         let progress = ProgressFile::open(path, &cluster_id, &install_method.id()?)?;
         let members = checks::fetch_members(&query_runner).await?;
-        let ordered_nodes = upgrade_order(&members, run.soak.as_secs(), |node| progress.is_done(node));
-        let leaderless =
-            || ExitError::with_code(Exit::Leaderless, "the cluster has no leader; see runbooks/no-leader.md");
-        let ordered_nodes = ordered_nodes.ok_or_else(leaderless)?;
+        let Some(ordered_nodes) = upgrade_order(&members, run.soak.as_secs(), |node| progress.is_done(node)) else {
+            return Err(ExitError::with_code(Exit::Leaderless, "the cluster has no leader; see runbooks/no-leader.md"));
+        };
         let all: Vec<&Node> = ordered_nodes.iter().map(|turn| &turn.node).collect();
         checks::require_reachable(&all, &install_method, &query_runner).await?;
         checks::require_healthy(&members, &query_runner).await?;
@@ -176,8 +178,10 @@ impl<'a> RollingUpgrade<'a> {
     /// Names the agents, because the operator has to upgrade them.
     async fn show_agents(&self) -> anyhow::Result<()> {
         let response = self.query_runner.query_cluster(&["--json", "nodes"]).await?;
-        let agents =
-            response.json().map_or_else(|| AgentVersions::Unknown(response.one_line_text()), AgentVersions::from_hosts);
+        let agents = match response.json() {
+            Some(hosts) => AgentVersions::from_hosts(hosts),
+            None => AgentVersions::Unknown(response.one_line_text()),
+        };
         let Some(versions) = agents.describe() else { return Ok(()) };
         let text = || format!("This command does not upgrade agents; install the package on their hosts:\n{versions}");
         self.context.output.print_step_result("agents", &agents, text)

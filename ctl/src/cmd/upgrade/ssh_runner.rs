@@ -86,8 +86,14 @@ impl SshRunner {
     /// for the name of the node is accepted, too.
     pub(super) async fn check_login(&self, host: &str, node: Option<&str>) -> anyhow::Result<()> {
         let Some(reason) = self.login_error(host).await? else { return Ok(()) };
-        let qualified = node.zip(self.domain.as_ref()).map(|(node, domain)| format!("{node}.{domain}"));
-        for name in qualified.into_iter().chain(node.map(str::to_owned)) {
+        let mut key_names = Vec::new();
+        if let Some(node) = node {
+            if let Some(domain) = &self.domain {
+                key_names.push(format!("{node}.{domain}"));
+            }
+            key_names.push(node.to_owned());
+        }
+        for name in key_names {
             lock(&self.key_names).insert(host.to_owned(), name);
             if self.login_error(host).await?.is_none() {
                 return Ok(());

@@ -29,9 +29,9 @@ pub(super) fn files_of(prefix: &str, entries: Vec<KvEntry>) -> anyhow::Result<Pr
         entries.into_iter().partition(|entry| is_lock_key(entry.name(), entry.flags));
     let mut all = checked_files(prefix, others)?;
     let mut lock_paths = BTreeSet::new();
-    for (path, value) in locks.into_iter().filter_map(|lock| checked_files(prefix, vec![lock]).ok()).flatten() {
-        let is_directory = all.range(path.clone()..).next().is_some_and(|(next, _)| next.starts_with(&path));
-        if !is_directory && !path.ancestors().any(|ancestor| all.contains_key(ancestor)) {
+    let lock_files = locks.into_iter().flat_map(|lock| checked_files(prefix, vec![lock]).unwrap_or_default());
+    for (path, value) in lock_files {
+        if !collides(&path, &all) {
             lock_paths.insert(path.clone());
             all.insert(path, value);
         }
@@ -39,13 +39,13 @@ pub(super) fn files_of(prefix: &str, entries: Vec<KvEntry>) -> anyhow::Result<Pr
     Ok(PrefixFiles { all, lock_paths })
 }
 
+/// Returns whether this path is one of the files, is above one, or is below one.
+fn collides(path: &Path, files: &Files) -> bool {
+    let is_above = files.range(path.to_owned()..).next().is_some_and(|(next, _)| next.starts_with(path));
+    is_above || path.ancestors().any(|ancestor| files.contains_key(ancestor))
+}
+
 fn checked_files(prefix: &str, entries: Vec<KvEntry>) -> anyhow::Result<Files> {
-    let wrong = |path: &Path, why: &dyn std::fmt::Display| {
-        anyhow!(
-            "the key {prefix}{} cannot be a file, because {why}; rename or delete it",
-            escape_single_line(path.as_os_str().as_bytes())
-        )
-    };
     let mut files = Files::new();
     for entry in entries {
         let Some(name) = entry.name().strip_prefix(prefix.as_bytes()) else {
@@ -56,15 +56,22 @@ fn checked_files(prefix: &str, entries: Vec<KvEntry>) -> anyhow::Result<Files> {
             continue;
         }
         let path = PathBuf::from(OsStr::from_bytes(name));
-        name.split(|byte| *byte == b'/').try_for_each(check_name).map_err(|why| wrong(&path, &why))?;
+        for part in name.split(|byte| *byte == b'/') {
+            check_name(part).map_err(|reason| unusable_key_error(prefix, &path, &reason.to_string()))?;
+        }
         files.insert(path, entry.value);
     }
     for path in files.keys() {
         if let Some(file) = path.ancestors().skip(1).find(|ancestor| files.contains_key(*ancestor)) {
-            return Err(wrong(file, &"it is also the prefix of other keys"));
+            return Err(unusable_key_error(prefix, file, "it is also the prefix of other keys"));
         }
     }
     Ok(files)
+}
+
+fn unusable_key_error(prefix: &str, path: &Path, reason: &str) -> anyhow::Error {
+    let name = escape_single_line(path.as_os_str().as_bytes());
+    anyhow!("the key {prefix}{name} cannot be a file, because {reason}; rename or delete it")
 }
 
 fn check_name(name: &[u8]) -> anyhow::Result<()> {

@@ -44,17 +44,29 @@ struct Owner {
 }
 
 fn parse_owner(text: &str) -> Result<Owner, String> {
-    let (user, group) = text.split_once(':').map_or((text, None), |(user, group)| (user, Some(group)));
-    let known = User::from_name(user).ok().flatten();
-    let uid = known.as_ref().map(|user| user.uid.as_raw()).or_else(|| user.parse().ok());
-    let uid = uid.ok_or_else(|| format!("there is no user {user}"))?;
-    let gid = match group {
-        Some(group) => {
-            Group::from_name(group).ok().flatten().map(|group| group.gid.as_raw()).or_else(|| group.parse().ok())
-        }
-        None => Some(known.map_or_else(getegid, |user| user.gid).as_raw()),
+    let (user, group) = match text.split_once(':') {
+        Some((user, group)) => (user, Some(group)),
+        None => (text, None),
     };
-    Ok(Owner { uid, gid: gid.ok_or_else(|| format!("there is no group {}", group.unwrap_or_default()))? })
+    let account = User::from_name(user).ok().flatten();
+    let uid = match &account {
+        Some(account) => account.uid.as_raw(),
+        None => user.parse().map_err(|_| format!("there is no user {user}"))?,
+    };
+    let gid = match (group, account) {
+        (Some(group), _) => parse_group(group)?,
+        (None, Some(account)) => account.gid.as_raw(),
+        (None, None) => getegid().as_raw(),
+    };
+    Ok(Owner { uid, gid })
+}
+
+/// Accepts the name or the id of a group.
+fn parse_group(text: &str) -> Result<u32, String> {
+    match Group::from_name(text) {
+        Ok(Some(group)) => Ok(group.gid.as_raw()),
+        Ok(None) | Err(_) => text.parse().map_err(|_| format!("there is no group {text}")),
+    }
 }
 
 fn parse_mode(text: &str) -> Result<u32, String> {
@@ -136,7 +148,12 @@ impl<'c> FileUpdater<'c> {
         loop {
             feed.changed().await?;
             let body = feed.read_with_retry().await?.swap_remove(0);
-            if !self.files(&body).is_ok_and(|files| self.has_settings(&files) && self.write(files).is_ok()) {
+            let Ok(files) = self.files(&body) else { return Ok(()) };
+            if !self.has_settings(&files) {
+                return Ok(());
+            }
+            // Only locks have changed. If they cannot be written, the next update reports that.
+            if self.write(files).is_err() {
                 return Ok(());
             }
         }
@@ -151,9 +168,10 @@ impl<'c> FileUpdater<'c> {
         let Some(lock) = self.lock.take() else { return self.write_and_run(body, feed.index(), handler).await };
         let outcome = match self.files(&body) {
             Err(why) => Ok(Outcome::Refused(why)),
-            Ok(files) if !self.is_command_due && self.has_settings(&files) => {
-                Ok(self.write(files).map_or_else(Outcome::Refused, |()| Outcome::Handled))
-            }
+            Ok(files) if !self.is_command_due && self.has_settings(&files) => match self.write(files) {
+                Ok(()) => Ok(Outcome::Handled),
+                Err(why) => Ok(Outcome::Refused(why)),
+            },
             Ok(_) => self.update_under_lock(&lock, feed, handler).await,
         };
         self.lock = Some(lock);
@@ -197,21 +215,37 @@ impl<'c> FileUpdater<'c> {
         let was_due = self.is_command_due;
         let has_changed = self.files(&body).is_ok_and(|files| !self.has_settings(&files));
         let outcome = self.write_and_run(body, feed.index(), handler).await?;
-        let finished = async {
-            match outcome {
-                Outcome::Handled if was_due || has_changed => tokio::select! {
-                    working = lock.wait_until_working(held) => working?,
-                    // This may be the correction of a change that has broken the instance.
-                    changed = Box::pin(self.changed(feed)) => return changed.map(|()| Outcome::Superseded),
-                },
-                Outcome::Stopped => return Ok(outcome),
-                Outcome::Failed(_) | Outcome::Refused(_) if self.may_have_broken_instance(held) => return Ok(outcome),
-                Outcome::Handled | Outcome::Failed(_) | Outcome::Refused(_) | Outcome::Superseded => {}
-            }
-            lock.release(held).await.map(|()| outcome)
-        };
-        let outcome = handler.unless_stopped(finished).await.unwrap_or(Ok(Outcome::Stopped))?;
-        self.is_command_due |= matches!(outcome, Outcome::Superseded);
+        let needs_recovery = was_due || has_changed;
+        let finish = self.finish_under_lock(outcome, needs_recovery, lock, held, feed);
+        let Some(outcome) = handler.unless_stopped(finish).await else { return Ok(Outcome::Stopped) };
+        let outcome = outcome?;
+        if matches!(outcome, Outcome::Superseded) {
+            self.is_command_due = true;
+        }
+        Ok(outcome)
+    }
+
+    /// Releases the lock after an update, unless the instance may be broken. `needs_recovery`: the command was due, so the
+    /// instance has to work again first.
+    async fn finish_under_lock(
+        &mut self,
+        outcome: Outcome,
+        needs_recovery: bool,
+        lock: &RolloutLock<'_>,
+        held: HeldLock,
+        feed: &mut ChangeFeed<'_>,
+    ) -> anyhow::Result<Outcome> {
+        match outcome {
+            Outcome::Handled if needs_recovery => tokio::select! {
+                working = lock.wait_until_working(held) => working?,
+                // This may be the correction of a change that has broken the instance.
+                changed = Box::pin(self.changed(feed)) => return changed.map(|()| Outcome::Superseded),
+            },
+            Outcome::Stopped => return Ok(outcome),
+            Outcome::Failed(_) | Outcome::Refused(_) if self.may_have_broken_instance(held) => return Ok(outcome),
+            Outcome::Handled | Outcome::Failed(_) | Outcome::Refused(_) | Outcome::Superseded => {}
+        }
+        lock.release(held).await?;
         Ok(outcome)
     }
 
@@ -221,14 +255,15 @@ impl<'c> FileUpdater<'c> {
         index: u64,
         handler: &mut Handler<'_>,
     ) -> anyhow::Result<Outcome> {
-        let written = self.files(&body).and_then(|files| {
-            let has_changed = !self.has_settings(&files);
-            self.write(files).map(|()| has_changed)
-        });
-        match written {
-            Ok(has_changed) => self.is_command_due |= has_changed,
+        let files = match self.files(&body) {
+            Ok(files) => files,
             Err(why) => return Ok(Outcome::Refused(why)),
+        };
+        let has_changed = !self.has_settings(&files);
+        if let Err(why) = self.write(files) {
+            return Ok(Outcome::Refused(why));
         }
+        self.is_command_due |= has_changed;
         if !self.is_command_due {
             return Ok(Outcome::Handled);
         }

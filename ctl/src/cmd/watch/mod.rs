@@ -149,7 +149,9 @@ fn encode_whole_body(body: OptionalBody) -> anyhow::Result<Vec<u8>> {
 /// Returns the entries as the handlers of Consul get them: the session of a free key is an empty text.
 fn decode_entries(body: &OptionalBody) -> anyhow::Result<Vec<KvEntry>> {
     let mut entries: Vec<KvEntry> = decode_or_default(body)?;
-    entries.iter_mut().for_each(|entry| _ = entry.session.get_or_insert_default());
+    for entry in &mut entries {
+        entry.session.get_or_insert_default();
+    }
     Ok(entries)
 }
 
@@ -194,7 +196,7 @@ async fn watches_linked_datacenter(context: &Context) -> bool {
 
 pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
     let (path, encode, runs) = watch.target.query_and_handler();
-    let mut updater = match &watch.target {
+    let updater = match &watch.target {
         WatchTarget::Prefix { prefix, files, .. } => Box::pin(FileUpdater::open(prefix, files, context)).await?,
         _ => None,
     };
@@ -206,10 +208,20 @@ pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<
     if in_shell.is_some() {
         context.output.note("COMMAND has shell syntax, so /bin/sh runs it");
     }
-    let mut handler =
-        Handler { command: in_shell.as_ref().unwrap_or(&runs.command), encode, stop: StopSignals::listen()? };
+    let handler = Handler { command: in_shell.as_ref().unwrap_or(&runs.command), encode, stop: StopSignals::listen()? };
     let feed = ChangeFeed::new(vec![path], context);
-    let mut feed = if runs.partial { feed } else { feed.require_unfiltered() };
+    let feed = if runs.partial { feed } else { feed.require_unfiltered() };
+    follow(feed, updater, handler, runs, context).await
+}
+
+/// Gives each state to the files or to the command, until the watch is asked to end.
+async fn follow(
+    mut feed: ChangeFeed<'_>,
+    mut updater: Option<FileUpdater<'_>>,
+    mut handler: Handler<'_>,
+    runs: &HandlerArgs,
+    context: &Context,
+) -> anyhow::Result<Exit> {
     let first = read_first(&mut feed, updater.as_mut(), runs.once, context);
     let Some(first) = handler.unless_stopped(Box::pin(first)).await else { return Ok(Exit::Done) };
     let mut body = first?.swap_remove(0);
@@ -219,7 +231,10 @@ pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<
         let outcome = match &mut updater {
             Some(updater) => Box::pin(updater.update(body, &mut feed, &mut handler)).await?,
             None if handled.as_ref() == Some(&body) => Outcome::Handled,
-            None => handler.run(handled.insert(body).clone(), feed.index()).await?,
+            None => {
+                handled = Some(body.clone());
+                handler.run(body, feed.index()).await?
+            }
         };
         let pause = match outcome {
             Outcome::Stopped => return Ok(Exit::Done),
@@ -244,22 +259,33 @@ pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<
                 Some(retry)
             }
         };
-        handled = handled.filter(|_| pause.is_none());
-        retry = if pause.is_none() { RETRY_DELAY_MIN } else { (retry * 2).min(RETRY_DELAY_MAX) };
-        let next = async {
-            match (pause, &mut updater) {
-                (None, _) => feed.changed().await?,
-                (Some(pause), None) => timeout(pause, feed.changed()).await.unwrap_or(Ok(()))?,
-                (Some(pause), Some(files)) => {
-                    timeout(pause, Box::pin(files.changed(&mut feed))).await.unwrap_or(Ok(()))?
-                }
-            }
-            sleep(runs.settle).await;
-            feed.read_with_retry().await
-        };
+        if pause.is_some() {
+            // The same state has to be handled again.
+            handled = None;
+            retry = (retry * 2).min(RETRY_DELAY_MAX);
+        } else {
+            retry = RETRY_DELAY_MIN;
+        }
+        let next = read_next(&mut feed, updater.as_mut(), pause, runs.settle);
         let Some(bodies) = handler.unless_stopped(next).await else { return Ok(Exit::Done) };
         body = bodies?.swap_remove(0);
     }
+}
+
+/// Waits for a change, but no longer than `pause` if there is one. Then waits for `settle`, and reads the state.
+async fn read_next(
+    feed: &mut ChangeFeed<'_>,
+    updater: Option<&mut FileUpdater<'_>>,
+    pause: Option<Duration>,
+    settle: Duration,
+) -> anyhow::Result<Vec<OptionalBody>> {
+    match (pause, updater) {
+        (None, _) => feed.changed().await?,
+        (Some(pause), None) => timeout(pause, feed.changed()).await.unwrap_or(Ok(()))?,
+        (Some(pause), Some(updater)) => timeout(pause, Box::pin(updater.changed(feed))).await.unwrap_or(Ok(()))?,
+    }
+    sleep(settle).await;
+    feed.read_with_retry().await
 }
 
 #[cfg(test)]

@@ -59,12 +59,17 @@ fn wait_of_standby(host: &str, service: &str, instances: &[Instance], unhindered
         return None;
     }
     let is_ready = own.iter().any(|it| InstanceState::of(&it.checks).works());
-    let text = match (is_ready, has_active(others)) {
-        (true, true) if unhindered_for >= PRECEDENCE_TIME => return None,
-        (true, _) => format!("the active instance of {service} goes first"),
-        (false, true) => format!("the active instance of {service} goes first, when this host is a ready standby"),
+    let has_active_instance = has_active(others);
+    let text = if is_ready {
+        if has_active_instance && unhindered_for >= PRECEDENCE_TIME {
+            return None;
+        }
+        format!("the active instance of {service} goes first")
+    } else if has_active_instance {
+        format!("the active instance of {service} goes first, when this host is a ready standby")
+    } else {
         // The change may be the correction.
-        (false, false) => return None,
+        return None;
     };
     Some(Wait { text, normal_duration: RECOVERY_TIME })
 }
@@ -82,6 +87,12 @@ pub(super) struct RolloutLock<'c> {
     context: &'c Context,
     /// The last time at which an active instance could not have taken the lock for the present change.
     hindered_at: Cell<Instant>,
+}
+
+/// The result of one attempt to take the lock.
+enum Attempt {
+    Taken(HeldLock),
+    Blocked(Wait),
 }
 
 /// The lock while this host holds it.
@@ -128,7 +139,8 @@ impl<'c> RolloutLock<'c> {
 
     /// Returns whether an earlier process of this host has not released the lock.
     pub(super) async fn is_held(&self) -> anyhow::Result<bool> {
-        Ok(self.with_retry(async || self.read().await).await?.is_some_and(|(record, _)| record.host == self.host))
+        let stored = self.with_retry(async || self.read().await).await?;
+        Ok(stored.is_some_and(|(record, _)| record.host == self.host))
     }
 
     /// Waits for the lock. `has_files`: an application that registers itself cannot do that before it has its first files.
@@ -139,23 +151,23 @@ impl<'c> RolloutLock<'c> {
         let mut shown_at = Instant::now();
         loop {
             match self.with_retry(async || Box::pin(self.try_take(has_files, was_held)).await).await? {
-                Ok(held) => return Ok(held),
-                Err(wait) if wait.text != shown => {
+                Attempt::Taken(held) => return Ok(held),
+                Attempt::Blocked(wait) if wait.text != shown => {
                     unit_status::report_waiting(&format!("the change waits: {}", wait.text), self.context);
                     shown = wait.text;
                     shown_at = Instant::now();
                 }
-                Err(wait) if shown_at.elapsed() >= wait.normal_duration => {
+                Attempt::Blocked(wait) if shown_at.elapsed() >= wait.normal_duration => {
                     unit_status::report_unapplied(&wait.text, self.context)
                 }
-                Err(_) => {}
+                Attempt::Blocked(_) => {}
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Returns the lock, or the obstacle. `was_held`: an earlier change has not recovered, and this one may correct it.
-    async fn try_take(&self, has_files: bool, was_held: bool) -> anyhow::Result<Result<HeldLock, Wait>> {
+    /// `was_held`: an earlier change has not recovered, and this one may correct it.
+    async fn try_take(&self, has_files: bool, was_held: bool) -> anyhow::Result<Attempt> {
         let RolloutLock { service, key, host, client, .. } = self;
         loop {
             let held = match self.read().await? {
@@ -164,21 +176,18 @@ impl<'c> RolloutLock<'c> {
                 }
                 Some((RolloutRecord { host, .. }, _)) => {
                     self.hindered_at.set(Instant::now());
-                    return Ok(Err(Wait::of(&Obstacle::Rollout(Rollout { key: key.clone(), host }), service)));
+                    let obstacle = Obstacle::Rollout(Rollout { key: key.clone(), host });
+                    return Ok(Attempt::Blocked(Wait::of(&obstacle, service)));
                 }
                 None => None,
             };
-            if let Some(held) = held.filter(|_| was_held) {
-                return Ok(Ok(held));
+            if was_held && let Some(held) = held {
+                return Ok(Attempt::Taken(held));
             }
             // This runs before and after the lock is taken, because another host may have taken the reboot lock meanwhile.
             let rebooting_host = fetch_rebooting_host(client).await?;
             let listed = self.instances().await?;
-            let mut instances: Vec<_> = listed.iter().map(InstanceFacts::from).collect();
-            // A warning may last for weeks, and must not keep a new password from the other hosts.
-            for instance in instances.iter_mut().filter(|it| it.state == InstanceState::Warning) {
-                instance.state = InstanceState::Passing;
-            }
+            let instances: Vec<_> = listed.iter().map(facts_without_warning).collect();
             let stop = Stop { host, is_automatic: false, rebooting_host: rebooting_host.as_deref() };
             let obstacle = stop.obstacle(&instances, None).map(|obstacle| Wait::of(&obstacle, service));
             if obstacle.is_some() || !has_active(&listed) {
@@ -189,9 +198,12 @@ impl<'c> RolloutLock<'c> {
                 obstacle => obstacle,
             };
             match (held, obstacle) {
-                (Some(held), None) => return Ok(Ok(held)),
-                (Some(held), Some(obstacle)) => return self.release(held).await.map(|()| Err(obstacle)),
-                (None, Some(obstacle)) => return Ok(Err(obstacle)),
+                (Some(held), None) => return Ok(Attempt::Taken(held)),
+                (Some(held), Some(obstacle)) => {
+                    self.release(held).await?;
+                    return Ok(Attempt::Blocked(obstacle));
+                }
+                (None, Some(obstacle)) => return Ok(Attempt::Blocked(obstacle)),
                 // The next read shows which host has won.
                 (None, None) => self.request_lock(&instances, has_files).await?,
             }
@@ -200,15 +212,15 @@ impl<'c> RolloutLock<'c> {
 
     async fn request_lock(&self, instances: &[InstanceFacts<'_>], has_files: bool) -> anyhow::Result<()> {
         let RolloutLock { service, key, host, client, context, .. } = self;
-        let own = || instances.iter().filter(|instance| instance.is_on(host));
-        if own().next().is_none() {
+        let own: Vec<_> = instances.iter().filter(|instance| instance.is_on(host)).collect();
+        if own.is_empty() {
             let text = format!("this host has no instance of {service}, so nothing shows whether the change works");
             context.output.warn(&text);
         }
         // The name is wrong, or all instances have deregistered and may need this change. It stays on this host until one works here.
         let is_service_missing = has_files && instances.is_empty();
         let working =
-            if is_service_missing { 1 } else { to_u64(own().filter(|instance| instance.state.works()).count()) };
+            if is_service_missing { 1 } else { to_u64(own.iter().filter(|instance| instance.state.works()).count()) };
         let record = RolloutRecord { host: host.clone(), working };
         let request = ApiRequest::put(Path::kv(key).with_param("cas", &0)).json(&record)?;
         Ok(client.send_for_json::<bool>(&request).await.map(drop)?)
@@ -221,40 +233,58 @@ impl<'c> RolloutLock<'c> {
         }
         let before = Baseline { state: InstanceState::Warning, host_count: held.working_before, cluster_count: None };
         let restarted = Instant::now();
-        let mut working_since = None;
+        let mut working_since: Option<Instant> = None;
         let mut has_noted = false;
         loop {
             let mut own = self.with_retry(async || self.instances().await).await?;
             own.retain(|instance| instance.node.node.eq_ignore_ascii_case(&self.host));
-            let mut facts: Vec<_> = own.iter().map(InstanceFacts::from).collect();
-            let is_working = before.is_met(&self.host, &facts);
-            working_since = is_working.then(|| working_since.unwrap_or_else(Instant::now));
-            if !is_working && restarted.elapsed() >= RECOVERY_TIME {
-                let state = if own.is_empty() { "has no instance on this host" } else { "does not work with it" };
-                unit_status::report_unapplied(&format!("{} {state}", self.service), self.context);
-            }
-            // A reload may take effect only after the next probe, so each check gets to run once more.
-            let checks = own.iter().flat_map(|instance| &instance.checks).filter(|check| !check.service_id.is_empty());
-            let interval = checks.filter_map(|check| duration::parse_go(&check.interval)).max().unwrap_or_default();
-            if working_since.is_some_and(|since| since.elapsed() >= interval + SETTLE_TIME) {
-                // A threshold or a TTL keeps the status from before the restart for longer. A standby has no result to show.
-                for (instance, facts) in own.iter().zip(&mut facts).filter(|(_, it)| it.state != InstanceState::Standby)
-                {
-                    let id = &instance.service.id;
-                    let ask = async || is_critical_on_host(&self.client, id, Some(restarted.elapsed())).await;
-                    if self.with_retry(ask).await? == Some(true) {
-                        facts.state = InstanceState::Failing;
+            let facts: Vec<_> = own.iter().map(InstanceFacts::from).collect();
+            if before.is_met(&self.host, &facts) {
+                let since = *working_since.get_or_insert_with(Instant::now);
+                // A reload may take effect only after the next probe, so each check gets to run once more.
+                if since.elapsed() >= longest_check_interval(&own) + SETTLE_TIME {
+                    if before.is_met(&self.host, &self.facts_since_restart(&own, restarted).await?) {
+                        return Ok(());
+                    }
+                    if !has_noted {
+                        has_noted = true;
+                        self.context
+                            .output
+                            .note(&format!("waiting until each check of {} succeeds again", self.service));
                     }
                 }
-                if before.is_met(&self.host, &facts) {
-                    return Ok(());
-                }
-                if !std::mem::replace(&mut has_noted, true) {
-                    self.context.output.note(&format!("waiting until each check of {} succeeds again", self.service));
+            } else {
+                working_since = None;
+                if restarted.elapsed() >= RECOVERY_TIME {
+                    let state = if own.is_empty() { "has no instance on this host" } else { "does not work with it" };
+                    unit_status::report_unapplied(&format!("{} {state}", self.service), self.context);
                 }
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Judges the instances of this host by the results since their restart, because a threshold or a TTL keeps the status from
+    /// before it for longer.
+    async fn facts_since_restart<'i>(
+        &self,
+        own: &'i [Instance],
+        restarted: Instant,
+    ) -> anyhow::Result<Vec<InstanceFacts<'i>>> {
+        let mut all = Vec::new();
+        for instance in own {
+            let mut facts = InstanceFacts::from(instance);
+            // A standby has no result to show.
+            if facts.state != InstanceState::Standby {
+                let id = &instance.service.id;
+                let is_critical = async || is_critical_on_host(&self.client, id, Some(restarted.elapsed())).await;
+                if self.with_retry(is_critical).await? == Some(true) {
+                    facts.state = InstanceState::Failing;
+                }
+            }
+            all.push(facts);
+        }
+        Ok(all)
     }
 
     /// Releases the lock, unless an operator has done so, and another host holds it now.
@@ -262,6 +292,21 @@ impl<'c> RolloutLock<'c> {
         let request = ApiRequest::delete(Path::kv(&self.key).with_param("cas", &held.index));
         self.with_retry(async || Ok(self.client.send_for_json::<bool>(&request).await.map(drop)?)).await
     }
+}
+
+/// A warning may last for weeks, and must not keep a new password from the other hosts.
+fn facts_without_warning(instance: &Instance) -> InstanceFacts<'_> {
+    let mut facts = InstanceFacts::from(instance);
+    if facts.state == InstanceState::Warning {
+        facts.state = InstanceState::Passing;
+    }
+    facts
+}
+
+/// Returns the longest interval of the checks of these instances, without those of their host.
+fn longest_check_interval(instances: &[Instance]) -> Duration {
+    let checks = instances.iter().flat_map(|instance| &instance.checks).filter(|check| !check.service_id.is_empty());
+    checks.filter_map(|check| duration::parse_go(&check.interval)).max().unwrap_or_default()
 }
 
 #[cfg(test)]

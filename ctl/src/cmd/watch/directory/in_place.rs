@@ -60,20 +60,23 @@ pub(super) fn update(store: &Store, before: Option<&FileTree>, change: &Change<'
     }
     // The list names the old and the new files during the change, so that none of them looks foreign after a crash.
     let both: BTreeSet<&PathBuf> = before.paths.iter().chain(change.files.keys()).collect();
-    let [interim_list, final_list] = [0, 1].map(|offset| Store::pending_name(change.outdated.len() + offset));
+    let interim_list = Store::pending_name(change.outdated.len());
+    let final_list = Store::pending_name(change.outdated.len() + 1);
     create_list(&store.dir, &interim_list, both)?;
     create_list(&store.dir, &final_list, change.files.keys())?;
-    let install_list = |pending: &OsStr| {
-        store.dir.sync_file_system()?;
-        store.dir.rename(pending, &store.dir, LIST_NAME.as_ref())?;
-        store.dir.as_file()?.sync_all()
-    };
-    install_list(&interim_list)?;
+    install_list(store, &interim_list)?;
 
     before.remove_except(change.files)?;
     for (number, path) in change.outdated.iter().enumerate() {
         move_into(&store.dir, &Store::pending_name(number), &store.base, path)
             .with_context(|| format!("replace {}", path.display()))?;
     }
-    Ok(install_list(&final_list)?)
+    Ok(install_list(store, &final_list)?)
+}
+
+/// Makes this pending list the current one, after all changes before it are on disk.
+fn install_list(store: &Store, pending: &OsStr) -> io::Result<()> {
+    store.dir.sync_file_system()?;
+    store.dir.rename(pending, &store.dir, LIST_NAME.as_ref())?;
+    store.dir.as_file()?.sync_all()
 }

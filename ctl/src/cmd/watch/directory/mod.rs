@@ -113,8 +113,8 @@ impl KeyDirectory {
             return written.iter().filter(|(path, _)| counts(path)).eq(files.iter().filter(|(path, _)| counts(path)));
         }
         let Ok(Some(tree)) = self.tree() else { return false };
-        tree.paths.iter().filter(counts).eq(files.keys().filter(counts))
-            && Change::new(Some(&tree), files, self.access).outdated.into_iter().all(&is_ignored)
+        let has_same_names = tree.paths.iter().filter(counts).eq(files.keys().filter(counts));
+        has_same_names && Change::new(Some(&tree), files, self.access).outdated.into_iter().all(&is_ignored)
     }
 
     fn is_on_disk(&self, files: &Files) -> bool {
@@ -137,12 +137,15 @@ impl KeyDirectory {
     fn apply(&mut self, before: Option<&FileTree>, files: &Files) -> anyhow::Result<()> {
         let change = Change::new(before, files, self.access);
         // One rename is atomic in both layouts.
-        if let Some(tree) = before.filter(|tree| tree.lists(files))
+        if let Some(tree) = before
+            && tree.lists(files)
             && let Some((path, content)) = change.only_file()
         {
             let pending = Store::pending_name(0);
             self.access.create_file(&self.store.dir, &pending, content)?.sync_all()?;
-            return Ok(tree::move_into(&self.store.dir, &pending, &tree.dir, path)?.as_file()?.sync_all()?);
+            let directory = tree::move_into(&self.store.dir, &pending, &tree.dir, path)?;
+            directory.as_file()?.sync_all()?;
+            return Ok(());
         }
         match self.layout {
             Layout::Versions => versions::replace(&self.store, &self.name, before, &change, &mut self.removals),

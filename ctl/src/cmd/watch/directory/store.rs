@@ -71,7 +71,9 @@ impl Store {
     pub(super) fn clear_pending(&self) {
         let names = self.dir.names().unwrap_or_default();
         let pending = names.iter().filter(|name| name.as_bytes().starts_with(PENDING_PREFIX.as_bytes()));
-        pending.for_each(|name| drop(self.dir.remove_file(name)));
+        for name in pending {
+            drop(self.dir.remove_file(name));
+        }
     }
 }
 

@@ -107,12 +107,17 @@ pub(super) struct Change<'f> {
 
 impl<'f> Change<'f> {
     pub(super) fn new(before: Option<&FileTree>, files: &'f Files, access: FileAccess) -> Change<'f> {
-        let is_current = |path: &Path, content: &[u8]| {
-            before
-                .is_some_and(|tree| tree.paths.contains(path) && tree.has_file(path, content, access).unwrap_or(false))
-        };
-        let outdated = files.iter().filter(|(path, content)| !is_current(path, content));
-        Change { files, access, outdated: outdated.map(|(path, _)| path.as_path()).collect() }
+        let mut outdated = BTreeSet::new();
+        for (path, content) in files {
+            let is_current = match before {
+                Some(tree) => tree.paths.contains(path) && tree.has_file(path, content, access).unwrap_or(false),
+                None => false,
+            };
+            if !is_current {
+                outdated.insert(path.as_path());
+            }
+        }
+        Change { files, access, outdated }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -121,7 +126,10 @@ impl<'f> Change<'f> {
 
     /// Returns the outdated file and its new content, if there is exactly one.
     pub(super) fn only_file(&self) -> Option<(&'f Path, &'f [u8])> {
-        let path = *self.outdated.first().filter(|_| self.outdated.len() == 1)?;
+        if self.outdated.len() != 1 {
+            return None;
+        }
+        let path = *self.outdated.first()?;
         Some((path, &self.files[path]))
     }
 }

@@ -45,7 +45,10 @@ pub(super) fn open_store(path: &Path, link: &OsStr) -> anyhow::Result<Store> {
 /// Returns the name of the version that the link names, if it is a link into its store.
 pub(super) fn linked_version(parent: &DirHandle, link: &OsStr) -> Option<OsString> {
     let target = parent.read_link(link).ok()?;
-    target.file_name().filter(|_| target.parent() == Some(store_name(link).as_ref())).map(OsStr::to_owned)
+    if target.parent() != Some(store_name(link).as_ref()) {
+        return None;
+    }
+    target.file_name().map(OsStr::to_owned)
 }
 
 pub(super) fn linked_tree(store: &Store, link: &OsStr) -> io::Result<Option<FileTree>> {
@@ -62,18 +65,22 @@ pub(super) fn replace(
     change: &Change<'_>,
     removals: &mut JoinSet<()>,
 ) -> anyhow::Result<()> {
-    let foreign = before.map(|tree| tree.foreign_entries(change.files)).transpose()?.unwrap_or_default();
+    let foreign = match before {
+        Some(tree) => tree.foreign_entries(change.files)?,
+        None => Vec::new(),
+    };
     let replaced = linked_version(&store.base, link);
     let (version, dir) = create_version(&store.dir)?;
-    let filled = create_list(&store.dir, &list_name(&version), change.files.keys())
-        .and_then(|()| fill_version(&dir, before, change));
-    if let Err(error) = filled.map_err(Into::into).and_then(|()| switch_link(store, link, &version)) {
-        if linked_version(&store.base, link).as_ref() != Some(&version) {
+    let filled = fill_version(store, &version, &dir, before, change).map_err(anyhow::Error::from);
+    if let Err(error) = filled.and_then(|()| switch_link(store, link, &version)) {
+        let is_linked = linked_version(&store.base, link).as_ref() == Some(&version);
+        if !is_linked {
             remove_version(&store.dir, &version);
         }
         return Err(error);
     }
-    let Some((before, replaced)) = before.zip(replaced) else { return Ok(()) };
+    let Some(before) = before else { return Ok(()) };
+    let Some(replaced) = replaced else { return Ok(()) };
     let store_dir = Arc::clone(&store.dir);
     while removals.try_join_next().is_some() {}
     removals.spawn(async move {
@@ -98,19 +105,35 @@ fn create_version(store: &DirHandle) -> io::Result<(OsString, DirHandle)> {
     }
 }
 
-fn fill_version(version: &DirHandle, before: Option<&FileTree>, change: &Change<'_>) -> io::Result<()> {
+/// Writes the list of a new version, and then its files.
+fn fill_version(
+    store: &Store,
+    version_name: &OsStr,
+    version: &DirHandle,
+    before: Option<&FileTree>,
+    change: &Change<'_>,
+) -> io::Result<()> {
+    create_list(&store.dir, &list_name(version_name), change.files.keys())?;
     for (path, content) in change.files {
         let (directory, name) = split(path);
         let dir = version.create_dirs(directory)?;
-        let unchanged = before.filter(|_| !change.outdated.contains(path.as_path()));
-        let old_dir = unchanged.and_then(|tree| tree.dir.open_dir(directory).ok());
-        // The link fails if the file has just been deleted.
-        if old_dir.is_none_or(|old_dir| linkat(old_dir, name, &dir, name, AtFlags::empty()).is_err()) {
+        let is_linked = match before {
+            Some(tree) if !change.outdated.contains(path.as_path()) => link_old_file(tree, path, &dir),
+            Some(_) | None => false,
+        };
+        if !is_linked {
             change.access.create_file(&dir, name, content)?;
         }
     }
     // Without a flush, the files could be empty after a power cut.
     version.sync_file_system()
+}
+
+/// Gives a file of the previous version a second name in `to`. Returns false if that fails, as for a file that has just been deleted.
+fn link_old_file(before: &FileTree, path: &Path, to: &DirHandle) -> bool {
+    let (directory, name) = split(path);
+    let Ok(old_dir) = before.dir.open_dir(directory) else { return false };
+    linkat(old_dir, name, to, name, AtFlags::empty()).is_ok()
 }
 
 fn switch_link(store: &Store, link: &OsStr, version: &OsStr) -> anyhow::Result<()> {
@@ -134,7 +157,9 @@ pub(super) fn remove_replaced(store: &Store, link: &OsStr) {
     let linked = linked_version(&store.base, link);
     let names = store.dir.names().unwrap_or_default();
     let versions = names.iter().filter(|name| name.as_bytes().starts_with(VERSION_PREFIX.as_bytes()));
-    versions.filter(|name| Some(*name) != linked.as_ref()).for_each(|name| remove_version(&store.dir, name));
+    for version in versions.filter(|name| Some(*name) != linked.as_ref()) {
+        remove_version(&store.dir, version);
+    }
 }
 
 /// Removes what was written into a version. Whatever else it contains stays, and so does what cannot be removed now.
