@@ -47,7 +47,7 @@ fn main() -> ExitCode {
         (Ok(raft), Ok(http)) => (raft, http),
         (Err(error), _) | (_, Err(error)) => return report_failure(&error, EXIT_FAILED),
     };
-    let _on = raft.enter();
+    let _runtime_guard = raft.enter();
     // Installed before the configuration is read. A SIGHUP in the meantime then causes a reload, and does not end the process.
     let hangups = match shutdown::install_reload_signals() {
         Ok(hangups) => hangups,
@@ -114,8 +114,10 @@ fn build_runtime(name: &str) -> io::Result<Runtime> {
 
 async fn run(loaded: LoadedConfig, http: &Handle, stop: CancellationToken, hangups: ReloadSignals) -> ExitCode {
     let agent = stop.run_until_cancelled(AdmittedAgent::load_or_join(loaded.config())).await;
+    if stop.is_cancelled() {
+        return ExitCode::SUCCESS;
+    }
     match agent.unwrap_or(Err(NodeError::StoppedBeforeJoin)) {
-        _ if stop.is_cancelled() => return ExitCode::SUCCESS,
         Ok(None) => {}
         Ok(Some(host)) => return Box::pin(run_agent(host, loaded, http, stop, hangups)).await,
         Err(error) => return report_failure(&error, EXIT_FAILED),
@@ -166,7 +168,10 @@ async fn run_agent(
     let end = running.until_stopped(&stop).await;
     // An operator may have given a token for the next start to a host that leaves.
     let has_token = running.drain(end).await;
-    exit_or_restart(if has_token && end == ExitReason::LeftCluster { ExitReason::RestartToJoin } else { end }, &stop)
+    if has_token && end == ExitReason::LeftCluster {
+        return restart_unless_stopped(&stop);
+    }
+    exit_or_restart(end, &stop)
 }
 
 /// Returns the exit code, or starts this binary again.

@@ -128,7 +128,7 @@ pub async fn join_again(
     identity: &AgentIdentity,
     files: Option<TlsCredentials>,
 ) -> Result<AgentIdentity, InitOrJoinError> {
-    let key = KeyPair::from_pem(&identity.key_pem).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })?;
+    let key = KeyPair::from_pem(&identity.key_pem).map_err(|error| InitOrJoinError::failed(&error))?;
     let contacts: Vec<String> = token.contacts().iter().cloned().chain(found).collect();
     JoiningAgent::with_key(token, &identity.name, key)?
         .try_contacts(&contacts, files)
@@ -143,26 +143,27 @@ pub async fn join(parameters: &JoinParameters<'_>, me: &NewNodeConfig) -> Result
     let mut candidate = JoiningAgent::new(token, &me.name, &me.data_dir)?;
     let started = Instant::now();
     let mut pause = RETRY_DELAY_MIN;
-    let mut reported = None;
+    let mut last_reported = None;
     loop {
-        let found = discovery.find_contact_points().await.into_iter().map(|point| point.address);
-        let contacts: Vec<String> = preferred_contacts.iter().chain(token.contacts()).cloned().chain(found).collect();
-        let mut round = match candidate.try_contacts(&contacts, me.files()).await {
+        let discovered = discovery.find_contact_points().await.into_iter().map(|point| point.address);
+        let contacts: Vec<String> =
+            preferred_contacts.iter().chain(token.contacts()).cloned().chain(discovered).collect();
+        let mut failures = match candidate.try_contacts(&contacts, me.files()).await {
             Ok(identity) => return Ok(identity),
-            Err(round) => round,
+            Err(failures) => failures,
         };
         if contacts.is_empty() {
-            round.last_error = discovery.why_nothing_found().as_deref().map(describe_failed_discovery);
+            failures.last_error = discovery.why_nothing_found().as_deref().map(describe_failed_discovery);
         }
-        let is_final = round.refusal.as_ref().is_some_and(|(code, _)| *code != RefusalCode::TryLater);
-        let error = round.into_error();
+        let is_final = failures.refusal.as_ref().is_some_and(|(code, _)| *code != RefusalCode::TryLater);
+        let error = failures.into_error();
         if *is_interactive && (is_final || started.elapsed() >= JOIN_TIMEOUT) {
             return Err(error);
         }
-        if reported.as_ref() != Some(&error) {
+        if last_reported.as_ref() != Some(&error) {
             tracing::warn!(%error, "the agent of this host has not joined its cluster yet; it tries again");
             parameters.report_waiting_reason(&format!("joining with a token; {error}"));
-            reported = Some(error);
+            last_reported = Some(error);
         }
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
         pause = (pause * 2).min(RETRY_DELAY_MAX);
@@ -173,7 +174,7 @@ impl JoiningAgent<'_> {
     fn new<'t>(token: &'t Token, name: &str, data_dir: &Path) -> Result<JoiningAgent<'t>, InitOrJoinError> {
         // The key is the same after a crash, so that a host that missed the response is not refused because of its own name.
         let key = IdentityFiles::in_data_dir(data_dir).load_or_create_joining_key();
-        JoiningAgent::with_key(token, name, key.map_err(|error| InitOrJoinError::Failed { why: chain(&error) })?)
+        JoiningAgent::with_key(token, name, key.map_err(|error| InitOrJoinError::failed(&error))?)
     }
 
     fn with_key<'t>(token: &'t Token, name: &str, key: KeyPair) -> Result<JoiningAgent<'t>, InitOrJoinError> {
@@ -181,17 +182,13 @@ impl JoiningAgent<'_> {
             let why = "this token is for members; create one with `konsulctl cluster generate-token --role agent`";
             return Err(InitOrJoinError::Refused { why: why.to_owned() });
         };
-        let name = name.to_owned();
-        let rpc_address = String::new();
-        let http_url = String::new();
-        // An agent with another name is admitted and warns, because servers decide about permissions and DNS names.
-        let datacenter = ReportedDatacenter(None);
         let applicant = JoiningNode {
-            name,
-            rpc_address,
-            http_url,
+            name: name.to_owned(),
+            rpc_address: String::new(),
+            http_url: String::new(),
             versions: SupportedVersions::THIS_BINARY,
-            datacenter,
+            // An agent with another name is admitted and warns, because servers decide about permissions and DNS names.
+            datacenter: ReportedDatacenter(None),
             link: None,
             key,
             files: None,
@@ -206,7 +203,7 @@ impl JoiningAgent<'_> {
         files: Option<TlsCredentials>,
     ) -> Result<AgentIdentity, JoinFailures> {
         self.applicant.files = files;
-        let mut round = JoinFailures::default();
+        let mut failures = JoinFailures::default();
         for contact in contacts {
             match enrol::join(self.token, contact, &self.applicant).await {
                 Ok(JoinOutcome::AgentAdmitted {
@@ -216,29 +213,27 @@ impl JoiningAgent<'_> {
                 }) => {
                     let cluster = uuid::Uuid::from_bytes(cluster_id);
                     tracing::info!(%cluster, "the cluster admitted the agent of this host");
-                    let name = self.applicant.name.clone();
-                    let key_pem = self.applicant.key.serialize_pem();
                     return Ok(AgentIdentity {
                         cluster_id,
-                        name,
+                        name: self.applicant.name.clone(),
                         pin: self.ca_pin,
                         servers,
-                        key_pem,
+                        key_pem: self.applicant.key.serialize_pem(),
                         is_unused: true,
                         datacenter,
                     });
                 }
-                Ok(JoinOutcome::Refused { code, why }) => round.refusal = Some((code, why)),
+                Ok(JoinOutcome::Refused { code, why }) => failures.refusal = Some((code, why)),
                 Ok(JoinOutcome::NotLeader { .. }) => {
-                    round.last_error = Some("the cluster has no leader at present".to_owned())
+                    failures.last_error = Some("the cluster has no leader at present".to_owned())
                 }
                 Ok(JoinOutcome::NotMember | JoinOutcome::Admitted(_)) => {
-                    round.last_error = Some(format!("{contact} does not belong to the cluster of the token"));
+                    failures.last_error = Some(format!("{contact} does not belong to the cluster of the token"));
                 }
-                Err(error) => round.last_error = Some(chain(&error)),
+                Err(error) => failures.last_error = Some(chain(&error)),
             }
         }
-        Err(round)
+        Err(failures)
     }
 }
 

@@ -1,9 +1,9 @@
 //! The address of a host in the catalog, which may differ from the one that other nodes connect to.
 //!
-//! The leader asks each member for it. A member does not write it itself, because a leader up to 0.4.0 would undo each such write.
+//! The leader asks each member for it. A member does not write it itself, because the leader owns the rows of all members.
 
 use super::local_address;
-use crate::raft::{Consensus, LocalFault, local_faults};
+use crate::raft::{Consensus, LocalFault, LocalFaults, local_faults};
 use bytes::Bytes;
 use ipnet::IpNet;
 use std::fmt;
@@ -40,28 +40,27 @@ impl AddressSelector {
         if let Ok(network) = text.parse() {
             return Some(AddressSelector::Network(network));
         }
-        // Only the number of a VLAN or an alias may follow the name, so that a domain is not taken for an interface.
-        let (name, number) = text.split_once(['.', ':']).unwrap_or((text, "0"));
-        let is_name = name.starts_with(|first: char| first.is_ascii_alphabetic())
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-        let is_interface = is_name && number.parse::<u16>().is_ok() && text.len() <= INTERFACE_NAME_BYTES_MAX;
-        is_interface.then(|| AddressSelector::Interface(text.to_owned()))
+        is_interface_name(text).then(|| AddressSelector::Interface(text.to_owned()))
     }
 
     /// Selects among the addresses of a host: the first that matches, and IPv4 before IPv6. Addresses on `lo` and on bridges for
     /// containers come last, because other hosts usually have them, too.
-    pub fn select(&self, own: &[(String, IpAddr)]) -> Option<IpAddr> {
-        let first = |matches: &dyn Fn(&str, &IpAddr) -> bool| {
-            let is_shared = |name: &str| name == "lo" || local_address::is_container_bridge(name);
-            let matching = own.iter().filter(|(name, ip)| matches(name, ip));
-            matching.min_by_key(|(name, ip)| (is_shared(name), ip.is_ipv6())).map(|(_, ip)| *ip)
-        };
+    pub fn select(&self, host_addresses: &[(String, IpAddr)]) -> Option<IpAddr> {
+        if let AddressSelector::Fixed(ip) = self {
+            return Some(*ip);
+        }
+        let matching = host_addresses.iter().filter(|(interface, ip)| self.matches(interface, *ip));
+        let (_, best) = matching.min_by_key(|(interface, ip)| (is_host_internal(interface), ip.is_ipv6()))?;
+        Some(*best)
+    }
+
+    fn matches(&self, interface: &str, ip: IpAddr) -> bool {
         match self {
-            AddressSelector::Fixed(ip) => Some(*ip),
+            AddressSelector::Fixed(wanted) => ip == *wanted,
             AddressSelector::Network(network) => {
-                first(&|_, ip| network.contains(ip) && ip.is_loopback() == network.addr().is_loopback())
+                network.contains(&ip) && ip.is_loopback() == network.addr().is_loopback()
             }
-            AddressSelector::Interface(wanted) => first(&|name, _| name == wanted),
+            AddressSelector::Interface(wanted) => interface == wanted,
         }
     }
 }
@@ -79,6 +78,19 @@ impl fmt::Display for AddressSelector {
 /// Returns whether clients could connect to this address.
 pub fn is_unicast(ip: IpAddr) -> bool {
     !ip.is_unspecified() && !ip.is_multicast()
+}
+
+fn is_interface_name(text: &str) -> bool {
+    // Only the number of a VLAN or an alias may follow the name, so that a domain is not taken for an interface.
+    let (name, number) = text.split_once(['.', ':']).unwrap_or((text, "0"));
+    name.starts_with(|first: char| first.is_ascii_alphabetic())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        && number.parse::<u16>().is_ok()
+        && text.len() <= INTERFACE_NAME_BYTES_MAX
+}
+
+fn is_host_internal(interface: &str) -> bool {
+    interface == "lo" || local_address::is_container_bridge(interface)
 }
 
 /// The address that a member wants to have in the catalog.
@@ -100,10 +112,17 @@ impl DesiredCatalogAddress {
         }
     }
 
-    /// Reads a response. Those of versions up to 0.4.0 have no mark.
+    /// Reads the result of [`DesiredCatalogAddress::encode`].
     fn decode(response: &[u8]) -> DesiredCatalogAddress {
-        let Some(text) = response.strip_prefix(&[MESSAGE_TAG]) else { return DesiredCatalogAddress::SameAsPeerAddress };
-        String::from_utf8_lossy(text).parse().map_or(DesiredCatalogAddress::Unknown, DesiredCatalogAddress::Specific)
+        if response.is_empty() {
+            return DesiredCatalogAddress::SameAsPeerAddress;
+        }
+        if let Some(text) = response.strip_prefix(&[MESSAGE_TAG])
+            && let Ok(ip) = String::from_utf8_lossy(text).parse()
+        {
+            return DesiredCatalogAddress::Specific(ip);
+        }
+        DesiredCatalogAddress::Unknown
     }
 }
 
@@ -134,33 +153,19 @@ impl CatalogAddressResolver {
             local_faults(&self.consensus).set(FAULT_SUBJECT, None);
             return DesiredCatalogAddress::SameAsPeerAddress;
         }
-        let Ok(turn) = Arc::clone(&self.lookup_lock).try_lock_owned() else {
+        let Ok(lookup_guard) = Arc::clone(&self.lookup_lock).try_lock_owned() else {
             return DesiredCatalogAddress::Unknown;
         };
         let CatalogAddressResolver { selector, peer_listen, .. } = self.clone();
         let faults = local_faults(&self.consensus).clone();
         let lookup = spawn_blocking(move || {
-            let _turn = turn;
-            let found = match &selector {
-                Some(selector) => selector.select(&local_address::permanent_addresses()),
-                None => resolve(&advertised, peer_listen),
-            };
-            let sought = selector.map_or(advertised, |selector| selector.to_string());
-            let fault = found.is_none().then(|| LocalFault {
-                text: "finds no address for the catalog".to_owned(),
-                cause: format!("nothing matches {sought}, so DNS returns its former address; check node.address"),
-                prevents_serving: false,
-            });
-            if faults.set(FAULT_SUBJECT, fault) && found.is_none() {
-                tracing::warn!(
-                    sought,
-                    "this host finds no IP address for the catalog, and keeps its present one; check node.address"
-                );
-            }
-            found
+            let _lookup_guard = lookup_guard;
+            find_address(selector.as_ref(), &advertised, peer_listen, &faults)
         });
-        let found = timeout(LOOKUP_TIMEOUT, lookup).await.ok().and_then(Result::ok).flatten();
-        found.map_or(DesiredCatalogAddress::Unknown, DesiredCatalogAddress::Specific)
+        match timeout(LOOKUP_TIMEOUT, lookup).await {
+            Ok(Ok(Some(ip))) => DesiredCatalogAddress::Specific(ip),
+            Ok(Ok(None) | Err(_)) | Err(_) => DesiredCatalogAddress::Unknown,
+        }
     }
 
     /// Returns the address that the member with this id wants.
@@ -169,21 +174,60 @@ impl CatalogAddressResolver {
             return self.desired_address().await;
         }
         let Some(peer) = self.consensus.member(id) else { return DesiredCatalogAddress::Unknown };
-        let response = self.consensus.call_member(&peer, &[MESSAGE_TAG], RESPONSE_TIMEOUT).await;
-        response.map_or(DesiredCatalogAddress::Unknown, |response| DesiredCatalogAddress::decode(&response))
+        match self.consensus.call_member(&peer, &[MESSAGE_TAG], RESPONSE_TIMEOUT).await {
+            Ok(response) => DesiredCatalogAddress::decode(&response),
+            Err(_) => DesiredCatalogAddress::Unknown,
+        }
     }
+}
+
+/// Looks up the address of this host, and records a fault if there is none. It blocks.
+fn find_address(
+    selector: Option<&AddressSelector>,
+    advertised: &str,
+    peer_listen: SocketAddr,
+    faults: &LocalFaults,
+) -> Option<IpAddr> {
+    let address = match selector {
+        Some(selector) => selector.select(&local_address::permanent_addresses()),
+        None => resolve(advertised, peer_listen),
+    };
+    if address.is_some() {
+        faults.set(FAULT_SUBJECT, None);
+        return address;
+    }
+    let sought = match selector {
+        Some(selector) => selector.to_string(),
+        None => advertised.to_owned(),
+    };
+    let fault = LocalFault {
+        text: "finds no address for the catalog".to_owned(),
+        cause: format!("nothing matches {sought}, so DNS returns its former address; check node.address"),
+        prevents_serving: false,
+    };
+    let is_new_fault = faults.set(FAULT_SUBJECT, Some(fault));
+    if is_new_fault {
+        tracing::warn!(
+            sought,
+            "this host finds no IP address for the catalog, and keeps its present one; check node.address"
+        );
+    }
+    None
 }
 
 /// Resolves the `name:port` of this host. The result does not depend on the order of the records.
 fn resolve(advertised: &str, listen: SocketAddr) -> Option<IpAddr> {
     let name = advertised.rsplit_once(':').map_or(advertised, |(name, _port)| name);
-    let found = (name, 0).to_socket_addrs().ok()?.map(|address| address.ip());
-    let ip = found.min_by_key(|ip| (ip.is_loopback(), *ip != listen.ip(), *ip))?;
+    let resolved = (name, 0).to_socket_addrs().ok()?.map(|address| address.ip());
+    // Loopback addresses come last. Among the others, the listener's is preferred, and then the lowest.
+    let ip = resolved.min_by_key(|ip| (ip.is_loopback(), *ip != listen.ip(), *ip))?;
     if !ip.is_loopback() || name == "localhost" {
         return Some(ip);
     }
     // Debian's /etc/hosts gives the name of the host the address 127.0.1.1, which other hosts cannot use.
-    local_address::advertised_address(None, listen, None).ok()?.parse().ok().as_ref().map(SocketAddr::ip)
+    let detected = local_address::advertised_address(None, listen, None).ok()?;
+    let detected: SocketAddr = detected.parse().ok()?;
+    Some(detected.ip())
 }
 
 #[cfg(test)]
@@ -227,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_catalog_address_of_a_member_of_an_earlier_version_defaults_to_its_peer_address() {
+    fn a_desired_address_is_decoded_as_it_was_encoded_and_any_other_response_is_unknown() {
         for wanted in [
             DesiredCatalogAddress::SameAsPeerAddress,
             DesiredCatalogAddress::Unknown,
@@ -235,6 +279,6 @@ mod tests {
         ] {
             assert_eq!(DesiredCatalogAddress::decode(&wanted.encode()), wanted);
         }
-        assert_eq!(DesiredCatalogAddress::decode(b"\x01\x07unknown request"), DesiredCatalogAddress::SameAsPeerAddress);
+        assert_eq!(DesiredCatalogAddress::decode(b"\x01\x07unknown request"), DesiredCatalogAddress::Unknown);
     }
 }

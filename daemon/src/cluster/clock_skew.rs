@@ -17,14 +17,13 @@ pub fn respond_with_time(clock: Clock) -> Bytes {
     clock.wall().as_millis().to_string().into()
 }
 
-/// Returns by how many milliseconds the clocks differ from that of this node, by node id. Silent members are missing, and so are those with
-/// a version up to 0.4.
+/// Returns by how many milliseconds the clocks differ from that of this node, by node id. Silent members are missing.
 pub async fn measure_skew_ms_by_node(consensus: &Consensus, clock: Clock) -> BTreeMap<u64, u64> {
     let members = consensus.status().members;
     let requests = members.iter().map(|member| async {
         let sent_ms = clock.wall().as_millis();
-        let there_ms = fetch_time_ms(consensus, &member.peer, clock).await?;
-        Some((member.peer.id, skew_ms(sent_ms, there_ms, clock.wall().as_millis())))
+        let member_ms = fetch_time_ms(consensus, &member.peer, clock).await?;
+        Some((member.peer.id, skew_ms(sent_ms, member_ms, clock.wall().as_millis())))
     });
     join_all(requests).await.into_iter().flatten().collect()
 }
@@ -52,8 +51,8 @@ async fn fetch_time_ms(consensus: &Consensus, member: &Peer, clock: Clock) -> Op
 }
 
 /// Returns the difference that the duration of the request cannot explain.
-fn skew_ms(sent_ms: u64, there_ms: u64, received_ms: u64) -> u64 {
-    sent_ms.saturating_sub(there_ms).max(there_ms.saturating_sub(received_ms))
+fn skew_ms(sent_ms: u64, member_ms: u64, received_ms: u64) -> u64 {
+    sent_ms.saturating_sub(member_ms).max(member_ms.saturating_sub(received_ms))
 }
 
 #[cfg(test)]

@@ -39,12 +39,21 @@ struct LiveProcess {
 
 impl LiveProcess {
     fn is_older_than(&self, other: &LiveProcess) -> bool {
+        // A process started at `first_heard_at - age`. Both ages change sides, because a timestamp cannot be negative.
         self.first_heard_at.plus(other.process.age) < other.first_heard_at.plus(self.process.age)
+    }
+
+    /// Returns the process with the age that it has now.
+    fn as_of(&self, now: Timestamp) -> AgentProcess {
+        let age = self.process.age.saturating_add(now.since(self.first_heard_at));
+        AgentProcess { random_id: self.process.random_id, age }
     }
 
     /// Returns for how long both processes were heard.
     fn overlap(&self, other: &LiveProcess) -> Duration {
-        self.last_heard_at.min(other.last_heard_at).since(self.first_heard_at.max(other.first_heard_at))
+        let start = self.first_heard_at.max(other.first_heard_at);
+        let end = self.last_heard_at.min(other.last_heard_at);
+        end.since(start)
     }
 }
 
@@ -52,22 +61,16 @@ impl HostProcesses {
     /// Notes a heartbeat.
     pub(super) fn record_heartbeat(&mut self, process: AgentProcess, now: Timestamp) {
         self.0.retain(|heard| now.since(heard.last_heard_at) < HEARTBEAT_TIMEOUT);
-        let has_place = self.0.len() < PROCESSES_MAX;
-        match self.0.iter_mut().find(|heard| heard.process.random_id == process.random_id) {
-            Some(heard) => heard.last_heard_at = now,
-            None if has_place => self.0.push(LiveProcess { process, first_heard_at: now, last_heard_at: now }),
-            None => {}
+        if let Some(known) = self.0.iter_mut().find(|heard| heard.process.random_id == process.random_id) {
+            known.last_heard_at = now;
+        } else if self.0.len() < PROCESSES_MAX {
+            self.0.push(LiveProcess { process, first_heard_at: now, last_heard_at: now });
         }
     }
 
     /// Returns the processes that were heard since this time, with their present age.
     pub(super) fn heard_since(&self, since: Timestamp, now: Timestamp) -> Vec<AgentProcess> {
-        let heard = self.0.iter().filter(|heard| heard.last_heard_at >= since);
-        let present = |LiveProcess { process, first_heard_at, .. }: &LiveProcess| AgentProcess {
-            random_id: process.random_id,
-            age: process.age.saturating_add(now.since(*first_heard_at)),
-        };
-        heard.map(present).collect()
+        self.0.iter().filter(|heard| heard.last_heard_at >= since).map(|heard| heard.as_of(now)).collect()
     }
 
     /// Returns whether one of them may run on a copy.
@@ -77,18 +80,23 @@ impl HostProcesses {
 
     /// Returns the numbers of the processes that run on copies.
     pub(super) fn process_ids_on_clones(&self) -> Vec<u64> {
-        let is_copy = |heard: &&LiveProcess| {
-            self.0.iter().any(|other| other.is_older_than(heard) && other.overlap(heard) >= OVERLAP_THRESHOLD)
-        };
-        self.0.iter().filter(is_copy).map(|heard| heard.process.random_id).collect()
+        self.0.iter().filter(|heard| self.runs_on_clone(heard)).map(|heard| heard.process.random_id).collect()
+    }
+
+    /// Returns whether an older process was heard at the same time as this one.
+    fn runs_on_clone(&self, process: &LiveProcess) -> bool {
+        self.0.iter().any(|other| other.is_older_than(process) && other.overlap(process) >= OVERLAP_THRESHOLD)
     }
 
     /// Returns the number of the process that started first, if several were heard lately. The others may run on copies.
     pub(super) fn oldest_id_if_several(&self, now: Timestamp) -> Option<u64> {
-        let lately: Vec<&LiveProcess> =
+        let recent: Vec<&LiveProcess> =
             self.0.iter().filter(|heard| now.since(heard.last_heard_at) < HEARTBEAT_TIMEOUT).collect();
-        let first = lately.iter().find(|heard| !lately.iter().any(|other| other.is_older_than(heard)))?;
-        (lately.len() > 1).then_some(first.process.random_id)
+        if recent.len() < 2 {
+            return None;
+        }
+        let oldest = recent.iter().find(|heard| !recent.iter().any(|other| other.is_older_than(heard)))?;
+        Some(oldest.process.random_id)
     }
 }
 

@@ -47,7 +47,7 @@ pub fn check_name(name: &str) -> Result<(), UnusableName> {
     }
 }
 
-/// The name at the end of a message about joining, where versions before 0.4.0 ignore it. `None`: the sender names none.
+/// The name at the end of a message about joining. `None`: the sender names none, and nothing is encoded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReportedDatacenter(pub Option<String>);
 
@@ -61,7 +61,10 @@ impl Encode for ReportedDatacenter {
 
 impl Decode<'_> for ReportedDatacenter {
     fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ReportedDatacenter, DecodeError> {
-        Ok(ReportedDatacenter(if from.rest().is_empty() { None } else { Some(from.str(name)?.to_owned()) }))
+        if from.rest().is_empty() {
+            return Ok(ReportedDatacenter(None));
+        }
+        Ok(ReportedDatacenter(Some(from.str(name)?.to_owned())))
     }
 }
 
@@ -106,7 +109,8 @@ impl Datacenter {
 
     /// Describes a configured name that differs from that of the cluster.
     pub fn describe_mismatch(&self) -> Option<String> {
-        ReportedDatacenter(self.configured_name.as_deref().cloned()).describe_mismatch(&self.name_in_cluster.load())
+        let configured = ReportedDatacenter(self.configured_name.as_deref().cloned());
+        configured.describe_mismatch(&self.name_in_cluster.load())
     }
 }
 
@@ -118,21 +122,21 @@ pub struct MemberDatacenter {
 }
 
 /// Answers the request of another member.
-pub fn respond_with_name(own: &str) -> Bytes {
-    [&[MESSAGE_TAG], own.as_bytes()].concat().into()
+pub fn respond_with_name(own_name: &str) -> Bytes {
+    [&[MESSAGE_TAG], own_name.as_bytes()].concat().into()
 }
 
-/// Returns the names that the members use, the lowest node id first. Members that do not answer or run a version before 0.4.0 are missing.
-pub async fn query_members(consensus: &Consensus, own: &str) -> Vec<MemberDatacenter> {
+/// Returns the names that the members use, the lowest node id first. Members that do not answer are missing.
+pub async fn query_members(consensus: &Consensus, own_name: &str) -> Vec<MemberDatacenter> {
     let status = consensus.status();
-    let myself = status.node.id;
+    let own_id = status.node.id;
     let mut members = status.members;
     members.sort_by_key(|member| member.peer.id);
     let mut requests = Vec::new();
     for MemberStatus { peer, .. } in members {
         requests.push(async move {
-            let name = if peer.id == myself {
-                own.to_owned()
+            let name = if peer.id == own_id {
+                own_name.to_owned()
             } else {
                 let response = consensus.call_member(&peer, &[MESSAGE_TAG], REQUEST_TIMEOUT).await.ok()?;
                 str::from_utf8(response.strip_prefix(&[MESSAGE_TAG])?).ok()?.to_owned()

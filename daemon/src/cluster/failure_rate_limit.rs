@@ -31,6 +31,7 @@ struct FailureCount {
 }
 
 impl FailureCount {
+    /// Returns the count without the failures that are forgotten by now.
     fn decayed(self, now: Timestamp) -> FailureCount {
         let forgotten = now.since(self.last_decay_at).as_nanos() / DECAY_INTERVAL.as_nanos();
         let forgotten = u32::try_from(forgotten).unwrap_or(u32::MAX);
@@ -52,13 +53,16 @@ impl<O: Eq + Hash> FailureRateLimiter<O> {
         if self.failed.len() >= ORIGINS_MAX && !self.failed.contains_key(&from) {
             self.evict(now);
         }
-        let before =
-            self.failed.get(&from).map_or(FailureCount { count: 0, last_decay_at: now }, |failed| failed.decayed(now));
+        let before = match self.failed.get(&from) {
+            Some(failed) => failed.decayed(now),
+            None => FailureCount { count: 0, last_decay_at: now },
+        };
         let count = before.count.saturating_add(1).min(FAILURE_BURST_MAX);
         self.failed.insert(from, FailureCount { count, ..before });
         count == FAILURE_BURST_MAX && before.count < FAILURE_BURST_MAX
     }
 
+    /// Forgets the origins with the fewest failures, until there is space for another one.
     fn evict(&mut self, now: Timestamp) {
         for threshold in 0..=FAILURE_BURST_MAX {
             self.failed.retain(|_, failed| failed.decayed(now).count > threshold);

@@ -5,6 +5,7 @@
 
 use super::token::Token;
 use crate::audit::Requester;
+use crate::telemetry::chain;
 use konsul_api::sync::lock;
 use std::sync::{Arc, Mutex};
 use tokio::sync::{mpsc, oneshot};
@@ -63,6 +64,13 @@ pub enum InitOrJoinError {
     Stopping,
 }
 
+impl InitOrJoinError {
+    /// Returns the error for a failure of this host, with all its causes.
+    pub fn failed(error: &(dyn std::error::Error + 'static)) -> InitOrJoinError {
+        InitOrJoinError::Failed { why: chain(error) }
+    }
+}
+
 /// Sends requests to the node and reports its status. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct InitOrJoinHandle {
@@ -95,32 +103,31 @@ pub struct InitOrJoinReceiver {
 pub fn init_or_join_channel() -> (InitOrJoinHandle, InitOrJoinReceiver) {
     // With a capacity of one, a second client gets the error that the node is busy.
     let (requests, queue) = mpsc::channel(1);
-    let doing = InitOrJoinActivity {
+    let activity = InitOrJoinActivity {
         description: "starting".to_owned(),
         is_idle: false,
         contacts: Vec::new(),
         has_joined: false,
     };
-    (
-        InitOrJoinHandle { requests, activity: Arc::new(Mutex::new(doing)), requester: Arc::default() },
-        InitOrJoinReceiver { queue },
-    )
+    let handle = InitOrJoinHandle { requests, activity: Arc::new(Mutex::new(activity)), requester: Arc::default() };
+    (handle, InitOrJoinReceiver { queue })
 }
 
 impl InitOrJoinHandle {
     /// Sends a request, and waits until the node is in a cluster and serves clients, or until it failed.
     pub async fn request(&self, kind: InitOrJoin, by: Requester) -> Result<InitOrJoinOutcome, InitOrJoinError> {
-        let doing = self.activity();
-        let busy = || InitOrJoinError::Busy { activity: doing.description.clone() };
-        if !doing.is_idle {
-            return Err(busy());
+        let activity = self.activity();
+        if !activity.is_idle {
+            return Err(InitOrJoinError::Busy { activity: activity.description });
         }
-        let (reply, answered) = oneshot::channel();
-        let place = self.requests.try_reserve().map_err(|_| busy())?;
+        let (reply, outcome) = oneshot::channel();
+        let Ok(queue_slot) = self.requests.try_reserve() else {
+            return Err(InitOrJoinError::Busy { activity: activity.description });
+        };
         // Set before the node takes the request, because a node that forms a cluster records who requested it.
         *lock(&self.requester) = Some(by);
-        place.send(InitOrJoinRequest { kind, reply });
-        answered.await.unwrap_or(Err(InitOrJoinError::Stopping))
+        queue_slot.send(InitOrJoinRequest { kind, reply });
+        outcome.await.unwrap_or(Err(InitOrJoinError::Stopping))
     }
 
     /// Returns the client whose request was accepted last; `None`: the node joined or formed its cluster as configured.
@@ -133,22 +140,29 @@ impl InitOrJoinHandle {
         lock(&self.activity).clone()
     }
 
-    /// Sets the activity of the node. `idle`: it accepts a request.
-    pub fn set_activity(&self, what: impl Into<String>, idle: bool) {
-        let mut doing = lock(&self.activity);
-        doing.description = what.into();
-        doing.is_idle = idle;
+    /// Reports an activity during which the node accepts a request.
+    pub fn set_available(&self, description: impl Into<String>) {
+        let mut activity = lock(&self.activity);
+        activity.description = description.into();
+        activity.is_idle = true;
+    }
+
+    /// Reports an activity during which the node refuses requests.
+    pub fn set_busy(&self, description: impl Into<String>) {
+        let mut activity = lock(&self.activity);
+        activity.description = description.into();
+        activity.is_idle = false;
     }
 
     /// Reports that the node is a member. It serves clients as soon as it has received the state of its cluster.
     pub fn set_joined(&self) {
-        self.set_activity("it has joined its cluster, and waits until a leader has sent the state", false);
+        self.set_busy("it has joined its cluster, and waits until a leader has sent the state");
         lock(&self.activity).has_joined = true;
     }
 
     /// Reports that the node has the state of its cluster, and why that cluster is not complete.
     pub fn set_incomplete(&self, why: String) {
-        self.set_activity(why, false);
+        self.set_busy(why);
         lock(&self.activity).has_joined = false;
     }
 
@@ -185,7 +199,7 @@ mod tests {
             entry_handle.request(InitOrJoin::Init { datacenter: None }, by("a")).await,
             Err(InitOrJoinError::Busy { activity: "starting".to_owned() })
         );
-        entry_handle.set_activity("waiting", true);
+        entry_handle.set_available("waiting");
         assert_eq!(entry_handle.requester(), None, "nothing was taken yet");
         let first = tokio::spawn({
             let (entry_handle, by) = (entry_handle.clone(), by("b"));
@@ -193,7 +207,7 @@ mod tests {
         });
         let requested = wishes.next().await;
         assert_eq!(entry_handle.requester(), Some(by("b")));
-        entry_handle.set_activity("forming", false);
+        entry_handle.set_busy("forming");
         assert_eq!(
             entry_handle.request(InitOrJoin::Init { datacenter: None }, by("c")).await,
             Err(InitOrJoinError::Busy { activity: "forming".to_owned() })
@@ -201,7 +215,7 @@ mod tests {
         let entered = InitOrJoinOutcome { cluster_id: [7; 16], node_id: 1 };
         requested.reply(Ok(entered.clone()));
         assert_eq!(first.await.unwrap(), Ok(entered));
-        entry_handle.set_activity("waiting", true);
+        entry_handle.set_available("waiting");
         drop(wishes);
         assert!(matches!(
             entry_handle.request(InitOrJoin::Init { datacenter: None }, by("d")).await,

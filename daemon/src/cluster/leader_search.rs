@@ -28,9 +28,13 @@ async fn search_if_leaderless(consensus: &Consensus, discovery: &Discovery, list
     if !consensus.announcer().is_leaderless() {
         return POLL_INTERVAL;
     }
-    let points = discovery.find_contact_points().await.into_iter().map(|point| point.address);
-    let is_own =
-        |point: &String| point.parse().is_ok_and(|address| local_address::is_own_peer_listener(address, listen));
-    consensus.announcer().announce_at_addresses(&points.filter(|point| !is_own(point)).collect::<Vec<String>>()).await;
+    let points = discovery.find_contact_points().await;
+    let mut addresses: Vec<String> = points.into_iter().map(|point| point.address).collect();
+    addresses.retain(|address| !is_own_address(address, listen));
+    consensus.announcer().announce_at_addresses(&addresses).await;
     discovery.next_pause()
+}
+
+fn is_own_address(address: &str, listen: SocketAddr) -> bool {
+    address.parse().is_ok_and(|address| local_address::is_own_peer_listener(address, listen))
 }

@@ -38,7 +38,10 @@ pub async fn change(
         let permit = consensus.permit(Consistency::Leader).await?;
         let row = consensus.view(&permit)?.link(datacenter)?;
         let index = row.as_ref().map_or(0, |row| row.modify_index.get());
-        let before = row.map_or_else(|| Link { datacenter: datacenter.to_owned(), ..Link::default() }, |row| row.value);
+        let before = match row {
+            Some(row) => row.value,
+            None => Link { datacenter: datacenter.to_owned(), ..Link::default() },
+        };
         let mut link = before.clone();
         edit(&mut link).map_err(LinkChangeError::Refused)?;
         if link == before {

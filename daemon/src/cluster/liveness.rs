@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 /// First byte of each report. It distinguishes reports from the requests of other services.
 pub const MESSAGE_TAG: u8 = b'a';
 const REPORT_FORMAT_VERSION: u8 = 3;
-/// The first bytes of an inquiry, and of its response. Versions before 0.6.0 take it for a report that they cannot read.
+/// The first bytes of an inquiry, and of its response.
 pub const INQUIRY_PREFIX: [u8; 2] = [MESSAGE_TAG, b'?'];
 /// The silence during which the leader asks about a host. A heartbeat and its report take up to 3.5 seconds.
 const INQUIRY_WINDOW: Range<Duration> = Duration::from_secs(4)..Duration::from_secs(8);
@@ -54,6 +54,23 @@ struct CompleteCloneFindings {
     oldest_process_by_host: BTreeMap<String, u64>,
     /// The findings consider the heartbeats until this time.
     covers_heartbeats_until: Timestamp,
+}
+
+impl CompleteCloneFindings {
+    /// Returns whether no older process of this host was heard, except those in `ended`.
+    fn has_no_older_process(&self, host: &str, process: AgentProcess, ended: &[u64]) -> bool {
+        match self.oldest_process_by_host.get(host) {
+            Some(oldest) => *oldest == process.random_id || ended.contains(oldest),
+            None => true,
+        }
+    }
+}
+
+/// A leader that has answered every report since some time.
+#[derive(Debug, Clone, Copy)]
+struct AnsweringLeader {
+    id: u64,
+    since: Timestamp,
 }
 
 /// The agents that were heard lately. Cheap to clone.
@@ -135,13 +152,13 @@ impl AgentLiveness {
         let now = self.clock.now();
         let host = heard.entry(name.to_ascii_lowercase()).or_default();
         let is_new = host.last_heard_at == Timestamp::default();
-        let returns = is_new || now.since(host.last_heard_at) >= LONG_SILENCE_THRESHOLD;
+        let has_returned = is_new || now.since(host.last_heard_at) >= LONG_SILENCE_THRESHOLD;
         host.last_heard_at = now;
         if let Some(process) = process {
             host.processes.record_heartbeat(process, now);
         }
         drop(heard);
-        if returns {
+        if has_returned {
             self.host_heard_again.send_replace(());
         }
     }
@@ -165,63 +182,67 @@ impl AgentLiveness {
     /// `ended`: the numbers of its predecessors that have stopped in order.
     pub async fn until_known_as_original(&self, name: &str, process: AgentProcess, ended: &[u64]) {
         self.record_heartbeat(name, process);
-        let heard = self.clock.now();
+        let heard_at = self.clock.now();
         let name = name.to_ascii_lowercase();
-        let mut settled = self.complete_findings.subscribe();
+        let mut findings = self.complete_findings.subscribe();
         // The next report is sent at once.
         self.host_heard_again.send_replace(());
-        let is_first = |settled: &CompleteCloneFindings| {
-            settled.covers_heartbeats_until > heard
-                && settled
-                    .oldest_process_by_host
-                    .get(&name)
-                    .is_none_or(|first| *first == process.random_id || ended.contains(first))
-        };
+        let confirmed = findings.wait_for(|findings| {
+            findings.covers_heartbeats_until > heard_at && findings.has_no_older_process(&name, process, ended)
+        });
         // The sender exists as long as this value.
-        drop(settled.wait_for(is_first).await);
+        drop(confirmed.await);
     }
 
     /// Reports to the leader which hosts this server heard, until `stop`.
     pub async fn run(self, consensus: Consensus, stop: CancellationToken) {
-        let mut reported = self.clock.now();
+        let mut last_report_at = self.clock.now();
         let mut rounds = self.ticker();
-        // The id of the leader, and since when it has answered every report.
-        let mut led_since: Option<(u64, Timestamp)> = None;
+        let mut answering_leader: Option<AnsweringLeader> = None;
         while stop.run_until_cancelled(rounds.tick()).await.is_some() {
             if consensus.leader_contact().is_leader {
                 stop.run_until_cancelled(self.inquire_about_overdue_hosts(&consensus)).await;
             }
             let now = self.clock.now();
-            let report = self.encode_report(std::mem::replace(&mut reported, now));
+            let report = self.encode_report(last_report_at);
+            // Each agent is heard again before the leader misses it, so a lost report is not repeated.
+            last_report_at = now;
             let leader = consensus.leader();
-            let leader_id = leader.as_ref().map(|leader| leader.id);
-            let other = leader.filter(|leader| leader.id != consensus.identity().node_id);
-            let found = match (report, other) {
-                // Each agent is heard again before the leader misses it, so a lost report is not repeated.
-                (Some(report), Some(leader)) => {
-                    stop.run_until_cancelled(send_report(&consensus, &leader, &report)).await.flatten()
+            let findings = match (report, &leader) {
+                (Some(report), Some(leader)) if leader.id != consensus.identity().node_id => {
+                    stop.run_until_cancelled(send_report(&consensus, leader, &report)).await.flatten()
                 }
-                (Some(_) | None, _) => Some(self.find_cloned_hosts()),
+                _ => Some(self.find_cloned_hosts()),
             };
-            let Some(ClonedHostFindings { processes_on_clones, oldest_process_by_host }) = found else {
-                led_since = None;
+            let Some(ClonedHostFindings { processes_on_clones, oldest_process_by_host }) = findings else {
+                answering_leader = None;
                 continue;
             };
             self.set_refused_processes(processes_on_clones);
-            led_since = leader_id.map(|id| led_since.filter(|(known, _)| *known == id).unwrap_or((id, now)));
+            answering_leader = match (answering_leader, leader) {
+                (Some(known), Some(leader)) if known.id == leader.id => Some(known),
+                (_, Some(leader)) => Some(AnsweringLeader { id: leader.id, since: now }),
+                (_, None) => None,
+            };
             // By then, every agent has sent a heartbeat that reached this leader.
-            if led_since.is_some_and(|(_, since)| now.since(since) >= HEARTBEAT_TIMEOUT) {
+            if answering_leader.is_some_and(|leader| now.since(leader.since) >= HEARTBEAT_TIMEOUT) {
                 self.complete_findings
                     .send_replace(CompleteCloneFindings { oldest_process_by_host, covers_heartbeats_until: now });
             }
         }
     }
 
+    /// Returns the names of the hosts whose silence is within [`INQUIRY_WINDOW`].
+    fn overdue_hosts(&self) -> Vec<String> {
+        let now = self.clock.now();
+        let heard = lock(&self.heard);
+        let overdue = heard.iter().filter(|(_, host)| INQUIRY_WINDOW.contains(&now.since(host.last_heard_at)));
+        overdue.map(|(name, _)| name.clone()).collect()
+    }
+
     /// Asks the other members when they last heard the hosts that this leader misses.
     async fn inquire_about_overdue_hosts(&self, consensus: &Consensus) {
-        let now = self.clock.now();
-        let is_overdue = |(_, host): &(&String, &HostLiveness)| INQUIRY_WINDOW.contains(&now.since(host.last_heard_at));
-        let overdue: Vec<String> = lock(&self.heard).iter().filter(is_overdue).map(|(name, _)| name.clone()).collect();
+        let overdue = self.overdue_hosts();
         if overdue.is_empty() {
             return;
         }
@@ -260,7 +281,8 @@ impl AgentLiveness {
         let mut heard = lock(&self.heard);
         for (name, silence) in decode_silences(response) {
             if let Some(host) = heard.get_mut(name) {
-                host.last_heard_at = host.last_heard_at.max(Timestamp::from_start(uptime.saturating_sub(silence)));
+                let heard_by_member_at = Timestamp::from_start(uptime.saturating_sub(silence));
+                host.last_heard_at = host.last_heard_at.max(heard_by_member_at);
             }
         }
     }
@@ -295,10 +317,14 @@ impl AgentLiveness {
     /// Notes the hosts in the report of another server. The response contains the findings.
     pub fn handle_report(&self, report: &[u8]) -> Bytes {
         match decode_report(report) {
-            Ok(hosts) => hosts.into_iter().for_each(|ReportedHost { name, processes }| {
-                self.record_request(name);
-                processes.into_iter().for_each(|process| self.record_heartbeat(name, process));
-            }),
+            Ok(hosts) => {
+                for ReportedHost { name, processes } in hosts {
+                    self.record_request(name);
+                    for process in processes {
+                        self.record_heartbeat(name, process);
+                    }
+                }
+            }
             Err(error) => tracing::debug!(%error, "the report of a server about agents cannot be read"),
         }
         self.find_cloned_hosts().encode()
@@ -307,16 +333,16 @@ impl AgentLiveness {
     /// Returns what this server finds in the heartbeats that it knows.
     fn find_cloned_hosts(&self) -> ClonedHostFindings {
         let now = self.clock.now();
-        let mut found = ClonedHostFindings::default();
+        let mut findings = ClonedHostFindings::default();
         for (name, host) in lock(&self.heard).iter().filter(|(_, host)| host.processes.may_include_clone()) {
-            found
-                .processes_on_clones
-                .extend(host.processes.process_ids_on_clones().into_iter().map(|number| (name.clone(), number)));
-            found
-                .oldest_process_by_host
-                .extend(host.processes.oldest_id_if_several(now).map(|number| (name.clone(), number)));
+            for process_id in host.processes.process_ids_on_clones() {
+                findings.processes_on_clones.insert((name.clone(), process_id));
+            }
+            if let Some(process_id) = host.processes.oldest_id_if_several(now) {
+                findings.oldest_process_by_host.insert(name.clone(), process_id);
+            }
         }
-        found
+        findings
     }
 
     /// Refuses the heartbeats of these processes, and of no others.
@@ -344,11 +370,11 @@ async fn send_report(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Opt
             return None;
         }
     };
-    let found = ClonedHostFindings::decode(&response);
-    found.inspect_err(|error| tracing::debug!(%error, "the leader's response about agents cannot be read")).ok()
+    let findings = ClonedHostFindings::decode(&response);
+    findings.inspect_err(|error| tracing::debug!(%error, "the leader's response about agents cannot be read")).ok()
 }
 
-/// Decodes an inquiry or its response. Any other message, such as the response of an earlier version, names no host.
+/// Decodes an inquiry or its response. Any other message, such as an empty response, names no host.
 fn decode_silences(message: &[u8]) -> Vec<(&str, Duration)> {
     let Some(list) = message.strip_prefix(&INQUIRY_PREFIX) else { return Vec::new() };
     let silences =
@@ -393,12 +419,10 @@ impl ClonedHostFindings {
     fn decode(response: &[u8]) -> Result<ClonedHostFindings, DecodeError> {
         let mut from = Reader::new(response);
         from.expect_version("version of a response about agents", REPORT_FORMAT_VERSION)?;
-        let [copies, firsts] = [read_processes(&mut from)?, read_processes(&mut from)?];
+        let processes_on_clones = read_processes(&mut from)?.into_iter().collect();
+        let oldest_process_by_host = read_processes(&mut from)?.into_iter().collect();
         from.expect_end("response about agents")?;
-        Ok(ClonedHostFindings {
-            processes_on_clones: copies.into_iter().collect(),
-            oldest_process_by_host: firsts.into_iter().collect(),
-        })
+        Ok(ClonedHostFindings { processes_on_clones, oldest_process_by_host })
     }
 }
 

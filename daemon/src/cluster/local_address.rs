@@ -1,6 +1,6 @@
 //! Determines the addresses at which other nodes can reach this host.
 
-use nix::ifaddrs::getifaddrs;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
@@ -37,8 +37,7 @@ struct LocalAddress {
 impl LocalAddress {
     /// Returns whether other hosts can connect to it. They could use an IPv6 link-local address only with the name of an interface.
     fn is_reachable(&self) -> bool {
-        let link_local = matches!(self.ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
-        !self.ip.is_loopback() && !link_local && !self.is_on_container_bridge
+        !self.ip.is_loopback() && !is_ipv6_link_local(self.ip) && !self.is_on_container_bridge
     }
 }
 
@@ -58,8 +57,8 @@ fn current_host_network() -> HostNetwork<fn(SocketAddr) -> Option<IpAddr>> {
 
 /// Returns the addresses that can stand for this host in the catalog, each with its interface, in the order of the kernel.
 pub fn permanent_addresses() -> Vec<(String, IpAddr)> {
-    let is_link_local = |ip| matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
-    let permanent = interface_addresses().into_iter().filter(|(_, own)| !own.is_temporary && !is_link_local(own.ip));
+    let permanent =
+        interface_addresses().into_iter().filter(|(_, own)| !own.is_temporary && !is_ipv6_link_local(own.ip));
     permanent.map(|(name, own)| (name, own.ip)).collect()
 }
 
@@ -67,19 +66,41 @@ fn interface_addresses() -> Vec<(String, LocalAddress)> {
     let temporary =
         std::fs::read_to_string("/proc/net/if_inet6").map(|text| parse_temporary_addresses(&text)).unwrap_or_default();
     let interfaces = getifaddrs().into_iter().flatten();
-    let up = interfaces.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
-    let own = |interface: nix::ifaddrs::InterfaceAddress| {
-        let address = interface.address?;
-        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
-        let ip = v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))?;
-        let own = LocalAddress {
+    let mut addresses = Vec::new();
+    for interface in interfaces.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP)) {
+        let Some(ip) = ip_of(&interface) else { continue };
+        let address = LocalAddress {
             ip,
             is_temporary: temporary.contains(&ip),
             is_on_container_bridge: is_container_bridge(&interface.interface_name),
         };
-        Some((interface.interface_name, own))
-    };
-    up.filter_map(own).collect()
+        addresses.push((interface.interface_name, address));
+    }
+    addresses
+}
+
+fn ip_of(interface: &InterfaceAddress) -> Option<IpAddr> {
+    let address = interface.address.as_ref()?;
+    if let Some(v4) = address.as_sockaddr_in() {
+        return Some(IpAddr::V4(v4.ip()));
+    }
+    address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip()))
+}
+
+fn is_ipv6_link_local(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local())
+}
+
+/// Returns the first 64 bits of an IPv6 address, which name its network.
+fn ipv6_network(ip: IpAddr) -> Option<u128> {
+    match ip {
+        IpAddr::V4(_) => None,
+        IpAddr::V6(v6) => Some(v6.to_bits() >> 64),
+    }
+}
+
+fn format_ips(ips: &[IpAddr]) -> String {
+    ips.iter().map(IpAddr::to_string).collect::<Vec<String>>().join(", ")
 }
 
 /// Returns whether this is the name of a bridge for containers. Other bridges, such as `br0`, often have the only address of a host.
@@ -91,13 +112,15 @@ pub(super) fn is_container_bridge(name: &str) -> bool {
 
 /// Returns the temporary addresses in the kernel's list. Its fields are address, interface, length of the prefix, scope, flags and name.
 fn parse_temporary_addresses(list: &str) -> Vec<IpAddr> {
-    let of_line = |line: &str| {
-        let mut fields = line.split_ascii_whitespace();
-        let ip = u128::from_str_radix(fields.next()?, 16).ok()?;
-        let flags = u8::from_str_radix(fields.nth(3)?, 16).ok()?;
-        (flags & IFA_F_TEMPORARY != 0).then(|| IpAddr::V6(Ipv6Addr::from_bits(ip)))
-    };
-    list.lines().filter_map(of_line).collect()
+    list.lines().filter_map(temporary_address_in_line).collect()
+}
+
+fn temporary_address_in_line(line: &str) -> Option<IpAddr> {
+    let mut fields = line.split_ascii_whitespace();
+    let ip = u128::from_str_radix(fields.next()?, 16).ok()?;
+    let flags = u8::from_str_radix(fields.nth(3)?, 16).ok()?;
+    let is_temporary = flags & IFA_F_TEMPORARY != 0;
+    is_temporary.then(|| IpAddr::V6(Ipv6Addr::from_bits(ip)))
 }
 
 /// Returns whether a listener that is bound to `listen` accepts connections to `ip`.
@@ -108,8 +131,14 @@ fn listener_accepts_ip(listen: SocketAddr, ip: IpAddr) -> bool {
 /// Returns whether this is the address of this node's own peer listener.
 pub fn is_own_peer_listener(address: SocketAddr, listen: SocketAddr) -> bool {
     let ip = address.ip();
-    let is_ours = || ip.is_loopback() || current_host_network().addresses.iter().any(|own| own.ip == ip);
-    address.port() == listen.port() && listener_accepts_ip(listen, ip) && (!listen.ip().is_unspecified() || is_ours())
+    if address.port() != listen.port() || !listener_accepts_ip(listen, ip) {
+        return false;
+    }
+    if !listen.ip().is_unspecified() {
+        return true;
+    }
+    // The listener accepts every address that this host has.
+    ip.is_loopback() || current_host_network().has_ip(ip)
 }
 
 /// Selects one of a node's addresses, the same on all nodes: the first of the kind that a listener like this node's accepts.
@@ -150,13 +179,20 @@ pub fn current_address(before: &str, listen: SocketAddr, members: &[String]) -> 
 }
 
 impl<R: Fn(SocketAddr) -> Option<IpAddr>> HostNetwork<R> {
+    fn has_ip(&self, ip: IpAddr) -> bool {
+        self.addresses.iter().any(|own| own.ip == ip)
+    }
+
     fn effective_listen_address(&self, configured: SocketAddr, published: &str) -> SocketAddr {
-        let has = |v4: bool| self.addresses.iter().any(|own| own.is_reachable() && own.ip.is_ipv4() == v4);
-        let everywhere = configured.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+        if configured.ip() != IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
+            return configured;
+        }
+        let reachable_by_ipv4 = self.addresses.iter().any(|own| own.is_reachable() && own.ip.is_ipv4());
+        let reachable_by_ipv6 = self.addresses.iter().any(|own| own.is_reachable() && own.ip.is_ipv6());
+        let has_published_ipv6 = published.parse().is_ok_and(|address: SocketAddr| address.is_ipv6());
         // The kernel may run without IPv6.
-        let is_published = published.parse().is_ok_and(|at: SocketAddr| at.is_ipv6())
-            && self.addresses.iter().any(|own| own.ip.is_ipv6());
-        if everywhere && (is_published || (has(false) && !has(true))) {
+        let supports_ipv6 = self.addresses.iter().any(|own| own.ip.is_ipv6());
+        if (has_published_ipv6 && supports_ipv6) || (reachable_by_ipv6 && !reachable_by_ipv4) {
             return SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), configured.port());
         }
         configured
@@ -174,16 +210,18 @@ impl<R: Fn(SocketAddr) -> Option<IpAddr>> HostNetwork<R> {
         let anywhere = ROUTE_PROBE_ADDRESSES.map(|ip| SocketAddr::new(ip, port));
         let sources = toward.into_iter().chain(anywhere).filter_map(&self.source_ip_for);
         let source = sources.map(|ip| self.permanent_address_for(ip)).find(|ip| listener_accepts_ip(listen, *ip));
-        // Without a route to any host, the address must be the only one that this host has.
-        source.map_or_else(|| self.sole_address(listen), Ok).map(|ip| SocketAddr::new(ip, port))
+        let ip = match source {
+            Some(ip) => ip,
+            // Without a route to any host, the address must be the only one that this host has.
+            None => self.sole_address(listen)?,
+        };
+        Ok(SocketAddr::new(ip, port))
     }
 
     fn first_local_address(&self, known: &[SocketAddr], listen: SocketAddr) -> Option<SocketAddr> {
-        let has = |ip: &IpAddr| {
-            listener_accepts_ip(listen, *ip)
-                && self.addresses.iter().any(|own| own.ip == *ip && !own.is_on_container_bridge)
-        };
-        known.iter().map(SocketAddr::ip).find(has).map(|ip| SocketAddr::new(ip, listen.port()))
+        let mut accepted = known.iter().map(SocketAddr::ip).filter(|ip| listener_accepts_ip(listen, *ip));
+        let ip = accepted.find(|ip| self.addresses.iter().any(|own| own.ip == *ip && !own.is_on_container_bridge))?;
+        Some(SocketAddr::new(ip, listen.port()))
     }
 
     fn current_address(&self, before: &str, listen: SocketAddr, members: &[String]) -> String {
@@ -191,62 +229,54 @@ impl<R: Fn(SocketAddr) -> Option<IpAddr>> HostNetwork<R> {
         if !listen.ip().is_unspecified() {
             return before.to_owned();
         }
-        if self.addresses.iter().any(|own| own.ip == known.ip()) {
+        if self.has_ip(known.ip()) {
             // The port may have changed since.
             return SocketAddr::new(known.ip(), listen.port()).to_string();
         }
-        let others = members.iter().filter_map(|member| member.parse().ok()).filter(|member| *member != known);
-        let toward = others
-            .into_iter()
-            .find(|member| (self.source_ip_for)(*member).is_some_and(|ip| listener_accepts_ip(listen, ip)));
-        self.advertised_address(listen, toward).map_or_else(|_| before.to_owned(), |now| now.to_string())
+        let mut others = members.iter().filter_map(|member| member.parse().ok()).filter(|member| *member != known);
+        let routable_member =
+            others.find(|member| (self.source_ip_for)(*member).is_some_and(|ip| listener_accepts_ip(listen, ip)));
+        match self.advertised_address(listen, routable_member) {
+            Ok(address) => address.to_string(),
+            Err(_) => before.to_owned(),
+        }
     }
 
     /// Returns the permanent address of the same network in place of a temporary one.
     fn permanent_address_for(&self, ip: IpAddr) -> IpAddr {
-        let network = |ip: IpAddr| match ip {
-            IpAddr::V4(_) => None,
-            IpAddr::V6(v6) => Some(v6.to_bits() >> 64),
-        };
         let is_temporary = self.addresses.iter().any(|own| own.ip == ip && own.is_temporary);
-        let beside = self.addresses.iter().find(|own| !own.is_temporary && network(own.ip) == network(ip));
-        beside.filter(|_| is_temporary).map_or(ip, |own| own.ip)
+        if !is_temporary {
+            return ip;
+        }
+        let permanent = self.addresses.iter().find(|own| !own.is_temporary && ipv6_network(own.ip) == ipv6_network(ip));
+        permanent.map_or(ip, |own| own.ip)
     }
 
     /// Returns the only address at which this listener can be reached. IPv4 is preferred.
     fn sole_address(&self, listen: SocketAddr) -> Result<IpAddr, NoAdvertiseAddress> {
         let reachable: Vec<IpAddr> =
             self.addresses.iter().filter(|own| own.is_reachable() && !own.is_temporary).map(|own| own.ip).collect();
-        let taken = |v4: bool| {
-            let of_kind = reachable.iter().filter(|ip| ip.is_ipv4() == v4 && listener_accepts_ip(listen, **ip));
-            of_kind.copied().collect::<Vec<IpAddr>>()
+        let accepted = reachable.iter().copied().filter(|ip| listener_accepts_ip(listen, *ip));
+        let (ipv4, ipv6): (Vec<IpAddr>, Vec<IpAddr>) = accepted.partition(IpAddr::is_ipv4);
+        let candidates = if ipv4.is_empty() { ipv6 } else { ipv4 };
+        let found = match candidates.as_slice() {
+            [only] => return Ok(*only),
+            [] if reachable.is_empty() => "this host has only loopback addresses or bridges for containers".to_owned(),
+            [] => format!("this host has {}, but listens for other nodes only on {listen}", format_ips(&reachable)),
+            several => format!("this host has {}", format_ips(several)),
         };
-        let v4 = taken(true);
-        let choice = if v4.is_empty() { taken(false) } else { v4 };
-        let text = |ips: &[IpAddr]| ips.iter().map(IpAddr::to_string).collect::<Vec<String>>().join(", ");
-        match (choice.as_slice(), reachable.as_slice()) {
-            ([only], _) => Ok(*only),
-            ([], []) => Err(NoAdvertiseAddress {
-                found: "this host has only loopback addresses or bridges for containers".to_owned(),
-            }),
-            ([], others) => {
-                let others = text(others);
-                Err(NoAdvertiseAddress {
-                    found: format!("this host has {others}, but listens for other nodes only on {listen}"),
-                })
-            }
-            (several, _) => Err(NoAdvertiseAddress { found: format!("this host has {}", text(several)) }),
-        }
+        Err(NoAdvertiseAddress { found })
     }
 }
 
 /// Returns the source address that the kernel would use for this destination. Nothing is sent.
-fn kernel_source_ip_for(there: SocketAddr) -> Option<IpAddr> {
-    let any: SocketAddr = if there.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
+fn kernel_source_ip_for(destination: SocketAddr) -> Option<IpAddr> {
+    let any: SocketAddr = if destination.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
     let socket = UdpSocket::bind(any).ok()?;
-    socket.connect(there).ok()?;
+    socket.connect(destination).ok()?;
     let ip = socket.local_addr().ok()?.ip();
-    (!ip.is_unspecified() && (!ip.is_loopback() || there.ip().is_loopback())).then_some(ip)
+    let is_loopback_for_remote_host = ip.is_loopback() && !destination.ip().is_loopback();
+    if ip.is_unspecified() || is_loopback_for_remote_host { None } else { Some(ip) }
 }
 
 #[cfg(test)]

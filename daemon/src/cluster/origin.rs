@@ -37,7 +37,8 @@ impl Origin {
     pub fn read(view: &View) -> Result<Option<(Origin, u64)>, StateError> {
         let Some((record, index)) = view.cluster_record(RECORD_KEY)? else { return Ok(None) };
         let origin = decode_versioned(FORMAT_VERSION, "origin", record);
-        Ok(Some((origin.map_err(|source| StateError::DamagedRecord { table: "records", source })?, index.get())))
+        let origin = origin.map_err(|source| StateError::DamagedRecord { table: "records", source })?;
+        Ok(Some((origin, index.get())))
     }
 
     /// Returns the origin as far as the state shows it. Releases up to 1.0.0 only list the bootstrap token, and delete it after its expiry.

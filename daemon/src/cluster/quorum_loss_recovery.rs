@@ -56,12 +56,14 @@ fields!(ExcludedMember { name, peer_address, split_brain_since_ms });
 impl ExcludedMember {
     /// Returns all of these members except the survivor.
     pub fn all_except(survivor: &str, members: &[ArchivedMember]) -> Vec<ExcludedMember> {
-        let former = |it: &ArchivedMember| ExcludedMember {
-            name: it.name.clone(),
-            peer_address: it.rpc.clone(),
-            split_brain_since_ms: None,
-        };
-        members.iter().filter(|member| member.name != survivor).map(former).collect()
+        let others = members.iter().filter(|member| member.name != survivor);
+        others
+            .map(|member| ExcludedMember {
+                name: member.name.clone(),
+                peer_address: member.rpc.clone(),
+                split_brain_since_ms: None,
+            })
+            .collect()
     }
 }
 
@@ -83,8 +85,9 @@ impl QuorumLossRecovery {
     /// Reads the record, with the index of its last change.
     pub fn read_record(view: &View) -> Result<Option<(QuorumLossRecovery, u64)>, StateError> {
         let Some((record, index)) = view.cluster_record(RECORD_KEY)? else { return Ok(None) };
-        let take_over = decode_versioned(FORMAT_VERSION, "take-over", record);
-        Ok(Some((take_over.map_err(|source| StateError::DamagedRecord { table: "records", source })?, index.get())))
+        let recovery = decode_versioned(FORMAT_VERSION, "take-over", record)
+            .map_err(|source| StateError::DamagedRecord { table: "records", source })?;
+        Ok(Some((recovery, index.get())))
     }
 
     /// Writes the record, unless it has changed since `index`.
@@ -96,15 +99,19 @@ impl QuorumLossRecovery {
     }
 }
 
-/// The fork at the end of the response to a joining node, where versions before 0.4.0 ignore it. `None`: the sender knows none.
+/// The fork at the end of the response to a joining node. `None`: the sender knows none, and nothing is encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReportedRetainedEntry(pub Option<LastRetainedEntry>);
 
 impl ReportedRetainedEntry {
     /// Returns the fork with which this epoch began. A recovery by an earlier version leaves the record of the recovery before it.
     pub fn read_for_epoch(view: &View, epoch: u32) -> Result<ReportedRetainedEntry, StateError> {
-        let last = QuorumLossRecovery::read_record(view)?.filter(|(take_over, _)| take_over.epoch == epoch);
-        Ok(ReportedRetainedEntry(last.map(|(take_over, _)| take_over.last_retained_entry)))
+        match QuorumLossRecovery::read_record(view)? {
+            Some((recovery, _)) if recovery.epoch == epoch => {
+                Ok(ReportedRetainedEntry(Some(recovery.last_retained_entry)))
+            }
+            Some(_) | None => Ok(ReportedRetainedEntry(None)),
+        }
     }
 }
 
@@ -118,7 +125,10 @@ impl Encode for ReportedRetainedEntry {
 
 impl Decode<'_> for ReportedRetainedEntry {
     fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ReportedRetainedEntry, DecodeError> {
-        Ok(ReportedRetainedEntry(if from.rest().is_empty() { None } else { Some(LastRetainedEntry::get(from, name)?) }))
+        if from.rest().is_empty() {
+            return Ok(ReportedRetainedEntry(None));
+        }
+        Ok(ReportedRetainedEntry(Some(LastRetainedEntry::get(from, name)?)))
     }
 }
 

@@ -22,8 +22,7 @@ pub struct RecordedRefusals {
     pub refusals: Vec<PermissionDenial>,
     /// The number of refusals that were dropped for lack of space.
     pub forgotten: u64,
-    /// The beginning of the period that the list covers. Versions up to 0.4 do not report it.
-    #[serde(default)]
+    /// The beginning of the period that the list covers; `None`: a member has never cleared its list.
     pub since_ms: Option<u64>,
 }
 
@@ -32,7 +31,7 @@ pub struct RecordedRefusals {
 pub struct ClusterRefusals {
     /// Those of the members that answered.
     pub recorded: RecordedRefusals,
-    /// The names of the members that did not answer, or whose version does not support the request.
+    /// The names of the members that did not answer.
     pub unreached_members: Vec<String>,
 }
 
@@ -79,17 +78,18 @@ async fn query_others(consensus: &Consensus, request: &[u8]) -> Vec<(String, Opt
 /// Joins lists. The same refusal by several members appears once.
 fn merge_lists(lists: Vec<RecordedRefusals>) -> RecordedRefusals {
     let forgotten = lists.iter().map(|list| list.forgotten).sum();
+    // The latest beginning, unless a list has none.
     let since_ms = lists.iter().try_fold(0, |latest, list| Some(list.since_ms?.max(latest)));
-    let mut joined: BTreeMap<[String; 3], PermissionDenial> = BTreeMap::new();
+    let mut merged: BTreeMap<[String; 3], PermissionDenial> = BTreeMap::new();
     for refusal in lists.into_iter().flat_map(|list| list.refusals) {
         let key = [&refusal.accessor, &refusal.from, &refusal.missing].map(String::clone);
-        let known = joined.entry(key).or_insert_with(|| PermissionDenial { times: 0, ..refusal.clone() });
-        known.times += refusal.times;
-        if refusal.last > known.last {
-            known.last = refusal.last;
+        let total = merged.entry(key).or_insert_with(|| PermissionDenial { times: 0, ..refusal.clone() });
+        total.times += refusal.times;
+        if refusal.last > total.last {
+            total.last = refusal.last;
         }
     }
-    let mut refusals: Vec<PermissionDenial> = joined.into_values().collect();
+    let mut refusals: Vec<PermissionDenial> = merged.into_values().collect();
     refusals.sort_by(|a, b| a.last.cmp(&b.last));
     RecordedRefusals { refusals, forgotten, since_ms }
 }

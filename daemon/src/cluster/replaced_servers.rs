@@ -55,7 +55,8 @@ impl ReplacedServers {
             return Ok((ReplacedServers::default(), 0));
         };
         let record = decode_versioned(FORMAT_VERSION, "replaced servers", record);
-        Ok((record.map_err(|source| StateError::DamagedRecord { table: "records", source })?, index.get()))
+        let record = record.map_err(|source| StateError::DamagedRecord { table: "records", source })?;
+        Ok((record, index.get()))
     }
 
     /// Writes the record, unless it has changed since `index`.
@@ -78,7 +79,9 @@ impl ReplacedServers {
     pub fn retain_members(&mut self, is_member: impl Fn(u64) -> bool) {
         self.missing.retain(|id| is_member(*id));
         self.replaced.retain(|replacement| is_member(replacement.old));
-        self.spare.take_if(|spare| !is_member(spare.id));
+        if self.spare.is_some_and(|spare| !is_member(spare.id)) {
+            self.spare = None;
+        }
     }
 
     /// Records that a silent voter loses its vote, without another server getting one.
@@ -97,9 +100,10 @@ impl ReplacedServers {
     pub fn record_promotion(&mut self, promotion: Promotion, now_ms: u64) {
         let Promotion { id, demotes, voter_count } = promotion;
         // A server that returns only takes its own place.
-        let is_new = !self.missing.contains(&id) && self.replaced.iter().all(|pair| pair.new != id && pair.old != id);
+        let is_returning =
+            self.missing.contains(&id) || self.replaced.iter().any(|pair| pair.new == id || pair.old == id);
         self.forget(id);
-        if !is_new {
+        if is_returning {
             if let Some(silent) = demotes {
                 self.record_demotion(silent, now_ms);
             }
@@ -113,7 +117,7 @@ impl ReplacedServers {
         // While the servers are replaced one after the other, the cluster keeps the one that it has too many.
         let has_spare = old.is_none() || self.spare.is_some_and(|spare| now_ms < spare.until_ms);
         let is_even = voter_count > 3 && voter_count.is_multiple_of(2);
-        self.spare = (has_spare && is_even).then_some(Spare { id, until_ms: now_ms + SPARE_LIFETIME_MS });
+        self.spare = if has_spare && is_even { Some(Spare { id, until_ms: now_ms + SPARE_LIFETIME_MS }) } else { None };
     }
 
     fn forget(&mut self, id: u64) {

@@ -66,9 +66,10 @@ pub(super) struct Contacts {
 
 /// Joins with a token. Repeats its requests until this node is admitted.
 pub async fn join(me: &NewNodeConfig, parameters: JoinParameters<'_>) -> Result<NewMembership, InitOrJoinError> {
-    let failed = |error: &(dyn std::error::Error + 'static)| InitOrJoinError::Failed { why: chain(error) };
     // The key is the same after a crash, so that a token that was used with it can be used with it again.
-    let key = IdentityFiles::in_data_dir(&me.data_dir).load_or_create_joining_key().map_err(|error| failed(&error))?;
+    let key = IdentityFiles::in_data_dir(&me.data_dir)
+        .load_or_create_joining_key()
+        .map_err(|error| InitOrJoinError::failed(&error))?;
     let mut applicant = JoiningNode {
         link: None,
         name: me.name.clone(),
@@ -95,7 +96,7 @@ pub async fn join(me: &NewNodeConfig, parameters: JoinParameters<'_>) -> Result<
                     return complete_join(me, applicant.rpc_address, *admitted);
                 }
             }
-            Err(error) if parameters.is_interactive => return Err(failed(&error)),
+            Err(error) if parameters.is_interactive => return Err(InitOrJoinError::failed(&error)),
             Err(error) => round.errors.push(error.to_string()),
         }
         if parameters.has_bootstrap_token() {
@@ -119,8 +120,12 @@ pub async fn join(me: &NewNodeConfig, parameters: JoinParameters<'_>) -> Result<
 impl JoinParameters<'_> {
     /// Shows why this node has not joined yet. Unless an operator waits already, another token can be given meanwhile.
     pub(super) fn report_waiting_reason(&self, why: &str) {
-        let advice = if self.is_interactive { "" } else { "; `konsulctl cluster join -` joins with another token" };
-        self.init_or_join_handle.set_activity(format!("{why}{advice}"), !self.is_interactive);
+        if self.is_interactive {
+            self.init_or_join_handle.set_busy(why);
+        } else {
+            self.init_or_join_handle
+                .set_available(format!("{why}; `konsulctl cluster join -` joins with another token"));
+        }
     }
 
     /// Returns an error if an operator would wait in vain, because neither the request nor discovery can name a member. With a bootstrap
@@ -140,9 +145,9 @@ impl JoinParameters<'_> {
 
     /// Returns the nodes to ask. Each address is contained once.
     pub(super) async fn contacts(&self, listen: SocketAddr) -> Contacts {
-        let found = self.discovery.find_contact_points().await;
-        let named = self.preferred_contacts.iter().chain(self.token.contacts());
-        let named: Vec<String> = named.cloned().chain(found.into_iter().map(|point| point.address)).collect();
+        let discovered = self.discovery.find_contact_points().await;
+        let mut named = [self.preferred_contacts, self.token.contacts()].concat();
+        named.extend(discovered.into_iter().map(|point| point.address));
         self.init_or_join_handle.set_contacts(named.clone());
         let mut contacts = Contacts::default();
         for name in named {
@@ -206,8 +211,8 @@ fn complete_join(
     admitted: GrantedMembership,
 ) -> Result<NewMembership, InitOrJoinError> {
     let GrantedMembership { cluster_id, epoch, node_id, tls_credentials, datacenter, last_retained_entry } = admitted;
-    let kept = IdentityFiles::in_data_dir(&me.data_dir).store(&tls_credentials);
-    kept.map_err(|error| InitOrJoinError::Failed { why: chain(&error) })?;
+    let stored = IdentityFiles::in_data_dir(&me.data_dir).store(&tls_credentials);
+    stored.map_err(|error| InitOrJoinError::failed(&error))?;
     tracing::info!(node = node_id, cluster = %uuid::Uuid::from_bytes(cluster_id), "admitted to the cluster");
     let identity = Identity { cluster_id, node_id, name: me.name.clone(), is_founder: false, epoch };
     Ok(NewMembership { identity, tls_credentials, rpc_address, datacenter, last_retained_entry })
@@ -264,20 +269,24 @@ impl RoundResults {
     }
 
     fn check_may_retry(&self, started: Instant) -> Result<(), InitOrJoinError> {
-        let is_over = started.elapsed() >= JOIN_TIMEOUT;
-        match &self.refusal {
-            Some((code, why)) if *code != RefusalCode::TryLater || is_over => {
-                Err(InitOrJoinError::Refused { why: format!("this node was not admitted to the cluster: {why}") })
-            }
-            _ if is_over => Err(InitOrJoinError::Unreachable { why: self.failure_reason() }),
-            _ => Ok(()),
+        let has_timed_out = started.elapsed() >= JOIN_TIMEOUT;
+        if let Some((_, why)) = &self.refusal
+            && (self.is_refused_for_good() || has_timed_out)
+        {
+            return Err(InitOrJoinError::Refused { why: format!("this node was not admitted to the cluster: {why}") });
         }
+        if has_timed_out {
+            return Err(InitOrJoinError::Unreachable { why: self.failure_reason() });
+        }
+        Ok(())
     }
 
     fn failure_reason(&self) -> String {
+        if self.has_leaderless_member {
+            return NO_LEADER_MESSAGE.to_owned();
+        }
         let waited = JOIN_TIMEOUT.as_secs();
         match self.errors.last() {
-            _ if self.has_leaderless_member => NO_LEADER_MESSAGE.to_owned(),
             Some(why) => {
                 format!("no member was reached for {waited} s: {why}. If it runs, {}", enrol::UNREACHABLE_SERVER_ADVICE)
             }
@@ -287,7 +296,10 @@ impl RoundResults {
     }
 
     fn why_no_contact(&self) -> Option<String> {
-        self.discovery_failure.as_deref().map(describe_failed_discovery).or_else(|| self.self_contact_hint())
+        match &self.discovery_failure {
+            Some(why) => Some(describe_failed_discovery(why)),
+            None => self.self_contact_hint(),
+        }
     }
 
     fn self_contact_hint(&self) -> Option<String> {

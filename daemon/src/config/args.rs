@@ -212,7 +212,8 @@ impl Args {
 
     /// Returns whether to run a node, instead of only printing something or working on files.
     pub fn runs_node(&self) -> bool {
-        self.offline.is_none() && !(self.checks_files() || self.print_config || self.print_default_config)
+        let only_prints = self.checks_files() || self.print_config || self.print_default_config;
+        self.offline.is_none() && !only_prints
     }
 
     pub(super) fn checks_files(&self) -> bool {
@@ -223,8 +224,8 @@ impl Args {
     pub(super) fn settings(&self) -> (Vec<Assignment>, Vec<Problem>) {
         let mut given = Vec::new();
         let mut problems = Vec::new();
-        for (flag, path, text) in self.settings_from_dedicated_flags().into_iter().chain(self.settings_from_set_flags())
-        {
+        let set_flags = self.set.iter().map(|pair| parse_set_flag(pair));
+        for FlagSetting { flag, path, text } in self.settings_from_dedicated_flags().into_iter().chain(set_flags) {
             let origin = Origin::Flag { name: flag };
             let Some(key) = keys::find(&path) else {
                 problems.push(Problem::at(&origin, keys::unknown_key_error(&path)));
@@ -238,35 +239,47 @@ impl Args {
         (given, problems)
     }
 
-    /// Returns the flag, the key and the value of each setting that has a flag of its own.
-    fn settings_from_dedicated_flags(&self) -> Vec<(String, String, String)> {
-        let list = |texts: &[String]| (!texts.is_empty()).then(|| texts.join(","));
+    /// Returns the settings that have a flag of their own.
+    fn settings_from_dedicated_flags(&self) -> Vec<FlagSetting> {
+        let comma_list = |texts: &[String]| (!texts.is_empty()).then(|| texts.join(","));
         let flags = [
             ("--data-dir", keys::STORAGE_DATA_DIR.path, self.data_dir.clone()),
             ("--node-name", keys::NODE_NAME.path, self.node_name.clone()),
             ("--node-id", keys::NODE_ID.path, self.node_id.clone()),
-            ("--http", keys::HTTP_LISTEN.path, list(&self.http)),
+            ("--http", keys::HTTP_LISTEN.path, comma_list(&self.http)),
             ("--rpc", keys::PEER_LISTEN.path, self.rpc.clone()),
             ("--rpc-advertise", keys::PEER_ADVERTISE.path, self.rpc_advertise.clone()),
             ("--http-advertise", keys::HTTP_ADVERTISE.path, self.http_advertise.clone()),
-            ("--peer", keys::CLUSTER_PEERS.path, list(&self.peer)),
+            ("--peer", keys::CLUSTER_PEERS.path, comma_list(&self.peer)),
             ("--join-only", keys::CLUSTER_FORM.path, self.join_only.then(|| "never".to_owned())),
             ("--log-level", keys::LOG_LEVEL.path, self.log_level.clone()),
         ];
-        let given = flags.into_iter().filter_map(|(flag, path, text)| Some((flag.to_owned(), path.to_owned(), text?)));
-        given.collect()
-    }
-
-    fn settings_from_set_flags(&self) -> Vec<(String, String, String)> {
-        let split = |pair: &String| match pair.split_once('=') {
-            Some((path, text)) => {
-                // The quotes are those of the configuration file.
-                let text = text.trim();
-                let bare = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
-                (format!("--set {path}"), path.trim().to_owned(), bare.to_owned())
+        let mut settings = Vec::new();
+        for (flag, path, text) in flags {
+            if let Some(text) = text {
+                settings.push(FlagSetting { flag: flag.to_owned(), path: path.to_owned(), text });
             }
-            None => (format!("--set {pair}"), pair.clone(), String::new()),
-        };
-        self.set.iter().map(split).collect()
+        }
+        settings
     }
+}
+
+/// A setting on the command line, before its key is looked up.
+struct FlagSetting {
+    /// The flag, as messages name it.
+    flag: String,
+    /// The path of the key, such as `node.name`.
+    path: String,
+    text: String,
+}
+
+/// Parses the `KEY.PATH=VALUE` of `--set`.
+fn parse_set_flag(pair: &str) -> FlagSetting {
+    let Some((path, text)) = pair.split_once('=') else {
+        return FlagSetting { flag: format!("--set {pair}"), path: pair.to_owned(), text: String::new() };
+    };
+    // The quotes are those of the configuration file.
+    let text = text.trim();
+    let unquoted = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
+    FlagSetting { flag: format!("--set {path}"), path: path.trim().to_owned(), text: unquoted.to_owned() }
 }

@@ -92,8 +92,10 @@ pub(super) fn read(variables: impl IntoIterator<Item = (String, String)>) -> Env
         variables.into_iter().filter(|(name, _)| name.starts_with(VARIABLE_PREFIX)).collect();
     ours.sort();
     let (of_services, ours): (Vec<_>, Vec<_>) =
-        ours.into_iter().partition(|(name, value)| is_container_service_link(name, value));
-    environment.warnings.extend(of_services.first().map(|(name, _)| service_link_warning(name, of_services.len())));
+        ours.into_iter().partition(|(name, value)| is_container_service_address(name, value));
+    if let Some((first, _)) = of_services.first() {
+        environment.warnings.push(service_address_warning(first, of_services.len()));
+    }
     for (name, value) in ours {
         let origin = Origin::EnvVariable { name: name.clone() };
         if let Some(key) = KEYS.iter().find(|key| key.env_variable() == name) {
@@ -110,9 +112,8 @@ pub(super) fn read(variables: impl IntoIterator<Item = (String, String)>) -> Env
 fn unknown_variable_message(name: &str) -> String {
     let variables: Vec<String> = KEYS.iter().map(Key::env_variable).collect();
     // The section is the part that users forget most often, as in KONSUL_DATA_DIR.
-    let without_section =
-        |key: &&Key| Some(key.name().to_ascii_uppercase().as_str()) == name.strip_prefix(VARIABLE_PREFIX);
-    let hint = match KEYS.iter().find(without_section) {
+    let without_prefix = name.strip_prefix(VARIABLE_PREFIX);
+    let hint = match KEYS.iter().find(|key| without_prefix == Some(&key.name().to_ascii_uppercase())) {
         Some(key) => format!("did you mean `{}`?", key.env_variable()),
         None => {
             let earlier = LEGACY_VARIABLES.iter().map(|(name, _)| *name);
@@ -125,16 +126,16 @@ fn unknown_variable_message(name: &str) -> String {
 
 /// Returns whether Kubernetes or Docker has set this variable, to publish the address of a service whose name begins with "konsul":
 /// `KONSUL_PORT=tcp://10.96.0.10:8500`, `KONSUL_SERVICE_HOST`, `KONSUL_PORT_8500_TCP_ADDR`.
-fn is_container_service_link(name: &str, value: &str) -> bool {
+fn is_container_service_address(name: &str, value: &str) -> bool {
     let mut words = name.split('_').skip_while(|word| *word != "PORT").skip(1);
     let of_port = words.next().is_some_and(|port| port.parse::<u16>().is_ok())
         && words.next().is_some_and(|protocol| matches!(protocol, "TCP" | "UDP" | "SCTP"));
     let is_url = ["tcp://", "udp://", "sctp://"].iter().any(|protocol| value.starts_with(protocol));
     let of_service = name.ends_with("_SERVICE_HOST") || name.contains("_SERVICE_PORT");
-    of_port || of_service || name.ends_with("_PORT") && is_url
+    of_port || of_service || (name.ends_with("_PORT") && is_url)
 }
 
-fn service_link_warning(first: &str, count: usize) -> Problem {
+fn service_address_warning(first: &str, count: usize) -> Problem {
     let others = if count > 1 { format!(", as do {} others", count - 1) } else { String::new() };
     let text = format!(
         "contains the address of a service{others}. It is not a setting and is ignored; in Kubernetes, \

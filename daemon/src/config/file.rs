@@ -11,20 +11,21 @@ use toml::de::{DeTable, DeValue};
 /// Returns all settings of the file, and all problems that are found without interpreting values.
 pub(super) fn read(path: &Path, text: &str) -> (Vec<Assignment>, Vec<Problem>) {
     let lines = LineLocator(text);
-    let at = |line: usize| Origin::File { path: path.to_owned(), line };
     let (document, errors) = DeTable::parse_recoverable(text);
     if !errors.is_empty() {
-        let problem = |error: &toml::de::Error| {
-            let line = error.span().map_or(1, |span| lines.line_at_offset(span.start));
-            Problem::at(&at(line), format!("not valid TOML: {}", error.message().replace('\n', "; ")))
-        };
-        return (Vec::new(), errors.iter().map(problem).collect());
+        return (Vec::new(), errors.iter().map(|error| syntax_problem(error, path, &lines)).collect());
     }
-    let mut reading = FileParser { lines, path, assignments: Vec::new(), problems: Vec::new() };
+    let mut parser = FileParser { lines, path, assignments: Vec::new(), problems: Vec::new() };
     for (name, content) in document.get_ref() {
-        reading.parse_section(name, content);
+        parser.parse_section(name, content);
     }
-    (reading.assignments, reading.problems)
+    (parser.assignments, parser.problems)
+}
+
+fn syntax_problem(error: &toml::de::Error, path: &Path, lines: &LineLocator<'_>) -> Problem {
+    let line = error.span().map_or(1, |span| lines.line_at_offset(span.start));
+    let origin = Origin::File { path: path.to_owned(), line };
+    Problem::at(&origin, format!("not valid TOML: {}", error.message().replace('\n', "; ")))
 }
 
 struct FileParser<'t> {

@@ -35,8 +35,10 @@ fn parse_ip(host: &str) -> Option<IpAddr> {
 /// Returns whether the socket of this address must accept only IPv6 connections. A socket on `[::]` normally accepts IPv4
 /// connections too, but the kernel refuses that if another socket has an IPv4 address with the same port.
 pub fn is_ipv6_only(address: SocketAddr, listed: &[SocketAddr]) -> bool {
-    let same_port = |other: &SocketAddr| other.is_ipv4() && other.port() == address.port() && address.port() != 0;
-    is_wildcard(address) && address.is_ipv6() && listed.iter().any(same_port)
+    let is_ipv6_wildcard = is_wildcard(address) && address.is_ipv6();
+    let shares_port_with_ipv4 =
+        address.port() != 0 && listed.iter().any(|other| other.is_ipv4() && other.port() == address.port());
+    is_ipv6_wildcard && shares_port_with_ipv4
 }
 
 /// Returns whether the kernel refuses to bind both addresses, provided that `[::]` accepts only IPv6.

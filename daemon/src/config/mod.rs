@@ -181,7 +181,9 @@ impl Config {
 
     /// Uses the name of the datacenter that this host has learned from its cluster, unless one is configured.
     pub fn learn_datacenter(&mut self, learned: Option<String>) {
-        if let Some(name) = learned.filter(|_| self.cluster.datacenter.is_none()) {
+        if self.cluster.datacenter.is_none()
+            && let Some(name) = learned
+        {
             self.dns.datacenter.clone_from(&name);
             self.http.datacenter = name;
         }
@@ -195,8 +197,9 @@ impl Config {
             self.cluster.form = FounderPolicy::Init;
             let address = self.peer.address;
             self.peer.listen = Some(address);
-            let bound = (!address.ip().is_unspecified()).then(|| address.to_string());
-            self.peer.advertise = self.peer.advertise.or(bound);
+            if self.peer.advertise.is_none() && !address.ip().is_unspecified() {
+                self.peer.advertise = Some(address.to_string());
+            }
         }
         self
     }
@@ -316,14 +319,14 @@ fn read_layers(args: &Args) -> Result<MergedLayers, ConfigError> {
         Err(source) => return Err(ConfigError::ReadFile { path: path.into(), source }),
     };
     // Values that are not UTF-8 appear with replacement characters in the error message.
-    let lossy = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-        (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
-    };
+    let env_variables = std::env::vars_os()
+        .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()));
+    let credentials_dir = std::env::var_os("CREDENTIALS_DIRECTORY");
     let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname");
     Ok(merge_layers(UnparsedLayers {
         file: text.as_deref().map(|text| (path, text)),
-        env_variables: std::env::vars_os().map(lossy).collect(),
-        credentials: find_systemd_credentials(std::env::var_os("CREDENTIALS_DIRECTORY").as_deref().map(Path::new)),
+        env_variables: env_variables.collect(),
+        credentials: find_systemd_credentials(credentials_dir.as_deref().map(Path::new)),
         args,
         host_name: host_name.map_err(|source| ConfigError::ReadHostName { source })?.trim().to_owned(),
     }))
@@ -331,10 +334,13 @@ fn read_layers(args: &Args) -> Result<MergedLayers, ConfigError> {
 
 /// Returns the credentials of Konsul that systemd has put into this directory.
 fn find_systemd_credentials(dir: Option<&Path>) -> Vec<(&'static Key, PathBuf)> {
-    let known =
-        [(&keys::CLUSTER_JOIN_TOKEN_FILE.key, "join-token"), (&keys::CLUSTER_SEALING_KEY_FILE.key, "sealing-key")];
-    let file = |(key, name): (&'static Key, &str)| Some((key, dir?.join(name)));
-    known.into_iter().filter_map(file).filter(|(_, path)| path.exists()).collect()
+    let Some(dir) = dir else { return Vec::new() };
+    let mut credentials = vec![
+        (&keys::CLUSTER_JOIN_TOKEN_FILE.key, dir.join("join-token")),
+        (&keys::CLUSTER_SEALING_KEY_FILE.key, dir.join("sealing-key")),
+    ];
+    credentials.retain(|(_, path)| path.exists());
+    credentials
 }
 
 /// The combined layers, before the rules that involve several keys are checked.
@@ -351,47 +357,75 @@ struct MergedLayers {
 }
 
 fn merge_layers(sources: UnparsedLayers<'_>) -> MergedLayers {
-    let mut settings = Settings::defaults();
-    settings.put_credentials(&sources.credentials);
-    let (given, mut problems) = sources.file.map_or_else(Default::default, |(path, text)| file::read(path, text));
-    problems.extend(settings.apply_layer(given));
-    problems.sort_by_key(|problem| problem.line);
-    let variable =
-        |name: &str| sources.env_variables.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
-    let aws = AwsEnvironment::read(variable);
+    let variables = &sources.env_variables;
+    let aws = AwsEnvironment::read(|wanted| {
+        variables.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.clone())
+    });
     let environment = env::read(sources.env_variables);
-    problems.extend(environment.problems);
-    problems.extend(settings.apply_layer(environment.assignments));
-    let mut warnings = environment.warnings;
-    if let Some(origin) = environment.legacy_tls_on_origin.filter(|_| settings.get(&keys::TLS_MODE) == TlsMode::Off) {
-        if settings.get(&keys::TLS_CERT_FILE).is_some() {
-            let text = "this overrides tls.mode = \"off\", so this node cannot connect to peers that run without TLS; \
-                        remove the variable, or the mode to confirm this";
-            warnings.push(Problem::at(&origin, text));
-            let required = Assignment { key: &keys::TLS_MODE.key, raw: RawValue::Text("required".into()), origin };
-            problems.extend(settings.apply_layer(vec![required]));
-        } else {
-            warnings
-                .push(Problem::at(&origin, "this has no effect: tls.mode is \"off\", and tls.cert_file is not set"));
-        }
+    let mut merged = MergedLayers {
+        settings: Settings::defaults(),
+        problems: Vec::new(),
+        warnings: environment.warnings,
+        legacy_tls_off_origin: environment.legacy_tls_off_origin,
+        default_node_name: sources.host_name,
+        aws,
+    };
+    merged.settings.put_credentials(&sources.credentials);
+    if let Some((path, text)) = sources.file {
+        let (assignments, problems) = file::read(path, text);
+        merged.add_layer(assignments, problems);
+        merged.problems.sort_by_key(|problem| problem.line);
     }
-    let (given, of_flags) = sources.args.settings();
-    problems.extend(of_flags);
-    problems.extend(settings.apply_layer(given));
-    let legacy_tls_off_origin = environment.legacy_tls_off_origin;
-    if let Some(origin) = legacy_tls_off_origin.as_ref().filter(|_| settings.get(&keys::CLUSTER_PEERS).is_empty()) {
-        let text = "this has no effect: without cluster.peers, nodes always use TLS as soon as others may join, because they \
-                    know each other by their certificates; remove the variable";
-        warnings.push(Problem::at(origin, text));
+    merged.add_layer(environment.assignments, environment.problems);
+    if let Some(origin) = environment.legacy_tls_on_origin {
+        merged.apply_legacy_tls_on(origin);
     }
-    if let Err(why) = datacenter::check_name(&settings.get(&keys::HTTP_DATACENTER)) {
-        let text = format!("DNS names cannot contain this name, and other clusters cannot link to it: {why}");
-        warnings.push(Problem::for_key(&keys::HTTP_DATACENTER, &settings.origin(&keys::HTTP_DATACENTER), text));
-    }
-    MergedLayers { settings, problems, warnings, legacy_tls_off_origin, default_node_name: sources.host_name, aws }
+    let (assignments, problems) = sources.args.settings();
+    merged.add_layer(assignments, problems);
+    merged.warn_about_effects();
+    merged
 }
 
 impl MergedLayers {
+    /// `problems`: those that were found while the layer was read.
+    fn add_layer(&mut self, assignments: Vec<Assignment>, problems: Vec<Problem>) {
+        self.problems.extend(problems);
+        self.problems.extend(self.settings.apply_layer(assignments));
+    }
+
+    /// Lets the variable of an earlier release switch TLS on, if the node has a certificate for it.
+    fn apply_legacy_tls_on(&mut self, origin: Origin) {
+        if self.settings.get(&keys::TLS_MODE) != TlsMode::Off {
+            return;
+        }
+        if self.settings.get(&keys::TLS_CERT_FILE).is_none() {
+            let text = "this has no effect: tls.mode is \"off\", and tls.cert_file is not set";
+            self.warnings.push(Problem::at(&origin, text));
+            return;
+        }
+        let text = "this overrides tls.mode = \"off\", so this node cannot connect to peers that run without TLS; \
+                    remove the variable, or the mode to confirm this";
+        self.warnings.push(Problem::at(&origin, text));
+        let required = Assignment { key: &keys::TLS_MODE.key, raw: RawValue::Text("required".into()), origin };
+        self.problems.extend(self.settings.apply_layer(vec![required]));
+    }
+
+    /// Warns about valid settings that have no effect, or an unexpected one.
+    fn warn_about_effects(&mut self) {
+        if let Some(origin) = &self.legacy_tls_off_origin
+            && self.settings.get(&keys::CLUSTER_PEERS).is_empty()
+        {
+            let text = "this has no effect: without cluster.peers, nodes always use TLS as soon as others may join, \
+                        because they know each other by their certificates; remove the variable";
+            self.warnings.push(Problem::at(origin, text));
+        }
+        if let Err(why) = datacenter::check_name(&self.settings.get(&keys::HTTP_DATACENTER)) {
+            let text = format!("DNS names cannot contain this name, and other clusters cannot link to it: {why}");
+            let origin = self.settings.origin(&keys::HTTP_DATACENTER);
+            self.warnings.push(Problem::for_key(&keys::HTTP_DATACENTER, &origin, text));
+        }
+    }
+
     /// Keeps the name under which the cluster knows this member, even if its host was renamed. `in_force`: the name of the running
     /// node; `None`: the name is read from the data directory.
     fn preserve_member_name(&mut self, in_force: Option<&str>) {
@@ -416,12 +450,14 @@ impl MergedLayers {
         self.build_with_default_name(&self.default_node_name)
     }
 
-    /// Does the same with another default for `node.name`.
+    /// Like [`MergedLayers::build`], with another default for `node.name`.
     fn build_with_default_name(&self, default_name: &str) -> Result<Config, Vec<Problem>> {
         let mut problems = self.problems.clone();
         match validate::build(&self.settings, self.legacy_tls_off_origin.as_ref(), default_name) {
             Ok(mut config) if problems.is_empty() => {
-                config.discovery.aws.iter_mut().for_each(|found| found.environment = self.aws.clone());
+                if let Some(aws) = &mut config.discovery.aws {
+                    aws.environment = self.aws.clone();
+                }
                 Ok(config)
             }
             Ok(_) => Err(problems),

@@ -11,17 +11,19 @@ use toml::Value as Toml;
 pub(super) fn render(settings: &Settings) -> String {
     let mut text = String::new();
     for (section, _) in SECTIONS {
-        let line = |key: &Key| {
-            let value = value_to_toml(settings.value(key)?);
-            Some(format!("{} = {value} # {}\n", key.name(), settings.origin(key)))
-        };
-        let lines: String = KEYS.iter().filter(|key| key.section() == section).filter_map(line).collect();
+        let keys = KEYS.iter().filter(|key| key.section() == section);
+        let lines: String = keys.filter_map(|key| render_key(settings, key)).collect();
         if !lines.is_empty() {
             let gap = if text.is_empty() { "" } else { "\n" };
             write!(text, "{gap}[{section}]\n{lines}").expect("a String takes everything");
         }
     }
     text
+}
+
+fn render_key(settings: &Settings, key: &Key) -> Option<String> {
+    let value = value_to_toml(settings.value(key)?);
+    Some(format!("{} = {value} # {}\n", key.name(), settings.origin(key)))
 }
 
 pub(super) fn value_to_toml(value: &Value) -> Toml {
@@ -32,9 +34,10 @@ pub(super) fn value_to_toml(value: &Value) -> Toml {
         Value::Networks(networks) => list(networks.iter().map(ToString::to_string).collect()),
         Value::Path(path) => Toml::String(path.display().to_string()),
         // A number that does not fit into TOML exceeds the range of every key, so it is never in force.
-        Value::Number(number) => {
-            i64::try_from(*number).map_or_else(|_| Toml::String(number.to_string()), Toml::Integer)
-        }
+        Value::Number(number) => match i64::try_from(*number) {
+            Ok(integer) => Toml::Integer(integer),
+            Err(_) => Toml::String(number.to_string()),
+        },
         Value::Ratio(share) => Toml::Float(*share),
         Value::Flag(flag) => Toml::Boolean(*flag),
         Value::Duration(duration) => Toml::String(format!("{}ms", duration.as_millis())),

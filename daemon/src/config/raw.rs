@@ -59,8 +59,10 @@ impl LineLocator<'_> {
     pub(super) fn locate_value(&self, value: &Spanned<DeValue<'_>>) -> LocatedValue {
         let raw = match value.get_ref() {
             DeValue::String(text) => RawValue::Text(text.clone().into_owned()),
-            DeValue::Integer(number) => u64::from_str_radix(number.as_str(), number.radix())
-                .map_or_else(|_not_u64| RawValue::Unsupported { description: number.to_string() }, RawValue::Number),
+            DeValue::Integer(number) => match u64::from_str_radix(number.as_str(), number.radix()) {
+                Ok(number) => RawValue::Number(number),
+                Err(_) => RawValue::Unsupported { description: number.to_string() },
+            },
             DeValue::Array(items) => RawValue::List(items.iter().map(|item| self.locate_value(item)).collect()),
             DeValue::Table(entries) => RawValue::Table(
                 entries

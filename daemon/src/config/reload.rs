@@ -75,8 +75,10 @@ impl LoadedConfig {
     pub fn unapplied_keys(&self) -> Vec<&'static str> {
         let Ok(mut layers) = read_layers(&self.args) else { return Vec::new() };
         layers.preserve_member_name(Some(&self.config.node.name));
-        let differing = layers.build().map(|_| self.settings.differing_keys(&layers.settings));
-        differing.unwrap_or_default().into_iter().map(|key| key.path).collect()
+        if layers.build().is_err() {
+            return Vec::new();
+        }
+        self.settings.differing_keys(&layers.settings).into_iter().map(|key| key.path).collect()
     }
 
     /// Reads everything again. Two configurations must be valid: the new one as it is written, and the one that is in force until
@@ -93,8 +95,9 @@ impl LoadedConfig {
         let mut keys_needing_restart = Vec::new();
         for key in self.settings.differing_keys(&layers.settings) {
             // Adding or removing the certificate files changes how the node connects to others, which needs a restart.
-            let there = self.settings.value(key).is_some() && layers.settings.value(key).is_some();
-            if key.is_reloadable && (there || !key.path.starts_with("tls.")) {
+            let is_added_or_removed = self.settings.value(key).is_none() || layers.settings.value(key).is_none();
+            let changes_transport = key.path.starts_with("tls.") && is_added_or_removed;
+            if key.is_reloadable && !changes_transport {
                 changed_keys.push(key.path);
             } else {
                 keys_needing_restart.push(key.path);
@@ -107,9 +110,8 @@ impl LoadedConfig {
                 .map(|problem| Problem::with_pending_restart_note(problem, &keys_needing_restart))
                 .collect(),
         })?;
-        let settings = layers.settings;
-        let warnings = layers.warnings;
-        let new_config = LoadedConfig { config, args: self.args.clone(), settings, warnings };
+        let new_config =
+            LoadedConfig { config, args: self.args.clone(), settings: layers.settings, warnings: layers.warnings };
         Ok(ReloadPlan { new_config, changed_keys, keys_needing_restart })
     }
 }

@@ -91,12 +91,13 @@ impl fmt::Display for Problem {
 
 impl Settings {
     pub(super) fn defaults() -> Settings {
-        let value = |key: &Key| {
+        let mut values = BTreeMap::new();
+        for key in KEYS.iter().filter(|key| key.has_default) {
             let raw = super::raw::parse_toml_value(key.default_or_example).expect("each default in the table is TOML");
             let value = key.kind.parse_value(&raw).expect("each default in the table fits its kind");
-            (key.path, (value, Origin::Default))
-        };
-        Settings { values: KEYS.iter().filter(|key| key.has_default).map(value).collect() }
+            values.insert(key.path, (value, Origin::Default));
+        }
+        Settings { values }
     }
 
     /// Adds the files that the service manager provides, as defaults.
@@ -132,13 +133,13 @@ impl Settings {
     }
 
     /// Returns the keys whose values differ.
-    pub(super) fn differing_keys(&self, there: &Settings) -> Vec<&'static Key> {
-        KEYS.iter().filter(|key| self.value(key) != there.value(key)).collect()
+    pub(super) fn differing_keys(&self, other: &Settings) -> Vec<&'static Key> {
+        KEYS.iter().filter(|key| self.value(key) != other.value(key)).collect()
     }
 
     /// Copies the value of a key from the other settings.
-    pub(super) fn copy_value_from(&mut self, key: &Key, there: &Settings) {
-        match there.values.get(key.path) {
+    pub(super) fn copy_value_from(&mut self, key: &Key, other: &Settings) {
+        match other.values.get(key.path) {
             Some(found) => self.values.insert(key.path, found.clone()),
             None => self.values.remove(key.path),
         };

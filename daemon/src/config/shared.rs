@@ -24,8 +24,10 @@ const SHARED_KEYS: &[&Key] = &[
 ];
 
 pub(super) fn shared_settings(settings: &Settings) -> Vec<SharedSetting> {
-    let of_key = |key: &&Key| SharedSetting { key: key.path.to_owned(), value: describe(settings.value(key)) };
-    SHARED_KEYS.iter().map(of_key).collect()
+    SHARED_KEYS
+        .iter()
+        .map(|key| SharedSetting { key: key.path.to_owned(), value: describe(settings.value(key)) })
+        .collect()
 }
 
 /// Omits the parts of a value that belong to one host.

@@ -19,7 +19,7 @@ use crate::telemetry::LogConfig;
 use crate::telemetry::trace::TraceConfig;
 use crate::tls::{CertAndKeyFiles, CheckTls, ClientTlsConfig, is_node_name};
 use ipnet::IpNet;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -87,8 +87,9 @@ impl Validator<'_> {
     }
 
     fn agent_section(&mut self) -> AgentConfig {
-        let split = |pair: String| pair.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let host_meta = self.get(&keys::NODE_META).into_iter().flatten().filter_map(split).collect();
+        let pairs = self.get(&keys::NODE_META).unwrap_or_default();
+        let names_and_values = pairs.iter().filter_map(|pair| pair.split_once('='));
+        let host_meta = names_and_values.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         let client = self.certificate_files(&keys::AGENT_CHECK_CERT_FILE, &keys::AGENT_CHECK_KEY_FILE);
         AgentConfig {
             services_dir: self.get(&keys::AGENT_SERVICES_DIR),
@@ -106,17 +107,12 @@ impl Validator<'_> {
                 format!("`cluster.peers` names {} nodes, the limit is {PEERS_MAX}; three or five is best", peers.len());
             self.report_problem(&keys::CLUSTER_PEERS, text);
         }
-        let mut ids = BTreeMap::new();
-        let mut names = BTreeMap::new();
-        let mut addresses = BTreeMap::new();
+        let mut seen = BTreeSet::new();
         for peer in &peers {
-            let same = [
-                ("id", peer.id.to_string(), ids.insert(peer.id, &peer.name)),
-                ("name", peer.name.clone(), names.insert(&peer.name, &peer.name)),
-                ("rpc", peer.rpc.clone(), addresses.insert(&peer.rpc, &peer.name)),
-            ];
-            for (field, value, before) in same {
-                if before.is_some() {
+            for (field, value) in [("id", peer.id.to_string()), ("name", peer.name.clone()), ("rpc", peer.rpc.clone())]
+            {
+                let is_duplicate = !seen.insert((field, value.clone()));
+                if is_duplicate {
                     self.report_problem(
                         &keys::CLUSTER_PEERS,
                         format!("`cluster.peers` contains {field} {value} twice; give each node its own"),
@@ -129,7 +125,10 @@ impl Validator<'_> {
 
     fn tls_section(&mut self, peers: &[StaticPeer], tls_off: Option<&Origin>) -> TlsSection {
         let mode = self.get(&keys::TLS_MODE);
-        if let Some(origin) = tls_off.filter(|_| !peers.is_empty() && mode != TlsMode::Off) {
+        if let Some(origin) = tls_off
+            && !peers.is_empty()
+            && mode != TlsMode::Off
+        {
             let text = "every client that reaches the peer port could change all data; remove the variable and set \
                         tls.cert_file, tls.key_file and tls.ca_file, or set tls.mode = \"off\" to confirm this";
             self.problems.push(Problem::at(origin, text));
@@ -166,14 +165,14 @@ impl Validator<'_> {
                 format!("host name {name:?} is not a valid node name; set node.name"),
             );
         }
-        let request = self.get(&keys::NODE_ID);
+        let requested_id = self.get(&keys::NODE_ID);
         let by_name = peers.iter().find(|peer| peer.name == name);
-        let by_id = request.and_then(|id| peers.iter().find(|peer| peer.id == id));
+        let by_id = requested_id.and_then(|id| peers.iter().find(|peer| peer.id == id));
         match (by_name, by_id) {
-            (Some(named), _) if request.is_some_and(|id| id != named.id) => {
+            (Some(named), _) if requested_id.is_some_and(|id| id != named.id) => {
                 let text = format!(
                     "`node.id` is {}, but \"{name}\" has the id {} in `cluster.peers`; use the same id in both",
-                    request.unwrap_or_default(),
+                    requested_id.unwrap_or_default(),
                     named.id
                 );
                 self.report_problem(&keys::NODE_ID, text);
@@ -197,7 +196,7 @@ impl Validator<'_> {
         }
         NodeSection {
             name,
-            id: request.or_else(|| by_name.map(|peer| peer.id)),
+            id: requested_id.or_else(|| by_name.map(|peer| peer.id)),
             address: self.get(&keys::NODE_ADDRESS),
         }
     }
@@ -219,17 +218,17 @@ impl Validator<'_> {
         form: FounderPolicy,
         has_token: bool,
     ) -> PeerSection {
-        let entered = peers.is_empty() && (form.waits_for_operator() || has_token);
+        let uses_init_or_join = peers.is_empty() && (form.waits_for_operator() || has_token);
         let listen = self.get(&keys::PEER_LISTEN);
-        if peers.is_empty() && !entered {
+        if peers.is_empty() && !uses_init_or_join {
             let advertise = self.get(&keys::PEER_ADVERTISE);
             return PeerSection { listen: None, address: listen, advertise };
         }
-        let own = peers.iter().find(|peer| peer.name == node.name).map(|peer| peer.rpc.clone());
-        let bound = (!listen.ip().is_unspecified()).then(|| listen.to_string());
-        let advertise = self.get(&keys::PEER_ADVERTISE).or(own).or(bound);
+        let in_peer_list = peers.iter().find(|peer| peer.name == node.name).map(|peer| peer.rpc.clone());
+        let listen_address = (!listen.ip().is_unspecified()).then(|| listen.to_string());
+        let advertise = self.get(&keys::PEER_ADVERTISE).or(in_peer_list).or(listen_address);
         // A node that enters its cluster later determines its own address then.
-        if advertise.is_none() && form == FounderPolicy::Never && !entered {
+        if advertise.is_none() && form == FounderPolicy::Never && !uses_init_or_join {
             let text = format!("other nodes cannot connect to {listen}; set peer.advertise to this node's host:port");
             self.report_problem(&keys::PEER_LISTEN, text);
         }
@@ -238,10 +237,8 @@ impl Validator<'_> {
 
     /// Checks that a cluster that is entered by `init` or a token uses TLS.
     fn check_join_mode(&mut self, peers: &[StaticPeer], tls: &TlsSection, form: FounderPolicy, has_token: bool) {
-        if !peers.is_empty() || !(form.waits_for_operator() || has_token) {
-            return;
-        }
-        if tls.mode == TlsMode::Off {
+        let uses_init_or_join = peers.is_empty() && (form.waits_for_operator() || has_token);
+        if uses_init_or_join && tls.mode == TlsMode::Off {
             let text = "`tls.mode` is \"off\", but clusters with join tokens always use TLS; list the nodes in \
                         cluster.peers, or remove tls.mode";
             self.report_problem(&keys::TLS_MODE, text);
@@ -329,8 +326,11 @@ impl Validator<'_> {
         }
         let listen = self.get(&keys::HTTP_LISTEN);
         let https = self.https_config();
-        let plain = listen.first().map(|address| listener_url("http", *address, &node.name));
-        let url = plain.or_else(|| Some(listener_url("https", *https.listen.first()?, &node.name)));
+        let url = match (listen.first(), https.listen.first()) {
+            (Some(address), _) => Some(listener_url("http", *address, &node.name)),
+            (None, Some(address)) => Some(listener_url("https", *address, &node.name)),
+            (None, None) => None,
+        };
         if url.is_none() {
             self.report_problem(&keys::HTTP_LISTEN, "`http.listen` is empty; add an address, or set `https.listen`");
         }
@@ -429,7 +429,8 @@ impl Validator<'_> {
     fn trace_config(&mut self, node: &NodeSection) -> Option<TraceConfig> {
         let ca_file = self.get(&keys::TELEMETRY_OTLP_CA_FILE);
         let endpoint = self.get(&keys::TELEMETRY_OTLP_ENDPOINT);
-        if ca_file.is_some() && !endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("https://")) {
+        let uses_https = endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("https://"));
+        if ca_file.is_some() && !uses_https {
             let text =
                 "`telemetry.otlp_ca_file` is set without an https:// `telemetry.otlp_endpoint`; set both or neither";
             self.report_problem(&keys::TELEMETRY_OTLP_CA_FILE, text);

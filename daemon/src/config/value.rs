@@ -256,9 +256,13 @@ impl Kind {
             (Kind::Choices(choices), RawValue::List(items)) => {
                 return parse_text_list(items, self, |text| choices.contains(&text));
             }
-            (Kind::Networks, RawValue::List(items)) => return parse_networks(items),
+            (Kind::Networks, RawValue::List(items)) => {
+                return items.iter().map(parse_network).collect::<Result<_, _>>().map(Value::Networks);
+            }
             (Kind::DnsServer, RawValue::Text(text)) => parse_dns_server(text).map(Value::Address),
-            (Kind::DnsServers, RawValue::List(items)) => return parse_dns_servers(items),
+            (Kind::DnsServers, RawValue::List(items)) => {
+                return parse_list(items, Kind::DnsServer, parse_dns_server).map(Value::Addresses);
+            }
             (Kind::NameValuePairs, RawValue::List(items)) if items.len() <= 64 => {
                 return parse_text_list(items, self, is_valid_meta_pair);
             }
@@ -282,23 +286,22 @@ impl Kind {
 
     /// Converts the text of a variable or a flag. Lists and tables are written in TOML as in the file, or in shorter forms.
     pub(super) fn parse_env_or_flag_text(self, text: &str) -> Result<RawValue, BadValue> {
-        let plain = || RawValue::Text(text.into());
         if (self.is_list() || matches!(self, Kind::RaftTiming)) && is_toml_list_or_table(text) {
             return super::raw::parse_toml_value(text).map_err(BadValue::new);
         }
-        Ok(match self {
-            _ if self.is_list() => {
-                let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
-                RawValue::List(items.map(|item| LocatedValue { line: 1, raw: RawValue::Text(item.into()) }).collect())
-            }
-            Kind::Count { .. } | Kind::Bytes { .. } => {
-                text.parse().map_or_else(|_not_a_number| plain(), RawValue::Number)
-            }
-            Kind::Ratio if parse_ratio(text).is_some() => RawValue::Fraction(text.into()),
-            Kind::Flag => text.parse().map_or_else(|_not_a_flag| plain(), RawValue::Flag),
-            Kind::Path => RawValue::Text(absolute_path(text)),
-            _ => plain(),
-        })
+        if self.is_list() {
+            let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
+            let items = items.map(|item| LocatedValue { line: 1, raw: RawValue::Text(item.into()) });
+            return Ok(RawValue::List(items.collect()));
+        }
+        let typed = match self {
+            Kind::Count { .. } | Kind::Bytes { .. } => text.parse().ok().map(RawValue::Number),
+            Kind::Ratio if parse_ratio(text).is_some() => Some(RawValue::Fraction(text.into())),
+            Kind::Flag => text.parse().ok().map(RawValue::Flag),
+            Kind::Path => Some(RawValue::Text(absolute_path(text))),
+            _ => None,
+        };
+        Ok(typed.unwrap_or_else(|| RawValue::Text(text.into())))
     }
 }
 
@@ -330,18 +333,19 @@ fn absolute_path(text: &str) -> String {
     if text.starts_with('~') {
         return text.to_owned();
     }
-    std::path::absolute(text).map_or_else(|_empty| text.to_owned(), |path| path.to_string_lossy().into_owned())
+    match std::path::absolute(text) {
+        Ok(path) => path.to_string_lossy().into_owned(),
+        Err(_empty) => text.to_owned(),
+    }
 }
 
 /// Returns whether this is a metadata pair within Consul's limits.
 fn is_valid_meta_pair(text: &str) -> bool {
-    text.split_once('=').is_some_and(|(name, value)| {
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-        (1..=128).contains(&name.len())
-            && name.bytes().all(is_plain)
-            && !name.starts_with("consul-")
-            && value.chars().count() <= 512
-    })
+    let Some((name, value)) = text.split_once('=') else { return false };
+    (1..=128).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+        && !name.starts_with("consul-")
+        && value.chars().count() <= 512
 }
 
 fn is_host_port(text: &str) -> bool {
@@ -359,13 +363,14 @@ fn is_host_port(text: &str) -> bool {
 /// Returns whether all labels consist of letters, digits, `-` and `_`, as in service names.
 fn is_domain(text: &str) -> bool {
     let name = text.strip_suffix('.').unwrap_or(text);
-    let fits = |label: &str| {
-        (1..=63).contains(&label.len())
-            && label.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-    };
-    name.len() <= 253 && name.split('.').all(fits)
+    name.len() <= 253 && name.split('.').all(is_domain_label)
+}
+
+fn is_domain_label(label: &str) -> bool {
+    (1..=63).contains(&label.len())
+        && label.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))
+        && !label.starts_with('-')
+        && !label.ends_with('-')
 }
 
 fn is_short_printable_text(text: &str) -> bool {
@@ -377,17 +382,24 @@ fn parse_dns_server(text: &str) -> Option<SocketAddr> {
     with_port.or_else(|| text.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, 53)))
 }
 
-fn parse_dns_servers(items: &[LocatedValue]) -> Result<Value, BadValue> {
-    let read = |LocatedValue { line, raw }: &LocatedValue| {
-        let found = if let RawValue::Text(text) = raw { parse_dns_server(text) } else { None };
-        found.ok_or_else(|| {
-            BadValue::on_line(
-                *line,
-                format!("holds {}, expected {}", raw.describe(), Kind::DnsServer.describe_expected()),
-            )
-        })
-    };
-    items.iter().map(read).collect::<Result<_, _>>().map(Value::Addresses)
+/// Parses the texts in a list with `parse_item`. The error names the first item that is invalid, and says what is `expected`.
+fn parse_list<T>(
+    items: &[LocatedValue],
+    expected: Kind,
+    parse_item: impl Fn(&str) -> Option<T>,
+) -> Result<Vec<T>, BadValue> {
+    let mut parsed = Vec::new();
+    for LocatedValue { line, raw } in items {
+        if let RawValue::Text(text) = raw
+            && let Some(item) = parse_item(text)
+        {
+            parsed.push(item);
+        } else {
+            let message = format!("holds {}, expected {}", raw.describe(), expected.describe_expected());
+            return Err(BadValue::on_line(*line, message));
+        }
+    }
+    Ok(parsed)
 }
 
 fn is_url(text: &str) -> bool {
@@ -412,11 +424,13 @@ fn parse_size_bytes(text: &str) -> Option<u64> {
 
 /// Parses a duration as the API does, and rounds it up to milliseconds. Files may also have a space before the unit: `10 s`.
 fn parse_duration_ms(text: &str) -> Option<u64> {
-    let (number, rest) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    if let Some(days) = number.trim_end().parse::<u64>().ok().filter(|_| rest.trim_end() == "d") {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    if unit.trim_end() == "d"
+        && let Ok(days) = number.trim_end().parse::<u64>()
+    {
         return days.checked_mul(DAY_MS);
     }
-    let nanos = konsul_api::duration::parse(&[number.trim_end(), rest.trim_end()].concat()).ok()?;
+    let nanos = konsul_api::duration::parse(&[number.trim_end(), unit.trim_end()].concat()).ok()?;
     Some(u64::try_from(nanos).ok()?.div_ceil(1_000_000))
 }
 
@@ -425,51 +439,48 @@ const DAY_MS: u64 = 24 * 3_600_000;
 /// Formats a duration in the largest unit that gives a whole number.
 pub(super) fn format_duration(ms: u64) -> String {
     let units = [(DAY_MS, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
-    let whole = units.iter().find(|(unit, _)| ms >= *unit && ms.is_multiple_of(*unit));
-    whole.map_or_else(|| format!("{ms}ms"), |(unit, name)| format!("{}{name}", ms / unit))
+    in_largest_unit(ms, &units).unwrap_or_else(|| format!("{ms}ms"))
 }
 
 /// Formats a size in the largest unit that gives a whole number.
 pub(super) fn format_size(bytes: u64) -> String {
     let units = [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
-    let whole = units.iter().find(|(unit, _)| bytes >= *unit && bytes.is_multiple_of(*unit));
-    whole.map_or_else(|| format!("{bytes}B"), |(unit, name)| format!("{}{name}", bytes / unit))
+    in_largest_unit(bytes, &units).unwrap_or_else(|| format!("{bytes}B"))
+}
+
+/// Formats an amount in the first of these units that gives a whole number above zero.
+fn in_largest_unit(amount: u64, units: &[(u64, &str)]) -> Option<String> {
+    let (unit, name) = units.iter().find(|(unit, _)| amount >= *unit && amount.is_multiple_of(*unit))?;
+    Some(format!("{}{name}", amount / unit))
 }
 
 fn parse_addresses(items: &[LocatedValue], usual: SocketAddr) -> Result<Value, BadValue> {
     if items.is_empty() {
         return Err(BadValue::new(format!("is empty, expected {}", Kind::Addresses(usual).describe_expected())));
     }
-    let read = |node: &LocatedValue| match &node.raw {
-        RawValue::Text(text) => listen::parse_address(text, usual).ok_or_else(|| {
-            BadValue::on_line(node.line, format!("holds \"{text}\", expected ip:port, like \"127.0.0.1:8500\""))
-        }),
-        other => Err(BadValue::on_line(node.line, format!("holds {}, expected \"ip:port\"", other.describe()))),
-    };
-    items.iter().map(read).collect::<Result<_, _>>().map(Value::Addresses)
+    items.iter().map(|item| parse_listen_address(item, usual)).collect::<Result<_, _>>().map(Value::Addresses)
 }
 
-fn parse_networks(items: &[LocatedValue]) -> Result<Value, BadValue> {
-    let expected = || Kind::Networks.describe_expected();
-    let read = |node: &LocatedValue| match &node.raw {
-        RawValue::Text(text) => text
-            .parse::<IpNet>()
-            .or_else(|_no_network| text.parse::<IpAddr>().map(IpNet::from))
-            .map_err(|_no_address| BadValue::on_line(node.line, format!("holds \"{text}\", expected {}", expected()))),
-        other => Err(BadValue::on_line(node.line, format!("holds {}, expected {}", other.describe(), expected()))),
+fn parse_listen_address(LocatedValue { line, raw }: &LocatedValue, usual: SocketAddr) -> Result<SocketAddr, BadValue> {
+    let RawValue::Text(text) = raw else {
+        return Err(BadValue::on_line(*line, format!("holds {}, expected \"ip:port\"", raw.describe())));
     };
-    items.iter().map(read).collect::<Result<_, _>>().map(Value::Networks)
+    listen::parse_address(text, usual)
+        .ok_or_else(|| BadValue::on_line(*line, format!("holds \"{text}\", expected ip:port, like \"127.0.0.1:8500\"")))
+}
+
+/// Parses a network, or a single address as the network that contains only that.
+fn parse_network(LocatedValue { line, raw }: &LocatedValue) -> Result<IpNet, BadValue> {
+    let expected = Kind::Networks.describe_expected();
+    let RawValue::Text(text) = raw else {
+        return Err(BadValue::on_line(*line, format!("holds {}, expected {expected}", raw.describe())));
+    };
+    let network = text.parse::<IpNet>().or_else(|_no_network| text.parse::<IpAddr>().map(IpNet::from));
+    network.map_err(|_no_address| BadValue::on_line(*line, format!("holds \"{text}\", expected {expected}")))
 }
 
 fn parse_text_list(items: &[LocatedValue], kind: Kind, fits: impl Fn(&str) -> bool) -> Result<Value, BadValue> {
-    let read = |node: &LocatedValue| match &node.raw {
-        RawValue::Text(text) if fits(text) => Ok(text.clone()),
-        other => Err(BadValue::on_line(
-            node.line,
-            format!("holds {}, expected {}", other.describe(), kind.describe_expected()),
-        )),
-    };
-    items.iter().map(read).collect::<Result<_, _>>().map(Value::Texts)
+    parse_list(items, kind, |text| fits(text).then(|| text.to_owned())).map(Value::Texts)
 }
 
 fn parse_raft_timing(raw: &RawValue) -> Result<Timing, BadValue> {

@@ -13,15 +13,15 @@ pub(super) async fn run(ca: ClusterCa, stop: CancellationToken) {
     while !stop.is_cancelled() {
         let Some(stepped) = stop.run_until_cancelled(advance_rotation(&ca)).await else { return };
         let failed = stepped.err().map(|error| chain(&error));
-        if failed != reported {
-            if let Some(error) = &failed {
-                tracing::warn!(
-                    error,
-                    "the replacement of the certificate authority does not continue; the leader tries again"
-                );
-            }
-            reported = failed;
+        if failed != reported
+            && let Some(error) = &failed
+        {
+            tracing::warn!(
+                error,
+                "the replacement of the certificate authority does not continue; the leader tries again"
+            );
         }
+        reported = failed;
         stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
     }
 }

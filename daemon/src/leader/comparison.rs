@@ -35,16 +35,16 @@ struct StateComparisonTask {
 
 impl StateComparisonTask {
     async fn run_loop(&mut self) {
-        let every = self.deps.config.comparison_interval;
+        let interval = self.deps.config.comparison_interval;
         let began = Instant::now();
-        let mut due = every.map(|every| began + every.min(INITIAL_DELAY));
+        let mut due = interval.map(|interval| began + interval.min(INITIAL_DELAY));
         let mut not_before = began;
         loop {
-            let requested = self.deps.consensus.state_comparer().any_member_needs_fence_recheck().await
+            let is_requested = self.deps.consensus.state_comparer().any_member_needs_fence_recheck().await
                 && Instant::now() >= not_before;
-            if requested || due.is_some_and(|due| Instant::now() >= due) {
+            if is_requested || due.is_some_and(|due| Instant::now() >= due) {
                 self.compare().await;
-                due = every.map(|every| Instant::now() + every);
+                due = interval.map(|interval| Instant::now() + interval);
                 not_before = Instant::now() + RETRY_DELAY;
             }
             tokio::select! {
@@ -61,7 +61,9 @@ impl StateComparisonTask {
             Ok(_) | Err(CompareError::ClusterVersionTooOld { .. } | CompareError::NoLeader) => None,
             Err(error) => Some(error.to_string()),
         };
-        if let Some(error) = failed.as_ref().filter(|_| failed != self.last_error) {
+        if failed != self.last_error
+            && let Some(error) = &failed
+        {
             tracing::warn!(error, "the states of the members were not compared");
         }
         self.last_error = failed;
@@ -72,22 +74,25 @@ impl StateComparisonTask {
         if !comparison.states_differ() {
             return;
         }
-        let who = || self.deps.consensus.status().node.info.name;
-        let row = |target: String, outcome| Event {
-            kind: event::STATE_DIFFERS,
-            actor: who(),
-            client_address: String::new(),
-            target,
-            outcome,
-        };
         for member in comparison.deviating_members() {
             let target = format!("{} (node {}), at log index {}", member.name, member.id, comparison.index);
-            self.deps.audit.record(row(target, Outcome::Done));
+            self.audit_difference(target, Outcome::Done);
         }
         if comparison.majority_digest.is_none() {
             let why = "no majority holds the same state".to_owned();
             let target = format!("all members, at log index {}", comparison.index);
-            self.deps.audit.record(row(target, Outcome::Refused(why)));
+            self.audit_difference(target, Outcome::Refused(why));
         }
+    }
+
+    fn audit_difference(&self, target: String, outcome: Outcome) {
+        let actor = self.deps.consensus.status().node.info.name;
+        self.deps.audit.record(Event {
+            kind: event::STATE_DIFFERS,
+            actor,
+            client_address: String::new(),
+            target,
+            outcome,
+        });
     }
 }

@@ -30,34 +30,30 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
 async fn delete_expired(deps: &LeaderDeps) -> Result<(), String> {
     let now_ms = clock_skew::majority_time_ms(&deps.consensus, deps.clock).await;
     let now_ms = now_ms.ok_or("no majority of the voters has reported its time")?;
-    let forget_ms = deps.config.audit_retention.map_or(0, |keep| now_ms.saturating_sub(millis(keep)));
+    let audit_cutoff_ms = deps.config.audit_retention.map_or(0, |keep| now_ms.saturating_sub(millis(keep)));
     let permit = deps.consensus.permit(Consistency::Leader).await.map_err(|error| chain(&error))?;
     let view = deps.consensus.view(&permit).map_err(|error| chain(&error))?;
     if view.cluster_version().map_err(|error| chain(&error))? < VERSION_OF_SESSIONS {
         return Ok(());
     }
     // Reading may block for long, because there may be very many tokens.
-    let due = tokio::task::spawn_blocking(move || find_expired(&view, now_ms, forget_ms)).await;
-    let due = due.map_err(|error| error.to_string())?.map_err(|error| chain(&error))?;
-    let mut is_due = due.has_tokens;
-    while is_due {
-        is_due = deps
-            .consensus
-            .propose(&AclWrite::DeleteExpiredTokens(now_ms))
-            .await
-            .map_err(|error| chain(&error))?
-            .outcome;
+    let expired = tokio::task::spawn_blocking(move || find_expired(&view, now_ms, audit_cutoff_ms)).await;
+    let expired = expired.map_err(|error| error.to_string())?.map_err(|error| chain(&error))?;
+    let mut has_more_tokens = expired.has_tokens;
+    while has_more_tokens {
+        let committed = deps.consensus.propose(&AclWrite::DeleteExpiredTokens(now_ms)).await;
+        has_more_tokens = committed.map_err(|error| chain(&error))?.outcome;
     }
-    if due.has_audit_rows {
-        deps.consensus.propose(&PruneAudit { before_ms: forget_ms }).await.map_err(|error| chain(&error))?;
+    if expired.has_audit_rows {
+        deps.consensus.propose(&PruneAudit { before_ms: audit_cutoff_ms }).await.map_err(|error| chain(&error))?;
     }
     Ok(())
 }
 
-fn find_expired(view: &View, now_ms: u64, forget_ms: u64) -> Result<ExpiredData, StateError> {
+fn find_expired(view: &View, now_ms: u64, audit_cutoff_ms: u64) -> Result<ExpiredData, StateError> {
     let has_expired = |expires_ms| expires_ms != 0 && expires_ms <= now_ms;
     let has_tokens = view.acl_tokens()?.iter().any(|row| has_expired(row.value.expires_ms));
     let has_audit_rows =
-        forget_ms > 0 && view.audit_rows(None, usize::MAX)?.iter().any(|row| row.event.time_ms < forget_ms);
+        audit_cutoff_ms > 0 && view.audit_rows(None, usize::MAX)?.iter().any(|row| row.event.time_ms < audit_cutoff_ms);
     Ok(ExpiredData { has_tokens, has_audit_rows })
 }

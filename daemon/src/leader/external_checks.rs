@@ -59,8 +59,10 @@ async fn follow_catalog(
 
 impl HostScan {
     fn is_current(&self, view: &View) -> Result<bool, StateError> {
-        Ok(view.catalog_index(CatalogTable::Nodes)? == self.nodes_index
-            && (self.names.is_empty() || view.catalog_index(CatalogTable::Checks)? == self.checks_index))
+        if view.catalog_index(CatalogTable::Nodes)? != self.nodes_index {
+            return Ok(false);
+        }
+        Ok(self.names.is_empty() || view.catalog_index(CatalogTable::Checks)? == self.checks_index)
     }
 
     fn read_again(self, view: &View) -> Result<(HostScan, Vec<HostRows>), StateError> {

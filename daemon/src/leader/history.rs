@@ -30,8 +30,12 @@ async fn clear_history(consensus: &Consensus) -> Result<bool, String> {
         return Ok(false);
     }
     let all = ForgetHistory { path: b"", is_tree: true, keeps_future_history: None };
-    while consensus.propose(&all).await.map_err(|error| chain(&error))?.outcome {}
-    Ok(true)
+    loop {
+        let has_more = consensus.propose(&all).await.map_err(|error| chain(&error))?.outcome;
+        if !has_more {
+            return Ok(true);
+        }
+    }
 }
 
 fn has_history(consensus: &Consensus) -> Result<bool, StateError> {

@@ -26,7 +26,7 @@ struct PolledMember {
 
 impl MemberAddressPoller {
     /// Collects the responses, and sends the requests that are due.
-    pub(super) fn refresh(&mut self, own: &CatalogAddressResolver, servers: &[ServerReport]) {
+    pub(super) fn refresh(&mut self, resolver: &CatalogAddressResolver, servers: &[ServerReport]) {
         let now = Instant::now();
         self.members.retain(|id, _| servers.iter().any(|server| server.id == *id));
         while let Some(Ok((id, wanted))) = self.requests.try_join_next() {
@@ -43,9 +43,10 @@ impl MemberAddressPoller {
                 next_poll_at: Some(now),
                 poll_interval: POLL_INTERVAL_MIN,
             });
-            if member.next_poll_at.take_if(|due| *due <= now).is_some() {
-                let own = own.clone();
-                self.requests.spawn(async move { (id, own.query_member(id).await) });
+            if member.next_poll_at.is_some_and(|due| due <= now) {
+                member.next_poll_at = None;
+                let resolver = resolver.clone();
+                self.requests.spawn(async move { (id, resolver.query_member(id).await) });
             }
         }
     }

@@ -101,7 +101,9 @@ impl MemberRegistrar {
             Ok(report) => self.register(&report).await.err(),
             Err(error) => Some(error.to_string()),
         };
-        if let Some(error) = failed.as_ref().filter(|_| failed != self.last_error) {
+        if failed != self.last_error
+            && let Some(error) = &failed
+        {
             tracing::warn!(error, "the members were not written to the catalog; the leader tries again");
         }
         self.last_error = failed;
@@ -212,18 +214,29 @@ const SERVICE_META: [(&str, &str); 5] = [
     ("version", CONSUL_VERSION),
 ];
 
+/// The tagged addresses that the leader writes.
+const CLUSTER_ADDRESS_TAGS: [&str; 6] = ["lan", "lan_ipv4", "lan_ipv6", "wan", "wan_ipv4", "wan_ipv6"];
+
+/// Copies the pairs that have none of these names.
+fn pairs_except(pairs: Option<&StringPairs<'_>>, names: &[&str]) -> Vec<(String, String)> {
+    let others = pairs.into_iter().flatten().filter(|(name, _)| !names.contains(name));
+    others.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+}
+
+/// Adds the pairs of clients to those of the cluster, and sorts them.
+fn merge_pairs<'p>(mut pairs: StringPairs<'p>, of_clients: &'p [(String, String)]) -> StringPairs<'p> {
+    pairs.extend(of_clients.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+    pairs.sort_unstable();
+    pairs
+}
+
 impl ClientOwnedFields {
     fn from_node(node: &Node<'_>) -> ClientOwnedFields {
-        let of_clients = |pairs: &Option<StringPairs<'_>>, is_ours: fn(&str) -> bool| {
-            let pairs = pairs.iter().flatten().filter(|(name, _)| !is_ours(name));
-            pairs.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
-        };
-        let is_own_address =
-            |name: &str| ["lan", "lan_ipv4", "lan_ipv6", "wan", "wan_ipv4", "wan_ipv6"].contains(&name);
+        let (segment_key, _) = NETWORK_SEGMENT_META;
         ClientOwnedFields {
-            tagged_addresses: of_clients(&node.tagged_addresses, is_own_address),
+            tagged_addresses: pairs_except(node.tagged_addresses.as_ref(), &CLUSTER_ADDRESS_TAGS),
             // An import changes and removes the hosts with its mark. This one belongs to the cluster now.
-            meta: of_clients(&node.meta, |name| name == NETWORK_SEGMENT_META.0 || name == IMPORTED_FROM_META_KEY),
+            meta: pairs_except(node.meta.as_ref(), &[segment_key, IMPORTED_FROM_META_KEY]),
             region: node.locality.region.to_owned(),
             zone: node.locality.zone.to_owned(),
         }
@@ -237,9 +250,12 @@ impl DesiredHost {
         let (address, port) =
             info.peer_or_client_address().rsplit_once(':').unwrap_or_else(|| (info.peer_or_client_address(), ""));
         let is_silent = Duration::from_micros(server.last_contact_us) >= critical_after;
-        let status = match server.leader || server.alive {
-            true => Some(CheckStatus::Passing),
-            false => is_silent.then_some(CheckStatus::Critical),
+        let status = if server.leader || server.alive {
+            Some(CheckStatus::Passing)
+        } else if is_silent {
+            Some(CheckStatus::Critical)
+        } else {
+            None
         };
         DesiredHost {
             uuid: node_uuid(cluster_id, server.id),
@@ -261,19 +277,16 @@ impl DesiredHost {
         }
     }
 
-    fn node_row<'k>(&'k self, kept: &'k ClientOwnedFields) -> Node<'k> {
+    fn node_row<'k>(&'k self, client_fields: &'k ClientOwnedFields) -> Node<'k> {
         let address = self.address.as_str();
-        let mut tagged: StringPairs<'_> = match address.parse() {
+        let tagged: StringPairs<'_> = match address.parse() {
             Ok(IpAddr::V4(_)) => ["lan", "lan_ipv4", "wan", "wan_ipv4"].map(|network| (network, address)).into(),
             Ok(IpAddr::V6(_)) => ["lan", "lan_ipv6", "wan", "wan_ipv6"].map(|network| (network, address)).into(),
             Err(_) => ["lan", "wan"].map(|network| (network, address)).into(),
         };
-        let mut meta = vec![NETWORK_SEGMENT_META];
-        for (all, kept) in [(&mut tagged, &kept.tagged_addresses), (&mut meta, &kept.meta)] {
-            all.extend(kept.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-            all.sort_unstable();
-        }
-        let locality = Locality { region: &kept.region, zone: &kept.zone };
+        let tagged = merge_pairs(tagged, &client_fields.tagged_addresses);
+        let meta = merge_pairs(vec![NETWORK_SEGMENT_META], &client_fields.meta);
+        let locality = Locality { region: &client_fields.region, zone: &client_fields.zone };
         Node { name: &self.name, id: &self.uuid, address, tagged_addresses: Some(tagged), locality, meta: Some(meta) }
     }
 
@@ -301,19 +314,21 @@ impl DesiredHost {
 
     /// Returns the necessary changes, or `None` if the catalog is up to date.
     pub(super) fn needed_update(&self, known: &CatalogRows<'_>) -> Result<Option<HostUpdate>, StateError> {
-        let before = known.check.as_ref().map(|check| check.status);
+        let known_status = known.check.as_ref().map(|check| check.status);
         // A host without a check has just joined, so it must be alive.
-        let status = self.status.or(before).unwrap_or(CheckStatus::Passing);
+        let status = self.status.or(known_status).unwrap_or(CheckStatus::Passing);
         let client_fields = known.node.as_ref().map(ClientOwnedFields::from_node).unwrap_or_default();
         let is_same_host = known.node.as_ref() == Some(&self.node_row(&client_fields));
-        let is_same = is_same_host
-            && self.service_row().is_none_or(|service| known.service == Some(service))
-            && known.check.as_ref() == Some(&self.check_row(status));
+        let is_same_service = self.service_row().is_none_or(|service| known.service == Some(service));
+        let is_same_check = known.check.as_ref() == Some(&self.check_row(status));
+        if is_same_host && is_same_service && is_same_check {
+            return Ok(None);
+        }
         let has_other_id =
             known.node.as_ref().is_some_and(|node| !node.id.is_empty() && !node.id.eq_ignore_ascii_case(&self.uuid));
-        let replaces_node_id = has_other_id && before.is_some_and(|status| status != CheckStatus::Critical);
-        let client_fields = (!is_same_host).then_some(client_fields);
-        Ok((!is_same).then_some(HostUpdate { status, replaces_node_id, client_fields }))
+        let replaces_node_id = has_other_id && known_status.is_some_and(|status| status != CheckStatus::Critical);
+        let client_fields = if is_same_host { None } else { Some(client_fields) };
+        Ok(Some(HostUpdate { status, replaces_node_id, client_fields }))
     }
 
     pub(super) async fn propose_update(&self, consensus: &Consensus, update: &HostUpdate) -> Result<(), String> {

@@ -73,11 +73,10 @@ pub struct LeaderConfig {
 }
 
 /// A term in which this node leads.
-pub(crate) struct LeaderTerm {
-    pub(crate) deps: LeaderDeps,
-    pub(crate) term: u64,
+struct LeaderTerm {
+    term: u64,
     /// Cancelled when the term ends.
-    pub(crate) stop: CancellationToken,
+    stop: CancellationToken,
     clock: LeaderClock,
     tasks: TaskTracker,
 }
@@ -86,30 +85,31 @@ pub(crate) struct LeaderTerm {
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl LeaderTerm {
-    fn begin(deps: LeaderDeps, term: u64) -> LeaderTerm {
+    fn begin(deps: &LeaderDeps, term: u64) -> LeaderTerm {
         let clock = LeaderClock::start(deps.clock);
-        let term = LeaderTerm { deps, term, stop: CancellationToken::new(), clock, tasks: TaskTracker::new() };
-        tracing::info!(term = term.term, "this node is the leader and starts its duties");
-        term.tasks.spawn(autopilot::run(term.deps.clone(), term.term, term.clock.clone(), term.stop.clone()));
-        term.tasks.spawn(reboot::run(term.deps.clone(), term.stop.clone()));
-        term.tasks.spawn(members::run(term.deps.clone(), term.stop.clone()));
-        term.tasks.spawn(agents::run(term.deps.clone(), term.stop.clone()));
-        term.tasks.spawn(comparison::run(term.deps.clone(), term.stop.clone()));
-        term.tasks.spawn(sessions::run(term.deps.clone(), term.term, term.clock.clone(), term.stop.clone()));
-        term.tasks.spawn(services::run(term.deps.clone(), term.stop.clone()));
-        term.tasks.spawn(external_checks::run(term.deps.clone(), term.clock.clone(), term.stop.clone()));
-        term.tasks.spawn(history::run(term.deps.consensus.clone(), term.stop.clone()));
-        term.tasks.spawn(restores::run(term.deps.clone(), term.stop.clone()));
-        term.tasks.spawn(expiry::run(term.deps.clone(), term.stop.clone()));
-        term.tasks.spawn(origin::run(term.deps.consensus.clone(), term.stop.clone()));
-        let LeaderDeps { consensus, datacenter, .. } = term.deps.clone();
+        let stop = CancellationToken::new();
+        let tasks = TaskTracker::new();
+        tracing::info!(term, "this node is the leader and starts its duties");
+        tasks.spawn(autopilot::run(deps.clone(), term, clock.clone(), stop.clone()));
+        tasks.spawn(reboot::run(deps.clone(), stop.clone()));
+        tasks.spawn(members::run(deps.clone(), stop.clone()));
+        tasks.spawn(agents::run(deps.clone(), stop.clone()));
+        tasks.spawn(comparison::run(deps.clone(), stop.clone()));
+        tasks.spawn(sessions::run(deps.clone(), term, clock.clone(), stop.clone()));
+        tasks.spawn(services::run(deps.clone(), stop.clone()));
+        tasks.spawn(external_checks::run(deps.clone(), clock.clone(), stop.clone()));
+        tasks.spawn(history::run(deps.consensus.clone(), stop.clone()));
+        tasks.spawn(restores::run(deps.clone(), stop.clone()));
+        tasks.spawn(expiry::run(deps.clone(), stop.clone()));
+        tasks.spawn(origin::run(deps.consensus.clone(), stop.clone()));
+        let LeaderDeps { consensus, datacenter, .. } = deps.clone();
         let recording = Box::pin(async move { record_datacenter_name(&consensus, &datacenter).await });
-        term.tasks.spawn(term.stop.clone().run_until_cancelled_owned(recording));
-        if let Some(ca) = term.deps.ca.clone() {
-            term.tasks.spawn(ca::run(ca, term.stop.clone()));
-            term.tasks.spawn(signing_keys::run(term.deps.issuer.clone(), term.stop.clone()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(recording));
+        if let Some(ca) = deps.ca.clone() {
+            tasks.spawn(ca::run(ca, stop.clone()));
+            tasks.spawn(signing_keys::run(deps.issuer.clone(), stop.clone()));
         }
-        term
+        LeaderTerm { term, stop, clock, tasks }
     }
 
     /// Stops the duties, and returns when all have ended.
@@ -133,12 +133,13 @@ async fn run_terms(deps: &LeaderDeps, stop: &CancellationToken) {
     loop {
         let status = deps.consensus.status();
         let is_leader = status.role == Role::Leader;
-        if let Some(over) = leading.take_if(|leading| !is_leader || leading.term != status.term) {
-            over.end().await;
+        if let Some(ended_term) = leading.take_if(|leading| !is_leader || leading.term != status.term) {
+            ended_term.end().await;
             continue;
         }
         if is_leader && deps.consensus.leading_term() == Some(status.term) {
-            leading.get_or_insert_with(|| LeaderTerm::begin(deps.clone(), status.term)).clock.keep_running();
+            let term = leading.get_or_insert_with(|| LeaderTerm::begin(deps, status.term));
+            term.clock.keep_running();
         }
         tokio::select! {
             () = stop.cancelled() => break,
@@ -146,7 +147,7 @@ async fn run_terms(deps: &LeaderDeps, stop: &CancellationToken) {
             _ = changes.changed() => {}
         }
     }
-    if let Some(over) = leading.take() {
-        over.end().await;
+    if let Some(ended_term) = leading.take() {
+        ended_term.end().await;
     }
 }

@@ -38,6 +38,7 @@ async fn end_turn_if_settled(
     recovered_since: &mut Option<Timestamp>,
 ) -> Result<(), RestartLockError> {
     let now_ms = deps.clock.wall().as_millis();
+    // Set again only if the host still works, so that any failure restarts the time to settle.
     let before = recovered_since.take();
     let turn = {
         let view = deps.consensus.state().view()?;

@@ -35,17 +35,17 @@ async fn watch_restores(deps: &LeaderDeps) {
     loop {
         sleep(POLL_INTERVAL).await;
         // A state that cannot be read stops the node.
-        let Ok(now) = observe(&deps.consensus) else { continue };
-        if now != previous {
-            previous = now;
+        let Ok(current) = observe(&deps.consensus) else { continue };
+        if current != previous {
+            previous = current;
             unchanged_since = Instant::now();
         }
-        let done = match now {
+        let result = match current {
             Observation::Nothing => Ok(()),
             Observation::Staging(restore) => abort_if_stalled(deps, restore, unchanged_since.elapsed()).await,
             Observation::LeftoverKeys => sweep(&deps.consensus).await,
         };
-        if let Err(error) = done {
+        if let Err(error) = result {
             tracing::warn!(
                 error = chain(&error),
                 "the keys that a restore has left were not deleted; the leader tries again"

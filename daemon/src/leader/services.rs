@@ -55,8 +55,11 @@ fn count_failing_if_changed(view: &View, seen: Index) -> Result<Option<(Index, u
     }
     let mut failing = 0;
     for service in view.catalog_summary()?.services {
-        let works = CheckStatus::ALL.into_iter().zip(service.instances_by_status);
-        failing += u64::from(works.filter(|(status, _)| *status < CheckStatus::Critical).all(|(_, count)| count == 0));
+        let mut counts = CheckStatus::ALL.into_iter().zip(service.instances_by_status);
+        let has_usable_instance = counts.any(|(status, count)| status < CheckStatus::Critical && count != 0);
+        if !has_usable_instance {
+            failing += 1;
+        }
     }
     Ok(Some((index, failing)))
 }

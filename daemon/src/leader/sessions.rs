@@ -28,16 +28,18 @@ pub(super) async fn run(deps: LeaderDeps, term: u64, clock: LeaderClock, stop: C
 }
 
 async fn run_loop(deps: &LeaderDeps, term: u64) {
-    let times = deps.consensus.state().session_expiry();
-    let mut reported = None;
+    let expiry = deps.consensus.state().session_expiry();
+    let mut last_error = None;
     loop {
         while deps.consensus.leading_term().is_none() {
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        let expired = times.take_expired(EXPIRY_BATCH_MAX);
+        let expired = expiry.take_expired(EXPIRY_BATCH_MAX);
         if !expired.is_empty() {
             let failed = end_sessions(&deps.consensus, term, &expired).await.err();
-            if let Some(error) = failed.as_ref().filter(|_| failed != reported) {
+            if failed != last_error
+                && let Some(error) = &failed
+            {
                 tracing::warn!(
                     sessions = expired.len(),
                     error,
@@ -47,10 +49,10 @@ async fn run_loop(deps: &LeaderDeps, term: u64) {
             if failed.is_some() {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            reported = failed;
+            last_error = failed;
             continue;
         }
-        tokio::time::sleep(times.time_to_next_expiry().unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)).await;
+        tokio::time::sleep(expiry.time_to_next_expiry().unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)).await;
     }
 }
 

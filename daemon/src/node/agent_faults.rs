@@ -16,59 +16,68 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) async fn publish(catalog: Arc<RemoteCatalog>, upstream: Upstream, host: String, faults: LocalFaults) {
     loop {
         sleep(POLL_INTERVAL).await;
-        let of_channels = channel_failure::concerns_all_servers(&upstream).then(|| LocalFault {
-            text: "loses its connections to all servers".to_owned(),
-            cause: "they fall silent while small packets pass; check firewalls and the MTU of this host".to_owned(),
-            prevents_serving: false,
-        });
-        faults.set("channels", of_channels);
-        let of_version = channel_failure::find_outdated_server(&upstream).await.map(|server| LocalFault {
-            text: "is too new for its servers".to_owned(),
-            cause: format!(
-                "it needs servers of 0.5.0 or later, but {server} runs an earlier version; upgrade the servers"
-            ),
-            prevents_serving: true,
-        });
-        faults.set("server-version", of_version);
+        faults.set("channels", channel_fault(&upstream));
+        faults.set("server-version", server_version_fault(&upstream).await);
         if let Err(error) = write_if_changed(&catalog, &host, &faults).await {
             tracing::debug!(error = chain(&error), "the faults of this host were not written to the catalog");
         }
     }
 }
 
+fn channel_fault(upstream: &Upstream) -> Option<LocalFault> {
+    if !channel_failure::concerns_all_servers(upstream) {
+        return None;
+    }
+    Some(LocalFault {
+        text: "loses its connections to all servers".to_owned(),
+        cause: "they fall silent while small packets pass; check firewalls and the MTU of this host".to_owned(),
+        prevents_serving: false,
+    })
+}
+
+async fn server_version_fault(upstream: &Upstream) -> Option<LocalFault> {
+    let server = channel_failure::find_outdated_server(upstream).await?;
+    Some(LocalFault {
+        text: "is too new for its servers".to_owned(),
+        cause: format!("it needs servers of 0.5.0 or later, but {server} runs an earlier version; upgrade the servers"),
+        prevents_serving: true,
+    })
+}
+
 async fn write_if_changed(catalog: &RemoteCatalog, host: &str, faults: &LocalFaults) -> Result<(), CatalogError> {
     let rows = catalog.selected_rows(host, &RowSelection::check(LOCAL_FAULTS_CHECK_ID)).await?;
     let unreadable = |error: konsul_state::DecodeError| CatalogError::Unavailable(error.into());
     let checks = rows.checks().map_err(unreadable)?;
-    let known = checks.first().map(|row| (row.value.name, row.value.output));
     let (texts, causes): (Vec<_>, Vec<_>) = faults.all().into_values().map(|fault| (fault.text, fault.cause)).unzip();
     let name = texts.join(" and ");
     let output = causes.join("\n");
-    if known.unwrap_or_default() == (&name, &output) || rows.node().map_err(unreadable)?.is_none() {
+    let is_current = match checks.first() {
+        Some(row) => row.value.name == name && row.value.output == output,
+        None => name.is_empty() && output.is_empty(),
+    };
+    if is_current || rows.node().map_err(unreadable)?.is_none() {
         return Ok(());
     }
     let write = if texts.is_empty() {
         CatalogWrite::Deregister(Deregistration { node: host, service_id: "", check_id: LOCAL_FAULTS_CHECK_ID })
     } else {
-        // Any other status would withdraw the services of the host. Earlier versions remove the row like that of a deleted file.
-        let status = CheckStatus::Passing;
-        let origin = RegistrationOrigin::ConfigFile;
-        let check =
-            Check { id: LOCAL_FAULTS_CHECK_ID, name: &name, output: &output, status, origin, ..Check::default() };
-        let node = Node { name: host, ..Node::default() };
-        CatalogWrite::Register(Registration {
-            node,
-            skip_node_update: true,
-            checks: vec![check],
-            ..Registration::default()
-        })
+        CatalogWrite::Register(fault_registration(host, &name, &output))
     };
     match catalog.write_without_channel(&write).await {
         // Without a free descriptor, only the channel is left.
-        Err(CatalogError::Unavailable(why)) => {
-            let written = timeout(POLL_INTERVAL, catalog.write(&write)).await;
-            written.map_err(|_elapsed| CatalogError::Unavailable(why))?.map(drop)
-        }
+        Err(CatalogError::Unavailable(why)) => match timeout(POLL_INTERVAL, catalog.write(&write)).await {
+            Ok(written) => written.map(drop),
+            Err(_elapsed) => Err(CatalogError::Unavailable(why)),
+        },
         written => written,
     }
+}
+
+fn fault_registration<'r>(host: &'r str, name: &'r str, output: &'r str) -> Registration<'r> {
+    // Any other status would withdraw the services of the host. Earlier versions remove the row like that of a deleted file.
+    let status = CheckStatus::Passing;
+    let origin = RegistrationOrigin::ConfigFile;
+    let check = Check { id: LOCAL_FAULTS_CHECK_ID, name, output, status, origin, ..Check::default() };
+    let node = Node { name: host, ..Node::default() };
+    Registration { node, skip_node_update: true, checks: vec![check], ..Registration::default() }
 }

@@ -5,7 +5,7 @@
 
 use super::listen::{BoundSockets, SocketFileGuard};
 use super::power_off;
-use super::reload::Reloader;
+use super::reload::{ReloadHandle, Reloader};
 use super::remote_catalog::RemoteCatalog;
 use super::server_search::ServerSearch;
 use super::supervise::AGENT_LAG_PROBE_INTERVAL;
@@ -16,10 +16,9 @@ use super::{
 use crate::clock::Clock;
 use crate::cluster::agent_entry::{self, AgentIdentity};
 use crate::cluster::datacenter::Datacenter;
-use crate::cluster::discovery::Discovery;
 use crate::cluster::identity::CertificateFiles;
 use crate::cluster::init_or_join_requests::{self, InitOrJoinReceiver};
-use crate::cluster::token::Purpose;
+use crate::cluster::token::{Purpose, Token};
 use crate::config::{Config, LoadedConfig};
 use crate::dns::{self, forwarder, forwarder::ForwarderResources};
 use crate::durable::DurableError;
@@ -97,29 +96,17 @@ impl AdmittedAgent {
     /// cluster admits it at once.
     pub async fn load_or_join(config: &Config) -> Result<Option<AdmittedAgent>, NodeError> {
         let data_dir = &config.storage.data_dir;
-        let data_dir_lock = || {
-            let data_dir_lock = storage::discard_unused_storage(&config.storage());
-            data_dir_lock.map_err(|source| NodeError::OpenStorage { data_dir: data_dir.clone(), source })
-        };
-        let identity = AgentIdentity::load(data_dir);
-        if let Some(identity) = identity.map_err(|error| NodeError::AgentIdentity { source: error.into() })? {
-            let data_dir_lock = data_dir_lock()?;
+        if let Some(identity) = AgentIdentity::load(data_dir).map_err(NodeError::agent_identity)? {
+            let data_dir_lock = lock_data_dir(config)?;
             rejoin::remove_token(data_dir);
             return Ok(Some(AdmittedAgent { identity, data_dir_lock }));
         }
-        let path = config.cluster.join_token_file.as_deref();
-        let token = path.and_then(read_token_file).filter(|token| matches!(token.purpose(), Purpose::Agent { .. }));
-        // A member does not need its token any more, whatever it is for. A token that an operator has given takes precedence.
-        let is_free = storage::member_name(data_dir).is_none() && rejoin::load_token(data_dir)?.is_none();
-        let Some(token) = token.filter(|_| is_free) else { return Ok(None) };
-        path.into_iter().for_each(|path| warn_if_exposed("the join token", path));
-        let data_dir_lock = data_dir_lock()?;
+        let Some(token) = configured_agent_token(config)? else { return Ok(None) };
+        let data_dir_lock = lock_data_dir(config)?;
         let files = build::host_certificate(config, &config.node.name)?.and_then(|tls| tls.file_credentials());
-        let joined =
-            timeout(ADMISSION_TIMEOUT, agent_entry::try_join(&token, &config.node.name, files, data_dir)).await;
-        let Ok(Ok(identity)) = joined else { return Ok(None) };
-        let stored = identity.store(data_dir);
-        stored.map_err(|error| NodeError::AgentIdentity { source: error.into() })?;
+        let joining = agent_entry::try_join(&token, &config.node.name, files, data_dir);
+        let Ok(Ok(identity)) = timeout(ADMISSION_TIMEOUT, joining).await else { return Ok(None) };
+        identity.store(data_dir).map_err(NodeError::agent_identity)?;
         Ok(Some(AdmittedAgent { identity, data_dir_lock }))
     }
 
@@ -150,8 +137,7 @@ impl AdmittedAgent {
         let metrics = Metrics::for_agent(&config.node.name, &config.http.datacenter);
         let is_new_identity = std::mem::take(&mut identity.is_unused);
         if is_new_identity {
-            let stored = identity.store(&config.storage.data_dir);
-            stored.map_err(|error| NodeError::AgentIdentity { source: error.into() })?;
+            identity.store(&config.storage.data_dir).map_err(NodeError::agent_identity)?;
         }
         metrics.set_cluster_id(identity.cluster_id);
         let host = StartingAgent {
@@ -166,6 +152,29 @@ impl AdmittedAgent {
         };
         host.serve(ports, connected, http_runtime, hangups)
     }
+}
+
+/// Locks the data directory of an agent, and deletes the storage that the host had while it waited for a cluster.
+fn lock_data_dir(config: &Config) -> Result<File, NodeError> {
+    storage::discard_unused_storage(&config.storage())
+        .map_err(|source| NodeError::OpenStorage { data_dir: config.storage.data_dir.clone(), source })
+}
+
+/// Returns the token in `cluster.join_token_file`, if this host is to join with it as an agent.
+fn configured_agent_token(config: &Config) -> Result<Option<Token>, NodeError> {
+    let data_dir = &config.storage.data_dir;
+    // A member does not need its token any more, whatever it is for. A token that an operator has given takes precedence.
+    if storage::member_name(data_dir).is_some() || rejoin::load_token(data_dir)?.is_some() {
+        return Ok(None);
+    }
+    if let Some(path) = &config.cluster.join_token_file
+        && let Some(token) = read_token_file(path)
+        && matches!(token.purpose(), Purpose::Agent { .. })
+    {
+        warn_if_exposed("the join token", path);
+        return Ok(Some(token));
+    }
+    Ok(None)
 }
 
 /// Lets the service manager show the status of this host. Its start waits for servers.
@@ -193,25 +202,21 @@ impl StartingAgent {
         let stop_http = CancellationToken::new();
         supervise::monitor_runtimes(&tasks, http_runtime, &metrics.supervision, AGENT_LAG_PROBE_INTERVAL, &stop);
         let host = build::http_host_context(&config, &metrics, clock, ports.listen_addresses)?;
-        let own = build::agent_tls(&config, &identity)?;
-        let cert_files = watch_certificate_files(&own, &host, &tasks, &stop);
-        let reloader =
-            Reloader::new(loaded_config, &host, cert_files, metrics.supervision.reload.clone(), supervisor.clone());
-        let reload = reloader.create_handle(&hangups);
-        tasks.spawn(reloader.run(hangups, stop.clone()));
-        let upstream =
-            Upstream::new(own.clone(), identity.pin, identity.servers.clone(), tasks.clone(), http_runtime.clone());
+        let agent_tls = build::agent_tls(&config, &identity)?;
+        let reload = spawn_file_reloaders(loaded_config, &agent_tls, &host, &supervisor, hangups, &tasks, &stop);
+        let servers = identity.servers.clone();
+        let upstream = Upstream::new(agent_tls.clone(), identity.pin, servers, tasks.clone(), http_runtime.clone());
         let catalog = RemoteCatalog::new(&identity.name, clock, upstream.clone(), config.raft.hold);
         let catalog = Arc::new(catalog.skip_clone_check_if_new(is_new_identity).resume_in(&config.storage.data_dir));
         let (host_checks, checks) = build::host_checks(&config, catalog.clone(), &metrics, &reload);
-        let usable = |listeners| usable_https_listeners(&host, &config, listeners, &tasks, &stop);
-        let tls = tls_ports(&host, own.files(), usable(ports.https), usable(ports.issuer_https), &tasks, &stop)?;
-        let datacenter = host.datacenter.clone();
+        let https = usable_https_listeners(&host, &config, ports.https, &tasks, &stop);
+        let issuer_https = usable_https_listeners(&host, &config, ports.issuer_https, &tasks, &stop);
+        let tls = tls_ports(&host, agent_tls.files(), https, issuer_https, &tasks, &stop)?;
         let has_rebooted = host_checks.has_rebooted();
         let pending_changes = build::load_pending_changes(&config, &host_checks);
         let is_leaving = Arc::default();
         let (init_or_join, join_requests) = init_or_join_requests::init_or_join_channel();
-        init_or_join.set_activity("using a cluster through its agent", true);
+        init_or_join.set_available("using a cluster through its agent");
         let parts = AgentResources {
             host: host.clone(),
             host_checks,
@@ -229,21 +234,14 @@ impl StartingAgent {
         tasks.spawn(self_check::watch_host(&host, http_runtime, &config.storage.data_dir, &stop));
         tasks.spawn(stop.clone().run_until_cancelled_owned(report_ready(catalog.clone(), connected)));
         spawn_background_tasks(&config, &catalog, &upstream, &host.faults, &tasks, &stop);
-        let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
-        let server_search = ServerSearch::new(&config, (identity, own.files().cloned()), upstream.clone(), discovery);
-        let membership = DepartureWatcher {
-            catalog: catalog.clone(),
-            server_search,
-            join_requests,
-            is_leaving,
-            datacenter,
-            has_rebooted,
-        };
+        let server_search = ServerSearch::new(&config, &host, identity, agent_tls.files().cloned(), upstream.clone());
+        let watcher = DepartureWatcher { server_search, join_requests, is_leaving, has_rebooted };
+        let departure_handler = watcher.spawn(catalog.clone(), host.datacenter.clone(), &tasks, &stop);
         Ok(RunningAgent {
             upstream,
             catalog,
             pending_changes,
-            departure_handler: membership.spawn(&tasks, &stop),
+            departure_handler,
             tasks,
             stop,
             http: HttpServer { task, stop: stop_http, host },
@@ -253,6 +251,24 @@ impl StartingAgent {
             _data_dir_lock: data_dir_lock,
         })
     }
+}
+
+/// Starts the tasks that read the configuration and the certificate files again.
+fn spawn_file_reloaders(
+    loaded_config: LoadedConfig,
+    tls: &AgentTls,
+    host: &HostContext,
+    supervisor: &Supervisor,
+    hangups: ReloadSignals,
+    tasks: &TaskTracker,
+    stop: &CancellationToken,
+) -> ReloadHandle {
+    let cert_files = watch_certificate_files(tls, host, tasks, stop);
+    let metrics = host.metrics.supervision.reload.clone();
+    let reloader = Reloader::new(loaded_config, host, cert_files, metrics, supervisor.clone());
+    let handle = reloader.create_handle(&hangups);
+    tasks.spawn(reloader.run(hangups, stop.clone()));
+    handle
 }
 
 /// Starts the tasks that reload the certificate files of this host, if it has some, and report that they are unfit or missing.
@@ -305,20 +321,24 @@ fn spawn_background_tasks(
 
 /// The parts that keep a host in its cluster.
 struct DepartureWatcher {
-    catalog: Arc<RemoteCatalog>,
     server_search: ServerSearch,
     join_requests: InitOrJoinReceiver,
     is_leaving: Arc<AtomicBool>,
-    datacenter: Datacenter,
     has_rebooted: bool,
 }
 
 impl DepartureWatcher {
     /// Keeps the host in its cluster until it has to stop.
-    fn spawn(self, tasks: &TaskTracker, stop: &CancellationToken) -> watch::Receiver<Option<DepartureHandler>> {
-        let DepartureWatcher { catalog, server_search, join_requests, is_leaving, datacenter, has_rebooted } = self;
+    fn spawn(
+        self,
+        catalog: Arc<RemoteCatalog>,
+        datacenter: Datacenter,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) -> watch::Receiver<Option<DepartureHandler>> {
+        let DepartureWatcher { server_search, join_requests, is_leaving, has_rebooted } = self;
         let (departure, receiver) = watch::channel::<Option<DepartureHandler>>(None);
-        let moved = departure.clone();
+        let departure_by_join = departure.clone();
         let identity = server_search.identity.clone();
         if let Some(name) = &identity.datacenter {
             datacenter.set_name_in_cluster(name);
@@ -328,18 +348,20 @@ impl DepartureWatcher {
         tasks.spawn(stop.clone().run_until_cancelled_owned(upstream.clone().seek_server_with_leader()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
             server_search.run(join_requests).await;
-            moved.send_replace(Some(RunningAgent::on_joined_other_cluster));
+            departure_by_join.send_replace(Some(RunningAgent::on_joined_other_cluster));
         }));
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
-            let is_copy = catalog.sync_until_refused(identity, &data_dir, &datacenter, has_rebooted).await;
-            departure.send_replace(Some(
-                match (is_copy, is_leaving.load(Ordering::Relaxed), upstream.is_leader_unreachable()) {
-                    (true, _, _) => RunningAgent::on_clone_detected,
-                    (false, true, _) => RunningAgent::on_left_cluster,
-                    (false, false, true) => RunningAgent::on_removed_while_silent,
-                    (false, false, false) => RunningAgent::on_removed,
-                },
-            ));
+            let is_clone = catalog.sync_until_refused(identity, &data_dir, &datacenter, has_rebooted).await;
+            let handler: DepartureHandler = if is_clone {
+                RunningAgent::on_clone_detected
+            } else if is_leaving.load(Ordering::Relaxed) {
+                RunningAgent::on_left_cluster
+            } else if upstream.is_leader_unreachable() {
+                RunningAgent::on_removed_while_silent
+            } else {
+                RunningAgent::on_removed
+            };
+            departure.send_replace(Some(handler));
         }));
         receiver
     }
@@ -400,16 +422,20 @@ impl RunningAgent {
     /// Waits until there is a reason to stop, and logs it.
     pub async fn until_stopped(&self, stop: &CancellationToken) -> ExitReason {
         let mut departure = self.departure_handler.clone();
-        let power_off = power_off::leave_marker_path(&self.config);
-        let depart = tokio::select! {
+        let leave_marker = power_off::leave_marker_path(&self.config);
+        let handler = tokio::select! {
             () = stop.cancelled() => None,
             Ok(departure) = departure.wait_for(Option::is_some) => *departure,
         };
-        if depart.is_none() && power_off.is_some_and(|mark| mark.exists()) && power_off::leave(&self.upstream).await {
+        if let Some(handle_departure) = handler {
+            return handle_departure(self);
+        }
+        let is_powering_off = leave_marker.is_some_and(|marker| marker.exists());
+        if is_powering_off && power_off::leave(&self.upstream).await {
             // Not the exit code of a host that has left: the unit would then wait for its sockets, which stop after it.
             self.on_left_cluster();
         }
-        depart.map_or(ExitReason::Requested, |depart| depart(self))
+        ExitReason::Requested
     }
 
     /// The host has left the cluster at its own request.
@@ -453,8 +479,12 @@ impl RunningAgent {
         let copied = AgentIdentity::load(&self.config.storage.data_dir);
         self.discard_pending_changes(PendingChanges::discard_cloned_changes);
         self.forget_identity();
-        let own_name = &self.config.node.name;
-        if copied.is_ok_and(|copied| copied.is_none_or(|copied| !copied.name.eq_ignore_ascii_case(own_name))) {
+        let has_other_name = match copied {
+            Ok(Some(original)) => !original.name.eq_ignore_ascii_case(&self.config.node.name),
+            Ok(None) => true,
+            Err(_) => false,
+        };
+        if has_other_name {
             tracing::warn!("this host is a copy of another one; it starts again, to join as a host of its own");
             return ExitReason::RestartToJoin;
         }

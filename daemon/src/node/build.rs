@@ -77,8 +77,10 @@ fn cluster_ca_transport(config: &Config, is_member: bool) -> Result<Transport, T
 
 /// Returns the certificate files of the host with this name, if it brings some.
 pub(super) fn host_certificate(config: &Config, name: &str) -> Result<Option<PeerTls>, TransportError> {
-    let files = config.tls.files.clone().filter(|_| config.tls.mode != TlsMode::Off);
-    Ok(files.map(|files| PeerTls::open_for_host(files, name)).transpose()?)
+    match &config.tls.files {
+        Some(files) if config.tls.mode != TlsMode::Off => Ok(Some(PeerTls::open_for_host(files.clone(), name)?)),
+        Some(_) | None => Ok(None),
+    }
 }
 
 /// Returns the end of TLS of an agent.
@@ -136,29 +138,29 @@ pub(super) fn load_detected_address(config: &Config) -> Option<String> {
 
 pub(super) fn local_identity(config: &Config, identity: Option<&Identity>) -> LocalIdentity {
     LocalIdentity {
-        cluster_id: identity.map(|i| i.cluster_id),
-        node_id: identity.map_or(0, |i| i.node_id),
+        cluster_id: identity.map(|identity| identity.cluster_id),
+        node_id: identity.map_or(0, |identity| identity.node_id),
         name: config.node.name.clone(),
-        epoch: identity.map_or(0, |i| i.epoch),
+        epoch: identity.map_or(0, |identity| identity.epoch),
     }
 }
 
 pub(super) fn static_peer_node(config: &Config) -> NewStaticPeer {
     let peers = &config.cluster.peers;
-    let lowest = peers.iter().map(|p| p.id).min();
-    let myself = peers.iter().find(|p| p.name == config.node.name).map(|p| p.id);
+    let lowest_id = peers.iter().map(|peer| peer.id).min();
+    let own_id = peers.iter().find(|peer| peer.name == config.node.name).map(|peer| peer.id);
     let may_form_cluster = match config.cluster.form {
         FounderPolicy::Never | FounderPolicy::Init => MayFormCluster::No,
-        _ if peers.iter().all(|p| p.name == config.node.name) => MayFormCluster::AsOnlyNode,
+        _ if peers.iter().all(|peer| peer.name == config.node.name) => MayFormCluster::AsOnlyNode,
         FounderPolicy::Preferred => MayFormCluster::Yes,
-        FounderPolicy::Auto if myself.is_some() && myself == lowest => MayFormCluster::Yes,
+        FounderPolicy::Auto if own_id.is_some() && own_id == lowest_id => MayFormCluster::Yes,
         FounderPolicy::Auto => MayFormCluster::No,
     };
     let NodeInfo { name, peer_address, http_url } = node_info(config);
-    let peer_addresses = peers.iter().filter(|p| p.name != name).map(|p| p.rpc.clone()).collect();
+    let peer_addresses = peers.iter().filter(|peer| peer.name != name).map(|peer| peer.rpc.clone()).collect();
     let datacenter = ReportedDatacenter(config.cluster.datacenter.clone());
     NewStaticPeer {
-        preferred_id: myself.or(config.node.id).unwrap_or(0),
+        preferred_id: own_id.or(config.node.id).unwrap_or(0),
         name,
         rpc_address: peer_address,
         http_url,
@@ -186,7 +188,7 @@ pub(super) fn leader_deps(
         config: LeaderConfig {
             configured_voters: config.cluster.peers.len(),
             critical_after: config.cluster.critical_after,
-            comparison_interval: Some(config.raft.compare_interval).filter(|every| !every.is_zero()),
+            comparison_interval: Some(config.raft.compare_interval).filter(|interval| !interval.is_zero()),
             audit_retention: Some(config.cluster.audit_keep).filter(|keep| !keep.is_zero()),
         },
         external_checks: ExternalChecks::new(
@@ -222,7 +224,7 @@ pub(super) fn http_host_context(
         datacenter: Datacenter::new(config.cluster.datacenter.clone(), config.http.datacenter.clone()),
         limits: LiveLimits::new(config.http.limits.clone()),
         node_name: config.node.name.clone(),
-        dns_domain: config.dns.domains.first().filter(|_| !config.dns.listen.is_empty()).cloned(),
+        dns_domain: if config.dns.listen.is_empty() { None } else { config.dns.domains.first().cloned() },
         sockets: listening.into(),
         are_ports_closing: Arc::default(),
         faults,

@@ -24,9 +24,12 @@ pub(super) fn cluster_ca(
     consensus: &Consensus,
     clock: Clock,
 ) -> Result<Option<ClusterCa>, NodeError> {
-    let Some(tls) = transport.tls().filter(|_| config.has_own_ca()) else { return Ok(None) };
-    let lifetime = config.cluster.certificate_life;
-    Ok(sealing_keys(config)?.map(|keys| ClusterCa::new(consensus.clone(), tls.clone(), keys, lifetime, clock)))
+    if !config.has_own_ca() {
+        return Ok(None);
+    }
+    let Some(tls) = transport.tls() else { return Ok(None) };
+    let Some(keys) = sealing_keys(config)? else { return Ok(None) };
+    Ok(Some(ClusterCa::new(consensus.clone(), tls.clone(), keys, config.cluster.certificate_life, clock)))
 }
 
 /// Reads the sealing keys. A node that has not entered its cluster by `init` or a token also starts without them.
@@ -67,10 +70,13 @@ pub(super) async fn deferred_join_setup(
     tasks: &TaskTracker,
     stop: &CancellationToken,
 ) -> Result<Option<JoinPrerequisites>, NodeError> {
+    let Some(ca) = ca else { return Ok(None) };
     // With a certificate but without a port for other nodes, the node has created its CA only for tenants.
-    let lacks = |ca: &&ClusterCa| ca.tls().own_cert().is_none() || matches!(port, PeerPort::Closed { .. });
+    let is_joinable = ca.tls().own_cert().is_some() && matches!(port, PeerPort::Open(_));
     // Static peers get their CA together, and only for a join token: see `ClusterCa::enable_join_tokens`.
-    let Some(ca) = ca.filter(lacks).filter(|_| config.cluster.peers.is_empty()) else { return Ok(None) };
+    if is_joinable || !config.cluster.peers.is_empty() {
+        return Ok(None);
+    }
     let parts = JoinPrerequisitesDeps {
         ca: ca.clone(),
         files: IdentityFiles::in_data_dir(&config.storage.data_dir),

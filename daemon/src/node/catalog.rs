@@ -31,10 +31,10 @@ impl LocalCatalog {
     /// Waits until a majority has confirmed that this node still leads.
     async fn confirm_leadership(&self) -> Result<(), CatalogError> {
         self.consensus.permit(Consistency::Strong).await.map_err(|error| CatalogError::Unavailable(error.into()))?;
-        self.consensus
-            .leading_term()
-            .map(drop)
-            .ok_or_else(|| CatalogError::Unavailable("this node no longer leads".into()))
+        if self.consensus.leading_term().is_none() {
+            return Err(CatalogError::Unavailable("this node no longer leads".into()));
+        }
+        Ok(())
     }
 
     /// Rows of this host are written through this node, and each write waits until this node has applied it. Its own state is therefore

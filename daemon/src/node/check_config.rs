@@ -28,9 +28,11 @@ pub fn check_files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
         let text = "service files have script checks, which are critical until you set agent.script_checks = \"files\"";
         warnings.push(Problem::in_section("agent", text.to_owned()));
     }
+    let mut mistakes = Vec::new();
     // A node also starts with mistakes in its service files.
-    let errors = definitions.errors.into_iter().filter(|_| start.is_none());
-    let mut mistakes: Vec<Problem> = errors.map(Problem::in_service_file).collect();
+    if start.is_none() {
+        mistakes.extend(definitions.errors.into_iter().map(Problem::in_service_file));
+    }
     if start == Some(StartCheck::Restart) && !is_data_dir_in_use(config, start) {
         let dir = config.storage.data_dir.display();
         let text = format!("storage.data_dir is {dir}, which is not the directory that the node uses now");
@@ -53,23 +55,39 @@ pub fn check_files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
             Err(error) => mistakes.push(Problem::in_section(section, chain(&error))),
         }
     }
-    let collector_error = config.traces.as_ref().and_then(|traces| TraceCollector::new(traces).err());
-    mistakes.extend(collector_error.map(|error| Problem::in_section("telemetry", chain(&error))));
+    if let Some(traces) = &config.traces
+        && let Err(error) = TraceCollector::new(traces)
+    {
+        mistakes.push(Problem::in_section("telemetry", chain(&error)));
+    }
     if mistakes.is_empty() { Ok(warnings) } else { Err(mistakes) }
 }
 
 fn skipped_certificates(config: &Config) -> Vec<Problem> {
     let https = &config.http.https.tls;
-    let of_nodes = config.tls.files.iter().flat_map(|files| [&files.cert_file, &files.ca_file]);
-    let of_clients = https.files.iter().map(|files| &files.cert_file).chain(&https.client_ca_file);
-    let paths = of_nodes.map(|path| ("tls", path)).chain(of_clients.map(|path| ("https", path)));
-    paths.filter_map(|(section, path)| Some(Problem::in_section(section, skipped_cert_warning(path)?))).collect()
+    let mut files = Vec::new();
+    if let Some(tls) = &config.tls.files {
+        files.extend([("tls", &tls.cert_file), ("tls", &tls.ca_file)]);
+    }
+    if let Some(server) = &https.files {
+        files.push(("https", &server.cert_file));
+    }
+    if let Some(client_ca_file) = &https.client_ca_file {
+        files.push(("https", client_ca_file));
+    }
+    let mut warnings = Vec::new();
+    for (section, path) in files {
+        if let Some(text) = skipped_cert_warning(path) {
+            warnings.push(Problem::in_section(section, text));
+        }
+    }
+    warnings
 }
 
 /// Reads the certificates, keys and tokens with which this host proves itself to its cluster.
 fn read_identity(config: &Config) -> Result<(), NodeError> {
     let data_dir = &config.storage.data_dir;
-    let agent = AgentIdentity::load(data_dir).map_err(|error| NodeError::AgentIdentity { source: error.into() })?;
+    let agent = AgentIdentity::load(data_dir).map_err(NodeError::agent_identity)?;
     if let Some(identity) = agent {
         return Ok(build::agent_tls(config, &identity).map(drop)?);
     }
@@ -79,9 +97,10 @@ fn read_identity(config: &Config) -> Result<(), NodeError> {
     let config = member_config(config.clone(), is_member)?;
     let transport = build::peer_transport(&config, is_member)?;
     // Without join tokens, a node also starts with files that its peers refuse, but it does not return to its cluster.
-    if let Some(files) = transport.tls().and_then(PeerTls::file_config).filter(|_| !config.cluster.uses_init_or_join())
+    if !config.cluster.uses_init_or_join()
+        && let Some(files) = transport.tls().and_then(PeerTls::file_config)
     {
-        let name = (!config.cluster.peers.is_empty()).then_some(config.node.name.as_str());
+        let name = if config.cluster.peers.is_empty() { None } else { Some(config.node.name.as_str()) };
         StagedTls::read(files, name, config.cert_usage()).map_err(TransportError::Tls)?;
     }
     if is_member {
@@ -100,8 +119,9 @@ fn read_https_files(config: &Config) -> Result<Option<String>, NodeError> {
 /// Returns a warning, if there is one.
 fn read_default_token(config: &Config) -> Result<Option<String>, NodeError> {
     let text = "the file of http.default_token_file contains quotes or spaces, which count as part of the token";
-    let token = config.http.default_token()?;
-    Ok(token.filter(|token| token.as_bytes().iter().any(|byte| b"\"' ".contains(byte))).map(|_| text.to_owned()))
+    let Some(token) = config.http.default_token()? else { return Ok(None) };
+    let has_quote_or_space = token.as_bytes().iter().any(|byte| b"\"' ".contains(byte));
+    Ok(has_quote_or_space.then(|| text.to_owned()))
 }
 
 /// Returns whether a process holds the lock of the data directory. With another directory, the host would start as a new one.
@@ -115,11 +135,10 @@ fn is_data_dir_in_use(config: &Config, start: Option<StartCheck>) -> bool {
 
 /// Returns whether the error is about files that the service may be able to use, although this process is not.
 fn may_differ_for_service(error: &NodeError, config: &Config, start: Option<StartCheck>) -> bool {
-    // Outside of a service, a credential is missing, or is the copy from the last start.
-    let is_credential =
-        |path: &Path| is_systemd_credential(path) && std::env::var_os("CREDENTIALS_DIRECTORY").is_none();
     let (path, source) = match error {
-        NodeError::PeerTls(_) if config.tls.files.iter().any(|files| is_credential(&files.cert_file)) => return true,
+        NodeError::PeerTls(_) if config.tls.files.iter().any(|files| is_unavailable_credential(&files.cert_file)) => {
+            return true;
+        }
         NodeError::PeerTls(TransportError::Tls(TlsError::Read { path, source, .. }))
         | NodeError::ClientTls { source: TlsError::Read { path, source, .. } }
         | NodeError::ReadSealingKeys(SealingError::Read { path, source })
@@ -128,8 +147,13 @@ fn may_differ_for_service(error: &NodeError, config: &Config, start: Option<Star
         NodeError::DefaultToken(error) => (&error.path, &error.source),
         _ => return false,
     };
-    is_credential(path)
+    is_unavailable_credential(path)
         || (source.kind() == ErrorKind::PermissionDenied && may_service_have_access(path, config, start))
+}
+
+/// Outside of a service, a credential is missing, or is the copy from the last start.
+fn is_unavailable_credential(path: &Path) -> bool {
+    is_systemd_credential(path) && std::env::var_os("CREDENTIALS_DIRECTORY").is_none()
 }
 
 /// A start check has the user of the service. But only a real start gives that user a state directory of systemd that belongs to another.

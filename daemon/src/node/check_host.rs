@@ -20,12 +20,14 @@ const OPEN_ADDRESSES_VARIABLE: &str = "KONSULD_OPEN_ADDRESSES";
 pub(super) fn host_mistakes(config: &Config) -> Vec<Problem> {
     let storage = &config.storage;
     let is_server = AgentIdentity::load(&storage.data_dir).is_ok_and(|agent| agent.is_none());
-    let mut of_storage = vec![unwritable("storage.data_dir", &storage.data_dir)];
+    let mut storage_mistakes = Vec::new();
+    storage_mistakes.extend(unwritable("storage.data_dir", &storage.data_dir));
     if is_server {
-        of_storage.extend([unwritable("storage.state_dir", &storage.state_dir), unmappable(storage.map_bytes)]);
+        storage_mistakes.extend(unwritable("storage.state_dir", &storage.state_dir));
+        storage_mistakes.extend(unmappable(storage.map_bytes));
     }
-    let of_storage = of_storage.into_iter().flatten().map(|text| Problem::in_section("storage", text));
-    of_storage.chain(unbindable_addresses(config, is_server)).collect()
+    let storage_mistakes = storage_mistakes.into_iter().map(|text| Problem::in_section("storage", text));
+    storage_mistakes.chain(unbindable_addresses(config, is_server)).collect()
 }
 
 /// Returns whether the path is in a directory that systemd provides to a real start.
@@ -50,20 +52,38 @@ fn unmappable(map_bytes: u64) -> Option<String> {
 fn unbindable_addresses(config: &Config, is_server: bool) -> Vec<Problem> {
     let open = env::var(OPEN_ADDRESSES_VARIABLE).unwrap_or_default();
     let open: Vec<SocketAddr> = open.split(',').filter_map(|address| address.parse().ok()).collect();
-    let https = &config.http.https;
-    // A node starts without DNS if its default address is taken.
-    let dns = config.dns.listen.iter().filter(|_| !config.dns.is_listen_default);
-    let peers = config.peer.listen.iter().filter(|_| is_server);
-    let wanted =
-        [&config.http.listen, &https.listen, &https.issuer_listen].into_iter().flatten().chain(dns).chain(peers);
-    let mistake = |&address: &SocketAddr| {
-        let source = TcpListener::bind(address).err()?;
+    if open.is_empty() {
+        return Vec::new();
+    }
+    let mut mistakes = Vec::new();
+    for address in required_addresses(config, is_server) {
+        if open.contains(&address) {
+            continue;
+        }
+        let Err(source) = TcpListener::bind(address) else { continue };
         let is_mistake = match source.kind() {
             ErrorKind::AddrInUse => open.iter().all(|own| own.port() != address.port()),
             // systemd opens the others, with privileges, and also if the host does not have the address yet.
-            _ => https.issuer_listen.contains(&address),
+            _ => config.http.https.issuer_listen.contains(&address),
         };
-        is_mistake.then(|| Problem::in_section("node", chain(&NodeError::Listen { address, source })))
-    };
-    wanted.filter(|address| !open.is_empty() && !open.contains(address)).filter_map(mistake).collect()
+        if is_mistake {
+            mistakes.push(Problem::in_section("node", chain(&NodeError::Listen { address, source })));
+        }
+    }
+    mistakes
+}
+
+/// Returns the addresses without which the node does not start.
+fn required_addresses(config: &Config, is_server: bool) -> Vec<SocketAddr> {
+    let mut addresses = config.http.listen.clone();
+    addresses.extend(&config.http.https.listen);
+    addresses.extend(&config.http.https.issuer_listen);
+    // A node starts without DNS if its default address is taken.
+    if !config.dns.is_listen_default {
+        addresses.extend(&config.dns.listen);
+    }
+    if is_server {
+        addresses.extend(config.peer.listen);
+    }
+    addresses
 }

@@ -58,16 +58,17 @@ impl ClientGate {
     /// Starts to answer clients. On a node that has just joined, this returns at once and continues in the background. `stop`: the
     /// node stops answering other members.
     pub(super) async fn open_when_ready(self, tasks: &TaskTracker, stop: &CancellationToken) {
-        if self.dns_state_sender.is_none() {
+        let has_state = self.dns_state_sender.is_none();
+        if has_state {
             return self.open(tasks, stop).await;
         }
         self.init_or_join_handle.set_joined();
         // Runs in a task, because a node that is removed before it has received the state must be able to stop.
-        let work = tasks.clone();
+        let inner_tasks = tasks.clone();
         let stop = stop.clone();
         tasks.spawn(async move {
-            if let Some(opening) = self.wait_for_state(&stop).await {
-                opening.open(&work, &stop).await;
+            if let Some(gate) = self.wait_for_state(&stop).await {
+                gate.open(&inner_tasks, &stop).await;
             }
         });
     }
@@ -95,8 +96,10 @@ impl ClientGate {
         let ClientGate {
             consensus, http, dns_state_sender, checks, init_or_join_handle, join_request, caught_up, ..
         } = self;
-        // The receiver is closed if DNS is off.
-        dns_state_sender.into_iter().for_each(|dns_state_sender| drop(dns_state_sender.send(consensus.clone())));
+        if let Some(sender) = dns_state_sender {
+            // The receiver is closed if DNS is off.
+            drop(sender.send(consensus.clone()));
+        }
         // Checks run on the HTTP runtime, so that many of them cannot delay a heartbeat.
         tasks.spawn_on(checks.run(http.stop), &http.runtime);
         let (serving_ack, served) = oneshot::channel();
@@ -107,7 +110,7 @@ impl ClientGate {
             serving_ack,
         }));
         drop(served.await);
-        init_or_join_handle.set_activity("serving as a member", true);
+        init_or_join_handle.set_available("serving as a member");
         enter::reply_to_init_or_join(join_request, consensus.identity());
         let identity = consensus.identity();
         tracing::info!(node = identity.node_id, name = %identity.name, "serving");

@@ -55,22 +55,22 @@ pub(super) enum QuarantineError {
 /// Moves the data aside if the cluster can do without it, and leaves a token if the node needs one to join. Returns the new place.
 pub(super) async fn quarantine_damaged_data(
     config: &Config,
-    wanted: &StorageConfig,
+    storage_settings: &StorageConfig,
 ) -> Result<PathBuf, QuarantineError> {
     let has_static_peers = config.cluster.peers.len() > 1;
-    let token = match MemberFile::load(&wanted.data_dir)? {
+    let token = match MemberFile::load(&storage_settings.data_dir)? {
         Some(member) if has_static_peers || member.pin.is_some() => confirm_majority(config, &member).await?,
         // The last process was older than 0.5.0, or has never reached its cluster. Those versions move the data without asking.
         None if has_static_peers => None,
         Some(_) | None => return Err(QuarantineError::NoOtherMember),
     };
     let name = format!("damaged-{}", Clock::start().wall().as_millis());
-    let Some(token) = token else { return Ok(Storage::quarantine(wanted, &name)?) };
-    rejoin::store_token(&wanted.data_dir, &token)?;
+    let Some(token) = token else { return Ok(Storage::quarantine(storage_settings, &name)?) };
+    rejoin::store_token(&storage_settings.data_dir, &token)?;
     // This also moves the certificate with the former id, and the next start completes it after a crash.
-    storage::quarantine_at_next_start(&wanted.data_dir, REJOIN_REASON)?;
-    storage::quarantine_if_requested(wanted, &name)?;
-    Ok(wanted.data_dir.join(name))
+    storage::quarantine_at_next_start(&storage_settings.data_dir, REJOIN_REASON)?;
+    storage::quarantine_if_requested(storage_settings, &name)?;
+    Ok(storage_settings.data_dir.join(name))
 }
 
 /// Returns when the cluster has committed without this node, with a token if the cluster has its own CA.
@@ -85,13 +85,13 @@ async fn confirm_majority(config: &Config, member: &MemberFile) -> Result<Option
     let local = LocalIdentity { cluster_id: Some(cluster_id), node_id, name: member.name.clone(), epoch };
     let pool = Pool::new(build::peer_transport(&config, true)?, local, PeerMetrics::default(), &Handle::current());
     let now_ms = Clock::start().wall().as_millis();
-    let what = format!("node {node_id}: {REJOIN_REASON}");
+    let target = format!("node {node_id}: {REJOIN_REASON}");
     let row = AuditEvent {
         time_ms: now_ms,
         event: REJOIN_AUDIT_EVENT,
         client: &member.name,
         client_address: "",
-        target: &what,
+        target: &target,
         outcome: "ok",
     };
     let info = NodeInfo { name: member.name.clone(), ..build::node_info(&config) };

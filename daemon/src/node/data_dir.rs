@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 /// Warns if root uses the directory of another user. That user cannot open files that root creates, and the service would not
 /// start.
 pub(super) fn warn_if_other_owner(dir: &Path) {
-    let (own, Ok(owner)) = (geteuid(), std::fs::metadata(dir).map(|found| found.uid())) else { return };
-    if own.is_root() && owner != 0 {
+    let Ok(owner) = std::fs::metadata(dir).map(|metadata| metadata.uid()) else { return };
+    if geteuid().is_root() && owner != 0 {
         tracing::warn!(
             "{} belongs to user {owner}, but this process runs as root, and that user could not open new files there; \
              run konsuld as that user, for example by `systemctl start konsul`, after `chown --recursive {owner} {}`",
@@ -24,22 +24,27 @@ pub(super) fn warn_if_other_owner(dir: &Path) {
 
 /// Returns the newest archive in the usual directory for backups, which is next to the data directory.
 fn newest_backup(dir: &Path) -> Option<PathBuf> {
-    let place = dir.with_file_name(format!("{}-backup", dir.file_name()?.to_str()?));
-    let archives = find_archives(&place, BACKUP_DIR_DEPTH_MAX).into_iter();
-    archives.max_by_key(|path| path.metadata().and_then(|found| found.modified()).ok())
+    let backup_dir = dir.with_file_name(format!("{}-backup", dir.file_name()?.to_str()?));
+    let archives = find_archives(&backup_dir, BACKUP_DIR_DEPTH_MAX).into_iter();
+    archives.max_by_key(|path| path.metadata().and_then(|metadata| metadata.modified()).ok())
 }
 
 /// Depth of the directories with archives: one for the cluster, one for its recovery epoch.
 const BACKUP_DIR_DEPTH_MAX: usize = 3;
 
 fn find_archives(dir: &Path, depth: usize) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let of = |path: PathBuf| match path.is_dir() {
-        true if depth > 0 => find_archives(&path, depth - 1),
-        true => Vec::new(),
-        false => Some(path).filter(|path| path.to_string_lossy().contains(".kbs")).into_iter().collect(),
-    };
-    entries.flat_map(of).collect()
+    let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
+    let mut archives = Vec::new();
+    for path in entries.flatten().map(|entry| entry.path()) {
+        if path.is_dir() {
+            if depth > 0 {
+                archives.extend(find_archives(&path, depth - 1));
+            }
+        } else if path.to_string_lossy().contains(".kbs") {
+            archives.push(path);
+        }
+    }
+    archives
 }
 
 /// Returns advice for a directory that cannot be opened, to be appended to the error.
@@ -59,21 +64,21 @@ pub(super) fn open_error_advice(dir: &Path, error: &(dyn Error + 'static)) -> St
     {
         return " (set storage.state_dir to a writable directory)".to_owned();
     }
-    let own = geteuid().as_raw();
-    let owner = std::fs::metadata(dir).map(|found| found.uid());
+    let own_uid = geteuid().as_raw();
+    let owner = std::fs::metadata(dir).map(|metadata| metadata.uid());
     match (kind, owner) {
-        (Some(io::ErrorKind::PermissionDenied), Ok(owner)) if owner != own => format!(
-            " (it belongs to user {owner}, but this process runs as {own}: run konsuld as {owner}, or use another \
+        (Some(io::ErrorKind::PermissionDenied), Ok(owner)) if owner != own_uid => format!(
+            " (it belongs to user {owner}, but this process runs as {own_uid}: run konsuld as {owner}, or use another \
              directory with --data-dir)"
         ),
         (Some(io::ErrorKind::PermissionDenied), Ok(_)) => {
             format!(
-                " (if konsuld has run there as root, give the files back: chown --recursive {own} {})",
+                " (if konsuld has run there as root, give the files back: chown --recursive {own_uid} {})",
                 dir.display()
             )
         }
         (Some(io::ErrorKind::PermissionDenied), Err(_)) => {
-            format!(" (user {own} may not write there: use another directory with --data-dir)")
+            format!(" (user {own_uid} may not write there: use another directory with --data-dir)")
         }
         (Some(io::ErrorKind::ReadOnlyFilesystem), _) => " (use a writable directory with --data-dir)".to_owned(),
         (Some(io::ErrorKind::NotADirectory), _) => " (it is a file: use a directory with --data-dir)".to_owned(),

@@ -10,7 +10,7 @@ use std::path::Path;
 /// The file with the name in the data directory.
 const DATACENTER_FILE: &str = "datacenter";
 
-/// Stores the name. A leader with a version before 0.4.0 names none.
+/// Stores the name, if there is one.
 pub(super) fn store_name(config: &Config, reported: &ReportedDatacenter) -> Result<(), DurableError> {
     store_name_in(&config.storage.data_dir, reported)
 }

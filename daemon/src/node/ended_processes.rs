@@ -16,8 +16,11 @@ const PROCESSES_MAX: usize = 16;
 /// host does not have it.
 pub(super) fn take(data_dir: &Path) -> Vec<u64> {
     let path = data_dir.join(FILE_NAME);
-    let text = fs::read_to_string(&path).and_then(|text| fs::remove_file(&path).map(|()| text));
-    text.unwrap_or_default().lines().filter_map(|line| line.parse().ok()).collect()
+    let Ok(text) = fs::read_to_string(&path) else { return Vec::new() };
+    if fs::remove_file(&path).is_err() {
+        return Vec::new();
+    }
+    text.lines().filter_map(|line| line.parse().ok()).collect()
 }
 
 /// Stores the numbers, newest first. This process must not send another heartbeat.

@@ -14,7 +14,6 @@ use crate::cluster::server_entry::{self, JoinParameters};
 use crate::cluster::token::{Purpose, Token};
 use crate::durable;
 use crate::storage::Identity;
-use crate::telemetry::chain;
 use konsul_api::text_formats::node::INIT_COMMAND;
 use std::pin::pin;
 use std::sync::Arc;
@@ -37,102 +36,122 @@ enum JoinedAs {
     Agent(AgentIdentity),
 }
 
+/// The sources of the tokens and requests with which a node enters a cluster.
+pub(super) struct EntrySources<'a> {
+    /// The token that the node had at its start.
+    pub(super) token: Option<&'a Token>,
+    /// The requests of operators.
+    pub(super) requests: &'a mut InitOrJoinReceiver,
+    /// Shows operators what the node does.
+    pub(super) handle: &'a InitOrJoinHandle,
+    /// Answers other nodes meanwhile.
+    pub(super) handler: &'a PeerRequestHandler,
+}
+
 impl Node {
     /// Waits until this node has entered a cluster. If a client requested it, the caller answers that request when the node serves. With a
     /// token for agents this returns an error, because this process cannot go on without being a member.
     pub(super) async fn enter_cluster(
         &mut self,
-        handler: &PeerRequestHandler,
-        (entry_handle, requests): (&InitOrJoinHandle, &mut InitOrJoinReceiver),
-        token: Option<&Arc<Token>>,
+        mut sources: EntrySources<'_>,
         stop: &CancellationToken,
     ) -> Result<(Identity, Option<InitOrJoinRequest>), NodeError> {
         let me = build::joining_node(&self.config, self.transport.tls().cloned());
         let discovery = Discovery::new(&self.config.discovery, self.clock, self.metrics.discovery.clone());
         loop {
-            let got = tokio::select! {
+            let (joined, request) = tokio::select! {
                 () = stop.cancelled() => return Err(NodeError::StoppedBeforeJoin),
-                got = self.join_or_form(&me, &discovery, handler, (entry_handle, requests), token) => got,
+                attempt = self.join_or_form(&me, &discovery, &mut sources) => attempt,
             };
-            let (entered, requested) = got;
-            let kept = match entered {
-                Ok(JoinedAs::Member(entry)) => self.store_new_membership(entry).await,
+            let stored = match joined {
+                Ok(JoinedAs::Member(membership)) => self.store_new_membership(membership).await,
                 Ok(JoinedAs::Agent(identity)) => match identity.store(&self.config.storage.data_dir) {
                     Ok(()) => {
                         rejoin::remove_token(&self.config.storage.data_dir);
-                        if let Some(requested) = requested {
-                            requested.reply(Ok(InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: 0 }));
+                        if let Some(request) = request {
+                            request.reply(Ok(InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: 0 }));
                         }
                         return Err(NodeError::JoinedAsAgent);
                     }
-                    Err(error) => Err(InitOrJoinError::Failed { why: chain(&error) }),
+                    Err(error) => Err(InitOrJoinError::failed(&error)),
                 },
                 Err(error) => Err(error),
             };
-            match (kept, requested) {
-                (Ok(identity), requested) => {
-                    entry_handle.set_activity("starting as a member", false);
-                    return Ok((identity, requested));
+            match (stored, request) {
+                (Ok(identity), request) => {
+                    sources.handle.set_busy("starting as a member");
+                    return Ok((identity, request));
                 }
-                (Err(error), Some(requested)) => {
+                (Err(error), Some(request)) => {
                     tracing::warn!(%error, "this node is not in a cluster");
-                    requested.reply(Err(error));
+                    request.reply(Err(error));
                 }
                 (Err(error), None) => {
                     tracing::error!(%error, "this node is not in a cluster; it tries again");
-                    entry_handle.set_activity(format!("joining with a token; {error}"), true);
+                    sources.handle.set_available(format!("joining with a token; {error}"));
                     stop.run_until_cancelled(tokio::time::sleep(RETRY_DELAY)).await;
                 }
             }
         }
     }
 
+    /// Makes one attempt with the configured token, unless an operator requests something else first. Also returns that request.
     async fn join_or_form(
         &self,
         me: &NewNodeConfig,
         discovery: &Discovery,
-        handler: &PeerRequestHandler,
-        (init_or_join_handle, requests): (&InitOrJoinHandle, &mut InitOrJoinReceiver),
-        token: Option<&Arc<Token>>,
+        sources: &mut EntrySources<'_>,
     ) -> (Result<JoinedAs, InitOrJoinError>, Option<InitOrJoinRequest>) {
-        let parameters = |token, preferred_contacts, is_interactive| JoinParameters {
-            token,
-            preferred_contacts,
-            discovery,
-            init_or_join_handle,
-            is_interactive,
-        };
-        let requested = match token {
+        let request = match sources.token {
             Some(token) => {
-                init_or_join_handle.set_activity("joining with a token", true);
+                sources.handle.set_available("joining with a token");
                 // A host that becomes an agent starts again, which must not look like a start that has failed.
                 let is_agent = matches!(token.purpose(), Purpose::Agent { .. });
                 let limit = if is_agent { Duration::ZERO } else { READY_TIMEOUT };
-                let joined = self.join(me, handler, parameters(token, &[], false));
+                let parameters = JoinParameters {
+                    token,
+                    preferred_contacts: &[],
+                    discovery,
+                    init_or_join_handle: sources.handle,
+                    is_interactive: false,
+                };
+                let joining = self.join(me, sources.handler, parameters);
                 tokio::select! {
                     biased;
-                    requested = requests.next() => requested,
-                    joined = self.report_ready_if_slow(joined, limit) => return (joined, None),
+                    request = sources.requests.next() => request,
+                    joined = self.report_ready_if_slow(joining, limit) => return (joined, None),
                 }
             }
             None => {
-                let lack = if discovery.is_off() { "" } else { DISCOVERY_LACKS_TOKEN };
-                init_or_join_handle
-                    .set_activity(format!("waiting for `{INIT_COMMAND}` or `konsulctl cluster join`{lack}"), true);
-                let init = if me.may_form_cluster {
-                    "run `konsulctl cluster init` on this host to form one, or "
-                } else {
-                    "run "
-                };
-                tracing::info!("this node is not in a cluster yet: {init}`konsulctl cluster join -` to join one{lack}");
-                // Only an operator can continue from here, and may need the start to be complete: systemd must regard the node as ready.
-                self.supervisor.force_ready_for_operator();
-                requests.next().await
+                self.report_waiting_for_operator(me, discovery, sources.handle);
+                sources.requests.next().await
             }
         };
-        init_or_join_handle.set_activity("joining or forming a cluster", false);
-        let entered = match &requested.kind {
-            InitOrJoin::Init { .. } if token.is_some() => {
+        let joined = self.handle_request(&request.kind, me, discovery, sources).await;
+        (joined, Some(request))
+    }
+
+    fn report_waiting_for_operator(&self, me: &NewNodeConfig, discovery: &Discovery, handle: &InitOrJoinHandle) {
+        let lack = if discovery.is_off() { "" } else { DISCOVERY_LACKS_TOKEN };
+        handle.set_available(format!("waiting for `{INIT_COMMAND}` or `konsulctl cluster join`{lack}"));
+        let init =
+            if me.may_form_cluster { "run `konsulctl cluster init` on this host to form one, or " } else { "run " };
+        tracing::info!("this node is not in a cluster yet: {init}`konsulctl cluster join -` to join one{lack}");
+        // Only an operator can continue from here, and may need the start to be complete: systemd must regard the node as ready.
+        self.supervisor.force_ready_for_operator();
+    }
+
+    /// Forms or joins a cluster at the request of an operator.
+    async fn handle_request(
+        &self,
+        request: &InitOrJoin,
+        me: &NewNodeConfig,
+        discovery: &Discovery,
+        sources: &EntrySources<'_>,
+    ) -> Result<JoinedAs, InitOrJoinError> {
+        sources.handle.set_busy("joining or forming a cluster");
+        match request {
+            InitOrJoin::Init { .. } if sources.token.is_some() => {
                 Err(InitOrJoinError::Busy { activity: "joining with a token".to_owned() })
             }
             InitOrJoin::Init { .. } if !me.may_form_cluster => {
@@ -143,11 +162,13 @@ impl Node {
                 init::form(me, discovery, datacenter.clone(), self.clock.wall().as_millis()).await.map(JoinedAs::Member)
             }
             InitOrJoin::Join { token, preferred_contacts } => {
-                handler.set_join_token(Arc::new(Token::clone(token)));
-                self.join(me, handler, parameters(token, preferred_contacts, true)).await
+                sources.handler.set_join_token(Arc::new(Token::clone(token)));
+                let init_or_join_handle = sources.handle;
+                let parameters =
+                    JoinParameters { token, preferred_contacts, discovery, init_or_join_handle, is_interactive: true };
+                self.join(me, sources.handler, parameters).await
             }
-        };
-        (entered, Some(requested))
+        }
     }
 
     /// Waits for a cluster that admits this node. If that takes longer than `limit`, the node is reported as ready.
@@ -185,15 +206,14 @@ impl Node {
 
     /// Stores everything that a member must not forget, before this node acts as one.
     async fn store_new_membership(&mut self, entry: NewMembership) -> Result<Identity, InitOrJoinError> {
-        let failed = |error: &(dyn std::error::Error + 'static)| InitOrJoinError::Failed { why: chain(error) };
         let NewMembership { identity, tls_credentials, rpc_address, datacenter: reported, .. } = entry;
-        datacenter::store_name(&self.config, &reported).map_err(|error| failed(&error))?;
+        datacenter::store_name(&self.config, &reported).map_err(|error| InitOrJoinError::failed(&error))?;
         durable::write(&build::detected_address_path(&self.config), rpc_address.as_bytes())
-            .map_err(|error| failed(&error))?;
+            .map_err(|error| InitOrJoinError::failed(&error))?;
         let tls = self.transport.tls().expect("a cluster that is entered is encrypted");
-        tls.replace_credentials(&tls_credentials).map_err(|error| failed(&error))?;
+        tls.replace_credentials(&tls_credentials).map_err(|error| InitOrJoinError::failed(&error))?;
         let member = self.storage.become_member(identity.clone());
-        member.await.map_err(|error| failed(&error))?;
+        member.await.map_err(|error| InitOrJoinError::failed(&error))?;
         let files = IdentityFiles::in_data_dir(&self.config.storage.data_dir);
         if let Err(error) = files.remove_joining_key() {
             tracing::debug!(%error, "the key for joining was not removed");
@@ -203,8 +223,8 @@ impl Node {
 }
 
 /// Answers the client that requested the entry into a cluster.
-pub(super) fn reply_to_init_or_join(requested: Option<InitOrJoinRequest>, identity: &Identity) {
-    if let Some(requested) = requested {
-        requested.reply(Ok(InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id }));
+pub(super) fn reply_to_init_or_join(request: Option<InitOrJoinRequest>, identity: &Identity) {
+    if let Some(request) = request {
+        request.reply(Ok(InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id }));
     }
 }

@@ -71,32 +71,37 @@ impl FormerMemberMonitor {
         let members = self.consensus.status().members;
         let now_ms = self.clock.wall().as_millis();
         let is_recent = now_ms.saturating_sub(before.time_ms) < PROBING_DURATION_MS_MAX;
-        let is_back =
-            |former: &ExcludedMember| members.iter().any(|member| member.peer.info.peer_address == former.peer_address);
         let mut after = before.clone();
-        after.excluded_members.retain(|former| !is_back(former));
-        let requested: Vec<&mut ExcludedMember> = after
+        // A former member that has joined again is no longer excluded.
+        after
+            .excluded_members
+            .retain(|former| members.iter().all(|member| member.peer.info.peer_address != former.peer_address));
+        let to_probe: Vec<&mut ExcludedMember> = after
             .excluded_members
             .iter_mut()
             .filter(|former| is_recent || former.split_brain_since_ms.is_some())
             .collect();
-        let addresses: Vec<String> = requested.iter().map(|former| former.peer_address.clone()).collect();
+        let addresses: Vec<String> = to_probe.iter().map(|former| former.peer_address.clone()).collect();
         let replies = join_all(addresses.iter().map(|address| probe(&self.pool, address))).await;
-        for (former, reply) in requested.into_iter().zip(replies) {
-            let older_rounds = self.older_epoch_replies.entry(former.peer_address.clone()).or_default();
-            *older_rounds = if reply == SurveyReply::OlderEpoch { older_rounds.saturating_add(1) } else { 0 };
-            let since_ms = updated_split_brain_since_ms(former.split_brain_since_ms, &reply, *older_rounds, now_ms);
-            if since_ms.is_some() && former.split_brain_since_ms.is_none() {
-                let name = &former.name;
-                let rpc = &former.peer_address;
-                tracing::error!(%name, %rpc, "a former member continues this cluster separately; see the runbook split-brain");
-            }
-            former.split_brain_since_ms = since_ms;
+        for (former, reply) in to_probe.into_iter().zip(replies) {
+            self.record_reply(former, &reply, now_ms);
         }
         if after != before {
             after.write_if_unchanged(&self.consensus, index).await?;
         }
         Ok(())
+    }
+
+    fn record_reply(&mut self, former: &mut ExcludedMember, reply: &SurveyReply, now_ms: u64) {
+        let older_rounds = self.older_epoch_replies.entry(former.peer_address.clone()).or_default();
+        *older_rounds = if *reply == SurveyReply::OlderEpoch { older_rounds.saturating_add(1) } else { 0 };
+        let since_ms = updated_split_brain_since_ms(former.split_brain_since_ms, reply, *older_rounds, now_ms);
+        if since_ms.is_some() && former.split_brain_since_ms.is_none() {
+            let name = &former.name;
+            let rpc = &former.peer_address;
+            tracing::error!(%name, %rpc, "a former member continues this cluster separately; see the runbook split-brain");
+        }
+        former.split_brain_since_ms = since_ms;
     }
 }
 

@@ -54,9 +54,7 @@ impl MemberRequestHandler for PeerServices {
     async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
         match request.first() {
             Some(&MESSAGE_TAG) => self.issuer.respond(from, request).await,
-            // An outpaced server sends its agents away. One that stays may be unable to report its checks.
-            Some(_) if request.starts_with(&liveness::INQUIRY_PREFIX) && is_outpaced(&self.consensus) => Bytes::new(),
-            Some(_) if request.starts_with(&liveness::INQUIRY_PREFIX) => self.agent_liveness.handle_inquiry(&request),
+            Some(_) if request.starts_with(&liveness::INQUIRY_PREFIX) => self.respond_to_liveness_inquiry(&request),
             Some(&liveness::MESSAGE_TAG) => self.agent_liveness.handle_report(&request),
             Some(&datacenter::MESSAGE_TAG) => datacenter::respond_with_name(&self.datacenter),
             Some(&link::report::MESSAGE_TAG) => link::report::respond(&self.links, &self.consensus),
@@ -65,23 +63,32 @@ impl MemberRequestHandler for PeerServices {
             Some(&restore_check::MESSAGE_TAG) => {
                 restore_check::respond_with_shortage(&self.consensus, &self.space, &request)
             }
-            Some(&refusals::MESSAGE_TAG) => {
-                let own = &self.acl_refusals;
-                let own = RecordedRefusals {
-                    refusals: own.to_api(),
-                    forgotten: own.evicted_count(),
-                    since_ms: own.cleared_at_ms(),
-                };
-                refusals::handle_member_request(&request, &own, || {
-                    self.acl_refusals.clear(self.clock.wall().as_millis())
-                })
-            }
+            Some(&refusals::MESSAGE_TAG) => self.respond_with_refusals(&request),
             Some(_) | None => match &self.ca {
                 Some(ca) => ca.respond(from, request).await,
                 // The sender rejects an empty answer.
                 None => Bytes::new(),
             },
         }
+    }
+}
+
+impl PeerServices {
+    fn respond_to_liveness_inquiry(&self, inquiry: &[u8]) -> Bytes {
+        // An outpaced server sends its agents away. One that stays may be unable to report its checks.
+        if is_outpaced(&self.consensus) {
+            return Bytes::new();
+        }
+        self.agent_liveness.handle_inquiry(inquiry)
+    }
+
+    fn respond_with_refusals(&self, request: &[u8]) -> Bytes {
+        let recorded = RecordedRefusals {
+            refusals: self.acl_refusals.to_api(),
+            forgotten: self.acl_refusals.evicted_count(),
+            since_ms: self.acl_refusals.cleared_at_ms(),
+        };
+        refusals::handle_member_request(request, &recorded, || self.acl_refusals.clear(self.clock.wall().as_millis()))
     }
 }
 
@@ -137,15 +144,14 @@ impl PeerRequestHandler {
         agent_connections: mpsc::Sender<AgentConnection>,
         http_runtime: Handle,
     ) -> PeerRequestHandler {
-        let (consensus, services, enroller) = Default::default();
         PeerRequestHandler {
             local_identity: ArcSwap::from_pointee(local),
             snapshot_dir,
             lease,
             forming,
-            consensus,
-            services,
-            enroller,
+            consensus: OnceLock::new(),
+            services: OnceLock::new(),
+            enroller: OnceLock::new(),
             join_token: ArcSwapOption::empty(),
             agent_connections,
             http_runtime,
@@ -226,8 +232,8 @@ impl PeerHandler for PeerRequestHandler {
     }
 
     fn needs_join_token(&self, name: &str) -> bool {
-        self.consensus.get().is_some_and(has_issued_join_tokens)
-            && !self.enroller.get().is_some_and(|enroller| enroller.is_static_peer(name))
+        let is_static_peer = self.enroller.get().is_some_and(|enroller| enroller.is_static_peer(name));
+        self.consensus.get().is_some_and(has_issued_join_tokens) && !is_static_peer
     }
 
     async fn append(

@@ -40,8 +40,11 @@ enum AddressError {
 struct EarlierAddresses(Vec<IpAddr>);
 
 impl EarlierAddresses {
+    /// Remembers `known`, the address in the catalog. Returns the oldest remembered address that is among `own`, those of the host.
     fn record_and_find_assigned(&mut self, known: Option<IpAddr>, own: &[(String, IpAddr)]) -> Option<IpAddr> {
-        if let Some(known) = known.filter(|known| !self.0.contains(known)) {
+        if let Some(known) = known
+            && !self.0.contains(&known)
+        {
             self.0.truncate(EARLIER_ADDRESSES_MAX - 1);
             self.0.push(known);
         }
@@ -56,7 +59,10 @@ struct RefusedAddress(Option<(String, Instant)>);
 
 impl RefusedAddress {
     fn allows(&self, address: &str, now: Instant) -> bool {
-        self.0.as_ref().is_none_or(|(refused, at)| refused != address || now.duration_since(*at) >= REFUSED_BACKOFF)
+        match &self.0 {
+            Some((refused, refused_at)) if refused == address => now.duration_since(*refused_at) >= REFUSED_BACKOFF,
+            Some(_) | None => true,
+        }
     }
 }
 
@@ -81,7 +87,9 @@ pub(super) async fn keep_address_current(
             }
             Err(error @ (AddressError::NoMatch(_) | AddressError::Refused(..))) => {
                 let text = "keeps its former address in the catalog".to_owned();
-                if faults.set(FAULT_SUBJECT, Some(LocalFault { text, cause: chain(&error), prevents_serving: false })) {
+                let fault = LocalFault { text, cause: chain(&error), prevents_serving: false };
+                let is_new_fault = faults.set(FAULT_SUBJECT, Some(fault));
+                if is_new_fault {
                     tracing::warn!(
                         error = chain(&error),
                         "this host keeps its present address in the catalog, and tries again"
@@ -114,21 +122,29 @@ async fn write_address_if_changed(
         Some(ip) => Some(ip.to_string()),
         None => replacement_address(known.address, upstream.current_server()).await,
     };
-    let is_due =
-        |address: &String| address != known.address && (chosen.is_some() || refused.allows(address, Instant::now()));
-    let Some(address) = address.filter(is_due) else { return Ok(POLL_INTERVAL) };
+    let Some(address) = address else { return Ok(POLL_INTERVAL) };
+    let is_refused = chosen.is_none() && !refused.allows(&address, Instant::now());
+    if address == known.address || is_refused {
+        return Ok(POLL_INTERVAL);
+    }
     let node = Node { address: &address, ..known.clone() };
     let write = CatalogWrite::Register(Registration { node, ..Registration::default() });
     match chosen {
-        Some(ip) => catalog.write_chosen_address(&write).await.map_err(|error| match error {
-            CatalogError::Unavailable(_) => AddressError::Catalog(error),
-            CatalogError::Refused(_) | CatalogError::PermissionDenied { .. } => AddressError::Refused(ip, error),
-        })?,
-        None => catalog.write(&write).await.map(drop).inspect_err(|error| {
-            if !matches!(error, CatalogError::Unavailable(_)) {
-                refused.0 = Some((address.clone(), Instant::now()));
+        Some(ip) => match catalog.write_chosen_address(&write).await {
+            Ok(()) => {}
+            Err(error @ CatalogError::Unavailable(_)) => return Err(AddressError::Catalog(error)),
+            Err(error @ (CatalogError::Refused(_) | CatalogError::PermissionDenied { .. })) => {
+                return Err(AddressError::Refused(ip, error));
             }
-        })?,
+        },
+        None => {
+            if let Err(error) = catalog.write(&write).await {
+                if !matches!(error, CatalogError::Unavailable(_)) {
+                    refused.0 = Some((address.clone(), Instant::now()));
+                }
+                return Err(AddressError::Catalog(error));
+            }
+        }
     }
     tracing::info!(address, before = known.address, "this host has a new address");
     Ok(CATALOG_RECHECK_DELAY)
@@ -139,11 +155,11 @@ async fn replacement_address(known: &str, server: Option<String>) -> Option<Stri
     let ip: IpAddr = known.parse().ok()?;
     // The port has no meaning here.
     let before = SocketAddr::new(ip, 1);
-    let any = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 1);
+    let wildcard = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 1);
     let resolved = timeout(POLL_INTERVAL, lookup_host(server?)).await.ok()?.ok()?;
     let servers: Vec<String> = resolved.map(|address| address.to_string()).collect();
-    let now: SocketAddr = local_address::current_address(&before.to_string(), any, &servers).parse().ok()?;
-    (now.ip() != ip).then(|| now.ip().to_string())
+    let current: SocketAddr = local_address::current_address(&before.to_string(), wildcard, &servers).parse().ok()?;
+    (current.ip() != ip).then(|| current.ip().to_string())
 }
 
 #[cfg(test)]

@@ -97,8 +97,8 @@ impl BoundSockets {
 
 /// Returns whether the service manager holds the ports of the API, so that they stay open during a restart.
 pub(super) fn are_api_ports_passed(sockets: &[ListenSocket]) -> bool {
-    let is_of_api = |socket: &&ListenSocket| [HTTP_FD_NAME, HTTPS_FD_NAME].contains(&socket.name);
-    sockets.iter().filter(is_of_api).all(|socket| socket.is_from_systemd)
+    let mut api_sockets = sockets.iter().filter(|socket| [HTTP_FD_NAME, HTTPS_FD_NAME].contains(&socket.name));
+    api_sockets.all(|socket| socket.is_from_systemd)
 }
 
 /// Takes the socket for other nodes that was passed to a cluster of one.
@@ -117,10 +117,10 @@ fn peer_listeners(
     list: &mut Vec<ListenSocket>,
 ) -> Result<Vec<TcpListener>, NodeError> {
     let ipv4 = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), wanted.port());
-    let is_deaf = wanted == SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), wanted.port())
-        && !passed.is_empty()
-        && passed.iter().all(|listener| listener.local_addr().is_ok_and(|address| address == ipv4));
-    if !is_deaf {
+    let wants_ipv6 = wanted == SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), wanted.port());
+    let has_only_ipv4 =
+        !passed.is_empty() && passed.iter().all(|listener| listener.local_addr().is_ok_and(|address| address == ipv4));
+    if !(wants_ipv6 && has_only_ipv4) {
         return adopt_or_bind(RPC_FD_NAME, &[wanted], passed, list);
     }
     let bound = bind(wanted, &[ipv4, wanted]).map_err(|source| NodeError::Listen { address: wanted, source })?;
@@ -215,10 +215,11 @@ pub(super) fn closed_address_fault(config: &Config, sockets: &[ListenSocket]) ->
             continue;
         }
         let open: Vec<SocketAddr> = of_name.filter_map(|socket| socket.address.parse().ok()).collect();
-        let is_open = |wanted: &&SocketAddr| {
-            open.iter().any(|open| open == *wanted || (open.ip().is_unspecified() && open.port() == wanted.port()))
-        };
-        closed.extend(wanted.iter().filter(|wanted| wanted.port() != 0 && !is_open(wanted)).map(ToString::to_string));
+        for address in wanted {
+            if address.port() != 0 && !open.iter().any(|open| accepts(*open, *address)) {
+                closed.push(address.to_string());
+            }
+        }
     }
     if closed.is_empty() {
         return None;
@@ -234,10 +235,12 @@ pub(super) fn closed_address_fault(config: &Config, sockets: &[ListenSocket]) ->
 
 /// Returns whether the clients of this host reach the socket unless they are configured otherwise.
 fn is_default_for_http(socket: &ListenSocket) -> bool {
-    let is_default = |address: SocketAddr| {
-        address == DEFAULT_HTTP_ADDR || (address.ip().is_unspecified() && address.port() == DEFAULT_HTTP_ADDR.port())
-    };
-    socket.name == HTTP_FD_NAME && socket.address.parse().is_ok_and(is_default)
+    socket.name == HTTP_FD_NAME && socket.address.parse().is_ok_and(|bound| accepts(bound, DEFAULT_HTTP_ADDR))
+}
+
+/// Returns whether a socket that is bound to `bound` gets the connections to `address`.
+fn accepts(bound: SocketAddr, address: SocketAddr) -> bool {
+    bound == address || (bound.ip().is_unspecified() && bound.port() == address.port())
 }
 
 /// Returns a UDP and a TCP socket for each address: those that were passed, or new ones.
@@ -262,23 +265,7 @@ fn dns_sockets(
     let udp = passed.take_udp(DNS_FD_NAME)?;
     let tcp = passed.take_tcp(DNS_FD_NAME)?;
     let is_from_systemd = !udp.is_empty() || !tcp.is_empty();
-    let mut sockets = dns::Sockets { udp, tcp };
-    if !is_from_systemd {
-        for address in &config.listen {
-            match bind_dns_sockets(*address, &config.listen) {
-                Ok((udp, tcp)) => {
-                    sockets.udp.push(udp);
-                    sockets.tcp.push(tcp);
-                }
-                // Another program on this host, such as Consul or a second node, may use the default address.
-                Err(error) if config.is_listen_default && error.kind() == io::ErrorKind::AddrInUse => {
-                    tracing::info!(%address, "this node serves no DNS, because another process uses the address; see \
-                                              dns.listen");
-                }
-                Err(source) => return Err(NodeError::Listen { address: *address, source }),
-            }
-        }
-    }
+    let sockets = if is_from_systemd { dns::Sockets { udp, tcp } } else { bind_configured_dns_sockets(config)? };
     let addresses = sockets.udp.iter().map(UdpSocket::local_addr);
     let addresses: io::Result<Vec<SocketAddr>> =
         addresses.chain(sockets.tcp.iter().map(std::net::TcpListener::local_addr)).collect();
@@ -288,6 +275,25 @@ fn dns_sockets(
     for address in addresses {
         tracing::info!(socket = DNS_FD_NAME, %address, passed = is_from_systemd, "listening");
         list.push(ListenSocket { name: DNS_FD_NAME, address: address.to_string(), is_from_systemd });
+    }
+    Ok(sockets)
+}
+
+fn bind_configured_dns_sockets(config: &DnsConfig) -> Result<dns::Sockets, NodeError> {
+    let mut sockets = dns::Sockets::default();
+    for address in &config.listen {
+        match bind_dns_sockets(*address, &config.listen) {
+            Ok((udp, tcp)) => {
+                sockets.udp.push(udp);
+                sockets.tcp.push(tcp);
+            }
+            // Another program on this host, such as Consul or a second node, may use the default address.
+            Err(error) if config.is_listen_default && error.kind() == io::ErrorKind::AddrInUse => {
+                tracing::info!(%address, "this node serves no DNS, because another process uses the address; see \
+                    dns.listen");
+            }
+            Err(source) => return Err(NodeError::Listen { address: *address, source }),
+        }
     }
     Ok(sockets)
 }
@@ -312,18 +318,24 @@ fn adopt_or_bind_admin(
     list: &mut Vec<ListenSocket>,
 ) -> Result<(Vec<UnixListener>, Option<SocketFileGuard>), NodeError> {
     let is_from_systemd = !passed.is_empty();
-    let (bound, own) = if is_from_systemd { (passed, None) } else { create_admin_socket(config)? };
+    let (bound, created_file) = if is_from_systemd { (passed, None) } else { create_admin_socket(config)? };
     let mut listeners = Vec::new();
     for listener in bound {
-        let adopt = |source| NodeError::AdoptSocket { name: ADMIN_FD_NAME, source };
-        let at = listener.local_addr().map_err(adopt)?;
-        let file = own.as_ref().map(|own: &SocketFileGuard| own.path.as_path()).or(at.as_pathname());
-        let address = file.map_or_else(|| "without a name".to_owned(), |path| path.display().to_string());
+        let adopt_error = |source| NodeError::AdoptSocket { name: ADMIN_FD_NAME, source };
+        let local_address = listener.local_addr().map_err(adopt_error)?;
+        let path = match &created_file {
+            Some(file) => Some(file.path.as_path()),
+            None => local_address.as_pathname(),
+        };
+        let address = match path {
+            Some(path) => path.display().to_string(),
+            None => "without a name".to_owned(),
+        };
         tracing::info!(socket = ADMIN_FD_NAME, %address, passed = is_from_systemd, "listening");
         list.push(ListenSocket { name: ADMIN_FD_NAME, address, is_from_systemd });
-        listeners.push(UnixListener::from_std(listener).map_err(adopt)?);
+        listeners.push(UnixListener::from_std(listener).map_err(adopt_error)?);
     }
-    Ok((listeners, own))
+    Ok((listeners, created_file))
 }
 
 fn bind_admin_file(path: &Path) -> Result<AdminSockets, AdminSocketError> {
@@ -340,11 +352,13 @@ fn create_admin_socket(config: &Config) -> Result<AdminSockets, NodeError> {
     if let Some(path) = &config.http.admin_socket {
         return Ok(bind_admin_file(path)?);
     }
-    let of_host = Path::new(ADMIN_SOCKET_PATH);
-    let has_place = of_host.parent().is_some_and(|place| access(place, Access::WRITE_OK).is_ok());
-    let in_data = config.storage.data_dir.join(ADMIN_SOCKET_FILE);
-    let places = has_place.then_some(of_host).into_iter().chain([in_data.as_path()]);
-    for path in places {
+    let host_path = Path::new(ADMIN_SOCKET_PATH);
+    let mut paths = Vec::new();
+    if host_path.parent().is_some_and(|dir| access(dir, Access::WRITE_OK).is_ok()) {
+        paths.push(host_path.to_owned());
+    }
+    paths.push(config.storage.data_dir.join(ADMIN_SOCKET_FILE));
+    for path in &paths {
         match bind_admin_file(path) {
             Ok(bound) => return Ok(bound),
             Err(error) => tracing::info!(error = %chain(&error), "cannot create the admin socket at this path"),

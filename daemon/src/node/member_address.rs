@@ -30,8 +30,10 @@ impl MemberAddressUpdater {
         // The node returns to these addresses whenever the host has them. So an address that comes late wins over one that came earlier.
         let usual: Vec<SocketAddr> = self.address_in_membership().await.into_iter().chain([self.current]).collect();
         loop {
-            if let Some(now) = self.select_address(&usual).await.filter(|now| *now != self.current) {
-                self.switch_address(now).await;
+            if let Some(selected) = self.select_address(&usual).await
+                && selected != self.current
+            {
+                self.switch_address(selected).await;
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -41,7 +43,8 @@ impl MemberAddressUpdater {
     async fn address_in_membership(&self) -> Option<SocketAddr> {
         loop {
             if let Some(myself) = self.consensus.member(self.consensus.identity().node_id) {
-                return myself.info.peer_address.parse().ok().filter(|stated: &SocketAddr| !stated.ip().is_loopback());
+                let address: SocketAddr = myself.info.peer_address.parse().ok()?;
+                return if address.ip().is_loopback() { None } else { Some(address) };
             }
             sleep(MEMBERS_POLL_INTERVAL).await;
         }
@@ -60,7 +63,9 @@ impl MemberAddressUpdater {
             return None;
         }
         let toward = reached.iter().find_map(|address| address.parse().ok());
-        spawn_blocking(move || local_address::advertised_address(None, listen, toward)).await.ok()?.ok()?.parse().ok()
+        let detected = spawn_blocking(move || local_address::advertised_address(None, listen, toward)).await;
+        let Ok(Ok(address)) = detected else { return None };
+        address.parse().ok()
     }
 
     async fn switch_address(&mut self, now: SocketAddr) {

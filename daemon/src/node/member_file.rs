@@ -69,7 +69,7 @@ impl MemberFileWriter {
         loop {
             let is_last = stop.is_cancelled();
             let updated = self.update(&mut written).await;
-            if let Some(error) = updated.as_ref().err().filter(|_| !is_failing) {
+            if !is_failing && let Err(error) = &updated {
                 tracing::warn!(error = chain(error), "cannot update {MEMBER_FILE_NAME}; this node retries");
             }
             is_failing = updated.is_err();
@@ -81,9 +81,10 @@ impl MemberFileWriter {
     }
 
     async fn update(&self, written: &mut Option<MemberFile>) -> Result<(), UpdateError> {
-        let Some(current) = self.current_content()?.filter(|current| written.as_ref() != Some(current)) else {
+        let Some(current) = self.current_content()? else { return Ok(()) };
+        if written.as_ref() == Some(&current) {
             return Ok(());
-        };
+        }
         let bytes = serde_json::to_vec(&current)?;
         let path = self.data_dir.join(MEMBER_FILE_NAME);
         spawn_blocking(move || durable::write(&path, &bytes)).await??;
@@ -97,10 +98,14 @@ impl MemberFileWriter {
         let members = self.consensus.status().members.into_iter().map(|member| member.peer);
         let others: Vec<String> =
             members.filter(|peer| peer.id != node_id).map(|peer| peer.info.peer_address).collect();
-        let ca = self.ca.as_ref().filter(|ca| !ca.tls().lacks_join_tokens());
-        let pin = ca.map(ClusterCa::active_ca_pin).transpose()?.flatten();
-        let lacks_pin = ca.is_some() && pin.is_none();
-        if self.consensus.member(node_id).is_none() || lacks_pin {
+        let pin = match &self.ca {
+            Some(ca) if !ca.tls().lacks_join_tokens() => {
+                let Some(pin) = ca.active_ca_pin()? else { return Ok(None) };
+                Some(pin)
+            }
+            Some(_) | None => None,
+        };
+        if self.consensus.member(node_id).is_none() {
             return Ok(None);
         }
         let stays_learner = self.consensus.membership().stays_learner();

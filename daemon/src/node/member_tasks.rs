@@ -28,7 +28,9 @@ pub(super) fn spawn_all(duties: LeaderDeps, config: &Config, tasks: &TaskTracker
     tasks.spawn(backup::update_metrics(consensus.clone(), metrics.backup.clone(), stop.clone()));
     let watch_log = backup::watch_archived_log(consensus.clone(), metrics.backup.clone(), clock);
     tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(watch_log)));
-    if let Some(listen) = config.peer.listen.filter(|_| !config.discovery.is_off()) {
+    if !config.discovery.is_off()
+        && let Some(listen) = config.peer.listen
+    {
         let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
         tasks.spawn(leader_search::run(consensus, discovery, listen, stop.clone()));
     }
@@ -36,15 +38,12 @@ pub(super) fn spawn_all(duties: LeaderDeps, config: &Config, tasks: &TaskTracker
 
 /// Follows the addresses of this host, if this node has determined its own and listens on all of them.
 fn spawn_address_updater(consensus: &Consensus, config: &Config, tasks: &TaskTracker, stop: &CancellationToken) {
-    let listen = config.peer.listen.filter(|listen| listen.ip().is_unspecified() && config.peer.advertise.is_none());
-    let current = build::load_detected_address(config).and_then(|address| address.parse().ok());
-    if let (Some(listen), Some(current)) = (listen, current) {
-        let address = MemberAddressUpdater {
-            consensus: consensus.clone(),
-            listen,
-            address_file: build::detected_address_path(config),
-            current,
-        };
-        tasks.spawn(stop.clone().run_until_cancelled_owned(address.announce_changes()));
+    let Some(listen) = config.peer.listen else { return };
+    if !listen.ip().is_unspecified() || config.peer.advertise.is_some() {
+        return;
     }
+    let Some(current) = build::load_detected_address(config).and_then(|address| address.parse().ok()) else { return };
+    let address_file = build::detected_address_path(config);
+    let updater = MemberAddressUpdater { consensus: consensus.clone(), listen, address_file, current };
+    tasks.spawn(stop.clone().run_until_cancelled_owned(updater.announce_changes()));
 }

@@ -121,8 +121,8 @@ impl HttpServer {
             ExitReason::RestartToJoin | ExitReason::Failed => true,
             ExitReason::LeftCluster | ExitReason::Removed | ExitReason::Excluded | ExitReason::BinaryTooOld => false,
         };
-        let stay_open = may_restart && listen::are_api_ports_passed(&self.host.sockets);
-        self.host.are_ports_closing.store(!stay_open, Ordering::Relaxed);
+        let ports_stay_open = may_restart && listen::are_api_ports_passed(&self.host.sockets);
+        self.host.are_ports_closing.store(!ports_stay_open, Ordering::Relaxed);
         self.stop.cancel();
         if let Err(error) = (&mut self.task).await {
             tracing::error!(%error, "the HTTP server ended with an error");
@@ -244,6 +244,10 @@ impl NodeError {
     pub fn is_port_taken(&self) -> bool {
         matches!(self, NodeError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse)
     }
+
+    fn agent_identity(source: impl Error + Send + Sync + 'static) -> NodeError {
+        NodeError::AgentIdentity { source: Box::new(source) }
+    }
 }
 
 impl Node {
@@ -260,22 +264,17 @@ impl Node {
         let status_sources = StatusSources::default();
         let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
         status_sources.attach_to_supervisor(&supervisor, &metrics);
-        let wanted = storage_config(&config, &mut passed_sockets)?;
-        let left_behind = storage::recovery_exclusion_reason(&wanted.data_dir);
-        let left_behind =
-            left_behind.map_err(|source| NodeError::AccessDataDir { data_dir: wanted.data_dir.clone(), source })?;
-        if let Some(why) = left_behind {
-            return Err(NodeError::ExcludedFromCluster { data_dir: wanted.data_dir, why });
-        }
-        rejoin::quarantine_data_if_marked(&wanted)?;
+        let storage_settings = storage_config(&config, &mut passed_sockets)?;
+        ensure_not_excluded(&storage_settings.data_dir)?;
+        rejoin::quarantine_data_if_marked(&storage_settings)?;
         let space_config = SpaceConfig {
-            data_dir: wanted.data_dir.clone(),
-            state_dir: wanted.state_dir.clone(),
+            data_dir: storage_settings.data_dir.clone(),
+            state_dir: storage_settings.state_dir.clone(),
             reserve_bytes: config.storage.free_reserve_bytes,
             ballast_bytes: config.storage.ballast_bytes,
         };
-        let storage = open_storage(&config, &wanted, &metrics, stop).await?;
-        data_dir::warn_if_other_owner(&wanted.data_dir);
+        let storage = open_storage(&config, &storage_settings, &metrics, stop).await?;
+        data_dir::warn_if_other_owner(&storage_settings.data_dir);
         if let Some(dir) = storage.state_dir_for_fd_store() {
             supervisor.store_fd(listen::STATE_DIR_FD_NAME, dir.map_err(|source| NodeError::OpenStateDir { source })?);
         }
@@ -287,13 +286,7 @@ impl Node {
             }
             return Err(mismatch);
         }
-        let config = member_config(config, storage.identity.is_some())?;
-        let mut config =
-            if rejoin::load_token(&wanted.data_dir)?.is_some() { config.for_joined_node() } else { config };
-        config.peer.listen = config
-            .peer
-            .listen
-            .map(|listen| local_address::effective_listen_address(listen, &build::node_info(&config).peer_address));
+        let config = effective_config(config, storage.identity.is_some())?;
         let disk_space = SpaceMonitor::open(space_config, metrics.storage.clone());
         let disk_space = Arc::new(disk_space.map_err(|source| NodeError::MonitorFreeSpace { source })?);
         let transport = build::peer_transport(&config, storage.identity.is_some())?;
@@ -323,7 +316,7 @@ impl Node {
         if self.config.cluster.peers.is_empty() && !self.config.discovery.is_off() {
             tracing::warn!("this node forms a cluster of its own{}", enter::DISCOVERY_LACKS_TOKEN);
         }
-        init_or_join_handle.set_activity("joining the cluster of its static peers, or forming it with them", false);
+        init_or_join_handle.set_busy("joining the cluster of its static peers, or forming it with them");
         let joined =
             Box::pin(static_peers::join_or_form(&me, pool, &handler.forming.static_peer_promise, init_or_join_handle));
         let (identity, reported) = tokio::select! {
@@ -345,7 +338,7 @@ impl RunningNode {
             tracing::info!("this node has formed the datacenter {name}, and starts again with this name");
             return ExitReason::RestartToJoin;
         }
-        let rejoins = |reason: String| {
+        let restart_to_join = |reason: String| {
             tracing::warn!(%reason, "this node restarts to join a cluster");
             ExitReason::RestartToJoin
         };
@@ -363,8 +356,8 @@ impl RunningNode {
                     ExitReason::Failed
                 }
             },
-            reason = self.rejoin.wait_for_disk_rollback() => rejoins(reason),
-            reason = self.rejoin.wait_for_join_request() => rejoins(reason),
+            reason = self.rejoin.wait_for_disk_rollback() => restart_to_join(reason),
+            reason = self.rejoin.wait_for_join_request() => restart_to_join(reason),
             reason = self.consensus.until_departed() => self.handle_lost_membership(&reason),
         }
     }
@@ -464,7 +457,8 @@ fn read_join_token(config: &Config, is_member: bool) -> Result<Option<Arc<Token>
     let failed = |source| NodeError::ReadJoinToken { path: path.clone(), source };
     let text = text_file::read(path).map_err(|error| failed(error.into()))?;
     warn_if_exposed("the join token", path);
-    Token::parse(&text).map(|token| Some(Arc::new(token))).map_err(|error| failed(error.into()))
+    let token = Token::parse(&text).map_err(|error| failed(error.into()))?;
+    Ok(Some(Arc::new(token)))
 }
 
 /// Checks that the data directory, if it has a member of this name, belongs to the configured node.
@@ -477,60 +471,66 @@ fn ensure_same_name(config: &Config, member_name: Option<&str>) -> Result<(), No
 
 /// Returns the token in a file. Reading from a pipe could block forever, so only regular files are read.
 fn read_token_file(path: &Path) -> Option<Token> {
-    let text = path.is_file().then(|| text_file::read(path).ok())??;
+    if !path.is_file() {
+        return None;
+    }
+    let text = text_file::read(path).ok()?;
     Token::parse(&text).ok()
 }
 
 /// Returns the configuration of a node that has entered a cluster earlier. It remains a member, whatever the configuration says
 /// now.
 fn member_config(config: Config, is_member: bool) -> Result<Config, NodeError> {
-    let may_be = is_member && config.cluster.peers.is_empty();
-    if !may_be {
+    if !is_member || !config.cluster.peers.is_empty() {
         return Ok(config);
     }
-    let kept = IdentityFiles::in_data_dir(&config.storage.data_dir).load();
-    let kept = kept.map_err(build::TransportError::from)?;
-    Ok(if kept.is_some() { config.for_joined_node() } else { config })
+    let credentials =
+        IdentityFiles::in_data_dir(&config.storage.data_dir).load().map_err(build::TransportError::from)?;
+    Ok(if credentials.is_some() { config.for_joined_node() } else { config })
+}
+
+/// Adapts the configuration to the cluster that this node has entered or is about to join again, and to the addresses of the host.
+fn effective_config(config: Config, is_member: bool) -> Result<Config, NodeError> {
+    let mut config = member_config(config, is_member)?;
+    if rejoin::load_token(&config.storage.data_dir)?.is_some() {
+        config = config.for_joined_node();
+    }
+    if let Some(listen) = config.peer.listen {
+        let published = build::node_info(&config).peer_address;
+        config.peer.listen = Some(local_address::effective_listen_address(listen, &published));
+    }
+    Ok(config)
+}
+
+/// Returns an error if the cluster was recovered without the node in this directory.
+fn ensure_not_excluded(data_dir: &Path) -> Result<(), NodeError> {
+    match storage::recovery_exclusion_reason(data_dir) {
+        Ok(None) => Ok(()),
+        Ok(Some(why)) => Err(NodeError::ExcludedFromCluster { data_dir: data_dir.to_owned(), why }),
+        Err(source) => Err(NodeError::AccessDataDir { data_dir: data_dir.to_owned(), source }),
+    }
 }
 
 /// Returns the storage configuration, with the directory that the service manager has kept open since an earlier process of this
 /// node.
 fn storage_config(config: &Config, passed: &mut PassedSockets) -> Result<StorageConfig, NodeError> {
-    let kept = passed.take_stored_fds(listen::STATE_DIR_FD_NAME)?;
-    Ok(StorageConfig { held_state_dir_fds: kept.into_iter().map(Arc::new).collect(), ..config.storage() })
+    let held_fds = passed.take_stored_fds(listen::STATE_DIR_FD_NAME)?;
+    Ok(StorageConfig { held_state_dir_fds: held_fds.into_iter().map(Arc::new).collect(), ..config.storage() })
 }
 
 /// Opens the storage. If it is damaged beyond repair and a majority has the data, it is moved aside.
 async fn open_storage(
     config: &Config,
-    wanted: &StorageConfig,
+    storage_settings: &StorageConfig,
     metrics: &Metrics,
     stop: &CancellationToken,
 ) -> Result<Storage, NodeError> {
-    storage::distrust_after_memory_fault(&wanted.state_dir);
-    let open = || Storage::open(wanted, Watches::new(), &metrics.storage);
-    let failed = |source| NodeError::OpenStorage { data_dir: wanted.data_dir.clone(), source };
+    storage::distrust_after_memory_fault(&storage_settings.state_dir);
+    let open = || Storage::open(storage_settings, Watches::new(), &metrics.storage);
+    let failed = |source| NodeError::OpenStorage { data_dir: storage_settings.data_dir.clone(), source };
     let storage = match open() {
         Err(damage) if damage.is_damage() => {
-            let moved = stop.run_until_cancelled(Box::pin(damaged_log::quarantine_damaged_data(config, wanted))).await;
-            let aside = match moved.ok_or(NodeError::StoppedBeforeJoin)? {
-                Ok(aside) => aside,
-                Err(clone @ damaged_log::QuarantineError::OriginalRuns { .. }) => {
-                    let data_dir = wanted.data_dir.clone();
-                    let why = clone.to_string();
-                    return Err(NodeError::ExcludedFromCluster { data_dir, why });
-                }
-                Err(error) => {
-                    tracing::warn!(why = chain(&error), "this node cannot join its cluster again by itself");
-                    return Err(failed(damage));
-                }
-            };
-            tracing::error!(
-                message_id = events::STORAGE_DAMAGED,
-                error = %damage,
-                moved_to = %aside.display(),
-                "the damaged storage was moved aside; this node joins the cluster again, under another id"
-            );
+            move_damaged_storage_aside(config, storage_settings, damage, stop).await?;
             open().map_err(failed)?
         }
         opened => opened.map_err(failed)?,
@@ -540,4 +540,34 @@ async fn open_storage(
     }
     tracing::info!(log_entries = storage.startup_report.verified_log_entries, "storage verified");
     Ok(storage)
+}
+
+/// Returns `damage` as the error if the storage has to stay in place.
+async fn move_damaged_storage_aside(
+    config: &Config,
+    storage_settings: &StorageConfig,
+    damage: OpenError,
+    stop: &CancellationToken,
+) -> Result<(), NodeError> {
+    let data_dir = storage_settings.data_dir.clone();
+    let moved =
+        stop.run_until_cancelled(Box::pin(damaged_log::quarantine_damaged_data(config, storage_settings))).await;
+    match moved.ok_or(NodeError::StoppedBeforeJoin)? {
+        Ok(aside) => {
+            tracing::error!(
+                message_id = events::STORAGE_DAMAGED,
+                error = %damage,
+                moved_to = %aside.display(),
+                "the damaged storage was moved aside; this node joins the cluster again, under another id"
+            );
+            Ok(())
+        }
+        Err(clone @ damaged_log::QuarantineError::OriginalRuns { .. }) => {
+            Err(NodeError::ExcludedFromCluster { data_dir, why: clone.to_string() })
+        }
+        Err(error) => {
+            tracing::warn!(why = chain(&error), "this node cannot join its cluster again by itself");
+            Err(NodeError::OpenStorage { data_dir, source: damage })
+        }
+    }
 }

@@ -32,19 +32,17 @@ pub(super) fn is_stop_without_restart() -> bool {
 }
 
 fn marker_path(name: &str) -> Option<PathBuf> {
-    Some(std::env::split_paths(&std::env::var_os("RUNTIME_DIRECTORY")?).next()?.join(name))
+    let runtime_dirs = std::env::var_os("RUNTIME_DIRECTORY")?;
+    let first_dir = std::env::split_paths(&runtime_dirs).next()?;
+    Some(first_dir.join(name))
 }
 
 /// Returns whether the cluster has confirmed that this host has left.
 pub(super) async fn leave(upstream: &Upstream) -> bool {
     let request =
         upstream::build_request(Method::POST, "/v1/internal/agent/leave", Vec::new()).expect("the path is valid");
-    let error = match timeout(
-        LEAVE_TIMEOUT,
-        Box::pin(upstream.with_server_wait_timeout(LEAVE_TIMEOUT).send_own_request(request)),
-    )
-    .await
-    {
+    let upstream = upstream.with_server_wait_timeout(LEAVE_TIMEOUT);
+    let error = match timeout(LEAVE_TIMEOUT, Box::pin(upstream.send_own_request(request))).await {
         Ok(Ok(response)) if response.status().is_success() => return true,
         Ok(Ok(response)) => String::from_utf8_lossy(response.body()).into_owned(),
         Ok(Err(error)) => chain(&error),

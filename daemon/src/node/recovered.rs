@@ -39,20 +39,21 @@ pub(super) async fn skip_lost_indexes(consensus: &Consensus, data_dir: &Path, st
     if consensus.identity().epoch == 0 {
         return;
     }
-    let mut failing: Option<Instant> = None;
+    let mut failing_since: Option<Instant> = None;
     while !stop.is_cancelled() {
         // The members are known as soon as the log is read. If there are others, the log was moved forward before they joined.
         match consensus.status().members.len() {
             0 => {}
-            1 => match try_skip_lost_indexes(consensus, data_dir).await {
-                Ok(()) => return,
-                Err(error) if failing.get_or_insert_with(Instant::now).elapsed() > INDEX_JUMP_TIMEOUT => {
+            1 => {
+                let Err(error) = try_skip_lost_indexes(consensus, data_dir).await else { return };
+                let first_failure_at = failing_since.get_or_insert_with(Instant::now);
+                if first_failure_at.elapsed() > INDEX_JUMP_TIMEOUT {
                     let advice = "the log continues with indexes that clients may already have received; solve the \
                                   problem, and restart the node";
-                    return tracing::error!(error = chain(&error), "{advice}");
+                    tracing::error!(error = chain(&error), "{advice}");
+                    return;
                 }
-                Err(_again) => {}
-            },
+            }
             _others => return,
         }
         stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
@@ -61,11 +62,11 @@ pub(super) async fn skip_lost_indexes(consensus: &Consensus, data_dir: &Path, st
 
 async fn try_skip_lost_indexes(consensus: &Consensus, data_dir: &Path) -> Result<(), SkipIndexesError> {
     let epoch = consensus.identity().epoch.to_le_bytes();
-    let (applied, before) = {
+    let (applied, record_index) = {
         let permit = consensus.permit(Consistency::Leader).await?;
         let view = consensus.view(&permit)?;
         let record = view.cluster_record(RECOVERED_EPOCH_KEY)?;
-        if record.is_some_and(|(moved, _)| moved == epoch) {
+        if record.is_some_and(|(recorded_epoch, _)| recorded_epoch == epoch) {
             return Ok(());
         }
         (view.applied_index()?.get(), record.map_or(0, |(_, index)| index.get()))
@@ -73,8 +74,8 @@ async fn try_skip_lost_indexes(consensus: &Consensus, data_dir: &Path) -> Result
     ensure_log_beyond(consensus, Index::new(applied + 1), first_index_after_jump(applied)).await?;
     mark_lost_members_absent(consensus).await?;
     match QuorumLossRecovery::load_file(data_dir) {
-        Ok(Some(take_over)) if take_over.epoch == consensus.identity().epoch => {
-            record_recovery(consensus, &take_over).await?
+        Ok(Some(recovery)) if recovery.epoch == consensus.identity().epoch => {
+            record_recovery(consensus, &recovery).await?
         }
         // An earlier version has recovered the cluster.
         Ok(_) => {}
@@ -82,16 +83,16 @@ async fn try_skip_lost_indexes(consensus: &Consensus, data_dir: &Path) -> Result
             tracing::error!(%error, "cannot read the description of the recovery; former members are not watched")
         }
     }
-    consensus.propose(&WriteClusterRecord { key: RECOVERED_EPOCH_KEY, value: &epoch, index: before }).await?;
+    consensus.propose(&WriteClusterRecord { key: RECOVERED_EPOCH_KEY, value: &epoch, index: record_index }).await?;
     Ok(())
 }
 
 /// Writes the record of the recovery, and its row in the audit.
-async fn record_recovery(consensus: &Consensus, take_over: &QuorumLossRecovery) -> Result<(), SkipIndexesError> {
+async fn record_recovery(consensus: &Consensus, recovery: &QuorumLossRecovery) -> Result<(), SkipIndexesError> {
     let earlier = consensus.state().view().and_then(|view| QuorumLossRecovery::read_record(&view))?;
-    take_over.write_if_unchanged(consensus, earlier.map_or(0, |(_, index)| index)).await?;
-    let QuorumLossRecovery { epoch, time_ms, last_retained_entry, excluded_members } = take_over;
-    let what = format!(
+    recovery.write_if_unchanged(consensus, earlier.map_or(0, |(_, index)| index)).await?;
+    let QuorumLossRecovery { epoch, time_ms, last_retained_entry, excluded_members } = recovery;
+    let target = format!(
         "epoch {epoch}, after index {}; excluded members: {}",
         last_retained_entry.index,
         excluded_members.len()
@@ -99,8 +100,14 @@ async fn record_recovery(consensus: &Consensus, take_over: &QuorumLossRecovery) 
     let from = format_origin("", &consensus.identity().name);
     let time_ms = *time_ms;
     let event = event::CLUSTER_RECOVER;
-    let row =
-        AuditEvent { time_ms, event, client: "offline recovery", client_address: &from, target: &what, outcome: "ok" };
+    let row = AuditEvent {
+        time_ms,
+        event,
+        client: "offline recovery",
+        client_address: &from,
+        target: &target,
+        outcome: "ok",
+    };
     consensus.propose(&vec![row]).await?;
     Ok(())
 }

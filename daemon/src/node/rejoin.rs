@@ -104,11 +104,11 @@ impl RejoinMonitor {
 
     /// Waits until an operator lets this node join another cluster. Returns the reason for the restart.
     pub(super) async fn wait_for_join_request(&self) -> String {
-        let mut wishes = self.join_requests.lock().await;
+        let mut requests = self.join_requests.lock().await;
         loop {
-            let mut requested = wishes.next().await;
-            let InitOrJoin::Join { token, preferred_contacts } = &mut requested.kind else {
-                requested.reply(Err(InitOrJoinError::Busy { activity: "serving as a member".to_owned() }));
+            let mut request = requests.next().await;
+            let InitOrJoin::Join { token, preferred_contacts } = &mut request.kind else {
+                request.reply(Err(InitOrJoinError::Busy { activity: "serving as a member".to_owned() }));
                 continue;
             };
             let token = Token::clone(token).prepend_contacts(std::mem::take(preferred_contacts));
@@ -118,11 +118,10 @@ impl RejoinMonitor {
             {
                 Ok(()) => {
                     let identity = self.consensus.identity();
-                    requested
-                        .reply(Ok(InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id }));
+                    request.reply(Ok(InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id }));
                     return why.to_owned();
                 }
-                Err(error) => requested.reply(Err(InitOrJoinError::Failed { why: chain(&error) })),
+                Err(error) => request.reply(Err(InitOrJoinError::failed(&error))),
             }
         }
     }
@@ -131,13 +130,13 @@ impl RejoinMonitor {
         let identity = self.consensus.identity();
         let name = identity.name.as_str();
         let now_ms = self.clock.wall().as_millis();
-        let what = format!("node {}: {how}", identity.node_id);
+        let target = format!("node {}: {how}", identity.node_id);
         let row = AuditEvent {
             time_ms: now_ms,
             event: REJOIN_AUDIT_EVENT,
             client: name,
             client_address: "",
-            target: &what,
+            target: &target,
             outcome: "ok",
         };
         let written = self.consensus.propose_via_any_member(&vec![row]).await;
@@ -163,7 +162,8 @@ impl RejoinMonitor {
         )?;
         let create = create_token_command(&token, &identity.name, self.consensus.membership().stays_learner(), now_ms);
         let (_, created) = self.consensus.propose_via_any_member(&create).await.ok_or(PrepareRejoinError::NoLeader)?;
-        created.map(|()| token).map_err(PrepareRejoinError::CreateJoinToken)
+        created.map_err(PrepareRejoinError::CreateJoinToken)?;
+        Ok(token)
     }
 }
 
@@ -196,25 +196,28 @@ pub(super) fn create_token_command<'a>(
 pub(super) fn fence_if_rollback_marked(data_dir: &Path, disks: &DiskStateTracker) -> Result<(), NodeError> {
     let noted = storage::disk_rollback_reason(data_dir)
         .map_err(|source| NodeError::AccessDataDir { data_dir: data_dir.to_owned(), source })?;
-    noted.into_iter().for_each(|how| disks.require_rejoin(how));
+    if let Some(reason) = noted {
+        disks.require_rejoin(reason);
+    }
     Ok(())
 }
 
 /// Moves the data of this node aside, if an earlier process has marked it.
-pub(super) fn quarantine_data_if_marked(wanted: &StorageConfig) -> Result<(), NodeError> {
+pub(super) fn quarantine_data_if_marked(storage_settings: &StorageConfig) -> Result<(), NodeError> {
     let name = format!("put-back-{}", Clock::start().wall().as_millis());
-    let moved = storage::quarantine_if_requested(wanted, &name);
-    let moved = moved.map_err(|source| NodeError::OpenStorage { data_dir: wanted.data_dir.clone(), source })?;
+    let moved = storage::quarantine_if_requested(storage_settings, &name);
+    let moved =
+        moved.map_err(|source| NodeError::OpenStorage { data_dir: storage_settings.data_dir.clone(), source })?;
     if let Some((aside, why)) = moved {
         let message_id = events::DISK_PUT_BACK;
         let moved_to = aside.display();
         tracing::warn!(message_id, %why, %moved_to, "the outdated data was moved aside; this node joins the cluster \
                                                      again, under another id");
     }
-    if wanted.data_dir.join(TOKEN_FILE).exists() {
+    if storage_settings.data_dir.join(TOKEN_FILE).exists() {
         // The cluster counts the use of a token once for each key, and returns the same membership.
-        let admitted = IdentityFiles::in_data_dir(&admitted_key_dir(&wanted.data_dir));
-        let copied = IdentityFiles::in_data_dir(&wanted.data_dir).copy_joining_key(&admitted);
+        let admitted = IdentityFiles::in_data_dir(&admitted_key_dir(&storage_settings.data_dir));
+        let copied = IdentityFiles::in_data_dir(&storage_settings.data_dir).copy_joining_key(&admitted);
         copied.map_err(|error| NodeError::WriteIdentity { source: io::Error::other(error) })?;
     }
     Ok(())
@@ -228,9 +231,11 @@ pub(super) fn admitted_key_dir(data_dir: &Path) -> PathBuf {
 /// Returns the token with which this node joins again, if there is one.
 pub(super) fn load_token(data_dir: &Path) -> Result<Option<Arc<Token>>, NodeError> {
     let path = data_dir.join(TOKEN_FILE);
-    let failed = |source: TokenFileError| NodeError::ReadJoinToken { path: path.clone(), source };
     match std::fs::read_to_string(&path) {
-        Ok(text) => Token::parse(&text).map(|token| Some(Arc::new(token))).map_err(|error| failed(error.into())),
+        Ok(text) => match Token::parse(&text) {
+            Ok(token) => Ok(Some(Arc::new(token))),
+            Err(error) => Err(NodeError::ReadJoinToken { path, source: TokenFileError::InvalidToken(error) }),
+        },
         // If the data directory itself is a file, opening the storage explains what helps.
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
         Err(source) => Err(NodeError::AccessDataDir { data_dir: data_dir.to_owned(), source }),

@@ -16,6 +16,7 @@ use crate::systemd::Supervisor;
 use crate::tasks::TaskTracker;
 use crate::telemetry::{self, FilterReloadError, chain};
 use crate::tls::TlsError;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -115,29 +116,40 @@ impl Reloader {
     pub(super) async fn run(mut self, mut hangups: ReloadSignals, stop: CancellationToken) {
         while let Some(request) = stop.run_until_cancelled(timeout(FILE_POLL_INTERVAL, hangups.next())).await {
             // Reading files blocks, so it must not happen on a thread that serves peers.
-            let reload = tokio::task::spawn_blocking(move || {
-                let Ok(request) = request else {
-                    self.report_unapplied_file();
-                    return self;
-                };
-                self.supervisor.report_reloading();
-                let reloaded = self.reload();
-                self.report(&reloaded);
-                self.report_unapplied_file();
-                let mistakes = self.host_checks.get().map(HostChecks::reload_definitions).unwrap_or_default();
-                // The service manager is notified even if the reload was refused.
-                self.supervisor.report_reloaded();
-                if let Some(response) = request {
-                    let lines = reloaded.err().map(|error| chain(&error)).into_iter();
-                    let lines: Vec<String> = lines.chain(mistakes.iter().map(ToString::to_string)).collect();
-                    // A client that gave up needs no response.
-                    drop(response.send(if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }));
+            let work = tokio::task::spawn_blocking(move || {
+                match request {
+                    Ok(requester) => {
+                        let result = self.reload_and_report();
+                        if let Some(requester) = requester {
+                            // A client that gave up needs no response.
+                            drop(requester.send(result));
+                        }
+                    }
+                    Err(_poll_interval_elapsed) => self.report_unapplied_file(),
                 }
                 self
             });
-            let Ok(me) = reload.await else { return };
-            self = me;
+            let Ok(reloader) = work.await else { return };
+            self = reloader;
         }
+    }
+
+    /// Reloads the configuration and the definitions of services. The error has one line for each mistake.
+    fn reload_and_report(&mut self) -> Result<(), String> {
+        self.supervisor.report_reloading();
+        let reloaded = self.reload();
+        self.report(&reloaded);
+        self.report_unapplied_file();
+        let mut mistakes = Vec::new();
+        if let Err(error) = &reloaded {
+            mistakes.push(chain(error));
+        }
+        if let Some(host_checks) = self.host_checks.get() {
+            mistakes.extend(host_checks.reload_definitions().iter().map(ToString::to_string));
+        }
+        // The service manager is notified even if the reload was refused.
+        self.supervisor.report_reloaded();
+        if mistakes.is_empty() { Ok(()) } else { Err(mistakes.join("\n")) }
     }
 
     /// Reads everything again, and applies the settings that may change.
@@ -145,13 +157,19 @@ impl Reloader {
         let ReloadPlan { new_config, changed_keys, keys_needing_restart } =
             self.loaded_config.reread().map_err(ReloadError::Config)?;
         let config = new_config.config();
-        let files = self.cert_files.as_ref().zip(config.tls.files.as_ref());
-        let fresh = files.map(|(cert_files, files)| Ok((cert_files, cert_files.read(files)?))).transpose();
-        let fresh = fresh.map_err(ReloadError::Certificates)?;
+        let staged_certificates = match (&self.cert_files, &config.tls.files) {
+            (Some(cert_files), Some(paths)) => Some(cert_files.read(paths).map_err(ReloadError::Certificates)?),
+            _ => None,
+        };
         let default_token = config.http.default_token().map_err(ReloadError::DefaultToken)?;
         // Everything has been read and is valid. The log filter comes first, because it is the only step that can fail.
         telemetry::set_filter(&config.log.filter).map_err(ReloadError::LogFilter)?;
-        let has_new_certificates = fresh.is_some_and(|(cert_files, (fresh, read))| cert_files.install(fresh, read));
+        let mut has_new_certificates = false;
+        if let Some(cert_files) = &self.cert_files
+            && let Some((staged, stamp)) = staged_certificates
+        {
+            has_new_certificates = cert_files.install(staged, stamp);
+        }
         self.host.default_token.store(default_token.map(Arc::new));
         self.host.limits.set(config.http.limits.clone());
         self.shared_settings.send_replace(new_config.shared_settings());
@@ -162,10 +180,8 @@ impl Reloader {
     /// Records the fault of a valid file that was changed long ago, and is still not in force.
     fn report_unapplied_file(&self) {
         let path = self.loaded_config.path();
-        // A pipe can be read only once.
-        let file = path.metadata().ok().filter(std::fs::Metadata::is_file);
-        let age = file.and_then(|file| file.modified().ok()?.elapsed().ok()).unwrap_or_default();
-        let keys = if age < UNAPPLIED_AGE_MAX { Vec::new() } else { self.loaded_config.unapplied_keys() };
+        let is_old = regular_file_age(path).is_some_and(|age| age >= UNAPPLIED_AGE_MAX);
+        let keys = if is_old { self.loaded_config.unapplied_keys() } else { Vec::new() };
         let fault = (!keys.is_empty()).then(|| LocalFault {
             text: "needs a restart for its changed configuration".to_owned(),
             cause: format!("{} has other values than those in force for {}", path.display(), keys.join(", ")),
@@ -200,4 +216,13 @@ impl Reloader {
             }
         }
     }
+}
+
+/// Returns the time since the last change. `None` also for a pipe, which can be read only once.
+fn regular_file_age(path: &Path) -> Option<Duration> {
+    let metadata = path.metadata().ok()?;
+    if !metadata.is_file() {
+        return None;
+    }
+    metadata.modified().ok()?.elapsed().ok()
 }

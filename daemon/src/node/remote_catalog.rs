@@ -24,7 +24,7 @@ use hyper::http::uri::InvalidUri;
 use hyper::{Method, Request, Response, StatusCode};
 use konsul_api::headers::{INDEX, KNOWN_LEADER};
 use konsul_api::text::{from_hex, hex};
-use konsul_state::{CatalogWrite, Check, CheckStatus, DecodeError, HostRows, Index, Proposal as _, Row, VERSION_MAX};
+use konsul_state::{CatalogWrite, CheckStatus, DecodeError, HostRows, Index, Proposal as _, VERSION_MAX};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -161,26 +161,12 @@ impl RemoteCatalog {
         has_rebooted: bool,
     ) -> bool {
         let mut pause = RETRY_DELAY_MIN;
-        let mut is_reported = false;
+        let mut is_outage_logged = false;
         loop {
             let error = match self.poll(has_rebooted).await {
                 Ok(headers) => {
-                    if headers.get(KNOWN_LEADER).is_some_and(|known| known == "false") {
-                        self.upstream.record_leaderless_contact();
-                    } else {
-                        self.upstream.record_leader_contact();
-                    }
-                    let has_other_servers = self.update_identity(&headers, &mut identity);
-                    let has_other_name = learn_datacenter(&headers, &mut identity, datacenter);
-                    if (has_other_servers || has_other_name)
-                        && let Err(error) = identity.store(data_dir)
-                    {
-                        tracing::warn!(
-                            error = chain(&error),
-                            "the servers and the datacenter of this host were not stored"
-                        );
-                    }
-                    if std::mem::take(&mut is_reported) {
+                    self.apply_headers(&headers, &mut identity, data_dir, datacenter);
+                    if std::mem::take(&mut is_outage_logged) {
                         tracing::info!("a server answers this host again");
                     }
                     pause = RETRY_DELAY_MIN;
@@ -194,13 +180,36 @@ impl RemoteCatalog {
                 self.upstream.switch_to_next_server();
             }
             let is_outage = self.upstream.leader_contact_age().is_none_or(|silence| silence >= OUTAGE_LOG_THRESHOLD);
-            if is_outage && !is_reported {
+            if is_outage && !is_outage_logged {
                 let error = chain(&error);
                 tracing::warn!(error, "no server answers this host; it continues with the last known state");
-                is_reported = true;
+                is_outage_logged = true;
             }
             sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
             pause = (pause * 2).min(RETRY_DELAY_MAX);
+        }
+    }
+
+    /// Adopts what a server reports about its cluster, and stores the identity if that has changed.
+    fn apply_headers(
+        &self,
+        headers: &HeaderMap,
+        identity: &mut AgentIdentity,
+        data_dir: &Path,
+        datacenter: &Datacenter,
+    ) {
+        if header_text(headers, KNOWN_LEADER) == Some("false") {
+            self.upstream.record_leaderless_contact();
+        } else {
+            self.upstream.record_leader_contact();
+        }
+        self.update_cluster_info(headers);
+        let has_other_servers = self.update_servers(headers, identity);
+        let has_other_name = learn_datacenter(headers, identity, datacenter);
+        if (has_other_servers || has_other_name)
+            && let Err(error) = identity.store(data_dir)
+        {
+            tracing::warn!(error = chain(&error), "the servers and the datacenter of this host were not stored");
         }
     }
 
@@ -209,16 +218,16 @@ impl RemoteCatalog {
         if has_rebooted && self.rows.borrow().hash.is_none() {
             Box::pin(self.wait_for_check_reset()).await?;
         }
-        let known = self.rows.borrow().clone();
-        let mut request = self.rows_request(known.hash)?;
+        let cached = self.rows.borrow().clone();
+        let mut request = self.rows_request(cached.hash)?;
         let exchange = self.offer_difference(&mut request);
         let response = self.upstream.long_poll(request).await.ok_or(PollError::NoResponse)??;
         match response.status() {
             StatusCode::OK => {
-                let last_write_index = known.last_write_index;
+                let last_write_index = cached.last_write_index;
                 let rows = CachedHostRows { last_write_index, ..self.rows_in(&response, exchange).await? };
                 // After a write in the meantime, these rows may be older than those that the response to the write had.
-                replace_rows_if_newer(&self.rows, rows, |known| known == last_write_index);
+                replace_rows_if_newer(&self.rows, rows, |present_index| present_index == last_write_index);
             }
             StatusCode::NO_CONTENT => {}
             StatusCode::GONE => return Err(PollError::HostRemoved),
@@ -241,13 +250,8 @@ impl RemoteCatalog {
         let before = decode_rows(response.headers(), response.body())?;
         let boot_index = before.rows.newest_modify_index().map_err(RowsError::from)?;
         replace_rows_if_newer(&self.rows, before, |known| known == Index::ZERO);
-        let is_outdated = |row: &Row<Check<'_>>| {
-            row.modify_index <= boot_index
-                && row.value.status != CheckStatus::Critical
-                && !row.value.agent_run_spec.is_empty()
-        };
-        let is_reset = |known: &CachedHostRows| known.rows.checks().is_ok_and(|checks| !checks.iter().any(is_outdated));
-        drop(timeout(CHECK_RESET_TIMEOUT, self.rows.subscribe().wait_for(is_reset)).await);
+        let mut rows = self.rows.subscribe();
+        drop(timeout(CHECK_RESET_TIMEOUT, rows.wait_for(|known| are_checks_reset(&known.rows, boot_index))).await);
         Ok(())
     }
 
@@ -282,28 +286,35 @@ impl RemoteCatalog {
         Ok(decode_rows(response.headers(), response.body())?)
     }
 
-    /// Returns whether the identity has changed.
-    fn update_identity(&self, headers: &HeaderMap, identity: &mut AgentIdentity) -> bool {
-        let header = |name: &'static str| headers.get(name).and_then(|value| value.to_str().ok());
-        if let Some(revoked) = header(REVOCATION_INDEX_HEADER).and_then(|index| index.parse().ok()) {
-            let revoked = Index::new(revoked);
-            if revoked > self.upstream.revocation_index() {
-                self.upstream.record_revocation_index(revoked);
-                // Clients that wait for a change of a service may have lost the permission to read it.
-                self.rows.send_modify(|_| ());
-            }
+    /// Records the versions of permissions and of the cluster's description that a server has.
+    fn update_cluster_info(&self, headers: &HeaderMap) {
+        if let Some(revoked) = header_number(headers, REVOCATION_INDEX_HEADER).map(Index::new)
+            && revoked > self.upstream.revocation_index()
+        {
+            self.upstream.record_revocation_index(revoked);
+            // Clients that wait for a change of a service may have lost the permission to read it.
+            self.rows.send_modify(|_| ());
         }
-        let contacts = header(CLUSTER_INFO_ID_HEADER).and_then(|number| number.parse().ok());
-        self.cluster_info_id.store(contacts.unwrap_or_default(), Ordering::Relaxed);
-        self.upstream
-            .set_dns_acl_version(header(DNS_ACL_VERSION_HEADER).and_then(|permissions| permissions.parse().ok()));
-        let Some(pin) = header(CA_PIN_HEADER).and_then(|pin| from_hex(pin.as_bytes())) else { return false };
-        let servers = parse_servers(header(SERVERS_HEADER).unwrap_or_default());
-        if servers.is_empty() || !self.upstream.set_servers(pin, servers.clone()) {
+        self.cluster_info_id
+            .store(header_number(headers, CLUSTER_INFO_ID_HEADER).unwrap_or_default(), Ordering::Relaxed);
+        self.upstream.set_dns_acl_version(header_number(headers, DNS_ACL_VERSION_HEADER));
+    }
+
+    /// Adopts the addresses of the servers and the key of their CA. Returns whether the identity has changed.
+    fn update_servers(&self, headers: &HeaderMap, identity: &mut AgentIdentity) -> bool {
+        let Some(pin) = header_text(headers, CA_PIN_HEADER).and_then(|pin| from_hex(pin.as_bytes())) else {
+            return false;
+        };
+        let servers = parse_servers(header_text(headers, SERVERS_HEADER).unwrap_or_default());
+        if servers.is_empty() {
             return false;
         }
-        (identity.pin, identity.servers) = (pin, servers);
-        true
+        let has_changed = self.upstream.set_servers(pin, servers.clone());
+        if has_changed {
+            identity.pin = pin;
+            identity.servers = servers;
+        }
+        has_changed
     }
 
     /// Waits until a server has sent the rows of this host.
@@ -342,16 +353,14 @@ impl RemoteCatalog {
 
     async fn send(&self, request: Request<upstream::Body>) -> Result<Response<Bytes>, CatalogError> {
         let began = Instant::now();
-        let response =
-            self.upstream.with_server_wait_timeout(self.server_wait_timeout).send_own_request(request).await.map_err(
-                |error| match error {
-                    UpstreamError::NoServer { .. } | UpstreamError::TooManyRequests { .. } => {
-                        no_leader_error(began.elapsed())
-                    }
-                    UpstreamError::LostAfterSend => unknown_outcome_error(began.elapsed()),
-                },
-            )?;
-        if response.status() == StatusCode::OK { Ok(response) } else { Err(refusal_error(&response, began.elapsed())) }
+        match self.upstream.with_server_wait_timeout(self.server_wait_timeout).send_own_request(request).await {
+            Ok(response) if response.status() == StatusCode::OK => Ok(response),
+            Ok(response) => Err(refusal_error(&response, began.elapsed())),
+            Err(UpstreamError::NoServer { .. } | UpstreamError::TooManyRequests { .. }) => {
+                Err(no_leader_error(began.elapsed()))
+            }
+            Err(UpstreamError::LostAfterSend) => Err(unknown_outcome_error(began.elapsed())),
+        }
     }
 
     /// Waits until a server confirms that this host is no copy of another one.
@@ -387,10 +396,8 @@ impl RemoteCatalog {
 
     fn has_catalog_address(&self) -> bool {
         let rows = Arc::clone(&self.rows.borrow().rows);
-        rows.node()
-            .ok()
-            .flatten()
-            .is_some_and(|node| is_own_non_loopback_address(node.value.address, &local_address::permanent_addresses()))
+        let Ok(Some(node)) = rows.node() else { return false };
+        is_own_non_loopback_address(node.value.address, &local_address::permanent_addresses())
     }
 
     fn subscribe(&self) -> Box<dyn CatalogSubscription> {
@@ -403,10 +410,19 @@ fn is_own_non_loopback_address(address: &str, own: &[(String, IpAddr)]) -> bool 
     own.iter().any(|(_, ip)| !ip.is_loopback() && address.parse() == Ok(*ip))
 }
 
+/// Returns whether each check that this host runs is critical, or has changed after `boot_index`.
+fn are_checks_reset(rows: &HostRows, boot_index: Index) -> bool {
+    let Ok(checks) = rows.checks() else { return false };
+    let mut own_checks = checks.iter().filter(|row| !row.value.agent_run_spec.is_empty());
+    own_checks.all(|row| row.modify_index > boot_index || row.value.status == CheckStatus::Critical)
+}
+
 /// Adopts the name of the datacenter that a server uses. Returns whether the identity has changed.
 fn learn_datacenter(headers: &HeaderMap, identity: &mut AgentIdentity, datacenter: &Datacenter) -> bool {
-    let reported = headers.get(DATACENTER_HEADER).and_then(|name| name.to_str().ok());
-    let Some(name) = reported.filter(|name| identity.datacenter.as_deref() != Some(name)) else { return false };
+    let Some(name) = header_text(headers, DATACENTER_HEADER) else { return false };
+    if identity.datacenter.as_deref() == Some(name) {
+        return false;
+    }
     datacenter.set_name_in_cluster(name);
     identity.datacenter = Some(name.to_owned());
     true
@@ -423,10 +439,12 @@ impl Catalog for RemoteCatalog {
 
     fn takes_writes_soon(&self) -> BoxFuture<'_, bool> {
         Box::pin(async {
+            if self.upstream.confirmed_not_cloned().initialized() {
+                return true;
+            }
             // After a crash, the servers need some seconds to rule out a copy.
-            self.upstream.confirmed_not_cloned().initialized()
-                || (!self.ended_processes.is_empty()
-                    && timeout(FIRST_RESPONSE_TIMEOUT, self.wait_for_rows()).await.is_ok())
+            let has_stopped_in_order = !self.ended_processes.is_empty();
+            has_stopped_in_order && timeout(FIRST_RESPONSE_TIMEOUT, self.wait_for_rows()).await.is_ok()
         })
     }
 
@@ -461,7 +479,7 @@ impl Catalog for RemoteCatalog {
             let response = requester.unless_given_up(Box::pin(self.send(request))).await;
             let response = response.ok_or_else(|| unknown_outcome_error(began.elapsed()))??;
             requester.mark_started();
-            let index = index(&response).map_err(|error| CatalogError::Unavailable(error.into()))?;
+            let index = write_index(&response).map_err(|error| CatalogError::Unavailable(error.into()))?;
             // The change was made, but this host cannot show it yet.
             let rows =
                 self.rows_in(&response, exchange).await.map_err(|_error| unknown_outcome_error(began.elapsed()))?;
@@ -518,9 +536,16 @@ fn decode_rows(headers: &HeaderMap, body: &[u8]) -> Result<CachedHostRows, RowsE
 }
 
 /// Returns the index of a write.
-fn index(response: &Response<Bytes>) -> Result<Index, RowsError> {
-    let index = response.headers().get(INDEX).and_then(|value| value.to_str().ok()?.parse().ok());
-    index.map(Index::new).ok_or(RowsError::InvalidHeader { name: INDEX })
+fn write_index(response: &Response<Bytes>) -> Result<Index, RowsError> {
+    header_number(response.headers(), INDEX).map(Index::new).ok_or(RowsError::InvalidHeader { name: INDEX })
+}
+
+fn header_text<'h>(headers: &'h HeaderMap, name: &'static str) -> Option<&'h str> {
+    headers.get(name)?.to_str().ok()
+}
+
+fn header_number(headers: &HeaderMap, name: &'static str) -> Option<u64> {
+    header_text(headers, name)?.parse().ok()
 }
 
 /// A server before 0.7.0 sends an empty list until it knows the members.

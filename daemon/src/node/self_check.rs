@@ -53,39 +53,46 @@ pub(super) fn watch_host(
 
 /// Keeps the faults of a server's certificate current. Never returns.
 pub(super) async fn watch_certificate(faults: LocalFaults, certificates: CertificateStatus, consensus: Consensus) {
-    let watch_own = async {
-        loop {
-            let text = "has no valid certificate".to_owned();
-            let invalid =
-                certificates.not_ready_reason().map(|cause| LocalFault { text, cause, prevents_serving: true });
-            faults.set(VALIDITY_FAULT, invalid);
-            faults.set(CERTIFICATE_FAULT, certificates.renewal_reason().map(renewal_fault));
-            sleep(CHECK_INTERVAL).await;
+    tokio::join!(
+        watch_validity(&faults, &certificates),
+        watch_sealing_key(&faults, &certificates),
+        watch_handshakes(&faults, &certificates, &consensus),
+    );
+}
+
+async fn watch_validity(faults: &LocalFaults, certificates: &CertificateStatus) {
+    loop {
+        let text = "has no valid certificate".to_owned();
+        let invalid = certificates.not_ready_reason().map(|cause| LocalFault { text, cause, prevents_serving: true });
+        faults.set(VALIDITY_FAULT, invalid);
+        faults.set(CERTIFICATE_FAULT, certificates.renewal_reason().map(renewal_fault));
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn watch_sealing_key(faults: &LocalFaults, certificates: &CertificateStatus) {
+    loop {
+        // A new member needs a moment to fetch it, so it has to be missing twice.
+        let was_missing = certificates.missing_sealing_key().is_some();
+        sleep(CHECK_INTERVAL).await;
+        let cause = if was_missing { certificates.missing_sealing_key() } else { None };
+        let text = "lacks the sealing key".to_owned();
+        faults.set(SEALING_KEY_FAULT, cause.map(|cause| LocalFault { text, cause, prevents_serving: false }));
+    }
+}
+
+/// Returns at once unless this node has certificate files.
+async fn watch_handshakes(faults: &LocalFaults, certificates: &CertificateStatus, consensus: &Consensus) {
+    let Some(tls) = certificates.tls.as_ref().filter(|tls| tls.file_config().is_some()) else { return };
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if certificates.not_ready_reason().is_some() {
+            // That explains every failed handshake.
+            faults.set(HANDSHAKE_FAULT, None);
+        } else if tls.take_trust_doubt() || faults.cause_of(HANDSHAKE_FAULT).is_some() {
+            faults.set(HANDSHAKE_FAULT, handshake_fault(consensus, &certificates.pool).await);
         }
-    };
-    let watch_sealing_key = async {
-        loop {
-            // A new member needs a moment to fetch it.
-            let was_missing = certificates.missing_sealing_key().is_some();
-            sleep(CHECK_INTERVAL).await;
-            let cause = certificates.missing_sealing_key().filter(|_| was_missing);
-            let text = "lacks the sealing key".to_owned();
-            faults.set(SEALING_KEY_FAULT, cause.map(|cause| LocalFault { text, cause, prevents_serving: false }));
-        }
-    };
-    let watch_handshakes = async {
-        let Some(tls) = certificates.tls.as_ref().filter(|tls| tls.file_config().is_some()) else { return };
-        loop {
-            sleep(CHECK_INTERVAL).await;
-            if certificates.not_ready_reason().is_some() {
-                // That explains every failed handshake.
-                faults.set(HANDSHAKE_FAULT, None);
-            } else if tls.take_trust_doubt() || faults.cause_of(HANDSHAKE_FAULT).is_some() {
-                faults.set(HANDSHAKE_FAULT, handshake_fault(&consensus, &certificates.pool).await);
-            }
-        }
-    };
-    tokio::join!(watch_own, watch_sealing_key, watch_handshakes);
+    }
 }
 
 /// Makes a new handshake with each member. Open connections outlast a change of the CA, so a forgotten server looks healthy until the next
@@ -100,12 +107,14 @@ async fn handshake_fault(consensus: &Consensus, pool: &Pool) -> Option<LocalFaul
         }
     });
     let failed: Vec<_> = join_all(replies).await.into_iter().flatten().collect();
+    let (_, first_error) = failed.first()?;
     let names: Vec<&str> = failed.iter().map(|(member, _)| member.peer.info.name.as_str()).collect();
     let voters = members.iter().filter(|member| member.is_voter).count();
+    let failed_voters = failed.iter().filter(|(member, _)| member.is_voter).count();
     Some(LocalFault {
         text: format!("cannot open new connections to {}", names.join(", ")),
-        cause: format!("{}; tls.ca_file needs the CAs of all servers", failed.first()?.1),
-        prevents_serving: failed.iter().filter(|(member, _)| member.is_voter).count() >= majority(voters),
+        cause: format!("{first_error}; tls.ca_file needs the CAs of all servers"),
+        prevents_serving: failed_voters >= majority(voters),
     })
 }
 
@@ -121,7 +130,7 @@ pub(super) async fn watch_agent_certificate(
         let cause = renewal_reason.or_else(|| tls.last_mismatch());
         let has_changed = faults.set(CERTIFICATE_FAULT, cause.clone().map(renewal_fault));
         // No server can report the fault of an agent that it refuses.
-        if let Some(cause) = cause.filter(|_| has_changed) {
+        if has_changed && let Some(cause) = cause {
             tracing::warn!(cause, "this host needs new certificate files");
         }
         sleep(CHECK_INTERVAL).await;
@@ -136,7 +145,9 @@ async fn watch_connections(faults: &LocalFaults, refusals: &RefusalCounters) {
     let mut failed_opens = 0;
     let count = || {
         // Without a free descriptor, a connection is not even accepted.
-        failed_opens += u64::from(File::open("/dev/null").is_err());
+        if File::open("/dev/null").is_err() {
+            failed_opens += 1;
+        }
         refusals.connection_limit.get() + refusals.client_connection_limit.get() + failed_opens
     };
     let limits = "http.connections_max, http.connections_per_client_max or the limit of open files";
@@ -155,12 +166,14 @@ async fn watch_refusals(faults: &LocalFaults, subject: &str, limits: &str, mut c
     let mut refused_at = None;
     loop {
         let count = count();
-        if std::mem::replace(&mut known_count, count) != count {
+        if count != known_count {
+            known_count = count;
             refused_at = Some(Instant::now());
         }
         let is_recent = refused_at.is_some_and(|at| at.elapsed() < REFUSAL_RETENTION);
         let fault = is_recent.then(|| LocalFault { text: text.clone(), cause: cause.clone(), prevents_serving: false });
-        if faults.set(subject, fault) && is_recent {
+        let has_changed = faults.set(subject, fault);
+        if has_changed && is_recent {
             tracing::warn!(cause, "this node {text}");
         }
         sleep(CHECK_INTERVAL).await;

@@ -7,7 +7,7 @@ use crate::cluster::discovery::Discovery;
 use crate::cluster::init_or_join_requests::{InitOrJoin, InitOrJoinError, InitOrJoinOutcome, InitOrJoinReceiver};
 use crate::cluster::token::{Purpose, Token};
 use crate::config::Config;
-use crate::telemetry::chain;
+use crate::http::HostContext;
 use crate::tls::PeerTls;
 use crate::upstream::Upstream;
 use std::path::PathBuf;
@@ -29,17 +29,17 @@ pub(super) struct ServerSearch {
 impl ServerSearch {
     pub(super) fn new(
         config: &Config,
-        (identity, certificate): (AgentIdentity, Option<PeerTls>),
+        host: &HostContext,
+        identity: AgentIdentity,
+        certificate: Option<PeerTls>,
         upstream: Upstream,
-        discovery: Discovery,
     ) -> ServerSearch {
-        let data_dir = config.storage.data_dir.clone();
         ServerSearch {
             upstream,
             identity,
-            data_dir,
+            data_dir: config.storage.data_dir.clone(),
             certificate,
-            discovery,
+            discovery: Discovery::new(&config.discovery, host.clock, host.metrics.discovery.clone()),
             token_file: config.cluster.join_token_file.clone(),
         }
     }
@@ -68,17 +68,19 @@ impl ServerSearch {
 
     /// Returns addresses that may belong to servers. They prove themselves by the key of the cluster's CA.
     async fn candidate_addresses(&self) -> Vec<String> {
-        let found = self.discovery.find_contact_points().await.into_iter().map(|point| point.address);
-        let token = self.token_file.as_deref().and_then(read_token_file);
-        found.chain(token.iter().flat_map(|token| token.contacts().iter().cloned())).collect()
+        let discovered = self.discovery.find_contact_points().await;
+        let mut addresses: Vec<String> = discovered.into_iter().map(|point| point.address).collect();
+        if let Some(token) = self.token_file.as_deref().and_then(read_token_file) {
+            addresses.extend_from_slice(token.contacts());
+        }
+        addresses
     }
 
     /// Joins with a token for agents. In the same cluster, this host keeps its services, because it proves the same key. A token for members is
     /// kept for the next start, because this process cannot be one.
     async fn join(&self, token: Token) -> Result<InitOrJoinOutcome, InitOrJoinError> {
-        let failed = |error: &(dyn std::error::Error + 'static)| InitOrJoinError::Failed { why: chain(error) };
         if !matches!(token.purpose(), Purpose::Agent { .. }) {
-            rejoin::store_token(&self.data_dir, &token).map_err(|error| failed(&error))?;
+            rejoin::store_token(&self.data_dir, &token).map_err(|error| InitOrJoinError::failed(&error))?;
             return Ok(InitOrJoinOutcome { cluster_id: self.identity.cluster_id, node_id: 0 });
         }
         let files = self.certificate.as_ref().and_then(PeerTls::file_credentials);
@@ -86,7 +88,7 @@ impl ServerSearch {
             agent_entry::join_again(&token, self.candidate_addresses().await, &self.identity, files).await?;
         // In the same cluster, a copy of this host may use the same key.
         joined.is_unused = joined.cluster_id != self.identity.cluster_id;
-        joined.store(&self.data_dir).map_err(|error| failed(&error))?;
+        joined.store(&self.data_dir).map_err(|error| InitOrJoinError::failed(&error))?;
         if joined.cluster_id == self.identity.cluster_id {
             self.upstream.set_servers(joined.pin, joined.servers);
         }

@@ -78,6 +78,28 @@ struct ClientAccess {
     links: Links,
 }
 
+impl ClientAccess {
+    /// Starts the thread that answers the DNS queries which agents forward.
+    fn start_dns_for_agents(
+        &self,
+        config: &Config,
+        consensus: &Consensus,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) -> Result<DnsForAgents, NodeError> {
+        let started = DnsForAgents::start(
+            config.dns.clone(),
+            self.acl.clone(),
+            self.links.clone(),
+            consensus.clone(),
+            stop.clone(),
+        );
+        let (agent_dns, answering) = started.map_err(|source| NodeError::StartDnsThread { source })?;
+        tasks.spawn(answering);
+        Ok(agent_dns)
+    }
+}
+
 /// Files that are read again while the node runs.
 struct ReloadableFiles {
     cert_files: Option<CertificateFiles>,
@@ -115,7 +137,7 @@ impl Node {
             stop_peers: CancellationToken::new(),
             http_runtime: http_runtime.clone(),
         };
-        let mut open = self.open_ports(&work).await?;
+        let mut listening = self.open_ports(&work).await?;
         conditions.listening.mark_met();
         supervise::monitor_runtimes(
             &work.tasks,
@@ -125,32 +147,34 @@ impl Node {
             &work.stop_peers,
         );
         let data_dir = &self.config.storage.data_dir;
-        work.tasks.spawn(self_check::watch_host(&open.host, http_runtime, data_dir, &work.stop_peers));
-        self.status_sources.set_init_or_join_handle(&open.init_or_join_handle);
-        let files = self.spawn_file_reloaders(&open.host, hangups, &work);
-        let identified = self.identity_or_enter_cluster(&mut open, stop).await;
+        work.tasks.spawn(self_check::watch_host(&listening.host, http_runtime, data_dir, &work.stop_peers));
+        self.status_sources.set_init_or_join_handle(&listening.init_or_join_handle);
+        let files = self.spawn_file_reloaders(&listening.host, hangups, &work);
+        let identified = self.identity_or_enter_cluster(&mut listening, stop).await;
         if let Err(NodeError::JoinedAsAgent | NodeError::JoinedOtherDatacenter { .. }) = &identified {
             // The client that requested it receives its response before this process ends.
-            open.http.close(ExitReason::RestartToJoin).await;
+            listening.http.close(ExitReason::RestartToJoin).await;
         }
-        let (identity, requested) = identified?;
+        let (identity, join_request) = identified?;
         conditions.joined_cluster.mark_met();
         // Boxed because this future is large, which keeps the future of `start` small.
-        let member = Box::pin(self.begin_consensus(&mut open, identity, stop)).await?;
-        let unblock = supervise::report_started_if_leaderless(member.consensus.clone(), member.supervisor.clone());
-        work.tasks.spawn(work.stop_peers.clone().run_until_cancelled_owned(unblock));
-        member.start_admitting_nodes(&open, &work, stop).await;
+        let member = Box::pin(self.begin_consensus(&mut listening, identity, stop)).await?;
+        let report_started =
+            supervise::report_started_if_leaderless(member.consensus.clone(), member.supervisor.clone());
+        work.tasks.spawn(work.stop_peers.clone().run_until_cancelled_owned(report_started));
+        member.start_admitting_nodes(&listening, &work, stop).await;
         files.reload.spawn_settings_recorder(&member.consensus, &work.tasks, &work.stop_peers);
-        Box::pin(member.serve_clients(open, files, work, (requested, conditions.caught_up), stop)).await
+        Box::pin(member.serve_clients(listening, files, work, join_request, conditions.caught_up, stop)).await
     }
 
     /// Opens the ports before the node is in a cluster. Clients can then see the state of the node and request a join.
     async fn open_ports(&mut self, work: &TaskContext) -> Result<ListeningNode, NodeError> {
-        let myself = build::local_identity(&self.config, self.storage.identity.as_ref());
-        let peer_pool = Pool::new(self.transport.clone(), myself, self.metrics.peer.clone(), &work.http_runtime);
+        let local_identity = build::local_identity(&self.config, self.storage.identity.as_ref());
+        let peer_pool =
+            Pool::new(self.transport.clone(), local_identity, self.metrics.peer.clone(), &work.http_runtime);
         rejoin::fence_if_rollback_marked(&self.config.storage.data_dir, peer_pool.disk_states())?;
         let snapshots = self.storage.state.store().snapshots().path().to_owned();
-        let nobody = build::local_identity(&self.config, None);
+        let no_membership = build::local_identity(&self.config, None);
         let (agents, from_agents) = mpsc::channel(peer::AGENT_HANDSHAKES_MAX);
         let (init_or_join_handle, init_or_join_requests) = init_or_join_requests::init_or_join_channel();
         let bootstrap = BootstrapState::load(&self.config.storage.data_dir)?;
@@ -161,8 +185,14 @@ impl Node {
         };
         let forming = FormingState::new(bootstrap, init_or_join_handle.clone(), identity.is_some(), self.clock);
         let lease = self.config.raft.timing.election_max;
-        let peer_handler =
-            Arc::new(PeerRequestHandler::new(nobody, lease, snapshots, forming, agents, work.http_runtime.clone()));
+        let peer_handler = Arc::new(PeerRequestHandler::new(
+            no_membership,
+            lease,
+            snapshots,
+            forming,
+            agents,
+            work.http_runtime.clone(),
+        ));
         if let Some(join_token) = &join_token {
             peer_handler.set_join_token(Arc::clone(join_token));
         }
@@ -175,29 +205,18 @@ impl Node {
         let membership_wait_max = was_member.then_some(self.config.raft.hold);
         let waiting =
             WaitingNode { host: host.clone(), init_or_join: init_or_join_handle.clone(), membership_wait_max };
-        let own = self.transport.tls();
-        let tls = tls_ports(&host, own, ports.https, ports.issuer_https, &work.tasks, &work.stop_peers)?;
+        let peer_tls = self.transport.tls();
+        let tls = tls_ports(&host, peer_tls, ports.https, ports.issuer_https, &work.tasks, &work.stop_peers)?;
         let listeners = Listeners { tls, agents: Some(from_agents), ..ports.http };
         let task = work.http_runtime.spawn(http::serve(listeners, waiting, member, stop.clone()));
         let acl = AclResolver::with_proxy(&self.config.http.datacenter, self.clock, self.loaded_config.web_proxy());
-        let (dns_state_sender, state) = oneshot::channel();
         let links = Links::new(acl.clone(), self.metrics.cluster.link.clone());
-        let parts = dns::DnsResources {
-            acl: acl.clone(),
-            links: links.clone(),
-            sockets: ports.dns,
-            config: self.config.dns.clone(),
-            metrics: self.metrics.dns.clone(),
-            faults: host.faults.clone(),
-            was_member,
-        };
-        let answering = dns::start(parts, state, work.stop_peers.clone());
-        work.tasks.spawn(answering.map_err(|source| NodeError::StartDnsThread { source })?);
+        let access = ClientAccess { acl, links };
+        let dns_state_sender = Some(self.start_dns(ports.dns, &access, &host, work)?);
         let http = HttpServer { task, stop, host: host.clone() };
-        let dns_state_sender = Some(dns_state_sender);
         let admin_socket = ports.admin_socket_file;
         Ok(ListeningNode {
-            access: ClientAccess { acl, links },
+            access,
             peer_pool,
             peer_handler,
             join_token,
@@ -210,6 +229,29 @@ impl Node {
             dns_state_sender,
             admin_socket,
         })
+    }
+
+    /// Starts the DNS thread. It answers from the state as soon as it receives that through the returned channel.
+    fn start_dns(
+        &self,
+        sockets: dns::Sockets,
+        access: &ClientAccess,
+        host: &HostContext,
+        work: &TaskContext,
+    ) -> Result<oneshot::Sender<Consensus>, NodeError> {
+        let (state_sender, state) = oneshot::channel();
+        let parts = dns::DnsResources {
+            acl: access.acl.clone(),
+            links: access.links.clone(),
+            sockets,
+            config: self.config.dns.clone(),
+            metrics: self.metrics.dns.clone(),
+            faults: host.faults.clone(),
+            was_member: self.storage.identity.is_some(),
+        };
+        let answering = dns::start(parts, state, work.stop_peers.clone());
+        work.tasks.spawn(answering.map_err(|source| NodeError::StartDnsThread { source })?);
+        Ok(state_sender)
     }
 
     /// Serves the port for other nodes. A cluster of one keeps it closed, with the means to open it for the first other node.
@@ -226,15 +268,15 @@ impl Node {
             self.config.peer.listen = Some(bound);
         }
         let tasks = work.tasks.clone();
-        let served = Arc::clone(handler);
+        let handler = Arc::clone(handler);
         let transport = self.transport.clone();
-        let counted = self.metrics.peer.clone();
+        let metrics = self.metrics.peer.clone();
         let stop = work.stop_peers.clone();
         let serve = move |listener| {
             let limits = Limits { connections_max: PEER_CONNECTIONS_MAX };
-            let served = Arc::clone(&served);
+            let handler = Arc::clone(&handler);
             let transport = transport.clone();
-            tasks.spawn(peer::serve(listener, transport, served, limits, counted.clone(), stop.clone()));
+            tasks.spawn(peer::serve(listener, transport, handler, limits, metrics.clone(), stop.clone()));
         };
         listeners.into_iter().for_each(&serve);
         Ok(match self.config.peer.listen {
@@ -256,8 +298,8 @@ impl Node {
             work.tasks.spawn(cert_files.clone().run(work.stop_peers.clone()));
         }
         let loaded = self.loaded_config.clone();
-        let counted = self.metrics.supervision.reload.clone();
-        let reloader = Reloader::new(loaded, host, cert_files.clone(), counted, self.supervisor.clone());
+        let metrics = self.metrics.supervision.reload.clone();
+        let reloader = Reloader::new(loaded, host, cert_files.clone(), metrics, self.supervisor.clone());
         let reload = reloader.create_handle(&hangups);
         work.tasks.spawn(reloader.run(hangups, work.stop_peers.clone()));
         ReloadableFiles { cert_files, reload }
@@ -273,24 +315,27 @@ impl Node {
         if let Some(identity) = self.storage.identity.clone() {
             return Ok((identity, None));
         }
-        let (identity, requested) = if self.config.cluster.uses_init_or_join() {
-            let asking = (&open.init_or_join_handle, &mut open.init_or_join_requests);
-            self.enter_cluster(&open.peer_handler, asking, open.join_token.as_ref(), stop).await?
+        let (identity, request) = if self.config.cluster.uses_init_or_join() {
+            let sources = enter::EntrySources {
+                token: open.join_token.as_deref(),
+                requests: &mut open.init_or_join_requests,
+                handle: &open.init_or_join_handle,
+                handler: &open.peer_handler,
+            };
+            self.enter_cluster(sources, stop).await?
         } else {
-            (
-                self.join_or_form_static_cluster(&open.peer_pool, &open.peer_handler, &open.init_or_join_handle, stop)
-                    .await?,
-                None,
-            )
+            let handle = &open.init_or_join_handle;
+            let identity = self.join_or_form_static_cluster(&open.peer_pool, &open.peer_handler, handle, stop).await?;
+            (identity, None)
         };
         // A founder first forms its cluster, because only this process knows the client that has requested it.
         if identity.is_founder {
-            return Ok((identity, requested));
+            return Ok((identity, request));
         }
-        let Some(name) = datacenter::load_if_changed(&self.config)? else { return Ok((identity, requested)) };
+        let Some(name) = datacenter::load_if_changed(&self.config)? else { return Ok((identity, request)) };
         // The next start must not look like a start that has failed.
         self.supervisor.force_ready_for_operator();
-        enter::reply_to_init_or_join(requested, &identity);
+        enter::reply_to_init_or_join(request, &identity);
         Err(NodeError::JoinedOtherDatacenter { name })
     }
 
@@ -302,10 +347,10 @@ impl Node {
     ) -> Result<StartingMember, NodeError> {
         let Node { config, clock, metrics, storage, disk_space: space, transport, supervisor, status_sources, .. } =
             self;
-        let known = build::local_identity(&config, Some(&identity));
-        open.peer_pool.set_member_identity(known.clone());
+        let local_identity = build::local_identity(&config, Some(&identity));
+        open.peer_pool.set_member_identity(local_identity.clone());
         metrics.cluster.recovery_epoch.set(u64::from(recovery_count(identity.epoch)));
-        let form = identity.is_founder && storage.is_empty();
+        let forms_cluster = identity.is_founder && storage.is_empty();
         let parts = ConsensusInputs {
             config: build::raft_config(&config),
             storage,
@@ -318,23 +363,24 @@ impl Node {
             local_faults: open.host.faults.clone(),
         };
         // Committed entries are applied first, which waits while the disk is full.
-        let starting = Consensus::start(parts, form);
+        let starting = Consensus::start(parts, forms_cluster);
         let consensus = stop.run_until_cancelled(starting).await.ok_or(NodeError::StoppedBeforeJoin)??;
         status_sources.set_consensus(&consensus);
         consensus.watched_threads().into_iter().for_each(|watched| supervisor.watch(watched));
-        open.peer_handler.mark_as_member(known, consensus.clone());
+        open.peer_handler.mark_as_member(local_identity, consensus.clone());
         let founding = open.peer_handler.forming.bootstrap.founding(consensus.identity().cluster_id);
         let is_complete = founding.is_none() && !origin::is_incomplete(&consensus);
-        if is_complete && (form || client_gate::has_applied_own_join(&consensus)) {
+        let has_state = is_complete && (forms_cluster || client_gate::has_applied_own_join(&consensus));
+        if has_state && let Some(sender) = open.dns_state_sender.take() {
             // Sending fails if DNS is off.
-            open.dns_state_sender.take().into_iter().for_each(|dns| drop(dns.send(consensus.clone())));
+            drop(sender.send(consensus.clone()));
         }
         let requester = open.init_or_join_handle.requester();
-        let formation = Formation { is_first_start: form, founding, requester, host: &open.host, clock };
+        let formation = Formation { is_first_start: forms_cluster, founding, requester, host: &open.host, clock };
         Box::pin(formation.complete(&consensus, stop)).await?;
         recovered::skip_lost_indexes(&consensus, &config.storage.data_dir, stop).await;
         let audit = Audit::new(clock, metrics.cluster.clone());
-        if form {
+        if forms_cluster {
             audit.cluster_formed(consensus.identity().cluster_id, formation.requester);
         }
         let ca = ca_setup::cluster_ca(&config, &transport, &consensus, clock)?;
@@ -382,8 +428,8 @@ impl StartingMember {
         work.tasks.spawn_on(linking, &work.http_runtime);
         if consensus.identity().epoch > 0 {
             let local = build::local_identity(config, Some(consensus.identity()));
-            let former = FormerMemberMonitor::new(consensus.clone(), self.transport.clone(), local, *clock);
-            work.tasks.spawn(work.stop_peers.clone().run_until_cancelled_owned(Box::pin(former.watch())));
+            let monitor = FormerMemberMonitor::new(consensus.clone(), self.transport.clone(), local, *clock);
+            work.tasks.spawn(work.stop_peers.clone().run_until_cancelled_owned(Box::pin(monitor.watch())));
         }
         // The audit stops together with HTTP, so that its last rows are written while peers can still be reached.
         work.tasks.spawn(audit.clone().run(consensus.clone(), open.http.stop.clone()));
@@ -402,8 +448,8 @@ impl StartingMember {
         open.peer_handler.start_services(services);
         if let Some(ca) = ca {
             let files = IdentityFiles::in_data_dir(&config.storage.data_dir);
-            let keeper = CertificateRenewer::new(ca.clone(), files, metrics.identity.clone());
-            work.tasks.spawn(keeper.run(work.stop_peers.clone()));
+            let renewer = CertificateRenewer::new(ca.clone(), files, metrics.identity.clone());
+            work.tasks.spawn(renewer.run(work.stop_peers.clone()));
             ca_setup::wait_for_ca(consensus, ca, stop).await;
         }
         open.peer_handler.start_admitting_nodes(Enroller::new(parts));
@@ -415,12 +461,13 @@ impl StartingMember {
         open: ListeningNode,
         files: ReloadableFiles,
         TaskContext { tasks, stop_peers, http_runtime: runtime }: TaskContext,
-        (join_request, caught_up): (Option<InitOrJoinRequest>, ReadyCondition),
+        join_request: Option<InitOrJoinRequest>,
+        caught_up: ReadyCondition,
         stop: &CancellationToken,
     ) -> Result<RunningNode, NodeError> {
         let StartingMember { config, clock, metrics, transport, supervisor, consensus, audit, ca, issuer, .. } = self;
         let ListeningNode {
-            access: ClientAccess { acl, links },
+            access,
             peer_pool,
             peer_port,
             init_or_join_handle,
@@ -445,17 +492,14 @@ impl StartingMember {
             CertificateStatus { tls, ca, cert_files, join_prerequisites, pool: peer_pool.clone(), clock };
         let catalog = Arc::new(LocalCatalog::of_host(consensus.clone()));
         let (host_checks, checks) = build::host_checks(&config, catalog, &metrics, &files.reload);
-        let started =
-            DnsForAgents::start(config.dns.clone(), acl.clone(), links.clone(), consensus.clone(), stop_peers.clone());
-        let (agent_dns, answering) = started.map_err(|source| NodeError::StartDnsThread { source })?;
-        tasks.spawn(answering);
+        let agent_dns = access.start_dns_for_agents(&config, &consensus, &tasks, &stop_peers)?;
         let watching = self_check::watch_certificate(http.host.faults.clone(), certificates.clone(), consensus.clone());
         tasks.spawn(stop_peers.clone().run_until_cancelled_owned(Box::pin(watching)));
         let cluster = ClusterHandles {
             consensus: consensus.clone(),
             space: self.space,
-            acl,
-            links,
+            acl: access.acl,
+            links: access.links,
             audit,
             issuer,
             certificates,
@@ -465,11 +509,11 @@ impl StartingMember {
             pending_changes: build::load_pending_changes(&config, &host_checks),
             init_or_join: init_or_join_handle.clone(),
         };
-        let requests =
+        let http_startup =
             client_gate::HttpStartup { joined_sender, host_checks, cluster, runtime, stop: http.stop.clone() };
-        let opening = ClientGate {
+        let gate = ClientGate {
             consensus: consensus.clone(),
-            http: requests,
+            http: http_startup,
             dns_state_sender,
             checks,
             init_or_join_handle,
@@ -477,7 +521,7 @@ impl StartingMember {
             caught_up,
             bootstrap: open.peer_handler.forming.bootstrap.clone(),
         };
-        Box::pin(opening.open_when_ready(&tasks, &stop_peers)).await;
+        Box::pin(gate.open_when_ready(&tasks, &stop_peers)).await;
         let new_name = datacenter::load_if_changed(&config)?;
         Ok(RunningNode { consensus, peer_pool, tasks, http, stop_peers, supervisor, admin_socket, rejoin, new_name })
     }

@@ -72,13 +72,13 @@ fn log_thread_state(thread: &'static str, verdict: ThreadHealth) {
 impl StatusSources {
     /// Connects the supervisor with the description of this node, the log and the metrics.
     pub(super) fn attach_to_supervisor(&self, supervisor: &Supervisor, metrics: &Metrics) {
-        let sight = self.clone();
+        let sources = self.clone();
         let storage = metrics.storage.clone();
-        let of_threads = metrics.supervision.clone();
-        supervisor.set_status_provider(move || sight.describe(&storage));
-        let mut reported = BTreeMap::new();
+        let supervision = metrics.supervision.clone();
+        supervisor.set_status_provider(move || sources.describe(&storage));
+        let mut last_health = BTreeMap::new();
         supervisor.set_health_observer(move |thread, verdict| {
-            let before = reported.insert(thread, verdict).unwrap_or(ThreadHealth::Alive);
+            let before = last_health.insert(thread, verdict).unwrap_or(ThreadHealth::Alive);
             if discriminant(&before) != discriminant(&verdict) {
                 log_thread_state(thread, verdict);
             }
@@ -86,7 +86,7 @@ impl StatusSources {
                 ThreadHealth::Alive => Duration::ZERO,
                 ThreadHealth::WaitingForDisk { duration } | ThreadHealth::Stalled { duration } => duration,
             };
-            of_threads.thread_waiting_seconds.get_or_create(&[("thread", thread)]).set(waiting.as_secs_f64());
+            supervision.thread_waiting_seconds.get_or_create(&[("thread", thread)]).set(waiting.as_secs_f64());
         });
     }
 
@@ -100,11 +100,14 @@ impl StatusSources {
 
     fn describe(&self, storage: &StorageMetrics) -> UnitStatus {
         let (read, expected) = storage.recovery_progress();
-        let text = match (self.consensus.get(), self.init_or_join_handle.get()) {
-            _ if read < expected => format!("recovering: {} of {} MB", read >> 20, expected >> 20),
-            (Some(consensus), _) => consensus.status().summary(),
-            (None, Some(entry_handle)) => format!("not in a cluster yet: {}", entry_handle.activity().description),
-            (None, None) => "starting".to_owned(),
+        let text = if read < expected {
+            format!("recovering: {} of {} MB", read >> 20, expected >> 20)
+        } else if let Some(consensus) = self.consensus.get() {
+            consensus.status().summary()
+        } else if let Some(handle) = self.init_or_join_handle.get() {
+            format!("not in a cluster yet: {}", handle.activity().description)
+        } else {
+            "starting".to_owned()
         };
         // A fenced node does not recover by waiting: an operator has to act.
         let waits_for_other_nodes = match self.consensus.get() {
@@ -133,13 +136,13 @@ pub(super) async fn sync_with_leader(consensus: &Consensus, stop: &CancellationT
 }
 
 /// Waits until this node has caught up with its leader, and then reports it as ready.
-pub(super) async fn report_when_caught_up(consensus: Consensus, latch: ReadyCondition, stop: CancellationToken) {
+pub(super) async fn report_when_caught_up(consensus: Consensus, caught_up: ReadyCondition, stop: CancellationToken) {
     if !sync_with_leader(&consensus, &stop).await {
         return;
     }
     // Noted first, so that `/health/ready` succeeds when systemd learns that the node is ready.
     consensus.set_caught_up();
-    latch.mark_met();
+    caught_up.mark_met();
     tracing::info!(message_id = events::NODE_READY, "ready: this member has caught up with the leader");
     if let Some(Err(error)) = stop.run_until_cancelled(restart_lock::release(&consensus)).await {
         let error = telemetry::chain(&error);
@@ -180,19 +183,19 @@ pub(super) fn monitor_runtimes(
 /// Measures how late the current runtime wakes its tasks. The metric shows the maximum of the current and the previous window, so
 /// that every scrape sees it.
 async fn measure_lag(metrics: SupervisionMetrics, runtime: &'static str, interval: Duration, stop: CancellationToken) {
-    let shown: SecondsGauge = metrics.runtime_lag_seconds.get_or_create_owned(&[("runtime", runtime)]);
-    let mut before = Duration::ZERO;
+    let gauge: SecondsGauge = metrics.runtime_lag_seconds.get_or_create_owned(&[("runtime", runtime)]);
+    let mut previous_worst = Duration::ZERO;
     loop {
         let mut worst = Duration::ZERO;
         for _ in 0..RUNTIME_LAG_WINDOW.as_millis() / interval.as_millis() {
-            let asleep = Instant::now();
+            let slept_at = Instant::now();
             if stop.run_until_cancelled(tokio::time::sleep(interval)).await.is_none() {
                 return;
             }
-            worst = worst.max(asleep.elapsed().saturating_sub(interval));
-            shown.set(worst.max(before).as_secs_f64());
+            worst = worst.max(slept_at.elapsed().saturating_sub(interval));
+            gauge.set(worst.max(previous_worst).as_secs_f64());
         }
-        before = worst;
+        previous_worst = worst;
     }
 }
 

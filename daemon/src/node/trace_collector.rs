@@ -62,11 +62,11 @@ impl Collector for TraceCollector {
 }
 
 fn read_ca_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TraceCollectorError> {
-    let unread = |source| TraceCollectorError::ReadCaFile { path: path.to_owned(), source };
-    let pem = text_file::read_pem(path).map_err(|error| unread(pem::Error::Io(error)))?;
-    let found: Vec<_> = CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>().map_err(unread)?;
-    let (usable, _) = RootCertStore::empty().add_parsable_certificates(found.iter().cloned());
-    if usable == 0 { Err(TraceCollectorError::NoCaInFile { path: path.to_owned() }) } else { Ok(found) }
+    let read_failure = |source| TraceCollectorError::ReadCaFile { path: path.to_owned(), source };
+    let pem = text_file::read_pem(path).map_err(|error| read_failure(pem::Error::Io(error)))?;
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>().map_err(read_failure)?;
+    let (usable_count, _) = RootCertStore::empty().add_parsable_certificates(certificates.iter().cloned());
+    if usable_count == 0 { Err(TraceCollectorError::NoCaInFile { path: path.to_owned() }) } else { Ok(certificates) }
 }
 
 #[cfg(test)]

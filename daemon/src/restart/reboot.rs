@@ -66,7 +66,8 @@ fn turn_of<'l>(lock: &'l RestartLock, host: &str) -> Option<&'l RebootTurn> {
 
 /// Returns the turn, if any host has it.
 pub fn current_turn(view: &View) -> Result<Option<RebootTurn>, StateError> {
-    Ok(match restart_lock::read_lock(view)?.0 {
+    let (lock, _index) = restart_lock::read_lock(view)?;
+    Ok(match lock {
         RestartLock::Reboot(turn) => Some(turn),
         RestartLock::Restart(_) => None,
     })
@@ -93,8 +94,10 @@ pub fn assess(view: &View, request: AssessmentRequest<'_>) -> Result<RebootAsses
         Some("the upgrade of the cluster is not complete; run `konsulctl upgrade finalize` on a server".to_owned())
     } else if view.node(host)?.is_none() {
         Some(format!("{host} is not in the catalog yet"))
+    } else if held_lock {
+        None
     } else {
-        lock.describe_holder(now_ms).filter(|_| !held_lock)
+        lock.describe_holder(now_ms)
     };
     let needs_catalog = obstacle.is_none() || is_complete;
     let impact = if needs_catalog { RebootImpact::of_host(view, host, is_automatic)? } else { RebootImpact::default() };
@@ -113,29 +116,42 @@ pub async fn take_turn(
     time_limit_ms: u64,
     is_automatic: bool,
 ) -> Result<(RebootAssessment, bool), RestartLockError> {
-    let BootRequest { host: name, now_ms, .. } = request;
     restart_lock::update(consensus, |view, lock| {
-        let assessment = assess(view, AssessmentRequest { host: name, now_ms, is_automatic, is_complete: false })?;
-        let Some(host) = request.host_boot(view)?.filter(|_| assessment.obstacle.is_none()) else {
-            return Ok((None, (assessment, false)));
-        };
-        let own = turn_of(&lock, name);
-        let has_begun = own.is_none_or(|turn| turn.host != host);
-        let turn = match own {
-            Some(_) if has_begun && is_automatic => {
-                let obstacle = Some(format!("{name} has not recovered from its previous reboot"));
-                return Ok((None, (RebootAssessment { obstacle, ..assessment }, false)));
-            }
-            // A second reboot may repair what the first one broke, and is measured against the time before the first one.
-            Some(turn) => RebootTurn { host, has_booted: false, ..turn.clone() },
-            None => {
-                let baseline = HealthBaseline::of_host(view, name)?;
-                RebootTurn { host, began_ms: now_ms, due_ms: now_ms + time_limit_ms, has_booted: false, baseline }
-            }
-        };
-        Ok((Some(RestartLock::Reboot(turn)), (assessment, has_begun)))
+        let (assessment, new_turn) = plan_turn(view, &lock, request, time_limit_ms, is_automatic)?;
+        let Some(new_turn) = new_turn else { return Ok((None, (assessment, false))) };
+        let is_repeated = turn_of(&lock, request.host).is_some_and(|held| held.host == new_turn.host);
+        Ok((Some(RestartLock::Reboot(new_turn)), (assessment, !is_repeated)))
     })
     .await
+}
+
+/// Assesses the request. Also returns the turn that the host gets, unless there is an obstacle.
+fn plan_turn(
+    view: &View,
+    lock: &RestartLock,
+    request: BootRequest<'_>,
+    time_limit_ms: u64,
+    is_automatic: bool,
+) -> Result<(RebootAssessment, Option<RebootTurn>), StateError> {
+    let BootRequest { host: name, now_ms, .. } = request;
+    let assessment = assess(view, AssessmentRequest { host: name, now_ms, is_automatic, is_complete: false })?;
+    let Some(host) = request.host_boot(view)? else { return Ok((assessment, None)) };
+    if assessment.obstacle.is_some() {
+        return Ok((assessment, None));
+    }
+    let turn = match turn_of(lock, name) {
+        Some(held) if held.host != host && is_automatic => {
+            let obstacle = Some(format!("{name} has not recovered from its previous reboot"));
+            return Ok((RebootAssessment { obstacle, ..assessment }, None));
+        }
+        // A second reboot may repair what the first one broke, and is measured against the time before the first one.
+        Some(held) => RebootTurn { host, has_booted: false, ..held.clone() },
+        None => {
+            let baseline = HealthBaseline::of_host(view, name)?;
+            RebootTurn { host, began_ms: now_ms, due_ms: now_ms + time_limit_ms, has_booted: false, baseline }
+        }
+    };
+    Ok((assessment, Some(turn)))
 }
 
 /// Ends the turn of this host if `is_over` agrees. Returns whether it has ended.
@@ -144,9 +160,9 @@ pub async fn end_turn(
     host: &str,
     is_over: impl Fn(&View, &RebootTurn) -> Result<bool, StateError>,
 ) -> Result<bool, RestartLockError> {
-    restart_lock::update(consensus, |view, lock| {
-        let ends = turn_of(&lock, host).map_or(Ok(false), |turn| is_over(view, turn))?;
-        Ok((ends.then(RestartLock::released), ends))
+    restart_lock::update(consensus, |view, lock| match turn_of(&lock, host) {
+        Some(turn) if is_over(view, turn)? => Ok((Some(RestartLock::released()), true)),
+        Some(_) | None => Ok((None, false)),
     })
     .await
 }
@@ -158,23 +174,40 @@ pub async fn report_boot(
     request: BootRequest<'_>,
     needs_reboot: Option<bool>,
 ) -> Result<bool, RestartLockError> {
-    let follows_turn = restart_lock::update(consensus, |_, lock| {
-        let earlier = turn_of(&lock, request.host).filter(|turn| turn.host.boot_id != request.boot_id);
-        let booted =
-            earlier.filter(|turn| !turn.has_booted).map(|turn| RebootTurn { has_booted: true, ..turn.clone() });
-        Ok((booted.map(RestartLock::Reboot), earlier.is_some()))
+    let follows_turn = mark_turn_as_booted(consensus, request).await?;
+    update_wait(consensus, request.host, |view, before| next_wait(view, request, needs_reboot, before)).await?;
+    Ok(follows_turn)
+}
+
+/// Returns whether the host has the turn of an earlier boot, and records there that it has booted.
+async fn mark_turn_as_booted(consensus: &Consensus, request: BootRequest<'_>) -> Result<bool, RestartLockError> {
+    restart_lock::update(consensus, |_, lock| {
+        let earlier_turn = turn_of(&lock, request.host).filter(|turn| turn.host.boot_id != request.boot_id);
+        let changed_lock = match earlier_turn {
+            Some(turn) if !turn.has_booted => {
+                Some(RestartLock::Reboot(RebootTurn { has_booted: true, ..turn.clone() }))
+            }
+            Some(_) | None => None,
+        };
+        Ok((changed_lock, earlier_turn.is_some()))
     })
-    .await?;
-    let next = |view: &View, before: Option<RebootWait>| {
-        let Some(host) = request.host_boot(view)? else { return Ok(None) };
-        let before = before.filter(|wait| wait.host == host);
-        Ok(match needs_reboot {
-            Some(true) => before.or(Some(RebootWait { host, since_ms: request.now_ms })),
-            Some(false) => None,
-            None => before,
-        })
-    };
-    update_wait(consensus, request.host, next).await.map(|_| follows_turn)
+    .await
+}
+
+/// Returns the wait of a host after its report; `None`: it does not wait.
+fn next_wait(
+    view: &View,
+    request: BootRequest<'_>,
+    needs_reboot: Option<bool>,
+    before: Option<RebootWait>,
+) -> Result<Option<RebootWait>, StateError> {
+    let Some(host) = request.host_boot(view)? else { return Ok(None) };
+    let wait_of_this_boot = before.filter(|wait| wait.host == host);
+    Ok(match needs_reboot {
+        Some(true) => Some(wait_of_this_boot.unwrap_or(RebootWait { host, since_ms: request.now_ms })),
+        Some(false) => None,
+        None => wait_of_this_boot,
+    })
 }
 
 /// Forgets that a host needs a reboot. Returns whether it did.
@@ -192,9 +225,13 @@ async fn update_wait(
     let permit = consensus.permit(Consistency::Leader).await?;
     let (value, index) = {
         let view = consensus.view(&permit)?;
-        let (before, index) = view.cluster_record(key.as_bytes())?.map_or((&[][..], 0), |(wait, at)| (wait, at.get()));
-        let value = next(&view, decode_wait(before)?)?.map(|wait| encode_versioned(WAIT_FORMAT, &wait));
-        let value = value.unwrap_or_default();
+        let record = view.cluster_record(key.as_bytes())?;
+        let before = record.map(|(value, _)| value).unwrap_or_default();
+        let index = record.map_or(0, |(_, index)| index.get());
+        let value = match next(&view, decode_wait(before)?)? {
+            Some(wait) => encode_versioned(WAIT_FORMAT, &wait),
+            None => Vec::new(),
+        };
         if value == before {
             return Ok(false);
         }
@@ -205,15 +242,19 @@ async fn update_wait(
 }
 
 fn decode_wait(record: &[u8]) -> Result<Option<RebootWait>, StateError> {
-    let wait = (!record.is_empty()).then(|| decode_versioned(WAIT_FORMAT, "wait for a reboot", record)).transpose();
-    wait.map_err(|source| StateError::DamagedRecord { table: "records", source })
+    if record.is_empty() {
+        return Ok(None);
+    }
+    let wait = decode_versioned(WAIT_FORMAT, "wait for a reboot", record);
+    wait.map(Some).map_err(|source| StateError::DamagedRecord { table: "records", source })
 }
 
 /// Returns the hosts that need a reboot.
 pub fn waiting_hosts(view: &View) -> Result<Vec<RebootWait>, StateError> {
     let mut waiting = Vec::new();
     for record in view.cluster_records_under(WAIT_KEY_PREFIX.as_bytes())? {
-        if let Some(wait) = decode_wait(record?.1)?
+        let (_key, value, _index) = record?;
+        if let Some(wait) = decode_wait(value)?
             && wait.host.is_in_cluster(view)?
         {
             waiting.push(wait);

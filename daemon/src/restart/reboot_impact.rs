@@ -50,28 +50,28 @@ fn read_instances<'v>(
     service: &str,
     is_ignored: fn(&Check<'_>) -> bool,
 ) -> Result<Vec<InstanceFacts<'v>>, StateError> {
-    let mut found = Vec::new();
+    let mut instances = Vec::new();
     for instance in view.instances(service)? {
         let host = instance.node.value.name;
         let checks = checks_with_host(view, host, instance.service.value.id)?;
         let state = instance_state(checks.iter().map(|row| &row.value).filter(|check| !is_ignored(check)));
-        found.push(InstanceFacts { host, tags: instance.service.value.tags.unwrap_or_default(), state });
+        instances.push(InstanceFacts { host, tags: instance.service.value.tags.unwrap_or_default(), state });
     }
-    Ok(found)
+    Ok(instances)
 }
 
 /// Returns the rollout locks, by the name of their service in lower case.
 fn rollouts(view: &View) -> Result<BTreeMap<String, Rollout>, StateError> {
-    let mut found = BTreeMap::new();
+    let mut rollouts = BTreeMap::new();
     for entry in view.kv_entries_after(RESTART_TURN_PREFIX.as_bytes(), None)? {
         let entry = entry?;
         let key = String::from_utf8_lossy(entry.key).into_owned();
         // Any other value is no lock: no watch would ever release it.
         if let Ok(RolloutRecord { host, .. }) = serde_json::from_slice(entry.value) {
-            found.insert(key[RESTART_TURN_PREFIX.len()..].to_ascii_lowercase(), Rollout { key, host });
+            rollouts.insert(key[RESTART_TURN_PREFIX.len()..].to_ascii_lowercase(), Rollout { key, host });
         }
     }
-    Ok(found)
+    Ok(rollouts)
 }
 
 /// Returns the key of a `konsulctl lock --once-per` that runs on this host. No host would repeat that job in its period.
@@ -98,7 +98,9 @@ impl RebootImpact {
         for (lowercase, name) in local_services(view, host)? {
             let instances = read_instances(view, name, |_| false)?;
             interruptions.extend(stop.interruptions(name, &instances));
-            blocked.extend(stop.obstacle(&instances, rollouts.get(&lowercase)).map(|obstacle| (obstacle, name)));
+            if let Some(obstacle) = stop.obstacle(&instances, rollouts.get(&lowercase)) {
+                blocked.push((obstacle, name));
+            }
         }
         let obstacle = if is_automatic && view.checks_of_node(host)?.iter().any(|row| is_maintenance(&row.value)) {
             Some(format!("{host} or one of its services is in maintenance"))
@@ -142,15 +144,16 @@ impl HealthBaseline {
     /// Names the checks of the host, or else its services, that do not work as before. A boot makes each check critical until its next
     /// result.
     pub fn regressions(&self, view: &View, host: &str) -> Result<Vec<String>, StateError> {
-        let fails = |row: Row<Check<'_>>| row.value.status != CheckStatus::Passing && !awaits_rare_report(&row.value);
-        let mut found = Vec::new();
+        let is_failing =
+            |row: Row<Check<'_>>| row.value.status != CheckStatus::Passing && !awaits_rare_report(&row.value);
+        let mut regressions = Vec::new();
         for id in &self.check_ids {
-            if view.check(host, id)?.is_some_and(fails) {
-                found.push(format!("the check {id}"));
+            if view.check(host, id)?.is_some_and(is_failing) {
+                regressions.push(format!("the check {id}"));
             }
         }
-        if !found.is_empty() {
-            return Ok(found);
+        if !regressions.is_empty() {
+            return Ok(regressions);
         }
         for ServiceBaseline { name, status, host_count, cluster_count } in &self.services {
             let state = match status {
@@ -161,10 +164,10 @@ impl HealthBaseline {
             let before = Baseline { state, host_count: *host_count, cluster_count: Some(*cluster_count) };
             let instances = read_instances(view, name, awaits_rare_report)?;
             if !before.is_met(host, &instances) || !before.is_served(&instances) {
-                found.push(format!("the service {name}"));
+                regressions.push(format!("the service {name}"));
             }
         }
-        Ok(found)
+        Ok(regressions)
     }
 }
 

@@ -156,13 +156,17 @@ pub(super) async fn update<T>(
     for _ in 0..ATTEMPTS_MAX {
         // Read with the leader's confirmation, because the state of this node may be out of date.
         let permit = consensus.permit(Consistency::Leader).await?;
-        let (index, (changed, result)) = {
+        // The view ends before the proposal.
+        let (value, index, result) = {
             let view = consensus.view(&permit)?;
             let (lock, index) = read_lock(&view)?;
-            (index, decide(&view, lock)?)
+            let (changed_lock, result) = decide(&view, lock)?;
+            let Some(changed_lock) = changed_lock else { return Ok(result) };
+            (changed_lock.encode(), index, result)
         };
-        let Some(value) = changed.as_ref().map(RestartLock::encode) else { return Ok(result) };
-        if consensus.propose(&WriteClusterRecord { key: RECORD_KEY, value: &value, index }).await?.outcome {
+        let is_written =
+            consensus.propose(&WriteClusterRecord { key: RECORD_KEY, value: &value, index }).await?.outcome;
+        if is_written {
             return Ok(result);
         }
     }
@@ -176,10 +180,10 @@ pub async fn acquire(consensus: &Consensus, now_ms: u64) -> Result<RestartLockRe
         RestartLockRecord { node_id: identity.node_id, name: identity.name.clone(), expires_at_ms: now_ms + TTL_MS };
     update(consensus, |_, held| {
         let is_own = matches!(&held, RestartLock::Restart(lock) if lock.node_id == own.node_id);
-        match held.describe_holder(now_ms).filter(|_| !is_own) {
-            Some(holder) => Err(RestartLockError::HeldByOtherNode { holder }),
-            None => Ok((Some(RestartLock::Restart(own.clone())), own.clone())),
+        if !is_own && let Some(holder) = held.describe_holder(now_ms) {
+            return Err(RestartLockError::HeldByOtherNode { holder });
         }
+        Ok((Some(RestartLock::Restart(own.clone())), own.clone()))
     })
     .await
 }

@@ -84,16 +84,14 @@ const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 impl Subject {
     /// Returns the host names and addresses in the certificate, which clients of the API check.
     fn host_names(&self) -> Vec<SanType> {
+        let node_in_dns = format!("{}.node.consul", self.name.trim_end_matches('.'));
         let mut names: Vec<&str> = vec![&self.name];
-        names.extend(self.extra_host_names.iter().map(String::as_str).chain(LOOPBACK_NAMES));
-        let in_dns = format!("{}.node.consul", self.name.trim_end_matches('.'));
-        names.extend([in_dns.as_str(), "consul.service.consul"]);
+        names.extend(self.extra_host_names.iter().map(String::as_str));
+        names.extend(LOOPBACK_NAMES);
+        names.extend([node_in_dns.as_str(), "consul.service.consul"]);
         let mut seen = BTreeSet::new();
-        let name = |name: &str| match name.parse() {
-            Ok(address) => Some(SanType::IpAddress(address)),
-            Err(_) => name.try_into().ok().map(SanType::DnsName),
-        };
-        names.into_iter().filter(|name| seen.insert(*name)).filter_map(name).collect()
+        names.retain(|name| seen.insert(*name));
+        names.into_iter().filter_map(host_alt_name).collect()
     }
 }
 
@@ -117,9 +115,9 @@ impl Ca {
     }
 
     /// Opens the CA in a record with the sealing key.
-    pub fn unseal(cluster_id: [u8; 16], generation: &CaGeneration, with: &SealingKey) -> Result<Ca, CaError> {
+    pub fn unseal(cluster_id: [u8; 16], generation: &CaGeneration, sealing_key: &SealingKey) -> Result<Ca, CaError> {
         let bound_to = associated_data(cluster_id, &generation.certificate);
-        let key = with.unseal(&generation.sealed_key, &bound_to)?;
+        let key = sealing_key.unseal(&generation.sealed_key, &bound_to)?;
         let key = PrivatePkcs8KeyDer::from(key);
         let key = KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ECDSA_P256_SHA256);
         Ca::of(generation.certificate.clone(), key.map_err(crypto_error("read the CA key"))?)
@@ -129,16 +127,15 @@ impl Ca {
     pub fn seal(
         &self,
         cluster_id: [u8; 16],
-        place: (u64, RotationStage),
-        under: &SealingKey,
+        (number, stage): (u64, RotationStage),
+        sealing_key: &SealingKey,
         predecessor: Option<&Ca>,
     ) -> Result<CaGeneration, CaError> {
         let sealed_key =
-            under.seal(self.issuer.key().serialized_der(), &associated_data(cluster_id, &self.certificate))?;
+            sealing_key.seal(self.issuer.key().serialized_der(), &associated_data(cluster_id, &self.certificate))?;
         let cross_cert = predecessor.map(|predecessor| predecessor.cross_sign(self, cluster_id)).transpose()?;
-        let (number, stage) = place;
         let certificate = self.certificate.clone();
-        Ok(CaGeneration { number, stage, certificate, sealed_key, sealing_key_id: under.id(), cross_cert })
+        Ok(CaGeneration { number, stage, certificate, sealed_key, sealing_key_id: sealing_key.id(), cross_cert })
     }
 
     fn cross_sign(&self, successor: &Ca, cluster_id: [u8; 16]) -> Result<CrossCert, CaError> {
@@ -147,9 +144,9 @@ impl Ca {
         let lifetime = Duration::from_millis(until_ms.saturating_sub(validity.not_before_ms));
         let mut params = ca_params(cluster_id, IssueTimeAndLifetime { now_ms: validity.not_before_ms, lifetime })?;
         params.use_authority_key_identifier_extension = true;
-        let crossed = params.signed_by(successor.issuer.key(), &self.issuer);
-        let crossed = crossed.map_err(crypto_error("sign the certificate of the next CA"))?;
-        Ok(CrossCert { predecessor: self.certificate.clone(), cross_signed: crossed.into() })
+        let cross_signed = params.signed_by(successor.issuer.key(), &self.issuer);
+        let cross_signed = cross_signed.map_err(crypto_error("sign the certificate of the next CA"))?;
+        Ok(CrossCert { predecessor: self.certificate.clone(), cross_signed: cross_signed.into() })
     }
 
     /// Returns the certificate of the CA.
@@ -177,14 +174,12 @@ impl Ca {
         if term.now_ms >= ca_ends_ms {
             return Err(CaError::Expired { not_after: tls::format_date(ca_ends_ms) });
         }
-        let left = Duration::from_millis(ca_ends_ms - term.now_ms);
-        let mut params =
-            base_cert_params(&subject.name, IssueTimeAndLifetime { lifetime: term.lifetime.min(left), ..term })?;
-        let uri = |text: String| -> Result<SanType, CaError> {
-            Ok(SanType::URI(text.as_str().try_into().map_err(crypto_error("write the node's URI"))?))
-        };
-        params.subject_alt_names =
-            vec![uri(format!("{NODE_URI_PREFIX}{}", subject.name))?, uri(subject.member.to_string())?];
+        let ca_time_left = Duration::from_millis(ca_ends_ms - term.now_ms);
+        let lifetime = term.lifetime.min(ca_time_left);
+        let mut params = base_cert_params(&subject.name, IssueTimeAndLifetime { lifetime, ..term })?;
+        let name_uri = uri_alt_name(&format!("{NODE_URI_PREFIX}{}", subject.name))?;
+        let member_uri = uri_alt_name(&subject.member.to_string())?;
+        params.subject_alt_names = vec![name_uri, member_uri];
         params.subject_alt_names.extend(subject.host_names());
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
@@ -231,6 +226,18 @@ fn crypto_error(what: &'static str) -> impl FnOnce(rcgen::Error) -> CaError {
     move |source| CaError::Crypto { what, source }
 }
 
+/// Converts an IP address or a DNS name for a certificate; `None`: the text is neither.
+fn host_alt_name(host: &str) -> Option<SanType> {
+    match host.parse() {
+        Ok(address) => Some(SanType::IpAddress(address)),
+        Err(_) => host.try_into().ok().map(SanType::DnsName),
+    }
+}
+
+fn uri_alt_name(uri: &str) -> Result<SanType, CaError> {
+    Ok(SanType::URI(uri.try_into().map_err(crypto_error("write the node's URI"))?))
+}
+
 /// Binds a sealed key to its certificate and cluster: it cannot be opened for others.
 fn associated_data(cluster_id: [u8; 16], certificate: &CertificateDer<'_>) -> Vec<u8> {
     [b"konsul ca key v1".as_slice(), &cluster_id, &tls::fingerprint(certificate)].concat()
@@ -253,10 +260,10 @@ fn base_cert_params(common_name: &str, term: IssueTimeAndLifetime) -> Result<Cer
     serial[0] = serial[0] & 0x7f | 0x40;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     // Certificates contain times in whole seconds.
-    let at = |ms: u64| date_time_ymd(1970, 1, 1) + Duration::from_secs(ms / 1_000);
+    let to_date = |ms: u64| date_time_ymd(1970, 1, 1) + Duration::from_secs(ms / 1_000);
     let backdated = BACKDATE_PERIOD_MAX.min(term.lifetime);
-    params.not_before = at(term.now_ms.saturating_sub(millis(backdated)));
-    params.not_after = at(term.now_ms.saturating_add(millis(term.lifetime)));
+    params.not_before = to_date(term.now_ms.saturating_sub(millis(backdated)));
+    params.not_after = to_date(term.now_ms.saturating_add(millis(term.lifetime)));
     Ok(params)
 }
 

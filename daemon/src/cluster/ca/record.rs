@@ -98,15 +98,16 @@ impl CaRecord {
 
     /// Returns the certificates that lead a joining node, or an agent that was off, from an older CA to the one that signs.
     pub fn cross_cert_chain(&self) -> Vec<CertificateDer<'static>> {
-        // OpenSSL follows the first issuer that matches, and a self-signed one would end its path.
-        let predecessors = self.all_cross_certs().map(|bridge| &bridge.predecessor);
-        self.all_cross_certs().map(|bridge| &bridge.cross_signed).chain(predecessors).cloned().collect()
+        let cross_signed = self.all_cross_certs().map(|cross_cert| &cross_cert.cross_signed);
+        let predecessors = self.all_cross_certs().map(|cross_cert| &cross_cert.predecessor);
+        // The self-signed predecessors come last: OpenSSL follows the first issuer that matches, and one of them would end its path.
+        cross_signed.chain(predecessors).cloned().collect()
     }
 
     /// Returns the cross-certificates for the active CA and for earlier ones, newest first.
     fn all_cross_certs(&self) -> impl Iterator<Item = &CrossCert> {
         let newest = self.active().cross_cert.as_ref();
-        let older = self.older_cross_certs.iter().filter(move |bridge| Some(*bridge) != newest);
+        let older = self.older_cross_certs.iter().filter(move |cross_cert| Some(*cross_cert) != newest);
         newest.into_iter().chain(older).take(CROSS_CERTS_MAX.into())
     }
 
@@ -141,7 +142,9 @@ impl CaRecord {
 
     /// Makes the next CA the active one. The old one is still trusted, but no longer signs.
     pub fn with_next_active(&self) -> Result<CaRecord, RotationError> {
-        self.in_stage(RotationStage::Next).ok_or(RotationError::NoNextCa)?;
+        if self.in_stage(RotationStage::Next).is_none() {
+            return Err(RotationError::NoNextCa);
+        }
         let mut generations = self.generations.clone();
         for generation in &mut generations {
             generation.stage = match generation.stage {

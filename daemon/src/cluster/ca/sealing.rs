@@ -235,13 +235,23 @@ fn format_key_file(keys: &[SealingKey]) -> String {
 }
 
 fn parse(path: &Path, text: &str) -> Result<Vec<SealingKey>, SealingError> {
-    let lines = text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    let keys = lines.map(|(at, line)| {
-        let malformed = || SealingError::Malformed { path: path.to_owned(), line: at + 1 };
-        let hex = line.strip_prefix(KEY_FILE_LINE_PREFIX).ok_or_else(malformed)?.trim();
-        hex.parse::<Digest>().map(|key| SealingKey(key.0)).map_err(|_| malformed())
-    });
-    keys.collect()
+    let mut keys = Vec::new();
+    for (index, line) in text.lines().map(str::trim).enumerate() {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let Some(key) = parse_key_line(line) else {
+            return Err(SealingError::Malformed { path: path.to_owned(), line: index + 1 });
+        };
+        keys.push(key);
+    }
+    Ok(keys)
+}
+
+fn parse_key_line(line: &str) -> Option<SealingKey> {
+    let hex = line.strip_prefix(KEY_FILE_LINE_PREFIX)?.trim();
+    let Digest(bytes) = hex.parse().ok()?;
+    Some(SealingKey(bytes))
 }
 
 #[cfg(test)]

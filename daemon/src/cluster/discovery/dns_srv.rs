@@ -7,10 +7,9 @@ use super::method_state::DiscoveryResult;
 use super::resolver::{Resolver, shortest_ttl};
 use futures_util::future::join_all;
 use hickory_resolver::net::NetError;
-use hickory_resolver::proto::rr::RData;
+use hickory_resolver::proto::rr::{RData, Record};
 use rand::RngExt;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 /// The DNS records to look up.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,38 +56,38 @@ pub(super) async fn discover(config: &DnsConfig, resolver: &Resolver) -> Result<
         }
         Err(source) => return Err(DnsError { name, source: Box::new(source) }),
     };
-    let holds = shortest_ttl(records.answers());
-    let services = records.answers().iter().filter_map(|record| match &record.data {
-        RData::SRV(srv) => {
-            Some(Srv { priority: srv.priority, weight: srv.weight, port: srv.port, target: srv.target.to_ascii() })
-        }
-        // CNAME records that led to the SRV records.
-        _ => None,
-    });
-    let (usable, mut wrong) = partition_usable(&name, services.take(RECORDS_MAX));
+    let srv_records = records.answers().iter().filter_map(as_srv).take(RECORDS_MAX);
+    let mut result = DiscoveryResult::new(shortest_ttl(records.answers()));
+    let usable = drop_unusable(&name, srv_records, &mut result.warnings);
     let ordered = order_by_priority_weight(usable, &mut rand::rng());
-    let resolved = join_all(ordered.iter().map(|srv| resolver.lookup_addresses(&srv.target))).await;
-    let mut answer = DiscoveryResult::new(holds);
-    let mut failed = None;
-    for (srv, found) in ordered.iter().zip(resolved) {
-        match found {
-            Ok(Some((addresses, holds))) => {
-                answer.ttl = answer.ttl.min(holds);
-                answer.contact_points.extend(contact_points(&addresses, srv.port));
+    let lookups = join_all(ordered.iter().map(|srv| resolver.lookup_addresses(&srv.target))).await;
+    let mut last_error = None;
+    for (srv, lookup) in ordered.iter().zip(lookups) {
+        match lookup {
+            Ok(Some((addresses, ttl))) => {
+                result.ttl = result.ttl.min(ttl);
+                result.contact_points.extend(contact_points(&addresses, srv.port));
             }
-            Ok(None) => wrong.push(format!("{name} names {}, which has no address", srv.target)),
+            Ok(None) => result.warnings.push(format!("{name} names {}, which has no address", srv.target)),
             Err(source) => {
-                wrong.push(format!("{name} names {}, whose address could not be resolved", srv.target));
-                failed = Some(DnsError { name: srv.target.clone(), source: Box::new(source) });
+                result.warnings.push(format!("{name} names {}, whose address could not be resolved", srv.target));
+                last_error = Some(DnsError { name: srv.target.clone(), source: Box::new(source) });
             }
         }
     }
-    answer.warnings = wrong;
-    match failed {
-        // An error, not an empty answer: the contact points that were found before stay in use.
-        Some(error) if answer.contact_points.is_empty() => Err(error),
-        Some(_) | None => Ok(answer),
+    // An error, not an empty answer: the contact points that were found before stay in use.
+    if result.contact_points.is_empty()
+        && let Some(error) = last_error
+    {
+        return Err(error);
     }
+    Ok(result)
+}
+
+/// Returns `None` for other records, such as the CNAME records that led to the SRV records.
+fn as_srv(record: &Record) -> Option<Srv> {
+    let RData::SRV(srv) = &record.data else { return None };
+    Some(Srv { priority: srv.priority, weight: srv.weight, port: srv.port, target: srv.target.to_ascii() })
 }
 
 /// Returns the addresses of the domain itself, if a port is configured for them. `no_srv` describes the query that found nothing.
@@ -98,37 +97,33 @@ async fn domain_addresses(
     domain: &str,
     no_srv: String,
 ) -> Result<DiscoveryResult, DnsError> {
-    let nothing = |why| DiscoveryResult { no_records: Some(why), ..DiscoveryResult::new(Duration::ZERO) };
-    let Some(port) = config.port else {
-        return Ok(nothing(no_srv));
-    };
-    let found = resolver.lookup_addresses(domain).await;
-    Ok(match found.map_err(|source| DnsError { name: domain.to_owned(), source: Box::new(source) })? {
-        Some((addresses, ttl)) => {
-            DiscoveryResult { contact_points: contact_points(&addresses, port), ..DiscoveryResult::new(ttl) }
+    let Some(port) = config.port else { return Ok(DiscoveryResult::without_records(no_srv)) };
+    match resolver.lookup_addresses(domain).await {
+        Ok(Some((addresses, ttl))) => {
+            Ok(DiscoveryResult { contact_points: contact_points(&addresses, port), ..DiscoveryResult::new(ttl) })
         }
-        None => nothing(format!("{no_srv}, and {} has no address", config.domain)),
-    })
+        Ok(None) => Ok(DiscoveryResult::without_records(format!("{no_srv}, and {} has no address", config.domain))),
+        Err(source) => Err(DnsError { name: domain.to_owned(), source: Box::new(source) }),
+    }
 }
 
 fn contact_points(addresses: &[IpAddr], port: u16) -> Vec<String> {
     addresses.iter().map(|address| SocketAddr::new(*address, port).to_string()).collect()
 }
 
-/// Separates usable records from those that lead nowhere.
-fn partition_usable(name: &str, records: impl Iterator<Item = Srv>) -> (Vec<Srv>, Vec<String>) {
+/// Returns the usable records, and adds a warning for each one that leads nowhere.
+fn drop_unusable(name: &str, records: impl Iterator<Item = Srv>, warnings: &mut Vec<String>) -> Vec<Srv> {
     let mut usable = Vec::new();
-    let mut wrong = Vec::new();
     for srv in records {
         if srv.target == "." {
-            wrong.push(format!("{name} reports that the service does not exist (its target is the root)"));
+            warnings.push(format!("{name} reports that the service does not exist (its target is the root)"));
         } else if srv.port == 0 {
-            wrong.push(format!("{name} names {} with port 0", srv.target));
+            warnings.push(format!("{name} names {} with port 0", srv.target));
         } else {
             usable.push(srv);
         }
     }
-    (usable, wrong)
+    usable
 }
 
 /// Orders records by priority value, lowest first, and randomly by weight within one priority: a record of weight 20 comes before
@@ -139,18 +134,25 @@ fn order_by_priority_weight(mut records: Vec<Srv>, chance: &mut impl RngExt) -> 
     records.dedup();
     let mut ordered = Vec::with_capacity(records.len());
     while let Some(first) = records.first() {
-        let priority = first.priority;
-        let group = records.iter().take_while(|srv| srv.priority == priority);
-        let total: u64 = group.clone().map(|srv| u64::from(srv.weight)).sum();
-        let drawn = chance.random_range(0..=total);
-        let sums = group.scan(0, |sum, srv| {
-            *sum += u64::from(srv.weight);
-            Some(*sum)
-        });
-        let at = sums.take_while(|sum| *sum < drawn).count();
-        ordered.push(records.remove(at));
+        let group_len = records.iter().take_while(|srv| srv.priority == first.priority).count();
+        let drawn = draw_by_weight(&records[..group_len], chance);
+        ordered.push(records.remove(drawn));
     }
     ordered
+}
+
+/// Returns the index of a random record. Its probability is about its share of all weights.
+fn draw_by_weight(records: &[Srv], chance: &mut impl RngExt) -> usize {
+    let total: u64 = records.iter().map(|srv| u64::from(srv.weight)).sum();
+    let threshold = chance.random_range(0..=total);
+    let mut running_sum = 0;
+    for (index, srv) in records.iter().enumerate() {
+        running_sum += u64::from(srv.weight);
+        if running_sum >= threshold {
+            return index;
+        }
+    }
+    unreachable!("the last running sum is the total")
 }
 
 #[cfg(test)]
@@ -212,7 +214,8 @@ mod tests {
     #[test]
     fn unusable_records_are_skipped() {
         let records = [srv(1, 1, "a."), Srv { port: 0, ..srv(1, 1, "b.") }, srv(0, 0, ".")];
-        let (usable, wrong) = partition_usable("_konsul._tcp.x.", records.into_iter());
+        let mut wrong = Vec::new();
+        let usable = drop_unusable("_konsul._tcp.x.", records.into_iter(), &mut wrong);
         assert_eq!(usable, [srv(1, 1, "a.")]);
         assert_eq!(
             wrong,

@@ -23,6 +23,11 @@ impl DiscoveryResult {
     pub(super) fn new(ttl: Duration) -> DiscoveryResult {
         DiscoveryResult { contact_points: Vec::new(), ttl, warnings: Vec::new(), no_records: None }
     }
+
+    /// Returns the result of a query whose answer had no records. `why` describes both.
+    pub(super) fn without_records(why: String) -> DiscoveryResult {
+        DiscoveryResult { no_records: Some(why), ..DiscoveryResult::new(Duration::ZERO) }
+    }
 }
 
 /// The reason why a method gave no response.
@@ -111,39 +116,38 @@ impl MethodState {
         now: Timestamp,
         chance: f64,
     ) -> (bool, Vec<String>) {
-        let wrong: BTreeSet<String> = response.warnings.into_iter().collect();
-        let new_wrong = wrong.difference(&self.warnings).cloned().collect();
-        let pause = if response.contact_points.is_empty() {
+        let warnings: BTreeSet<String> = response.warnings.into_iter().collect();
+        let new_warnings = warnings.difference(&self.warnings).cloned().collect();
+        let state = if response.contact_points.is_empty() {
             // The TTL of an empty answer is ignored, because records are added while nodes wait for them.
-            let pause = backoff(self.consecutive_failures, RETRY_BACKOFF_MAX, chance);
-            self.consecutive_failures = self.consecutive_failures.saturating_add(1);
-            pause
-        } else {
-            self.consecutive_failures = 0;
-            response.ttl.clamp(RESULT_TTL_MIN, if wrong.is_empty() { RESULT_TTL_MAX } else { BAD_RECORDS_TTL_MAX })
-        };
-        let text = if response.contact_points.is_empty() {
-            let reasons: Vec<&str> = response.no_records.iter().chain(&wrong).map(String::as_str).collect();
+            self.schedule_retry(now, chance);
+            let reasons: Vec<&str> = response.no_records.iter().chain(&warnings).map(String::as_str).collect();
             LoggedState::NoContacts { why: reasons.join("; ") }
         } else {
+            let ttl_max = if warnings.is_empty() { RESULT_TTL_MAX } else { BAD_RECORDS_TTL_MAX };
+            self.next_query_at = now.plus(response.ttl.clamp(RESULT_TTL_MIN, ttl_max));
+            self.consecutive_failures = 0;
             LoggedState::FoundContacts
         };
-        let is_new = text != self.last_logged || sorted(&self.contact_points) != sorted(&response.contact_points);
-        self.next_query_at = now.plus(pause);
-        self.warnings = wrong;
+        let is_new = state != self.last_logged || sorted(&self.contact_points) != sorted(&response.contact_points);
+        self.warnings = warnings;
         self.contact_points = response.contact_points;
-        self.last_logged = text;
-        (is_new, new_wrong)
+        self.last_logged = state;
+        (is_new, new_warnings)
     }
 
     /// Processes a failure, and returns whether it is a new one. The earlier contact points are kept: old ones are better than none.
     pub(super) fn record_failure(&mut self, failure: Failure, now: Timestamp, chance: f64) -> bool {
-        self.next_query_at = now.plus(backoff(self.consecutive_failures, RETRY_BACKOFF_MAX, chance));
-        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
-        let same =
+        self.schedule_retry(now, chance);
+        let is_repeated =
             matches!(&self.last_logged, LoggedState::Failing { operation, .. } if *operation == failure.operation);
         self.last_logged = LoggedState::Failing { operation: failure.operation, why: failure.why };
-        !same
+        !is_repeated
+    }
+
+    fn schedule_retry(&mut self, now: Timestamp, chance: f64) {
+        self.next_query_at = now.plus(backoff(self.consecutive_failures, RETRY_BACKOFF_MAX, chance));
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
     }
 }
 

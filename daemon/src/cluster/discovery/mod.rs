@@ -68,13 +68,13 @@ pub struct AwsEnvironment {
 impl AwsEnvironment {
     /// Reads the variables.
     pub fn read(variable: impl Fn(&str) -> Option<String>) -> AwsEnvironment {
-        let set = |name: &str| variable(name).filter(|value| !value.is_empty());
+        let non_empty = |name: &str| variable(name).filter(|value| !value.is_empty());
         AwsEnvironment {
-            access_key_id: set("AWS_ACCESS_KEY_ID"),
-            secret_access_key: set("AWS_SECRET_ACCESS_KEY"),
-            session_token: set("AWS_SESSION_TOKEN"),
-            region: set("AWS_REGION").or_else(|| set("AWS_DEFAULT_REGION")),
-            metadata_endpoint: set("AWS_EC2_METADATA_SERVICE_ENDPOINT"),
+            access_key_id: non_empty("AWS_ACCESS_KEY_ID"),
+            secret_access_key: non_empty("AWS_SECRET_ACCESS_KEY"),
+            session_token: non_empty("AWS_SESSION_TOKEN"),
+            region: non_empty("AWS_REGION").or_else(|| non_empty("AWS_DEFAULT_REGION")),
+            metadata_endpoint: non_empty("AWS_EC2_METADATA_SERVICE_ENDPOINT"),
         }
     }
 }
@@ -144,7 +144,7 @@ const ROUND_INTERVAL_MAX: Duration = Duration::from_secs(5);
 impl DiscoveryConfig {
     /// Returns whether no method is configured.
     pub fn is_off(&self) -> bool {
-        *self == DiscoveryConfig { dns_server: self.dns_server, ..DiscoveryConfig::default() }
+        self.dns.is_none() && self.seeds.is_empty() && self.aws.is_none()
     }
 }
 
@@ -152,13 +152,17 @@ impl Discovery {
     /// Creates the methods. Sends no request yet.
     pub fn new(config: &DiscoveryConfig, clock: Clock, metrics: DiscoveryMetrics) -> Discovery {
         let dns_server = config.dns_server;
-        let mut ways = Vec::new();
-        ways.extend(config.dns.clone().map(|config| Provider::Dns { config, server: dns_server }));
-        if !config.seeds.is_empty() {
-            ways.push(Provider::Static { seeds: config.seeds.clone(), dns_server });
+        let mut providers = Vec::new();
+        if let Some(dns) = &config.dns {
+            providers.push(Provider::Dns { config: dns.clone(), server: dns_server });
         }
-        ways.extend(config.aws.clone().map(|config| Provider::Aws(aws::AwsDiscovery::new(config, clock))));
-        let providers = ways
+        if !config.seeds.is_empty() {
+            providers.push(Provider::Static { seeds: config.seeds.clone(), dns_server });
+        }
+        if let Some(aws) = &config.aws {
+            providers.push(Provider::Aws(aws::AwsDiscovery::new(aws.clone(), clock)));
+        }
+        let providers = providers
             .into_iter()
             .map(|provider| ProviderWithState { provider, state: Mutex::new(MethodState::new()) })
             .collect();
@@ -176,15 +180,16 @@ impl Discovery {
         self.metrics.rounds.inc();
         let before = self.cached_contact_points();
         let now = self.clock.now();
-        join_all(self.providers.iter().filter(|source| source.state().is_due(now)).map(|source| self.query(source)))
-            .await;
-        let found = self.cached_contact_points();
-        let addresses = |points: &[ContactPoint]| -> BTreeSet<String> {
-            points.iter().map(|point| point.address.clone()).collect()
-        };
-        let mut still = lock(&self.rounds_without_new_contact);
-        *still = if addresses(&before) == addresses(&found) { still.saturating_add(1) } else { 0 };
-        found
+        let due = self.providers.iter().filter(|source| source.state().is_due(now));
+        join_all(due.map(|source| self.query(source))).await;
+        let after = self.cached_contact_points();
+        let mut idle_rounds = lock(&self.rounds_without_new_contact);
+        if address_set(&before) == address_set(&after) {
+            *idle_rounds = idle_rounds.saturating_add(1);
+        } else {
+            *idle_rounds = 0;
+        }
+        after
     }
 
     /// Returns the pause before the next round, for a caller that reached no contact point. It grows while nothing new is found,
@@ -196,27 +201,33 @@ impl Discovery {
     /// Returns the results of the last rounds without sending a request.
     pub fn cached_contact_points(&self) -> Vec<ContactPoint> {
         let mut seen = BTreeSet::new();
-        let points = self.providers.iter().flat_map(|source| {
-            let points = source.state().contact_points().to_vec();
-            points.into_iter().map(|address| ContactPoint { address, source: source.provider.method() })
-        });
-        points.filter(|point| seen.insert(point.address.clone())).collect()
+        let mut points = Vec::new();
+        for source in &self.providers {
+            for address in source.state().contact_points() {
+                if seen.insert(address.clone()) {
+                    points.push(ContactPoint { address: address.clone(), source: source.provider.method() });
+                }
+            }
+        }
+        points
     }
 
     /// Returns the methods whose last query failed, each with the reason.
     pub fn failing_methods(&self) -> Vec<(Method, String)> {
-        let failure = |source: &ProviderWithState| {
-            let why = source.state().failure()?.to_owned();
-            Some((source.provider.method(), why))
-        };
-        self.providers.iter().filter_map(failure).collect()
+        let mut failing = Vec::new();
+        for source in &self.providers {
+            if let Some(why) = source.state().failure() {
+                failing.push((source.provider.method(), why.to_owned()));
+            }
+        }
+        failing
     }
 
     /// Describes the query and the answer of each method that found nothing the last time; `None`: there is no such method.
     pub fn why_nothing_found(&self) -> Option<String> {
-        let why = |source: &ProviderWithState| source.state().why_nothing_found().map(str::to_owned);
-        let reasons: Vec<String> = self.providers.iter().filter_map(why).collect();
-        (!reasons.is_empty()).then(|| reasons.join("; "))
+        let reasons: Vec<String> =
+            self.providers.iter().filter_map(|source| source.state().why_nothing_found().map(str::to_owned)).collect();
+        if reasons.is_empty() { None } else { Some(reasons.join("; ")) }
     }
 
     async fn query(&self, source: &ProviderWithState) {
@@ -231,20 +242,21 @@ impl Discovery {
         };
         let label = [("method", method.name())];
         let now = self.clock.now();
-        let mut track = source.state();
+        let mut state = source.state();
         match outcome {
             Ok(response) => {
-                let (is_new, wrong) = track.record_result(response, now, jitter());
-                log_result(method, is_new, &wrong, &track);
+                let (is_new, new_warnings) = state.record_result(response, now, jitter());
+                log_result(method, is_new, &new_warnings, &state);
             }
             Err(failure) => {
                 self.metrics.failures.get_or_create(&label).inc();
                 let why = failure.why.clone();
-                log_failure(method, track.record_failure(failure, now, jitter()), &why, track.contact_points().len());
+                let is_new = state.record_failure(failure, now, jitter());
+                log_failure(method, is_new, &why, state.contact_points().len());
             }
         }
-        let points = to_u64(track.contact_points().len());
-        self.metrics.contact_points.get_or_create(&label).set(points);
+        let point_count = to_u64(state.contact_points().len());
+        self.metrics.contact_points.get_or_create(&label).set(point_count);
     }
 }
 
@@ -290,9 +302,13 @@ fn failure(error: &(dyn Error + 'static)) -> Failure {
     Failure { operation: error.to_string(), why: chain(error) }
 }
 
-fn log_result(method: Method, is_new: bool, new_wrong: &[String], state: &MethodState) {
+fn address_set(points: &[ContactPoint]) -> BTreeSet<&str> {
+    points.iter().map(|point| point.address.as_str()).collect()
+}
+
+fn log_result(method: Method, is_new: bool, new_warnings: &[String], state: &MethodState) {
     let method = method.name();
-    for record in new_wrong {
+    for record in new_warnings {
         tracing::warn!(method, %record, "skipped an invalid record");
     }
     let contact_points = state.contact_points().join(" ");

@@ -38,8 +38,10 @@ impl Resolver {
             read => read?,
         };
         // By resolv.conf(5), the default is the name server on this host. Addresses and the names in /etc/hosts need none.
-        let with_default = |_| parse_resolv_conf([&text[..], b"\nnameserver 127.0.0.1\n"].concat());
-        let (config, options) = parse_resolv_conf(&text).or_else(with_default)?;
+        let (config, options) = match parse_resolv_conf(&text) {
+            Ok(parsed) => parsed,
+            Err(_) => parse_resolv_conf([&text[..], b"\nnameserver 127.0.0.1\n"].concat())?,
+        };
         Resolver::of(&config, options)
     }
 
@@ -47,16 +49,17 @@ impl Resolver {
         options.timeout = QUERY_TIMEOUT;
         options.attempts = 0;
         options.cache_size = 0;
-        let of_server = |server: &NameServerConfig| {
-            let config = ResolverConfig::from_parts(config.domain.clone(), config.search.clone(), vec![server.clone()]);
-            TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())
-                .with_options(options.clone())
-                .build()
-        };
-        Ok(Resolver { servers: config.name_servers.iter().map(of_server).collect::<Result<_, _>>()? })
+        let mut servers = Vec::new();
+        for server in &config.name_servers {
+            let single_server =
+                ResolverConfig::from_parts(config.domain.clone(), config.search.clone(), vec![server.clone()]);
+            let builder = TokioResolver::builder_with_config(single_server, TokioRuntimeProvider::default());
+            servers.push(builder.with_options(options.clone()).build()?);
+        }
+        Ok(Resolver { servers })
     }
 
-    /// Returns the first answer. That a name has no records is one; a refusal, a failure or silence is not.
+    /// Returns the first answer. "No such records" counts as an answer; after a refusal, a failure or silence, the next server is asked.
     async fn ask<'r, T, F>(&'r self, query: impl Fn(&'r TokioResolver) -> F) -> Result<T, NetError>
     where
         F: Future<Output = Result<T, NetError>>,
@@ -80,10 +83,12 @@ impl Resolver {
     /// Returns the addresses of a host, and how long they are valid; `None`: there is no such host.
     pub(super) async fn lookup_addresses(&self, host: &str) -> Result<Option<(Vec<IpAddr>, Duration)>, NetError> {
         match self.ask(|server| server.lookup_ip(host)).await {
-            Ok(found) => {
-                let addresses: Vec<IpAddr> = found.iter().collect();
-                let ttl = shortest_ttl(found.as_lookup().answers());
-                Ok(Some((addresses, ttl)).filter(|(addresses, _)| !addresses.is_empty()))
+            Ok(lookup) => {
+                let addresses: Vec<IpAddr> = lookup.iter().collect();
+                if addresses.is_empty() {
+                    return Ok(None);
+                }
+                Ok(Some((addresses, shortest_ttl(lookup.as_lookup().answers()))))
             }
             Err(error) if error.is_no_records_found() => Ok(None),
             Err(error) => Err(error),
@@ -92,15 +97,12 @@ impl Resolver {
 }
 
 fn name_server(address: SocketAddr) -> NameServerConfig {
-    let with_port = |mut connection: ConnectionConfig| {
+    let mut connections = vec![ConnectionConfig::udp(), ConnectionConfig::tcp()];
+    for connection in &mut connections {
         connection.port = address.port();
-        connection
-    };
-    NameServerConfig::new(
-        address.ip(),
-        true,
-        [ConnectionConfig::udp(), ConnectionConfig::tcp()].map(with_port).to_vec(),
-    )
+    }
+    let trust_negative_responses = true;
+    NameServerConfig::new(address.ip(), trust_negative_responses, connections)
 }
 
 /// Returns how long all of these records are valid.

@@ -4,7 +4,7 @@
 use super::method_state::DiscoveryResult;
 use super::resolver::Resolver;
 use futures_util::future::join_all;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// How long the result for a list of IP addresses is valid. It never changes, so any long time will do.
@@ -21,9 +21,10 @@ pub(super) struct SeedsError {
 /// Returns the addresses of the seeds, in the order of the list.
 pub(super) async fn discover(seeds: &[String], resolver: &Resolver) -> Result<DiscoveryResult, SeedsError> {
     let mut response = DiscoveryResult::new(IP_LITERAL_TTL);
-    let mut failed = None;
-    for (seed, found) in seeds.iter().zip(join_all(seeds.iter().map(|seed| resolve(seed, resolver))).await) {
-        match found {
+    let mut last_error = None;
+    let lookups = join_all(seeds.iter().map(|seed| resolve(seed, resolver))).await;
+    for (seed, lookup) in seeds.iter().zip(lookups) {
+        match lookup {
             Ok(Some((points, ttl))) => {
                 response.ttl = response.ttl.min(ttl);
                 response.contact_points.extend(points);
@@ -31,11 +32,11 @@ pub(super) async fn discover(seeds: &[String], resolver: &Resolver) -> Result<Di
             Ok(None) => response.warnings.push(format!("the seed {seed} has no address")),
             Err(source) => {
                 response.warnings.push(format!("the address of the seed {seed} could not be resolved"));
-                failed = Some(source);
+                last_error = Some(source);
             }
         }
     }
-    match failed {
+    match last_error {
         Some(source) if response.contact_points.is_empty() => {
             Err(SeedsError { seeds: seeds.join(", "), source: Box::new(source) })
         }
@@ -52,9 +53,9 @@ async fn resolve(
     }
     let (host, port) = seed.rsplit_once(':').expect("the configuration takes host:port only");
     let port: u16 = port.parse().expect("the configuration takes ports only");
-    let point = |address: IpAddr| SocketAddr::new(address, port).to_string();
-    let found = resolver.lookup_addresses(host).await?;
-    Ok(found.map(|(addresses, ttl)| (addresses.into_iter().map(point).collect(), ttl)))
+    let Some((addresses, ttl)) = resolver.lookup_addresses(host).await? else { return Ok(None) };
+    let points = addresses.into_iter().map(|ip| SocketAddr::new(ip, port).to_string()).collect();
+    Ok(Some((points, ttl)))
 }
 
 #[cfg(test)]

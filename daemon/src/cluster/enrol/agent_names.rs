@@ -96,25 +96,33 @@ impl AgentNameArbiter {
 }
 
 impl RefusedHosts {
-    /// Returns whether a host may replace the one with its name, and notes a refusal while that one is alive.
+    /// Returns whether a host may replace the one with its name, and notes a refusal while that one is alive. `is_alive` and
+    /// `silence` describe the host that has the name.
     fn may_replace(&mut self, host: NameRequest<'_>, is_alive: bool, silence: Duration, now: Timestamp) -> bool {
         let key = (host.name.to_ascii_lowercase(), *host.spki_sha256);
-        let Some(known) = self.0.get_mut(&key) else {
+        let Some(refused) = self.0.get_mut(&key) else {
             if is_alive {
-                if self.0.len() >= REFUSED_HOSTS_MAX {
-                    self.0.clear();
-                }
-                self.0.insert(key, RefusedHost { first_refused_at: now, is_name_holder_alive: false });
+                self.record_first_refusal(key, now);
             }
             return !is_alive;
         };
-        if !known.is_name_holder_alive && now.since(known.first_refused_at) >= silence.saturating_add(HEARTBEAT_LAG_MAX)
-        {
+        let was_heard_after_refusal = now.since(refused.first_refused_at) >= silence.saturating_add(HEARTBEAT_LAG_MAX);
+        if was_heard_after_refusal && !refused.is_name_holder_alive {
             let NameRequest { name, address: from, .. } = host;
             tracing::warn!(host = name, %from, "a second host with the name of an agent wants to join, and is refused");
-            known.is_name_holder_alive = true;
+            refused.is_name_holder_alive = true;
         }
-        !is_alive && !known.is_name_holder_alive && silence >= NAME_TAKEOVER_DELAY
+        if is_alive || refused.is_name_holder_alive {
+            return false;
+        }
+        silence >= NAME_TAKEOVER_DELAY
+    }
+
+    fn record_first_refusal(&mut self, key: (String, [u8; 32]), now: Timestamp) {
+        if self.0.len() >= REFUSED_HOSTS_MAX {
+            self.0.clear();
+        }
+        self.0.insert(key, RefusedHost { first_refused_at: now, is_name_holder_alive: false });
     }
 }
 
@@ -123,8 +131,8 @@ fn decide_external_takeover(view: &View, host: NameRequest<'_>) -> Result<NameDe
     let NameRequest { name, address: from, .. } = host;
     let Some(known) = view.node(name)? else { return Ok(NameDecision::Granted) };
     let tagged = known.value.tagged_addresses.iter().flatten().map(|(_, address)| *address);
-    let has_address = |address: &str| address.parse() == Ok(from.to_canonical());
-    if std::iter::once(known.value.address).chain(tagged).any(has_address) {
+    let mut registered_addresses = std::iter::once(known.value.address).chain(tagged);
+    if registered_addresses.any(|address| address.parse() == Ok(from.to_canonical())) {
         return Ok(NameDecision::Granted);
     }
     if is_critical(view, name)? {

@@ -100,19 +100,15 @@ pub enum JoinCallError {
 impl JoiningNode {
     fn enrol_request(&self, token: &Token) -> Result<EnrolRequest, JoinCallError> {
         let csr = ca::csr_for(&self.key).map_err(JoinCallError::CreateCsr)?;
-        let name = self.name.clone();
-        let rpc_address = self.rpc_address.clone();
-        let http_url = self.http_url.clone();
-        let datacenter = self.datacenter.clone();
         Ok(EnrolRequest {
             token_id: token.id().bytes(),
-            name,
-            rpc_address,
-            http_url,
+            name: self.name.clone(),
+            rpc_address: self.rpc_address.clone(),
+            http_url: self.http_url.clone(),
             wants_to_form_cluster: false,
             csr,
             versions: self.versions,
-            datacenter,
+            datacenter: self.datacenter.clone(),
             link: ReportedLinkOrigin(self.link),
         })
     }
@@ -187,9 +183,10 @@ pub async fn request_join(token: &Token, address: &str, me: &JoiningNode) -> Res
     let Response { body, is_proven, server_identity, address } = response;
     match EnrolResponse::decode(&body).map_err(|source| JoinCallError::Malformed { address, source })? {
         // A redirection is only a hint: the next node has to prove itself as well. A refusal grants nothing.
-        EnrolResponse::NotLeader { leader_address } => Ok(JoinOutcome::NotLeader {
-            leader_address: Some(leader_address).filter(|leader_address| !leader_address.is_empty()),
-        }),
+        EnrolResponse::NotLeader { leader_address } => {
+            let leader_address = if leader_address.is_empty() { None } else { Some(leader_address) };
+            Ok(JoinOutcome::NotLeader { leader_address })
+        }
         EnrolResponse::Refused { code, why } => Ok(JoinOutcome::Refused { code, why }),
         EnrolResponse::Joined { .. } => Err(JoinCallError::BadGrant { address, what: "the response to an invitation" }),
         EnrolResponse::Granted(_) | EnrolResponse::NotMember { .. } if !is_proven => {
@@ -217,21 +214,21 @@ async fn why_leader_unreachable(
     me: &JoiningNode,
     reached: &[String],
 ) -> Option<String> {
-    let others: Vec<&str> =
+    let advertised: Vec<&str> =
         granted.member_addresses.iter().map(String::as_str).filter(|address| *address != me.rpc_address).collect();
-    if reached.iter().any(|address| others.contains(&address.as_str())) {
+    if reached.iter().any(|address| advertised.contains(&address.as_str())) {
         return None;
     }
     // An open port proves nothing: it may belong to this host, or to another one that waits to join.
     let mut attempts: FuturesUnordered<_> =
-        others.iter().map(|address| peer::fetch_server_identity(address, IDENTITY_TIMEOUT)).collect();
-    while let Some(shown) = attempts.next().await {
-        if shown.is_ok_and(|shown| shown.as_ref() == leader) {
+        advertised.iter().map(|address| peer::fetch_server_identity(address, IDENTITY_TIMEOUT)).collect();
+    while let Some(presented) = attempts.next().await {
+        if presented.is_ok_and(|presented| presented.as_ref() == leader) {
             return None;
         }
     }
     let name = leader.map_or("the leader", |leader| &leader.name);
-    let addresses = others.join(", ");
+    let addresses = advertised.join(", ");
     Some(format!(
         "it does not reach {name} at an advertised address ({addresses}); {UNREACHABLE_SERVER_ADVICE}. \
          The cluster lists this node as a learner until it joins again, or until `konsulctl cluster remove`"
@@ -254,20 +251,10 @@ fn verify_grant(
         last_retained_entry,
         ..
     } = granted;
-    let other = |what| JoinCallError::BadGrant { address, what };
-    let leaf = chain.first().ok_or_else(|| other("no certificate"))?;
-    let facts = CertInfo::parse(leaf).map_err(|_| other("something that is not a certificate"))?;
-    if facts.spki_sha256 != ca::spki_sha256(&me.key) {
-        return Err(other("a certificate for another key"));
-    }
-    let member = Some(MemberId { cluster_id, node_id });
-    if facts.identity != Some(CertIdentity { name: me.name.clone(), member }) {
-        return Err(other("a certificate for another node"));
-    }
+    let leaf = check_granted_certificate(&chain, MemberId { cluster_id, node_id }, me, address)?;
     let anchors: Vec<CertificateDer<'static>> = match trust {
         JoinTrust::Pinned(pin) => {
-            let pinned = |ca: &&CertificateDer<'_>| CertInfo::parse(ca).is_ok_and(|f| f.spki_sha256 == *pin);
-            roots.iter().chain(&cross_signed).filter(pinned).cloned().collect()
+            roots.iter().chain(&cross_signed).filter(|ca| has_public_key(ca, pin)).cloned().collect()
         }
         JoinTrust::BootstrapSecret => roots.clone(),
     };
@@ -283,4 +270,28 @@ fn verify_grant(
         datacenter,
         last_retained_entry,
     })))
+}
+
+/// Returns the first certificate of the chain, if it is for the key, the name and the membership of this node.
+fn check_granted_certificate<'c>(
+    chain: &'c [CertificateDer<'static>],
+    member: MemberId,
+    me: &JoiningNode,
+    address: SocketAddr,
+) -> Result<&'c CertificateDer<'static>, JoinCallError> {
+    let Some(leaf) = chain.first() else { return Err(JoinCallError::BadGrant { address, what: "no certificate" }) };
+    let Ok(info) = CertInfo::parse(leaf) else {
+        return Err(JoinCallError::BadGrant { address, what: "something that is not a certificate" });
+    };
+    if info.spki_sha256 != ca::spki_sha256(&me.key) {
+        return Err(JoinCallError::BadGrant { address, what: "a certificate for another key" });
+    }
+    if info.identity != Some(CertIdentity { name: me.name.clone(), member: Some(member) }) {
+        return Err(JoinCallError::BadGrant { address, what: "a certificate for another node" });
+    }
+    Ok(leaf)
+}
+
+fn has_public_key(certificate: &CertificateDer<'_>, spki_sha256: &[u8; 32]) -> bool {
+    CertInfo::parse(certificate).is_ok_and(|info| info.spki_sha256 == *spki_sha256)
 }

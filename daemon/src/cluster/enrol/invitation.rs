@@ -36,8 +36,7 @@ pub async fn invite(
 
 /// Joins with the token in an invitation. Returns `None` for any other request.
 pub async fn respond_to_invitation(node: &InitOrJoinHandle, from: &Joiner, request: &[u8]) -> Option<Bytes> {
-    let envelope = TokenProofEnvelope::decode(request).ok().filter(|envelope| envelope.proof.is_none())?;
-    let token = Token::parse(std::str::from_utf8(envelope.body).ok()?).ok()?;
+    let token = invitation_token(request)?;
     let refused = |code, why| EnrolResponse::Refused { code, why };
     let response = match (&from.certificate, token.purpose()) {
         (JoinerCertificate::Valid { name }, Purpose::Join { .. }) => {
@@ -57,4 +56,14 @@ pub async fn respond_to_invitation(node: &InitOrJoinHandle, from: &Joiner, reque
         _ => refused(RefusalCode::InvalidCertificate, "its tls.ca_file lacks the CA of this server".to_owned()),
     };
     Some(Bytes::from(TokenProofEnvelope { body: &response.encode(), proof: None }.encode()))
+}
+
+/// Returns `None` if the request is no invitation.
+fn invitation_token(request: &[u8]) -> Option<Token> {
+    let envelope = TokenProofEnvelope::decode(request).ok()?;
+    if envelope.proof.is_some() {
+        return None;
+    }
+    let text = std::str::from_utf8(envelope.body).ok()?;
+    Token::parse(text).ok()
 }

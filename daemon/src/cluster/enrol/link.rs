@@ -25,13 +25,12 @@ impl<'r> LinkApplicant<'r> {
         if role != JoinRole::Datacenter {
             return Err(BadToken::NotForLink.to_string());
         }
-        let datacenter =
-            request.datacenter.0.as_deref().filter(|name| is_node_name(name) && is_node_name(&request.name));
-        Ok(LinkApplicant {
-            server: &request.name,
-            datacenter: datacenter.ok_or("the request has an invalid name")?,
-            origin,
-        })
+        match request.datacenter.0.as_deref() {
+            Some(datacenter) if is_node_name(datacenter) && is_node_name(&request.name) => {
+                Ok(LinkApplicant { server: &request.name, datacenter, origin })
+            }
+            Some(_) | None => Err("the request has an invalid name".to_owned()),
+        }
     }
 
     pub(super) fn check(&self, consensus: &Consensus, own_datacenter: &str) -> Result<(), LinkChangeError> {
@@ -44,7 +43,10 @@ impl<'r> LinkApplicant<'r> {
             return Err(LinkChangeError::Refused(why));
         }
         let known = consensus.state().view()?.link(self.datacenter)?;
-        known.map_or(Ok(()), |row| self.check_name(&row.value)).map_err(LinkChangeError::Refused)
+        match known {
+            Some(row) => self.check_name(&row.value).map_err(LinkChangeError::Refused),
+            None => Ok(()),
+        }
     }
 
     fn check_name(&self, known: &Link) -> Result<(), String> {
@@ -66,19 +68,7 @@ impl<'r> LinkApplicant<'r> {
         from: SocketAddr,
         now_ms: u64,
     ) -> Result<(), LinkChangeError> {
-        let mut known = consensus.state().view()?.links()?.into_iter().map(|row| row.value);
-        let renamed = known.find(|link| {
-            let has_other_name = !link.datacenter.eq_ignore_ascii_case(self.datacenter);
-            has_other_name && link.cluster_id == self.origin.cluster_id && link.incoming.is_some()
-        });
-        let edit = |link: &mut Link| {
-            self.check_name(link)?;
-            let before = link.incoming.take().or_else(|| renamed.clone()?.incoming);
-            let policy = before.map_or_else(|| DEFAULT_LINK_POLICY.to_owned(), |before| before.policy);
-            link.incoming = Some(IncomingLink { spki_hash, policy, created_ms: now_ms });
-            link.cluster_id = self.origin.cluster_id;
-            Ok(())
-        };
+        let former_link = self.link_under_former_name(consensus)?;
         let event = AuditEvent {
             time_ms: now_ms,
             event: event::LINK_CREATE,
@@ -87,13 +77,44 @@ impl<'r> LinkApplicant<'r> {
             target: &format!("link from {}", self.datacenter),
             outcome: "ok",
         };
-        link_row::change(consensus, self.datacenter, Some(event), edit).await?;
-        let Some(Link { datacenter, .. }) = renamed else { return Ok(()) };
+        link_row::change(consensus, self.datacenter, Some(event), |link| {
+            self.set_incoming(link, former_link.as_ref(), spki_hash, now_ms)
+        })
+        .await?;
+        let Some(Link { datacenter, .. }) = former_link else { return Ok(()) };
         let event = AuditEvent { event: event::LINK_REMOVE, target: &format!("link from {datacenter}"), ..event };
         let remove = |link: &mut Link| {
             link.incoming = None;
             Ok(())
         };
         link_row::change(consensus, &datacenter, Some(event), remove).await
+    }
+
+    /// Returns the link from the same cluster, if that had another name.
+    fn link_under_former_name(&self, consensus: &Consensus) -> Result<Option<Link>, LinkChangeError> {
+        let mut links = consensus.state().view()?.links()?.into_iter().map(|row| row.value);
+        Ok(links.find(|link| {
+            let has_other_name = !link.datacenter.eq_ignore_ascii_case(self.datacenter);
+            has_other_name && link.cluster_id == self.origin.cluster_id && link.incoming.is_some()
+        }))
+    }
+
+    /// Lets the link accept this key. It keeps its policy, or else takes that of `former_link`.
+    fn set_incoming(
+        &self,
+        link: &mut Link,
+        former_link: Option<&Link>,
+        spki_hash: [u8; 32],
+        now_ms: u64,
+    ) -> Result<(), String> {
+        self.check_name(link)?;
+        let former_incoming = former_link.and_then(|former| former.incoming.as_ref());
+        let policy = match link.incoming.as_ref().or(former_incoming) {
+            Some(replaced) => replaced.policy.clone(),
+            None => DEFAULT_LINK_POLICY.to_owned(),
+        };
+        link.incoming = Some(IncomingLink { spki_hash, policy, created_ms: now_ms });
+        link.cluster_id = self.origin.cluster_id;
+        Ok(())
     }
 }

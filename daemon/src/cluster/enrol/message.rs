@@ -85,13 +85,18 @@ pub struct ReportedLinkOrigin(pub Option<LinkOrigin>);
 
 impl Encode for ReportedLinkOrigin {
     fn put(&self, to: &mut Writer) {
-        self.0.iter().for_each(|origin| origin.put(to));
+        if let Some(origin) = &self.0 {
+            origin.put(to);
+        }
     }
 }
 
 impl Decode<'_> for ReportedLinkOrigin {
     fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ReportedLinkOrigin, DecodeError> {
-        Ok(ReportedLinkOrigin(if from.rest().is_empty() { None } else { Some(LinkOrigin::get(from, name)?) }))
+        if from.rest().is_empty() {
+            return Ok(ReportedLinkOrigin(None));
+        }
+        Ok(ReportedLinkOrigin(Some(LinkOrigin::get(from, name)?)))
     }
 }
 
@@ -145,13 +150,18 @@ pub struct ReportedProcessId(pub Option<[u8; 16]>);
 
 impl Encode for ReportedProcessId {
     fn put(&self, to: &mut Writer) {
-        self.0.iter().for_each(|id| id.put(to));
+        if let Some(id) = &self.0 {
+            id.put(to);
+        }
     }
 }
 
 impl Decode<'_> for ReportedProcessId {
     fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ReportedProcessId, DecodeError> {
-        Ok(ReportedProcessId(if from.rest().is_empty() { None } else { Some(from.array(name)?) }))
+        if from.rest().is_empty() {
+            return Ok(ReportedProcessId(None));
+        }
+        Ok(ReportedProcessId(Some(from.array(name)?)))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::clock::Clock;
 use crate::clock::rate::{RateConfig, RateLimit};
 use crate::cluster::ca::VerifiedCsrKey;
 use crate::cluster::datacenter::ReportedDatacenter;
-use crate::cluster::identity::{ClusterCa, ClusterCaError, SignedChain};
+use crate::cluster::identity::{ClusterCa, SignedChain};
 use crate::cluster::link_row::LinkChangeError;
 use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::origin;
@@ -69,6 +69,15 @@ pub(super) struct JoinDenial {
     audit_reason: JoinRefusalReason,
 }
 
+/// The use of a token by a server.
+struct TokenUse {
+    /// SHA-256 of the server's public key.
+    spki: [u8; 32],
+    now_ms: u64,
+    /// Whether this key has used the token before, so that the request is a repeated one.
+    has_joined: bool,
+}
+
 /// The reason why a request was not granted.
 enum GrantFailure {
     Denied(JoinDenial),
@@ -89,6 +98,28 @@ fn try_later(why: impl Into<String>) -> JoinDenial {
     denied(RefusalCode::TryLater, JoinRefusalReason::NodeIdNotAllowed, why)
 }
 
+/// Returns the refusal for a failure of this node or its cluster, which may be temporary.
+fn temporary_failure(error: impl std::error::Error + 'static) -> JoinDenial {
+    try_later(chain(&error))
+}
+
+fn name_denial(why: String) -> JoinDenial {
+    denied(RefusalCode::NameInvalidOrTaken, JoinRefusalReason::NodeIdNotAllowed, why)
+}
+
+fn link_denial(error: LinkChangeError) -> JoinDenial {
+    match error {
+        LinkChangeError::Refused(why) => {
+            denied(RefusalCode::DatacenterMismatch, JoinRefusalReason::NodeIdNotAllowed, why)
+        }
+        LinkChangeError::Read(_) | LinkChangeError::State(_) | LinkChangeError::Propose(_) => temporary_failure(error),
+    }
+}
+
+fn is_running(member: &MemberStatus) -> bool {
+    member.is_leader || member.last_contact.is_some_and(|silence| silence < LIVENESS_WINDOW)
+}
+
 /// Returns the refusal for an unknown token, which is the same as that for an invalid proof.
 fn invalid_token_denial(audited: JoinRefusalReason) -> JoinDenial {
     let why = "this cluster does not know the token, or it was damaged on the way; copy it again, or create one with \
@@ -104,11 +135,11 @@ impl Enroller {
 
     /// Returns whether a client at this address may try to join. Called before any costly step.
     pub fn is_within_rate_limit(&self, from: IpAddr) -> bool {
-        let may = self.rate_limit.check(from).is_ok();
-        if !may {
+        let is_allowed = self.rate_limit.check(from).is_ok();
+        if !is_allowed {
             self.deps.audit.join_refused(&from.to_string(), "", None, JoinRefusalReason::TooManyAttempts);
         }
-        may
+        is_allowed
     }
 
     /// Records that a client was refused at the peer port before it could send a request.
@@ -126,8 +157,12 @@ impl Enroller {
             }
         };
         let response = self.decide(joiner, &received.envelope, &received.request).await;
-        let own = self.deps.bootstrap_token.as_ref().filter(|own| Some(own.id()) == received.token_id());
-        received.respond(&response.encode(), own)
+        let bootstrap_token = self
+            .deps
+            .bootstrap_token
+            .as_ref()
+            .filter(|bootstrap_token| Some(bootstrap_token.id()) == received.token_id());
+        received.respond(&response.encode(), bootstrap_token)
     }
 
     async fn decide(
@@ -168,8 +203,9 @@ impl Enroller {
     ) -> Result<JoinGrant, GrantFailure> {
         let consensus = &self.deps.consensus;
         let from = joiner.address;
+        let is_for_link = request.link.0.is_some();
         // Another datacenter has its own CA, and may reach only some of the servers. Its request never admits a host.
-        if request.link.0.is_none() {
+        if !is_for_link {
             check_certificate(&joiner.certificate, &request.name)?;
             if !consensus.leader_contact().is_leader {
                 return Err(GrantFailure::NotLeader);
@@ -184,29 +220,41 @@ impl Enroller {
         let key =
             key.map_err(|error| denied(RefusalCode::InvalidCsr, JoinRefusalReason::Malformed, error.to_string()))?;
         let spki = key.spki_sha256();
-        if token.role == JoinRole::Datacenter || request.link.0.is_some() {
+        if token.role == JoinRole::Datacenter || is_for_link {
             return self.admit_link(from, request, &token, spki).await;
         }
         let has_joined = token.uses.iter().any(|used| used.spki_hash == spki);
         // A host with an old token tries again and again, which must not fill the log. The state machine knows which agents have joined.
         let now_ms = self.time_of_use_ms(&token);
-        token.authorize_join(now_ms, has_joined || token.role == JoinRole::Agent).map_err(unusable_token_denial)?;
+        let may_have_joined = has_joined || token.role == JoinRole::Agent;
+        token.authorize_join(now_ms, may_have_joined).map_err(unusable_token_denial)?;
         self.check_name(request)?;
         if token.role == JoinRole::Agent {
             return self.admit_agent(from, request, spki, now_ms).await;
         }
+        self.admit_member(ca, from, request, TokenUse { spki, now_ms, has_joined }).await
+    }
+
+    /// Admits a server whose token is valid, and signs its certificate.
+    async fn admit_member(
+        &self,
+        ca: &ClusterCa,
+        from: SocketAddr,
+        request: &EnrolRequest,
+        TokenUse { spki, now_ms, has_joined }: TokenUse,
+    ) -> Result<JoinGrant, GrantFailure> {
         self.check_member_name_free(&request.name)?;
         self.check_versions(request)?;
         if let Some(why) = request.datacenter.describe_mismatch(&self.deps.datacenter) {
             return Err(denied(RefusalCode::DatacenterMismatch, JoinRefusalReason::NodeIdNotAllowed, why).into());
         }
         let role = self.use_token(from, request, spki, now_ms).await?;
-        let node_id = match self.previously_admitted_id(request).filter(|_| has_joined) {
-            Some(node_id) => node_id,
-            None => self.admit(request, role).await?,
+        let node_id = if has_joined && let Some(node_id) = self.previously_admitted_id(request) {
+            node_id
+        } else {
+            self.admit(request, role).await?
         };
-        let signed = ca.sign(&request.csr, node_id, &request.name);
-        let signed = signed.map_err(|error: ClusterCaError| try_later(chain(&error)))?;
+        let signed = ca.sign(&request.csr, node_id, &request.name).map_err(temporary_failure)?;
         Ok(self.build_grant(node_id, role, signed)?)
     }
 
@@ -224,12 +272,12 @@ impl Enroller {
             consensus.status().members.into_iter().map(|member| member.peer.info.peer_address).collect();
         let cluster_id = consensus.identity().cluster_id;
         let epoch = self.deps.epoch;
-        let cluster_version = consensus.cluster_version().map_err(|error| try_later(chain(&error)))?;
+        let cluster_version = consensus.cluster_version().map_err(temporary_failure)?;
         let cluster_version = ReportedClusterVersion(cluster_version);
         let datacenter = ReportedDatacenter(Some(self.deps.datacenter.clone()));
         let last_retained_entry =
             consensus.state().view().and_then(|view| ReportedRetainedEntry::read_for_epoch(&view, epoch));
-        let last_retained_entry = last_retained_entry.map_err(|error| try_later(chain(&error)))?;
+        let last_retained_entry = last_retained_entry.map_err(temporary_failure)?;
         Ok(JoinGrant {
             cluster_id,
             epoch,
@@ -252,9 +300,9 @@ impl Enroller {
     ) -> Result<JoinToken, GrantFailure> {
         let consensus = &self.deps.consensus;
         // This node first applies what earlier leaders wrote, so that no existing token is reported as unknown.
-        let permit = consensus.permit(Consistency::Leader).await.map_err(|error| try_later(chain(&error)))?;
-        let view = consensus.view(&permit).map_err(|error| try_later(chain(&error)))?;
-        let token = view.join_token(&request.token_id).map_err(|error| try_later(chain(&error)))?;
+        let permit = consensus.permit(Consistency::Leader).await.map_err(temporary_failure)?;
+        let view = consensus.view(&permit).map_err(temporary_failure)?;
+        let token = view.join_token(&request.token_id).map_err(temporary_failure)?;
         let Some(token) = token else {
             return Err(invalid_token_denial(JoinRefusalReason::Token(JoinTokenRefusal::Unknown)).into());
         };
@@ -268,38 +316,34 @@ impl Enroller {
         let name = &request.name;
         if !is_node_name(name) {
             let why = format!("{name:?} is not a valid node name, which has 1 to 63 letters, digits, '-', '_' and '.'");
-            return Err(denied(RefusalCode::NameInvalidOrTaken, JoinRefusalReason::NodeIdNotAllowed, why));
+            return Err(name_denial(why));
         }
         Ok(())
     }
 
     /// Checks whether a new member may have this name. It may replace a member that is silent.
     fn check_member_name_free(&self, name: &str) -> Result<(), JoinDenial> {
-        let refused =
-            |why: String| Err(denied(RefusalCode::NameInvalidOrTaken, JoinRefusalReason::NodeIdNotAllowed, why));
-        let alive = |member: &MemberStatus| {
-            member.is_leader || member.last_contact.is_some_and(|since| since < LIVENESS_WINDOW)
-        };
         let members = self.deps.consensus.status().members;
-        let mut named = members.iter().filter(|member| member.peer.info.name.eq_ignore_ascii_case(name));
-        if let Some(running) = named.find(|member| alive(member)) {
+        let mut namesakes = members.iter().filter(|member| member.peer.info.name.eq_ignore_ascii_case(name));
+        if let Some(running) = namesakes.find(|member| is_running(member)) {
             let name = &running.peer.info.name;
-            return refused(format!(
+            let why = format!(
                 "a member named {name:?} is running; {RENAME_ADVICE}, or, if it is the same host, wait \
                  until the old process has stopped"
-            ));
+            );
+            return Err(name_denial(why));
         }
         self.check_no_agent(name)
     }
 
     pub(super) fn check_no_agent(&self, name: &str) -> Result<(), JoinDenial> {
-        let agent = self.deps.consensus.state().view().and_then(|view| Ok(view.agent_host(name)?.is_some()));
-        if agent.map_err(|error| try_later(chain(&error)))? {
+        let is_agent = self.deps.consensus.state().view().and_then(|view| Ok(view.agent_host(name)?.is_some()));
+        if is_agent.map_err(temporary_failure)? {
             let why = format!(
                 "an agent is named {name:?}; {RENAME_ADVICE}, or, if it is the same host, remove \
                  the agent with `konsulctl cluster remove {name}`"
             );
-            return Err(denied(RefusalCode::NameInvalidOrTaken, JoinRefusalReason::NodeIdNotAllowed, why));
+            return Err(name_denial(why));
         }
         Ok(())
     }
@@ -315,9 +359,9 @@ impl Enroller {
         let consensus = &self.deps.consensus;
         let name = request.name.as_str();
         let host = agent_names::NameRequest { name, spki_sha256: &spki, address: from.ip() };
-        let decision = self.agent_names.decide(consensus, host).map_err(|error| try_later(chain(&error)))?;
+        let decision = self.agent_names.decide(consensus, host).map_err(temporary_failure)?;
         if let NameDecision::Refused(why) = decision {
-            return Err(denied(RefusalCode::NameInvalidOrTaken, JoinRefusalReason::NodeIdNotAllowed, why).into());
+            return Err(name_denial(why).into());
         }
         let role = self.use_token(from, request, spki, now_ms).await?;
         if decision == NameDecision::ReplacesExternalHost {
@@ -336,25 +380,22 @@ impl Enroller {
         spki: [u8; 32],
     ) -> Result<JoinGrant, GrantFailure> {
         let EnrollerDeps { consensus, clock, datacenter, .. } = &self.deps;
-        let refused = |why| denied(RefusalCode::DatacenterMismatch, JoinRefusalReason::NodeIdNotAllowed, why);
-        let failed = |error| match error {
-            LinkChangeError::Refused(why) => refused(why),
-            error => try_later(chain(&error)),
-        };
         let now_ms = clock.wall().as_millis();
-        token.authorize_join(now_ms, false).map_err(unusable_token_denial)?;
-        let applicant = LinkApplicant::new(request, token.role).map_err(refused)?;
-        applicant.check(consensus, datacenter).map_err(failed)?;
+        let has_joined = false;
+        token.authorize_join(now_ms, has_joined).map_err(unusable_token_denial)?;
+        let applicant =
+            LinkApplicant::new(request, token.role).map_err(|why| link_denial(LinkChangeError::Refused(why)))?;
+        applicant.check(consensus, datacenter).map_err(link_denial)?;
         if !applicant.origin.is_dry_run {
             self.use_token(from, request, spki, now_ms).await?;
-            applicant.store(consensus, spki, from, now_ms).await.map_err(failed)?;
+            applicant.store(consensus, spki, from, now_ms).await.map_err(link_denial)?;
         }
         Ok(self.build_grant(0, JoinRole::Datacenter, SignedChain::default())?)
     }
 
     /// Checks the cluster versions that the node supports. Called before the token is used, so that it stays valid for another attempt.
     fn check_versions(&self, request: &EnrolRequest) -> Result<(), JoinDenial> {
-        let version = self.deps.consensus.cluster_version().map_err(|error| try_later(chain(&error)))?;
+        let version = self.deps.consensus.cluster_version().map_err(temporary_failure)?;
         match request.versions.incompatibility_reason(version) {
             None => Ok(()),
             Some(why) => Err(denied(RefusalCode::IncompatibleVersion, JoinRefusalReason::NodeIdNotAllowed, why)),
@@ -378,21 +419,23 @@ impl Enroller {
 
     /// Returns the id of a node that was admitted before but did not receive the response.
     fn previously_admitted_id(&self, request: &EnrolRequest) -> Option<u64> {
-        let members = self.deps.consensus.status().members.into_iter();
-        let mut same = members.filter(|member| {
-            !member.is_voter
-                && member.peer.info.name == request.name
-                && member.peer.info.peer_address == request.rpc_address
-        });
-        same.next().map(|member| member.peer.id)
+        let members = self.deps.consensus.status().members;
+        let learner = members.iter().find(|member| {
+            let info = &member.peer.info;
+            !member.is_voter && info.name == request.name && info.peer_address == request.rpc_address
+        })?;
+        Some(learner.peer.id)
     }
 
     async fn admit(&self, request: &EnrolRequest, role: JoinRole) -> Result<u64, GrantFailure> {
         check_peer_reachable(&request.rpc_address).await?;
-        let name = request.name.clone();
-        let peer_address = request.rpc_address.clone();
-        let http_url = request.http_url.clone();
-        match self.deps.consensus.membership().admit(0, NodeInfo { name, peer_address, http_url }, role).await {
+        let info = NodeInfo {
+            name: request.name.clone(),
+            peer_address: request.rpc_address.clone(),
+            http_url: request.http_url.clone(),
+        };
+        let any_node_id = 0;
+        match self.deps.consensus.membership().admit(any_node_id, info, role).await {
             Ok(node_id) => Ok(node_id),
             Err(AdmitError::NotLeader) => Err(GrantFailure::NotLeader),
             Err(error) => Err(try_later(chain(&error)).into()),
@@ -475,8 +518,8 @@ impl<'a> ReceivedRequest<'a> {
     /// Encodes a response. With a bootstrap token it contains a proof, because the client cannot verify a certificate.
     pub fn respond(&self, body: &[u8], token: Option<&Token>) -> Bytes {
         let bound = ProofBinding { tls_keying_material: &self.joiner.tls_exporter, request: body };
-        let token = token.filter(|token| matches!(token.purpose(), Purpose::Bootstrap { .. }));
-        let proof = token.map(|token| sign_proof(token, SignerRole::Responder, bound));
+        let bootstrap_token = token.filter(|token| matches!(token.purpose(), Purpose::Bootstrap { .. }));
+        let proof = bootstrap_token.map(|token| sign_proof(token, SignerRole::Responder, bound));
         Bytes::from(TokenProofEnvelope { body, proof }.encode())
     }
 }

@@ -71,38 +71,37 @@ impl Enroller {
         if let Err(why) = self.check_needs_no_token(from) {
             return JoinResponse::Refused { why };
         }
-        match consensus.cluster_version().map(|version| request.versions.incompatibility_reason(version)) {
-            Ok(None) => {}
-            Ok(Some(why)) => return JoinResponse::Refused { why },
+        let cluster_version = match consensus.cluster_version() {
+            Ok(version) => version,
             Err(error) => return JoinResponse::Refused { why: chain(&error) },
+        };
+        if let Some(why) = request.versions.incompatibility_reason(cluster_version) {
+            return JoinResponse::Refused { why };
         }
         if let Some(why) = request.datacenter.describe_mismatch(&self.deps.datacenter) {
             return JoinResponse::Refused { why };
         }
         let info = NodeInfo { name: request.name, peer_address: request.rpc_address, http_url: request.http_url };
         match consensus.membership().admit(request.preferred_id, info, JoinRole::Voter).await {
-            Ok(node_id) => {
-                let identity = consensus.identity();
-                let cluster_id = identity.cluster_id;
-                let epoch = identity.epoch;
-                match consensus.cluster_version() {
-                    Ok(version) => {
-                        let datacenter = ReportedDatacenter(Some(self.deps.datacenter.clone()));
-                        JoinResponse::Granted {
-                            cluster_id,
-                            epoch,
-                            node_id,
-                            cluster_version: ReportedClusterVersion(version),
-                            datacenter,
-                        }
-                    }
-                    Err(error) => JoinResponse::Refused { why: chain(&error) },
-                }
-            }
+            Ok(node_id) => self.static_peer_grant(node_id),
             Err(AdmitError::NotLeader) => JoinResponse::NotLeader {
                 leader_address: consensus.leader().map(|leader| leader.info.peer_address).unwrap_or_default(),
             },
             Err(error) => JoinResponse::Refused { why: error.to_string() },
+        }
+    }
+
+    fn static_peer_grant(&self, node_id: u64) -> JoinResponse {
+        let identity = self.deps.consensus.identity();
+        match self.deps.consensus.cluster_version() {
+            Ok(version) => JoinResponse::Granted {
+                cluster_id: identity.cluster_id,
+                epoch: identity.epoch,
+                node_id,
+                cluster_version: ReportedClusterVersion(version),
+                datacenter: ReportedDatacenter(Some(self.deps.datacenter.clone())),
+            },
+            Err(error) => JoinResponse::Refused { why: chain(&error) },
         }
     }
 }

@@ -27,36 +27,40 @@ pub async fn form(
         );
         return Err(InitOrJoinError::Refused { why });
     }
-    let found = discovery.find_contact_points().await;
-    if let Some(why) = describe_existing_member(&found, me.files().is_some()).await {
+    let contact_points = discovery.find_contact_points().await;
+    if let Some(why) = describe_existing_member(&contact_points, me.files().is_some()).await {
         return Err(InitOrJoinError::Refused { why });
     }
-    let rpc_address = me.advertised_address(None).map_err(|error| InitOrJoinError::Failed { why: chain(&error) })?;
+    let rpc_address = me.advertised_address(None).map_err(|error| InitOrJoinError::failed(&error))?;
     let formed = me.form_cluster(uuid::Uuid::new_v4().into_bytes(), rpc_address, now_ms);
-    let formed = formed.map_err(|error| InitOrJoinError::Failed { why: chain(&error) })?;
+    let formed = formed.map_err(|error| InitOrJoinError::failed(&error))?;
     Ok(NewMembership { datacenter: ReportedDatacenter(datacenter), ..formed })
 }
 
 /// Describes a member that answers at one of these contact points, and what to do. A node without a cluster has no certificate that names
 /// it. If the hosts bring their certificates, it has one, but no proof of membership.
 async fn describe_existing_member(points: &[ContactPoint], has_cert_files: bool) -> Option<String> {
-    let requested = points.iter().map(|point| async move {
-        match peer::fetch_server_identity(&point.address, PROBE_TIMEOUT).await {
-            Ok(shown) => shown.filter(|certified| !has_cert_files || certified.member.is_some()).map(|certified| {
-                let source = point.source.name();
-                let name = certified.name;
-                let address = &point.address;
-                format!(
-                    "discovery.methods {source:?} found {name}, a member of an existing cluster, at {address}: join \
-                     that cluster with `konsulctl cluster join`, or remove the address from `discovery` to form a \
-                     second cluster"
-                )
-            }),
-            Err(error) => {
-                tracing::debug!(via = %point.address, error = chain(&error), "no member there");
-                None
-            }
+    let probes = points.iter().map(|point| describe_member_at(point, has_cert_files));
+    join_all(probes).await.into_iter().flatten().next()
+}
+
+async fn describe_member_at(point: &ContactPoint, has_cert_files: bool) -> Option<String> {
+    let identity = match peer::fetch_server_identity(&point.address, PROBE_TIMEOUT).await {
+        Ok(identity) => identity?,
+        Err(error) => {
+            tracing::debug!(via = %point.address, error = chain(&error), "no member there");
+            return None;
         }
-    });
-    join_all(requested).await.into_iter().flatten().next()
+    };
+    if has_cert_files && identity.member.is_none() {
+        return None;
+    }
+    let source = point.source.name();
+    let name = identity.name;
+    let address = &point.address;
+    Some(format!(
+        "discovery.methods {source:?} found {name}, a member of an existing cluster, at {address}: join \
+          that cluster with `konsulctl cluster join`, or remove the address from `discovery` to form a \
+          second cluster"
+    ))
 }

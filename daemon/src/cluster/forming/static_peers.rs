@@ -125,9 +125,11 @@ pub async fn join_or_form(
                     let identity = Identity { cluster_id, node_id, name: node.name.clone(), is_founder: false, epoch };
                     return (identity, datacenter);
                 }
-                Some(JoinResponse::NotMember { allows_founding: given }) => {
+                Some(JoinResponse::NotMember { allows_founding }) => {
                     reached += 1;
-                    promised += usize::from(given);
+                    if allows_founding {
+                        promised += 1;
+                    }
                 }
                 Some(JoinResponse::NotLeader { .. }) => reached += 1,
                 Some(JoinResponse::Refused { why }) => {
@@ -137,16 +139,15 @@ pub async fn join_or_form(
                 None => {}
             }
         }
-        let agreed = promised + 1 >= majority(node.peer_addresses.len() + 1);
-        if node.may_form_cluster == MayFormCluster::Yes && agreed && promise.try_grant(&node.name) {
+        let has_majority = promised + 1 >= majority(node.peer_addresses.len() + 1);
+        if node.may_form_cluster == MayFormCluster::Yes && has_majority && promise.try_grant(&node.name) {
             return (new_founder_identity(node), ReportedDatacenter(None));
         }
         let why = if promise.is_withheld() { CLUSTER_EXISTS_MESSAGE } else { NO_CLUSTER_MESSAGE };
-        init_or_join_handle.set_activity(why, false);
+        init_or_join_handle.set_busy(why);
         if reported != Some((reached, why)) {
-            let of = node.peer_addresses.len();
-            let former = node.may_form_cluster == MayFormCluster::Yes;
-            tracing::info!(reached, of, former, "{why}");
+            let may_form = node.may_form_cluster == MayFormCluster::Yes;
+            tracing::info!(reached, of = node.peer_addresses.len(), former = may_form, "{why}");
             reported = Some((reached, why));
         }
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
@@ -179,13 +180,13 @@ async fn request_join(
     };
     let request = Bytes::from(request.encode());
     let mut address = address.to_owned();
-    let mut last = None;
+    let mut last_redirect = None;
     for _ in 0..LEADER_REDIRECTS_MAX {
         let response = match pool.send_join_request(&address, request.clone(), JOIN_TIMEOUT).await {
             Ok((_, response)) => response,
             Err(error) => {
                 tracing::debug!(via = %address, %error, "cannot reach a peer");
-                return last;
+                return last_redirect;
             }
         };
         let response = JoinResponse::decode(&response);
@@ -196,14 +197,14 @@ async fn request_join(
             Ok(JoinResponse::NotLeader { leader_address })
                 if !leader_address.is_empty() && leader_address != address =>
             {
-                last = Some(JoinResponse::NotLeader { leader_address: leader_address.clone() });
+                last_redirect = Some(JoinResponse::NotLeader { leader_address: leader_address.clone() });
                 address = leader_address;
             }
             Ok(response) => return Some(response),
             Err(error) => return Some(JoinResponse::Refused { why: error.to_string() }),
         }
     }
-    last
+    last_redirect
 }
 
 #[cfg(test)]

@@ -34,9 +34,11 @@ struct PollState {
 
 /// Returns the dates of the root that this host's certificate depends on. Other roots in the file may expire without an effect.
 fn root_validity(files: &TlsCredentials) -> Option<Validity> {
-    let (leaf, between) = files.chain.split_first()?;
-    let issuers = files.roots.iter().filter(|root| verify_chain(leaf, between, std::slice::from_ref(root)).is_ok());
-    issuers.filter_map(|root| Some(CertInfo::parse(root).ok()?.validity)).max_by_key(|validity| validity.not_after_ms)
+    let (leaf, intermediates) = files.chain.split_first()?;
+    let issuers =
+        files.roots.iter().filter(|root| verify_chain(leaf, intermediates, std::slice::from_ref(root)).is_ok());
+    let validities = issuers.filter_map(|root| CertInfo::parse(root).ok()).map(|info| info.validity);
+    validities.max_by_key(|validity| validity.not_after_ms)
 }
 
 fn stamp_of(config: &TlsConfig) -> FileStamp {
@@ -47,8 +49,8 @@ impl CertificateFiles {
     /// Creates this for a node that has just read its files; `None`: it uses no files.
     pub fn if_configured(tls: &PeerTls, metrics: &Metrics) -> Option<CertificateFiles> {
         let config = tls.file_config()?;
-        let seen = PollState { watch: FileWatch::new(stamp_of(&config), metrics), root_validity: None };
-        let inner = Inner { tls: tls.clone(), metrics: metrics.clone(), state: Mutex::new(seen) };
+        let state = PollState { watch: FileWatch::new(stamp_of(&config), metrics), root_validity: None };
+        let inner = Inner { tls: tls.clone(), metrics: metrics.clone(), state: Mutex::new(state) };
         let cert_files = CertificateFiles { inner: Arc::new(inner) };
         cert_files.record_expiries();
         Some(cert_files)
@@ -69,20 +71,24 @@ impl CertificateFiles {
     /// Reads and validates these files, without using them yet. If they are invalid, that is logged, and the old certificate stays in use.
     pub fn read(&self, config: &TlsConfig) -> Result<(StagedTls, FileStamp), TlsError> {
         let stamp = stamp_of(config);
-        let fresh =
-            self.inner.tls.stage(config.clone()).inspect_err(|error| self.state().watch.record_refused(error))?;
-        Ok((fresh, stamp))
+        match self.inner.tls.stage(config.clone()) {
+            Ok(staged) => Ok((staged, stamp)),
+            Err(error) => {
+                self.state().watch.record_refused(&error);
+                Err(error)
+            }
+        }
     }
 
     /// Uses the new certificate for all further connections. Returns whether it differs from the old one.
-    pub fn install(&self, fresh: StagedTls, read: FileStamp) -> bool {
-        let new = self.inner.tls.activate(fresh);
-        self.state().watch.record_accepted(read);
+    pub fn install(&self, staged: StagedTls, stamp: FileStamp) -> bool {
+        let has_changed = self.inner.tls.activate(staged);
+        self.state().watch.record_accepted(stamp);
         self.record_expiries();
-        if let Some(validity) = self.validity().filter(|_| new) {
+        if has_changed && let Some(validity) = self.validity() {
             tracing::info!(valid_until = format_date(validity.not_after_ms), "new certificate files are in use");
         }
-        new
+        has_changed
     }
 
     fn validity(&self) -> Option<Validity> {
@@ -97,32 +103,30 @@ impl CertificateFiles {
     /// Returns why this host needs other files, before it loses its connections or is started again.
     pub fn renewal_reason(&self, now_ms: u64) -> Option<String> {
         let state = self.state();
-        state.watch.refusal().or_else(|| {
-            let chain = self.inner.tls.file_credentials()?.chain;
-            let of_root = || expiry_warning("a CA in tls.ca_file", file_expiry(state.root_validity?), now_ms);
-            let warning = chain_expiry_warning(&chain, "this node's certificate", "tls.cert_file", now_ms);
-            Some(format!("{}; {}", warning.or_else(of_root)?, self.advice_or("replace the files")))
-        })
+        if let Some(refusal) = state.watch.refusal() {
+            return Some(refusal);
+        }
+        let chain = self.inner.tls.file_credentials()?.chain;
+        let warning = match chain_expiry_warning(&chain, "this node's certificate", "tls.cert_file", now_ms) {
+            Some(warning) => warning,
+            None => expiry_warning("a CA in tls.ca_file", file_expiry(state.root_validity?), now_ms)?,
+        };
+        Some(format!("{warning}; {}", self.advice_or("replace the files")))
     }
 
     /// Returns the usual advice for a renewal, unless that would have no effect.
     fn advice_or(&self, usual: &'static str) -> &'static str {
-        let is_copied = |files: &TlsConfig| {
-            [&files.cert_file, &files.key_file, &files.ca_file].iter().any(|it| is_systemd_credential(it))
-        };
-        if self.inner.tls.file_config().is_some_and(|files| is_copied(&files)) {
-            CREDENTIAL_RENEWAL_ADVICE
-        } else {
-            usual
-        }
+        let Some(config) = self.inner.tls.file_config() else { return usual };
+        let paths = [&config.cert_file, &config.key_file, &config.ca_file];
+        if paths.iter().any(|path| is_systemd_credential(path)) { CREDENTIAL_RENEWAL_ADVICE } else { usual }
     }
 
     fn poll(&self) {
         let Some(config) = self.inner.tls.file_config() else { return };
         let stamp = stamp_of(&config);
         let is_due = self.state().watch.is_due(&stamp);
-        if is_due && let Ok((fresh, read)) = self.read(&config) {
-            self.install(fresh, read);
+        if is_due && let Ok((staged, stamp)) = self.read(&config) {
+            self.install(staged, stamp);
         }
     }
 
@@ -130,12 +134,17 @@ impl CertificateFiles {
     fn record_expiries(&self) {
         let Some(files) = self.inner.tls.file_credentials() else { return };
         let (leaf, intermediates) = files.chain.split_at(1);
-        let own = first_file_expiry(leaf).map(|expiry| (CertificateMetric::Node, expiry));
         let root = root_validity(&files);
         self.state().root_validity = root;
-        let authorities = first_file_expiry(intermediates).into_iter().chain(root.map(file_expiry));
-        let first = authorities.min_by_key(|it| it.not_after_ms).map(|expiry| (CertificateMetric::Authority, expiry));
-        self.inner.metrics.identity.set_expiries(&own.into_iter().chain(first).collect::<Vec<_>>());
+        let mut expiries = Vec::new();
+        if let Some(expiry) = first_file_expiry(leaf) {
+            expiries.push((CertificateMetric::Node, expiry));
+        }
+        let ca_expiries = [first_file_expiry(intermediates), root.map(file_expiry)];
+        if let Some(earliest) = ca_expiries.into_iter().flatten().min_by_key(|expiry| expiry.not_after_ms) {
+            expiries.push((CertificateMetric::Authority, earliest));
+        }
+        self.inner.metrics.identity.set_expiries(&expiries);
     }
 
     fn state(&self) -> MutexGuard<'_, PollState> {

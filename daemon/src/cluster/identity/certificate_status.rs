@@ -43,17 +43,18 @@ impl CertificateStatus {
     pub fn certificate(&self) -> Option<OwnCertificate> {
         let presented = self.tls.as_ref()?.presented_credentials()?;
         let info = CertInfo { validity: validity_of_chain(&presented.chain)?, ..presented.leaf()? };
-        let stored = self.ca.as_ref().and_then(|ca| ca.read_record().ok().flatten());
-        let signer = stored.as_ref().and_then(|stored| {
-            let signed = |certificate| CertInfo::parse(certificate).is_ok_and(|signer| info.is_signed_by(&signer));
-            stored.record.generations().iter().find(|generation| signed(&generation.certificate))
-        });
+        let ca_generation = self.signing_generation(&info);
         let left_ms = info.validity.not_after_ms.saturating_sub(self.clock.wall().as_millis());
-        Some(OwnCertificate {
-            ca_generation: signer.map(|generation| generation.number),
-            expires_in: Duration::from_millis(left_ms),
-            info,
-        })
+        Some(OwnCertificate { ca_generation, expires_in: Duration::from_millis(left_ms), info })
+    }
+
+    /// Returns the number of the cluster's CA that has signed this certificate, if one has.
+    fn signing_generation(&self, certificate: &CertInfo) -> Option<u64> {
+        let stored = self.ca.as_ref()?.read_record().ok()??;
+        let signer = stored.record.generations().iter().find(|generation| {
+            CertInfo::parse(&generation.certificate).is_ok_and(|ca| certificate.is_signed_by(&ca))
+        })?;
+        Some(signer.number)
     }
 
     /// Returns the encryption of the connections to that member; `None`: there is no connection, or it is this node.
@@ -64,26 +65,40 @@ impl CertificateStatus {
     /// Returns the reason why this node's certificate keeps it from working, if there is one.
     pub fn not_ready_reason(&self) -> Option<String> {
         let now_ms = self.clock.wall().as_millis();
-        self.cert_files.as_ref().and_then(|files| files.not_valid_reason(now_ms)).or_else(|| {
-            let replaced = self.ca.as_ref().and_then(ClusterCa::premature_cert_validity);
-            why_not_valid_now(self.issued_validity()?, now_ms, RENEWAL_ADVICE)
-                .or_else(|| why_not_valid_now(replaced?, now_ms, SELF_ISSUED_CERT_ADVICE))
-        })
+        if let Some(files) = &self.cert_files
+            && let Some(why) = files.not_valid_reason(now_ms)
+        {
+            return Some(why);
+        }
+        let premature_validity = self.ca.as_ref().and_then(ClusterCa::premature_cert_validity);
+        if let Some(why) = why_not_valid_now(self.issued_validity()?, now_ms, RENEWAL_ADVICE) {
+            return Some(why);
+        }
+        why_not_valid_now(premature_validity?, now_ms, SELF_ISSUED_CERT_ADVICE)
     }
 
     /// Returns problems that will stop this node from working unless an operator acts.
     pub fn warnings(&self) -> Vec<String> {
         let now_ms = self.clock.wall().as_millis();
-        let expiring = self.issued_validity().filter(|own| now_ms < own.not_after_ms).and_then(|own| {
-            Some(format!(
-                "{}; {RENEWAL_ADVICE}",
-                expiry_warning("this node's certificate", issued_expiry(own), now_ms)?
-            ))
-        });
-        let key = self.tls.as_ref().and_then(PeerTls::file_config).map(|files| ("the private key", files.key_file));
-        let sealing = self.ca.as_ref().map(|ca| ("the sealing key", ca.sealing_key_file()));
-        let exposed = key.into_iter().chain(sealing).filter_map(|(what, path)| exposed_secret(what, &path));
-        self.renewal_reason().into_iter().chain(expiring).chain(exposed.map(|exposed| exposed.to_string())).collect()
+        let mut warnings = Vec::new();
+        warnings.extend(self.renewal_reason());
+        if let Some(validity) = self.issued_validity()
+            && now_ms < validity.not_after_ms
+            && let Some(warning) = expiry_warning("this node's certificate", issued_expiry(validity), now_ms)
+        {
+            warnings.push(format!("{warning}; {RENEWAL_ADVICE}"));
+        }
+        if let Some(files) = self.tls.as_ref().and_then(PeerTls::file_config)
+            && let Some(exposed) = exposed_secret("the private key", &files.key_file)
+        {
+            warnings.push(exposed.to_string());
+        }
+        if let Some(ca) = &self.ca
+            && let Some(exposed) = exposed_secret("the sealing key", &ca.sealing_key_file())
+        {
+            warnings.push(exposed.to_string());
+        }
+        warnings
     }
 
     /// Returns the end of this node's certificate of the cluster's own CA, if that should have been renewed. Files are a local fault.

@@ -117,20 +117,17 @@ impl ClusterCa {
         cert_lifetime: Duration,
         clock: Clock,
     ) -> ClusterCa {
-        let (unsealed_ca, rotation_blockers, premature_cert_validity) = Default::default();
-        let keys = Mutex::new(keys);
-        ClusterCa {
-            inner: Arc::new(Inner {
-                consensus,
-                tls,
-                cert_lifetime,
-                clock,
-                keys,
-                unsealed_ca,
-                rotation_blockers,
-                premature_cert_validity,
-            }),
-        }
+        let inner = Inner {
+            consensus,
+            tls,
+            cert_lifetime,
+            clock,
+            keys: Mutex::new(keys),
+            unsealed_ca: Mutex::default(),
+            rotation_blockers: Mutex::default(),
+            premature_cert_validity: Mutex::default(),
+        };
+        ClusterCa { inner: Arc::new(inner) }
     }
 
     pub fn consensus(&self) -> &Consensus {
@@ -145,7 +142,9 @@ impl ClusterCa {
     /// with a leader ends that suspicion, which must not return at each election.
     pub(super) fn premature_cert_validity(&self) -> Option<Validity> {
         let mut validity = lock(&self.inner.premature_cert_validity);
-        *validity = validity.filter(|_| !self.consensus().leader_contact().is_leader_known);
+        if validity.is_some() && self.consensus().leader_contact().is_leader_known {
+            *validity = None;
+        }
         *validity
     }
 
@@ -167,7 +166,7 @@ impl ClusterCa {
         let Some((value, index)) = view.cluster_record(CA_RECORD_KEY.as_bytes())? else { return Ok(None) };
         let record = CaRecord::decode(value)?;
         let record = match view.cluster_record(CROSS_CERTS_KEY.as_bytes())? {
-            Some((bridges, _)) => record.with_cross_certs(bridges)?,
+            Some((cross_certs, _)) => record.with_cross_certs(cross_certs)?,
             None => record,
         };
         Ok(Some(StoredCa { record, index: index.get() }))
@@ -176,8 +175,8 @@ impl ClusterCa {
     /// Returns the public key of the active CA, which join tokens pin; `None`: there is no CA.
     pub fn active_ca_pin(&self) -> Result<Option<[u8; 32]>, ClusterCaError> {
         let Some(StoredCa { record, .. }) = self.read_record()? else { return Ok(None) };
-        let facts = CertInfo::parse(&record.active().certificate).map_err(CaError::InvalidCertificate)?;
-        Ok(Some(facts.spki_sha256))
+        let info = CertInfo::parse(&record.active().certificate).map_err(CaError::InvalidCertificate)?;
+        Ok(Some(info.spki_sha256))
     }
 
     /// Returns the public key by which an agent recognizes every member. During a rotation it is that of the retiring
@@ -185,8 +184,8 @@ impl ClusterCa {
     pub fn pin_valid_for_all_members(&self) -> Result<Option<[u8; 32]>, ClusterCaError> {
         let Some(StoredCa { record, .. }) = self.read_record()? else { return Ok(None) };
         let trusted = record.in_stage(RotationStage::Retiring).unwrap_or_else(|| record.active());
-        let facts = CertInfo::parse(&trusted.certificate).map_err(CaError::InvalidCertificate)?;
-        Ok(Some(facts.spki_sha256))
+        let info = CertInfo::parse(&trusted.certificate).map_err(CaError::InvalidCertificate)?;
+        Ok(Some(info.spki_sha256))
     }
 
     /// Signs a certificate for this member. This node must have the sealing key.
@@ -208,14 +207,14 @@ impl ClusterCa {
     }
 
     fn unseal_cached(&self, generation: &CaGeneration) -> Result<Arc<Ca>, ClusterCaError> {
-        let print = fingerprint(&generation.certificate);
-        if let Some((kept, ca)) = lock(&self.inner.unsealed_ca).as_ref()
-            && *kept == print
+        let wanted_fingerprint = fingerprint(&generation.certificate);
+        if let Some((cached_fingerprint, ca)) = lock(&self.inner.unsealed_ca).as_ref()
+            && *cached_fingerprint == wanted_fingerprint
         {
             return Ok(Arc::clone(ca));
         }
         let ca = Arc::new(self.unseal(generation)?);
-        *lock(&self.inner.unsealed_ca) = Some((print, Arc::clone(&ca)));
+        *lock(&self.inner.unsealed_ca) = Some((wanted_fingerprint, Arc::clone(&ca)));
         Ok(ca)
     }
 
@@ -226,10 +225,15 @@ impl ClusterCa {
     /// Returns the sealing key with this id.
     pub(super) fn sealing_key(&self, id: SealingKeyId) -> Result<SealingKey, ClusterCaError> {
         let keys = lock(&self.inner.keys);
-        keys.find(id).cloned().ok_or_else(|| {
-            let add = || format!(", or add it to {}, which is managed outside of Konsul", keys.path().display());
-            ClusterCaError::NoSealingKey { id, hint: if keys.is_external() { add() } else { String::new() } }
-        })
+        if let Some(key) = keys.find(id) {
+            return Ok(key.clone());
+        }
+        let hint = if keys.is_external() {
+            format!(", or add it to {}, which is managed outside of Konsul", keys.path().display())
+        } else {
+            String::new()
+        };
+        Err(ClusterCaError::NoSealingKey { id, hint })
     }
 
     /// Returns the sealing keys that the record or sealed secrets need, and that this node lacks.
@@ -258,11 +262,11 @@ impl ClusterCa {
 
     /// Returns this node's certificate data, trusted CAs and sealing key ids.
     pub fn trust_state(&self) -> TrustState {
-        let own = self.inner.tls.own_cert();
+        let own_cert = self.inner.tls.own_cert();
         let keys = lock(&self.inner.keys);
         TrustState {
-            issuer_key_id: own.as_ref().and_then(|facts| facts.issuer_key_id.clone()).unwrap_or_default(),
-            not_after_ms: own.map_or(0, |facts| facts.validity.not_after_ms),
+            issuer_key_id: own_cert.as_ref().and_then(|info| info.issuer_key_id.clone()).unwrap_or_default(),
+            not_after_ms: own_cert.map_or(0, |info| info.validity.not_after_ms),
             root_fingerprints: self.inner.tls.roots().iter().map(fingerprint).collect(),
             sealing_key_ids: keys.ids(),
         }
@@ -291,8 +295,7 @@ impl ClusterCa {
 
     async fn serve(&self, from: &RequestingMember, request: CaRequest) -> CaResponse {
         // The handshake has compared the name in the certificate of a static peer with that of the member.
-        let is_static_peer = self.inner.tls.file_config().is_some()
-            && self.inner.consensus.member(from.node_id).is_some_and(|member| member.info.name == from.name);
+        let is_static_peer = self.inner.tls.file_config().is_some() && is_member(&self.inner.consensus, from);
         if !from.is_id_certified && !is_static_peer {
             let why = "the node's certificate does not contain its node id, so it was not issued by the cluster's own \
                        CA";
@@ -329,8 +332,7 @@ impl ClusterCa {
 
     /// Signs a new certificate for the node id and name that the connection proved, if a member still has them.
     fn renew_member_certificate(&self, from: &RequestingMember, csr: &[u8]) -> Result<SignedChain, ClusterCaError> {
-        let member = self.inner.consensus.member(from.node_id).filter(|member| member.info.name == from.name);
-        if member.is_none() {
+        if !is_member(&self.inner.consensus, from) {
             let why = format!("node {} ({:?}) is not a member of this cluster", from.node_id, from.name);
             return Err(ClusterCaError::Refused { why });
         }
@@ -376,10 +378,11 @@ impl ClusterCa {
     /// restored state is replaced, because its key was lost with the former cluster.
     pub async fn create_for_single_node(&self, files: &IdentityFiles) -> Result<(), ClusterCaError> {
         // Written before the certificate is stored: after a crash in between, the node has no certificate and starts again.
-        let credentials = self.create_record(self.read_record()?.map_or(0, |stored| stored.index)).await?;
+        let record_index = self.read_record()?.map_or(0, |stored| stored.index);
+        let credentials = self.create_record(record_index).await?;
         let files = files.clone();
-        let kept = credentials.clone();
-        run_blocking(move || files.store(&kept)).await?;
+        let to_store = credentials.clone();
+        run_blocking(move || files.store(&to_store)).await?;
         Ok(self.inner.tls.replace_credentials(&credentials)?)
     }
 
@@ -387,11 +390,11 @@ impl ClusterCa {
     pub(super) async fn create_record(&self, index: u64) -> Result<TlsCredentials, ClusterCaError> {
         let identity = self.inner.consensus.identity();
         let member = MemberId { cluster_id: identity.cluster_id, node_id: identity.node_id };
-        let first = Subject { member, name: identity.name.clone(), extra_host_names: Vec::new() };
+        let first_node = Subject { member, name: identity.name.clone(), extra_host_names: Vec::new() };
         let term = IssueTimeAndLifetime { now_ms: self.now_ms(), lifetime: self.inner.cert_lifetime };
         let this = self.clone();
-        let made = run_blocking(move || generate(&mut lock(&this.inner.keys), &first, term)).await;
-        let NewCa { record, node_tls_credentials } = made?;
+        let generated = run_blocking(move || generate(&mut lock(&this.inner.keys), &first_node, term)).await;
+        let NewCa { record, node_tls_credentials } = generated?;
         self.compare_and_set_record(&record, index).await?;
         Ok(node_tls_credentials)
     }
@@ -444,16 +447,17 @@ impl ClusterCa {
         if written.outcome { Ok(()) } else { Err(ClusterCaError::ConcurrentChange) }
     }
 
+    /// Returns a new sealing key, or the newest one if another program provides them.
     fn sealing_key_for_next_ca(&self) -> Result<SealingKey, ClusterCaError> {
         let mut keys = lock(&self.inner.keys);
-        match keys.newest() {
-            Some(newest) if keys.is_external() => Ok(newest.clone()),
-            Some(_) | None => {
-                let fresh = SealingKey::create()?;
-                keys.add(fresh.clone())?;
-                Ok(fresh)
-            }
+        if keys.is_external()
+            && let Some(newest) = keys.newest()
+        {
+            return Ok(newest.clone());
         }
+        let new_key = SealingKey::create()?;
+        keys.add(new_key.clone())?;
+        Ok(new_key)
     }
 
     /// Writes the record, if `index` is still that of its last change.
@@ -470,19 +474,27 @@ impl ClusterCa {
 
 /// Returns the hosts in a member's addresses, which clients use to reach it.
 pub(super) fn host_names_of(info: &NodeInfo) -> Vec<String> {
-    let host = |address: &str| {
-        let ca = address.split_once("://").map_or(address, |(_, rest)| rest).split('/').next()?;
-        let host = ca.rsplit_once(':').map_or(ca, |(host, _)| host);
-        let host = host.trim_start_matches('[').trim_end_matches(']');
-        (!host.is_empty()).then(|| host.to_owned())
-    };
-    let mut hosts: Vec<String> =
-        [&info.peer_address, &info.http_url].into_iter().filter_map(|address| host(address)).collect();
+    let addresses = [&info.peer_address, &info.http_url];
+    let mut hosts: Vec<String> = addresses.into_iter().filter_map(|address| host_of(address)).collect();
     hosts.dedup();
     hosts
+}
+
+/// Returns the host in a URL or in `host:port`, without the brackets of an IPv6 address.
+fn host_of(address: &str) -> Option<String> {
+    let without_scheme = address.split_once("://").map_or(address, |(_scheme, rest)| rest);
+    let host_and_port = without_scheme.split('/').next()?;
+    let host = host_and_port.rsplit_once(':').map_or(host_and_port, |(host, _port)| host);
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    if host.is_empty() { None } else { Some(host.to_owned()) }
 }
 
 /// Runs work on a blocking thread: it syncs files, which would delay a thread that serves peers.
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.expect("it neither panics nor is it cancelled")
+}
+
+/// Returns whether a member has both the node id and the name of this client.
+fn is_member(consensus: &Consensus, client: &RequestingMember) -> bool {
+    consensus.member(client.node_id).is_some_and(|member| member.info.name == client.name)
 }

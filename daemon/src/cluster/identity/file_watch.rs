@@ -1,7 +1,7 @@
 //! Decides when certificate files are read again.
 //!
 //! The files are checked at regular intervals. Notifications of the kernel would arrive sooner, but not for every file system,
-//! not for a link whose target is replaced, and not after a watched directory was replaced. Checking three inodes every
+//! not for a symbolic link whose target is replaced, and not after a watched directory was replaced. Checking three inodes every
 //! two seconds costs almost nothing and misses no change.
 
 use crate::metrics::{Metrics, ReloadMetrics, ReloadedPart};
@@ -29,17 +29,21 @@ pub struct FileStamp(Vec<Option<[i128; 7]>>);
 
 impl FileStamp {
     pub(super) fn of<'p>(paths: impl IntoIterator<Item = &'p PathBuf>) -> FileStamp {
-        let of_file = |path| {
-            let found = std::fs::metadata(path).ok()?;
-            let dev = found.dev();
-            let ino = found.ino();
-            let size = found.size();
-            let times = [found.mtime(), found.mtime_nsec(), found.ctime(), found.ctime_nsec()].map(i128::from);
-            let [mtime, mtime_nsec, ctime, ctime_nsec] = times;
-            Some([dev.into(), ino.into(), size.into(), mtime, mtime_nsec, ctime, ctime_nsec])
-        };
-        FileStamp(paths.into_iter().map(of_file).collect())
+        FileStamp(paths.into_iter().map(|path| stamp_of_file(path)).collect())
     }
+}
+
+fn stamp_of_file(path: &Path) -> Option<[i128; 7]> {
+    let file = std::fs::metadata(path).ok()?;
+    Some([
+        file.dev().into(),
+        file.ino().into(),
+        file.size().into(),
+        file.mtime().into(),
+        file.mtime_nsec().into(),
+        file.ctime().into(),
+        file.ctime_nsec().into(),
+    ])
 }
 
 /// The changes of one set of files.
@@ -63,13 +67,14 @@ impl FileWatch {
 
     /// Returns whether the files have to be read. Refused files always do, because they can become usable without a change: the clock of the
     /// CA may be ahead, or their directory may get other permissions.
-    pub(super) fn is_due(&mut self, now: &FileStamp) -> bool {
-        let is_quiet = std::mem::replace(&mut self.at_last_poll, now.clone()) == *now;
-        is_quiet && (self.last_error.is_some() || self.in_use != *now)
+    pub(super) fn is_due(&mut self, current: &FileStamp) -> bool {
+        let is_stable = self.at_last_poll == *current;
+        self.at_last_poll = current.clone();
+        is_stable && (self.last_error.is_some() || self.in_use != *current)
     }
 
-    pub(super) fn record_accepted(&mut self, read: FileStamp) {
-        self.in_use = read;
+    pub(super) fn record_accepted(&mut self, stamp: FileStamp) {
+        self.in_use = stamp;
         self.last_error = None;
         self.metrics.count_reload(ReloadedPart::Certificates, true);
     }

@@ -102,16 +102,16 @@ impl IdentityFiles {
     }
 
     /// Stores the identity of this node, in place of any earlier one.
-    pub fn store(&self, material: &TlsCredentials) -> Result<(), IdentityError> {
+    pub fn store(&self, credentials: &TlsCredentials) -> Result<(), IdentityError> {
         durable::create_dir_all(&self.dir).map_err(IdentityError::Write)?;
-        self.store_roots(&material.roots)?;
-        let new = encode_pem("PRIVATE KEY", material.key.secret_der());
-        let old = read_if_exists(&self.key_path())?.unwrap_or_default();
-        let both = [new.as_bytes(), &old].concat();
-        durable::write(&self.key_path(), &both).map_err(IdentityError::Write)?;
-        durable::write(&self.chain_path(), certificates_to_pem(&material.chain).as_bytes())
+        self.store_roots(&credentials.roots)?;
+        let new_key_pem = encode_pem("PRIVATE KEY", credentials.key.secret_der());
+        let old_key_pem = read_if_exists(&self.key_path())?.unwrap_or_default();
+        let both_keys = [new_key_pem.as_bytes(), &old_key_pem].concat();
+        durable::write(&self.key_path(), &both_keys).map_err(IdentityError::Write)?;
+        durable::write(&self.chain_path(), certificates_to_pem(&credentials.chain).as_bytes())
             .map_err(IdentityError::Write)?;
-        durable::write(&self.key_path(), new.as_bytes()).map_err(IdentityError::Write)
+        durable::write(&self.key_path(), new_key_pem.as_bytes()).map_err(IdentityError::Write)
     }
 
     /// Deletes the identity of this node. Its id was lost with its data, and it will get another one when it joins.
@@ -187,12 +187,12 @@ fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
 
 /// Parses certificates. Returns an error if there is none.
 fn parse_certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    let found = CertificateDer::pem_slice_iter(bytes).collect::<Result<Vec<_>, _>>();
-    let found = found.map_err(|source| IdentityError::NotPem { path: path.to_owned(), source })?;
-    if found.is_empty() {
+    let certificates = CertificateDer::pem_slice_iter(bytes).collect::<Result<Vec<_>, _>>();
+    let certificates = certificates.map_err(|source| IdentityError::NotPem { path: path.to_owned(), source })?;
+    if certificates.is_empty() {
         return Err(IdentityError::NoCertificate { path: path.to_owned() });
     }
-    Ok(found)
+    Ok(certificates)
 }
 
 fn key_matches(key: &PrivateKeyDer<'_>, leaf: &CertInfo) -> bool {

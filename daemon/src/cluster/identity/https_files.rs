@@ -19,7 +19,11 @@ pub fn https_expiry_warning(tls: &ApiServerTls, now_ms: u64) -> Option<String> {
 
 /// Keeps the files of these ports, their gauge and their fault current. The first port uses all files that the others use.
 pub async fn watch_https_files(ports: Vec<ApiServerTls>, metrics: Metrics, faults: LocalFaults, clock: Clock) {
-    let Some(first) = ports.first().filter(|first| first.paths().next().is_some()).cloned() else { return };
+    let Some(first) = ports.first().cloned() else { return };
+    let uses_files = first.paths().next().is_some();
+    if !uses_files {
+        return;
+    }
     let mut watch = FileWatch::new(FileStamp::of(first.paths()), &metrics);
     loop {
         if let Some(expiry) = first_file_expiry(&first.file_chain()) {

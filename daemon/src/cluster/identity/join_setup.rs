@@ -95,16 +95,16 @@ impl JoinPrerequisites {
 
     /// Returns when other nodes can join. A failure leaves the node unchanged, and the next call tries again.
     pub async fn ensure_joinable(&self) -> Result<(), JoinPrerequisitesError> {
-        let missing = Arc::clone(&self.pending);
-        self.run_detached(async move { run_pending_setup(&mut *missing.lock().await).await }).await
+        let pending = Arc::clone(&self.pending);
+        self.run_detached(async move { run_pending_setup(&mut *pending.lock().await).await }).await
     }
 
     /// Returns when the cluster has a CA, which is also needed to seal secrets. Other nodes cannot join yet. A node with certificate files
     /// gets its CA only for a join token, like static peers, because the CA changes which nodes it admits.
     pub async fn ensure_ca(&self) -> Result<(), JoinPrerequisitesError> {
-        let missing = Arc::clone(&self.pending);
+        let pending = Arc::clone(&self.pending);
         self.run_detached(async move {
-            match &*missing.lock().await {
+            match &*pending.lock().await {
                 Some(JoinPrerequisitesDeps { ca, files, .. }) if !ca.tls().lacks_join_tokens() => {
                     ensure_ca(ca, files).await
                 }
@@ -137,23 +137,23 @@ async fn ensure_ca(ca: &ClusterCa, files: &IdentityFiles) -> Result<(), JoinPrer
     Ok(ca.create_for_single_node(files).await?)
 }
 
-async fn run_pending_setup(missing: &mut Option<JoinPrerequisitesDeps>) -> Result<(), JoinPrerequisitesError> {
-    let Some(JoinPrerequisitesDeps { ca, files, port, advertise, address_file }) = missing else { return Ok(()) };
+async fn run_pending_setup(pending: &mut Option<JoinPrerequisitesDeps>) -> Result<(), JoinPrerequisitesError> {
+    let Some(JoinPrerequisitesDeps { ca, files, port, advertise, address_file }) = pending else { return Ok(()) };
     // From its next start on, the node requires this of its files.
     if let Some(config) = ca.tls().file_config() {
         PeerTls::open_for_host(config, &ca.consensus().identity().name)?;
     }
     // The port comes first, because opening it is most likely to fail. If a later step fails, it is closed again.
-    let (bound, at) = port.bind()?;
-    let rpc = local_address::advertised_address(advertise.as_deref(), at, None)?;
+    let (new_listener, port_address) = port.bind()?;
+    let rpc = local_address::advertised_address(advertise.as_deref(), port_address, None)?;
     durable::write(address_file, rpc.as_bytes())?;
     ensure_ca(ca, files).await?;
     if !ca.consensus().announcer().change_address(&rpc, ADDRESS_WRITE_TIMEOUT).await {
         return Err(JoinPrerequisitesError::AddressNotCommitted);
     }
     tracing::info!(%rpc, "other nodes can now join this one");
-    if let Some(JoinPrerequisitesDeps { port: PeerPort::Closed { inherited_listener, serve, .. }, .. }) = missing.take()
-        && let Some(listener) = bound.or(inherited_listener)
+    if let Some(JoinPrerequisitesDeps { port: PeerPort::Closed { inherited_listener, serve, .. }, .. }) = pending.take()
+        && let Some(listener) = new_listener.or(inherited_listener)
     {
         serve(listener);
     }
@@ -164,7 +164,7 @@ impl PeerPort {
     /// Opens the port unless it is open already. Returns the new listener, if any, and the address of the port.
     fn bind(&self) -> Result<(Option<TcpListener>, SocketAddr), JoinPrerequisitesError> {
         let (listen, inherited_listener) = match self {
-            PeerPort::Open(at) => return Ok((None, *at)),
+            PeerPort::Open(local_address) => return Ok((None, *local_address)),
             PeerPort::Closed { listen, inherited_listener, .. } => (*listen, inherited_listener),
         };
         let failed = |source| JoinPrerequisitesError::Listen { address: listen, source };
@@ -172,7 +172,7 @@ impl PeerPort {
             return Ok((None, inherited_listener.local_addr().map_err(failed)?));
         }
         let bound = open_port(listen, false).map_err(failed)?;
-        let at = bound.local_addr().map_err(failed)?;
-        Ok((Some(bound), at))
+        let local_address = bound.local_addr().map_err(failed)?;
+        Ok((Some(bound), local_address))
     }
 }

@@ -11,12 +11,12 @@ use super::files::{IdentityError, IdentityFiles};
 use super::message::{CaRequest, CaResponse, SignedChain};
 use super::secret_sealer::SecretSealer;
 use super::validity::{CA_WARNING_PERIOD_MS, issued_expiry};
-use crate::cluster::ca::{self, CaError, CaRecord, RotationStage};
+use crate::cluster::ca::{self, CaError, CaRecord, RotationStage, SealingKeyId};
 use crate::metrics::{CertificateExpiry, CertificateMetric, IdentityMetrics};
+use crate::raft::Peer;
 use crate::storage::Identity;
 use crate::telemetry::{chain, events};
 use crate::tls::{CertIdentity, CertInfo, MemberId, TlsCredentials, TlsError, Validity};
-use konsul_state::VERSION_OF_SESSIONS;
 use rand::RngExt;
 use rustls::pki_types::CertificateDer;
 use std::time::Duration;
@@ -91,10 +91,10 @@ impl CertificateRenewer {
 
     /// Checks the identity at intervals, and renews what is due, until `stop`.
     pub async fn run(mut self, stop: CancellationToken) {
-        let usual = (self.ca.cert_lifetime() / 100).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
+        let usual_interval = (self.ca.cert_lifetime() / 100).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
         let start = Instant::now();
         while !stop.is_cancelled() {
-            let pause = if start.elapsed() < STARTUP_FAST_POLL_PERIOD { POLL_INTERVAL_MIN } else { usual };
+            let pause = if start.elapsed() < STARTUP_FAST_POLL_PERIOD { POLL_INTERVAL_MIN } else { usual_interval };
             stop.run_until_cancelled(self.poll()).await;
             stop.run_until_cancelled(tokio::time::sleep(pause)).await;
         }
@@ -118,21 +118,22 @@ impl CertificateRenewer {
     }
 
     fn expiries(&self) -> Vec<(CertificateMetric, CertificateExpiry)> {
-        let own = self.ca.tls().own_cert().map(|facts| (CertificateMetric::Node, issued_expiry(facts.validity)));
-        let stored = self.ca.read_record().ok().flatten();
-        let authorities = stored.iter().flat_map(|stored| stored.record.generations()).filter_map(|generation| {
-            let which = match generation.stage {
+        let mut expiries = Vec::new();
+        if let Some(own_cert) = self.ca.tls().own_cert() {
+            expiries.push((CertificateMetric::Node, issued_expiry(own_cert.validity)));
+        }
+        let Ok(Some(stored)) = self.ca.read_record() else { return expiries };
+        let warning_period = Duration::from_millis(CA_WARNING_PERIOD_MS);
+        for generation in stored.record.generations() {
+            let Ok(ca) = CertInfo::parse(&generation.certificate) else { continue };
+            let metric = match generation.stage {
                 RotationStage::Active => CertificateMetric::Authority,
                 RotationStage::Next => CertificateMetric::NextAuthority,
                 RotationStage::Retiring => CertificateMetric::RetiringAuthority,
             };
-            let not_after_ms = CertInfo::parse(&generation.certificate).ok()?.validity.not_after_ms;
-            Some((
-                which,
-                CertificateExpiry { not_after_ms, warning_period: Duration::from_millis(CA_WARNING_PERIOD_MS) },
-            ))
-        });
-        own.into_iter().chain(authorities).collect()
+            expiries.push((metric, CertificateExpiry { not_after_ms: ca.validity.not_after_ms, warning_period }));
+        }
+        expiries
     }
 
     /// Writes the record of a new cluster into the replicated state. Until then it is in a file of the node that formed the cluster.
@@ -168,20 +169,23 @@ impl CertificateRenewer {
         }
         let tls = self.ca.tls();
         let roots = record.roots();
-        let bridges = record.cross_cert_chain();
-        let Some(mut material) = tls.credentials() else { return };
-        if material.roots == roots && material.cross_signed == bridges {
+        let cross_certs = record.cross_cert_chain();
+        let Some(mut credentials) = tls.credentials() else { return };
+        if credentials.roots == roots && credentials.cross_signed == cross_certs {
             return;
         }
-        (material.roots, material.cross_signed) = (roots, bridges);
+        credentials.roots = roots;
+        credentials.cross_signed = cross_certs;
         // Stored on disk first, so that a restart does not lose the CAs that are in use.
-        let kept = self.files.store_roots(&material.roots);
-        if let Err(error) = kept {
+        if let Err(error) = self.files.store_roots(&credentials.roots) {
             return self.log_error(&error);
         }
-        match tls.replace_credentials(&material) {
+        match tls.replace_credentials(&credentials) {
             Ok(()) => {
-                tracing::info!(authorities = material.roots.len(), "the trusted certificate authorities have changed")
+                tracing::info!(
+                    authorities = credentials.roots.len(),
+                    "the trusted certificate authorities have changed"
+                )
             }
             Err(error) => self.log_error(&error),
         }
@@ -205,71 +209,78 @@ impl CertificateRenewer {
         others.sort_by_key(|member| !member.is_leader);
         for id in lacking {
             for other in &others {
-                match self.ca.call(&other.peer, &CaRequest::GetSealingKey { id }).await {
-                    Ok(CaResponse::SealingKey(key)) if key.id() == id => match self.ca.add_key(key) {
-                        Ok(()) => {
-                            tracing::info!(key = %id, from = %other.peer.info.name, "sealing key received");
-                            break;
-                        }
-                        Err(error) => self.log_error(&error),
-                    },
-                    Ok(CaResponse::Refused { why }) => tracing::debug!(key = %id, %why, "no sealing key"),
-                    Ok(_other) => tracing::warn!(key = %id, from = %other.peer.info.name, "another key was sent"),
-                    Err(error) => tracing::debug!(key = %id, error = chain(&error), "no sealing key"),
+                if self.fetch_sealing_key(id, &other.peer).await {
+                    break;
                 }
             }
         }
     }
 
+    /// Requests a sealing key from one member. Returns whether this node has stored it.
+    async fn fetch_sealing_key(&mut self, id: SealingKeyId, member: &Peer) -> bool {
+        match self.ca.call(member, &CaRequest::GetSealingKey { id }).await {
+            Ok(CaResponse::SealingKey(key)) if key.id() == id => match self.ca.add_key(key) {
+                Ok(()) => {
+                    tracing::info!(key = %id, from = %member.info.name, "sealing key received");
+                    return true;
+                }
+                Err(error) => self.log_error(&error),
+            },
+            Ok(CaResponse::Refused { why }) => tracing::debug!(key = %id, %why, "no sealing key"),
+            Ok(_other) => tracing::warn!(key = %id, from = %member.info.name, "another key was sent"),
+            Err(error) => tracing::debug!(key = %id, error = chain(&error), "no sealing key"),
+        }
+        false
+    }
+
     async fn renew_if_due(&mut self, record: &CaRecord) {
         let now_ms = self.ca.now_ms();
-        let Some(own) = self.ca.tls().own_cert() else { return self.issue_first_certificate(record).await };
+        let Some(own_cert) = self.ca.tls().own_cert() else { return self.issue_first_certificate(record).await };
         if Instant::now() < self.retry_at {
             return;
         }
-        let due = renewal_urgency(
-            &own,
-            record,
-            RenewalTiming { now_ms, lifetime: self.ca.cert_lifetime(), jitter_factor: self.jitter_factor },
-        );
-        let due = if due == RenewalDue::No && self.cert_lacks_host_names(&own) { RenewalDue::Soon } else { due };
-        if due == RenewalDue::No {
+        let timing = RenewalTiming { now_ms, lifetime: self.ca.cert_lifetime(), jitter_factor: self.jitter_factor };
+        let due = renewal_urgency(&own_cert, record, timing);
+        if due == RenewalDue::No && !self.cert_lacks_host_names(&own_cert) {
             return;
         }
-        let renewed = match (self.renew(record).await, due) {
-            // A certificate that is invalid, or will be soon, does not wait for a leader: there may be none for that reason.
-            (Err(RenewError::CallLeader(why)), RenewalDue::Urgent) => {
-                tracing::warn!(
-                    error = chain(&why),
-                    "no leader renewed this node's certificate in time, so the node issues one for itself"
-                );
-                self.issue_own_certificate(record).inspect(|_| {
-                    if now_ms < own.validity.not_before_ms {
-                        self.ca.record_premature_cert(own.validity);
-                    }
-                })
+        let mut renewed = self.renew(record).await;
+        // A certificate that is invalid, or will be soon, does not wait for a leader: there may be none for that reason.
+        if due == RenewalDue::Urgent
+            && let Err(RenewError::CallLeader(why)) = &renewed
+        {
+            tracing::warn!(
+                error = chain(why),
+                "no leader renewed this node's certificate in time, so the node issues one for itself"
+            );
+            renewed = self.issue_own_certificate(record);
+            if renewed.is_ok() && now_ms < own_cert.validity.not_before_ms {
+                self.ca.record_premature_cert(own_cert.validity);
             }
-            (renewed, RenewalDue::No | RenewalDue::Soon | RenewalDue::Urgent) => renewed,
-        };
+        }
         match renewed {
-            Ok(until) => {
-                self.metrics.count_renewal(true);
-                self.last_logged = None;
-                self.jitter_factor = jitter();
-                tracing::info!(valid_until = crate::tls::format_date(until.not_after_ms), "certificate renewed");
-            }
-            Err(error) => {
-                self.metrics.count_renewal(false);
-                self.last_requested_host_names.clear();
-                let pause = (self.ca.cert_lifetime() / 20).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX).mul_f64(jitter());
-                self.retry_at = Instant::now() + pause;
-                let text = chain(&error);
-                if self.last_logged.as_ref() != Some(&text) {
-                    let message_id = events::CERTIFICATE_NOT_RENEWED;
-                    tracing::warn!(message_id, error = text, "the certificate was not renewed; the node tries again");
-                    self.last_logged = Some(text);
-                }
-            }
+            Ok(validity) => self.record_renewal(validity),
+            Err(error) => self.schedule_retry(&error),
+        }
+    }
+
+    fn record_renewal(&mut self, validity: Validity) {
+        self.metrics.count_renewal(true);
+        self.last_logged = None;
+        self.jitter_factor = jitter();
+        tracing::info!(valid_until = crate::tls::format_date(validity.not_after_ms), "certificate renewed");
+    }
+
+    fn schedule_retry(&mut self, error: &RenewError) {
+        self.metrics.count_renewal(false);
+        self.last_requested_host_names.clear();
+        let pause = (self.ca.cert_lifetime() / 20).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX).mul_f64(jitter());
+        self.retry_at = Instant::now() + pause;
+        let text = chain(error);
+        if self.last_logged.as_ref() != Some(&text) {
+            let message_id = events::CERTIFICATE_NOT_RENEWED;
+            tracing::warn!(message_id, error = text, "the certificate was not renewed; the node tries again");
+            self.last_logged = Some(text);
         }
     }
 
@@ -292,18 +303,15 @@ impl CertificateRenewer {
         }
     }
 
-    /// Returns whether this node's certificate lacks the addresses that clients use, and a new one can contain them. Leaders before
-    /// cluster version 3 write no addresses. A new certificate is requested only once for the same addresses.
+    /// Returns whether this node's certificate lacks the addresses that clients use. A new certificate is requested only once for the
+    /// same addresses.
     fn cert_lacks_host_names(&mut self, own: &CertInfo) -> bool {
         let consensus = self.ca.consensus();
         // The leader writes the address that it knows for this node, which is the old one until it has learned of a change.
         let Some(member) = consensus.member(consensus.identity().node_id) else { return false };
         let hosts = host_names_of(&member.info);
-        let lacks = hosts.iter().any(|host| !own.hosts.contains(host));
-        if !lacks
-            || hosts == self.last_requested_host_names
-            || consensus.cluster_version().is_ok_and(|version| version < VERSION_OF_SESSIONS)
-        {
+        let has_all_hosts = hosts.iter().all(|host| own.hosts.contains(host));
+        if has_all_hosts || hosts == self.last_requested_host_names {
             return false;
         }
         self.last_requested_host_names = hosts;
@@ -335,18 +343,20 @@ impl CertificateRenewer {
     ) -> Result<Validity, RenewError> {
         let leaf =
             signed.chain.first().and_then(|leaf| CertInfo::parse(leaf).ok()).ok_or(RenewError::WrongCertificate)?;
-        let known = record.generations().iter().any(|generation| signed_by(&leaf, &generation.certificate));
+        let is_from_known_ca = record.generations().iter().any(|generation| signed_by(&leaf, &generation.certificate));
         let Identity { cluster_id, node_id, name, .. } = self.ca.consensus().identity().clone();
-        if leaf.identity != Some(CertIdentity { name, member: Some(MemberId { cluster_id, node_id }) }) || !known {
+        if leaf.identity != Some(CertIdentity { name, member: Some(MemberId { cluster_id, node_id }) })
+            || !is_from_known_ca
+        {
             return Err(RenewError::WrongCertificate);
         }
         let tls = self.ca.tls();
         let roots = record.roots();
         let cross_signed = record.cross_cert_chain();
-        let material = TlsCredentials { chain: signed.chain, key, roots, cross_signed };
+        let credentials = TlsCredentials { chain: signed.chain, key, roots, cross_signed };
         // Used before it is stored, so that a key that does not match never ends up in the files.
-        tls.replace_credentials(&material).map_err(RenewError::Install)?;
-        self.files.store(&material).map_err(RenewError::Store)?;
+        tls.replace_credentials(&credentials).map_err(RenewError::Install)?;
+        self.files.store(&credentials).map_err(RenewError::Store)?;
         Ok(leaf.validity)
     }
 
@@ -397,13 +407,17 @@ fn renewal_urgency(
     let Validity { not_before_ms, not_after_ms } = own.validity;
     // Leaders of earlier releases date certificates back less. For their certificates, the whole length is the life.
     let lifetime = ca::lifetime_of(own.validity).max(own.validity.length().min(lifetime));
-    let left = Duration::from_millis(not_after_ms.saturating_sub(now_ms));
-    if left < lifetime / 10 || now_ms < not_before_ms {
+    let time_left = Duration::from_millis(not_after_ms.saturating_sub(now_ms));
+    if time_left < lifetime / 10 || now_ms < not_before_ms {
         return RenewalDue::Urgent;
     }
-    let rotated = !signed_by(own, &record.active().certificate);
-    let enough = (lifetime / 3).max(RENEW_MARGIN_MIN.min(lifetime / 2));
-    if rotated || left < enough.mul_f64(jitter_factor) { RenewalDue::Soon } else { RenewalDue::No }
+    let is_from_other_ca = !signed_by(own, &record.active().certificate);
+    let renewal_threshold = (lifetime / 3).max(RENEW_MARGIN_MIN.min(lifetime / 2));
+    if is_from_other_ca || time_left < renewal_threshold.mul_f64(jitter_factor) {
+        RenewalDue::Soon
+    } else {
+        RenewalDue::No
+    }
 }
 
 #[cfg(test)]

@@ -39,10 +39,10 @@ impl ClusterCa {
             return Ok(());
         }
         let step = next_step(&record, &self.poll_members().await);
-        let (changed, what) = match step {
+        let (changed, log_message) = match step {
             Step::Nothing => return Ok(()),
-            Step::Wait(waiting) => {
-                self.set_rotation_blockers(waiting);
+            Step::Wait(blockers) => {
+                self.set_rotation_blockers(blockers);
                 return Ok(());
             }
             Step::ActivateNextCa => {
@@ -59,7 +59,7 @@ impl ClusterCa {
         };
         self.set_rotation_blockers(Vec::new());
         self.compare_and_set_record(&changed, index).await?;
-        tracing::info!(authority = changed.active().number, "{what}");
+        tracing::info!(authority = changed.active().number, "{log_message}");
         Ok(())
     }
 
@@ -90,60 +90,66 @@ pub async fn needs_sealing_key_of(ca: &ClusterCa, node_id: u64) -> bool {
     let (leaving, others): (Vec<_>, Vec<_>) =
         ca.poll_members().await.into_iter().partition(|member| member.node_id == node_id);
     let may_have_key = leaving.iter().any(|member| member.state.is_err() || member.has_key_of(active));
-    may_have_key && !others.is_empty() && !others.iter().any(|member| member.has_key_of(active))
+    let do_others_lack_key = !others.is_empty() && others.iter().all(|member| !member.has_key_of(active));
+    may_have_key && do_others_lack_key
 }
 
 fn next_step(record: &CaRecord, members: &[MemberTrustReport]) -> Step {
     if let Some(next) = record.in_stage(RotationStage::Next) {
-        let heard = members.iter().all(|seen| seen.state.is_ok());
-        let held = members.iter().any(|seen| seen.has_key_of(next));
-        if heard && !held {
+        let have_all_answered = members.iter().all(|member| member.state.is_ok());
+        let has_any_the_key = members.iter().any(|member| member.has_key_of(next));
+        if have_all_answered && !has_any_the_key {
             return Step::Abort;
         }
-        return step_if_all_ready(members, |seen, shown| seen.why_not_ready_for(shown, next), Step::ActivateNextCa);
+        let blockers = find_blockers(members, |state| why_not_ready_for(state, next));
+        return if blockers.is_empty() { Step::ActivateNextCa } else { Step::Wait(blockers) };
     }
     if record.in_stage(RotationStage::Retiring).is_some() {
-        return step_if_all_ready(
-            members,
-            |_, shown| why_not_on_active_ca(shown, record.active()),
-            Step::RemoveRetiringCa,
-        );
+        let blockers = find_blockers(members, |state| why_not_on_active_ca(state, record.active()));
+        return if blockers.is_empty() { Step::RemoveRetiringCa } else { Step::Wait(blockers) };
     }
     Step::Nothing
 }
 
-fn step_if_all_ready(
+/// Returns the members that do not answer, and those for which `why_not_ready` returns a reason.
+fn find_blockers(
     members: &[MemberTrustReport],
-    lacks: impl Fn(&MemberTrustReport, &TrustState) -> Option<String>,
-    step: Step,
-) -> Step {
-    let waiting = members.iter().filter_map(|seen| {
-        let why = match &seen.state {
-            Ok(shown) => lacks(seen, shown)?,
-            Err(why) => format!("it does not answer: {why}"),
+    why_not_ready: impl Fn(&TrustState) -> Option<String>,
+) -> Vec<RotationBlocker> {
+    let mut blockers = Vec::new();
+    for member in members {
+        let reason = match &member.state {
+            Ok(state) => why_not_ready(state),
+            Err(why) => Some(format!("it does not answer: {why}")),
         };
-        Some(RotationBlocker { node_id: seen.node_id, name: seen.name.clone(), why })
-    });
-    let waiting: Vec<RotationBlocker> = waiting.collect();
-    if waiting.is_empty() { step } else { Step::Wait(waiting) }
+        if let Some(why) = reason {
+            blockers.push(RotationBlocker { node_id: member.node_id, name: member.name.clone(), why });
+        }
+    }
+    blockers
 }
 
-fn why_not_on_active_ca(shown: &TrustState, active: &CaGeneration) -> Option<String> {
-    let key = CertInfo::parse(&active.certificate).ok().and_then(|facts| facts.key_id);
-    (key.as_deref() != Some(shown.issuer_key_id.as_slice()))
-        .then(|| format!("its certificate is not from CA {} yet", active.number))
+fn why_not_ready_for(state: &TrustState, next: &CaGeneration) -> Option<String> {
+    if !state.root_fingerprints.contains(&fingerprint(&next.certificate)) {
+        return Some(format!("it does not trust CA {} yet", next.number));
+    }
+    if !state.sealing_key_ids.contains(&next.sealing_key_id) {
+        return Some(format!("it lacks sealing key {}", next.sealing_key_id));
+    }
+    None
+}
+
+fn why_not_on_active_ca(state: &TrustState, active: &CaGeneration) -> Option<String> {
+    let active_key_id = CertInfo::parse(&active.certificate).ok().and_then(|info| info.key_id);
+    if active_key_id.as_deref() == Some(state.issuer_key_id.as_slice()) {
+        return None;
+    }
+    Some(format!("its certificate is not from CA {} yet", active.number))
 }
 
 impl MemberTrustReport {
     fn has_key_of(&self, generation: &CaGeneration) -> bool {
-        self.state.as_ref().is_ok_and(|shown| shown.sealing_key_ids.contains(&generation.sealing_key_id))
-    }
-
-    fn why_not_ready_for(&self, shown: &TrustState, next: &CaGeneration) -> Option<String> {
-        if !shown.root_fingerprints.contains(&fingerprint(&next.certificate)) {
-            return Some(format!("it does not trust CA {} yet", next.number));
-        }
-        (!self.has_key_of(next)).then(|| format!("it lacks sealing key {}", next.sealing_key_id))
+        self.state.as_ref().is_ok_and(|state| state.sealing_key_ids.contains(&generation.sealing_key_id))
     }
 }
 

@@ -47,14 +47,15 @@ impl SecretSealer {
     /// Seals a secret. The same `purpose` is required to open it.
     pub async fn seal(&self, secret: &[u8], purpose: &[u8]) -> Result<Vec<u8>, ClusterCaError> {
         for _ in 0..SEAL_ATTEMPTS_MAX {
-            let known = self.read_data_keys()?;
-            if let Some(newest) = known.keys.last() {
+            let data_keys = self.read_data_keys()?;
+            if let Some(newest) = data_keys.keys.last() {
+                let data_key = self.unseal_data_key(newest, self.cluster_id())?;
                 let mut sealed = Writer::new();
                 sealed.u64(newest.number);
-                sealed.raw(&self.unseal_data_key(newest, self.cluster_id())?.seal(secret, purpose)?);
+                sealed.raw(&data_key.seal(secret, purpose)?);
                 return Ok(sealed.into_vec());
             }
-            match self.reseal_and_add_data_key(&known).await {
+            match self.reseal_and_add_data_key(&data_keys).await {
                 Ok(()) | Err(ClusterCaError::ConcurrentChange) => {}
                 Err(error) => return Err(error),
             }
@@ -79,14 +80,14 @@ impl SecretSealer {
 
     fn unseal_with(
         &self,
-        known: &DataKeys,
+        data_keys: &DataKeys,
         cluster_id: [u8; 16],
         sealed: &[u8],
         purpose: &[u8],
     ) -> Result<Vec<u8>, ClusterCaError> {
         let mut from = Reader::new(sealed);
         let number = from.u64("data key number")?;
-        let key = known.keys.iter().find(|key| key.number == number);
+        let key = data_keys.keys.iter().find(|key| key.number == number);
         let key = self.unseal_data_key(key.ok_or(ClusterCaError::NoDataKey { number })?, cluster_id)?;
         Ok(key.unseal(from.rest(), purpose)?)
     }
@@ -99,42 +100,37 @@ impl SecretSealer {
     /// Seals the data keys again after the CA's sealing key has changed. Runs on the leader.
     pub async fn reseal_if_rotated(&self) -> Result<(), ClusterCaError> {
         let Some(StoredCa { record, .. }) = self.0.read_record()? else { return Ok(()) };
-        let known = self.read_data_keys()?;
-        let Some(newest) = known.keys.last().filter(|key| key.sealing_key_id != record.active().sealing_key_id) else {
+        let data_keys = self.read_data_keys()?;
+        let Some(newest) = data_keys.keys.last() else { return Ok(()) };
+        if newest.sealing_key_id == record.active().sealing_key_id {
             return Ok(());
-        };
-        match self.reseal_and_add_data_key(&known).await {
+        }
+        match self.reseal_and_add_data_key(&data_keys).await {
             // The state was restored from a cluster whose sealing key is lost. The old secrets can no longer be decrypted.
             Err(ClusterCaError::NoSealingKey { id, .. })
                 if record.generations().iter().all(|generation| generation.sealing_key_id != id) =>
             {
                 tracing::warn!(key = %id, "a sealing key is lost, so the secrets of existing access tokens cannot be \
                                            displayed");
-                let fresh = self.new_data_key(newest.number + 1, &self.active_sealing_key()?)?;
-                self.write_data_keys(vec![fresh], known.index).await
+                let fresh = new_data_key(self.cluster_id(), newest.number + 1, &self.active_sealing_key()?)?;
+                self.write_data_keys(vec![fresh], data_keys.index).await
             }
             renewed => renewed,
         }
     }
 
     /// Seals the data keys with the current sealing key, and adds a new one.
-    async fn reseal_and_add_data_key(&self, known: &DataKeys) -> Result<(), ClusterCaError> {
-        let under = self.active_sealing_key()?;
+    async fn reseal_and_add_data_key(&self, data_keys: &DataKeys) -> Result<(), ClusterCaError> {
+        let sealing_key = self.active_sealing_key()?;
         let mut keys = Vec::new();
-        for key in &known.keys {
-            let sealed_key = under.seal(
-                &self.unseal_data_key(key, self.cluster_id())?.to_bytes(),
-                &associated_data(self.cluster_id(), key.number),
-            )?;
-            keys.push(DataKey { number: key.number, sealing_key_id: under.id(), sealed_key });
+        for key in &data_keys.keys {
+            let data_key = self.unseal_data_key(key, self.cluster_id())?;
+            let sealed_key = sealing_key.seal(&data_key.to_bytes(), &associated_data(self.cluster_id(), key.number))?;
+            keys.push(DataKey { number: key.number, sealing_key_id: sealing_key.id(), sealed_key });
         }
-        keys.push(self.new_data_key(known.keys.last().map_or(0, |key| key.number) + 1, &under)?);
-        self.write_data_keys(keys, known.index).await
-    }
-
-    fn new_data_key(&self, number: u64, under: &SealingKey) -> Result<DataKey, SealingError> {
-        let sealed_key = under.seal(&SealingKey::create()?.to_bytes(), &associated_data(self.cluster_id(), number))?;
-        Ok(DataKey { number, sealing_key_id: under.id(), sealed_key })
+        let newest_number = data_keys.keys.last().map_or(0, |key| key.number);
+        keys.push(new_data_key(self.cluster_id(), newest_number + 1, &sealing_key)?);
+        self.write_data_keys(keys, data_keys.index).await
     }
 
     fn active_sealing_key(&self) -> Result<SealingKey, ClusterCaError> {
@@ -143,10 +139,8 @@ impl SecretSealer {
     }
 
     fn unseal_data_key(&self, key: &DataKey, cluster_id: [u8; 16]) -> Result<SealingKey, ClusterCaError> {
-        let opened = self
-            .0
-            .sealing_key(key.sealing_key_id)?
-            .unseal(&key.sealed_key, &associated_data(cluster_id, key.number))?;
+        let sealing_key = self.0.sealing_key(key.sealing_key_id)?;
+        let opened = sealing_key.unseal(&key.sealed_key, &associated_data(cluster_id, key.number))?;
         let bytes = opened.try_into().map_err(|_| DecodeError::Invalid { what: "data key" })?;
         Ok(SealingKey::from_bytes(bytes))
     }
@@ -173,6 +167,11 @@ impl SecretSealer {
         self.0.consensus().watches().until_applied(written.index).await;
         Ok(())
     }
+}
+
+fn new_data_key(cluster_id: [u8; 16], number: u64, sealing_key: &SealingKey) -> Result<DataKey, SealingError> {
+    let sealed_key = sealing_key.seal(&SealingKey::create()?.to_bytes(), &associated_data(cluster_id, number))?;
+    Ok(DataKey { number, sealing_key_id: sealing_key.id(), sealed_key })
 }
 
 /// Binds a data key to its cluster: it cannot be opened for another one.

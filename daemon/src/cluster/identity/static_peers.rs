@@ -19,7 +19,8 @@ impl ClusterCa {
         let deadline = Instant::now() + CERTIFICATES_TIMEOUT;
         loop {
             let states = trust_states(self).await?;
-            let Some((name, _)) = states.into_iter().find(|(_, state)| state.not_after_ms == 0) else { return Ok(()) };
+            let without_certificate = states.into_iter().find(|(_, state)| state.not_after_ms == 0);
+            let Some((name, _)) = without_certificate else { return Ok(()) };
             if Instant::now() >= deadline {
                 return Err(ClusterCaError::ServerNotReady {
                     name,
@@ -35,10 +36,9 @@ impl ClusterCa {
         // Read first, so that a CA which another member creates meanwhile is not replaced.
         let stored = self.read_record()?;
         let states = trust_states(self).await?;
-        let is_usable = stored.as_ref().is_some_and(|stored| {
-            states.iter().any(|(_, state)| state.sealing_key_ids.contains(&stored.record.active().sealing_key_id))
-        });
-        if is_usable {
+        if let Some(stored) = &stored
+            && states.iter().any(|(_, state)| state.sealing_key_ids.contains(&stored.record.active().sealing_key_id))
+        {
             return Ok(());
         }
         match self.create_record(stored.map_or(0, |stored| stored.index)).await {
@@ -48,7 +48,7 @@ impl ClusterCa {
     }
 }
 
-/// Returns the state of each member, with its name. Version 0.5.0 does not answer if it has certificate files.
+/// Returns the state of each member, with its name. It is an error if one does not answer.
 async fn trust_states(ca: &ClusterCa) -> Result<Vec<(String, TrustState)>, ClusterCaError> {
     let reports = ca.poll_members().await.into_iter().map(|report| match report.state {
         Ok(state) => Ok((report.name, state)),

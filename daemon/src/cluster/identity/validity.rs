@@ -22,8 +22,9 @@ pub(super) fn file_expiry(validity: Validity) -> CertificateExpiry {
 
 /// Describes the certificate in a file that ends first.
 pub(super) fn first_file_expiry(chain: &[CertificateDer<'_>]) -> Option<CertificateExpiry> {
-    let each = chain.iter().filter_map(|certificate| Some(file_expiry(CertInfo::parse(certificate).ok()?.validity)));
-    each.min_by_key(|expiry| expiry.not_after_ms)
+    let expiries =
+        chain.iter().filter_map(|certificate| Some(file_expiry(CertInfo::parse(certificate).ok()?.validity)));
+    expiries.min_by_key(|expiry| expiry.not_after_ms)
 }
 
 pub(super) fn is_overdue(expiry: CertificateExpiry, now_ms: u64) -> bool {
@@ -32,22 +33,28 @@ pub(super) fn is_overdue(expiry: CertificateExpiry, now_ms: u64) -> bool {
 
 /// Returns a warning if the certificate should have been renewed. `what`: the certificate in words.
 pub(super) fn expiry_warning(what: &str, expiry: CertificateExpiry, now_ms: u64) -> Option<String> {
-    let ends = if now_ms < expiry.not_after_ms { "expires" } else { "expired" };
-    is_overdue(expiry, now_ms)
-        .then(|| format!("{what} {ends} on {} and was not renewed", format_date(expiry.not_after_ms)))
+    if !is_overdue(expiry, now_ms) {
+        return None;
+    }
+    let verb = if now_ms < expiry.not_after_ms { "expires" } else { "expired" };
+    Some(format!("{what} {verb} on {} and was not renewed", format_date(expiry.not_after_ms)))
 }
 
-/// Does the same for the certificates in the file of this configuration key. `leaf`: the first one in words.
+/// Returns such a warning for the certificates in the file of this configuration key. `leaf`: the first one in words.
 pub(super) fn chain_expiry_warning(chain: &[CertificateDer<'_>], leaf: &str, key: &str, now_ms: u64) -> Option<String> {
     let (first, intermediates) = chain.split_at_checked(1)?;
-    let warning = |what: &str, certificates| expiry_warning(what, first_file_expiry(certificates)?, now_ms);
-    warning(leaf, first).or_else(|| warning(&format!("an intermediate CA in {key}"), intermediates))
+    if let Some(expiry) = first_file_expiry(first)
+        && let Some(warning) = expiry_warning(leaf, expiry, now_ms)
+    {
+        return Some(warning);
+    }
+    expiry_warning(&format!("an intermediate CA in {key}"), first_file_expiry(intermediates)?, now_ms)
 }
 
 /// Returns the time in which all of these certificates are valid.
 pub(super) fn validity_of_chain(chain: &[CertificateDer<'_>]) -> Option<Validity> {
-    let each = chain.iter().filter_map(|certificate| Some(CertInfo::parse(certificate).ok()?.validity));
-    each.reduce(|a, b| Validity {
+    let validities = chain.iter().filter_map(|certificate| Some(CertInfo::parse(certificate).ok()?.validity));
+    validities.reduce(|a, b| Validity {
         not_before_ms: a.not_before_ms.max(b.not_before_ms),
         not_after_ms: a.not_after_ms.min(b.not_after_ms),
     })
@@ -60,14 +67,15 @@ pub(super) fn why_not_valid_now(validity: Validity, now_ms: u64, advice: &str) -
         let end = format_date(not_after_ms);
         return Some(format!("this node's certificate expired on {end}: other nodes refuse it; {advice}"));
     }
-    (now_ms < not_before_ms).then(|| {
-        format!(
+    if now_ms < not_before_ms {
+        return Some(format!(
             "the certificate is not valid before {}, but this host's clock says {}: correct the clock if it is wrong; \
              otherwise {advice}",
             format_date(not_before_ms),
-            format_date(now_ms),
-        )
-    })
+            format_date(now_ms)
+        ));
+    }
+    None
 }
 
 #[cfg(test)]

@@ -21,27 +21,33 @@ impl Validator<'_> {
                 );
             }
         }
-        let mut found = DiscoveryConfig {
+        let mut config = DiscoveryConfig {
             dns: self.dns_discovery(),
             seeds: self.get(&keys::DISCOVERY_SEEDS),
             aws: self.aws_discovery(),
             dns_server: self.get(&keys::DISCOVERY_DNS_SERVER),
         };
         if let Some(used) = self.get(&keys::DISCOVERY_METHODS) {
-            self.check_methods_configured(&used, &found);
+            self.check_methods_configured(&used, &config);
             let uses = |method: Method| used.iter().any(|name| name == method.name());
-            found.dns = found.dns.filter(|_| uses(Method::Dns));
-            found.seeds.retain(|_| uses(Method::Static));
-            found.aws = found.aws.filter(|_| uses(Method::Aws));
+            if !uses(Method::Dns) {
+                config.dns = None;
+            }
+            if !uses(Method::Static) {
+                config.seeds.clear();
+            }
+            if !uses(Method::Aws) {
+                config.aws = None;
+            }
         }
-        found
+        config
     }
 
-    fn check_methods_configured(&mut self, used: &[String], found: &DiscoveryConfig) {
+    fn check_methods_configured(&mut self, used: &[String], config: &DiscoveryConfig) {
         let set = [
-            (Method::Dns, found.dns.is_some(), keys::DISCOVERY_DNS_DOMAIN.path),
-            (Method::Static, !found.seeds.is_empty(), keys::DISCOVERY_SEEDS.path),
-            (Method::Aws, found.aws.is_some(), keys::DISCOVERY_AWS_TAG_KEY.path),
+            (Method::Dns, config.dns.is_some(), keys::DISCOVERY_DNS_DOMAIN.path),
+            (Method::Static, !config.seeds.is_empty(), keys::DISCOVERY_SEEDS.path),
+            (Method::Aws, config.aws.is_some(), keys::DISCOVERY_AWS_TAG_KEY.path),
         ];
         for (method, is_set, key) in set {
             let name = method.name();

@@ -11,20 +11,9 @@ use std::time::Duration;
 
 impl Validator<'_> {
     pub(super) fn dns_section(&mut self, http: &HttpConfig, peer: Option<SocketAddr>, node: &str) -> DnsConfig {
-        let mut listen = self.get(&keys::DNS_LISTEN);
         let is_listen_default = self.settings.origin(&keys::DNS_LISTEN) == Origin::Default;
-        let others = || http.listen.iter().chain(&peer);
-        let clash = |address: &SocketAddr| others().any(|other| have_bind_conflict(*address, *other));
-        if is_listen_default {
-            // An older configuration may use the default DNS port for something else. The node then starts without DNS there.
-            listen.retain(|address| !clash(address));
-        } else if let Some(address) = listen.iter().find(|address| clash(address)) {
-            let text = format!(
-                "`dns.listen` and `http.listen` or `peer.listen` contain the same address {address}; choose another \
-                 port"
-            );
-            self.report_problem(&keys::DNS_LISTEN, text);
-        }
+        let taken: Vec<SocketAddr> = http.listen.iter().copied().chain(peer).collect();
+        let listen = self.dns_addresses(&taken, is_listen_default);
         let domains = [self.get(&keys::DNS_DOMAIN)].into_iter().chain(self.get(&keys::DNS_ALT_DOMAIN)).collect();
         let recursion = self.recursion(&listen);
         DnsConfig {
@@ -57,12 +46,26 @@ impl Validator<'_> {
         }
     }
 
+    /// Returns the addresses to listen on. `taken`: those of HTTP and of the peer port.
+    fn dns_addresses(&mut self, taken: &[SocketAddr], is_default: bool) -> Vec<SocketAddr> {
+        let mut listen = self.get(&keys::DNS_LISTEN);
+        let is_taken = |address: &SocketAddr| taken.iter().any(|other| have_bind_conflict(*address, *other));
+        if is_default {
+            // An older configuration may use the default DNS port for something else. The node then starts without DNS there.
+            listen.retain(|address| !is_taken(address));
+        } else if let Some(address) = listen.iter().find(|address| is_taken(address)) {
+            let text = format!(
+                "`dns.listen` and `http.listen` or `peer.listen` contain the same address {address}; choose another \
+                 port"
+            );
+            self.report_problem(&keys::DNS_LISTEN, text);
+        }
+        listen
+    }
+
     fn recursion(&mut self, listen: &[SocketAddr]) -> Option<Recursion> {
         let servers = self.get(&keys::DNS_RECURSORS);
-        let is_own = |server: &&SocketAddr| {
-            listen.iter().any(|own| own == *server || (server.ip().is_loopback() && have_bind_conflict(*own, **server)))
-        };
-        if let Some(server) = servers.iter().find(is_own) {
+        if let Some(server) = servers.iter().find(|server| is_own_listener(**server, listen)) {
             let text =
                 format!("`dns.recursors` contains {server}, where this node listens itself; name another server");
             self.report_problem(&keys::DNS_RECURSORS, text);
@@ -72,36 +75,35 @@ impl Validator<'_> {
 
     /// An agent with recursors has to know its own names during an outage, so it does not inherit them.
     fn overrides(&self, has_recursors: bool) -> DnsOverrides {
-        let seconds = |key| self.explicit_value(key).map(|_| self.whole_seconds(key));
-        DnsOverrides {
-            domain: if has_recursors {
-                Some(self.get(&keys::DNS_DOMAIN))
-            } else {
-                self.explicit_value(&keys::DNS_DOMAIN)
-            },
-            alt_domain: if has_recursors {
-                Some(self.get(&keys::DNS_ALT_DOMAIN))
-            } else {
-                self.explicit_value(&keys::DNS_ALT_DOMAIN)
-            },
-            answers_reverse: if has_recursors {
-                Some(self.get(&keys::DNS_REVERSE))
-            } else {
-                self.explicit_value(&keys::DNS_REVERSE)
-            },
-            node_ttl: seconds(&keys::DNS_NODE_TTL),
-            service_ttl: seconds(&keys::DNS_SERVICE_TTL),
-            soa_minimum: seconds(&keys::DNS_SOA_MINIMUM),
+        let explicit_seconds = |key| self.explicit_value(key).map(|_| self.whole_seconds(key));
+        let mut overrides = DnsOverrides {
+            domain: self.explicit_value(&keys::DNS_DOMAIN),
+            alt_domain: self.explicit_value(&keys::DNS_ALT_DOMAIN),
+            answers_reverse: self.explicit_value(&keys::DNS_REVERSE),
+            node_ttl: explicit_seconds(&keys::DNS_NODE_TTL),
+            service_ttl: explicit_seconds(&keys::DNS_SERVICE_TTL),
+            soa_minimum: explicit_seconds(&keys::DNS_SOA_MINIMUM),
             only_passing: self.explicit_value(&keys::DNS_ONLY_PASSING),
             max_stale_ms: self.explicit_value(&keys::DNS_MAX_STALE).map(millis),
             udp_answers_max: self.explicit_value(&keys::DNS_UDP_ANSWERS_MAX),
             udp_bytes_max: self.explicit_value(&keys::DNS_UDP_BYTES_MAX),
             marks_truncated: self.explicit_value(&keys::DNS_MARK_TRUNCATED),
+        };
+        if has_recursors {
+            overrides.domain = Some(self.get(&keys::DNS_DOMAIN));
+            overrides.alt_domain = Some(self.get(&keys::DNS_ALT_DOMAIN));
+            overrides.answers_reverse = Some(self.get(&keys::DNS_REVERSE));
         }
+        overrides
     }
 
     /// Returns a duration in whole seconds, the unit of DNS records.
     fn whole_seconds(&self, key: &TypedKey<Duration>) -> u32 {
         u32::try_from(self.get(key).as_secs()).expect("the table bounds it")
     }
+}
+
+/// Returns whether queries to this server would reach one of the addresses on which this node listens.
+fn is_own_listener(server: SocketAddr, listen: &[SocketAddr]) -> bool {
+    listen.iter().any(|own| *own == server || (server.ip().is_loopback() && have_bind_conflict(*own, server)))
 }

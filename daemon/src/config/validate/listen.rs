@@ -15,21 +15,29 @@ impl Validator<'_> {
             }
         }
         let Some(peer) = peer else { return };
-        // `http.listen` and `peer.listen` are separate lists, so `[::]` in one accepts IPv4 connections for the port of the other
-        // as well.
-        let takes_ipv4 = |address: SocketAddr, listed: &[SocketAddr]| {
-            address.is_ipv6() && address.ip().is_unspecified() && !is_ipv6_only(address, listed)
-        };
-        let clash = |address: &&SocketAddr| {
-            let same_port = address.port() == peer.port() && peer.port() != 0;
-            let by_ipv4 = takes_ipv4(**address, http) && peer.is_ipv4() || takes_ipv4(peer, &[]) && address.is_ipv4();
-            have_bind_conflict(**address, peer) || same_port && by_ipv4
-        };
-        if let Some(address) = http.iter().find(clash) {
+        if let Some(address) = http.iter().find(|address| conflicts_with_peer_port(**address, http, peer)) {
             let text = format!(
                 "`peer.listen` is {peer}, which `http.listen` uses with {address}; choose another port for one of them"
             );
             self.report_problem(&keys::PEER_LISTEN, text);
         }
     }
+}
+
+/// Returns whether `address`, which is one of `http`, and `peer` cannot both be bound.
+fn conflicts_with_peer_port(address: SocketAddr, http: &[SocketAddr], peer: SocketAddr) -> bool {
+    if have_bind_conflict(address, peer) {
+        return true;
+    }
+    // `http.listen` and `peer.listen` are separate lists, so `[::]` in one accepts IPv4 connections for the port of the other
+    // as well.
+    let is_same_port = address.port() == peer.port() && peer.port() != 0;
+    let http_covers_peer = is_dual_stack(address, http) && peer.is_ipv4();
+    let peer_covers_http = is_dual_stack(peer, &[]) && address.is_ipv4();
+    is_same_port && (http_covers_peer || peer_covers_http)
+}
+
+/// Returns whether this is a `[::]` that also accepts IPv4 connections.
+fn is_dual_stack(address: SocketAddr, listed: &[SocketAddr]) -> bool {
+    address.is_ipv6() && address.ip().is_unspecified() && !is_ipv6_only(address, listed)
 }

@@ -38,7 +38,7 @@ pub(super) async fn apply(deps: &LeaderDeps, seen: &ObservedMembership, step: &S
         tracing::warn!(%change, error = chain(&error), "cannot record whether this change replaces a server");
     }
     match deps.consensus.membership().apply_change(seen, &change).await {
-        Ok(()) => count_step(deps, seen, step),
+        Ok(()) => report_step(deps, seen, step),
         Err(ChangeError::NotLeader | ChangeError::ConcurrentChange) => {
             tracing::info!(%change, "another client changed the membership at the same time; autopilot starts again");
         }
@@ -59,7 +59,7 @@ async fn record_replacement(consensus: &Consensus, seen: &ObservedMembership, st
         // A server with the name of a voter takes the place of that one.
         Step::Promote { id, replaces, demotes } if replaces.is_empty() => {
             let voters_before = seen.members.iter().filter(|member| member.is_voter).count();
-            let voter_count = voters_before + usize::from(demotes.is_none());
+            let voter_count = if demotes.is_some() { voters_before } else { voters_before + 1 };
             after.record_promotion(Promotion { id: *id, demotes: *demotes, voter_count }, now_ms);
         }
         Step::Promote { .. } | Step::Flatten | Step::HandOver { .. } | Step::Remove { .. } => {}
@@ -75,29 +75,26 @@ fn record_in_audit(deps: &LeaderDeps, kind: &'static str, target: String) {
     deps.audit.record(Event { kind, actor: "autopilot".to_owned(), client_address, target, outcome: Outcome::Done });
 }
 
-fn count_step(deps: &LeaderDeps, seen: &ObservedMembership, step: &Step) {
+/// Reports a step that was applied to the log, the metrics and the audit.
+fn report_step(deps: &LeaderDeps, seen: &ObservedMembership, step: &Step) {
     let metrics = &deps.metrics.autopilot;
-    let name = |id: u64| seen.member(id).map(|member| member.peer.info.name.clone()).unwrap_or_default();
-    let demoted = |id: u64| {
-        metrics.demotions.inc();
-        let name = name(id);
-        let why = "without contact to the leader; it votes again when it returns";
-        tracing::warn!(node = id, %name, "a node without contact to the leader lost its vote until it returns");
-        record_in_audit(deps, event::MEMBER_DEMOTE, format!("{name} (node {id}): {why}"));
-    };
     match step {
         Step::Flatten | Step::HandOver { .. } => {}
-        Step::Demote { id } => demoted(*id),
+        Step::Demote { id } => report_demotion(deps, seen, *id),
         Step::Promote { id, replaces, demotes } => {
-            tracing::info!(node = id, name = %name(*id), ?replaces, "a node became a voter");
+            let name = member_name(seen, *id);
+            tracing::info!(node = id, %name, ?replaces, "a node became a voter");
             metrics.promotions.inc();
             let instead = if replaces.is_empty() { String::new() } else { format!(" in place of {replaces:?}") };
-            record_in_audit(deps, event::MEMBER_PROMOTE, format!("{} (node {id}){instead}", name(*id)));
-            demotes.iter().for_each(|silent| demoted(*silent));
+            record_in_audit(deps, event::MEMBER_PROMOTE, format!("{name} (node {id}){instead}"));
+            if let Some(silent) = demotes {
+                report_demotion(deps, seen, *silent);
+            }
         }
         Step::Remove { id, why } => {
-            tracing::info!(message_id = events::MEMBER_REMOVED, node = id, name = %name(*id), why = why.as_str(), "a node was removed");
-            record_in_audit(deps, event::MEMBER_REMOVE, format!("{} (node {id}): {}", name(*id), why.as_str()));
+            let name = member_name(seen, *id);
+            tracing::info!(message_id = events::MEMBER_REMOVED, node = id, %name, why = why.as_str(), "a node was removed");
+            record_in_audit(deps, event::MEMBER_REMOVE, format!("{name} (node {id}): {}", why.as_str()));
             match why {
                 RemovalReason::Dead => metrics.removals.dead.inc(),
                 RemovalReason::Replaced => metrics.removals.replaced.inc(),
@@ -105,4 +102,16 @@ fn count_step(deps: &LeaderDeps, seen: &ObservedMembership, step: &Step) {
             };
         }
     }
+}
+
+fn report_demotion(deps: &LeaderDeps, seen: &ObservedMembership, id: u64) {
+    deps.metrics.autopilot.demotions.inc();
+    let name = member_name(seen, id);
+    let why = "without contact to the leader; it votes again when it returns";
+    tracing::warn!(node = id, %name, "a node without contact to the leader lost its vote until it returns");
+    record_in_audit(deps, event::MEMBER_DEMOTE, format!("{name} (node {id}): {why}"));
+}
+
+fn member_name(seen: &ObservedMembership, id: u64) -> String {
+    seen.member(id).map(|member| member.peer.info.name.clone()).unwrap_or_default()
 }

@@ -46,10 +46,10 @@ impl HealthTracker {
         while self.recent_last_indexes.get(1).is_some_and(|(at, _)| now.since(*at) >= IN_FLIGHT_WINDOW) {
             self.recent_last_indexes.pop_front();
         }
-        let due = self.recent_last_indexes.front().map_or(seen.last_index, |(_, end)| *end);
+        let due_index = self.recent_last_indexes.front().map_or(seen.last_index, |(_, end)| *end);
         self.members.retain(|id, _| seen.member(*id).is_some());
         for member in &seen.members {
-            let healthy = is_healthy(member, due, limits);
+            let healthy = is_healthy(member, due_index, limits);
             let history = self.members.entry(member.peer.id).or_insert(HealthHistory {
                 healthy,
                 stable_since: now,
@@ -71,57 +71,68 @@ impl HealthTracker {
     }
 
     /// Returns the inputs of the plan.
-    pub(super) fn inputs(&self, seen: &ObservedMembership, seats: usize, record: &ReplacedServers) -> Inputs {
-        let server = |member: &ObservedMember| {
-            let HealthHistory { healthy, stable_since, heard_at } = self.history(member);
-            Server {
-                id: member.peer.id,
-                name: member.peer.info.name.clone(),
-                voter: member.is_voter,
-                leader: member.is_leader,
-                stays_learner: member.stays_learner,
-                retired: member.is_id_retired,
-                replaced: !member.is_voter && record.is_replaced(member.peer.id),
-                healthy,
-                stable_since: stable_since.as_millis(),
-                heard_at: heard_at.as_millis(),
-            }
-        };
-        let servers = seen.members.iter().map(server).collect();
-        Inputs { seats, joint: seen.is_joint_config, settled: seen.is_committed, servers }
+    pub(super) fn inputs(
+        &self,
+        seen: &ObservedMembership,
+        configured_voters: usize,
+        record: &ReplacedServers,
+    ) -> Inputs {
+        let servers = seen.members.iter().map(|member| self.server_input(member, record)).collect();
+        Inputs { configured_voters, joint: seen.is_joint_config, settled: seen.is_committed, servers }
     }
 
-    /// Returns the report for other nodes. `wall`: the present time in milliseconds since 1970.
-    pub(super) fn report(&self, seen: &ObservedMembership, now: Timestamp, wall: u64, notes: &[String]) -> Report {
-        let server = |member: &ObservedMember| {
-            let HealthHistory { healthy, stable_since, heard_at } = self.history(member);
-            let stable_ms = millis(now.since(stable_since));
-            let silent = if member.is_leader { Duration::ZERO } else { now.since(heard_at) };
-            ServerReport {
-                id: member.peer.id,
-                name: member.peer.info.name.clone(),
-                rpc_address: member.peer.info.peer_address.clone(),
-                http_address: member.peer.info.http_url.clone(),
-                leader: member.is_leader,
-                voter: member.is_voter,
-                stays_learner: member.stays_learner,
-                alive: member.is_responsive,
-                healthy,
-                stable_since_ms: wall.saturating_sub(stable_ms),
-                last_contact_us: u64::try_from(silent.as_micros()).unwrap_or(u64::MAX),
-                last_term: member.matched_position.map_or(0, |at| at.term),
-                last_index: member.matched_position.map_or(0, |at| at.index),
-            }
-        };
-        Report { term: seen.term, servers: seen.members.iter().map(server).collect(), notes: notes.to_vec() }
+    fn server_input(&self, member: &ObservedMember, record: &ReplacedServers) -> Server {
+        let HealthHistory { healthy, stable_since, heard_at } = self.history(member);
+        Server {
+            id: member.peer.id,
+            name: member.peer.info.name.clone(),
+            voter: member.is_voter,
+            leader: member.is_leader,
+            stays_learner: member.stays_learner,
+            retired: member.is_id_retired,
+            replaced: !member.is_voter && record.is_replaced(member.peer.id),
+            healthy,
+            stable_since: stable_since.as_millis(),
+            heard_at: heard_at.as_millis(),
+        }
+    }
+
+    /// Returns the report for other nodes. `wall_ms`: the present time since 1970.
+    pub(super) fn report(&self, seen: &ObservedMembership, now: Timestamp, wall_ms: u64, notes: &[String]) -> Report {
+        let servers = seen.members.iter().map(|member| self.server_report(member, now, wall_ms)).collect();
+        Report { term: seen.term, servers, notes: notes.to_vec() }
+    }
+
+    fn server_report(&self, member: &ObservedMember, now: Timestamp, wall_ms: u64) -> ServerReport {
+        let HealthHistory { healthy, stable_since, heard_at } = self.history(member);
+        let stable_ms = millis(now.since(stable_since));
+        let silent = if member.is_leader { Duration::ZERO } else { now.since(heard_at) };
+        ServerReport {
+            id: member.peer.id,
+            name: member.peer.info.name.clone(),
+            rpc_address: member.peer.info.peer_address.clone(),
+            http_address: member.peer.info.http_url.clone(),
+            leader: member.is_leader,
+            voter: member.is_voter,
+            stays_learner: member.stays_learner,
+            alive: member.is_responsive,
+            healthy,
+            stable_since_ms: wall_ms.saturating_sub(stable_ms),
+            last_contact_us: u64::try_from(silent.as_micros()).unwrap_or(u64::MAX),
+            last_term: member.matched_position.map_or(0, |at| at.term),
+            last_index: member.matched_position.map_or(0, |at| at.index),
+        }
     }
 }
 
-/// A member is healthy if it keeps up. The limits of the operator apply in addition.
-fn is_healthy(member: &ObservedMember, due: u64, limits: &HealthLimits) -> bool {
-    let near = member.matched_position.is_some_and(|at| at.index.saturating_add(limits.trailing_logs_max) >= due);
-    let well = member.is_leader || (near && member.silent_for.is_some_and(|silent| silent <= limits.last_contact_max));
-    well && member.keeps_up && !member.is_fenced
+/// A member is healthy if it keeps up. The limits of the operator apply in addition. `due_index`: the last entry that it should have.
+fn is_healthy(member: &ObservedMember, due_index: u64, limits: &HealthLimits) -> bool {
+    let is_near_end_of_log = member
+        .matched_position
+        .is_some_and(|matched| matched.index.saturating_add(limits.trailing_logs_max) >= due_index);
+    let has_recent_contact = member.silent_for.is_some_and(|silence| silence <= limits.last_contact_max);
+    let is_within_limits = member.is_leader || (is_near_end_of_log && has_recent_contact);
+    is_within_limits && member.keeps_up && !member.is_fenced
 }
 
 #[cfg(test)]

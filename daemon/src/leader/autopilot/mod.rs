@@ -52,7 +52,7 @@ impl Autopilot {
     async fn run_round(&mut self) -> Result<(), StateError> {
         let consensus = self.deps.consensus.clone();
         // Held until the change is made, so that the observations remain true until then.
-        let Some(_turn) = consensus.membership().acquire_change_permit().await else { return Ok(()) };
+        let Some(_change_permit) = consensus.membership().acquire_change_permit().await else { return Ok(()) };
         let policy = consensus.membership().autopilot_config()?.config;
         let Some(seen) = consensus.membership().observe_as_leader()?.filter(|seen| seen.term == self.term) else {
             self.deps.metrics.autopilot.reset();
@@ -88,12 +88,8 @@ impl Autopilot {
     fn log_plan(&self, plan: &Plan) {
         // Notes may contain counters that change in each round. They are compared without them, and logged only if something else
         // has changed.
-        if !plan.notes.iter().flat_map(|note| words_without_counters(note)).eq(self
-            .last_plan
-            .notes
-            .iter()
-            .flat_map(|note| words_without_counters(note)))
-        {
+        let is_repeated = words_without_counters(&plan.notes).eq(words_without_counters(&self.last_plan.notes));
+        if !is_repeated {
             for note in &plan.notes {
                 tracing::info!(%note, "autopilot waits");
             }
@@ -101,9 +97,9 @@ impl Autopilot {
     }
 }
 
-/// Returns the words of a note without its counters.
-fn words_without_counters(note: &str) -> impl Iterator<Item = &str> {
-    note.split(' ').filter(|word| word.parse::<u64>().is_err())
+/// Returns the words of notes without their counters.
+fn words_without_counters(notes: &[String]) -> impl Iterator<Item = &str> {
+    notes.iter().flat_map(|note| note.split(' ')).filter(|word| word.parse::<u64>().is_err())
 }
 
 /// The limits within which a member is healthy.
@@ -126,14 +122,8 @@ mod tests {
 
     #[test]
     fn notes_that_differ_only_in_their_counters_are_equal() {
-        let note = "n4 (node 44) has been stable for 5800 of 10000 ms";
-        assert!(
-            words_without_counters(note)
-                .eq(words_without_counters("n4 (node 44) has been stable for 5900 of 10000 ms"))
-        );
-        assert!(
-            words_without_counters(note)
-                .ne(words_without_counters("n4 (node 45) has been stable for 5800 of 10000 ms"))
-        );
+        let notes = |node, stable_ms| [format!("n4 (node {node}) has been stable for {stable_ms} of 10000 ms")];
+        assert!(words_without_counters(&notes(44, 5800)).eq(words_without_counters(&notes(44, 5900))));
+        assert!(words_without_counters(&notes(44, 5800)).ne(words_without_counters(&notes(45, 5800))));
     }
 }

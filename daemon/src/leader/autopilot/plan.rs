@@ -23,7 +23,7 @@ use std::time::Duration;
 #[cfg_attr(test, derive(serde::Deserialize), serde(deny_unknown_fields))]
 pub(super) struct Inputs {
     /// The number of voters that the configuration names; 0: none.
-    pub(super) seats: usize,
+    pub(super) configured_voters: usize,
     /// Whether a membership change is unfinished, so that two sets of voters have to agree.
     pub(super) joint: bool,
     /// Whether the newest membership is committed.
@@ -104,17 +104,21 @@ impl RemovalReason {
 
 /// Returns the next step. `now` is a time of the same clock as those in `inputs`.
 pub(super) fn plan(policy: &AutopilotConfig, inputs: &Inputs, now: u64) -> Plan {
-    let mut round = Planner { policy, inputs, now, notes: Vec::new() };
+    let mut planner = Planner { policy, inputs, now, notes: Vec::new() };
     let step = if inputs.joint {
         Some(Step::Flatten)
     } else if inputs.settled {
-        let step = round.resume_interrupted_removal().or_else(|| round.plan_promotion());
-        step.or_else(|| round.remove_replaced()).or_else(|| round.demote_or_remove_silent())
+        planner
+            .resume_interrupted_removal()
+            .or_else(|| planner.plan_promotion())
+            .or_else(|| planner.remove_replaced())
+            .or_else(|| planner.demote_silent_voter())
+            .or_else(|| planner.remove_silent_learner())
     } else {
-        round.notes.push("the newest membership is not committed yet".to_owned());
+        planner.notes.push("the newest membership is not committed yet".to_owned());
         None
     };
-    Plan { step, notes: round.notes }
+    Plan { step, notes: planner.notes }
 }
 
 /// Returns the minimum number of voters that a clean-up may leave. The policy can set it. The default is a majority of the intended
@@ -123,7 +127,8 @@ pub(super) fn voters_min(policy: &AutopilotConfig, inputs: &Inputs) -> usize {
     if policy.min_quorum > 0 {
         return usize::try_from(policy.min_quorum).unwrap_or(usize::MAX);
     }
-    majority(inputs.seats.max(inputs.voters().count())).max(FAULT_TOLERANT_VOTERS_MIN)
+    let intended_voters = inputs.configured_voters.max(inputs.voters().count());
+    majority(intended_voters).max(FAULT_TOLERANT_VOTERS_MIN)
 }
 
 /// A member that was silent for this long is removed. The time is long enough to repair a host over a weekend. A new leader starts
@@ -206,8 +211,7 @@ impl<'i> Planner<'i> {
 
     /// Returns a learner with the same name that is ready to replace this voter.
     fn ready_replacement(&self, voter: &Server) -> Option<&'i Server> {
-        let ready = |server: &&Server| server.succeeds(voter) && self.may_vote(server);
-        self.inputs.learners().find(|server| ready(server) && server.healthy)
+        self.inputs.learners().find(|learner| learner.succeeds(voter) && self.may_vote(learner) && learner.healthy)
     }
 
     fn may_vote(&self, server: &Server) -> bool {
@@ -215,21 +219,21 @@ impl<'i> Planner<'i> {
     }
 
     /// Returns whether the remaining voters have a healthy majority, and can therefore commit the removal of this one.
-    fn can_commit_without(&mut self, gone: &Server) -> bool {
-        if !gone.voter {
+    fn can_commit_without(&mut self, removed: &Server) -> bool {
+        if !removed.voter {
             return true;
         }
-        let rest: Vec<&Server> = self.inputs.voters().filter(|voter| voter.id != gone.id).collect();
-        let healthy = rest.iter().filter(|voter| voter.healthy).count();
-        let needed = majority(rest.len());
-        let can = !rest.is_empty() && healthy >= needed;
-        if !can {
-            let left = rest.len();
+        let remaining: Vec<&Server> = self.inputs.voters().filter(|voter| voter.id != removed.id).collect();
+        let healthy = remaining.iter().filter(|voter| voter.healthy).count();
+        let needed = majority(remaining.len());
+        let can_commit = !remaining.is_empty() && healthy >= needed;
+        if !can_commit {
+            let left = remaining.len();
             self.add_note(format!(
-                "{gone} stays: without it, {healthy} of {left} voters would be healthy, but {needed} are needed"
+                "{removed} stays: without it, {healthy} of {left} voters would be healthy, but {needed} are needed"
             ));
         }
-        can
+        can_commit
     }
 
     fn plan_promotion(&mut self) -> Option<Step> {
@@ -257,14 +261,15 @@ impl<'i> Planner<'i> {
         let replaces: BTreeSet<u64> = self.inputs.voters_with_same_name(learner).map(|voter| voter.id).collect();
         // Both happen in one change. With an additional voter beside a silent one, the stop of the next server would end the quorum.
         let may_demote = replaces.is_empty() && self.policy.cleanup_dead_servers;
-        let demotes = self.silent_voters(VOTE_HANDOVER_DELAY).first().filter(|_| may_demote).map(|silent| silent.id);
+        let demotes =
+            if may_demote { self.silent_voters(VOTE_HANDOVER_DELAY).first().map(|silent| silent.id) } else { None };
         Some(Step::Promote { id: learner.id, replaces, demotes })
     }
 
     /// Returns how long a new member must have been healthy before it becomes a voter. The time is zero if the member is missing as
     /// a voter, because it replaces an earlier one or the cluster is incomplete: waiting would then be the greater risk.
     fn stabilization_time(&self, learner: &'i Server) -> Duration {
-        let incomplete = self.inputs.voters().count() < self.inputs.seats.max(FAULT_TOLERANT_VOTERS_MIN);
+        let incomplete = self.inputs.voters().count() < self.inputs.configured_voters.max(FAULT_TOLERANT_VOTERS_MIN);
         if incomplete || self.inputs.voters_with_same_name(learner).next().is_some() {
             return Duration::ZERO;
         }
@@ -291,8 +296,7 @@ impl<'i> Planner<'i> {
 
     /// Returns the voters that have been silent for this long, the longest silence first.
     fn silent_voters(&self, after: Duration) -> Vec<&'i Server> {
-        let silent = |voter: &&Server| self.is_silent_for(voter, after);
-        let mut dead: Vec<&Server> = self.inputs.voters().filter(silent).collect();
+        let mut dead: Vec<&Server> = self.inputs.voters().filter(|voter| self.is_silent_for(voter, after)).collect();
         dead.sort_by_key(|voter| (voter.heard_at, voter.id));
         dead
     }
@@ -303,8 +307,8 @@ impl<'i> Planner<'i> {
         learners.any(|learner| learner.succeeds(dead) && self.may_vote(learner))
     }
 
-    /// Takes the votes of silent voters, and removes members that stay away.
-    fn demote_or_remove_silent(&mut self) -> Option<Step> {
+    /// Takes the vote of a silent voter.
+    fn demote_silent_voter(&mut self) -> Option<Step> {
         let voters = self.inputs.voters().count();
         let fewest = voters_min(self.policy, self.inputs);
         for dead in self.silent_voters(self.policy.dead_server_after) {
@@ -327,16 +331,23 @@ impl<'i> Planner<'i> {
                 return Some(Step::Demote { id: dead.id });
             }
         }
+        None
+    }
+
+    /// Removes a member that stays away.
+    fn remove_silent_learner(&self) -> Option<Step> {
+        if !self.policy.cleanup_dead_servers {
+            return None;
+        }
         // A learner on request may be the standby of a second site, and be cut off for days.
-        let is_forgotten = |learner: &&Server| {
+        for learner in self.inputs.learners().filter(|learner| !learner.stays_learner) {
             let delay = if learner.replaced { REPLACED_MEMBER_REMOVAL_DELAY } else { SILENT_MEMBER_REMOVAL_DELAY };
-            !learner.stays_learner && self.is_silent_for(learner, delay)
-        };
-        let gone = self.inputs.learners().find(is_forgotten).filter(|_| self.policy.cleanup_dead_servers)?;
-        Some(Step::Remove {
-            id: gone.id,
-            why: if gone.replaced { RemovalReason::Replaced } else { RemovalReason::Dead },
-        })
+            if self.is_silent_for(learner, delay) {
+                let why = if learner.replaced { RemovalReason::Replaced } else { RemovalReason::Dead };
+                return Some(Step::Remove { id: learner.id, why });
+            }
+        }
+        None
     }
 }
 

@@ -50,15 +50,15 @@ impl Report {
     /// Returns the number of voters that may fail.
     pub fn failure_tolerance(&self) -> u64 {
         let voters = self.servers.iter().filter(|server| server.voter).count();
-        let sound = self.servers.iter().filter(|server| server.voter && server.healthy).count();
-        to_u64(sound.saturating_sub(majority(voters)))
+        let healthy_voters = self.servers.iter().filter(|server| server.voter && server.healthy).count();
+        to_u64(healthy_voters.saturating_sub(majority(voters)))
     }
 
-    /// Returns the number of voters that could fail if all intended voters were healthy. `seats`: the number of voters in the
+    /// Returns the number of voters that could fail if all intended voters were healthy. `configured_voters`: the number of voters in the
     /// configuration; the actual number counts if it is greater. Two voters are less available than one, so they stand for three.
-    pub(super) fn intended_tolerance(&self, seats: usize) -> u64 {
+    pub(super) fn intended_tolerance(&self, configured_voters: usize) -> u64 {
         let voters = self.servers.iter().filter(|server| server.voter).count();
-        match seats.max(voters) {
+        match configured_voters.max(voters) {
             2 => 1,
             intended => to_u64(intended.saturating_sub(1) / 2),
         }
@@ -143,13 +143,14 @@ mod tests {
 
     #[test]
     fn the_intended_tolerance_includes_unhealthy_and_missing_voters() {
-        let of = |voters: u64, seats| {
+        let of = |voters: u64, configured_voters| {
             let servers = (1..=voters).map(|id| server(id, true, false)).collect();
-            Report { term: 1, servers, notes: Vec::new() }.intended_tolerance(seats)
+            Report { term: 1, servers, notes: Vec::new() }.intended_tolerance(configured_voters)
         };
-        for (voters, seats, tolerance) in [(1, 0, 0), (2, 0, 1), (3, 0, 1), (4, 0, 1), (5, 0, 2), (2, 3, 1), (5, 3, 2)]
+        for (voters, configured_voters, tolerance) in
+            [(1, 0, 0), (2, 0, 1), (3, 0, 1), (4, 0, 1), (5, 0, 2), (2, 3, 1), (5, 3, 2)]
         {
-            assert_eq!(of(voters, seats), tolerance, "{voters} voters of {seats}");
+            assert_eq!(of(voters, configured_voters), tolerance, "{voters} voters of {configured_voters}");
         }
     }
 

@@ -35,16 +35,22 @@ pub(super) fn unit_text(root: &Path, main: &str, listen_directive: &str) -> io::
 
 /// Returns the name and the present text of each added unit.
 pub(super) fn renewed_units(root: &Path) -> Vec<(String, io::Result<String>)> {
-    let renew = |(name, path): (String, PathBuf)| {
-        let (main, _address) = name.split_once(NAME_INFIX).filter(|(main, _)| main.starts_with("konsul-"))?;
-        let text = std::fs::read_to_string(path).ok()?;
-        let (_former_copy, own_lines) = text.rsplit_once(OWN_LINES_COMMENT)?;
-        let renewed = copy_with(root, &format!("{main}.socket"), own_lines);
-        Some((name, renewed))
-    };
-    files_in(&root.join(RUNTIME_UNIT_DIR.trim_start_matches('/')), ".socket").filter_map(renew).collect()
+    let units = files_in(&root.join(RUNTIME_UNIT_DIR.trim_start_matches('/')), ".socket");
+    let mut renewed = Vec::new();
+    for (name, path) in units {
+        if let Some((main, _address)) = name.split_once(NAME_INFIX)
+            && main.starts_with("konsul-")
+            && let Ok(text) = std::fs::read_to_string(path)
+            && let Some((_former_copy, own_lines)) = text.rsplit_once(OWN_LINES_COMMENT)
+        {
+            let new_text = copy_with(root, &format!("{main}.socket"), own_lines);
+            renewed.push((name, new_text));
+        }
+    }
+    renewed
 }
 
+/// Returns the text of the main unit and of all its drop-ins, followed by `own_lines`.
 fn copy_with(root: &Path, main: &str, own_lines: &str) -> io::Result<String> {
     let dirs = UNIT_DIRS.map(|dir| root.join(dir));
     let unit = dirs.iter().map(|dir| dir.join(main)).find(|path| path.exists()).ok_or(io::ErrorKind::NotFound)?;

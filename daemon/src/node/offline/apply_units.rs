@@ -26,6 +26,18 @@ struct Listen {
     is_datagram: bool,
 }
 
+impl Listen {
+    /// Parses a line of `systemctl show`, such as `Listen=127.0.0.1:8600 (Datagram)`.
+    fn parse(line: &str) -> Option<Listen> {
+        let (address, kind) = line.strip_prefix("Listen=")?.split_once(' ')?;
+        Some(Listen { address: address.parse().ok()?, is_datagram: kind == "(Datagram)" })
+    }
+
+    fn with_ip(self, ip: Ipv4Addr) -> Listen {
+        Listen { address: (ip, self.address.port()).into(), ..self }
+    }
+}
+
 /// A socket unit of the package as systemd has loaded it, with the changes of an administrator.
 #[derive(Debug)]
 struct SocketUnit {
@@ -40,12 +52,18 @@ struct SocketUnit {
 pub(super) fn run(args: &Args) -> ExitCode {
     // The daemon reports an invalid configuration. A reload would reset the sockets to their defaults.
     let Some(generated) = units::generate_if_valid(args) else { return ExitCode::SUCCESS };
-    if succeeds(apply(&generated)) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    match apply(&generated) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            telemetry::print_before_logging(&chain(&error));
+            ExitCode::FAILURE
+        }
+    }
 }
 
-/// Prints the error of a step, so that the other steps can follow.
-fn succeeds(step: io::Result<()>) -> bool {
-    step.inspect_err(|error| telemetry::print_before_logging(&chain(error))).is_ok()
+/// Returns whether the generator has written this drop-in already.
+fn is_generated(name: &str, text: &str) -> bool {
+    std::fs::read_to_string(Path::new(GENERATOR_DIR).join(name)).is_ok_and(|present| present == text)
 }
 
 fn apply(generated: &GeneratedUnits) -> io::Result<()> {
@@ -53,10 +71,7 @@ fn apply(generated: &GeneratedUnits) -> io::Result<()> {
     if systemctl(&["show", "--property=MainPID", "--value", "konsul.service"])?.trim() != "0" {
         return Ok(());
     }
-    let is_current = |(name, text): &(String, String)| {
-        std::fs::read_to_string(Path::new(GENERATOR_DIR).join(name)).is_ok_and(|found| found == *text)
-    };
-    let needs_reload = !generated.drop_ins.iter().all(is_current);
+    let needs_reload = generated.drop_ins.iter().any(|(name, text)| !is_generated(name, text));
     if needs_reload {
         systemctl(&["daemon-reload"])?;
     }
@@ -67,36 +82,40 @@ fn apply(generated: &GeneratedUnits) -> io::Result<()> {
     for mut socket in sockets.into_iter().filter(|socket| socket.is_loaded) {
         let is_wanted = generated.opens_socket(socket.name);
         has_changed |= socket.close_unwanted(is_wanted)?;
-        to_open.extend(is_wanted.then_some(socket));
+        if is_wanted {
+            to_open.push(socket);
+        }
     }
+    let mut has_failed = false;
     // Without a change, systemd has just tried to start the inactive ones.
-    let opened = to_open.iter().filter(|socket| socket.is_active || has_changed).map(SocketUnit::open_missing);
-    match opened.map(succeeds).filter(|is_open| !is_open).count() {
-        0 => Ok(()),
-        _ => Err(io::Error::other("not all configured addresses are open; `konsulctl doctor` shows which")),
+    for socket in to_open.iter().filter(|socket| socket.is_active || has_changed) {
+        if let Err(error) = socket.open_missing() {
+            telemetry::print_before_logging(&chain(&error));
+            has_failed = true;
+        }
     }
+    if has_failed {
+        return Err(io::Error::other("not all configured addresses are open; `konsulctl doctor` shows which"));
+    }
+    Ok(())
 }
 
 impl SocketUnit {
     fn query(name: &'static str) -> io::Result<SocketUnit> {
-        let shown =
+        let properties =
             systemctl(&["show", "--property=LoadState,ActiveState,BindIPv6Only,Listen", &format!("{name}.socket")])?;
         let is_host_ipv6_only = std::fs::read("/proc/sys/net/ipv6/bindv6only").is_ok_and(|value| value == b"1\n");
-        Ok(SocketUnit::parse(name, &shown, is_host_ipv6_only))
+        Ok(SocketUnit::parse(name, &properties, is_host_ipv6_only))
     }
 
-    fn parse(name: &'static str, shown: &str, is_host_ipv6_only: bool) -> SocketUnit {
-        let has = |wanted: &str| shown.lines().any(|line| line == wanted);
-        let listen = |line: &str| {
-            let (address, kind) = line.strip_prefix("Listen=")?.split_once(' ')?;
-            Some(Listen { address: address.parse().ok()?, is_datagram: kind == "(Datagram)" })
-        };
+    fn parse(name: &'static str, properties: &str, is_host_ipv6_only: bool) -> SocketUnit {
+        let has_line = |wanted: &str| properties.lines().any(|line| line == wanted);
         SocketUnit {
             name,
-            is_loaded: has("LoadState=loaded"),
-            is_active: has("ActiveState=active"),
-            is_ipv6_only: has("BindIPv6Only=ipv6-only") || (has("BindIPv6Only=default") && is_host_ipv6_only),
-            listens: shown.lines().filter_map(listen).collect(),
+            is_loaded: has_line("LoadState=loaded"),
+            is_active: has_line("ActiveState=active"),
+            is_ipv6_only: has_line("BindIPv6Only=ipv6-only") || (has_line("BindIPv6Only=default") && is_host_ipv6_only),
+            listens: properties.lines().filter_map(Listen::parse).collect(),
         }
     }
 
@@ -124,7 +143,7 @@ impl SocketUnit {
                 has_closed = true;
             }
         }
-        if self.is_active && (!is_wanted || !self.listens.iter().any(is_taken) || self.has_outdated_ipv6_wildcard()) {
+        if self.is_active && (!is_wanted || self.needs_restart()) {
             systemctl(&["stop", &self.unit()])?;
             self.is_active = false;
             has_closed = true;
@@ -132,14 +151,24 @@ impl SocketUnit {
         Ok(has_closed)
     }
 
-    /// Returns whether an open `[::]` accepts IPv4 although it should not, or the reverse. A reload does not change that.
-    fn has_outdated_ipv6_wildcard(&self) -> bool {
-        let wildcards = self.listens.iter().filter(|listen| listen.address.ip().is_unspecified());
-        wildcards.filter(|listen| listen.address.is_ipv6() && is_taken(listen)).any(|listen| {
-            let with_ip = |ip: Ipv4Addr| Listen { address: (ip, listen.address.port()).into(), ..*listen };
-            !self.listens.contains(&with_ip(Ipv4Addr::UNSPECIFIED))
-                && is_taken(&with_ip(UNUSED_IPV4)) == self.is_ipv6_only
-        })
+    /// Returns whether the unit has to be started again, because it has kept no address, or a `[::]` with a former setting.
+    fn needs_restart(&self) -> bool {
+        !self.listens.iter().any(is_taken) || self.listens.iter().any(|listen| self.is_outdated_ipv6_wildcard(*listen))
+    }
+
+    /// Returns whether this is an open `[::]` that accepts IPv4 although it should not, or the reverse. A reload does not change that.
+    fn is_outdated_ipv6_wildcard(&self, listen: Listen) -> bool {
+        let is_ipv6_wildcard = listen.address.is_ipv6() && listen.address.ip().is_unspecified();
+        if !is_ipv6_wildcard || !is_taken(&listen) {
+            return false;
+        }
+        // A socket on `0.0.0.0` would hide whether `[::]` accepts IPv4.
+        if self.listens.contains(&listen.with_ip(Ipv4Addr::UNSPECIFIED)) {
+            return false;
+        }
+        let accepts_ipv4 = is_taken(&listen.with_ip(UNUSED_IPV4));
+        let should_accept_ipv4 = !self.is_ipv6_only;
+        accepts_ipv4 != should_accept_ipv4
     }
 
     fn open_missing(&self) -> io::Result<()> {
@@ -163,19 +192,20 @@ fn runtime_path(unit: &str) -> PathBuf {
 
 /// Returns whether a socket has this address. The daemon does not run, so that is one of systemd, or of another program.
 fn is_taken(listen: &Listen) -> bool {
-    let bind = || {
-        let kind = if listen.is_datagram { Type::DGRAM } else { Type::STREAM };
-        let socket = Socket::new(Domain::for_address(listen.address), kind, None)?;
-        // Closed connections keep a TCP port for a minute. For UDP, this option would share the port.
-        socket.set_reuse_address(!listen.is_datagram)?;
-        // As in the units, the host need not have the address yet.
-        socket.set_freebind_v4(true)?;
-        if listen.address.is_ipv6() {
-            socket.set_only_v6(true)?;
-        }
-        socket.bind(&listen.address.into())
-    };
-    bind().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    try_bind(listen).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+}
+
+fn try_bind(listen: &Listen) -> io::Result<()> {
+    let kind = if listen.is_datagram { Type::DGRAM } else { Type::STREAM };
+    let socket = Socket::new(Domain::for_address(listen.address), kind, None)?;
+    // Closed connections keep a TCP port for a minute. For UDP, this option would share the port.
+    socket.set_reuse_address(!listen.is_datagram)?;
+    // As in the units, the host need not have the address yet.
+    socket.set_freebind_v4(true)?;
+    if listen.address.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    socket.bind(&listen.address.into())
 }
 
 fn systemctl(arguments: &[&str]) -> io::Result<String> {

@@ -1,7 +1,8 @@
 //! Inspects, verifies and replays archives.
 
 use super::{
-    CommandResult, EXIT_DAMAGED, EXIT_FAILED, EXIT_NEWER_FORMAT, EXIT_PRECONDITION, command_failure, print_result,
+    CommandError, CommandResult, EXIT_DAMAGED, EXIT_FAILED, EXIT_NEWER_FORMAT, EXIT_PRECONDITION, command_failure,
+    print_result,
 };
 use crate::backup::{
     self, Archive, ArchiveError, ArchiveFault, ChainBreak, ChainError, EphemeralKeys, ReplayError, RestoreTarget,
@@ -42,26 +43,26 @@ pub(super) fn run(work: &OfflineArchiveCommand) -> ExitCode {
 }
 
 pub(super) fn open(path: &Path) -> CommandResult<Archive> {
-    let unread = |error| command_failure(format!("open {}", path.display()), &error);
-    let file = File::open(path).map_err(unread)?;
-    if !file.metadata().map_err(unread)?.is_file() {
+    let read_failure = |error| command_failure(format!("open {}", path.display()), &error);
+    let file = File::open(path).map_err(read_failure)?;
+    if !file.metadata().map_err(read_failure)?.is_file() {
         let text = format!(
             "{} is not a regular file, but an archive has to be read more than once; save it to a file first, or use \
              `konsulctl snapshot`",
             path.display()
         );
-        return Err((EXIT_PRECONDITION, text));
+        return Err(CommandError::precondition(text));
     }
     Archive::open(file).map_err(|error| archive_failure(path, &error))
 }
 
-pub(super) fn archive_failure(path: &Path, error: &ArchiveError) -> (u8, String) {
-    let code = match error.fault() {
+pub(super) fn archive_failure(path: &Path, error: &ArchiveError) -> CommandError {
+    let exit_code = match error.fault() {
         ArchiveFault::Damaged => EXIT_DAMAGED,
         ArchiveFault::Unsupported => EXIT_NEWER_FORMAT,
         ArchiveFault::LocalFailure | ArchiveFault::TooLarge => EXIT_FAILED,
     };
-    (code, format!("{}: {}", path.display(), chain(error)))
+    CommandError { exit_code, message: format!("{}: {}", path.display(), chain(error)) }
 }
 
 fn inspect(path: &Path) -> CommandResult<ArchiveInfo> {
@@ -77,8 +78,8 @@ fn verify(path: &Path, scratch: &Path) -> CommandResult<VerifyResponse> {
 }
 
 /// Returns the exit code and the message for a replay that failed.
-fn replay_failure(error: &ReplayError) -> (u8, String) {
-    let code = match error {
+fn replay_failure(error: &ReplayError) -> CommandError {
+    let exit_code = match error {
         ReplayError::TargetAfterChainBreak { source, .. } | ReplayError::IncompleteLog { source } => match source {
             ChainBreak::Gap { .. } => EXIT_PRECONDITION,
             ChainBreak::PredecessorMismatch { .. } | ChainBreak::Damaged { .. } => EXIT_DAMAGED,
@@ -89,7 +90,7 @@ fn replay_failure(error: &ReplayError) -> (u8, String) {
             EXIT_FAILED
         }
     };
-    (code, chain(error))
+    CommandError { exit_code, message: chain(error) }
 }
 
 /// Creates an archive of an earlier state. `present`: the last entry that the cluster has applied by now.
@@ -103,47 +104,50 @@ fn replay(
     let mut base = open(path)?;
     let mut log = SegmentChain::open(segments, &base).map_err(|error| replay_failure(&error.into()))?;
     let now_ms = Clock::start().wall().as_millis();
-    let reached =
+    let point =
         backup::find_restore_point(&base, &mut log, until, present, now_ms).map_err(|error| replay_failure(&error))?;
     let scratch = out.parent().unwrap_or_else(|| Path::new("."));
     let restored = base.test_restore(scratch, u64::MAX).map_err(|error| archive_failure(path, &error))?;
-    backup::replay(&restored, &mut log, reached).map_err(|error| replay_failure(&error))?;
-    let written = |error| command_failure(format!("write {}", out.display()), &error);
-    let new = || OpenOptions::new().read(true).write(true).create_new(true).clone();
+    backup::replay(&restored, &mut log, point).map_err(|error| replay_failure(&error))?;
+    let write_failure = |error| command_failure(format!("write {}", out.display()), &error);
     let content_path = out.with_extension("content");
-    let content = new().open(&content_path).map_err(written)?;
-    fs::remove_file(&content_path).map_err(written)?;
-    let made = backup::create_archive_at_point(&restored, &base, reached, content);
-    let mut made = made.map_err(|error| replay_failure(&error))?;
-    let mut file = new().open(out).map_err(written)?;
-    file.write_all(&made.framed_header).map_err(written)?;
-    made.content.seek(SeekFrom::Start(0)).map_err(written)?;
-    std::io::copy(&mut made.content, &mut file).map_err(written)?;
-    Ok(ReplayResponse { archive: made.info(), time: rfc3339(reached.time_ms), beyond: reached.later_entry_count })
+    let content = create_new_file(&content_path).map_err(write_failure)?;
+    fs::remove_file(&content_path).map_err(write_failure)?;
+    let new_archive = backup::create_archive_at_point(&restored, &base, point, content);
+    let mut new_archive = new_archive.map_err(|error| replay_failure(&error))?;
+    let mut file = create_new_file(out).map_err(write_failure)?;
+    file.write_all(&new_archive.framed_header).map_err(write_failure)?;
+    new_archive.content.seek(SeekFrom::Start(0)).map_err(write_failure)?;
+    std::io::copy(&mut new_archive.content, &mut file).map_err(write_failure)?;
+    Ok(ReplayResponse { archive: new_archive.info(), time: rfc3339(point.time_ms), beyond: point.later_entry_count })
+}
+
+fn create_new_file(path: &Path) -> std::io::Result<File> {
+    OpenOptions::new().read(true).write(true).create_new(true).open(path)
 }
 
 fn export_keys(path: &Path, prefix: &str) -> CommandResult<Vec<Value>> {
     let mut archive = open(path)?;
     let scratch = std::env::temp_dir();
     let restored = archive.test_restore(&scratch, u64::MAX).map_err(|error| archive_failure(path, &error))?;
-    let unread = |error: StateError| command_failure("read the keys".to_owned(), &error);
-    let view = restored.store().view().map_err(unread)?;
-    let ephemeral = EphemeralKeys::find_in(&view).map_err(unread)?;
-    let mut found = Vec::new();
+    let read_failure = |error: StateError| command_failure("read the keys", &error);
+    let view = restored.store().view().map_err(read_failure)?;
+    let ephemeral = EphemeralKeys::find_in(&view).map_err(read_failure)?;
+    let mut entries = Vec::new();
     view.kv_each(prefix.as_bytes(), |entry| {
         let value = STANDARD.encode(entry.value);
-        let mut shown = match std::str::from_utf8(entry.key) {
+        let mut exported = match std::str::from_utf8(entry.key) {
             Ok(key) => json!({ "key": key, "flags": entry.flags, "value": value }),
             // `konsulctl kv export` uses the same field for keys that are not UTF-8.
             Err(_) => json!({ "key_base64": STANDARD.encode(entry.key), "flags": entry.flags, "value": value }),
         };
         if ephemeral.contains(&entry) {
             // `konsulctl snapshot get --restore` leaves it out.
-            shown["ephemeral"] = Value::Bool(true);
+            exported["ephemeral"] = Value::Bool(true);
         }
-        found.push(shown);
+        entries.push(exported);
         Ok::<(), StateError>(())
     })
-    .map_err(unread)?;
-    Ok(found)
+    .map_err(read_failure)?;
+    Ok(entries)
 }

@@ -3,8 +3,8 @@
 use super::owner::switch_to_dir_owner;
 use super::safety_copy::copy_data_dir;
 use super::{
-    CommandResult, EXIT_DAMAGED, EXIT_FAILED, EXIT_PRECONDITION, command_failure, epoch_after, inspect_node,
-    open_storage, print_result, rejoin, rename, restore, survey,
+    CommandError, CommandResult, EXIT_BAD_CONFIG, command_failure, epoch_after, inspect_node, open_storage,
+    print_result, rejoin, rename, restore, survey,
 };
 use crate::backup;
 use crate::clock::Clock;
@@ -42,7 +42,10 @@ pub(super) fn run(work: &OfflineDataCommand, args: &Args) -> ExitCode {
 }
 
 fn load_config(args: &Args) -> CommandResult<Config> {
-    LoadedConfig::load(args).map(|loaded| loaded.config().clone()).map_err(|error| (2, chain(&error)))
+    match LoadedConfig::load(args) {
+        Ok(loaded) => Ok(loaded.config().clone()),
+        Err(error) => Err(CommandError { exit_code: EXIT_BAD_CONFIG, message: chain(&error) }),
+    }
 }
 
 fn inspect(dir: &Path) -> CommandResult<StoppedNode> {
@@ -50,13 +53,12 @@ fn inspect(dir: &Path) -> CommandResult<StoppedNode> {
     // as root.
     drop(switch_to_dir_owner(dir, None));
     let left_behind = storage::recovery_exclusion_reason(dir)
-        .map_err(|error| command_failure("read why the cluster continued without this node".to_owned(), &error))?;
+        .map_err(|error| command_failure("read why the cluster continued without this node", &error))?;
     Ok(StoppedNode { left_behind, ..describe_stopped_node(&inspect_node(dir)?, dir) })
 }
 
-fn describe_stopped_node(left: &OfflineNodeSummary, dir: &Path) -> StoppedNode {
-    let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
-    let identity = left.identity.as_ref();
+fn describe_stopped_node(node: &OfflineNodeSummary, dir: &Path) -> StoppedNode {
+    let identity = node.identity.as_ref();
     StoppedNode {
         data_dir: dir.display().to_string(),
         name: identity.map(|identity| identity.name.clone()).unwrap_or_default(),
@@ -65,12 +67,12 @@ fn describe_stopped_node(left: &OfflineNodeSummary, dir: &Path) -> StoppedNode {
             .map(|identity| uuid::Uuid::from_bytes(identity.cluster_id).to_string())
             .unwrap_or_default(),
         epoch: identity.map_or(0, |identity| identity.epoch),
-        term: left.vote.map_or(0, |vote| vote.leader_id.term),
-        last: log_position(left.last),
-        committed: index(left.committed),
-        snapshot: index(left.snapshot_last_id),
-        members: backup::archived_members(&left.membership),
-        damage: left.damage.clone(),
+        term: node.vote.map_or(0, |vote| vote.leader_id.term),
+        last: log_position(node.last),
+        committed: log_position(node.committed).index,
+        snapshot: log_position(node.snapshot_last_id).index,
+        members: backup::archived_members(&node.membership),
+        damage: node.damage.clone(),
         left_behind: None,
     }
 }
@@ -83,47 +85,48 @@ fn log_position(id: Option<LogId>) -> LogPosition {
 fn recover(config: &Config, node_id: u64, last: LogPosition) -> CommandResult<RecoverResponse> {
     let dir = &config.storage.data_dir;
     switch_to_dir_owner(dir, Some(&config.storage.state_dir))?;
-    let left = inspect_node(dir)?;
-    if let Some(damage) = left.damage {
-        return Err((
-            EXIT_DAMAGED,
-            format!("the data in {} is damaged: {damage}; choose another survivor", dir.display()),
-        ));
+    let node = inspect_node(dir)?;
+    if let Some(damage) = node.damage {
+        return Err(CommandError::damaged(format!(
+            "the data in {} is damaged: {damage}; choose another survivor",
+            dir.display()
+        )));
     }
-    let refused = |why: String| (EXIT_PRECONDITION, format!("{why}; nothing was changed"));
-    let Some(identity) = left.identity else {
-        return Err(refused(format!("{} does not belong to a member of a cluster", dir.display())));
+    let Some(identity) = node.identity else {
+        return Err(CommandError::refused(format!("{} does not belong to a member of a cluster", dir.display())));
     };
-    if identity.node_id != node_id || log_position(left.last) != last {
-        let found = identity.node_id;
-        let place = log_position(left.last);
-        return Err(refused(format!(
-            "the plan is for node {node_id} with its last entry at index {} of term {}, but {} contains node {found} \
+    if identity.node_id != node_id || log_position(node.last) != last {
+        let found_id = identity.node_id;
+        let found_last = log_position(node.last);
+        return Err(CommandError::refused(format!(
+            "the plan is for node {node_id} with its last entry at index {} of term {}, but {} contains node {found_id} \
              at index {} of term {}: create a new plan",
             last.index,
             last.term,
             dir.display(),
-            place.index,
-            place.term
+            found_last.index,
+            found_last.term
         )));
     }
-    let Some(info) = left.membership.nodes().find(|(id, _)| **id == node_id).map(|(_, info)| info.clone()) else {
-        return Err(refused(format!(
+    let Some(info) = node.membership.nodes().find(|(id, _)| **id == node_id).map(|(_, info)| info.clone()) else {
+        return Err(CommandError::refused(format!(
             "node {node_id} is not one of the last members in its own data: choose another survivor"
         )));
     };
-    let former = ExcludedMember::all_except(&identity.name, &backup::archived_members(&left.membership));
-    let take_over = plan_quorum_loss_recovery(
+    let excluded = ExcludedMember::all_except(&identity.name, &backup::archived_members(&node.membership));
+    let recovery = plan_quorum_loss_recovery(
         dir,
         LastRetainedEntry { ended_epoch: identity.epoch, term: last.term, index: last.index },
-        former,
+        excluded,
     )?;
-    let epoch = take_over.epoch;
+    let epoch = recovery.epoch;
     let backup = copy_data_dir(dir, recovery_count(epoch))?;
-    let noted = take_over.store_file(dir).and_then(|()| storage::clear_recovery_exclusion(dir));
-    noted.map_err(|error| (EXIT_FAILED, format!("{}; nothing was changed", chain(&error))))?;
-    let entry = force_single_voter(config, Identity { epoch, is_founder: false, ..identity.clone() }, info)
-        .map_err(|why| (EXIT_FAILED, format!("{why}; a copy of the previous data is in {}", backup.display())))?;
+    let stored = recovery.store_file(dir).and_then(|()| storage::clear_recovery_exclusion(dir));
+    stored.map_err(|error| CommandError::failed(format!("{}; nothing was changed", chain(&error))))?;
+    let entry =
+        force_single_voter(config, Identity { epoch, is_founder: false, ..identity.clone() }, info).map_err(|why| {
+            CommandError::failed(format!("{why}; a copy of the previous data is in {}", backup.display()))
+        })?;
     Ok(RecoverResponse {
         name: identity.name,
         node_id,
@@ -141,13 +144,13 @@ fn plan_quorum_loss_recovery(
     last_retained_entry: LastRetainedEntry,
     excluded_members: Vec<ExcludedMember>,
 ) -> CommandResult<QuorumLossRecovery> {
-    let is_interrupted = |it: &QuorumLossRecovery| {
-        (it.epoch, it.last_retained_entry.term, it.last_retained_entry.index)
-            == (last_retained_entry.ended_epoch, last_retained_entry.term, last_retained_entry.index)
-    };
     // The file of an earlier recovery is replaced, so it need not be readable.
-    if let Some(interrupted) = QuorumLossRecovery::load_file(dir).ok().flatten().filter(is_interrupted) {
-        return Ok(interrupted);
+    if let Ok(Some(earlier)) = QuorumLossRecovery::load_file(dir)
+        && earlier.epoch == last_retained_entry.ended_epoch
+        && earlier.last_retained_entry.term == last_retained_entry.term
+        && earlier.last_retained_entry.index == last_retained_entry.index
+    {
+        return Ok(earlier);
     }
     Ok(QuorumLossRecovery {
         epoch: epoch_after(last_retained_entry.ended_epoch)?,

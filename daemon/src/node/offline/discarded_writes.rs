@@ -38,22 +38,20 @@ pub(super) fn save_list(
     let Some(before) = &left.identity else { return incomplete_summary("its log cannot be read".to_owned()) };
     let dir = &config.storage.data_dir;
     // This node may give up a take-over of its own, of which the cluster knows nothing.
-    let own = QuorumLossRecovery::load_file(dir)
-        .ok()
-        .flatten()
-        .filter(|own| (own.epoch, own.last_retained_entry.ended_epoch) == (before.epoch, joined.epoch));
-    let fork = match find_fork_point(
-        before,
-        joined,
-        own.map_or(reported, |own| ReportedRetainedEntry(Some(own.last_retained_entry))),
-    ) {
+    let retained_entry = match QuorumLossRecovery::load_file(dir) {
+        Ok(Some(own)) if own.epoch == before.epoch && own.last_retained_entry.ended_epoch == joined.epoch => {
+            ReportedRetainedEntry(Some(own.last_retained_entry))
+        }
+        Ok(_) | Err(_) => reported,
+    };
+    let fork = match find_fork_point(before, joined, retained_entry) {
         Ok(None) if has_list_file(dir) => return summary_citing_earlier_run(dir),
         Ok(Some(fork)) if left.last.is_some_and(|last| is_after_fork_point(last, fork)) => fork,
         Ok(_) => return DiscardedWrites::default(),
         Err(why) => return incomplete_summary(why.to_owned()),
     };
-    let next = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
-    let indexes = next(left.last_purged)..next(left.last);
+    let index_after = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
+    let indexes = index_after(left.last_purged)..index_after(left.last);
     let incomplete = (indexes.start > fork.index + 1)
         .then(|| format!("its log begins at index {}, and earlier writes are only in its snapshot", indexes.start));
     let path = dir.join(format!("{LIST_FILE_PREFIX}-e{}.jsonl", before.epoch));
@@ -104,15 +102,15 @@ fn is_after_fork_point(id: LogId, fork: LastRetainedEntry) -> bool {
 
 /// Writes the file, and returns the number of its lines. An empty file is removed.
 fn write_list(config: &Config, indexes: Range<u64>, fork: LastRetainedEntry, path: &Path) -> io::Result<u64> {
-    let runtime = network_runtime().map_err(|(_, why)| io::Error::other(why))?;
+    let runtime = network_runtime().map_err(|error| io::Error::other(error.message))?;
     let storage = open_storage(config).map_err(io::Error::other)?;
     let part = path.with_extension("part");
     let written = write_lines(&storage.log, indexes, fork, &part);
-    match written {
+    let finished = match written {
         Ok(1..) => durable::rename(&part, path),
         Ok(0) | Err(_) => durable::remove(&part).map(drop),
-    }
-    .map_err(io::Error::other)?;
+    };
+    finished.map_err(io::Error::other)?;
     runtime.block_on(storage.close())?;
     written
 }
@@ -145,9 +143,10 @@ fn log_entry_lines(entry: &Entry) -> Result<Vec<Value>, DecodeError> {
     Ok(lines)
 }
 
-/// Describes the writes of clients in a command. Nodes also write, for example the results of checks.
+/// Describes the writes of clients in a command. Nodes also write, for example the results of checks. `is_of_client`: whether the command
+/// was wrapped in a check of a client's permissions.
 fn client_write_lines(command: &[u8], is_of_client: bool) -> Result<Vec<Value>, DecodeError> {
-    let other = |op: &str| if is_of_client { vec![json!({ "op": op })] } else { Vec::new() };
+    let line_if_of_client = |op: &str| if is_of_client { vec![json!({ "op": op })] } else { Vec::new() };
     Ok(match Command::decode(command)? {
         Command::Group(members) => {
             members.into_iter().map(|member| client_write_lines(member, false)).collect::<Result<Vec<_>, _>>()?.concat()
@@ -157,12 +156,12 @@ fn client_write_lines(command: &[u8], is_of_client: bool) -> Result<Vec<Value>, 
         Command::Batch(batch) => batch.ops.into_iter().map(kv_write_line).collect(),
         Command::Txn(ops) => ops.iter().filter_map(txn_line).collect(),
         Command::Lock(lock) => vec![lock_line(&lock)],
-        Command::Session(_) => other("session"),
-        Command::Catalog(_) => other("catalog"),
-        Command::Acl(_) => other("acl"),
-        Command::PreparedQuery(_) => other("query"),
-        Command::Event(_) => other("event"),
-        _of_the_cluster => other("cluster"),
+        Command::Session(_) => line_if_of_client("session"),
+        Command::Catalog(_) => line_if_of_client("catalog"),
+        Command::Acl(_) => line_if_of_client("acl"),
+        Command::PreparedQuery(_) => line_if_of_client("query"),
+        Command::Event(_) => line_if_of_client("event"),
+        _of_the_cluster => line_if_of_client("cluster"),
     })
 }
 

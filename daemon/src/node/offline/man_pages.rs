@@ -16,9 +16,8 @@ pub(super) fn run(dir: &Path) -> ExitCode {
     match write_pages(dir) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            telemetry::print_before_logging(
-                &command_failure(format!("write manual pages to {}", dir.display()), &error).1,
-            );
+            let failure = command_failure(format!("write manual pages to {}", dir.display()), &error);
+            telemetry::print_before_logging(&failure.message);
             ExitCode::from(EXIT_FAILED)
         }
     }
@@ -78,8 +77,8 @@ fn render_config_page() -> Roff {
 
 fn append_config_key(page: &mut Roff, key: &Key) {
     page.control("TP", []).text([bold(key.name())]).text([roman(key.doc.join(" "))]);
-    let written = if key.has_default { "Default" } else { "Example" };
+    let label = if key.has_default { "Default" } else { "Example" };
     let text =
-        format!("{written}: {}; {}. ${}", key.default_or_example, key.kind.describe_expected(), key.env_variable());
+        format!("{label}: {}; {}. ${}", key.default_or_example, key.kind.describe_expected(), key.env_variable());
     page.control("IP", []).text([roman(text)]);
 }

@@ -26,6 +26,7 @@ use crate::watch::Watches;
 use konsul_api::epoch;
 use serde::Serialize;
 use std::error::Error;
+use std::fmt::Display;
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
@@ -33,6 +34,8 @@ use tokio::runtime::{Builder, Runtime};
 
 /// The operation failed, but the files are not at fault.
 const EXIT_FAILED: u8 = 1;
+/// The configuration is invalid.
+const EXIT_BAD_CONFIG: u8 = 2;
 /// A condition is not met. Nothing was changed.
 const EXIT_PRECONDITION: u8 = 3;
 /// The files are damaged.
@@ -40,8 +43,33 @@ const EXIT_DAMAGED: u8 = 4;
 /// A newer version wrote the files.
 const EXIT_NEWER_FORMAT: u8 = 5;
 
-/// The result, or an exit code with its message.
-type CommandResult<T> = Result<T, (u8, String)>;
+type CommandResult<T> = Result<T, CommandError>;
+
+/// The exit code and the message of a command that has failed.
+#[derive(Debug)]
+struct CommandError {
+    exit_code: u8,
+    message: String,
+}
+
+impl CommandError {
+    fn failed(message: String) -> CommandError {
+        CommandError { exit_code: EXIT_FAILED, message }
+    }
+
+    fn damaged(message: String) -> CommandError {
+        CommandError { exit_code: EXIT_DAMAGED, message }
+    }
+
+    fn precondition(message: String) -> CommandError {
+        CommandError { exit_code: EXIT_PRECONDITION, message }
+    }
+
+    /// Like [`CommandError::precondition`], and says that nothing was changed.
+    fn refused(why: impl Display) -> CommandError {
+        CommandError::precondition(format!("{why}; nothing was changed"))
+    }
+}
 
 /// Runs an offline command.
 pub fn run(work: &OfflineCommand, args: &Args) -> ExitCode {
@@ -54,8 +82,8 @@ pub fn run(work: &OfflineCommand, args: &Args) -> ExitCode {
     }
 }
 
-fn print_result<T: Serialize>(found: CommandResult<T>) -> ExitCode {
-    match found {
+fn print_result<T: Serialize>(result: CommandResult<T>) -> ExitCode {
+    match result {
         Ok(response) => {
             let text = serde_json::to_string_pretty(&response).expect("answers have string keys only");
             match writeln!(io::stdout(), "{text}") {
@@ -63,9 +91,9 @@ fn print_result<T: Serialize>(found: CommandResult<T>) -> ExitCode {
                 Err(_) => ExitCode::from(EXIT_FAILED),
             }
         }
-        Err((code, why)) => {
-            telemetry::print_before_logging(&why);
-            ExitCode::from(code)
+        Err(CommandError { exit_code, message }) => {
+            telemetry::print_before_logging(&message);
+            ExitCode::from(exit_code)
         }
     }
 }
@@ -73,20 +101,21 @@ fn print_result<T: Serialize>(found: CommandResult<T>) -> ExitCode {
 /// Inspects the data of the node in this data directory.
 fn inspect_node(dir: &Path) -> CommandResult<OfflineNodeSummary> {
     storage::inspect_node(dir).map_err(|error| {
-        let code = match &error {
+        let exit_code = match &error {
             InspectError::NoNodeData { .. } | InspectError::Open { source: OpenError::DataDirInUse { .. }, .. } => {
                 EXIT_PRECONDITION
             }
             InspectError::Open { .. } => EXIT_FAILED,
         };
-        (code, chain(&error))
+        CommandError { exit_code, message: chain(&error) }
     })
 }
 
 /// Returns the epoch for a recovery that continues this one.
 fn epoch_after(before: u32) -> CommandResult<u32> {
-    let why = || (EXIT_PRECONDITION, format!("no epoch follows {before}; restore a backup into a new cluster"));
-    epoch::next_after_recovery(before, rand::random()).ok_or_else(why)
+    epoch::next_after_recovery(before, rand::random()).ok_or_else(|| {
+        CommandError::precondition(format!("no epoch follows {before}; restore a backup into a new cluster"))
+    })
 }
 
 /// Opens the storage of the configured node, to change it.
@@ -101,12 +130,9 @@ fn open_storage_at(config: &Config, storage: &StorageConfig) -> Result<Storage, 
 
 /// Returns a runtime for requests to other hosts. It starts no thread before the first request, so the user can still be switched.
 fn network_runtime() -> CommandResult<Runtime> {
-    Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| command_failure("start the runtime".to_owned(), &error))
+    Builder::new_current_thread().enable_all().build().map_err(|error| command_failure("start the runtime", &error))
 }
 
-fn command_failure(what: String, error: &(dyn Error + 'static)) -> (u8, String) {
-    (EXIT_FAILED, format!("{what}: {}", chain(error)))
+fn command_failure(what: impl Display, error: &(dyn Error + 'static)) -> CommandError {
+    CommandError::failed(format!("{what}: {}", chain(error)))
 }

@@ -4,7 +4,7 @@
 //! process therefore switches to the owner at the beginning, instead of changing the owner of the files at the end. So an
 //! interruption leaves no files of root behind, and root does not follow symbolic links that the owner created.
 
-use super::{CommandResult, EXIT_PRECONDITION, command_failure};
+use super::{CommandError, CommandResult, command_failure};
 use rustix::fs::{Gid, Uid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use std::fs::{self, DirBuilder};
@@ -18,12 +18,12 @@ use std::path::Path;
 ///
 /// Must be called before other threads are started, because they inherit the user.
 pub(super) fn switch_to_dir_owner(data_dir: &Path, state_dir: Option<&Path>) -> CommandResult<()> {
-    let look = |error: &io::Error| command_failure(format!("look at {}", data_dir.display()), error);
+    let inspect_failure = |error: &io::Error| command_failure(format!("look at {}", data_dir.display()), error);
     let (uid, gid) = match fs::metadata(data_dir) {
-        Ok(found) => (found.uid(), found.gid()),
+        Ok(metadata) => (metadata.uid(), metadata.gid()),
         // The directory will be created by the current user, who then owns it.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(look(&error)),
+        Err(error) => return Err(inspect_failure(&error)),
     };
     if !rustix::process::geteuid().is_root() || uid == 0 {
         return Ok(());
@@ -34,20 +34,16 @@ pub(super) fn switch_to_dir_owner(data_dir: &Path, state_dir: Option<&Path>) -> 
     }
     let dir = data_dir.display();
     become_user(uid, gid).map_err(|error| {
-        (
-            EXIT_PRECONDITION,
-            format!(
-                "{dir} belongs to user {uid}, and this process cannot switch to this user ({error}): run the command \
+        CommandError::precondition(format!(
+            "{dir} belongs to user {uid}, and this process cannot switch to this user ({error}): run the command \
                  as that user"
-            ),
-        )
+        ))
     })?;
     if let Err(error) = fs::read_dir(data_dir) {
-        become_root_again().map_err(|error| look(&error))?;
-        return Err((
-            EXIT_PRECONDITION,
-            format!("user {uid}, the owner of {dir}, cannot open it ({error}), so the service could not use it"),
-        ));
+        become_root_again().map_err(|error| inspect_failure(&error))?;
+        return Err(CommandError::precondition(format!(
+            "user {uid}, the owner of {dir}, cannot open it ({error}), so the service could not use it"
+        )));
     }
     Ok(())
 }

@@ -4,7 +4,7 @@
 //! key, as after a crash during a join.
 
 use super::owner::switch_to_dir_owner;
-use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, discarded_writes, inspect_node, network_runtime};
+use super::{CommandError, CommandResult, discarded_writes, inspect_node, network_runtime};
 use crate::clock::Clock;
 use crate::cluster::discovery::Discovery;
 use crate::cluster::init_or_join_requests::{self, InitOrJoinError};
@@ -13,6 +13,7 @@ use crate::cluster::new_node::{NewMembership, NewNodeConfig};
 use crate::cluster::server_entry::{self, JoinParameters};
 use crate::cluster::token::{Purpose, Token};
 use crate::config::Config;
+use crate::durable::DurableError;
 use crate::metrics::Metrics;
 use crate::node::build;
 use crate::node::rejoin::{self, admitted_key_dir, store_token};
@@ -30,25 +31,29 @@ const REJOIN_REASON: &str = "an operator lets this node join again";
 /// A token may also name lost hosts, which must not delay the join for long.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn refusal_error(why: &str) -> (u8, String) {
-    (EXIT_PRECONDITION, format!("{why}; nothing was changed"))
+fn read_member_token() -> CommandResult<Token> {
+    let text =
+        io::read_to_string(io::stdin()).map_err(|error| CommandError::failed(format!("read the token: {error}")))?;
+    let token = Token::parse(&text).map_err(|error| CommandError::precondition(chain(&error)))?;
+    if !matches!(token.purpose(), Purpose::Join { .. }) {
+        let why = "this token is not for members: create one with `konsulctl cluster generate-token`";
+        return Err(CommandError::refused(why));
+    }
+    Ok(token)
 }
 
 /// Reads the token from standard input. If this is interrupted, running it again completes it.
 pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<RejoinResponse> {
-    let text = io::read_to_string(io::stdin()).map_err(|error| (EXIT_FAILED, format!("read the token: {error}")))?;
-    let token = Token::parse(&text).map_err(|error| (EXIT_PRECONDITION, chain(&error)))?;
-    if !matches!(token.purpose(), Purpose::Join { .. }) {
-        return Err(refusal_error("this token is not for members: create one with `konsulctl cluster generate-token`"));
-    }
+    let token = read_member_token()?;
     let config = config.for_joined_node();
     let dir = &config.storage.data_dir;
     // Possibly only root can read these files.
-    let tls = build::host_certificate(&config, &config.node.name).map_err(|error| refusal_error(&chain(&error)))?;
+    let tls =
+        build::host_certificate(&config, &config.node.name).map_err(|error| CommandError::refused(chain(&error)))?;
     let me = build::joining_node(&config, tls);
     let peer_listen = local_address::effective_listen_address(me.peer_listen, &build::node_info(&config).peer_address);
     if config.discovery.is_off() && token.contacts().iter().all(|contact| is_own_address(contact, peer_listen)) {
-        return Err(refusal_error(
+        return Err(CommandError::refused(
             "the token names no host other than this one: use it on the hosts that join this one, or create a token on a \
              member of the cluster that this host is to join",
         ));
@@ -61,53 +66,79 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<R
     // Also shows that the node does not run.
     let left = if is_joining { None } else { Some(inspect_node(dir)?) };
     if !allow_lost_writes && left.as_ref().is_some_and(|left| is_only_voter(left, dir)) {
-        return Err(refusal_error(
+        return Err(CommandError::refused(
             "this node is the only voter of its cluster, so it may have the only copy of acknowledged writes: start it, \
              and let the other hosts join it (override: --allow-lost-writes)",
         ));
     }
     let _port = port.map_err(|error| {
-        refusal_error(&format!(
+        CommandError::refused(format!(
             "listen on {peer_listen}: {error}; run `systemctl stop konsul.service 'konsul-*.socket'` first"
         ))
     })?;
-    let required = storage::member_identity(dir).map(|own| own.cluster_id).filter(|_| !allow_lost_writes);
-    if let Some(own) = required {
-        ensure_same_cluster(own, &fetch_contact_cluster_ids(&token, peer_listen)?)?;
-    }
-    let entry =
-        request_admission(&config, &NewNodeConfig { peer_listen, data_dir: admitted_key_dir(dir), ..me }, &token)?;
-    // Discovery may have found a host that the token does not name.
-    if let Some(own) = required {
-        ensure_same_cluster(own, &[entry.identity.cluster_id]).map_err(|(code, why)| {
-            (code, format!("{why} here. In that cluster, run `sudo konsulctl cluster remove {}`", config.node.name))
-        })?;
-    }
+    let required_cluster =
+        if allow_lost_writes { None } else { storage::member_identity(dir).map(|identity| identity.cluster_id) };
+    let me = NewNodeConfig { peer_listen, data_dir: admitted_key_dir(dir), ..me };
+    let entry = request_admission_to(required_cluster, &config, &me, &token)?;
     let discarded = match &left {
         Some(left) => discarded_writes::save_list(&config, left, &entry.identity, entry.last_retained_entry),
         None => discarded_writes::summary_citing_earlier_run(dir),
     };
-    let written = store_token(dir, &token)
-        .and_then(|()| storage::quarantine_at_next_start(dir, REJOIN_REASON))
-        // Last, because the node does not start before.
-        .and_then(|()| storage::clear_recovery_exclusion(dir));
-    written.map_err(|error| (EXIT_FAILED, chain(&error)))?;
+    prepare_next_start(dir, &token).map_err(|error| CommandError::failed(chain(&error)))?;
     Ok(RejoinResponse { name: config.node.name.clone(), data_dir: dir.display().to_string(), discarded })
+}
+
+/// Requests admission, and refuses another cluster than `required_cluster`, if that is given.
+fn request_admission_to(
+    required_cluster: Option<[u8; 16]>,
+    config: &Config,
+    me: &NewNodeConfig,
+    token: &Token,
+) -> CommandResult<NewMembership> {
+    let Some(cluster_id) = required_cluster else { return request_admission(config, me, token) };
+    ensure_same_cluster(cluster_id, &fetch_contact_cluster_ids(token, me.peer_listen)?)?;
+    let membership = request_admission(config, me, token)?;
+    // Discovery may have found a host that the token does not name.
+    if let Err(CommandError { exit_code, message }) = ensure_same_cluster(cluster_id, &[membership.identity.cluster_id])
+    {
+        let name = &config.node.name;
+        let message = format!("{message} here. In that cluster, run `sudo konsulctl cluster remove {name}`");
+        return Err(CommandError { exit_code, message });
+    }
+    Ok(membership)
+}
+
+/// Lets the next start set the data aside, and join with this token.
+fn prepare_next_start(dir: &Path, token: &Token) -> Result<(), DurableError> {
+    store_token(dir, token)?;
+    storage::quarantine_at_next_start(dir, REJOIN_REASON)?;
+    // Last, because the node does not start before.
+    storage::clear_recovery_exclusion(dir)
 }
 
 /// Returns the clusters in the certificates of the hosts that the token names. Asking them uses no token and adds no member. The CA in the
 /// token would not decide it, because a cluster may have replaced its CA while this node was away.
 fn fetch_contact_cluster_ids(token: &Token, listen: SocketAddr) -> CommandResult<Vec<[u8; 16]>> {
     let others = token.contacts().iter().filter(|contact| !is_own_address(contact, listen));
-    let shown = network_runtime()?
-        .block_on(join_all(others.map(|contact| peer::fetch_server_identity(contact, HANDSHAKE_TIMEOUT))));
-    Ok(shown.into_iter().filter_map(|shown| Some(shown.ok()??.member?.cluster_id)).collect())
+    let requests = others.map(|contact| peer::fetch_server_identity(contact, HANDSHAKE_TIMEOUT));
+    let mut cluster_ids = Vec::new();
+    for response in network_runtime()?.block_on(join_all(requests)) {
+        if let Ok(Some(identity)) = response
+            && let Some(member) = identity.member
+        {
+            cluster_ids.push(member.cluster_id);
+        }
+    }
+    Ok(cluster_ids)
 }
 
 /// Refuses a token that leads only to other clusters than that of this node.
 fn ensure_same_cluster(own: [u8; 16], found: &[[u8; 16]]) -> CommandResult<()> {
-    let Some(other) = found.first().filter(|_| !found.contains(&own)) else { return Ok(()) };
-    Err(refusal_error(&format!(
+    if found.contains(&own) {
+        return Ok(());
+    }
+    let Some(other) = found.first() else { return Ok(()) };
+    Err(CommandError::refused(format!(
         "the token is of cluster {}, but this node has the data of cluster {}, perhaps its last copy: to continue with \
          this data, run `sudo konsulctl recover run --dry-run` (override: --allow-lost-writes)",
         uuid::Uuid::from_bytes(*other),
@@ -135,18 +166,18 @@ fn request_admission(config: &Config, me: &NewNodeConfig, token: &Token) -> Comm
     let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
     let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
     let (handle, _requests) = init_or_join_requests::init_or_join_channel();
-    let way = JoinParameters {
+    let parameters = JoinParameters {
         token,
         preferred_contacts: &[],
         discovery: &discovery,
         init_or_join_handle: &handle,
         is_interactive: true,
     };
-    match network_runtime()?.block_on(Box::pin(server_entry::join(me, way))) {
+    match network_runtime()?.block_on(Box::pin(server_entry::join(me, parameters))) {
         Ok(entry) => Ok(entry),
-        Err(InitOrJoinError::Refused { why } | InitOrJoinError::Unreachable { why }) => Err(refusal_error(&why)),
+        Err(InitOrJoinError::Refused { why } | InitOrJoinError::Unreachable { why }) => Err(CommandError::refused(why)),
         Err(error @ (InitOrJoinError::Failed { .. } | InitOrJoinError::Busy { .. } | InitOrJoinError::Stopping)) => {
-            Err((EXIT_FAILED, format!("{error}; the data of this node is unchanged")))
+            Err(CommandError::failed(format!("{error}; the data of this node is unchanged")))
         }
     }
 }

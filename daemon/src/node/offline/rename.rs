@@ -4,7 +4,7 @@
 //! can therefore sign a certificate with the new name. When the node starts, it announces the name, and the leader records it.
 
 use super::owner::switch_to_dir_owner;
-use super::{CommandResult, EXIT_DAMAGED, EXIT_FAILED, EXIT_PRECONDITION, inspect_node, open_storage};
+use super::{CommandError, CommandResult, inspect_node, open_storage};
 use crate::clock::Clock;
 use crate::cluster::ca::{self, CA_RECORD_KEY, Ca, CaRecord, IssueTimeAndLifetime, Subject};
 use crate::cluster::identity::IdentityFiles;
@@ -25,38 +25,38 @@ pub(super) struct RenameOutcome {
 
 pub(super) fn rename(config: &Config, name: &str) -> CommandResult<RenameOutcome> {
     let dir = &config.storage.data_dir;
-    let refused = |why: String| (EXIT_PRECONDITION, format!("{why}; nothing was changed"));
     if !is_node_name(name) {
-        return Err(refused(format!("{name:?} is not a valid node name: 1 to 63 letters, digits, '-', '_' and '.'")));
+        return Err(CommandError::refused(format!(
+            "{name:?} is not a valid node name: 1 to 63 letters, digits, '-', '_' and '.'"
+        )));
     }
     switch_to_dir_owner(dir, Some(&config.storage.state_dir))?;
-    let left = inspect_node(dir)?;
-    if let Some(damage) = left.damage {
-        return Err((EXIT_DAMAGED, format!("the data in {} is damaged: {damage}", dir.display())));
+    let node = inspect_node(dir)?;
+    if let Some(damage) = node.damage {
+        return Err(CommandError::damaged(format!("the data in {} is damaged: {damage}", dir.display())));
     }
-    let Some(identity) = left.identity else {
-        return Err(refused(format!("{} does not belong to a member yet: set node.name", dir.display())));
+    let Some(identity) = node.identity else {
+        return Err(CommandError::refused(format!("{} does not belong to a member yet: set node.name", dir.display())));
     };
     if !config.cluster.peers.is_empty() || config.tls.files.is_some() {
         let why = "the name of this node is part of cluster.peers and of the certificate files on every node: join \
                    with the new name as a new member, then remove the old member";
-        return Err(refused(why.to_owned()));
+        return Err(CommandError::refused(why));
     }
-    let mut others = left.membership.nodes().filter(|(id, _)| **id != identity.node_id);
+    let mut others = node.membership.nodes().filter(|(id, _)| **id != identity.node_id);
     if let Some((id, other)) = others.find(|(_, other)| other.name.eq_ignore_ascii_case(name)) {
-        return Err(refused(format!("node {id} of this cluster is called {:?}", other.name)));
+        return Err(CommandError::refused(format!("node {id} of this cluster is called {:?}", other.name)));
     }
-    let storage = open_storage(config).map_err(|e| (EXIT_FAILED, chain(&e)))?;
+    let storage = open_storage(config).map_err(|error| CommandError::failed(chain(&error)))?;
     let is_agent = storage.state.store().view().and_then(|view| Ok(view.agent_host(name)?.is_some()));
-    if is_agent.map_err(|e| (EXIT_FAILED, chain(&e)))? {
+    if is_agent.map_err(|error| CommandError::failed(chain(&error)))? {
         // The state is only kept after a clean stop.
-        block_on(storage.close()).map_err(|why| (EXIT_FAILED, why))?;
-        return Err(refused(format!("an agent of this cluster is called {name:?}")));
+        block_on(storage.close()).map_err(CommandError::failed)?;
+        return Err(CommandError::refused(format!("an agent of this cluster is called {name:?}")));
     }
     let node_id = identity.node_id;
     let before = identity.name.clone();
-    write_new_name(config, storage, Identity { name: name.to_owned(), ..identity })
-        .map_err(|why| (EXIT_FAILED, why))?;
+    write_new_name(config, storage, Identity { name: name.to_owned(), ..identity }).map_err(CommandError::failed)?;
     telemetry::print_before_logging(&format!(
         "after the next start, the sessions of {before} end, and applications have to register their services again, unless \
          these are defined in files"
@@ -67,14 +67,14 @@ pub(super) fn rename(config: &Config, name: &str) -> CommandResult<RenameOutcome
 /// Writes the new name. If it is interrupted between its two writes, running the command again completes it.
 fn write_new_name(config: &Config, mut storage: Storage, identity: Identity) -> Result<(), String> {
     let files = IdentityFiles::in_data_dir(&config.storage.data_dir);
-    let material = match files.load().map_err(|e| chain(&e))? {
-        Some(material) => Some(reissue_certificate(config, &storage, &identity, material)?),
+    let credentials = match files.load().map_err(|e| chain(&e))? {
+        Some(credentials) => Some(reissue_certificate(config, &storage, &identity, credentials)?),
         // This is a cluster of one without certificates.
         None => None,
     };
     block_on(storage.become_member(identity))?;
-    if let Some(material) = material {
-        files.store(&material).map_err(|e| chain(&e))?;
+    if let Some(credentials) = credentials {
+        files.store(&credentials).map_err(|e| chain(&e))?;
     }
     block_on(storage.close())
 }

@@ -1,6 +1,6 @@
 //! The copy of a node's data that a recovery makes before it changes anything.
 
-use super::{CommandResult, EXIT_PRECONDITION};
+use super::{CommandError, CommandResult};
 use crate::durable;
 use std::fs::{self, File};
 use std::io;
@@ -20,8 +20,10 @@ pub(super) fn missing_disk_bytes(dir: &Path) -> io::Result<u64> {
 
 fn log_bytes(path: &Path) -> io::Result<u64> {
     match fs::metadata(path) {
-        Ok(found) if found.is_dir() => fs::read_dir(path)?.map(|entry| log_bytes(&entry?.path())).sum(),
-        Ok(found) => Ok(if is_purged_segment(path) { 0 } else { found.len().min(found.blocks() * BLOCK_BYTES) }),
+        Ok(metadata) if metadata.is_dir() => fs::read_dir(path)?.map(|entry| log_bytes(&entry?.path())).sum(),
+        Ok(_) if is_purged_segment(path) => Ok(0),
+        // A sparse file occupies less than its length.
+        Ok(metadata) => Ok(metadata.len().min(metadata.blocks() * BLOCK_BYTES)),
         // A running node renames the files of its log.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
         Err(error) => Err(error),
@@ -43,32 +45,43 @@ pub(super) fn copy_data_dir(dir: &Path, number: u32) -> CommandResult<PathBuf> {
     }
     // An interrupted copy must not look like a complete one.
     let part = to.with_extension("part");
-    let clear = || if part.exists() { fs::remove_dir_all(&part) } else { Ok(()) };
-    // Snapshots never change, so a link to them is enough. Some file systems have none.
-    let link = |from: &Path, to: &Path| fs::hard_link(from, to).or_else(|_| copy_file(from, to));
-    let copied = clear()
-        .and_then(|()| copy_recursively(&dir.join("raft"), &part.join("raft"), &copy_log_file))
-        .and_then(|()| copy_recursively(&dir.join("snap"), &part.join("snap"), &link))
-        .and_then(|()| durable::rename(&part, &to).map_err(io::Error::other));
-    match copied {
+    match copy_and_rename(dir, &part, &to) {
         Ok(()) => Ok(to),
         Err(error) => {
             // The copy may have filled the disk.
-            let left = if clear().is_ok() { "" } else { ", and an incomplete copy could not be removed" };
+            let left =
+                if remove_if_exists(&part).is_ok() { "" } else { ", and an incomplete copy could not be removed" };
             let advice = match missing_disk_bytes(dir) {
                 Ok(bytes @ 1..) => format!(". Free at least {} MiB there", bytes.div_ceil(1 << 20)),
                 Ok(0) | Err(_) => String::new(),
             };
             // With this code, `konsulctl recover run` starts the node again.
-            Err((
-                EXIT_PRECONDITION,
-                format!("copy the data to {}: {error}{left}; nothing was changed{advice}", to.display()),
-            ))
+            Err(CommandError::precondition(format!(
+                "copy the data to {}: {error}{left}; nothing was changed{advice}",
+                to.display()
+            )))
         }
     }
 }
 
-/// Copies a file of the log, unless its entries are purged. The node writes to files of the log again, which would also change a link.
+/// Copies the log and the snapshots to `part`, and renames that to `to` when it is complete.
+fn copy_and_rename(dir: &Path, part: &Path, to: &Path) -> io::Result<()> {
+    remove_if_exists(part)?;
+    copy_recursively(&dir.join("raft"), &part.join("raft"), &copy_log_file)?;
+    copy_recursively(&dir.join("snap"), &part.join("snap"), &copy_snapshot_file)?;
+    durable::rename(part, to).map_err(io::Error::other)
+}
+
+fn remove_if_exists(dir: &Path) -> io::Result<()> {
+    if dir.exists() { fs::remove_dir_all(dir) } else { Ok(()) }
+}
+
+/// Snapshots never change, so a hard link is enough. Some file systems have none.
+fn copy_snapshot_file(from: &Path, to: &Path) -> io::Result<()> {
+    fs::hard_link(from, to).or_else(|_| copy_file(from, to))
+}
+
+/// Copies a file of the log, unless its entries are purged. The node writes to files of the log again, which would also change a hard link.
 fn copy_log_file(from: &Path, to: &Path) -> io::Result<()> {
     if is_purged_segment(from) {
         return Ok(());
@@ -81,8 +94,7 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
     File::open(to)?.sync_all()
 }
 
-/// `one`: copies a file.
-fn copy_recursively(from: &Path, to: &Path, one: &dyn Fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
+fn copy_recursively(from: &Path, to: &Path, copy_one_file: &dyn Fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
     durable::create_dir_all(to).map_err(io::Error::other)?;
     if !from.exists() {
         return Ok(());
@@ -90,11 +102,11 @@ fn copy_recursively(from: &Path, to: &Path, one: &dyn Fn(&Path, &Path) -> io::Re
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let kind = entry.file_type()?;
-        let place = to.join(entry.file_name());
+        let target = to.join(entry.file_name());
         if kind.is_dir() {
-            copy_recursively(&entry.path(), &place, one)?;
+            copy_recursively(&entry.path(), &target, copy_one_file)?;
         } else if kind.is_file() {
-            one(&entry.path(), &place)?;
+            copy_one_file(&entry.path(), &target)?;
         }
     }
     durable::sync_dir(to).map_err(io::Error::other)

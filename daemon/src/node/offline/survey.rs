@@ -1,7 +1,7 @@
 //! Asks the other members before a recovery or a restore on an empty host, in the name of this node, whether it runs or not.
 
 use super::owner::switch_to_dir_owner;
-use super::{CommandResult, EXIT_FAILED, EXIT_PRECONDITION, command_failure, network_runtime, safety_copy};
+use super::{CommandError, CommandResult, command_failure, network_runtime, safety_copy};
 use crate::backup::Header;
 use crate::cluster::identity::IdentityFiles;
 use crate::cluster::new_node::sealing_keys;
@@ -32,21 +32,22 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reads the members from standard input.
 pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey> {
-    let members: Vec<ArchivedMember> =
-        serde_json::from_reader(io::stdin()).map_err(|error| (EXIT_FAILED, format!("read the members: {error}")))?;
+    let members: Vec<ArchivedMember> = serde_json::from_reader(io::stdin())
+        .map_err(|error| CommandError::failed(format!("read the members: {error}")))?;
     let dir = config.storage.data_dir.clone();
-    let is_entered = config.cluster.peers.is_empty() && matches!(IdentityFiles::in_data_dir(&dir).load(), Ok(Some(_)));
-    let config = if is_entered { config.for_joined_node() } else { config };
+    let has_cluster_cert =
+        config.cluster.peers.is_empty() && matches!(IdentityFiles::in_data_dir(&dir).load(), Ok(Some(_)));
+    let config = if has_cluster_cert { config.for_joined_node() } else { config };
     let runtime = network_runtime()?;
     let _entered = runtime.enter();
     // Possibly only root can read these files.
     let transport = build::peer_transport(&config, true).and_then(|transport| require_certificate(transport, &dir));
-    let lacks_sealing_key = is_entered && !has_sealing_key(&config)?;
+    let lacks_sealing_key = has_cluster_cert && !has_sealing_key(&config)?;
     drop(switch_to_dir_owner(&dir, None));
     let Some(Identity { cluster_id, node_id, name, epoch, .. }) = storage::member_identity(&dir) else {
         let dir = dir.display();
         let why = format!("{dir} does not belong to a member of a cluster; nothing was changed. Run this on a server");
-        return Err((EXIT_PRECONDITION, why));
+        return Err(CommandError::precondition(why));
     };
     // In the new epoch, the request would stop the former members.
     let (members, asking_epoch) = match recovery_awaiting_start(&dir, &members, epoch) {
@@ -61,7 +62,7 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
     let members = runtime.block_on(ask(others, pool))?;
     let cluster_id = uuid::Uuid::from_bytes(cluster_id).to_string();
     let missing_bytes =
-        safety_copy::missing_disk_bytes(&dir).map_err(|error| command_failure("measure the log".to_owned(), &error))?;
+        safety_copy::missing_disk_bytes(&dir).map_err(|error| command_failure("measure the log", &error))?;
     let data_dir = dir.display().to_string();
     Ok(PreRecoverySurvey { data_dir, cluster_id, node_id, epoch, lacks_sealing_key, missing_bytes, members })
 }
@@ -70,9 +71,9 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
 /// newer epoch, and stop for good. They never connect to a host with another name and address.
 pub(super) fn require_lost_majority(config: &Config, archive: &Header) -> CommandResult<()> {
     let name = config.node.name.clone();
-    let is_replaced =
-        |member: &&ArchivedMember| member.name == name || config.peer.advertise.as_ref() == Some(&member.rpc);
-    let Some(node_id) = archive.members.iter().find(is_replaced).map(|member| member.id) else { return Ok(()) };
+    let own_address = config.peer.advertise.as_ref();
+    let replaced = archive.members.iter().find(|member| member.name == name || own_address == Some(&member.rpc));
+    let Some(node_id) = replaced.map(|member| member.id) else { return Ok(()) };
     let voters: Vec<&ArchivedMember> = archive.members.iter().filter(|member| member.voter).collect();
     let runtime = network_runtime()?;
     let _entered = runtime.enter();
@@ -80,17 +81,8 @@ pub(super) fn require_lost_majority(config: &Config, archive: &Header) -> Comman
     let transport = build::peer_transport(config, true)
         .and_then(|transport| require_certificate(transport, &config.storage.data_dir));
     let pool = transport.ok().map(|transport| Pool::new(transport, local, PeerMetrics::default(), runtime.handle()));
-    let name_if_running = async |member: &ArchivedMember| {
-        let is_running = match &pool {
-            Some(pool) => {
-                !matches!(probe(pool, &member.rpc).await, SurveyReply::Silent(_) | SurveyReply::Unreachable(_))
-            }
-            // This host may get its certificates only after the restore. Until then, an open port counts as a member.
-            None => konsul_net::connect(&member.rpc, CONNECT_TIMEOUT).await.is_ok(),
-        };
-        is_running.then(|| member.name.clone())
-    };
-    let others = voters.iter().filter(|member| member.id != node_id).map(|member| name_if_running(member));
+    let others =
+        voters.iter().filter(|member| member.id != node_id).map(|member| name_if_running(member, pool.as_ref()));
     let running: Vec<String> = runtime.block_on(join_all(others)).into_iter().flatten().collect();
     if running.len() < majority(voters.len()) {
         return Ok(());
@@ -101,7 +93,17 @@ pub(super) fn require_lost_majority(config: &Config, archive: &Header) -> Comman
          those nodes and their sockets first",
         running.join(", ")
     );
-    Err((EXIT_PRECONDITION, why))
+    Err(CommandError::precondition(why))
+}
+
+/// `pool`: `None` if this host has no certificate for a handshake.
+async fn name_if_running(member: &ArchivedMember, pool: Option<&Pool>) -> Option<String> {
+    let is_running = match pool {
+        Some(pool) => !matches!(probe(pool, &member.rpc).await, SurveyReply::Silent(_) | SurveyReply::Unreachable(_)),
+        // This host may get its certificates only after the restore. Until then, an open port counts as a member.
+        None => konsul_net::connect(&member.rpc, CONNECT_TIMEOUT).await.is_ok(),
+    };
+    is_running.then(|| member.name.clone())
 }
 
 /// Without a certificate, each handshake would fail before it reaches the member.
@@ -123,7 +125,7 @@ async fn ask(members: Vec<ArchivedMember>, pool: Result<Pool, TransportError>) -
              this node first: {}",
             chain(&error)
         );
-        (EXIT_PRECONDITION, why)
+        CommandError::precondition(why)
     })?;
     let replies = members.into_iter().map(|member| async move {
         SurveyedMember { reply: probe(pool, &member.rpc).await, name: member.name, voter: member.voter }
@@ -133,10 +135,14 @@ async fn ask(members: Vec<ArchivedMember>, pool: Result<Pool, TransportError>) -
 
 /// Returns the take-over that has made this node the only member, unless the node has run since.
 fn recovery_awaiting_start(dir: &Path, members: &[ArchivedMember], epoch: u32) -> Option<QuorumLossRecovery> {
-    let take_over = QuorumLossRecovery::load_file(dir).ok()?.filter(|it| it.epoch == epoch && members.len() == 1)?;
+    let recovery = QuorumLossRecovery::load_file(dir).ok()??;
+    if recovery.epoch != epoch || members.len() != 1 {
+        return None;
+    }
     // This fails while the node runs.
-    let last = storage::inspect_node(dir).ok()?.last?;
-    (last.index == take_over.last_retained_entry.index + 1).then_some(take_over)
+    let last_log_id = storage::inspect_node(dir).ok()?.last?;
+    let ends_with_recovery = last_log_id.index == recovery.last_retained_entry.index + 1;
+    ends_with_recovery.then_some(recovery)
 }
 
 fn as_member(ExcludedMember { name, peer_address, .. }: ExcludedMember) -> ArchivedMember {
@@ -154,5 +160,6 @@ fn has_sealing_key(config: &Config) -> CommandResult<bool> {
         return Ok(file.exists());
     }
     let keys = sealing_keys(&config.storage.data_dir, None);
-    Ok(keys.map_err(|error| command_failure("look for the sealing key".to_owned(), &error))?.newest().is_some())
+    let keys = keys.map_err(|error| command_failure("look for the sealing key", &error))?;
+    Ok(keys.newest().is_some())
 }

@@ -11,10 +11,9 @@ use crate::telemetry::{self, chain};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::fmt::Write as _;
-use std::fs::DirEntry;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, ExitCode};
 
 /// The version of systemd for which the shipped units are written.
@@ -78,17 +77,24 @@ pub(super) fn run(dir: &Path, args: &Args) -> ExitCode {
     let generated = GeneratedUnits::of(config.as_ref().map_err(String::as_str));
     let systemd = systemd_version().unwrap_or(SYSTEMD_VERSION_MIN);
     let credentials = credential_drop_ins(&shipped_services(Path::new("/")), systemd);
-    // The boot continues without this file.
-    let report = |name: &str, error| telemetry::print_before_logging(&format!("write {name}: {error}"));
     for (name, text) in generated.drop_ins.into_iter().chain(credentials) {
-        write_drop_in(&dir.join(&name), &text).unwrap_or_else(|error| report(&name, error));
+        if let Err(error) = write_drop_in(&dir.join(&name), &text) {
+            report_unwritten(&name, &error);
+        }
     }
     // Only units in this directory replace those in `/run/systemd/system`.
     let early_dir = dir.with_extension("early");
     for (name, text) in added_sockets::renewed_units(Path::new("/")) {
-        text.and_then(|text| write_drop_in(&early_dir.join(&name), &text)).unwrap_or_else(|error| report(&name, error));
+        if let Err(error) = text.and_then(|text| write_drop_in(&early_dir.join(&name), &text)) {
+            report_unwritten(&name, &error);
+        }
     }
     ExitCode::SUCCESS
+}
+
+/// The boot continues without this file.
+fn report_unwritten(name: &str, error: &io::Error) {
+    telemetry::print_before_logging(&format!("write {name}: {error}"));
 }
 
 #[expect(clippy::disallowed_methods, reason = "on tmpfs, created at each boot, and read when this has ended")]
@@ -113,64 +119,85 @@ fn encrypted_credentials(store: &Path) -> Vec<&'static str> {
 /// Returns the name and the text of each service of the package, unless an administrator has replaced it.
 fn shipped_services(root: &Path) -> Vec<(String, String)> {
     let files = std::fs::read_dir(root.join("usr/lib/systemd/system")).into_iter().flatten().flatten();
-    let read = |file: DirEntry| {
-        let name = file.file_name().into_string().ok()?;
+    let mut services = Vec::new();
+    for file in files {
+        let Ok(name) = file.file_name().into_string() else { continue };
         let is_ours = name.starts_with("konsul") && name.ends_with(".service");
         if !is_ours || root.join("etc/systemd/system").join(&name).exists() {
-            return None;
+            continue;
         }
-        Some((name, std::fs::read_to_string(file.path()).ok()?))
-    };
-    files.filter_map(read).collect()
+        if let Ok(text) = std::fs::read_to_string(file.path()) {
+            services.push((name, text));
+        }
+    }
+    services
 }
 
 /// Returns drop-ins that replace each optional `LoadCredential=` by `ImportCredential=`, which reads the same files and is silent about
 /// missing ones. The units cannot use it themselves, because systemd 252 lacks it.
 fn credential_drop_ins(services: &[(String, String)], systemd: u32) -> Vec<(String, String)> {
-    let drop_in = |(unit, text): &(String, String)| {
-        let credentials = text.lines().filter_map(|line| line.strip_prefix("LoadCredential="));
-        let (with_path, optional): (Vec<&str>, Vec<&str>) = credentials.partition(|value| value.contains(':'));
-        if optional.is_empty() || systemd < SYSTEMD_VERSION_OF_CREDENTIAL_NOTICES {
-            return None;
-        }
-        let loaded = with_path.iter().map(|value| format!("LoadCredential={value}\n"));
-        let imported = optional.iter().map(|name| format!("ImportCredential={name}\n"));
-        let lines: String = loaded.chain(imported).collect();
-        // The empty assignment resets all earlier ones, so this file has to come before the drop-ins of an administrator.
-        let path = format!("{unit}.d/00-0-konsul-credentials.conf");
-        Some((path, format!("# By konsul-generator.\n[Service]\nLoadCredential=\n{lines}")))
-    };
-    services.iter().filter_map(drop_in).collect()
+    if systemd < SYSTEMD_VERSION_OF_CREDENTIAL_NOTICES {
+        return Vec::new();
+    }
+    services.iter().filter_map(|(unit, text)| credential_drop_in(unit, text)).collect()
+}
+
+/// Returns the path and the text of the drop-in; `None`: the unit has no optional credential.
+fn credential_drop_in(unit: &str, unit_text: &str) -> Option<(String, String)> {
+    let credentials = unit_text.lines().filter_map(|line| line.strip_prefix("LoadCredential="));
+    let (with_path, optional): (Vec<&str>, Vec<&str>) = credentials.partition(|value| value.contains(':'));
+    if optional.is_empty() {
+        return None;
+    }
+    let loaded = with_path.iter().map(|value| format!("LoadCredential={value}\n"));
+    let imported = optional.iter().map(|name| format!("ImportCredential={name}\n"));
+    let lines: String = loaded.chain(imported).collect();
+    // The empty assignment resets all earlier ones, so this file has to come before the drop-ins of an administrator.
+    let path = format!("{unit}.d/00-0-konsul-credentials.conf");
+    Some((path, format!("# By konsul-generator.\n[Service]\nLoadCredential=\n{lines}")))
 }
 
 /// Returns the path of each drop-in, relative to the directory of units, and its text.
 fn drop_ins(config: Result<&Config, &str>, host: &HostProperties) -> Vec<(String, String)> {
-    let of =
-        |unit: &str, text: String| (format!("{unit}.d/50-konsul.conf"), format!("{}{text}", header_comment(config)));
-    let mut service = String::new();
-    for name in &host.encrypted_credentials {
-        // The unit loads the unencrypted credential with the same name. This line replaces it.
-        writeln!(service, "LoadCredentialEncrypted={name}").expect("a String takes everything");
+    // The unit loads the unencrypted credential with the same name. These lines replace it.
+    let credentials: String =
+        host.encrypted_credentials.iter().map(|name| format!("LoadCredentialEncrypted={name}\n")).collect();
+    let mut texts = Vec::new();
+    match config {
+        Ok(config) => {
+            texts.push(("konsul.service", service_text(config, &credentials)));
+            texts.extend(companion_unit_texts(config, host));
+        }
+        Err(_) => texts.push(("konsul.service", format!("[Service]\n{credentials}"))),
     }
-    let Ok(config) = config else { return vec![of("konsul.service", format!("[Service]\n{service}"))] };
-    let dirs = [&config.storage.data_dir, &config.storage.state_dir];
-    let elsewhere: Vec<&Path> =
-        dirs.into_iter().map(PathBuf::as_path).filter(|dir| !dir.starts_with(DEFAULT_DATA_DIR)).collect();
+    let header = header_comment(config);
+    texts.into_iter().map(|(unit, text)| (format!("{unit}.d/50-konsul.conf"), format!("{header}{text}"))).collect()
+}
+
+/// Returns the drop-in of the daemon's service. `credentials`: the lines that load encrypted credentials.
+fn service_text(config: &Config, credentials: &str) -> String {
+    let data_dir = &config.storage.data_dir;
+    let state_dir = &config.storage.state_dir;
+    let mut service = credentials.to_owned();
     if config.agent.scripts != ScriptChecks::Off {
         service.push_str(SCRIPT_SANDBOX_OPTIONS);
     }
-    for dir in &elsewhere {
+    let mut mounts = String::new();
+    for dir in [data_dir, state_dir].into_iter().filter(|dir| !dir.starts_with(DEFAULT_DATA_DIR)) {
         // Otherwise a missing directory would also fail the command that creates it.
-        let if_exists = if *dir == config.storage.state_dir { "-" } else { "" };
+        let if_exists = if dir == state_dir { "-" } else { "" };
         writeln!(service, "ReadWritePaths={if_exists}{}", quote_path(dir)).expect("a String takes everything");
+        writeln!(mounts, "RequiresMountsFor={}", quote_path(dir)).expect("a String takes everything");
     }
-    let [data_dir, state_dir] = dirs;
     if !state_dir.starts_with(data_dir) && !state_dir.starts_with(DEFAULT_DATA_DIR) {
         let [state_dir, data_dir] = [state_dir, data_dir].map(|dir| quote_path(dir).replace('$', "$$"));
         service.push_str(&format!("ExecStartPre=-+/usr/libexec/konsul/create-state-dir {state_dir} {data_dir}\n"));
     }
-    let mounts: String = elsewhere.iter().map(|dir| format!("RequiresMountsFor={}\n", quote_path(dir))).collect();
-    let mounts = if mounts.is_empty() { mounts } else { format!("[Unit]\n{mounts}") };
+    if mounts.is_empty() { format!("[Service]\n{service}") } else { format!("[Unit]\n{mounts}[Service]\n{service}") }
+}
+
+/// Returns the name and the drop-in of each socket, and of each service beside the daemon.
+fn companion_unit_texts(config: &Config, host: &HostProperties) -> Vec<(&'static str, String)> {
     // Consul uses the same port for DNS, and stops if the port is taken.
     let dns = if config.dns.is_listen_default && host.has_consul { &[] } else { config.dns.listen.as_slice() };
     // An agent has no data to save, no other node connects to it, and the members report what fails.
@@ -178,15 +205,14 @@ fn drop_ins(config: Result<&Config, &str>, host: &HostProperties) -> Vec<(String
     let members_only = format!("[Unit]\nConditionPathExists=!{agent}\n");
     let peers = listen_directives(config.peer.listen.as_slice(), &["ListenStream"]);
     vec![
-        of("konsul.service", format!("{mounts}[Service]\n{service}")),
-        of("konsul-http.socket", listen_directives(&config.http.listen, &["ListenStream"])),
-        of("konsul-https.socket", listen_directives(&config.http.https.listen, &["ListenStream"])),
-        of("konsul-rpc.socket", format!("{members_only}{peers}")),
-        of("konsul-dns.socket", listen_directives(dns, &["ListenDatagram", "ListenStream"])),
-        of("konsul-archive.service", members_only.clone()),
-        of("konsul-notify.service", members_only.clone()),
-        of("konsul-backup.service", members_only.clone()),
-        of("konsul-verify.service", members_only),
+        ("konsul-http.socket", listen_directives(&config.http.listen, &["ListenStream"])),
+        ("konsul-https.socket", listen_directives(&config.http.https.listen, &["ListenStream"])),
+        ("konsul-rpc.socket", format!("{members_only}{peers}")),
+        ("konsul-dns.socket", listen_directives(dns, &["ListenDatagram", "ListenStream"])),
+        ("konsul-archive.service", members_only.clone()),
+        ("konsul-notify.service", members_only.clone()),
+        ("konsul-backup.service", members_only.clone()),
+        ("konsul-verify.service", members_only),
     ]
 }
 
@@ -211,20 +237,23 @@ fn listen_directives(addresses: &[SocketAddr], kinds: &[&str]) -> String {
         // A socket without an address would be an error, but a cluster of one has no port for other nodes, and DNS may be off.
         return DISABLED_UNIT.to_owned();
     }
-    let line = |address: &SocketAddr| kinds.iter().map(|kind| format!("{kind}={address}\n")).collect::<String>();
-    // Removes the addresses of the shipped unit.
-    let none: String = kinds.iter().map(|kind| format!("{kind}=\n")).collect();
-    if !addresses.iter().any(|address| is_ipv6_only(*address, addresses)) {
-        return format!("[Socket]\n{none}{}", addresses.iter().map(line).collect::<String>());
+    let mut text = String::from("[Socket]\n");
+    let mut listed = addresses.to_vec();
+    if addresses.iter().any(|address| is_ipv6_only(*address, addresses)) {
+        text.push_str("BindIPv6Only=ipv6-only\n");
+        // That applies to the whole unit. So each `[::]` that must accept IPv4 as well needs a second line.
+        for address in addresses {
+            if address.is_ipv6() && address.ip().is_unspecified() && !is_ipv6_only(*address, addresses) {
+                listed.push(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), address.port()));
+            }
+        }
     }
-    // BindIPv6Only= applies to the whole unit. So each `[::]` that must accept IPv4 as well needs a second line.
-    let both = |address: &&SocketAddr| {
-        address.is_ipv6() && address.ip().is_unspecified() && !is_ipv6_only(**address, addresses)
-    };
-    let of_ipv4 = |address: &SocketAddr| SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), address.port());
-    let more = addresses.iter().filter(both).map(|address| line(&of_ipv4(address)));
-    let lines: String = addresses.iter().map(line).chain(more).collect();
-    format!("[Socket]\nBindIPv6Only=ipv6-only\n{none}{lines}")
+    // Removes the addresses of the shipped unit.
+    text.extend(kinds.iter().map(|kind| format!("{kind}=\n")));
+    for address in listed {
+        text.extend(kinds.iter().map(|kind| format!("{kind}={address}\n")));
+    }
+    text
 }
 
 /// Quotes a path. `%` would start a specifier, and a space would end the path. Paths in the configuration contain no line breaks.

@@ -90,34 +90,36 @@ pub(super) fn endpoint(region: &str) -> String {
 
 /// Returns the request for running instances with this tag. `next` is the token of a further page.
 pub(super) fn request_form(tag_key: &str, tag_value: Option<&str>, next: Option<&str>) -> String {
-    let tag = tag_value.map_or_else(
-        || ("tag-key".to_owned(), tag_key.to_owned()),
-        |value| (format!("tag:{tag_key}"), value.to_owned()),
-    );
+    let (filter_name, filter_value) = match tag_value {
+        Some(value) => (format!("tag:{tag_key}"), value),
+        None => ("tag-key".to_owned(), tag_key),
+    };
     let mut fields = vec![
         ("Action", "DescribeInstances".to_owned()),
         ("Version", "2016-11-15".to_owned()),
-        ("Filter.1.Name", tag.0),
-        ("Filter.1.Value.1", tag.1),
+        ("Filter.1.Name", filter_name),
+        ("Filter.1.Value.1", filter_value.to_owned()),
         ("Filter.2.Name", "instance-state-name".to_owned()),
         ("Filter.2.Value.1", "running".to_owned()),
         ("MaxResults", "1000".to_owned()),
     ];
-    fields.extend(next.map(|next| ("NextToken", next.to_owned())));
-    let pair = |(name, value): &(&str, String)| format!("{name}={}", utf8_percent_encode(value, FORM_ESCAPES));
-    fields.iter().map(pair).collect::<Vec<_>>().join("&")
+    if let Some(next) = next {
+        fields.push(("NextToken", next.to_owned()));
+    }
+    let pairs = fields.iter().map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, FORM_ESCAPES)));
+    pairs.collect::<Vec<_>>().join("&")
 }
 
 /// Parses one page.
 pub(super) fn parse_page(body: &[u8]) -> Result<Page, DescribeError> {
     let text = std::str::from_utf8(body).map_err(DescribeError::NotUtf8)?;
-    let read: DescribeResponse =
+    let response: DescribeResponse =
         quick_xml::de::from_str(text).map_err(|source| DescribeError::InvalidXml(Box::new(source)))?;
     let mut page =
-        Page { addresses: Vec::new(), warnings: Vec::new(), next_token: read.next.filter(|next| !next.is_empty()) };
-    for instance in read.reservations.items.into_iter().flat_map(|reservation| reservation.instances.items) {
-        let mut known = [&instance.private_ip_address, &instance.ipv6_address].into_iter().flatten();
-        match known.find_map(|address| address.parse().ok()) {
+        Page { addresses: Vec::new(), warnings: Vec::new(), next_token: response.next.filter(|next| !next.is_empty()) };
+    for instance in response.reservations.items.into_iter().flat_map(|reservation| reservation.instances.items) {
+        let mut addresses = [&instance.private_ip_address, &instance.ipv6_address].into_iter().flatten();
+        match addresses.find_map(|address| address.parse().ok()) {
             Some(address) => page.addresses.push(address),
             None => page.warnings.push(format!("the instance {} has no private address", instance.instance_id)),
         }
@@ -127,11 +129,13 @@ pub(super) fn parse_page(body: &[u8]) -> Result<Page, DescribeError> {
 
 /// Parses the error of a refused request.
 pub(super) fn parse_error(status: u16, body: &[u8]) -> DescribeError {
-    let read = std::str::from_utf8(body).ok().and_then(|text| quick_xml::de::from_str::<Ec2ErrorResponse>(text).ok());
-    match read.and_then(|refusal| refusal.errors.errors.into_iter().next()) {
-        Some(Ec2ErrorDetail { code, message }) => DescribeError::Refused { status, code, message },
-        None => DescribeError::HttpStatus { status },
+    if let Ok(text) = std::str::from_utf8(body)
+        && let Ok(response) = quick_xml::de::from_str::<Ec2ErrorResponse>(text)
+        && let Some(Ec2ErrorDetail { code, message }) = response.errors.errors.into_iter().next()
+    {
+        return DescribeError::Refused { status, code, message };
     }
+    DescribeError::HttpStatus { status }
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use crate::tls::ServerTrust;
 use credentials::{CredentialsError, CredentialsProvider};
 use describe_instances::{DescribeError, Page};
 use sign::signed_request;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// How long a response is used. Instances come and go, and EC2 limits the rate of requests.
@@ -51,29 +51,30 @@ impl AwsDiscovery {
     }
 
     pub(super) async fn discover(&self) -> Result<DiscoveryResult, AwsError> {
-        let sources = CredentialsProvider(&self.config.environment);
+        let provider = CredentialsProvider(&self.config.environment);
         let region = match &self.config.region {
             Some(region) => region.clone(),
-            None => sources.region().await.map_err(AwsError::Region)?,
+            None => provider.region().await.map_err(AwsError::Region)?,
         };
         let endpoint = self.config.endpoint.clone().unwrap_or_else(|| describe_instances::endpoint(&region));
-        let credentials = sources.credentials().await.map_err(AwsError::Credentials)?;
+        let credentials = provider.credentials().await.map_err(AwsError::Credentials)?;
         let mut response = DiscoveryResult::new(RESULT_TTL);
-        let mut next = None;
+        let mut next_page_token = None;
         for _ in 0..PAGES_MAX {
             let body = describe_instances::request_form(
                 &self.config.tag_key,
                 self.config.tag_value.as_deref(),
-                next.as_deref(),
+                next_page_token.as_deref(),
             );
             let request = signed_request(&endpoint, &region, &credentials, body, self.clock.wall().as_millis());
             let reply = fetch::send(request, ServerTrust::System, BODY_BYTES_MAX).await.map_err(AwsError::Http)?;
             let page = page_from_reply(&reply).map_err(AwsError::Describe)?;
-            let point = |ip: &IpAddr| SocketAddr::new(*ip, self.config.port).to_string();
-            response.contact_points.extend(page.addresses.iter().map(point));
+            for ip in page.addresses {
+                response.contact_points.push(SocketAddr::new(ip, self.config.port).to_string());
+            }
             response.warnings.extend(page.warnings);
-            next = page.next_token;
-            if next.is_none() {
+            next_page_token = page.next_token;
+            if next_page_token.is_none() {
                 break;
             }
         }

@@ -32,15 +32,16 @@ pub(super) fn signed_request(
         ("x-amz-date", time.as_str()),
     ];
     headers.extend(credentials.session_token.as_deref().map(|token| ("x-amz-security-token", token)));
-    let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
-    let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
-    let request = format!("POST\n{}\n\n{lines}\n{names}\n{}", uri.path(), sha256(&form));
-    let text = format!("{ALGORITHM}\n{time}\n{}\n{}", scope.join("/"), sha256(&request));
+    let header_names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
+    let header_lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+    let canonical_request = format!("POST\n{}\n\n{header_lines}\n{header_names}\n{}", uri.path(), sha256(&form));
+    let string_to_sign = format!("{ALGORITHM}\n{time}\n{}\n{}", scope.join("/"), sha256(&canonical_request));
     let secret = format!("AWS4{}", credentials.secret_access_key).into_bytes();
-    let key = scope.iter().fold(secret, |key, part| hmac_sha256(&key, part));
-    let signature = hex(&hmac_sha256(&key, &text));
+    let signing_key = scope.iter().fold(secret, |key, part| hmac_sha256(&key, part));
+    let signature = hex(&hmac_sha256(&signing_key, &string_to_sign));
     let credential = format!("{}/{}", credentials.access_key_id, scope.join("/"));
-    let authorization = format!("{ALGORITHM} Credential={credential}, SignedHeaders={names}, Signature={signature}");
+    let authorization =
+        format!("{ALGORITHM} Credential={credential}, SignedHeaders={header_names}, Signature={signature}");
     // The client adds the `Host` header itself.
     headers.retain(|(name, _)| *name != "host");
     headers.push(("authorization", &authorization));

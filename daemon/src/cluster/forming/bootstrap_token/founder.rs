@@ -66,8 +66,10 @@ pub async fn until_complete(consensus: &Consensus, state: &BootstrapState, repor
 
 /// Marks the cluster as complete if it has its voters. Otherwise describes what is missing. Any member does this, because the leader may run 1.0.0.
 async fn try_complete(consensus: &Consensus) -> Result<Option<String>, OriginError> {
-    let record = Origin::read(&consensus.state().view()?)?;
-    let Some((origin, index)) = record.filter(|(origin, _)| origin.awaited_voters > 0) else { return Ok(None) };
+    let Some((origin, index)) = Origin::read(&consensus.state().view()?)? else { return Ok(None) };
+    if origin.awaited_voters == 0 {
+        return Ok(None);
+    }
     let voter_count = consensus.status().members.iter().filter(|member| member.is_voter).count();
     // With a recovery, an operator has decided to continue without the others.
     if voter_count < origin.awaited_voters && consensus.identity().epoch == 0 {

@@ -21,12 +21,10 @@ use crate::cluster::init_or_join_requests::InitOrJoinError;
 use crate::cluster::local_address::NoAdvertiseAddress;
 use crate::cluster::new_node::{NewMembership, NewNodeConfig};
 use crate::cluster::server_entry::{self, Contacts, JOIN_TIMEOUT, JoinParameters, RoundResults};
-use crate::telemetry::chain;
 use election::{Contact, Election, NodeKey, Participant, Stance, Vote};
 use inquiry::Inquiry;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
-use std::error::Error;
 use std::net::SocketAddr;
 use std::time::Duration;
 use token_file::TokenState;
@@ -59,7 +57,7 @@ pub async fn form_or_join(
             }
             TokenState::Founding(Founding { cluster_id, rpc_address, .. }) => {
                 let formed = me.form_cluster(cluster_id, rpc_address, clock.wall().as_millis());
-                return formed.map_err(|error| failed(&error));
+                return formed.map_err(|error| InitOrJoinError::failed(&error));
             }
             TokenState::Used { contacts } => {
                 let contacts = [parameters.preferred_contacts, &contacts].concat();
@@ -69,12 +67,10 @@ pub async fn form_or_join(
     }
 }
 
-fn failed(error: &(dyn Error + 'static)) -> InitOrJoinError {
-    InitOrJoinError::Failed { why: chain(error) }
-}
-
 fn participant(me: &NewNodeConfig, node_count: u32) -> Result<Participant, InitOrJoinError> {
-    let key = IdentityFiles::in_data_dir(&me.data_dir).load_or_create_joining_key().map_err(|error| failed(&error))?;
+    let key = IdentityFiles::in_data_dir(&me.data_dir)
+        .load_or_create_joining_key()
+        .map_err(|error| InitOrJoinError::failed(&error))?;
     // With the name, hosts differ even if their image already contains a key.
     let hash = Sha256::new().chain_update(spki_sha256(&key)).chain_update(&me.name).finalize();
     Ok(Participant {
@@ -116,7 +112,7 @@ impl<'a> ElectionRun<'a> {
             let sent = self.send_inquiries(others);
             tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
             let has_news = self.record_responses();
-            let state = self.state.advance_election().map_err(|error| failed(&error))?;
+            let state = self.state.advance_election().map_err(|error| InitOrJoinError::failed(&error))?;
             if !matches!(state, TokenState::Voting { .. }) {
                 return Ok(state);
             }
@@ -150,7 +146,8 @@ impl<'a> ElectionRun<'a> {
         let candidate_term = (vote.stance == Stance::Candidate).then_some(vote.term);
         let inquiry = Inquiry::new(self.parameters.token, self.me, &own_address, candidate_term);
         for (address, contact) in contacts {
-            if !self.asked_addresses.insert(address.clone()) {
+            let has_open_request = !self.asked_addresses.insert(address.clone());
+            if has_open_request {
                 continue;
             }
             let inquiry = inquiry.clone();
@@ -172,8 +169,10 @@ impl<'a> ElectionRun<'a> {
         while let Some(Ok((address, contact))) = self.requests.try_join_next() {
             self.asked_addresses.remove(&address);
             self.state.with_election(|election| {
-                has_news |=
-                    !matches!(contact, Contact::Silent(_)) && election.contacts().get(&address) != Some(&contact);
+                let has_answered = !matches!(contact, Contact::Silent(_));
+                if has_answered && election.contacts().get(&address) != Some(&contact) {
+                    has_news = true;
+                }
                 election.record_contact(&address, contact);
             });
         }
@@ -184,9 +183,11 @@ impl<'a> ElectionRun<'a> {
 /// Returns the address whose route decides which address this node advertises. A node that answers is preferred, because a stale record may
 /// lead into another network.
 fn route_target(election: &Election, discovered: &[(String, SocketAddr)]) -> Option<SocketAddr> {
-    let answers =
-        |name: &String| matches!(election.contacts().get(name), Some(Contact::Waiting(_) | Contact::OldNode(_)));
-    let answering = discovered.iter().filter(|(name, _)| answers(name)).map(|(_, address)| *address).min();
-    let learned = election.learned_addresses().iter().find_map(|address| address.parse().ok());
-    answering.or(learned).or_else(|| discovered.first().map(|(_, address)| *address))
+    let answering = discovered
+        .iter()
+        .filter(|(name, _)| matches!(election.contacts().get(name), Some(Contact::Waiting(_) | Contact::OldNode(_))));
+    let lowest_answering = answering.map(|(_, address)| *address).min();
+    let first_learned = election.learned_addresses().iter().find_map(|address| address.parse().ok());
+    let first_discovered = discovered.first().map(|(_, address)| *address);
+    lowest_answering.or(first_learned).or(first_discovered)
 }

@@ -57,7 +57,9 @@ impl BootstrapState {
     }
 
     pub(super) fn with_election<T>(&self, action: impl FnOnce(&mut Election) -> T) -> T {
-        action(&mut lock(&self.0).election.as_mut().expect("the election has begun").1)
+        let mut inner = lock(&self.0);
+        let (_token, election) = inner.election.as_mut().expect("the election has begun");
+        action(election)
     }
 
     /// Takes the next step of the election, and returns the new state. Other nodes learn of a step only when it is on disk.
@@ -85,12 +87,12 @@ impl BootstrapState {
 
     /// Answers an inquiry as a member. Returns `None` for any other request.
     pub fn respond_as_member(&self, member: Member<'_>, joiner: &Joiner, request: &[u8]) -> Option<Bytes> {
-        let received = ReceivedRequest::decode(joiner, request).ok().filter(|it| is_inquiry(&it.request))?;
+        let received = ReceivedRequest::decode(joiner, request).ok()?;
+        if !is_inquiry(&received.request) {
+            return None;
+        }
         let id = received.token_id()?;
-        let origin = member.consensus.and_then(|consensus| {
-            let found = consensus.state().view().and_then(|view| Origin::find(&view));
-            found.inspect_err(|error| tracing::warn!(%error, "cannot read how the cluster was formed")).ok()?
-        });
+        let origin = member.consensus.and_then(find_origin);
         let response = match origin {
             _ if lock(&self.0).file.is_used(id) => InquiryResponse::TokenUsed,
             Some(origin) if origin.is_token(id) => InquiryResponse::TokenUsed,
@@ -110,32 +112,41 @@ impl BootstrapState {
         let EnrolRequest { rpc_address, wants_to_form_cluster, .. } = &received.request;
         let Inner { file, election } = &mut *lock(&self.0);
         let is_used = received.token_id().is_some_and(|id| file.is_used(id));
-        let election = election.as_mut().filter(|(token, _)| received.proves(token));
-        let try_later =
-            |why: &str| EnrolResponse::Refused { code: RefusalCode::TryLater, why: why.to_owned() }.encode();
-        match election {
-            _ if is_used && is_inquiry(&received.request) => {
-                received.respond(&encoded(&InquiryResponse::TokenUsed), None)
+        if is_used {
+            if is_inquiry(&received.request) {
+                return received.respond(&encoded(&InquiryResponse::TokenUsed), None);
             }
             // A refusal with a proof keeps a node of 1.0.0 from forming a cluster.
-            _ if is_used => {
-                let proven = own_token.filter(|token| received.proves(token));
-                received.respond(&try_later("this node cannot admit other nodes yet"), proven)
-            }
-            Some((token, election)) if is_inquiry(&received.request) => {
-                election.learn_address(rpc_address);
-                received.respond(&encoded(&InquiryResponse::Waiting(election.report())), Some(token))
-            }
-            // A node of 1.0.0 gets no promise, because it would not give it back after a restart, and it would serve alone.
-            Some((_, election)) => {
-                election.record_old_request(rpc_address, *wants_to_form_cluster);
-                received.respond(&try_later("this node is not in a cluster yet"), None)
-            }
-            None => {
-                received.respond(&try_later("this node is not in a cluster yet, and does not know the token"), None)
-            }
+            let proven_token = own_token.filter(|token| received.proves(token));
+            return received.respond(&try_later("this node cannot admit other nodes yet"), proven_token);
+        }
+        let Some((token, election)) = election.as_mut().filter(|(token, _)| received.proves(token)) else {
+            let why = "this node is not in a cluster yet, and does not know the token";
+            return received.respond(&try_later(why), None);
+        };
+        if is_inquiry(&received.request) {
+            election.learn_address(rpc_address);
+            return received.respond(&encoded(&InquiryResponse::Waiting(election.report())), Some(token));
+        }
+        // A node of 1.0.0 gets no promise, because it would not give it back after a restart, and it would serve alone.
+        election.record_old_request(rpc_address, *wants_to_form_cluster);
+        received.respond(&try_later("this node is not in a cluster yet"), None)
+    }
+}
+
+/// Returns how the cluster was formed; `None`: that is unknown, or cannot be read.
+fn find_origin(consensus: &Consensus) -> Option<Origin> {
+    match consensus.state().view().and_then(|view| Origin::find(&view)) {
+        Ok(origin) => origin,
+        Err(error) => {
+            tracing::warn!(%error, "cannot read how the cluster was formed");
+            None
         }
     }
+}
+
+fn try_later(why: &str) -> Vec<u8> {
+    EnrolResponse::Refused { code: RefusalCode::TryLater, why: why.to_owned() }.encode()
 }
 
 #[cfg(test)]

@@ -96,9 +96,9 @@ fn servers() -> impl Strategy<Value = Vec<Server>> {
 proptest! {
     /// Checks the three guarantees of this module for arbitrary members.
     #[test]
-    fn no_plan_breaks_a_promise(servers in servers(), seats in 0usize..8, min_quorum in 0u64..6, cleanup: bool) {
+    fn no_plan_breaks_a_promise(servers in servers(), configured_voters in 0usize..8, min_quorum in 0u64..6, cleanup: bool) {
         let policy = AutopilotConfig { min_quorum, cleanup_dead_servers: cleanup, ..AutopilotConfig::default() };
-        let inputs = Inputs { seats, joint: false, settled: true, servers };
+        let inputs = Inputs { configured_voters, joint: false, settled: true, servers };
         let before: BTreeSet<u64> = inputs.voters().map(|voter| voter.id).collect();
         let healthy = |id: &u64| inputs.servers.iter().any(|server| server.id == *id && server.healthy);
         let after: BTreeSet<u64> = match plan(&policy, &inputs, 100_000).step {
@@ -133,9 +133,9 @@ proptest! {
 
     /// Checks that repeatedly applying the plan reaches a state without further steps.
     #[test]
-    fn rounds_come_to_rest(servers in servers(), seats in 0usize..8) {
+    fn rounds_come_to_rest(servers in servers(), configured_voters in 0usize..8) {
         let policy = AutopilotConfig::default();
-        let mut inputs = Inputs { seats, joint: false, settled: true, servers };
+        let mut inputs = Inputs { configured_voters, joint: false, settled: true, servers };
         for round in 0.. {
             prop_assert!(round < 32, "it never rests: {inputs:?}");
             match plan(&policy, &inputs, 200_000).step {

@@ -154,6 +154,11 @@ impl NodeReport {
             Stance::Supports { candidate, .. } => Some(candidate),
         }
     }
+
+    /// Returns whether this node may come to support that candidate, because it wants none with a lower key.
+    fn may_support(&self, candidate: NodeKey) -> bool {
+        self.favourite().is_none_or(|favourite| favourite >= candidate)
+    }
 }
 
 impl Election {
@@ -230,7 +235,9 @@ impl Election {
         if let Contact::Waiting(report) = &contact {
             self.learn_address(&report.address);
         }
-        self.has_met_unknown_cluster |= contact == Contact::UnknownCluster;
+        if contact == Contact::UnknownCluster {
+            self.has_met_unknown_cluster = true;
+        }
         if let Some(known) = self.contacts.get_mut(address) {
             *known = contact;
         }
@@ -262,25 +269,30 @@ impl Election {
         if is_candidate && self.supporter_count() + 1 >= self.votes_needed() {
             return Decision::Found { cluster_version: self.common_version() };
         }
-        let best = self.partners().find(|partner| partner.vote.stance == Stance::Candidate);
-        let stance = match best {
-            Some(best) if !is_candidate || best.key < self.me.key => {
-                Stance::Supports { candidate: best.key, term: best.vote.term }
+        let lowest_rival = self.partners().find(|partner| partner.vote.stance == Stance::Candidate);
+        let stance = match lowest_rival {
+            Some(rival) if !is_candidate || rival.key < self.me.key => {
+                Stance::Supports { candidate: rival.key, term: rival.vote.term }
             }
             Some(_) | None if self.could_win() => Stance::Candidate,
             Some(_) | None => Stance::Undecided,
         };
-        let begins_term = stance == Stance::Candidate && !is_candidate;
-        Decision::Vote(Vote { term: self.vote.term + u64::from(begins_term), stance })
+        let becomes_candidate = stance == Stance::Candidate && !is_candidate;
+        let term = if becomes_candidate { self.vote.term + 1 } else { self.vote.term };
+        Decision::Vote(Vote { term, stance })
     }
 
     /// Returns how many nodes have to agree, including this one.
     pub(super) fn votes_needed(&self) -> usize {
+        let mut other_keys: BTreeSet<NodeKey> = self.reports().map(|report| report.key).collect();
+        other_keys.extend(self.old_nodes().map(|(_, node)| node.key));
         // An autoscaling group may start more nodes than the token is for, and two majorities of the token would then be disjoint.
-        let keys = self.reports().map(|report| report.key).chain(self.old_nodes().map(|(_, node)| node.key));
-        let node_count = self.me.node_count.max(keys.collect::<BTreeSet<NodeKey>>().len() + 1);
-        // That cluster may have been formed with this token, and a majority of its nodes may have lost their disks.
-        if self.has_met_unknown_cluster { self.me.node_count.max(majority(node_count)) } else { majority(node_count) }
+        let node_count = self.me.node_count.max(other_keys.len() + 1);
+        if self.has_met_unknown_cluster {
+            // That cluster may have been formed with this token, and a majority of its nodes may have lost their disks.
+            return self.me.node_count.max(majority(node_count));
+        }
+        majority(node_count)
     }
 
     /// Returns the number of other nodes with which this one could form a cluster.
@@ -320,7 +332,9 @@ impl Election {
     /// Returns the nodes of 1.0.0 that this one reaches at their advertised addresses, and that reach this one.
     fn old_partners(&self) -> Vec<OldNode> {
         let partners = self.old_nodes().filter(|(address, _)| self.old_requesters.contains_key(*address));
-        partners.map(|(_, node)| (node.key, node)).collect::<BTreeMap<_, _>>().into_values().collect()
+        // A node that answers at several addresses counts once.
+        let partners_by_key: BTreeMap<NodeKey, OldNode> = partners.map(|(_, node)| (node.key, node)).collect();
+        partners_by_key.into_values().collect()
     }
 
     /// Returns whether this node supports a candidate that may still win, or has won.
@@ -331,20 +345,24 @@ impl Election {
 
     fn supporter_count(&self) -> usize {
         let support = Stance::Supports { candidate: self.me.key, term: self.vote.term };
-        let has_promised = |node: &OldNode| node.has_promised && node.asked_in_term == Some(self.vote.term);
-        self.partners().filter(|partner| partner.vote.stance == support).count()
-            + self.old_partners().into_iter().filter(has_promised).count()
+        let supporters = self.partners().filter(|partner| partner.vote.stance == support);
+        let old_partners = self.old_partners().into_iter();
+        let old_supporters =
+            old_partners.filter(|node| node.has_promised && node.asked_in_term == Some(self.vote.term));
+        supporters.count() + old_supporters.count()
     }
 
     /// Returns whether enough partners are left that do not want a candidate with a lower key. Otherwise this node would split the votes.
     fn could_win(&self) -> bool {
         // A node of 1.0.0 asks only if it reaches a majority of its kind, and never withdraws for a node of this version.
         let has_old_rival = self.old_nodes().any(|(address, _)| self.old_requesters.get(address) == Some(&true));
-        let is_free = |partner: &&NodeReport| partner.favourite().is_none_or(|favourite| favourite >= self.me.key);
-        let is_old_free = |node: &OldNode| node.has_promised || node.asked_in_term.is_none();
-        let free_count =
-            self.partners().filter(is_free).count() + self.old_partners().into_iter().filter(is_old_free).count();
-        self.me.may_found && !has_old_rival && free_count + 1 >= self.votes_needed()
+        if has_old_rival || !self.me.may_found {
+            return false;
+        }
+        let winnable = self.partners().filter(|partner| partner.may_support(self.me.key));
+        let winnable_old =
+            self.old_partners().into_iter().filter(|node| node.has_promised || node.asked_in_term.is_none());
+        winnable.count() + winnable_old.count() + 1 >= self.votes_needed()
     }
 
     fn common_version(&self) -> u32 {
