@@ -6,6 +6,9 @@ use hickory_proto::serialize::binary::{BinEncodable as _, BinEncoder, NameEncodi
 use konsul_api::prepared_query::PreparedQuery;
 use rand::{Rng, RngExt as _};
 
+/// The most addresses that accompany a forwarded reply. They take about 6 KB, each time.
+const ACCOMPANYING_ADDRESSES_MAX: usize = 256;
+
 /// A record without its owner name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Record {
@@ -167,6 +170,13 @@ impl Reply {
     /// Returns the reply for a name that this node does not answer for.
     pub(super) fn non_authoritative(code: ResponseCode) -> Reply {
         Reply { is_authoritative: false, ..Reply::empty(code) }
+    }
+
+    /// Returns whether a host that keeps a forwarded reply for an outage needs all of this answer. One message may have only some of
+    /// the addresses, and has none of their weights.
+    pub(super) fn is_choice_of_addresses(&self) -> bool {
+        (2..=ACCOMPANYING_ADDRESSES_MAX).contains(&self.entries.len())
+            && self.entries.iter().all(|entry| entry.record.is_address())
     }
 
     /// Returns the approximate memory size.

@@ -45,6 +45,8 @@ pub enum QueryOrigin {
 pub(super) enum Resolved {
     Message {
         message: Vec<u8>,
+        /// The answer from which the addresses in the message were chosen.
+        all_addresses: Option<Box<Reply>>,
         /// The index of a state that has this answer: as far as it is known, the earliest one.
         state_index: Index,
         has_only_drained: bool,
@@ -123,7 +125,12 @@ impl Resolver {
             Ok(request) => request,
             Err(InvalidQuery::Ignored) => return Ok(None),
             Err(InvalidQuery::Refused(_, message)) => {
-                return Ok(Some(Resolved::Message { message, state_index: Index::ZERO, has_only_drained: false }));
+                return Ok(Some(Resolved::Message {
+                    message,
+                    all_addresses: None,
+                    state_index: Index::ZERO,
+                    has_only_drained: false,
+                }));
             }
         };
         let reply = self.reply(&request.question, host, view)?;
@@ -147,7 +154,9 @@ impl Resolver {
             view.applied_index()
         };
         let state_index = state_index.map_err(|source| ReadError::StateUnreadable { source })?;
-        Ok(Some(Resolved::Message { message: out, state_index, has_only_drained: reply.has_only_drained }))
+        let has_only_drained = reply.has_only_drained;
+        let all_addresses = if reply.is_choice_of_addresses() { Some(Box::new(reply)) } else { None };
+        Ok(Some(Resolved::Message { message: out, all_addresses, state_index, has_only_drained }))
     }
 
     /// Returns the limits for replies over this protocol.

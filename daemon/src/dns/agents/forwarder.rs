@@ -1,7 +1,7 @@
 //! The DNS interface of an agent. It answers repeated questions itself, from answers that a server keeps up to date, and forwards
 //! the others. While no server answers, it returns the last answer.
 
-use crate::dns::config::{DnsConfig, DnsOverrides};
+use crate::dns::config::DnsConfig;
 use crate::dns::forwarding::answer_store::{AnswerStore, IDLE_TIMEOUT, UpstreamStatus, may_be_prepared_query};
 use crate::dns::forwarding::exchange::{Exchange, result_for_metrics, server_failure, settings_parameters};
 use crate::dns::forwarding::query_coalescer::QueryCoalescer;
@@ -20,7 +20,7 @@ use http_body_util::BodyExt as _;
 use hyper::http::uri::InvalidUri;
 use hyper::{Method, StatusCode};
 use konsul_state::DecodeError;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
@@ -51,7 +51,7 @@ const RESUBSCRIBE_DELAY_MIN: Duration = Duration::from_secs(1);
 const RESUBSCRIBE_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Pause after a server has stopped to send answers.
 const RETRY_DELAY_S: Range<f64> = 0.1..1.0;
-/// Pause after a server has refused the questions. Versions before 0.3.0 do not know them.
+/// Pause after a server has refused the questions.
 const SUBSCRIBE_REFUSED_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The parts of the DNS interface of an agent.
@@ -88,7 +88,6 @@ async fn serve(parts: ForwarderResources, runtime: Handle, stop: CancellationTok
         settings_parameters: settings_parameters(&config.overrides, config.records.addresses_max),
         zone: Zone::new(&config.domains, &config.datacenter),
         addresses_max: config.records.addresses_max.unwrap_or(0),
-        should_warn_of_old_server: Cell::new(config.overrides != DnsOverrides::default()),
         resubscribe: Notify::new(),
     });
     let mut tasks = JoinSet::new();
@@ -178,8 +177,6 @@ struct Forwarder {
     zone: Option<Zone>,
     /// `dns.addresses_max` of this host, for servers that do not know the key.
     addresses_max: usize,
-    /// Whether this host has settings, and has not logged yet that a server ignores them.
-    should_warn_of_old_server: Cell<bool>,
     /// Signals that the answers to more questions should be requested.
     resubscribe: Notify,
 }
@@ -252,12 +249,6 @@ impl Forwarder {
             time_limit: if has_fallback { FAILOVER_TIMEOUT } else { REPLY_TIMEOUT },
         };
         let Ok(Some(forwarded)) = self.spawn_on_runtime(exchange.run()).await else { return None };
-        if forwarded.source.is_none() && self.should_warn_of_old_server.take() {
-            tracing::warn!(
-                target: LOG_TARGET,
-                "the server is older than 0.4.0, so its dns.* settings apply instead of those of this host"
-            );
-        }
         let upstream_status = self.status_for(&request.question);
         self.store.borrow_mut().newer_of_stored_and_forwarded(request, is_tcp, forwarded, &upstream_status)
     }
@@ -332,7 +323,7 @@ impl Forwarder {
 
     /// Receives the answers to these questions until the server ends.
     async fn receive_answers(&self, questions: &[Query], request: Vec<u8>) -> Result<(), SubscribeError> {
-        let path = format!("/v1/internal/agent/answers?weights&{}", self.settings_parameters);
+        let path = format!("/v1/internal/agent/answers?{}", self.settings_parameters);
         let request = upstream::build_request(Method::POST, &path, request)?;
         let upstream = self.upstream.for_blocking_queries();
         let response = self

@@ -9,7 +9,10 @@ use super::shared_answers::{Answer, AnswerContent, SharedAnswers};
 use crate::acl::AclResolver;
 use crate::dns::config::{DnsConfig, DnsOverrides};
 use crate::dns::forwarding::links::LinkForwarder;
-use crate::dns::forwarding::subscription::{self, ServerFreshness, put_answer, put_udp_limits};
+use crate::dns::forwarding::subscription::{
+    FRAMED_REPLY_TYPE, ServerFreshness, put_answer, put_udp_limits, with_frame, with_freshness,
+};
+use crate::dns::records::Reply;
 use crate::dns::resolver::{Protocol, QueryOrigin, Resolved, Resolver, StateUnavailable};
 use crate::dns::spawn_runtime_thread;
 use crate::link::Links;
@@ -71,14 +74,26 @@ impl RequestingAgent {
         self.overrides.is_some()
     }
 
-    fn response_body(&self, source: ServerFreshness, message: Vec<u8>) -> Vec<u8> {
-        if self.can_read_source() { subscription::with_freshness(source, &message) } else { message }
+    /// Returns a reply in the newest format that this host can read.
+    fn response_body(&self, source: ServerFreshness, all_addresses: Option<&Reply>, message: Vec<u8>) -> ReplyBody {
+        if self.supports_weights {
+            ReplyBody { content_type: FRAMED_REPLY_TYPE, bytes: with_frame(source, all_addresses, &message) }
+        } else if self.can_read_source() {
+            ReplyBody { content_type: "application/octet-stream", bytes: with_freshness(source, &message) }
+        } else {
+            ReplyBody { content_type: "application/dns-message", bytes: message }
+        }
     }
+}
+
+pub struct ReplyBody {
+    pub content_type: &'static str,
+    pub bytes: Vec<u8>,
 }
 
 /// The response to a forwarded query.
 pub struct ForwardedResponse {
-    pub body: Vec<u8>,
+    pub body: ReplyBody,
     /// Set if the reply is that of another datacenter, or if the link to it is down.
     pub link_grant: Option<LinkGrant>,
     /// Whether the instances of a prepared query are all being drained.
@@ -253,8 +268,8 @@ impl Worker {
         let resolve = || resolver.resolve(query, protocol, &host.name, &self.consensus.view(&permit)?);
         let Some(resolved) = self.host_turns.run(&host.name, resolve).await? else { return Ok(None) };
         match resolved {
-            Resolved::Message { message, state_index, has_only_drained } => {
-                let body = host.response_body(self.source(resolver, state_index), message);
+            Resolved::Message { message, all_addresses, state_index, has_only_drained } => {
+                let body = host.response_body(self.source(resolver, state_index), all_addresses.as_deref(), message);
                 Ok(Some(ForwardedResponse { body, link_grant: None, has_only_drained }))
             }
             Resolved::Deferred(deferred) => {
@@ -267,7 +282,7 @@ impl Worker {
                     source.has_leader = false;
                     source.since_leader_ms = millis(age);
                 }
-                let body = host.response_body(source, reply.message);
+                let body = host.response_body(source, reply.all_addresses.as_ref(), reply.message);
                 Ok(Some(ForwardedResponse { body, link_grant: reply.grant, has_only_drained: false }))
             }
         }

@@ -44,6 +44,8 @@ pub(in crate::dns) struct LinkForwarder {
 
 pub(in crate::dns) struct LinkReply {
     pub(in crate::dns) message: Vec<u8>,
+    /// The answer from which the addresses in the message were chosen.
+    pub(in crate::dns) all_addresses: Option<Reply>,
     /// Set if this is the last answer of a datacenter that no longer responds.
     pub(in crate::dns) cached_age: Option<Duration>,
     /// Set if an agent may keep the reply for an outage of the link, or may use the one that it has kept instead.
@@ -52,7 +54,7 @@ pub(in crate::dns) struct LinkReply {
 
 impl From<Vec<u8>> for LinkReply {
     fn from(message: Vec<u8>) -> LinkReply {
-        LinkReply { message, cached_age: None, grant: None }
+        LinkReply { message, all_addresses: None, cached_age: None, grant: None }
     }
 }
 
@@ -114,7 +116,7 @@ impl LinkForwarder {
         let records = entries.flat_map(|entry| std::iter::once(entry.record).chain(entry.alias_records));
         reply.entries.first_mut()?.alias_records.extend(records);
         // The alias itself is local, and may change during an outage.
-        Some(LinkReply { message: self.write(query, &reply), grant: None, ..answer })
+        Some(LinkReply { message: self.write(query, &reply), all_addresses: None, grant: None, ..answer })
     }
 
     fn write(&self, query: ForwardedQuery<'_>, reply: &Reply) -> Vec<u8> {
@@ -162,7 +164,7 @@ impl LinkForwarder {
             Some(LinkTarget::Datacenter(_) | LinkTarget::Failover { .. }) | None => None,
         };
         let grant = link.filter(|link| !link.has_ended()).map(|link| current_grant(&link));
-        LinkReply { message: server_failure(request), cached_age: None, grant }
+        LinkReply { grant, ..server_failure(request).into() }
     }
 
     /// Returns the reply of a datacenter, or else its last one.
@@ -180,12 +182,13 @@ impl LinkForwarder {
         };
         let mut store = self.store.borrow_mut();
         let grant = store.retain_if_granted(&request.question, current_grant(link));
+        let all_addresses = store.all_addresses(&request.question).cloned();
         if let Some(message) = reply {
-            return Some(LinkReply { message, cached_age: None, grant });
+            return Some(LinkReply { message, all_addresses, cached_age: None, grant });
         }
         let status = link_status(link)?;
         let message = store.reply_from_stored_answer(request, is_tcp, &status)?;
-        Some(LinkReply { message, cached_age: store.age_of_answer(&request.question, &status), grant })
+        Some(LinkReply { message, all_addresses, cached_age: store.age_of_answer(&request.question, &status), grant })
     }
 
     async fn fail_over(

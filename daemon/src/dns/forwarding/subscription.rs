@@ -9,7 +9,8 @@
 //! Hosts since 0.6.0 send `dns.addresses_max` as a parameter of its own, because earlier servers would refuse longer overrides. Only they get
 //! the second format of the first frame.
 //!
-//! Hosts since 1.1.0 send the parameter `weights`. Only they get the weights of an answer's entries, after its source.
+//! Hosts since 1.1.0 send the parameter `weights`. Only they get the weights of an answer's entries, after its source. And only for
+//! them, the reply to a forwarded query is preceded by a frame, which may have all the addresses from which that reply was chosen.
 
 use crate::dns::config::{DnsConfig, DnsOverrides};
 use crate::dns::message::{self, TransportLimits};
@@ -25,6 +26,8 @@ const LIMITS_WITH_ADDRESSES_VERSION: u8 = 2;
 const LENGTH_PREFIX_BYTES: usize = 4;
 /// A longer frame is an error.
 const FRAME_BYTES_MAX: usize = 1 << 20;
+/// The content type of a response that consists of a frame and a message.
+pub(in crate::dns) const FRAMED_REPLY_TYPE: &str = "application/vnd.konsul.dns-reply";
 /// The most questions that a host follows.
 pub(in crate::dns) const QUESTIONS_MAX: usize = 1_000;
 
@@ -70,6 +73,24 @@ pub(in crate::dns) fn with_freshness(source: ServerFreshness, message: &[u8]) ->
 pub(in crate::dns) fn split_freshness(response: &[u8]) -> Result<(ServerFreshness, &[u8]), DecodeError> {
     let mut from = Reader::new(response);
     Ok((Decode::get(&mut from, "source")?, from.rest()))
+}
+
+/// Returns the response to a forwarded query of a host that can read weights.
+pub(in crate::dns) fn with_frame(source: ServerFreshness, all_addresses: Option<&Reply>, message: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    match all_addresses {
+        Some(reply) => put_answer(&mut out, 0, Some(&encode_reply(reply)), Some(source), &reply.weights),
+        None => put_answer(&mut out, 0, None, Some(source), &[]),
+    }
+    out.extend_from_slice(message);
+    out
+}
+
+/// Returns the frame and the message in such a response.
+pub(in crate::dns) fn split_frame(response: &[u8]) -> Result<(AnswerFrame, Vec<u8>), DecodeError> {
+    let mut rest = BytesMut::from(response);
+    let frame = take_frame(&mut rest)?.ok_or(DecodeError::Invalid { what: "length" })?;
+    Ok((read_answer(&frame)?, rest.to_vec()))
 }
 
 /// Appends a query to the request of the host.

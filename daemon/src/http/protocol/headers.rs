@@ -79,7 +79,6 @@ pub(crate) mod value {
     pub(crate) const MIME_HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
     pub(crate) const MIME_GZIP: HeaderValue = HeaderValue::from_static("application/x-gzip");
     pub(crate) const MIME_OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
-    pub(crate) const MIME_DNS_MESSAGE: HeaderValue = HeaderValue::from_static("application/dns-message");
     pub(crate) const MIME_OPENMETRICS: HeaderValue =
         HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
     /// The older text format of Prometheus.

@@ -1,6 +1,6 @@
 //! What the clients of a link get while the other datacenter is lost, or while an instance is about to stop.
 
-use crate::support::agents::addresses;
+use crate::support::agents::{addresses, register};
 use crate::support::datacenters::{Datacenter, hosts, ok, wait_addresses};
 use crate::support::wait::ensure;
 use crate::support::{Cluster, Node, Options, ctl, konsulctl, send_as, wait_until};
@@ -57,6 +57,35 @@ fn an_agent_keeps_the_responses_of_a_lost_datacenter_when_its_server_restarts() 
         assert_eq!(addresses(agent, REMOTE_NAME).unwrap(), ["192.0.2.2"]);
     }
     reads().for_each(|read| drop(ok(&send_as(agent, "", &read, ""))));
+}
+
+#[test]
+fn the_addresses_of_a_lost_datacenter_keep_their_weights_also_if_each_reply_has_only_one() {
+    let cluster = hosts(Options { nodes: 3, ..Options::default() });
+    for host in &cluster.nodes[..2] {
+        host.replace_in_config("[dns]\n", "[dns]\naddresses_max = 1\n");
+    }
+    let dc1 = Datacenter::form("dc1", &cluster.nodes[..1], Some(&cluster.nodes[1]));
+    let dc2 = Datacenter::form("dc2", &cluster.nodes[2..3], None);
+    dc1.link_to(&dc2);
+    for (address, weight) in [("192.0.2.1", 1), ("192.0.2.9", 9)] {
+        let weights = json!({ "Passing": weight, "Warning": 1 });
+        register(dc2.server(), &json!({ "ID": address, "Name": "web", "Address": address, "Weights": weights }));
+    }
+    for host in dc1.hosts() {
+        wait_addresses(host, REMOTE_NAME, &["192.0.2.9"]);
+    }
+    let assert_weighted = |host: &Node| {
+        let light = (0..1_000).filter(|_| addresses(host, REMOTE_NAME).unwrap() == ["192.0.2.1"]).count();
+        // Six standard deviations.
+        assert!((43..=157).contains(&light), "{light} of 1,000 at {}", host.name);
+    };
+    lose(&dc1, &dc2);
+    assert_weighted(dc1.server());
+    assert_weighted(dc1.agent.unwrap());
+    dc1.server().kill9();
+    wait_addresses(dc1.agent.unwrap(), REMOTE_NAME, &["192.0.2.9"]);
+    assert_weighted(dc1.agent.unwrap());
 }
 
 #[test]

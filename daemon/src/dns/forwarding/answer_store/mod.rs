@@ -13,6 +13,7 @@ use crate::dns::message::{self, Request, TransportLimits};
 use crate::dns::records::Reply;
 use crate::upstream::{Connectivity, Freshness, LinkGrant};
 use hickory_proto::op::Query;
+use hickory_proto::rr::RecordType;
 use konsul_state::Index;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
@@ -50,6 +51,8 @@ pub(in crate::dns) struct UpstreamStatus {
 #[derive(Default)]
 pub(in crate::dns) struct UpstreamReply {
     pub(in crate::dns) message: Vec<u8>,
+    /// The answer from which the addresses in the message were chosen, if the server has sent it.
+    pub(in crate::dns) all_addresses: Option<Reply>,
     /// `None`: the server does not report it.
     pub(in crate::dns) source: Option<ServerFreshness>,
     /// [`UpstreamStatus::acl_version`] before the query was sent.
@@ -99,6 +102,8 @@ enum AnswerContent {
     Subscribed(Reply, Vec<u32>),
     /// The reply to a forwarded query. It is only parsed if no server answers the next one.
     Forwarded(Vec<u8>),
+    /// The answer from which a server has chosen the addresses for a forwarded query.
+    ForwardedAddresses(Reply),
     /// The answer has changed to one that this host does not know.
     Outdated,
 }
@@ -137,20 +142,26 @@ impl AnswerContent {
                 let reply = Reply { is_ordered, ..parse_reply(message, &request.question)? };
                 message::write_reply(&mut out, request, &reply, &mut initial_entry_order(&reply), transport, random);
             }
+            AnswerContent::ForwardedAddresses(reply) => {
+                message::write_reply(&mut out, request, reply, &mut initial_entry_order(reply), transport, random);
+            }
             AnswerContent::Outdated => return None,
         }
         Some(out)
+    }
+
+    fn memory_bytes(&self) -> usize {
+        match self {
+            AnswerContent::Subscribed(reply, _) | AnswerContent::ForwardedAddresses(reply) => reply.memory_bytes(),
+            AnswerContent::Forwarded(message) => message.len(),
+            AnswerContent::Outdated => 0,
+        }
     }
 }
 
 impl QuestionEntry {
     fn memory_bytes(&self) -> usize {
-        let answer = match self.answer.as_ref().map(|answer| &answer.content) {
-            Some(AnswerContent::Subscribed(reply, _)) => reply.memory_bytes(),
-            Some(AnswerContent::Forwarded(message)) => message.len(),
-            Some(AnswerContent::Outdated) | None => 0,
-        };
-        self.query.len() + answer
+        self.query.len() + self.answer.as_ref().map_or(0, |answer| answer.content.memory_bytes())
     }
 
     fn is_unused(&self, now: Instant) -> bool {
@@ -320,6 +331,14 @@ impl AnswerStore {
         Some(reply)
     }
 
+    /// Returns the stored answer, if a server has sent all its addresses with a forwarded reply.
+    pub(in crate::dns) fn all_addresses(&self, question: &Query) -> Option<&Reply> {
+        match &self.entries.get(question)?.answer.as_ref()?.content {
+            AnswerContent::ForwardedAddresses(reply) => Some(reply),
+            AnswerContent::Subscribed(..) | AnswerContent::Forwarded(_) | AnswerContent::Outdated => None,
+        }
+    }
+
     pub(in crate::dns) fn age_of_answer(&self, question: &Query, status: &UpstreamStatus) -> Option<Duration> {
         self.entries.get(question)?.age(status)
     }
@@ -343,7 +362,7 @@ impl AnswerStore {
         forwarded: UpstreamReply,
         status: &UpstreamStatus,
     ) -> Option<Vec<u8>> {
-        let UpstreamReply { message, source, acl_version, link_grant, .. } = forwarded;
+        let UpstreamReply { message, all_addresses, source, acl_version, link_grant, .. } = forwarded;
         if let Some(current) = link_grant {
             self.retain_if_granted(&request.question, current);
             if is_server_failure(&message) {
@@ -370,11 +389,32 @@ impl AnswerStore {
                 return Some(message);
             }
         }
-        let content = AnswerContent::Forwarded(message.clone());
+        let content = match all_addresses {
+            Some(reply) => AnswerContent::ForwardedAddresses(reply),
+            None => AnswerContent::Forwarded(message.clone()),
+        };
+        let bytes = content.memory_bytes();
         entry.answer = Some(StoredAnswer { content, freshness, acl_version, link_grant });
         entry.subscription = SubscriptionState::Off;
-        self.reserve(message.len());
+        self.reserve(bytes);
+        if is_name_error(&message) {
+            self.forget_other_types(&request.question, &freshness);
+        }
         Some(message)
+    }
+
+    /// Drops the forwarded answers of other types for a name that has ceased to exist. An outage would otherwise bring it back.
+    fn forget_other_types(&mut self, question: &Query, missing_since: &Freshness) {
+        for kind in [RecordType::A, RecordType::AAAA, RecordType::SRV, RecordType::TXT, RecordType::ANY] {
+            if kind != question.query_type()
+                && let Some(entry) = self.entries.get_mut(&Query::query(question.name().clone(), kind))
+                && let SubscriptionState::Off = entry.subscription
+                && let Some(answer) = &entry.answer
+                && !missing_since.is_behind(&answer.freshness)
+            {
+                entry.answer = None;
+            }
+        }
     }
 
     fn freshness(&mut self, source: Option<ServerFreshness>, status: &UpstreamStatus) -> Freshness {

@@ -466,3 +466,19 @@ fn the_answer_of_another_datacenter_outlasts_its_link_but_no_change_of_permissio
         assert_eq!(last.map(state_of), expected, "{of_answer:?} {of_failure:?}");
     }
 }
+
+#[test]
+fn a_name_that_has_ceased_to_exist_does_not_return_with_another_type_in_an_outage() {
+    let mut agent = Agent::new();
+    let mut message = Message::new(7, MessageType::Query, OpCode::Query);
+    message.add_query(Query::query(Name::from_ascii(WEB).unwrap(), RecordType::ANY));
+    let other_query = message.to_vec().unwrap();
+    let other_type = message::parse_query(&other_query).unwrap();
+    agent.store.record_query(&other_type, &other_query, &agent.status);
+    let message = written(&answer(4), UDP);
+    let forwarded = UpstreamReply { message, source: Some(source(4)), ..UpstreamReply::default() };
+    agent.store.newer_of_stored_and_forwarded(&other_type, false, forwarded, &agent.status);
+    assert!(agent.store.has_fallback(&other_type.question));
+    agent.forward(source(5));
+    assert!(!agent.store.has_fallback(&other_type.question));
+}

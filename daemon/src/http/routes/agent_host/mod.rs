@@ -15,6 +15,7 @@ use crate::http::protocol::upload::{self, BodyLimit, Upload};
 use crate::http::route::{Handler, Method, Param, RequestBody, RequiredPermission, Route, RouteBuilder};
 use crate::http::routes::cluster::membership;
 use crate::raft::Consistency;
+use hyper::header::HeaderValue;
 use konsul_api::acl::PermissionDenial;
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -45,7 +46,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[SERVICE, CHECK])
         .handler(Handler::OnMember(|context, request, _| Box::pin(check_id_not_on_other_host(context, request)))),
     route(Method::Post, "/v1/internal/agent/dns", "Answer a DNS query of a client of the host")
-        .params(&[TRANSPORT, DNS_SETTINGS, ADDRESSES_MAX])
+        .params(&[TRANSPORT, DNS_SETTINGS, ADDRESSES_MAX, WEIGHTS])
         .body(RequestBody::Bytes { description: "The query." })
         .handler(Handler::OnMember(|context, request, body| {
             Box::pin(resolve_dns_query(context, request, body, QueryOrigin::Local))
@@ -78,7 +79,7 @@ const ENDED_PROCESSES: Param =
 const STALE: Param = Param::new("stale", "Accept the permissions that this server knows, which needs no leader.");
 const SERVICE: Param = Param::new("service", "The id of the service.");
 const CHECK: Param = Param::new("check", "The id of the check.");
-const WEIGHTS: Param = Param::new("weights", "The host can read the weights of addresses.");
+pub(crate) const WEIGHTS: Param = Param::new("weights", "The host can read the weights of addresses.");
 pub(crate) const TRANSPORT: Param = Param::new("transport", "The protocol of the client: udp or tcp.");
 pub(crate) const DNS_SETTINGS: Param =
     Param::new("settings", "The keys of the section dns that the host sets, in a binary format.");
@@ -151,12 +152,11 @@ pub(crate) async fn resolve_dns_query(
     let is_tcp = request.query.all_texts("transport").next().is_some_and(|transport| transport == "tcp");
     let protocol = if is_tcp { Protocol::Tcp } else { Protocol::Udp };
     let host = requesting_agent(request)?;
-    // The source of the reply precedes it for a host that has sent its settings.
-    let kind = if host.overrides.is_some() { value::MIME_OCTET_STREAM } else { value::MIME_DNS_MESSAGE };
     let reply = context.cluster.agent_dns.resolve(host, origin, query, protocol).await;
     let reply = reply.map_err(|error| ApiError::no_cluster(error.to_string()))?;
     let reply = reply.ok_or_else(|| ApiError::bad_request("the body is not a DNS query"))?;
-    let mut response = headers::ok_response(kind, Body::from(reply.body));
+    let mut response =
+        headers::ok_response(HeaderValue::from_static(reply.body.content_type), Body::from(reply.body.bytes));
     if let Some(grant) = reply.link_grant {
         grant.write_header(response.headers_mut());
     }

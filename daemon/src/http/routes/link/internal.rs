@@ -8,7 +8,7 @@ use crate::http::protocol::upload::Upload;
 use crate::http::route::{
     Handler, Method, PRETTY, Param, ReadParamSupport, RequestBody, RequiredPermission, Route, RouteBuilder,
 };
-use crate::http::routes::agent_host::{self, ADDRESSES_MAX, DNS_SETTINGS, TRANSPORT};
+use crate::http::routes::agent_host::{self, ADDRESSES_MAX, DNS_SETTINGS, TRANSPORT, WEIGHTS};
 use crate::http::routes::prepared_query::{LIMIT, execute};
 use crate::link::HEARTBEAT_PATH;
 use crate::prepared_query::parse_for_failover;
@@ -27,7 +27,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[DEFINITION, FAILOVERS, LIMIT, PRETTY])
         .handler(Handler::StateQuery(execute::failover_query)),
     route(Method::Post, "/v1/internal/link/dns", "Answer a DNS query of a client in a linked datacenter")
-        .params(&[TRANSPORT, DNS_SETTINGS, ADDRESSES_MAX, DEFINITION])
+        .params(&[TRANSPORT, DNS_SETTINGS, ADDRESSES_MAX, WEIGHTS, DEFINITION])
         .body(RequestBody::Bytes { description: "The query." })
         .handler(Handler::OnMember(|context, request, body| Box::pin(resolve_dns_query(context, request, body)))),
 ];
