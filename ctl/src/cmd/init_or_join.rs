@@ -21,7 +21,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) async fn init(datacenter: Option<&str>, context: &Context) -> anyhow::Result<Exit> {
-    let path = Path::new("/v1/cluster/init").with_optional_param("datacenter", datacenter);
+    let path = Path::new("/v1/cluster/init").with_optional_param("datacenter_name", datacenter);
     let request = ApiRequest::post(path).extend_timeout(JOIN_TIMEOUT);
 
     let entered: JoinedResponse = context.client.send_for_json(&request).await?;

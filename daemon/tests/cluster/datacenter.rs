@@ -109,6 +109,8 @@ fn init_names_the_datacenter_and_a_rename_reports_what_has_the_former_name() {
     assert!(refused.contains("cannot be the name of a datacenter"), "{refused}");
     konsulctl::run_ok(server, "cluster init --datacenter eu1");
     assert_eq!(read(server, "/v1/catalog/datacenters"), Ok(json!(["eu1"])));
+    let refused = konsulctl::run_failing(server, "cluster init --datacenter eu3");
+    assert!(refused.contains("already"), "{refused}");
     let reply = send_as(server, "", "GET /v1/snapshot", "");
     assert_eq!(reply.status, 403, "administration needs the admin socket, as after any other init");
 

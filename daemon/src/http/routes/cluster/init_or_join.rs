@@ -37,8 +37,9 @@ const INIT_ROUTE: Route =
             },
         });
 
+/// Not `datacenter`, which on every route names the datacenter that is to handle the request.
 const DATACENTER: Param = Param::new(
-    "datacenter",
+    "datacenter_name",
     "The name of the new datacenter. The node restarts once to use it. Default: `http.datacenter`.",
 );
 
