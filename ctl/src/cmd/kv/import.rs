@@ -58,6 +58,9 @@ pub(super) async fn run(import: &ImportArgs, context: &Context) -> anyhow::Resul
         return Err(usage_error(format!("{} cannot be resumed: use a file", display_name(&import.file))));
     }
     let renaming = Renaming { stripped: import.strip_prefix.clone(), added: import.prefix.clone() };
+    if renaming.changes_separator() {
+        return Err(usage_error("end both --strip-prefix and --prefix with a slash, or neither of them"));
+    }
     let mut state = match length {
         Some(size) => {
             Some(ProgressFile::open(&import.file, size, &renaming, context.client.datacenter(), import.resume)?)
