@@ -27,7 +27,7 @@ fn resolve_id<N: NamedObject>(view: &View, link: &PolicyOrRoleLink) -> Result<[u
         return id.ok_or_else(|| ApiError::refused_with_500(format!("No such ACL {kind} with name {:?}", link.name)));
     }
     if let Ok(id) = Uuid::try_parse(&link.id)
-        && let Ok(Some(_)) = N::name_of(view, id.into_bytes())
+        && N::name_of(view, id.into_bytes())?.is_some()
     {
         return Ok(id.into_bytes());
     }
