@@ -20,6 +20,28 @@ fn open(path: &Path) -> OpenedLog<Directory> {
     OpenedLog::open(Directory::open(path).unwrap(), OPTIONS, 7, |_| {}).unwrap()
 }
 
+/// Returns a batch with this entry. Each hundredth one also purges.
+fn batch_with(index: u64) -> Batch {
+    let mut batch = Batch::new();
+    batch.append_entry(index, |out| out.extend_from_slice(&body(index)));
+    if index > RETAINED_ENTRIES && index % 100 == 99 {
+        batch.purge(&EntryPosition { index: index - RETAINED_ENTRIES, id: vec![1] });
+    }
+    batch
+}
+
+/// Without a reader, because a segment that a reader holds is removed instead.
+#[test]
+fn a_purged_segment_is_used_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let OpenedLog { mut log, mut preparer, .. } = open(dir.path());
+    for index in 0..ENTRIES {
+        log.write(&mut batch_with(index)).unwrap();
+        preparer.run_until_idle().unwrap();
+    }
+    assert!(log.disk_usage().recycled_segments > 0, "{:?}", log.disk_usage());
+}
+
 #[test]
 fn entries_are_written_read_purged_and_found_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -40,17 +62,12 @@ fn entries_are_written_read_purged_and_found_again() {
             thread::yield_now();
         }
     });
-    let mut batch = Batch::new();
     for index in 0..ENTRIES {
-        batch.append_entry(index, |out| out.extend_from_slice(&body(index)));
-        if index > RETAINED_ENTRIES && index % 100 == 99 {
-            batch.purge(&EntryPosition { index: index - RETAINED_ENTRIES, id: vec![1] });
-        }
-        log.write(&mut batch).unwrap();
+        log.write(&mut batch_with(index)).unwrap();
     }
     reading.join().unwrap();
     let usage = log.disk_usage();
-    assert!(usage.recycled_segments > 0 && usage.segments_in_use <= 3, "{usage:?}");
+    assert!(usage.segments_in_use <= 3, "{usage:?}");
     drop(log);
     preparing.join().unwrap();
 
