@@ -186,6 +186,7 @@ impl CheckScheduler {
         }
         // Otherwise an instance would return to DNS with its status from before the shutdown.
         if self.unrecorded_boot.is_none() || !self.has_pre_reboot_statuses() {
+            debug_assert!(!self.has_pre_reboot_statuses(), "the mark of a shutdown outlasts every old status");
             let is_draining = self.host_checks.shared.is_draining.load(Ordering::Relaxed);
             drain::set_mark(&self.resources.host_catalog, &host, is_draining).await?;
         }
@@ -242,6 +243,11 @@ impl CheckScheduler {
             },
             None => Err("this version does not support this type of check; upgrade konsuld on this host".to_owned()),
         };
+        debug_assert!(
+            self.host_checks.shared.config.scripts != ScriptChecks::Off
+                || !matches!(allowed, Ok(Job { probe: Probe::Script { .. }, .. })),
+            "a script is run only if the configuration of this host allows it"
+        );
         let is_new = self.has_started_checks;
         let is_script_refused = allowed.is_err();
         let ttl_deadline = match &allowed {
@@ -256,6 +262,7 @@ impl CheckScheduler {
         if let Some(pre_reboot_ids) = &mut self.pre_reboot_check_ids
             && pre_reboot_ids.remove(&id)
         {
+            debug_assert!(self.unrecorded_boot.is_some(), "the boot id is stored after every old status is replaced");
             let reset = Arc::clone(&state).reset_to_critical(resources.host_catalog.clone());
             drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(reset)));
         }

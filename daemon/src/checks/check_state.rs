@@ -262,6 +262,7 @@ impl CheckState {
             // On the heap, because thousands of checks only wait.
             return Box::pin(self.write(host_catalog, &mut stored, result)).await;
         }
+        debug_assert_eq!(result.status, stored.result.status, "a change of status is written at once");
         if result.output == stored.result.output {
             stored.next_write_at = None;
         } else if stored.next_write_at.is_none() {

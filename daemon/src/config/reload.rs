@@ -104,6 +104,10 @@ impl LoadedConfig {
                 layers.settings.copy_value_from(key, &self.settings);
             }
         }
+        debug_assert!(
+            self.settings.differing_keys(&layers.settings).iter().all(|key| changed_keys.contains(&key.path)),
+            "a reload changes no key that it does not apply"
+        );
         let config = layers.build().map_err(|problems| ConfigError::Invalid {
             problems: problems
                 .into_iter()

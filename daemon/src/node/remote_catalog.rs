@@ -243,7 +243,7 @@ impl RemoteCatalog {
         let path = format!("/v1/internal/agent/rows?version={VERSION_MAX}");
         let request = upstream::build_request(Method::GET, &path, Bytes::new())?;
         let response = self.upstream.send_own_request(request).await?;
-        // Servers before 0.6.0 refuse this request. Any other error is repeated by the next one.
+        // The next request repeats any error.
         if response.status() != StatusCode::OK {
             return Ok(());
         }
@@ -469,6 +469,10 @@ impl Catalog for RemoteCatalog {
             if !no_copy.initialized() && !is_urgent() {
                 no_copy.get_or_try_init(|| self.confirm_not_cloned()).await?;
             }
+            debug_assert!(
+                no_copy.initialized() || matches!(write, CatalogWrite::ReportCheck(_)),
+                "only the results of checks are written before a server has ruled out a copy"
+            );
             let mut command = Vec::new();
             write.encode(&mut command);
             let path = format!("/v1/internal/agent/write?version={VERSION_MAX}");

@@ -53,6 +53,11 @@ impl<Q: Clone + Eq + Hash, A, const BYTES_MAX: usize> LastResponses<Q, A, BYTES_
         }
     }
 
+    /// Returns the last response, without counting it as needed.
+    pub fn peek(&self, request: &Q) -> Option<&A> {
+        self.entries.get(request).map(|last| &last.response)
+    }
+
     /// Returns the last response. Removes it instead if the client may have lost the permission to read it, which `holds` decides.
     pub fn get_if_permitted(&mut self, request: &Q, now: Instant, holds: impl FnOnce(&A) -> bool) -> Option<&mut A> {
         if !holds(&self.entries.get(request)?.response) {

@@ -109,7 +109,6 @@ impl Batch<'_> {
         log_id: &[u8],
         membership: Option<&[u8]>,
     ) -> Result<(), StateError> {
-        debug_assert!(applied >= self.applied, "the applied index never goes back");
         self.applied = applied;
         let w = &mut self.writes;
         w.tables.at(SM).put(&mut w.txn, sm::LOG_ID_KEY, log_id)?;

@@ -431,6 +431,10 @@ async fn handle_on_member(
     }
     outgoing_link::refuse_local_route(context, route, request)?;
     parse_common_parameters(route, request)?;
+    debug_assert!(
+        !route.checks_datacenter() || request.query.datacenters().all(|named| named == request.datacenter.as_bytes()),
+        "a request for another datacenter crosses a link or is refused"
+    );
     let response = pin!(authorize_and_run(context, route, request, body));
     if !request.client.is_proxy() {
         return response.await;
@@ -513,8 +517,8 @@ fn parse_common_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Resul
     if route.read_params != ReadParamSupport::Ignored && route.writes_state != WritesState::DependsOnBody {
         request.options = request.query.read_options(request.headers)?;
     }
-    for named in request.query.datacenters() {
-        if route.checks_datacenter() {
+    if route.checks_datacenter() {
+        for named in request.query.datacenters() {
             check_datacenter(named, request.datacenter)?;
         }
     }

@@ -20,7 +20,7 @@ use crate::link::{Access, LinkDown, LinkRoute, RouteError, all_links_topic};
 use crate::raft::Consistency;
 use crate::upstream::difference::{Offer, RequestKey};
 use crate::upstream::{LinkGrant, Upstream};
-use hyper::header::{CACHE_CONTROL, HeaderMap, USER_AGENT};
+use hyper::header::{AUTHORIZATION, CACHE_CONTROL, HeaderMap, USER_AGENT};
 use hyper::{Response, Uri};
 use konsul_api::link::LinkState;
 use konsul_state::{Index, Level, Resource};
@@ -78,6 +78,8 @@ pub(super) async fn handle(
     datacenter: &str,
     body: Upload,
 ) -> ApiResult {
+    debug_assert!(route.crosses_links(), "a link reaches only the routes that are marked for it");
+    debug_assert!(!request.caller.is_via_link(), "a link is never transitive");
     let linked = LinkedRequest { context, route, request, datacenter };
     let is_read = route.method == Method::Get;
     let options = if is_read { request.query.read_options(request.headers)? } else { ReadOptions::default() };
@@ -226,6 +228,12 @@ impl LinkedRequest<'_> {
             query: QueryString::parse(target.query())?,
             ..*request
         };
+        debug_assert!(
+            !request.query.has("token")
+                && !headers.contains_key(AUTHORIZATION)
+                && !headers.contains_key("x-consul-token"),
+            "no client's secret crosses a link"
+        );
         let relay = match link.upstream_for_request(accepts_stale) {
             Ok(upstream) => link_relay(context, upstream),
             Err(down) => {

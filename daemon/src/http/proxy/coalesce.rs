@@ -91,6 +91,10 @@ impl<A: Clone + Send + Sync + 'static> Coalescer<A> {
             Some(response) => drop(first_client.send(response)),
             None => drop(first_client),
         }
+        debug_assert!(
+            lock(&self.groups_by_query).get(&digest).is_none_or(|open| !Arc::ptr_eq(open, &group)),
+            "a client only gets a response to a request that was sent after it asked"
+        );
         if group.receiver_count() > 0 {
             tokio::select! {
                 response = at_once => drop(group.send_replace(Some(response))),

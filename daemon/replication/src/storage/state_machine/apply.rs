@@ -211,6 +211,7 @@ impl StateStore {
         let mut id = Writer::new();
         codec::put_log_id(&mut id, &last_entry.log_id);
         let last_index = Index::new(last_entry.log_id.index);
+        debug_assert!(last_index >= batch.applied(), "the applied index never goes back");
         batch.set_raft_position(last_index, &id.into_vec(), membership.as_deref())?;
         // The times must be known before the callers are answered, because they may read them.
         self.apply_times.record_period(last_index.get(), began);

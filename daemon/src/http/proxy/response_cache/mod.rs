@@ -306,6 +306,10 @@ fn replace_or_remove_entry(
     read_count: u64,
     now: Instant,
 ) {
+    debug_assert!(
+        entries.peek(&read).is_none_or(|cached| !cached.is_newer_than(response, now)),
+        "the response of a member that is behind does not replace a newer one"
+    );
     if response.status() == StatusCode::FORBIDDEN {
         entries.remove(&read);
         return;
