@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+mod control_flow;
 mod documents;
 mod exceptions;
 mod features;
@@ -339,8 +340,14 @@ fn no_source_file_is_too_long() {
 
 #[test]
 fn no_file_contains_a_path_of_the_development_machine() {
-    // The names are assembled here, so that this file does not contain them either.
-    let places = [["/wo", "rk/"].concat(), ["/tmp/", "wt/"].concat(), ["/root/", ".cargo"].concat()];
+    // The checkout's path alone may be one that the manual uses in an example.
+    let in_checkout = ["ctl", "daemon", "packaging", "scripts", "target"];
+    let mut places: Vec<String> = in_checkout.iter().map(|dir| root().join(dir).display().to_string()).collect();
+    if let Ok(home) = std::env::var("HOME")
+        && home.len() > 1
+    {
+        places.push(format!("{home}/.cargo/"));
+    }
     let mut wrong = Vec::new();
     for path in files() {
         let Ok(text) = fs::read_to_string(root().join(&path)) else {
