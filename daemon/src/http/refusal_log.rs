@@ -13,7 +13,7 @@ const TEXT_CHARS_MAX: usize = 400;
 
 /// Logs that the registration in `body` has failed, unless the cause is an outage. After a few lines, it logs one every few seconds.
 pub(crate) fn log_registration(host: &HostContext, request: &ApiRequest<'_>, body: &[u8], error: &ApiError) {
-    if error.may_succeed_later() || error.is_unavailable() || matches!(error, ApiError::NoServerReachable { .. }) {
+    if error.may_succeed_later() || error.is_unavailable() || matches!(error, ApiError::NotQueued { .. }) {
         return;
     }
     let mut limiter = lock(&host.refused_registrations);

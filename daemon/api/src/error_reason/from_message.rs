@@ -1,9 +1,9 @@
-//! The only module that decides by the words of an error response. It serves Consul, and Konsul up to 1.0.0, which send no reason.
+//! The only module that decides by the words of an error response. It serves Consul, and Konsul up to 1.0.0, which send no reason. It also
+//! serves the few errors that reach a server from another one as plain text.
 //!
 //! These words are those of released programs, so they stay as they are when a message is reworded.
 
 use super::ErrorReason;
-use crate::text_formats::txn_failure;
 
 /// In lower case. The first one is Consul's whole message.
 const NO_LEADER_WORDS: [&str; 4] = [
@@ -15,14 +15,11 @@ const NO_LEADER_WORDS: [&str; 4] = [
 
 /// Derives the reason that a newer server would have sent.
 pub(super) fn reason(status: u16, message: &str) -> Option<ErrorReason> {
-    // First, because these messages quote a key, which may contain any words.
-    if status == 409
-        && let Some(reason) = txn_failure::reason(message)
-    {
-        return Some(reason);
-    }
     let has = |words: &str| message.contains(words);
     match status {
+        // These two come first, because they quote a key, which may contain any words.
+        409 if message.ends_with("lock is already held") => Some(ErrorReason::LockHeld),
+        409 if message.ends_with("due to lock delay") => Some(ErrorReason::LockDelay),
         403 if message == "ACL not found" => Some(ErrorReason::UnknownToken),
         403 if has("the policy of the link lacks") => Some(ErrorReason::LinkPolicy),
         403 if has(" lacks permission ") => Some(ErrorReason::MissingPermission),

@@ -27,6 +27,8 @@ pub(super) fn reason_of(error: &(dyn Error + 'static)) -> Option<ErrorReason> {
         Some(ErrorReason::NoLeader)
     } else if is_unknown_outcome(error) {
         Some(ErrorReason::OutcomeUnknown)
+    } else if let Some(CompareError::WriteCheckPoint(cause)) = error.downcast_ref() {
+        reason_of(cause)
     } else if let Some(CompareError::ClusterVersionTooOld { .. }) = error.downcast_ref() {
         Some(ErrorReason::ClusterVersionTooOld)
     } else {

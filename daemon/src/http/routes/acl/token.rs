@@ -195,7 +195,9 @@ pub(super) async fn seal_secret(
     }
     match sealer.seal(secret.as_bytes(), &sealing_context(accessor)).await {
         Err(ClusterCaError::NoCa | ClusterCaError::NoSealingKey { .. }) => Ok(Vec::new()),
-        sealed => sealed.map_err(|error| ApiError::refused_with_500(format!("seal the secret: {}", chain(&error)))),
+        sealed => sealed.map_err(|error| {
+            ApiError::refused_with_500(format!("seal the secret: {}", chain(&error))).with_reason_of(&error)
+        }),
     }
 }
 
