@@ -242,13 +242,14 @@ fn file_path_for_key(key: &[u8]) -> Option<&str> {
 }
 
 fn is_usable_file_name(name: &str) -> bool {
+    // Git refuses this name, which stands for `.git` on Windows.
+    let is_git_alias = name.eq_ignore_ascii_case("git~1");
     !name.is_empty()
-&& !is_ignored_name(name)
-&& name != MANIFEST_FILE
-// Git refuses this name, which stands for `.git` on Windows.
-&& !name.eq_ignore_ascii_case("git~1")
-&& name.len() <= FILE_NAME_BYTES_MAX
-&& !name.chars().any(char::is_control)
+        && !is_ignored_name(name)
+        && name != MANIFEST_FILE
+        && !is_git_alias
+        && name.len() <= FILE_NAME_BYTES_MAX
+        && !name.chars().any(char::is_control)
 }
 
 /// Returns the content of a file that stands for this value, if there is one.

@@ -144,6 +144,7 @@ impl LogArchiver<'_> {
             self.announce_end_of_fetching();
             return caught_up;
         }
+        // The block ends the reports before the drain begins.
         {
             let mut stop = StopSignals::listen()?;
             let reports = Box::pin(self.report_loop());

@@ -149,7 +149,7 @@ fn with_access_hint(message: String, reason: Option<ErrorReason>, missing_permis
     } else if reason == Some(ErrorReason::MissingPermission) || message.contains(permission) {
         format!("{message}; {PERMISSION_REMEDY}")
     } else {
-        // Servers before 0.6.0 name it only in the header.
+        // Some refusals name it only in the header.
         format!("{message}: this needs {permission}; {PERMISSION_REMEDY}")
     }
 }

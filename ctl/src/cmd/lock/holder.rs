@@ -83,7 +83,7 @@ pub(super) enum ServiceOutcome {
     Restarting,
 }
 
-pub(super) struct ServiceHolder {
+pub(super) struct HolderUnit {
     service: Service,
     /// Whether the service runs for good, and is not a job.
     is_standby: bool,
@@ -100,8 +100,8 @@ pub(super) struct ServiceHolder {
     is_active: Cell<bool>,
 }
 
-impl ServiceHolder {
-    pub(super) fn new(unit: &str, is_standby: bool, output: Output) -> anyhow::Result<ServiceHolder> {
+impl HolderUnit {
+    pub(super) fn new(unit: &str, is_standby: bool, output: Output) -> anyhow::Result<HolderUnit> {
         // In a shell, nothing would stop the service after this process was killed.
         let directory = env::var_os("RUNTIME_DIRECTORY").ok_or_else(|| {
             usage_error(
@@ -109,7 +109,7 @@ impl ServiceHolder {
             )
         })?;
         let name = if unit.ends_with(".service") { unit.to_owned() } else { format!("{unit}.service") };
-        Ok(ServiceHolder {
+        Ok(HolderUnit {
             service: Service::new(name, output),
             is_standby,
             directory: directory.into(),
@@ -228,7 +228,7 @@ impl ServiceHolder {
         }
     }
 
-    /// Runs the service to its end. `lost` has to call [`ServiceHolder::set_deadline`] until it returns.
+    /// Runs the service to its end. `lost` has to call [`HolderUnit::set_deadline`] until it returns.
     pub(super) async fn run(
         &self,
         key: &str,

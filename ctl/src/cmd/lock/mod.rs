@@ -25,7 +25,7 @@ use crate::{
 use child::CommandOutcome;
 use contender::{AcquiredLock, Acquisition, Contender, describe_holder, lock_value};
 use futures_util::FutureExt as _;
-use holder::{ServiceHolder, ServiceOutcome};
+use holder::{HolderUnit, ServiceOutcome};
 use konsul_api::{
     kv::{JOBS_PREFIX, JobRun},
     text::escape_single_line,
@@ -163,7 +163,7 @@ enum Work {
     /// A child process. This process may be the main process of its unit.
     Command(CommandNotifier),
     /// A service of systemd. This process is the main process of its holder unit.
-    Service(ServiceHolder),
+    Service(HolderUnit),
 }
 
 /// The work with all that was learned about it at the start.
@@ -221,7 +221,7 @@ pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
     let mut stop = StopSignals::listen()?;
     let mut standby = None;
     let work = if let Some(unit) = &args.unit {
-        let holder = ServiceHolder::new(unit, args.standby, context.output)?;
+        let holder = HolderUnit::new(unit, args.standby, context.output)?;
         holder.stop_abandoned_service().await;
         if args.fence {
             return Ok(Exit::Done);
@@ -364,7 +364,8 @@ async fn acquire_and_run(
     if invocation.standby.is_some() { Ok(NextStep::Stop) } else { ended }
 }
 
-/// Returns the value that the release leaves in the key. For a job, it records the exit code of this run.
+/// Returns the value that the release leaves in the key. For a job, it records the exit code of this run. Prints a hint if the
+/// status will not report a failure.
 fn released_value(
     invocation: &Invocation<'_>,
     held: &HeldLock,

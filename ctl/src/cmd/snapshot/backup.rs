@@ -68,10 +68,11 @@ pub(super) async fn run(backup: BackupArgs, context: &Context) -> anyhow::Result
         backup.verify(&saved, context).await?;
     }
     if let Some(keep) = backup.retention() {
-        let pruned = prune_own_history(&backup.destination(), &history, keep, backup.dry_run, context).await;
+        let is_dry_run = false;
+        let pruned = prune_own_history(&backup.destination(), &history, keep, is_dry_run, context).await;
         let decisions =
             pruned.map_err(|error| anyhow!("the backup was saved, but older ones were not removed: {error:#}"))?;
-        show_pruned(&decisions, backup.dry_run, context)?;
+        show_pruned(&decisions, is_dry_run, context)?;
     }
     Ok(Exit::Done)
 }
@@ -162,8 +163,9 @@ impl BackupArgs {
             ));
         }
         let Some(keep) = self.retention() else { return Ok(()) };
-        let decisions = prune_own_history(&self.destination(), history, keep, self.dry_run, context).await?;
-        show_pruned(&decisions, self.dry_run, context)
+        let is_dry_run = true;
+        let decisions = prune_own_history(&self.destination(), history, keep, is_dry_run, context).await?;
+        show_pruned(&decisions, is_dry_run, context)
     }
 
     async fn save(&self, context: &Context) -> anyhow::Result<SavedArchive> {

@@ -239,26 +239,25 @@ impl<'c> RolloutLock<'c> {
             let mut own = self.with_retry(async || self.instances().await).await?;
             own.retain(|instance| instance.node.node.eq_ignore_ascii_case(&self.host));
             let facts: Vec<_> = own.iter().map(InstanceFacts::from).collect();
-            if before.is_met(&self.host, &facts) {
-                let since = *working_since.get_or_insert_with(Instant::now);
+            working_since =
+                if before.is_met(&self.host, &facts) { working_since.or(Some(Instant::now())) } else { None };
+            match working_since {
+                None if restarted.elapsed() >= RECOVERY_TIME => {
+                    let state = if own.is_empty() { "has no instance on this host" } else { "does not work with it" };
+                    unit_status::report_unapplied(&format!("{} {state}", self.service), self.context);
+                }
                 // A reload may take effect only after the next probe, so each check gets to run once more.
-                if since.elapsed() >= longest_check_interval(&own) + SETTLE_TIME {
+                Some(since) if since.elapsed() >= longest_check_interval(&own) + SETTLE_TIME => {
                     if before.is_met(&self.host, &self.facts_since_restart(&own, restarted).await?) {
                         return Ok(());
                     }
                     if !has_noted {
                         has_noted = true;
-                        self.context
-                            .output
-                            .note(&format!("waiting until each check of {} succeeds again", self.service));
+                        let note = format!("waiting until each check of {} succeeds again", self.service);
+                        self.context.output.note(&note);
                     }
                 }
-            } else {
-                working_since = None;
-                if restarted.elapsed() >= RECOVERY_TIME {
-                    let state = if own.is_empty() { "has no instance on this host" } else { "does not work with it" };
-                    unit_status::report_unapplied(&format!("{} {state}", self.service), self.context);
-                }
+                Some(_) | None => {}
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -196,8 +196,12 @@ impl<'h> DependencyTakeover<'h> {
             let source = Path::new(word);
             let is_plain = self.is_consul_path(source) && source.components().all(|part| part != Component::ParentDir);
             let Ok(metadata) = fs::metadata(source) else { continue };
-            let is_stable = is_config || self.is_client_certificate(source) || is_executable(source, &metadata);
-            if is_plain && metadata.is_file() && is_stable && self.plan_copy(word, &metadata, user) {
+            let is_needed = is_config || self.is_client_certificate(source) || is_executable(source, &metadata);
+            if !(is_plain && metadata.is_file() && is_needed) {
+                continue;
+            }
+            let is_planned = self.plan_copy(word, &metadata, user);
+            if is_planned {
                 copied.insert(word);
             }
         }

@@ -82,7 +82,8 @@ pub(super) async fn run(
     let mut reported = None;
     loop {
         reconciler.host.complete_restart_of_konsul().await?;
-        let Ok(StoredMigrationState { state, index: index @ 1.. }) = cluster.read_record(seen, wait).await else {
+        let record = cluster.read_record(seen, wait).await.ok();
+        let Some(StoredMigrationState { state, index }) = record.filter(|record| record.index > 0) else {
             // Konsul restarts, or has no leader. Its own log says so.
             sleep(WORKING_POLL_INTERVAL).await;
             seen = 0;

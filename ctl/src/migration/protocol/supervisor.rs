@@ -6,7 +6,7 @@ use super::{
 };
 use crate::migration::{
     effect_traits::ClusterEffects,
-    record::{MigrationState, Step, StoredMigrationState},
+    record::{MigrationState, Step},
 };
 use anyhow::anyhow;
 use std::{convert::Infallible, time::Duration};
@@ -23,7 +23,8 @@ pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
     let mut since = Instant::now();
     let mut wait = HEARTBEAT_INTERVAL;
     loop {
-        let Ok(mut record @ StoredMigrationState { index: 1.., .. }) = cluster.read_record(seen, wait).await else {
+        let record = cluster.read_record(seen, wait).await.ok();
+        let Some(mut record) = record.filter(|record| record.index > 0) else {
             sleep(RETRY_DELAY).await;
             wait = RETRY_DELAY;
             continue;

@@ -114,12 +114,12 @@ impl KonsulToml {
 
     /// Sets the address that Consul advertises. After other templates, the comparison of the switch reports a different address.
     fn set_advertised_address(&mut self, documents: &[ConfigSource]) {
-        for name in ["advertise_addr", "bind_addr"] {
-            let Some((value, origin)) = effective_setting(documents, name) else { continue };
-            if let Some(address) = ip_or_interface(value) {
-                self.set("node.address", address, &format!("{name} in {origin}"));
-            }
-            return;
+        let has_advertise_addr = effective_setting(documents, "advertise_addr").is_some();
+        let name = if has_advertise_addr { "advertise_addr" } else { "bind_addr" };
+        if let Some((value, origin)) = effective_setting(documents, name)
+            && let Some(address) = ip_or_interface(value)
+        {
+            self.set("node.address", address, &format!("{name} in {origin}"));
         }
     }
 
