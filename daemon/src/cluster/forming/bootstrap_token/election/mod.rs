@@ -122,6 +122,8 @@ pub(super) struct Election {
     own_address: String,
     vote: Vote,
     contacts: BTreeMap<String, Contact>,
+    /// The addresses that discovery lists, without that of this node.
+    discovered_addresses: BTreeSet<String>,
     /// The advertised addresses of other nodes, the newest last. With them, nodes find each other although a DNS record is wrong.
     learned_addresses: VecDeque<String>,
     /// The advertised addresses of the nodes of 1.0.0 that reach this one, and whether they want to form the cluster.
@@ -169,6 +171,7 @@ impl Election {
             own_address: String::new(),
             vote: vote.resumed(),
             contacts: BTreeMap::new(),
+            discovered_addresses: BTreeSet::new(),
             learned_addresses: learned_addresses.into(),
             old_requesters: BTreeMap::new(),
             has_met_unknown_cluster: false,
@@ -204,6 +207,7 @@ impl Election {
     /// Sets the address that this node advertises, and the addresses to ask besides the learned ones.
     pub(super) fn set_addresses(&mut self, own_address: String, discovered: Vec<String>) {
         self.own_address = own_address;
+        self.discovered_addresses = discovered.iter().cloned().collect();
         let wanted: BTreeSet<String> = discovered.into_iter().chain(self.learned_addresses()).collect();
         self.contacts.retain(|address, _| wanted.contains(address));
         for address in wanted {
@@ -292,7 +296,25 @@ impl Election {
             // That cluster may have been formed with this token, and a majority of its nodes may have lost their disks.
             return self.me.node_count.max(majority(node_count));
         }
-        majority(node_count)
+        // Such nodes may also be cut off. But silent addresses may just be stale, so all nodes of the token are always enough for them.
+        let needed_of_listed = majority(self.listed_node_count()).min(self.me.node_count);
+        majority(node_count).max(needed_of_listed)
+    }
+
+    /// Returns how many of the nodes that discovery lists may hold the token, including this one.
+    fn listed_node_count(&self) -> usize {
+        let mut keys = BTreeSet::from([self.me.key]);
+        let mut silent_count = 0;
+        for contact in self.discovered_addresses.iter().filter_map(|address| self.contacts.get(address)) {
+            match contact {
+                Contact::Waiting(NodeReport { key, .. }) | Contact::OldNode(OldNode { key, .. }) => {
+                    _ = keys.insert(*key)
+                }
+                Contact::Pending | Contact::Silent(_) => silent_count += 1,
+                Contact::Refuses(_) | Contact::TokenUsed | Contact::OtherCluster | Contact::UnknownCluster => {}
+            }
+        }
+        keys.len() + silent_count
     }
 
     /// Returns the number of other nodes with which this one could form a cluster.

@@ -34,6 +34,8 @@ enum Mutant {
     DecidesEarly,
     /// A node counts the majority of the token, although it sees more hosts.
     IgnoresExtraHosts,
+    /// A node counts the majority of the token, although discovery lists more hosts.
+    IgnoresSilentHosts,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -310,6 +312,7 @@ fn mutated(election: &Election, mutant: Option<Mutant>) -> Election {
         (Some(Mutant::NeverReleased), Some((candidate, _))) => {
             seen.contacts.retain(|_, contact| !matches!(contact, Contact::Waiting(report) if report.key == candidate));
         }
+        (Some(Mutant::IgnoresSilentHosts), _) => seen.discovered_addresses.clear(),
         (Some(Mutant::IgnoresExtraHosts), _) => {
             let wants_me = |report: &NodeReport| report.favourite().is_none_or(|favourite| favourite == own_key);
             if election.vote.stance == Stance::Candidate {
@@ -382,13 +385,31 @@ fn extra_hosts(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static str> {
     check(serves, "no cluster serves")
 }
 
+/// Four or five hosts have a token for three, and two of them are cut off from the others. Later the network is repaired.
+fn divided_extra_hosts(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static str> {
+    let host_count = if seed.is_multiple_of(2) { 4 } else { 5 };
+    let mut world = World::new(seed, 3, host_count, mutant);
+    for inside in 0..2 {
+        for outside in 2..host_count {
+            world.firewalls.extend([(inside, outside), (outside, inside)]);
+        }
+    }
+    world.start_all();
+    (0..3_000).for_each(|_| world.step(0.0));
+    world.firewalls.clear();
+    let serves = world.settle();
+    check(world.founder_count <= 1, "two founders")?;
+    check(serves, "no cluster serves")
+}
+
 #[test]
 fn at_most_one_founder_is_elected_and_its_cluster_serves_once_a_majority_reaches_each_other() {
-    let scenarios: [(&str, Scenario, u64); 4] = [
+    let scenarios: [(&str, Scenario, u64); 5] = [
         ("lasting mistakes", lasting_mistakes, 300),
         ("changing network", changing_network, 150),
         ("replacements", replacements, 10),
         ("extra hosts", extra_hosts, 20),
+        ("divided extra hosts", divided_extra_hosts, 20),
     ];
     let factor = std::env::var("KONSUL_TEST_SEED_FACTOR").map_or(1, |factor| factor.parse().unwrap());
     for (name, scenario, seeds) in scenarios {
@@ -400,7 +421,7 @@ fn at_most_one_founder_is_elected_and_its_cluster_serves_once_a_majority_reaches
 
 #[test]
 fn the_simulation_catches_a_mutant_of_each_rule() {
-    let table: [(Mutant, Scenario); 11] = [
+    let table: [(Mutant, Scenario); 12] = [
         (Mutant::MinorityElects, changing_network),
         (Mutant::ForgetsVote, changing_network),
         (Mutant::IgnoresTerms, changing_network),
@@ -412,6 +433,7 @@ fn the_simulation_catches_a_mutant_of_each_rule() {
         (Mutant::ForgetsUsedToken, replacements),
         (Mutant::DecidesEarly, replacements),
         (Mutant::IgnoresExtraHosts, extra_hosts),
+        (Mutant::IgnoresSilentHosts, divided_extra_hosts),
     ];
     let mut survivors = Vec::new();
     for (mutant, scenario) in table {
