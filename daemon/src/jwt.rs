@@ -144,7 +144,8 @@ pub fn key_id(token: &str) -> Result<Option<String>, JwtError> {
 
 /// Verifies the signature, the validity period, the issuer and the audience of a token. Returns its claims.
 pub fn verify(token: &str, keys: &PublicKeys, expected: &JwtRequirements) -> Result<Map<String, Value>, JwtError> {
-    let _refused_from_the_second_time_on = PROVIDER.install_default();
+    // Only the first call installs the provider. Later ones fail without effect.
+    let _installed = PROVIDER.install_default();
     let Header { alg, kid, .. } = jsonwebtoken::decode_header(token).map_err(|_| JwtError::Malformed)?;
     let is_allowed = expected.algorithms.is_empty() || expected.algorithms.contains(&alg);
     if alg.family() == AlgorithmFamily::Hmac || !is_allowed {

@@ -112,6 +112,7 @@ fn build_runtime(name: &str) -> io::Result<Runtime> {
     Builder::new_multi_thread().worker_threads(threads).thread_name(name).enable_all().build()
 }
 
+/// Runs this host until it stops: as an agent if it has joined as one, and as a server in any other case.
 async fn run(loaded: LoadedConfig, http: &Handle, stop: CancellationToken, hangups: ReloadSignals) -> ExitCode {
     let agent = stop.run_until_cancelled(AdmittedAgent::load_or_join(loaded.config())).await;
     if stop.is_cancelled() {

@@ -17,6 +17,7 @@ impl Issuer {
         }
         match request {
             MemberRequest::ReadClock => MemberResponse::Time { now_ms: self.now_ms() },
+            // Any member reports its clock, but only the leader handles the requests below.
             _ if !self.is_confirmed_leader().await => failed("this node is no longer the leader; try again"),
             MemberRequest::Issue(grant) => match self.issue_locally(&grant).await {
                 Ok(Ok(issued)) => MemberResponse::Issued(issued),

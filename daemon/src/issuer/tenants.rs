@@ -38,13 +38,13 @@ pub struct Tenants {
 }
 
 impl Tenant {
-    /// Validates the parameters of a new tenant. `own_hosts` are the names by which clients reach the API.
+    /// Validates the parameters of a new tenant. `api_hosts` are the names by which clients reach the API.
     pub(super) fn new(
         name: &str,
         issuer: &str,
         token_lifetime: Duration,
         created_ms: u64,
-        own_hosts: &[String],
+        api_hosts: &[String],
     ) -> Result<Tenant, String> {
         check_name("tenant", name)?;
         let issuer = issuer.trim_end_matches('/');
@@ -71,7 +71,7 @@ impl Tenant {
         if has_own_host && (!host.contains('.') || is_loopback(host) || host.parse::<IpAddr>().is_ok()) {
             return wrong("is not a full host name");
         }
-        if has_own_host && own_hosts.iter().any(|api_host| api_host.eq_ignore_ascii_case(host)) {
+        if has_own_host && api_hosts.iter().any(|api_host| api_host.eq_ignore_ascii_case(host)) {
             return wrong("is the address of the API, which clients could no longer reach");
         }
         Ok(tenant)

@@ -158,6 +158,7 @@ impl AgentMonitor {
         self.last_error = failed;
     }
 
+    /// Plans the health of all hosts and writes the differences. Reads the catalog only if the cached hosts do not show that it is current.
     async fn update_catalog(&mut self) -> Result<(), String> {
         let consensus = self.deps.consensus.clone();
         let permit = consensus.permit(Consistency::Leader).await;
@@ -167,48 +168,44 @@ impl AgentMonitor {
             self.observed_since = now;
         }
         self.last_round = now;
-        let AgentMonitor { deps, observed_since, outage_since, .. } = self;
         let times = HealthTiming {
             now,
-            observed_since: *observed_since,
-            outage_since: *outage_since,
-            critical_after: deps.config.critical_after,
+            observed_since: self.observed_since,
+            outage_since: self.outage_since,
+            critical_after: self.deps.config.critical_after,
         };
-        let agents = deps.agent_liveness.clone();
-        let wall_ms = deps.clock.wall().as_millis();
-        let has_changed = self.host_subscription.next().now_or_never().is_some();
-        if has_changed {
-            self.cached_hosts = None;
+        let wall_ms = self.deps.clock.wall().as_millis();
+        if let Some(plan) = self.plan_from_cache(times) {
+            self.report_health(&plan);
+            return Ok(());
         }
-        if let Some(hosts) = self.cached_hosts.take() {
-            let seen =
-                hosts.iter().map(|(name, seen)| ObservedHost { silence: agents.time_since_heard(name), ..*seen });
-            let seen: Vec<ObservedHost> = seen.collect();
-            let plan = plan_health(&seen, times);
-            if !plan.changes_any_host(&seen) {
-                self.cached_hosts = Some(hosts);
-                self.report_health(&plan);
-                return Ok(());
-            }
-        }
+        let agents = self.deps.agent_liveness.clone();
         let view = consensus.view(&permit).map_err(|error| chain(&error))?;
         // There may be thousands of hosts.
-        let looked = tokio::task::spawn_blocking(move || scan_hosts(&view, &agents, times, wall_ms)).await;
-        let HostScan { plan, mut due_changes, hosts } =
-            looked.map_err(|error| chain(&error))?.map_err(|error| chain(&error))?;
+        let scanned = tokio::task::spawn_blocking(move || scan_hosts(&view, &agents, times, wall_ms)).await;
+        let HostScan { plan, due_changes, hosts } =
+            scanned.map_err(|error| chain(&error))?.map_err(|error| chain(&error))?;
         self.report_health(&plan);
         self.cached_hosts = due_changes.is_empty().then_some(hosts);
-        let mut written = Ok(());
-        if due_changes.iter().any(HostChange::is_due_to_silence) && is_leader_unreachable(&consensus).await {
-            due_changes.retain(|change| !change.is_due_to_silence());
-            written = Err("the other voters cannot reach this leader, so silent agents may be alive".to_owned());
+        write_changes(&self.deps, due_changes).await
+    }
+
+    /// Returns the plan for the cached hosts, if it changes none of them and the catalog has not changed. If not, drops the cache.
+    fn plan_from_cache(&mut self, times: HealthTiming) -> Option<HealthPlan> {
+        let has_catalog_changed = self.host_subscription.next().now_or_never().is_some();
+        if has_catalog_changed {
+            self.cached_hosts = None;
         }
-        for batch in due_changes.chunks(CONCURRENT_WRITES) {
-            let results = join_all(batch.iter().map(|change| change.write(&self.deps))).await;
-            // The first error stays.
-            written = results.into_iter().fold(written, Result::and);
+        let hosts = self.cached_hosts.take()?;
+        let agents = &self.deps.agent_liveness;
+        let seen: Vec<ObservedHost> =
+            hosts.iter().map(|(name, host)| ObservedHost { silence: agents.time_since_heard(name), ..*host }).collect();
+        let plan = plan_health(&seen, times);
+        if plan.changes_any_host(&seen) {
+            return None;
         }
-        written
+        self.cached_hosts = Some(hosts);
+        Some(plan)
     }
 
     /// Leaves the metrics to the node that may lead by now.
@@ -234,9 +231,25 @@ impl AgentMonitor {
     }
 }
 
+/// Writes the changes, but none that is due to silence while the other voters cannot reach this leader. Continues after an error, and
+/// returns the first one.
+async fn write_changes(deps: &LeaderDeps, mut due_changes: Vec<HostChange>) -> Result<(), String> {
+    let mut written = Ok(());
+    if due_changes.iter().any(HostChange::is_due_to_silence) && is_leader_unreachable(&deps.consensus).await {
+        due_changes.retain(|change| !change.is_due_to_silence());
+        written = Err("the other voters cannot reach this leader, so silent agents may be alive".to_owned());
+    }
+    for batch in due_changes.chunks(CONCURRENT_WRITES) {
+        let results = join_all(batch.iter().map(|change| change.write(deps))).await;
+        written = results.into_iter().fold(written, Result::and);
+    }
+    written
+}
+
 /// Reads all hosts, and returns their health and the changes that are due. `wall_ms`: the time, in milliseconds since 1970.
 fn scan_hosts(view: &View, agents: &AgentLiveness, times: HealthTiming, wall_ms: u64) -> Result<HostScan, StateError> {
     let rows = view.agent_hosts()?;
+    // These lists, and those of the plan, have one element per row.
     let mut known = Vec::new();
     let mut seen = Vec::new();
     for row in &rows {
@@ -306,23 +319,24 @@ fn desired_host(
     }
 }
 
-/// Decides the health of the hosts. A host is passing as soon as it is heard.
+/// Decides the health of the hosts. A host is passing as soon as it is heard. A silent host turns critical, except during the grace period
+/// of an outage of many hosts.
 fn plan_health(hosts: &[ObservedHost], times: HealthTiming) -> HealthPlan {
     let is_silent = |host: &ObservedHost, limit: Duration| times.silence(host) >= limit;
     let expected = || hosts.iter().filter(|host| !host.is_critical && !host.is_shutting_down);
     let silent_count = expected().filter(|host| is_silent(host, OUTAGE_SILENCE_THRESHOLD)).count();
-    let are_many = silent_count >= OUTAGE_HOSTS_MIN && silent_count * 2 > expected().count();
-    // The brake stays on while the last of many hosts return. Otherwise these few would turn critical.
-    let is_recent =
-        silent_count > 0 && times.outage_since.is_some_and(|since| times.now.since(since) < OUTAGE_GRACE_PERIOD);
-    let outage_since = (are_many || is_recent).then(|| times.outage_since.unwrap_or(times.now));
-    let is_braked = outage_since.is_some_and(|since| times.now.since(since) < OUTAGE_GRACE_PERIOD);
+    let are_many_silent = silent_count >= OUTAGE_HOSTS_MIN && silent_count * 2 > expected().count();
+    let is_in_grace_period = |since: Timestamp| times.now.since(since) < OUTAGE_GRACE_PERIOD;
+    // The outage lasts while the last of many hosts return, so that these few do not turn critical.
+    let is_recovering = silent_count > 0 && times.outage_since.is_some_and(is_in_grace_period);
+    let outage_since = (are_many_silent || is_recovering).then(|| times.outage_since.unwrap_or(times.now));
+    let spares_silent_hosts = outage_since.is_some_and(is_in_grace_period);
     // Hosts show only every 2.5 seconds that they are alive.
     let critical_after = times.critical_after.max(OUTAGE_SILENCE_THRESHOLD);
     let mut new_statuses = Vec::with_capacity(hosts.len());
     for host in hosts {
         let is_heard = host.silence.is_some_and(|silence| silence < critical_after);
-        let may_turn_critical = !is_braked || host.is_shutting_down;
+        let may_turn_critical = !spares_silent_hosts || host.is_shutting_down;
         new_statuses.push(if is_heard {
             Some(CheckStatus::Passing)
         } else if may_turn_critical && is_silent(host, critical_after) {

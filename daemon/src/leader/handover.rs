@@ -25,10 +25,10 @@ pub(super) async fn run(consensus: &Consensus, stop: &CancellationToken) {
     }
 }
 
-/// Returns the pause before the next check.
+/// Transfers leadership if this leader has a fault, and logs the result. Returns the pause before the next check.
 async fn hand_over_if_faulty(consensus: &Consensus) -> Duration {
     // This leader works, or no other one is better.
-    let Some((fault, moved)) = Box::pin(consensus.membership().step_down_if_faulty()).await else {
+    let Some((fault, transferred)) = Box::pin(consensus.membership().step_down_if_faulty()).await else {
         return POLL_INTERVAL;
     };
     let (fault, better) = match fault {
@@ -38,7 +38,7 @@ async fn hand_over_if_faulty(consensus: &Consensus) -> Duration {
         LeaderFault::NoProgress => ("this node makes no progress", "a shorter wait"),
         LeaderFault::Unreachable => ("the other voters cannot reach this node", "working connections"),
     };
-    match moved {
+    match transferred {
         Ok(to) => {
             let to = to.info.name;
             tracing::warn!(to, "{fault}: leadership was transferred to a member with {better}");

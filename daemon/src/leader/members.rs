@@ -110,6 +110,7 @@ impl MemberRegistrar {
         ROUND_INTERVAL
     }
 
+    /// Writes the rows of the members that differ from the catalog. If the set of members has changed, also removes the former ones.
     async fn register(&mut self, report: &Report) -> Result<(), String> {
         let consensus = self.deps.consensus.clone();
         if consensus.cluster_version().map_err(|error| chain(&error))? < VERSION_OF_SESSIONS {

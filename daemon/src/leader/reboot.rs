@@ -33,13 +33,14 @@ fn has_recovered(view: &View, turn: &RebootTurn) -> Result<bool, StateError> {
     Ok(reboot::progress(view, turn)? == RebootProgress::Recovered)
 }
 
+/// Ends the current turn once its host has worked for `SETTLE_TIME`. `recovered_since` keeps the start of that time between calls.
 async fn end_turn_if_settled(
     deps: &LeaderDeps,
     recovered_since: &mut Option<Timestamp>,
 ) -> Result<(), RestartLockError> {
     let now_ms = deps.clock.wall().as_millis();
     // Set again only if the host still works, so that any failure restarts the time to settle.
-    let before = recovered_since.take();
+    let previous_since = recovered_since.take();
     let turn = {
         let view = deps.consensus.state().view()?;
         let turn = reboot::current_turn(&view)?;
@@ -50,7 +51,7 @@ async fn end_turn_if_settled(
             Some(_) | None => return Ok(()),
         }
     };
-    let since = before.unwrap_or_else(|| deps.clock.now());
+    let since = previous_since.unwrap_or_else(|| deps.clock.now());
     if deps.clock.now().since(since) < SETTLE_TIME {
         *recovered_since = Some(since);
     } else if reboot::end_turn(&deps.consensus, &turn.host.name, has_recovered).await? {

@@ -35,24 +35,22 @@ async fn run_loop(deps: &LeaderDeps, term: u64) {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         let expired = expiry.take_expired(EXPIRY_BATCH_MAX);
-        if !expired.is_empty() {
-            let failed = end_sessions(&deps.consensus, term, &expired).await.err();
-            if failed != last_error
-                && let Some(error) = &failed
-            {
+        if expired.is_empty() {
+            tokio::time::sleep(expiry.time_to_next_expiry().unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)).await;
+            continue;
+        }
+        let failed = end_sessions(&deps.consensus, term, &expired).await.err();
+        if let Some(error) = &failed {
+            if failed != last_error {
                 tracing::warn!(
                     sessions = expired.len(),
                     error,
                     "expired sessions were not ended; the leader tries again"
                 );
             }
-            if failed.is_some() {
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            last_error = failed;
-            continue;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        tokio::time::sleep(expiry.time_to_next_expiry().unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)).await;
+        last_error = failed;
     }
 }
 

@@ -155,6 +155,7 @@ impl Connection<'_> {
         row.value.outgoing.filter(|link| link.token_id == self.id.token_id)
     }
 
+    /// Connects to the other cluster, then sends heartbeats and keeps choosing the best of its servers. Never returns.
     async fn keep_open(&self) {
         let guard = DisconnectGuard(self.create_upstream_with_retries().await);
         let DisconnectGuard(upstream) = &guard;
@@ -219,31 +220,38 @@ impl Connection<'_> {
         }
     }
 
+    /// Sends one heartbeat, and sets the state of the link from its result.
     async fn send_heartbeat(&self, upstream: &Upstream) {
         if self.id.datacenter.eq_ignore_ascii_case(&self.deps.datacenter) {
             let cause = "this cluster has taken the same name; change its http.datacenter";
             return self.set_state(LinkState::Renamed, cause.to_owned());
         }
-        let cause = match request_heartbeat(upstream).await {
+        match request_heartbeat(upstream).await {
             Err(HeartbeatError::UnknownKey) => {
-                return self.set_state(LinkState::Removed, format!("{} has removed the link", self.id.datacenter));
+                self.set_state(LinkState::Removed, format!("{} has removed the link", self.id.datacenter));
             }
+            Err(HeartbeatError::Failed(cause)) => self.record_failure(upstream, cause),
             Ok((LinkHeartbeat { datacenter, .. }, _)) if datacenter != self.id.datacenter => {
-                return self.set_state(LinkState::Renamed, format!("the datacenter is now called {datacenter:.63}"));
+                self.set_state(LinkState::Renamed, format!("the datacenter is now called {datacenter:.63}"));
             }
-            Err(HeartbeatError::Failed(cause)) => cause,
             Ok((heartbeat, took)) => {
                 self.record_response(upstream, &heartbeat, took);
                 if heartbeat.has_leader {
                     upstream.record_leader_contact();
                     self.set_state(LinkState::Up, String::new());
-                    return self.learn_addresses(upstream, heartbeat);
+                    self.learn_addresses(upstream, heartbeat);
+                } else {
+                    upstream::report_missing_leader(upstream);
+                    self.record_failure(upstream, "its servers have no leader".to_owned());
                 }
-                upstream::report_missing_leader(upstream);
-                "its servers have no leader".to_owned()
             }
-        };
-        // Otherwise clients would get the last responses again, as soon as the other cluster closes its port.
+        }
+    }
+
+    /// Marks the link as down after a failed heartbeat, unless the failure may be brief.
+    fn record_failure(&self, upstream: &Upstream, cause: String) {
+        // A removed link stays removed. If it became unreachable when the other cluster closes its port, clients would get the last
+        // responses again.
         if self.status.borrow().state == LinkState::Removed {
             return;
         }

@@ -21,14 +21,14 @@ pub(super) struct FailoverCandidate {
 pub(super) fn failover_order(mut linked: Vec<FailoverCandidate>, failover: &Failover) -> Vec<String> {
     linked.sort_by_key(|candidate| candidate.round_trip.unwrap_or(Duration::MAX));
     let mut order = Vec::new();
-    let mut missing = failover.nearest_n;
+    let mut nearest_left = failover.nearest_n;
     for candidate in &linked {
-        if missing == 0 {
+        if nearest_left == 0 {
             break;
         }
         order.push(candidate.datacenter.clone());
         if !candidate.state.is_down() {
-            missing -= 1;
+            nearest_left -= 1;
         }
     }
     for named in failover.datacenters.iter().flatten() {

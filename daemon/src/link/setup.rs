@@ -66,26 +66,19 @@ pub async fn create(ca: &ClusterCa, new: NewLink<'_>) -> Result<String, SetupErr
     let permit = consensus.permit(Consistency::Leader).await.map_err(LinkChangeError::from)?;
     let known = consensus.view(&permit).map_err(LinkChangeError::from)?.links().map_err(LinkChangeError::from)?;
     let known: Vec<Link> = known.into_iter().map(|row| row.value).collect();
-    for link in &known {
-        if let Some(outgoing) = &link.outgoing
-            && outgoing.token_id == token_id
-        {
-            if !new.via.is_empty() && outgoing.addresses != new.via {
-                let why = format!(
-                    "this token has already created the link to {}; other addresses need a new token",
-                    link.datacenter
-                );
-                return Err(LinkChangeError::Refused(why).into());
-            }
-            return Ok(link.datacenter.clone());
-        }
+    if let Some(datacenter) = datacenter_linked_by_token(&known, &new).map_err(LinkChangeError::Refused)? {
+        return Ok(datacenter);
     }
+
+    // The first request is a dry run, which returns the name of the other cluster.
     let key = ca::new_key().map_err(|error| SetupError::Key(chain(&error)))?;
     let mut applicant = applicant(ca, new.own_datacenter, key);
     let other = enrol_at_any_address(&new, &applicant).await?;
     check_fits(&known, &other).map_err(LinkChangeError::Refused)?;
     let sealed = SecretSealer::of(ca).seal(applicant.key.serialize_pem().as_bytes(), KEY_PURPOSE).await;
     let sealed_key = sealed.map_err(|error| SetupError::Key(chain(&error)))?;
+
+    // The second request uses the token.
     if let Some(origin) = &mut applicant.link {
         origin.is_dry_run = false;
     }
@@ -107,6 +100,25 @@ pub async fn create(ca: &ClusterCa, new: NewLink<'_>) -> Result<String, SetupErr
         Ok(()) => Ok(datacenter),
         Err(error) => Err(SetupError::NotStored { datacenter, cause: chain(&error) }),
     }
+}
+
+/// Returns the datacenter to which the token has already created a link. Fails if the request names other addresses than that link has.
+fn datacenter_linked_by_token(known: &[Link], new: &NewLink<'_>) -> Result<Option<String>, String> {
+    let token_id = new.token.id().bytes();
+    for link in known {
+        if let Some(outgoing) = &link.outgoing
+            && outgoing.token_id == token_id
+        {
+            if !new.via.is_empty() && outgoing.addresses != new.via {
+                return Err(format!(
+                    "this token has already created the link to {}; other addresses need a new token",
+                    link.datacenter
+                ));
+            }
+            return Ok(Some(link.datacenter.clone()));
+        }
+    }
+    Ok(None)
 }
 
 /// Describes this server for a request that changes nothing.
@@ -148,6 +160,7 @@ fn name_clash(name: &str) -> String {
     )
 }
 
+/// Tries the addresses in order, until one admits this cluster or refuses it for good. If none does, the error has the last failure.
 async fn enrol_at_any_address(new: &NewLink<'_>, applicant: &JoiningNode) -> Result<OtherCluster, SetupError> {
     let mut failure = "the token names no address".to_owned();
     for address in if new.via.is_empty() { new.token.contacts() } else { new.via } {

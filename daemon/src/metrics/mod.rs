@@ -106,6 +106,7 @@ impl Metrics {
         let http = HttpMetrics::new(konsul);
         let supervision = SupervisionMetrics::new(konsul);
         let identity = IdentityMetrics::new(konsul, is_member);
+        // An agent has the metrics of members too, but in a registry that is never exported.
         let mut hidden = Registry::default();
         let of_members = if is_member { konsul } else { &mut hidden };
         let raft = RaftMetrics::new(of_members);

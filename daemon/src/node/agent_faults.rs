@@ -44,6 +44,7 @@ async fn server_version_fault(upstream: &Upstream) -> Option<LocalFault> {
     })
 }
 
+/// Makes the host's check of local faults match `faults`, and removes it if there are none. Skips a host that is not in the catalog.
 async fn write_if_changed(catalog: &RemoteCatalog, host: &str, faults: &LocalFaults) -> Result<(), CatalogError> {
     let rows = catalog.selected_rows(host, &RowSelection::check(LOCAL_FAULTS_CHECK_ID)).await?;
     let unreadable = |error: konsul_state::DecodeError| CatalogError::Unavailable(error.into());
@@ -64,7 +65,7 @@ async fn write_if_changed(catalog: &RemoteCatalog, host: &str, faults: &LocalFau
         CatalogWrite::Register(fault_registration(host, &name, &output))
     };
     match catalog.write_without_channel(&write).await {
-        // Without a free descriptor, only the channel is left.
+        // Falls back to the open channel, which also works without a free descriptor.
         Err(CatalogError::Unavailable(why)) => match timeout(POLL_INTERVAL, catalog.write(&write)).await {
             Ok(written) => written.map(drop),
             Err(_elapsed) => Err(CatalogError::Unavailable(why)),

@@ -204,11 +204,14 @@ impl StartingAgent {
         let host = build::http_host_context(&config, &metrics, clock, ports.listen_addresses)?;
         let agent_tls = build::agent_tls(&config, &identity)?;
         let reload = spawn_file_reloaders(loaded_config, &agent_tls, &host, &supervisor, hangups, &tasks, &stop);
+        // The connection to the servers, and the catalog and the checks that use it.
         let servers = identity.servers.clone();
         let upstream = Upstream::new(agent_tls.clone(), identity.pin, servers, tasks.clone(), http_runtime.clone());
         let catalog = RemoteCatalog::new(&identity.name, clock, upstream.clone(), config.raft.hold);
         let catalog = Arc::new(catalog.skip_clone_check_if_new(is_new_identity).resume_in(&config.storage.data_dir));
         let (host_checks, checks) = build::host_checks(&config, catalog.clone(), &metrics, &reload);
+
+        // The HTTP API.
         let https = usable_https_listeners(&host, &config, ports.https, &tasks, &stop);
         let issuer_https = usable_https_listeners(&host, &config, ports.issuer_https, &tasks, &stop);
         let tls = tls_ports(&host, agent_tls.files(), https, issuer_https, &tasks, &stop)?;
@@ -228,6 +231,8 @@ impl StartingAgent {
             tasks: tasks.clone(),
         };
         let task = http_runtime.spawn(http::serve_agent(Listeners { tls, ..ports.http }, parts, stop_http.clone()));
+
+        // DNS and the background tasks.
         tasks.spawn(start_dns(ports.dns, &config, &host, &upstream, http_runtime, &stop)?);
         tasks.spawn_on(checks.run(stop_http.clone()), http_runtime);
         report_status(&supervisor, upstream.clone(), pending_changes.clone());
@@ -328,7 +333,8 @@ struct DepartureWatcher {
 }
 
 impl DepartureWatcher {
-    /// Keeps the host in its cluster until it has to stop.
+    /// Spawns the tasks that keep the host in its cluster. The returned channel gets the matching handler when the host has joined another
+    /// cluster, or when its own refuses it.
     fn spawn(
         self,
         catalog: Arc<RemoteCatalog>,

@@ -21,6 +21,7 @@ use std::path::Path;
 
 /// Returns the warnings, or all mistakes if there are any.
 pub fn check_files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
+    // `Some` if konsulctl asks whether the service would start, and `None` for a plain `--check-config`.
     let start = StartCheck::from_environment();
     let definitions = Definitions::read(&config.agent.services_dir);
     let mut warnings = skipped_certificates(config);
@@ -29,7 +30,7 @@ pub fn check_files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
         warnings.push(Problem::in_section("agent", text.to_owned()));
     }
     let mut mistakes = Vec::new();
-    // A node also starts with mistakes in its service files.
+    // A start check ignores mistakes in service files, because a node also starts with them.
     if start.is_none() {
         mistakes.extend(definitions.errors.into_iter().map(Problem::in_service_file));
     }
@@ -41,13 +42,13 @@ pub fn check_files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
     if start.is_some() {
         mistakes.extend(host_mistakes(config));
     }
-    let parts = [
+    let file_checks = [
         ("tls", read_identity(config).map(|()| None)),
         ("https", read_https_files(config)),
         ("http", read_default_token(config)),
     ];
-    for (section, read) in parts {
-        match read {
+    for (section, result) in file_checks {
+        match result {
             Ok(warning) => warnings.extend(warning.map(|text| Problem::in_section(section, text))),
             Err(error) if may_differ_for_service(&error, config, start) => {
                 warnings.push(Problem::in_section(section, format!("the files were not checked: {}", chain(&error))));

@@ -49,6 +49,7 @@ fn unmappable(map_bytes: u64) -> Option<String> {
     Some(format!("storage.map_size exceeds the limit of the address space, {} MiB; remove `LimitAS=`", limit >> 20))
 }
 
+/// Returns a mistake for each newly configured address on which a restarted node could not listen.
 fn unbindable_addresses(config: &Config, is_server: bool) -> Vec<Problem> {
     let open = env::var(OPEN_ADDRESSES_VARIABLE).unwrap_or_default();
     let open: Vec<SocketAddr> = open.split(',').filter_map(|address| address.parse().ok()).collect();
@@ -62,8 +63,10 @@ fn unbindable_addresses(config: &Config, is_server: bool) -> Vec<Problem> {
         }
         let Err(source) = TcpListener::bind(address) else { continue };
         let is_mistake = match source.kind() {
+            // The running node may itself hold the port, with another IP address.
             ErrorKind::AddrInUse => open.iter().all(|own| own.port() != address.port()),
-            // systemd opens the others, with privileges, and also if the host does not have the address yet.
+            // The node binds only the issuer's addresses itself. systemd opens the others, with privileges, and also if the host does not
+            // have the address yet.
             _ => config.http.https.issuer_listen.contains(&address),
         };
         if is_mistake {

@@ -73,7 +73,8 @@ pub(super) async fn quarantine_damaged_data(
     Ok(storage_settings.data_dir.join(name))
 }
 
-/// Returns when the cluster has committed without this node, with a token if the cluster has its own CA.
+/// Proves that the cluster has a majority without this node, by committing an audit row through another member. If the cluster has its own
+/// CA, also creates and returns a token with which this node joins again.
 async fn confirm_majority(config: &Config, member: &MemberFile) -> Result<Option<Token>, QuarantineError> {
     let configured = build::static_peer_node(config).peer_addresses;
     let addresses: BTreeSet<String> = member.others.iter().cloned().chain(configured).collect();

@@ -77,6 +77,7 @@ impl Node {
                 },
                 Err(error) => Err(error),
             };
+            // A failure is reported to the operator who requested the attempt. The configured token is tried again after a pause.
             match (stored, request) {
                 (Ok(identity), request) => {
                     sources.handle.set_busy("starting as a member");
@@ -95,7 +96,8 @@ impl Node {
         }
     }
 
-    /// Makes one attempt with the configured token, unless an operator requests something else first. Also returns that request.
+    /// Makes one attempt to enter a cluster: with the configured token, or at an operator's request, which interrupts an attempt with the
+    /// token. Returns the result, and the request if there was one.
     async fn join_or_form(
         &self,
         me: &NewNodeConfig,
@@ -107,7 +109,7 @@ impl Node {
                 sources.handle.set_available("joining with a token");
                 // A host that becomes an agent starts again, which must not look like a start that has failed.
                 let is_agent = matches!(token.purpose(), Purpose::Agent { .. });
-                let limit = if is_agent { Duration::ZERO } else { READY_TIMEOUT };
+                let ready_after = if is_agent { Duration::ZERO } else { READY_TIMEOUT };
                 let parameters = JoinParameters {
                     token,
                     preferred_contacts: &[],
@@ -119,7 +121,7 @@ impl Node {
                 tokio::select! {
                     biased;
                     request = sources.requests.next() => request,
-                    joined = self.report_ready_if_slow(joining, limit) => return (joined, None),
+                    joined = self.report_ready_if_slow(joining, ready_after) => return (joined, None),
                 }
             }
             None => {

@@ -164,6 +164,7 @@ impl From<GrantError> for OauthError {
     }
 }
 
+/// Serves the token endpoint of a tenant. An unknown tenant and a refused request get an error in the format of OAuth, not an `ApiError`.
 async fn issue_token(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let tenant = match request.path_suffix.strip_suffix(b"/token") {
         Some(name) => find_tenant(context, name),

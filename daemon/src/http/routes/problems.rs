@@ -49,6 +49,7 @@ struct VisibleProblems {
     cache_validity: CacheValidity,
 }
 
+/// Lists the problems that the client may see. A blocking query first waits for a change of the catalog.
 async fn list_problems(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let permit = context.permit(request.options).await?;
     let caller = request.caller.clone();

@@ -92,6 +92,7 @@ async fn take_turn(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResu
     Ok(request.respond_json(&assessment))
 }
 
+/// Releases the reboot lock of a host, and forgets that the host waits for a reboot. With `boot`, only releases a lock of that boot.
 async fn cancel(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let consensus = &context.cluster.consensus;
     let host = request.query.all_texts(HOST.name).next().unwrap_or_else(|| request.node_name.to_owned());
@@ -111,7 +112,7 @@ async fn cancel(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult 
     if had_turn {
         audit(context, request, event::REBOOT_CANCEL, host.clone());
     }
-    let was_waiting = boot_id.is_none() && reboot::end_wait(consensus, &host).await?;
+    let was_waiting = if boot_id.is_some() { false } else { reboot::end_wait(consensus, &host).await? };
     Ok(request.respond_json(&RebootCancellation { host, had_turn, was_waiting }))
 }
 

@@ -40,6 +40,7 @@ pub fn bind(path: &Path) -> Result<UnixListener, AdminSocketError> {
         Ok(_) if with_short_path(path, |path| UnixStream::connect(path)).is_ok() => {
             return Err(AdminSocketError::InUse { path: path.to_owned() });
         }
+        // No process listens on this socket, so the rename below replaces it.
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(failed("look at")(error)),

@@ -46,13 +46,13 @@ const REMOVAL_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: Arc<Server>, connections: TaskTracker) {
     // Counted by the key and the name of their host, because all servers of a linked datacenter have one key.
-    let slots = ClientSlots::new(CONNECTIONS_MAX, CONNECTIONS_PER_HOST_MAX);
+    let http1_slots = ClientSlots::new(CONNECTIONS_MAX, CONNECTIONS_PER_HOST_MAX);
     let http2_slots = ClientSlots::new(CONNECTIONS_MAX, HTTP2_CONNECTIONS_PER_HOST_MAX);
     let hasher = RandomState::new();
     let quotas = Arc::new(LinkQuotas::default());
     while let Some(connection) = agents.recv().await {
         let uses_reserved_fd = crate::open_files::uses_reserved_fd(connection.stream.get_ref().0);
-        let slots = if is_http2(&connection.stream) { &http2_slots } else { &slots };
+        let slots = if is_http2(&connection.stream) { &http2_slots } else { &http1_slots };
         let host_hash = hasher.hash_one((connection.spki_sha256, &connection.name));
         let slot = if uses_reserved_fd { None } else { slots.try_acquire(host_hash) };
         let Some(slot) = slot else {
@@ -119,6 +119,7 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, quotas: Arc<Lin
     let Some(context) = waiting.wait_for_membership(context).await else { return };
     let is_link = negotiated_protocol(&stream).is_some_and(|name| DATACENTER_ALPN.contains(&name));
     let claim = Claim { name: &name, spki: &spki_sha256, is_link };
+    // The key of the connection identifies an agent or a linked datacenter. A link holds its slot until the connection ends.
     let (client, _link_slot) = match find_owner(context, claim).await {
         Ok(Some(KeyOwner::Agent(name))) => {
             (Client::Agent(AgentClient { address, name, has_new_heartbeat: AtomicBool::new(false) }.into()), None)
@@ -139,7 +140,7 @@ async fn serve(server: Arc<Server>, connection: AgentConnection, quotas: Arc<Lin
             return;
         }
         Ok(None) => return refuse_unknown_agent(&server, stream).await,
-        // The host uses another server.
+        // The connection is closed, so that the host tries another server.
         Err(error) => return tracing::debug!(host = name, %error, "cannot tell whether the host is in the cluster"),
     };
     let serving = if is_http2(&stream) {

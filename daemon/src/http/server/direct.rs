@@ -81,6 +81,7 @@ pub(super) async fn serve<W: DirectStream>(
     let mut unread = BytesMut::from(before);
     let pace = PaceMeter::default();
     loop {
+        // Each round waits for bytes, skips heartbeats, takes one request from `unread`, and answers it.
         if unread.is_empty() {
             activity.mark_idle();
             tokio::select! {
@@ -105,7 +106,7 @@ pub(super) async fn serve<W: DirectStream>(
         let Some((mut parts, head_bytes, body_bytes)) = parse_supported_request(&unread, served) else {
             return ServeOutcome::HandOff(stream, unread.freeze());
         };
-        // The other path finds out whether the client has given up.
+        // A write whose client may have given up goes to the library, whose handler finds that out.
         let is_body_buffered = true;
         if parts.method == Method::PUT && Presence::at_start(stream.socket(), is_body_buffered) != Presence::Waiting {
             return ServeOutcome::HandOff(stream, unread.freeze());
@@ -136,7 +137,8 @@ pub(super) async fn serve<W: DirectStream>(
     }
 }
 
-/// Returns the response, or `None` if the client has disconnected or the connection is cut.
+/// Returns the response, or `None` if the client has disconnected or the connection is cut. While a `GET` waits, further bytes are read
+/// into `unread`, to notice a closed connection and to answer the heartbeats of an agent.
 async fn await_response(
     server: &Server,
     stream: &mut impl DirectStream,
@@ -153,18 +155,19 @@ async fn await_response(
         // On the heap, so that the future of an idle watcher stays small.
         return Box::pin(server.force_close.run_until_cancelled(watched)).await;
     }
-    let mut is_open = true;
+    let mut client_may_send = true;
     loop {
         tokio::select! {
             // The response is polled first, because most are ready at once.
             biased;
             response = &mut reply => return Some(response),
-            ready = stream.readable(), if is_open && unread.len() < READ_AHEAD_BYTES_MAX => {
+            ready = stream.readable(), if client_may_send && unread.len() < READ_AHEAD_BYTES_MAX => {
                 let received = ready.and_then(|()| stream.read_available(unread));
                 match received {
                     Ok(0) if half_close::is_blocking_query(&parts.uri) => return Some(Box::pin(half_close::respond_after_close(reply)).await),
-                    Ok(0) => is_open = false,
+                    Ok(0) => client_may_send = false,
                     Ok(_) => {
+                        // Anything but the heartbeat of an agent stays in `unread` as the next request.
                         let Some(host) = client.agent() else { continue };
                         if unread != HEARTBEAT_LINE {
                             continue;
@@ -308,7 +311,7 @@ fn encode_head(response: &Response<Body>, is_last: bool) -> io::Result<Vec<u8>> 
     Ok(out)
 }
 
-/// Writes the content of `out`, then each piece as a chunk. If the last chunk is missing, the client knows that the response was truncated.
+/// Writes the head in `out`, then each piece as a chunk. If the last chunk is missing, the client knows that the response was truncated.
 async fn send_chunked(
     server: &Server,
     stream: &mut impl DirectStream,
@@ -326,6 +329,7 @@ async fn send_chunked(
             write!(out, "{:x}\r\n", piece.len())?;
             stream.write_all(&out, timeout).await?;
             stream.write_all(&piece, timeout).await?;
+            // The line break that ends this chunk is sent with the size of the next one.
             out.clear();
             out.extend_from_slice(b"\r\n");
         }

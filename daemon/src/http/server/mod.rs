@@ -153,6 +153,8 @@ pub async fn serve_agent(listeners: Listeners, parts: AgentResources, shutdown: 
     tokio::join!(run(listeners, server.clone(), member, shutdown.clone()), changes);
 }
 
+/// Accepts connections until `shutdown`. Then waits for the open connections, and after them for snapshots and restores, each for up to the
+/// grace period.
 async fn run(
     listeners: Listeners,
     server: Arc<Server>,
@@ -166,8 +168,8 @@ async fn run(
     let admission = ConnectionLimiter::new(host.limits.clone(), host.refusal_metrics().idle_closed.clone());
     let probes = ProbeThread::start().expect("a process that starts may have one thread more");
     let faults = host.faults.clone();
-    let accepting = probes.handle.clone();
-    let watching = async move { faults.watch_thread("probes", "accept HTTP connections", &accepting).await };
+    let probe_runtime = probes.handle.clone();
+    let watching = async move { faults.watch_thread("probes", "accept HTTP connections", &probe_runtime).await };
     connections.spawn(shutdown.clone().run_until_cancelled_owned(watching));
     // These tasks only accept connections. The connections outlive them and are drained below.
     for listener in listeners.tcp {
@@ -391,6 +393,7 @@ async fn serve_probes(
 ) {
     let served = direct::serve(&server, stream, Bytes::new(), &client, &slot.activity, AllowedRequests::Probes);
     let ServeOutcome::HandOff(stream, before) = served.await else { return };
+    // A health check that needs the library stays on this thread. Any other request moves the connection to the server's runtime.
     if probe_thread::begins_with_probe(&before) {
         let stream = SharedStream::new(stream, slot.activity.clone());
         return Box::pin(serve_connection(server, stream, before, client, AllowedRequests::Probes)).await;
@@ -456,6 +459,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
         self.stream.with_socket(|socket| Presence::at_start(socket, is_body_buffered))
     }
 
+    /// Answers one request, unless it is a write whose client has given up. Sets `Connection: close` if no further request can follow.
     async fn handle(&self, mut request: Request<Incoming>) -> Response<Body> {
         let _answering = self.head_timer.begin_request();
         let _busy = self.stream.begin_request().await;
@@ -470,7 +474,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
         let may_wait = !has_body && half_close::is_blocking_query(request.uri());
         let is_last = self.allowed_requests == AllowedRequests::Probes && !probe_thread::is_probe(request.uri().path());
         // Reading the body would ask the client to send it.
-        let waits_to_send = request.headers().contains_key(EXPECT);
+        let expects_continue = request.headers().contains_key(EXPECT);
         let unread_body = has_body.then(UnreadBody::default);
         let method = request.method().clone();
         self.pace.mark_request(&method, request.headers_mut());
@@ -486,7 +490,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
         self.pace.record_response(&method);
         // The body of a refused request may still be on its way. The next request on this connection begins after it.
         let is_unread = match unread_body.and_then(|unread_body| unread_body.take()) {
-            Some(unread_body) => waits_to_send || !Box::pin(upload::drain_body(unread_body)).await,
+            Some(unread_body) => expects_continue || !Box::pin(upload::drain_body(unread_body)).await,
             None => false,
         };
         let is_refused = has_body && !response.status().is_success();
@@ -498,7 +502,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + ClientSocket> RequestHandler<'_, S> {
     }
 }
 
-/// Serves a connection with the HTTP library. `before` has the bytes that were already read.
+/// Serves a connection with the HTTP library until it ends, times out, or the node stops. `before` has the bytes that were already read.
 async fn serve_connection<S>(
     server: Arc<Server>,
     stream: SharedStream<S>,
@@ -559,11 +563,11 @@ async fn serve_connection<S>(
             () = server.force_close.cancelled() => return,
         }
     };
-    let is_unreadable = ended.as_ref().is_err_and(hyper::Error::is_parse);
+    let is_malformed = ended.as_ref().is_err_and(hyper::Error::is_parse);
     if let Err(error) = ended {
         tracing::debug!(%client, %error, "connection ended");
     }
-    if is_unreadable || handler.has_unread_body.load(Ordering::Relaxed) {
+    if is_malformed || handler.has_unread_body.load(Ordering::Relaxed) {
         server.force_close.run_until_cancelled(stream.linger()).await;
     }
 }

@@ -34,6 +34,7 @@ impl RequestTargetEscaper {
     /// Takes the next bytes of the connection. Returns their replacement, or `None` if they need none.
     pub(super) fn escape_next(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
         let mut out = Vec::new();
+        // `bytes[..copied]` is in `out`, escaped. It stays 0 until a byte needs escaping.
         let mut copied = 0;
         let mut at = 0;
         loop {
@@ -74,7 +75,7 @@ impl RequestTargetEscaper {
         usize::from_str_radix(digits, radix).ok()
     }
 
-    /// Returns the part after the current line, if that is certain.
+    /// Returns the part after the current line, if that is certain. If a body or a chunk follows, sets `body_bytes_left` to skip it.
     fn end_line(&mut self) -> Option<RequestPart> {
         let line = self.line_prefix.strip_suffix(b"\r").unwrap_or(&self.line_prefix);
 

@@ -42,11 +42,11 @@ impl HealthTracker {
     /// Records a new observation.
     pub(super) fn observe(&mut self, seen: &ObservedMembership, limits: &HealthLimits, now: Timestamp) {
         self.recent_last_indexes.push_back((now, seen.last_index));
-        // Keeps the newest end that is old enough, and all younger ones.
+        // A member should have the log as it was `IN_FLIGHT_WINDOW` ago. So the front is the newest index that is at least that old.
         while self.recent_last_indexes.get(1).is_some_and(|(at, _)| now.since(*at) >= IN_FLIGHT_WINDOW) {
             self.recent_last_indexes.pop_front();
         }
-        let due_index = self.recent_last_indexes.front().map_or(seen.last_index, |(_, end)| *end);
+        let due_index = self.recent_last_indexes.front().map_or(seen.last_index, |(_, index)| *index);
         self.members.retain(|id, _| seen.member(*id).is_some());
         for member in &seen.members {
             let healthy = is_healthy(member, due_index, limits);

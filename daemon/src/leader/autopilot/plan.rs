@@ -236,6 +236,7 @@ impl<'i> Planner<'i> {
         can_commit
     }
 
+    /// Promotes the ready learner that has been stable for longest. Adds a note for each candidate that is not ready.
     fn plan_promotion(&mut self) -> Option<Step> {
         let mut ready: Vec<&Server> = Vec::new();
         let inputs = self.inputs;
@@ -259,7 +260,7 @@ impl<'i> Planner<'i> {
         }
         let learner = ready.into_iter().min_by_key(|learner| (learner.stable_since, learner.id))?;
         let replaces: BTreeSet<u64> = self.inputs.voters_with_same_name(learner).map(|voter| voter.id).collect();
-        // Both happen in one change. With an additional voter beside a silent one, the stop of the next server would end the quorum.
+        // A silent voter is demoted in the same change. With one more voter beside it, the stop of the next server would end the quorum.
         let may_demote = replaces.is_empty() && self.policy.cleanup_dead_servers;
         let demotes =
             if may_demote { self.silent_voters(VOTE_HANDOVER_DELAY).first().map(|silent| silent.id) } else { None };

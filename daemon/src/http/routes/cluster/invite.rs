@@ -18,7 +18,7 @@ const NO_FILES_MESSAGE: &str = "this cluster issues the certificates of its node
                                 joined. Run `sudo konsulctl cluster generate-token` here, and `sudo konsulctl cluster join -` \
                                 on the new host";
 
-/// The token is the permission: with it, the client could join a node of its own as well.
+/// Asks the node at an address to join this cluster. The token is the permission: with it, the client could join a node of its own as well.
 pub(super) async fn invite(context: &MemberContext, request: &ApiRequest<'_>, body: &JoinClusterRequest) -> ApiResult {
     let JoinClusterRequest { node_id: name, address, join_token, .. } = body;
     if !is_node_name(name) || !is_contact_address(address) || !body.token.is_empty() || !body.via.is_empty() {
@@ -28,16 +28,16 @@ pub(super) async fn invite(context: &MemberContext, request: &ApiRequest<'_>, bo
     let files = context.cluster.certificates.tls.as_ref().and_then(PeerTls::file_credentials);
     let files = files.ok_or_else(|| ApiError::conflict(NO_FILES_MESSAGE))?;
     let consensus = &context.cluster.consensus;
-    let before = newest_member_id(context, name);
-    let refused = |why: String| match before {
+    let id_before = newest_member_id(context, name);
+    let refused = |why: String| match id_before {
         Some(id) => ApiError::conflict(format!("{name} is node {id} of this cluster, and has not joined again: {why}")),
         None => ApiError::conflict(format!("{name} has not joined: {why}")),
     };
     let node_id = match enrol::invite((name, address), &token, &files).await {
         Ok(joined) => joined.map_err(refused)?,
-        // A node that learns the name of its datacenter starts again, which may cut off its response.
+        // A node that learns the name of its datacenter starts again, which may cut off its response. A new id shows that it has joined.
         Err(error) => match newest_member_id(context, name) {
-            Some(id) if Some(id) != before => id,
+            Some(id) if Some(id) != id_before => id,
             Some(_) | None => return Err(refused(describe(&error))),
         },
     };

@@ -117,6 +117,7 @@ impl JoinTokenOptions {
             None if role == JoinRole::Agent => AGENT_TOKEN_TTL,
             None => TOKEN_TTL_DEFAULT,
         };
+        // The minimum is also the default: any number of agents, or one use for the other roles.
         let uses_min = if role == JoinRole::Agent { 0 } else { 1 };
         let uses_max = request.uses.unwrap_or(uses_min);
         if !(uses_min..=JOIN_TOKEN_USES_MAX).contains(&uses_max) {
@@ -152,6 +153,7 @@ pub(crate) async fn ensure_own_ca(context: &MemberContext) -> Result<[u8; 32], A
     ca_pin(context).await
 }
 
+/// Generates a token, stores its public key in the cluster, and returns its secret to the client.
 async fn create(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let options = JoinTokenOptions::parse(&upload::read(body, REQUEST_LIMIT).await?)?;
     let pin = ensure_own_ca(context).await?;
@@ -287,10 +289,10 @@ fn describe_token(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>],
         from: address_in_audit_origin(from),
         at: rfc3339(at_ms),
     };
-    let is_for_any = token.uses_max == JOIN_TOKEN_USES_UNLIMITED;
-    // A token for any number of hosts does not list them.
-    let joined = hosts.iter().map(|row| &row.value).filter(|host| is_for_any && host.join_token_id == token.id);
-    let joined = joined.map(|host| used_by(host.name, host.join_address, host.joined_ms));
+    let is_unlimited = token.uses_max == JOIN_TOKEN_USES_UNLIMITED;
+    // A token for any number of hosts does not list them, so they are found among the agents.
+    let agents = hosts.iter().map(|row| &row.value).filter(|host| is_unlimited && host.join_token_id == token.id);
+    let unlisted = agents.map(|host| used_by(host.name, host.join_address, host.joined_ms));
     let listed = token.uses.iter().map(|used| used_by(&used.name, &used.node_address, used.at_ms));
     JoinTokenInfo {
         id: token.id_text(),
@@ -301,8 +303,8 @@ fn describe_token(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>],
             StateRole::Agent => JoinRole::Agent,
             StateRole::Datacenter => JoinRole::Datacenter,
         },
-        uses: (!is_for_any).then_some(token.uses_max),
-        used_by: listed.chain(joined).collect(),
+        uses: (!is_unlimited).then_some(token.uses_max),
+        used_by: listed.chain(unlisted).collect(),
         created_at: rfc3339(token.created_ms),
         created_from: address_in_audit_origin(&token.client_address),
         expires_at: format_expiry(token.expires_ms),

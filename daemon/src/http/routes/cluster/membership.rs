@@ -52,6 +52,7 @@ impl Object<'_> for api::MembershipRequest {
 pub(crate) const NODE_BODY_LIMIT: BodyLimit =
     BodyLimit { bytes_max: 4096, error_advice: "The body consists of the name of a node." };
 
+/// Applies `op` to the node that the body names. `Leave` defaults to this node, and `Remove` also accepts the name of an agent.
 async fn handle_change(
     context: &MemberContext,
     api_request: &ApiRequest<'_>,

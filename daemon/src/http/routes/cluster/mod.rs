@@ -169,6 +169,7 @@ pub(crate) async fn describe_cluster(context: &MemberContext) -> ClusterStatus {
     {
         described.node.newest_write = Some(rfc3339(times.wall_ms));
     }
+
     described.node.warnings = certificates.warnings();
     described.node.certificate = certificates.certificate().map(|certificate| NodeCertificateInfo {
         not_before: rfc3339(certificate.info.validity.not_before_ms),
@@ -178,6 +179,7 @@ pub(crate) async fn describe_cluster(context: &MemberContext) -> ClusterStatus {
     });
     described.epoch = Some(consensus.identity().epoch);
     described.tls_enabled = Some(described.node.certificate.is_some());
+
     for member in &mut described.members {
         member.encryption = certificates.encryption(member.id).map(|encryption| encryption.as_str().to_owned());
         let last_index = conditions.get(member.id).and_then(|health| health.last_index);
@@ -280,6 +282,10 @@ fn member_to_api(member: raft::MemberStatus, conditions: &ClusterHealth) -> Memb
     };
     // A new leader counts from 0 until a member answers. A voter has had the log, so its lag is unknown then, and not the whole log.
     let is_position_unknown = member.is_voter && condition.is_some_and(|health| health.last_index == Some(0));
+    let lag = match condition.and_then(|health| health.lag_entries) {
+        Some(1..) if is_position_unknown => None,
+        reported => reported,
+    };
     Member {
         id: member.peer.id,
         name: member.peer.info.name,
@@ -287,7 +293,7 @@ fn member_to_api(member: raft::MemberStatus, conditions: &ClusterHealth) -> Memb
         http: member.peer.info.http_url,
         role,
         voter: member.is_voter,
-        lag: condition.and_then(|health| health.lag_entries).filter(|lag| *lag == 0 || !is_position_unknown),
+        lag,
         behind_ms: None,
         last_contact_ms: condition.and_then(|health| health.last_contact).map(millis),
         encryption: None,

@@ -51,17 +51,21 @@ async fn list(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     }
     // Without a leader, no session expires and none is renewed.
     if context.leader_contact().is_leader_known {
-        let ids: Vec<[u8; 16]> =
-            page.sessions.iter().filter_map(|session| id::parse(session.id.as_bytes()).ok()).collect();
-        let now_ms = context.host.clock.wall().as_millis();
-        // The leader may have changed meanwhile. The list is useful even without the times.
-        let left = context.cluster.consensus.session_renewer().remaining_ttls(&ids).await.unwrap_or_default();
-        for (session, left) in page.sessions.iter_mut().zip(left) {
-            session.expires_in_ms = left.map(millis);
-            session.expires_at = session.expires_in_ms.map(|left_ms| rfc3339(now_ms.saturating_add(left_ms)));
-        }
+        add_expiry_times(context, &mut page).await;
     }
     Ok(request.respond_json(&page))
+}
+
+/// Adds to each session the time at which it expires, which only the leader knows.
+async fn add_expiry_times(context: &MemberContext, page: &mut SessionPage) {
+    let ids: Vec<[u8; 16]> = page.sessions.iter().filter_map(|session| id::parse(session.id.as_bytes()).ok()).collect();
+    let now_ms = context.host.clock.wall().as_millis();
+    // The leader may have changed meanwhile. The list is useful even without the times.
+    let ttls = context.cluster.consensus.session_renewer().remaining_ttls(&ids).await.unwrap_or_default();
+    for (session, ttl) in page.sessions.iter_mut().zip(ttls) {
+        session.expires_in_ms = ttl.map(millis);
+        session.expires_at = session.expires_in_ms.map(|left_ms| rfc3339(now_ms.saturating_add(left_ms)));
+    }
 }
 
 fn session_id_param(request: &ApiRequest<'_>, name: &str) -> Result<Option<[u8; 16]>, ApiError> {

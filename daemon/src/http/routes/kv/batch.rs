@@ -91,6 +91,7 @@ impl BatchOpBody<'_> {
     }
 }
 
+/// Validates and commits a batch. The response reports for each operation whether its condition held.
 async fn write(context: &MemberContext, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let limits = context.host.limits.current_owned();
     let limit =
@@ -111,16 +112,16 @@ async fn write(context: &MemberContext, api_request: &ApiRequest<'_>, body: Uplo
         check_undoable(context, api_request, &batch).await?;
     }
     let authorize_all = |guard: &AclGuard, _: &View| batch.ops.iter().try_for_each(|op| kv::authorize(guard, op));
-    let proposed = proposer.propose(&batch, authorize_all);
+    let proposing = proposer.propose(&batch, authorize_all);
     let trees = audited::deleted_prefixes(&batch.ops);
     let committed =
-        audited::audit_deletion(context, api_request, &trees, proposed, |committed| committed.outcome.applied).await;
+        audited::audit_deletion(context, api_request, &trees, proposing, |committed| committed.outcome.applied).await;
     let committed = committed.map_err(ApiError::conflict_if_refused)?;
     let KvBatchOutcome { applied, conditions_held } = committed.outcome;
-    let undone = atomic && conditions_held.contains(&false);
+    let is_rolled_back = atomic && conditions_held.contains(&false);
     let mut response =
         api_request.respond_json(&BatchResponse { applied, index: committed.index.get(), results: conditions_held });
-    if undone {
+    if is_rolled_back {
         *response.status_mut() = status::STATUS_ROLLED_BACK;
     }
     Ok(response)
@@ -135,7 +136,7 @@ async fn check_undoable(
 ) -> Result<(), ApiError> {
     let consensus = &context.cluster.consensus;
     let permit = consensus.permit(Consistency::Leader).await?;
-    // First, because the reason of a refusal depends on the values.
+    // Permissions are checked first, because the reason of a refusal depends on the values.
     let guard = context.fresh_acl_guard(request).await?;
     batch.ops.iter().try_for_each(|write| kv::authorize(&guard, write))?;
     let mut deleted = Vec::new();

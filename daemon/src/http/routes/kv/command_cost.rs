@@ -70,6 +70,7 @@ pub(crate) async fn estimate_or_reject(
     if cost.is_within(INLINE_LIMIT) {
         return Ok(cost);
     }
+    // A larger command is estimated again on a worker, up to the real limits. It borrows from the request, so the worker gets it encoded.
     let mut encoded = Vec::new();
     command.encode(&mut encoded);
     let max = CommandCost { deleted_keys: DELETED_KEYS_MAX, result_bytes: TXN_RESULT_BYTES_MAX };

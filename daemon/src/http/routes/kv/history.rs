@@ -171,14 +171,16 @@ impl HistoryQuery {
         QueryResponse::serialized(&history, self.pretty, limits)
     }
 
+    /// Returns one page of the visible changes under the prefix, newest first: either as groups, or one by one up to the limits of count
+    /// and size.
     fn list_changes(&self, view: &View, guard: &AclGuard, list: &ListRange) -> Result<Vec<KeyChange>, ApiError> {
         if !guard.may_see_tree(&self.path) {
-            // Also if nothing is left out. Otherwise the mark would reveal, prefix by prefix, the names of changed keys.
+            // Marked even if nothing is left out, so that the mark does not reveal, prefix by prefix, the names of changed keys.
             guard.mark_filtered();
         }
         let before = list.before_change.as_ref().map(|(index, key)| (Index::new(*index), &**key));
         let mut changes = Vec::new();
-        let mut bytes = 0;
+        let mut old_value_bytes = 0;
         let mut groups = NewestChangeGroups::new(list.limit);
         for change in view.kv_changes(before)? {
             let change = change?;
@@ -199,9 +201,9 @@ impl HistoryQuery {
             if self.wants_full_values
                 && let Some(old) = change.old
             {
-                bytes += old.value.len();
+                old_value_bytes += old.value.len();
             }
-            if changes.len() == list.limit || bytes > LIST_BYTES_MAX {
+            if changes.len() == list.limit || old_value_bytes > LIST_BYTES_MAX {
                 break;
             }
         }

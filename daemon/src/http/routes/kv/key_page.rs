@@ -109,23 +109,22 @@ impl KeyPageQuery {
     }
 
     fn page(&self, view: &View, guard: &AclGuard) -> Result<KeyPage, StateError> {
-        let mut keys: Vec<&[u8]> = Vec::new();
-        let mut has_more = false;
-        if guard.may_list(&self.prefix) {
-            let walked = view.kv_keys_after(&self.prefix, SEPARATOR, self.after_key.as_deref(), |key| {
-                if !self.is_visible(guard, key) {
-                    return ControlFlow::Continue(());
-                }
-                if keys.len() == self.limit {
-                    return ControlFlow::Break(());
-                }
-                keys.push(key);
-                ControlFlow::Continue(())
-            })?;
-            has_more = walked.is_break();
-        } else {
+        if !guard.may_list(&self.prefix) {
             guard.mark_filtered();
+            return Ok(KeyPage { entries: Vec::new(), next: None });
         }
+        let mut keys: Vec<&[u8]> = Vec::new();
+        let walked = view.kv_keys_after(&self.prefix, SEPARATOR, self.after_key.as_deref(), |key| {
+            if !self.is_visible(guard, key) {
+                return ControlFlow::Continue(());
+            }
+            if keys.len() == self.limit {
+                return ControlFlow::Break(());
+            }
+            keys.push(key);
+            ControlFlow::Continue(())
+        })?;
+        let has_more = walked.is_break();
         let next = if has_more { keys.last().map(|key| lossy_text(key)) } else { None };
         let entries = keys.into_iter().map(|key| self.summary(view, key)).collect::<Result<_, _>>()?;
         Ok(KeyPage { entries, next })

@@ -100,6 +100,7 @@ impl KvQuery {
         ReadResult::encode_if_newer(index, seen, || self.entry_response(entry.as_ref(), limits)).map(Some)
     }
 
+    /// Reads the visible entries under the prefix. Returns `None` if the list exceeds `INLINE_LIMIT`.
     fn read_tree_inline(
         &self,
         view: &View,
@@ -123,6 +124,7 @@ impl KvQuery {
         ReadResult::encode_if_newer(list.index, seen, encode).map(Some)
     }
 
+    /// Reads the visible keys under the prefix. Returns `None` if the list exceeds `INLINE_LIMIT`.
     fn read_keys_inline(
         &self,
         separator: &[u8],

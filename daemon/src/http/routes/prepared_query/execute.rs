@@ -145,7 +145,8 @@ impl Lookup for ResolvedQuery {
         page.write_literal(",\"Nodes\":[");
         let limit = if self.limit == 0 { usize::MAX } else { self.limit };
         let near = Some(&self.near);
-        page.has_only_drained =
+        // The callback writes each instance that it selects.
+        let has_only_drained =
             select_usable(view, &service.service, near, page.rows_max(), limit, |instance, checks| {
                 let is_selected = guard.may_see_instance(instance) && selects_instance(service, instance, checks);
                 if is_selected {
@@ -153,6 +154,7 @@ impl Lookup for ResolvedQuery {
                 }
                 Ok(is_selected)
             })?;
+        page.has_only_drained = has_only_drained;
         page.write_literal("],\"DNS\":{\"TTL\":");
         page.write_unfiltered(|out| json::write_string(out, self.query.dns.ttl.as_bytes()))?;
         page.write_literal("},\"Datacenter\":");

@@ -319,7 +319,7 @@ fn check_datacenter(facts: &ArchiveInfo, request: &ApiRequest<'_>) -> Result<(),
     }
 }
 
-/// `PUT`: restores an archive.
+/// `PUT`: restores an archive. It is first restored into a temporary state and checked against this cluster, where a dry run ends.
 async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let dry_run = request.query.has("dry-run");
     let signals = restore_signals(context);
@@ -337,10 +337,12 @@ async fn restore(context: &MemberContext, request: &ApiRequest<'_>, body: Upload
     if dry_run {
         return Ok(request.respond_json(&RestoreResponse { dry_run, ..planned }));
     }
-    // Otherwise, the first client that finds the port could take control of the cluster by restoring an archive with a token that it knows.
+    // Access control is restored only through the admin socket. On a port, the first client could take control of the cluster by restoring
+    // an archive with a token that it knows.
     if restores_acl && !matches!(request.client, Client::AdminSocket(_)) {
         return Err(context.admin_only_error(request, "restore the access control of an archive", ""));
     }
+
     let TrialRestore { archive_info, restored, .. } = trial;
     let key_count = planned.keys;
     let archive = &archive_info.id;
@@ -411,6 +413,7 @@ async fn record_job_report(context: &MemberContext, report: BackupReport) -> Res
         if let Some(event) = archive_event {
             context.host.metrics.backup.count_failure(event);
         }
+        // Recording the failure as a problem needs a cause, and a leader to commit it.
         if report.cause.is_empty() || consensus.leader().is_none() {
             return Ok(());
         }
@@ -423,6 +426,7 @@ async fn record_job_report(context: &MemberContext, report: BackupReport) -> Res
     } else if let Some(event) = archive_event
         && !report.resolved
     {
+        // An archive was saved or verified. `None`: that has no effect on the recorded failures.
         let Some(result) = backup::record_success(consensus, event, &report, time_ms).await? else { return Ok(()) };
         result
     } else {
@@ -501,42 +505,42 @@ async fn plan_restore(
     datacenter: &str,
 ) -> Result<RestorePlan, ApiError> {
     let TrialRestore { archive_info, cluster_id, restored, skipped_key_count, .. } = trial;
-    let ours = context.cluster.consensus.identity().cluster_id;
+    let own_cluster_id = context.cluster.consensus.identity().cluster_id;
     let issuer = &context.cluster.issuer;
     let skips_tenants = !issuer.can_have_tenants()? && !issuer.missing_tenants(restored.store())?.is_empty();
-    let view = context.view(Consistency::Leader).await?;
+    let current = context.view(Consistency::Leader).await?;
     let archived = restored.store().view()?;
     let now_ms = context.host.clock.wall().as_millis();
-    let is_of_other_cluster = *cluster_id != ours;
-    let access = AclRestorePlan::decide(&archived, &view, is_of_other_cluster, now_ms)?;
-    check_cluster_version(&archived, &view, access, is_of_other_cluster)?;
-    let acl_not_restored = match access {
+    let is_of_other_cluster = *cluster_id != own_cluster_id;
+    let acl_plan = AclRestorePlan::decide(&archived, &current, is_of_other_cluster, now_ms)?;
+    check_cluster_version(&archived, &current, acl_plan, is_of_other_cluster)?;
+    let acl_not_restored = match acl_plan {
         AclRestorePlan::Restore { .. } => Vec::new(),
         AclRestorePlan::NothingToRestore
         | AclRestorePlan::AlreadyRestored { .. }
-        | AclRestorePlan::SkipArchivedTokens { .. } => backup::acl_differences(&archived, &view, now_ms)?,
+        | AclRestorePlan::SkipArchivedTokens { .. } => backup::acl_differences(&archived, &current, now_ms)?,
     };
-    let (access_control, tokens, tokens_left_out) = match access {
+    let (access_control, tokens, tokens_left_out) = match acl_plan {
         AclRestorePlan::NothingToRestore => (None, 0, 0),
         AclRestorePlan::AlreadyRestored { tokens } => (None, tokens, 0),
         AclRestorePlan::SkipArchivedTokens { tokens } => (None, 0, tokens),
         AclRestorePlan::Restore { mode, tokens } => (Some(api_mode(mode)), tokens, 0),
     };
     let (settings, mut coverage) =
-        SettingsRestore::plan(&context.cluster.consensus, &archived, &view, is_of_other_cluster)?;
+        SettingsRestore::plan(&context.cluster.consensus, &archived, &current, is_of_other_cluster)?;
     if skips_tenants {
         coverage.left_behind.push("the tenants, because this cluster cannot encrypt their keys".to_owned());
     }
-    coverage.left_behind.extend(access.left_behind(&archived, &view)?);
-    let instances_restored = backup::missing_instances(&archived, &view)?;
+    coverage.left_behind.extend(acl_plan.left_behind(&archived, &current)?);
+    let instances_restored = backup::missing_instances(&archived, &current)?;
     let response = RestoreResponse {
         archive: archive_info.clone(),
-        cluster_id: uuid::Uuid::from_bytes(ours).to_string(),
+        cluster_id: uuid::Uuid::from_bytes(own_cluster_id).to_string(),
         dry_run: false,
-        keys_before: view.key_count()?,
+        keys_before: current.key_count()?,
         keys: archive_info.keys.saturating_sub(*skipped_key_count),
         keys_left_out: *skipped_key_count,
-        index: view.applied_index()?.get(),
+        index: current.applied_index()?.get(),
         services: 0,
         tenants: 0,
         access_control,
@@ -545,5 +549,5 @@ async fn plan_restore(
         datacenter: datacenter.to_owned(),
         coverage: RestoreCoverage { acl_not_restored, instances_restored, ..coverage },
     };
-    Ok(RestorePlan { response, acl_plan: access, settings })
+    Ok(RestorePlan { response, acl_plan, settings })
 }

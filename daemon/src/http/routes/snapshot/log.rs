@@ -36,6 +36,7 @@ fn entry_bytes(entry: &Entry) -> usize {
     if let EntryPayload::Normal(proposal) = &entry.payload { proposal.0.len() } else { 0 }
 }
 
+/// Returns the entries after `after` as one segment, or an empty body if no entry is applied within the segment interval.
 async fn serve_next_segment(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
     let after = request.query.uint("after")?.unwrap_or(0);
     let every = parse_segment_interval(request)?;
@@ -58,11 +59,11 @@ async fn serve_next_segment(context: &MemberContext, request: &ApiRequest<'_>) -
     // Writes of keys are answered before the state is committed, and the segment ends where the state does.
     consensus.watches().until_acked_writes_visible().await;
     let next_entry = consensus.watches().until_applied(Index::new(after + 1));
-    let waited = tokio::select! {
+    let is_next_applied = tokio::select! {
         waited = timeout(every, next_entry) => waited.is_ok(),
         () = context.stop.cancelled() => false,
     };
-    if !waited && consensus.watches().applied_index().get() <= after {
+    if !is_next_applied && consensus.watches().applied_index().get() <= after {
         return Ok(headers::ok_response(value::MIME_OCTET_STREAM, Body::EMPTY));
     }
     let entries = collect_segment_entries(context, after, every).await?;
@@ -112,7 +113,7 @@ async fn collect_segment_entries(context: &MemberContext, after: u64, every: Dur
     let mut entries = Vec::<Entry>::new();
     let mut bytes = 0;
     loop {
-        // Entries that were read are kept, because the log is busy enough with the writes of clients.
+        // Each round reads only the new entries, because the log is busy enough with the writes of clients.
         let last = entries.last().map_or(after, |entry| entry.log_id.index);
         let more = match read_entries(context, last, SEGMENT_BYTES).await? {
             Some(more) => more,

@@ -55,7 +55,21 @@ async fn handle_txn(context: &MemberContext, request: &ApiRequest<'_>, body: Upl
     let mut ops =
         operation::parse(&text).map_err(|why| ApiError::bad_request(format!("Failed to parse body: {why}")))?;
     operation::check_sizes(&ops, limits.txn_ops_max, limits.value_bytes_max)?;
-    for op in &mut ops {
+    prepare_catalog_ops(context, request, &mut ops).await?;
+    if ops.iter().any(Op::is_write) {
+        run_write_txn(context, request, &ops).await
+    } else {
+        run_read_only_txn(context, request, &ops).await
+    }
+}
+
+/// Completes the catalog operations from the current state. Refuses them if the request has come through a link.
+async fn prepare_catalog_ops(
+    context: &MemberContext,
+    request: &ApiRequest<'_>,
+    ops: &mut [Op<'_>],
+) -> Result<(), ApiError> {
+    for op in ops {
         let Op::Catalog(row) = op else { continue };
         if request.caller.is_via_link() {
             return Err(ApiError::forbidden(
@@ -75,13 +89,10 @@ async fn handle_txn(context: &MemberContext, request: &ApiRequest<'_>, body: Upl
             node.name = view.node_with_id(&node.id)?.map(|row| row.value.name.to_owned()).unwrap_or_default();
         }
     }
-    if ops.iter().any(Op::is_write) {
-        run_write_txn(context, request, &ops).await
-    } else {
-        run_read_only_txn(context, request, &ops).await
-    }
+    Ok(())
 }
 
+/// Commits a transaction that writes. Tries again while other clients change the state from which its operations were resolved.
 async fn run_write_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> ApiResult {
     if let Some(elsewhere) = context.leader_redirect(request)? {
         return Ok(elsewhere);
@@ -96,21 +107,23 @@ async fn run_write_txn(context: &MemberContext, request: &ApiRequest<'_>, ops: &
         Err(_) => context.fresh_acl_guard(request).await?,
     };
     let (planned, positions) = permissions::remove_hidden_reads(&guard, planned);
+    let respond_with = |outcome: TxnOutcome| {
+        let outcome = outcome.map_err(|failures| permissions::remap_positions(failures, &positions));
+        respond(context, request, &outcome, None)
+    };
     for _ in 0..TRIES_MAX {
         let ops = resolve_ops(context, &planned).await?;
         let takeovers = permissions::node_takeover_failures(context, request, &ops).await?;
-        let outcome = if takeovers.is_empty() {
-            match propose(context, request, &planned, ops).await {
-                Ok(Some(outcome)) => outcome,
-                Ok(None) => continue,
-                Err(TxnRefusal::Denied(failures)) => Err(failures),
-                Err(TxnRefusal::Api(error)) => return Err(error),
-            }
-        } else {
-            Err(takeovers)
-        };
-        let outcome = outcome.map_err(|failures| permissions::remap_positions(failures, &positions));
-        return respond(context, request, &outcome, None);
+        if !takeovers.is_empty() {
+            return respond_with(Err(takeovers));
+        }
+        match propose(context, request, &planned, ops).await {
+            Ok(Some(outcome)) => return respond_with(outcome),
+            Err(TxnRefusal::Denied(failures)) => return respond_with(Err(failures)),
+            Err(TxnRefusal::Api(error)) => return Err(error),
+            // A concurrent change has prevented the write, so it is tried again.
+            Ok(None) => {}
+        }
     }
     let text =
         "other clients repeatedly change keys of `get-or-empty`, or services and checks of this transaction; nothing was written, try again".to_owned();
@@ -152,14 +165,7 @@ async fn propose(
 ) -> Result<Option<TxnOutcome>, TxnRefusal> {
     host_protection::protect_hosts_in_txn(context, &ops).await?;
     let consensus = &context.cluster.consensus;
-    let may_be_expensive = ops
-        .iter()
-        .any(|op| matches!(op, TxnOp::Get { .. } | TxnOp::GetTree { .. } | TxnOp::Write(KvWrite::DeleteTree { .. })));
-    let result_bytes = if may_be_expensive {
-        command_cost::estimate_or_reject(context, &Command::Txn(ops.clone())).await?.result_bytes
-    } else {
-        0
-    };
+    let result_bytes = estimate_result_bytes(context, &ops).await?;
     // Reserved until the results are encoded.
     let _reservation = context.host.limits.reserve(result_bytes).map_err(ApiError::from)?;
     let may_share = result_bytes <= GROUPED_RESULT_BYTES_MAX;
@@ -170,10 +176,10 @@ async fn propose(
     let proposer = context.client_proposer(request);
     let replaced = ReplacedRows::read(context, &ops).await?;
     let txn = replaced.owner_preserving_txn(&ops).map_err(ApiError::from)?;
-    let proposed = proposer.propose_with_grouping(&txn.ops, may_share, authorize_all);
+    let proposing = proposer.propose_with_grouping(&txn.ops, may_share, authorize_all);
     let writes = ops.iter().filter_map(|op| if let TxnOp::Write(write) = op { Some(write) } else { None });
     let trees = audited::deleted_prefixes(writes);
-    let committed = audited::audit_deletion(context, request, &trees, proposed, |done| done.outcome.is_ok()).await?;
+    let committed = audited::audit_deletion(context, request, &trees, proposing, |done| done.outcome.is_ok()).await?;
     let Some(outcome) = txn.outcome_of_client_ops(committed.outcome) else { return Ok(None) };
     let mut failures = match outcome {
         Ok(results) => {
@@ -182,7 +188,8 @@ async fn propose(
         }
         Err(failures) => failures,
     };
-    // A `get-or-empty` never fails. The other operations fail regardless of what it found.
+    // A failed `get-or-empty` only shows that its key was created or deleted meanwhile, so it is not reported. Failures of the other
+    // operations do not depend on that key.
     failures.retain(|failure| !matches!(operation::failed_op(failure, planned), Some(PlannedOp::GetOrEmpty(_))));
     let failures = operation::with_planned_failure_reasons(failures, planned);
     if failures.is_empty() {
@@ -192,6 +199,17 @@ async fn propose(
         return Ok(None);
     }
     Ok(Some(Err(failures)))
+}
+
+/// Returns the estimated size of the results, or 0 if no operation can be expensive. Fails if the transaction is too large to be proposed.
+async fn estimate_result_bytes(context: &MemberContext, ops: &[TxnOp<'_>]) -> Result<usize, ApiError> {
+    let may_be_expensive = ops
+        .iter()
+        .any(|op| matches!(op, TxnOp::Get { .. } | TxnOp::GetTree { .. } | TxnOp::Write(KvWrite::DeleteTree { .. })));
+    if !may_be_expensive {
+        return Ok(0);
+    }
+    Ok(command_cost::estimate_or_reject(context, &Command::Txn(ops.to_vec())).await?.result_bytes)
 }
 
 /// Returns the results that the client gets: with the empty entries of `get-or-empty`, and without those that it may not read.

@@ -75,7 +75,8 @@ impl Op<'_> {
         }
     }
 
-    /// Returns the operation, or the reason why the transaction is not tried.
+    /// Returns the operation, or the reason why the transaction is not tried. With `AlwaysFails` it is still tried, so that the other
+    /// operations report their errors too.
     fn to_planned(&self) -> Result<PlannedOp<'_>, String> {
         let op = match self {
             Op::Kv(op) => op,

@@ -23,6 +23,7 @@ pub(super) fn add_empty_entries(
     if !planned.iter().zip(ops).any(|(planned, op)| yields_empty_entry(planned, op)) {
         return results;
     }
+    // Results do not name their operation, so each operation takes as many from the list as it has produced.
     let mut all = Vec::with_capacity(results.len() + 1);
     let mut results = results.into_iter().peekable();
     for (planned, op) in planned.iter().zip(ops) {
@@ -202,7 +203,7 @@ fn to_entry(entry: &TxnEntry) -> Entry<'_> {
     }
 }
 
-/// Returns the same response for a transaction that only reads, and in which no operation fails. It is written while it is sent.
+/// Returns the response of `encode` as a document that is written while it is sent. The transaction only reads, and no operation fails.
 pub(super) fn read_only_txn_document(
     planned: &[PlannedOp<'_>],
     view: &View,

@@ -7,7 +7,7 @@ use crate::cluster::datacenter::check_name;
 pub(super) fn view_address(path: &str, own_datacenter: &str) -> Option<String> {
     let segments: Vec<&str> = path.strip_prefix("/ui/")?.split('/').collect();
     let (datacenter, below) = segments.split_first()?;
-    // The names of files have a dot.
+    // A file is not mistaken for a datacenter, because the dot in its name fails this check.
     if *datacenter != own_datacenter && check_name(datacenter).is_err() {
         return None;
     }

@@ -40,6 +40,7 @@ fn to_html<'a>(events: impl IntoIterator<Item = Event<'a>>) -> String {
 /// Adds anchors to headings, replaces links into the manual by paths, and lets no HTML of the source through.
 fn rewrite_events<'a>(events: &[Event<'a>]) -> Vec<Event<'a>> {
     let mut adapted = Vec::new();
+    // Set between the start and the end of a link into the manual. The link's text stays, and the path follows it in parentheses.
     let mut manual_path = None;
     for (at, event) in events.iter().enumerate() {
         match event.clone() {
