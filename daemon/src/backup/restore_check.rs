@@ -67,6 +67,7 @@ pub async fn check_restorable(
     if needs_jump && voters.iter().all(|voter| voter.id != own_id) {
         return Err(RestoreError::AdvanceLogIndex { why: chain(&IndexJumpError::NotVoter) });
     }
+    // A jump of the log index makes this node the leader.
     let leader_id = if needs_jump { Some(own_id) } else { consensus.leader().map(|leader| leader.id) };
     let requests = voters.iter().map(|voter| {
         space_of(consensus, own_space, voter, RestoreDemand { is_leader: Some(voter.id) == leader_id, ..demand })
@@ -85,7 +86,9 @@ pub async fn check_restorable(
             VoterSpace::Silent => {}
         }
     }
-    if shortages.is_empty() || (!is_leader_short && enough_count >= majority(voters.len())) {
+    let can_commit = !is_leader_short && enough_count >= majority(voters.len());
+    // Silent voters alone are no reason to refuse the restore.
+    if can_commit || shortages.is_empty() {
         return Ok(());
     }
     Err(RestoreError::TooLittleSpace { advice: shortages.join("; ") })

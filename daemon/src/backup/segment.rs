@@ -89,6 +89,8 @@ pub(super) fn read_segment_summary(file: &[u8]) -> Result<SegmentSummary, Archiv
     split_head_and_content(file).map(|(summary, _, _)| summary)
 }
 
+/// Verifies and decodes the head of a segment, and returns it with the unverified content. The file consists of the magic (8 bytes), the
+/// format version (1), the length of the header (4), the header, the SHA-256 of all these (32), and the content.
 fn split_head_and_content(file: &[u8]) -> Result<(SegmentSummary, Header, &[u8]), ArchiveError> {
     let cut_off_error = || damage_error("a segment is cut off".to_owned());
     let preamble = file.get(..PREAMBLE_BYTES).ok_or_else(cut_off_error)?;
@@ -101,9 +103,9 @@ fn split_head_and_content(file: &[u8]) -> Result<(SegmentSummary, Header, &[u8])
         return Err(damage_error(format!("the header of a segment has {header_len} bytes")));
     }
     let head = file.get(..PREAMBLE_BYTES + header_len).ok_or_else(cut_off_error)?;
-    let (expected, content) = file[head.len()..].split_first_chunk::<32>().ok_or_else(cut_off_error)?;
+    let (stored_id, content) = file[head.len()..].split_first_chunk::<32>().ok_or_else(cut_off_error)?;
     let id: [u8; 32] = Sha256::digest(head).into();
-    if id != *expected {
+    if id != *stored_id {
         return Err(damage_error("the head of a segment does not match its SHA-256".to_owned()));
     }
     if head[8] != FORMAT_VERSION {

@@ -106,7 +106,8 @@ impl BackupDetailsRecord {
     }
 }
 
-/// Records a saved or verified archive. Returns the effect on the failures of its job.
+/// Records a saved or verified archive: first the run, then its details. Returns which failures of its job end: those of the cluster, those
+/// of this node if the run used the node's own destination, or none.
 pub async fn record_success(
     consensus: &Consensus,
     kind: metrics::BackupEvent,

@@ -21,6 +21,7 @@ pub(super) fn worst_status(host: &HostRows, node: &str, service_id: &str, alias_
     if !exists {
         return CheckResult::critical(format!("Service {service_id} could not be found on node {node}"));
     }
+    // An empty service id stands for the host.
     let is_aliased = |check: &Check<'_>| match check.service_id {
         "" => check.kind != "alias",
         id => id.eq_ignore_ascii_case(service_id),

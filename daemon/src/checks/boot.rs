@@ -28,26 +28,19 @@ impl NewBoot {
     pub(super) fn detect(id_path: PathBuf, boot_mark: &Path) -> Option<NewBoot> {
         let mark_path = id_path.with_file_name("boot-mark");
         let id = read_or_warn(Path::new(BOOT_ID_PATH), fs::read(BOOT_ID_PATH));
-        let mark = match fs::metadata(boot_mark) {
-            // Stored too, so that the first mark counts as a reboot.
-            Err(error) if error.kind() == ErrorKind::NotFound => Some(Vec::new()),
-            metadata => {
-                read_or_warn(boot_mark, metadata).map(|mark| format!("{}.{}", mark.mtime(), mark.mtime_nsec()).into())
-            }
-        };
+        let mark = read_mark_sign(boot_mark);
         let mut boot = NewBoot { signs: Vec::new(), is_reboot: false };
         for (path, sign) in [(id_path, id), (mark_path, mark)] {
             let Some(sign) = sign else { continue };
-            let stored = match fs::read(&path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => None,
-                read => read_or_warn(&path, read),
-            };
-            if stored.as_ref() != Some(&sign) {
-                if stored.is_some() && !sign.is_empty() {
-                    boot.is_reboot = true;
-                }
-                boot.signs.push((path, sign));
+            let stored = read_stored_sign(&path);
+            if stored.as_ref() == Some(&sign) {
+                continue;
             }
+            // Neither a sign that is stored for the first time nor a removed mark shows a reboot.
+            if stored.is_some() && !sign.is_empty() {
+                boot.is_reboot = true;
+            }
+            boot.signs.push((path, sign));
         }
         if boot.signs.is_empty() { None } else { Some(boot) }
     }
@@ -61,6 +54,24 @@ impl NewBoot {
                 "cannot store the boot id; the next start may misjudge whether the host has rebooted"
             );
         }
+    }
+}
+
+/// Returns the time of the mark as a sign. A missing mark has an empty sign, which is stored too, so that the first mark counts as a
+/// reboot.
+fn read_mark_sign(boot_mark: &Path) -> Option<Vec<u8>> {
+    match fs::metadata(boot_mark) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Some(Vec::new()),
+        metadata => {
+            read_or_warn(boot_mark, metadata).map(|mark| format!("{}.{}", mark.mtime(), mark.mtime_nsec()).into())
+        }
+    }
+}
+
+fn read_stored_sign(path: &Path) -> Option<Vec<u8>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        read => read_or_warn(path, read),
     }
 }
 

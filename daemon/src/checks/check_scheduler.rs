@@ -89,7 +89,8 @@ impl CheckScheduler {
         while !stop.is_cancelled() {
             if next_read <= Instant::now() {
                 let begun = Instant::now();
-                next_read = begun + self.poll().await;
+                let poll_interval = self.poll().await;
+                next_read = begun + poll_interval;
                 let pause = begun.elapsed() * PAUSE_TO_READ_TIME_RATIO;
                 earliest_read = Instant::now() + pause.clamp(CATALOG_READ_INTERVAL_MIN, CATALOG_READ_INTERVAL_MAX);
             }
@@ -106,6 +107,7 @@ impl CheckScheduler {
                         break;
                     }
                     self.registrar.reset();
+                    // The new files may allow these scripts, so the next read starts their checks again.
                     self.stop_checks(None, |_, running| running.is_script_refused);
                     next_read = Instant::now();
                 }
@@ -171,6 +173,8 @@ impl CheckScheduler {
         !unstarted_ids.is_empty() || self.host_checks.check_states().values().any(|state| state.has_pre_reboot_status())
     }
 
+    /// Makes the running checks match the catalog, and the catalog match this host: its metadata, the definitions in its files, and the
+    /// mark of its shutdown. Returns the time until the next read.
     async fn reconcile(&mut self) -> Result<Duration, ChecksError> {
         let host = self.host_checks.host_rows().await?;
         self.sync_running_checks(&host, None)?;
@@ -181,11 +185,14 @@ impl CheckScheduler {
         self.has_started_checks = true;
         let writes = self.registrar.sync_definitions(&host, &definitions).await?;
         // Files that were read again in the meantime have not been compared yet.
-        if writes == 0 && host.node()?.is_some() && matches!(self.definitions.has_changed(), Ok(false)) {
+        let is_all_registered =
+            writes == 0 && host.node()?.is_some() && matches!(self.definitions.has_changed(), Ok(false));
+        if is_all_registered {
             self.host_checks.shared.registered_definitions.send_replace(Some(definitions));
         }
-        // Otherwise an instance would return to DNS with its status from before the shutdown.
-        if self.unrecorded_boot.is_none() || !self.has_pre_reboot_statuses() {
+        // The mark stays until the statuses from before the reboot are replaced, so that no instance returns to DNS with its old status.
+        let are_statuses_current = self.unrecorded_boot.is_none() || !self.has_pre_reboot_statuses();
+        if are_statuses_current {
             debug_assert!(!self.has_pre_reboot_statuses(), "the mark of a shutdown outlasts every old status");
             let is_draining = self.host_checks.shared.is_draining.load(Ordering::Relaxed);
             drain::set_mark(&self.resources.host_catalog, &host, is_draining).await?;
@@ -211,9 +218,11 @@ impl CheckScheduler {
             .map(|row| (lowercase_id(row.value.id), row))
             .collect();
         if part.is_none() {
+            // After a reboot, every check of the first full read has an old status. A check that is removed later needs no reset.
             let pre_reboot_ids = self.pre_reboot_check_ids.get_or_insert_with(|| wanted.keys().cloned().collect());
             pre_reboot_ids.retain(|id| wanted.contains_key(id));
         }
+        // A check that was removed or changed stops, and loses its TTL deadline.
         let host_checks = self.host_checks.clone();
         self.stop_checks(part, |id, running| {
             let is_over = !wanted.get(id).is_some_and(|row| running.matches(&row.value));
@@ -232,9 +241,10 @@ impl CheckScheduler {
         Ok(())
     }
 
+    /// Starts the task of a check. If this host refuses to run the check, the task reports it as critical, with the reason.
     fn start_check(&mut self, id: String, row: &Row<Check<'_>>) {
         let Check { agent_run_spec, service_id, .. } = row.value;
-        let allowed = match Job::decode(agent_run_spec) {
+        let job_or_refusal = match Job::decode(agent_run_spec) {
             // Whether a file allows this program is unknown until the files have been read.
             Some(Job { probe: Probe::Script { .. }, .. }) if self.definitions.borrow().is_none() => return,
             Some(job) => match self.script_refusal(&job) {
@@ -245,28 +255,22 @@ impl CheckScheduler {
         };
         debug_assert!(
             self.host_checks.shared.config.scripts != ScriptChecks::Off
-                || !matches!(allowed, Ok(Job { probe: Probe::Script { .. }, .. })),
+                || !matches!(job_or_refusal, Ok(Job { probe: Probe::Script { .. }, .. })),
             "a script is run only if the configuration of this host allows it"
         );
         let is_new = self.has_started_checks;
-        let is_script_refused = allowed.is_err();
-        let ttl_deadline = match &allowed {
+        let is_script_refused = job_or_refusal.is_err();
+        let ttl_deadline = match &job_or_refusal {
             Ok(Job { probe: Probe::Ttl(ttl), .. }) => self.host_checks.ttl_deadline(&id, *ttl, is_new),
             Ok(_) | Err(_) => Instant::now(),
         };
         // A check that is not run is no evidence that its service is dead.
-        let deregister_after = allowed.as_ref().map_or(Duration::ZERO, |job| job.deregister_after);
+        let deregister_after = job_or_refusal.as_ref().map_or(Duration::ZERO, |job| job.deregister_after);
         let state = Arc::new(CheckState::new(row, ttl_deadline, deregister_after));
         let stop = CancellationToken::new();
         let resources = self.resources.clone();
-        if let Some(pre_reboot_ids) = &mut self.pre_reboot_check_ids
-            && pre_reboot_ids.remove(&id)
-        {
-            debug_assert!(self.unrecorded_boot.is_some(), "the boot id is stored after every old status is replaced");
-            let reset = Arc::clone(&state).reset_to_critical(resources.host_catalog.clone());
-            drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(reset)));
-        }
-        let task = match allowed {
+        self.reset_pre_reboot_status(&id, &state, &stop);
+        let task = match job_or_refusal {
             Ok(job) => runner::run_check(CheckRunner { resources, state: Arc::clone(&state), job }),
             // A check that cannot be run must not pass.
             Err(why) => {
@@ -283,6 +287,17 @@ impl CheckScheduler {
         };
         self.running.insert(id.clone(), running);
         self.host_checks.check_states().insert(id, state);
+    }
+
+    /// Makes the check critical if its status is from an earlier boot. A task writes that to the catalog.
+    fn reset_pre_reboot_status(&mut self, id: &str, state: &Arc<CheckState>, stop: &CancellationToken) {
+        if let Some(pre_reboot_ids) = &mut self.pre_reboot_check_ids
+            && pre_reboot_ids.remove(id)
+        {
+            debug_assert!(self.unrecorded_boot.is_some(), "the boot id is stored after every old status is replaced");
+            let reset = Arc::clone(state).reset_to_critical(self.resources.host_catalog.clone());
+            drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(reset)));
+        }
     }
 
     /// Returns the reason why this host does not run a program. It is checked here as well, because other hosts can write to the

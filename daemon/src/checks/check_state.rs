@@ -246,7 +246,8 @@ impl CheckState {
         Ok(())
     }
 
-    /// Records a new result. Returns when the catalog has its status.
+    /// Records a new result. Returns when the catalog has its status: a new status is written at once, but most changes of only the output
+    /// are scheduled for later.
     pub(super) async fn report_result(
         &self,
         host_catalog: &HostCatalog,
@@ -257,8 +258,9 @@ impl CheckState {
         // The first output is written at once as well, because it explains why a new check fails.
         let is_first_output =
             ["", OUTPUT_AFTER_REBOOT].contains(&stored.result.output.as_str()) && result.output != stored.result.output;
-        let may_differ = result.status != stored.result.status || stored.is_uncertain || self.has_pre_reboot_status();
-        if may_differ || is_first_output || changes_unit_state(&stored.result.output, &result.output) {
+        let status_may_differ =
+            result.status != stored.result.status || stored.is_uncertain || self.has_pre_reboot_status();
+        if status_may_differ || is_first_output || changes_unit_state(&stored.result.output, &result.output) {
             // On the heap, because thousands of checks only wait.
             return Box::pin(self.write(host_catalog, &mut stored, result)).await;
         }

@@ -365,6 +365,7 @@ impl HostChecks {
         let mut checks = jobs.rows(&catalog_checks, RegistrationOrigin::Agent);
         if replace_checks {
             let maintenance_id = lowercase_id(&format!("{SERVICE_MAINTENANCE_PREFIX}{}", definition.id));
+            // The mark of maintenance survives only as a part of the registration.
             checks.extend(catalog_checks.0.get(&maintenance_id).cloned());
         }
         let service = rows::service_row(definition, RegistrationOrigin::Agent);
@@ -391,6 +392,7 @@ impl HostChecks {
         refuse_reserved(&catalog_checks, &definition.id)?;
         let running = self.check_state(&lowercase_id(&definition.id));
         if definition.status.is_some() {
+            // A given status replaces the one in the catalog, so the check is treated as a new one.
             let id = lowercase_id(&definition.id);
             catalog_checks.0.remove(&id);
             // The status counts as a report, so it lasts for the TTL.

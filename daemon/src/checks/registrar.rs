@@ -108,7 +108,7 @@ impl DefinitionRegistrar {
         let rows = CatalogRows { services, checks: CatalogChecks::of(host)? };
         let mut writes = self.write_services(definitions, &rows).await?;
         writes += self.write_checks(definitions, &rows).await?;
-        // Otherwise `rows` lacks the checks that were just written.
+        // Lost checks are only sought in a pass without writes, because `rows` lacks the checks that were just written.
         if writes == 0 {
             writes += self.restore_lost_checks(definitions, &rows).await?;
         }
@@ -154,6 +154,7 @@ impl DefinitionRegistrar {
         self.refusal_by_definition.get(key).is_none_or(|refusal| Instant::now() >= refusal.retry_at)
     }
 
+    /// Compares the services that are due with the catalog, and writes those that differ. Returns the number of writes.
     async fn write_services(
         &mut self,
         definitions: &Definitions,
@@ -172,6 +173,7 @@ impl DefinitionRegistrar {
             let outcomes = join_all(batch.iter().map(|(_, definition)| self.write_service(definition, rows))).await;
             for ((id, _), outcome) in batch.iter().zip(outcomes) {
                 let outcome = outcome?;
+                // The create index of a written service is unknown until the next pass reads it back.
                 let create_index = if let Outcome::Unchanged = outcome { rows.create_index(id) } else { None };
                 if self.record_outcome(format!("service {id}"), &outcome) {
                     self.create_index_by_service.insert((*id).clone(), create_index);
@@ -204,6 +206,8 @@ impl DefinitionRegistrar {
         false
     }
 
+    /// Like `write_services`, for the checks that are defined outside of a service. Such a check is due again when its service has a new
+    /// create index; 0 stands for the host.
     async fn write_checks(&mut self, definitions: &Definitions, rows: &CatalogRows<'_>) -> Result<usize, ChecksError> {
         let mut due = Vec::new();
         for (id, definition) in &definitions.checks {
@@ -211,14 +215,8 @@ impl DefinitionRegistrar {
             let service_create_index =
                 if service_id.is_empty() { Some(0) } else { rows.create_index(&lowercase_id(service_id)) };
             let Some(service_create_index) = service_create_index else {
-                if !definitions.services.contains_key(&lowercase_id(service_id))
-                    && self.checks_awaiting_service.insert(id.clone())
-                {
-                    tracing::info!(
-                        check = id,
-                        service = service_id,
-                        "a check from a file waits until its service is registered"
-                    );
+                if !definitions.services.contains_key(&lowercase_id(service_id)) {
+                    self.record_awaited_service(id, service_id);
                 }
                 continue;
             };
@@ -243,6 +241,18 @@ impl DefinitionRegistrar {
             }
         }
         Ok(writes)
+    }
+
+    /// Records that a check waits until a client registers its service. It is logged once.
+    fn record_awaited_service(&mut self, check_id: &str, service_id: &str) {
+        let is_new = self.checks_awaiting_service.insert(check_id.to_owned());
+        if is_new {
+            tracing::info!(
+                check = check_id,
+                service = service_id,
+                "a check from a file waits until its service is registered"
+            );
+        }
     }
 
     /// Registers the checks that another client has removed. They begin as critical whatever their initial status is, because they may

@@ -132,7 +132,8 @@ pub(super) fn run_check(task: CheckRunner) -> BoxFuture<'static, ()> {
     }
 }
 
-/// Runs a check whose service is probed at an interval.
+/// Runs a check whose service is probed at an interval. Each round waits for its time or for a new registration, probes, and reports the
+/// status if the thresholds allow it. While this host cannot run the probe, the check keeps its status for a grace period.
 async fn run_interval_check(task: CheckRunner) {
     let CheckRunner { resources, state, job } = &task;
     let interval = if job.interval.is_zero() { UNIT_POLL_INTERVAL } else { job.interval };
@@ -141,7 +142,7 @@ async fn run_interval_check(task: CheckRunner) {
     let first_delay_max = FIRST_PROBE_DELAY_MAX.min(interval);
     let mut next_probe = Instant::now() + rand::rng().random_range(Duration::ZERO..=first_delay_max);
     let mut last_result_at = Instant::now();
-    let mut is_hindered = false;
+    let mut has_logged_hindrance = false;
     // The second interval is shortened at random, so that checks that started together spread out.
     let mut pause = rand::rng().random_range(interval / 2..=interval);
     loop {
@@ -168,11 +169,11 @@ async fn run_interval_check(task: CheckRunner) {
         let result = match outcome {
             Ok(result) => result,
             Err(hindered) if last_result_at.elapsed() < EXHAUSTION_GRACE_PERIOD => {
-                if !is_hindered {
+                if !has_logged_hindrance {
                     tracing::warn!(check = state.id(), %hindered, "the status of a check could not be updated; the node \
                                                                   tries again");
                 }
-                is_hindered = true;
+                has_logged_hindrance = true;
                 resources.metrics.late_check_runs.inc();
                 next_probe = next_probe.min(Instant::now() + RETRY_DELAY);
                 continue;
@@ -180,7 +181,7 @@ async fn run_interval_check(task: CheckRunner) {
             Err(hindered) => CheckResult::critical(hindered.to_string()),
         };
         last_result_at = Instant::now();
-        is_hindered = false;
+        has_logged_hindrance = false;
         state.record_attempt(result.status, begun);
         if let Some(status) = counter.record_result(result.status) {
             // Without a leader a report blocks. It must not delay the next probe; `write_results_until` writes the result later.
@@ -240,12 +241,12 @@ async fn follow_until_disconnect(
     loop {
         let result = watched.status().await?;
         *known_at = Some(Instant::now());
-        let changed = tokio::select! {
+        let change_during_report = tokio::select! {
             () = resources.report(state, result) => None,
             // Without a leader the report blocks. A change in the meantime replaces it with a newer one.
             changed = watched.changed() => Some(changed),
         };
-        let changed = match changed {
+        let changed = match change_during_report {
             Some(changed) => changed,
             None => tokio::select! {
                 changed = watched.changed() => changed,
@@ -262,6 +263,7 @@ async fn follow_until_disconnect(
 /// Follows another service through the changes that the catalog reports for it and its host.
 async fn follow_alias(resources: &ProbeResources, state: &CheckState, node: &str, service_id: &str) {
     let part = RowSelection::service_and_host_checks(service_id);
+    // Changes are watched by the name of the service, which only a read reveals.
     let mut watched_name = None;
     let mut changes = resources.host_catalog.catalog.watch_health(node, None);
     loop {

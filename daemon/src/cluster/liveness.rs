@@ -194,7 +194,8 @@ impl AgentLiveness {
         drop(confirmed.await);
     }
 
-    /// Reports to the leader which hosts this server heard, until `stop`.
+    /// Reports to the leader which hosts this server heard, until `stop`. The leader responds with its findings about cloned hosts, whose
+    /// processes this server then refuses. The findings are published as complete when the same leader has answered for long enough.
     pub async fn run(self, consensus: Consensus, stop: CancellationToken) {
         let mut last_report_at = self.clock.now();
         let mut rounds = self.ticker();
@@ -212,6 +213,7 @@ impl AgentLiveness {
                 (Some(report), Some(leader)) if leader.id != consensus.identity().node_id => {
                     stop.run_until_cancelled(send_report(&consensus, leader, &report)).await.flatten()
                 }
+                // This server leads, knows no leader, or has nothing to report.
                 _ => Some(self.find_cloned_hosts()),
             };
             let Some(ClonedHostFindings { processes_on_clones, oldest_process_by_host }) = findings else {
@@ -287,8 +289,8 @@ impl AgentLiveness {
         }
     }
 
-    /// Returns a report about the hosts that were heard since this time; `None`: no host was heard lately. A report without hosts is sent,
-    /// too, because the response names copies.
+    /// Forgets long-silent hosts, and returns a report about those that were heard since this time; `None`: no host is left. A report
+    /// without hosts is sent, too, because the response names cloned hosts.
     fn encode_report(&self, since: Timestamp) -> Option<Vec<u8>> {
         let now = self.clock.now();
         let mut heard = lock(&self.heard);

@@ -97,6 +97,8 @@ impl ReplacedServers {
         }
     }
 
+    /// Records that a learner gets a vote. A new server replaces the voter that it demotes, or else the one that is missing longest. It may
+    /// also become the spare.
     pub fn record_promotion(&mut self, promotion: Promotion, now_ms: u64) {
         let Promotion { id, demotes, voter_count } = promotion;
         // A server that returns only takes its own place.
@@ -116,8 +118,12 @@ impl ReplacedServers {
         }
         // While the servers are replaced one after the other, the cluster keeps the one that it has too many.
         let has_spare = old.is_none() || self.spare.is_some_and(|spare| now_ms < spare.until_ms);
-        let is_even = voter_count > 3 && voter_count.is_multiple_of(2);
-        self.spare = if has_spare && is_even { Some(Spare { id, until_ms: now_ms + SPARE_LIFETIME_MS }) } else { None };
+        let has_surplus_voter = voter_count > 3 && voter_count.is_multiple_of(2);
+        self.spare = if has_spare && has_surplus_voter {
+            Some(Spare { id, until_ms: now_ms + SPARE_LIFETIME_MS })
+        } else {
+            None
+        };
     }
 
     fn forget(&mut self, id: u64) {

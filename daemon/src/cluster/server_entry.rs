@@ -163,6 +163,7 @@ impl JoinParameters<'_> {
         contacts
     }
 
+    /// Asks each contact in turn, and returns the first admission. The other outcomes are added to `round`.
     async fn try_contacts(
         &self,
         contacts: &[(String, SocketAddr)],
@@ -235,6 +236,7 @@ impl RoundResults {
         self.refusal.as_ref().is_some_and(|(code, _)| *code != RefusalCode::TryLater)
     }
 
+    /// Returns the most specific reason why this round has not admitted the node.
     pub(super) fn summary(&self) -> String {
         let RoundResults { contact_count, reached_count, .. } = self;
         if self.has_leaderless_member && !self.is_refused_for_good() {

@@ -91,12 +91,12 @@ pub(super) fn read(variables: impl IntoIterator<Item = (String, String)>) -> Env
     let mut ours: Vec<(String, String)> =
         variables.into_iter().filter(|(name, _)| name.starts_with(VARIABLE_PREFIX)).collect();
     ours.sort();
-    let (of_services, ours): (Vec<_>, Vec<_>) =
+    let (service_addresses, settings): (Vec<_>, Vec<_>) =
         ours.into_iter().partition(|(name, value)| is_container_service_address(name, value));
-    if let Some((first, _)) = of_services.first() {
-        environment.warnings.push(service_address_warning(first, of_services.len()));
+    if let Some((first, _)) = service_addresses.first() {
+        environment.warnings.push(service_address_warning(first, service_addresses.len()));
     }
-    for (name, value) in ours {
+    for (name, value) in settings {
         let origin = Origin::EnvVariable { name: name.clone() };
         if let Some(key) = KEYS.iter().find(|key| key.env_variable() == name) {
             environment.set(key, &value, origin);

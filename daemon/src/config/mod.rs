@@ -106,7 +106,7 @@ pub struct PeerSection {
     pub listen: Option<SocketAddr>,
     /// The address that `listen` has, or would have if the port were open.
     pub address: SocketAddr,
-    /// The address for other nodes, as `host:port`. It is always set if `listen` is.
+    /// The address for other nodes, as `host:port`. `None`: neither the settings nor an open port with a specific IP address provide one.
     pub advertise: Option<String>,
 }
 
@@ -356,6 +356,7 @@ struct MergedLayers {
     aws: AwsEnvironment,
 }
 
+/// Applies the layers from the lowest precedence to the highest: defaults, credentials, the file, the environment, and the command line.
 fn merge_layers(sources: UnparsedLayers<'_>) -> MergedLayers {
     let variables = &sources.env_variables;
     let aws = AwsEnvironment::read(|wanted| {

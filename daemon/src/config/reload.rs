@@ -89,6 +89,8 @@ impl LoadedConfig {
         self.plan_reload(layers)
     }
 
+    /// Sorts the changed keys into those that apply now and those that need a restart, which keep their present values. The settings are
+    /// validated twice: as they were written, and as the mix of old and new values that will be in force.
     fn plan_reload(&self, mut layers: MergedLayers) -> Result<ReloadPlan, ConfigError> {
         layers.build().map_err(|problems| ConfigError::Invalid { problems })?;
         let mut changed_keys = Vec::new();

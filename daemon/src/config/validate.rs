@@ -123,11 +123,13 @@ impl Validator<'_> {
         peers
     }
 
+    /// Requires all three TLS files or none, and requires them for static peers unless `tls.mode` is off. `tls_off`: the legacy variable
+    /// that disables TLS, if it is set.
     fn tls_section(&mut self, peers: &[StaticPeer], tls_off: Option<&Origin>) -> TlsSection {
         let mode = self.get(&keys::TLS_MODE);
+        let needs_files = !peers.is_empty() && mode != TlsMode::Off;
         if let Some(origin) = tls_off
-            && !peers.is_empty()
-            && mode != TlsMode::Off
+            && needs_files
         {
             let text = "every client that reaches the peer port could change all data; remove the variable and set \
                         tls.cert_file, tls.key_file and tls.ca_file, or set tls.mode = \"off\" to confirm this";
@@ -141,7 +143,7 @@ impl Validator<'_> {
                 let files = Some(TlsConfig { cert_file, key_file, ca_file, min_version });
                 return TlsSection { mode, min_version, files };
             }
-            [None, None, None] if peers.is_empty() || mode == TlsMode::Off => {}
+            [None, None, None] if !needs_files => {}
             [None, None, None] => {
                 let text = "`cluster.peers` is set, and connections between nodes use TLS; set tls.cert_file, \
                             tls.key_file and tls.ca_file (`konsulctl tls ca` and `konsulctl tls node` create them)";
@@ -157,6 +159,7 @@ impl Validator<'_> {
         TlsSection { mode, min_version, files: None }
     }
 
+    /// Determines the name and the id of this node, and reports where they contradict `cluster.peers`.
     fn node_section(&mut self, peers: &[StaticPeer], default_name: &str) -> NodeSection {
         let name = self.get(&keys::NODE_NAME).unwrap_or_else(|| default_name.to_owned());
         if !is_node_name(&name) {
@@ -211,6 +214,8 @@ impl Validator<'_> {
         form
     }
 
+    /// Decides whether the peer port is open, and which address is advertised: `peer.advertise`, or else the address of this node in
+    /// `cluster.peers`, or else the listen address if it is a specific one.
     fn peer_section(
         &mut self,
         peers: &[StaticPeer],
@@ -218,17 +223,20 @@ impl Validator<'_> {
         form: FounderPolicy,
         has_token: bool,
     ) -> PeerSection {
-        let uses_init_or_join = peers.is_empty() && (form.waits_for_operator() || has_token);
+        let has_static_peers = !peers.is_empty();
+        let uses_init_or_join = !has_static_peers && (form.waits_for_operator() || has_token);
+        let opens_peer_port = has_static_peers || uses_init_or_join;
         let listen = self.get(&keys::PEER_LISTEN);
-        if peers.is_empty() && !uses_init_or_join {
+        if !opens_peer_port {
             let advertise = self.get(&keys::PEER_ADVERTISE);
             return PeerSection { listen: None, address: listen, advertise };
         }
-        let in_peer_list = peers.iter().find(|peer| peer.name == node.name).map(|peer| peer.rpc.clone());
+        let listed_address = peers.iter().find(|peer| peer.name == node.name).map(|peer| peer.rpc.clone());
         let listen_address = (!listen.ip().is_unspecified()).then(|| listen.to_string());
-        let advertise = self.get(&keys::PEER_ADVERTISE).or(in_peer_list).or(listen_address);
-        // A node that enters its cluster later determines its own address then.
-        if advertise.is_none() && form == FounderPolicy::Never && !uses_init_or_join {
+        let advertise = self.get(&keys::PEER_ADVERTISE).or(listed_address).or(listen_address);
+        // Only a node that joins static peers needs its address now. With `init` or `join`, a node determines it when it enters its
+        // cluster.
+        if advertise.is_none() && form == FounderPolicy::Never && has_static_peers {
             let text = format!("other nodes cannot connect to {listen}; set peer.advertise to this node's host:port");
             self.report_problem(&keys::PEER_LISTEN, text);
         }

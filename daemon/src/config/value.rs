@@ -227,7 +227,7 @@ impl Kind {
         }
     }
 
-    /// Parses a value for a key of this kind.
+    /// Parses a value for a key of this kind. An arm that returns has an error message of its own; `None` gets the general one at the end.
     pub(super) fn parse_value(self, raw: &RawValue) -> Result<Value, BadValue> {
         let value = match (self, raw) {
             (Kind::Text(fits, _), RawValue::Text(text)) if fits(text) => Some(Value::Text(text.clone())),

@@ -116,6 +116,7 @@ impl Lookup<'_> {
         self.selection_reply(asked, query, Selection::for_query(self.view, self.acl_guard, query)?)
     }
 
+    /// Answers the questions about the zone itself (SOA, NS, transfers) by their type, and all others by the subject of their name.
     fn answer_with_alias_limit(&self, name: &Name, kind: RecordType, aliases_left: u8) -> Result<Reply, StateError> {
         let NameCategory::InOwnDomain(domain) = self.zone.category(name) else {
             return Ok(Reply::non_authoritative(ResponseCode::Refused));
@@ -229,6 +230,7 @@ impl Lookup<'_> {
         Ok(servers)
     }
 
+    /// Returns the address or the alias of a host. Its metadata is part of the answer for TXT and ANY, and optional for other types.
     fn node_reply(&self, asked: DomainQuestion<'_>, name: &str) -> Result<Reply, StateError> {
         use RecordType as T;
         let Some(node) = self.view.node(name)?.filter(|node| self.acl_guard.may_see_node(node.value.name)) else {
@@ -283,7 +285,8 @@ impl Lookup<'_> {
         Ok(self.no_records_reply(asked, has_below))
     }
 
-    /// Runs a prepared query.
+    /// Runs a prepared query, with the permissions of its stored token if it has one. If it finds no instances, or only drained ones, and
+    /// has a failover target, the question is left to other datacenters.
     fn prepared_query_reply(&self, asked: DomainQuestion<'_>, name: &str) -> Result<Reply, StateError> {
         if let Reach::CatalogOnly = self.reach {
             return Ok(self.negative_reply(asked.domain, ResponseCode::NXDomain));
@@ -315,7 +318,8 @@ impl Lookup<'_> {
         if !fails_over {
             return lookup.selection_reply(asked, &query, selection);
         }
-        // An alias among the drained instances must not take the place of the failover as the question for other datacenters.
+        // The drained instances are the last resort. Their lookup gets a cell of its own, so that an alias among them does not take the
+        // place of the failover as the question for other datacenters.
         let local =
             Lookup { reach: Reach::WithLinks(&OnceCell::new()), ..lookup }.selection_reply(asked, &query, selection)?;
         let drained = if local.has_only_drained { Some(Box::new(local)) } else { None };
@@ -404,7 +408,8 @@ impl Lookup<'_> {
                 None => {}
             }
         }
-        if reply.weights.windows(2).all(|pair| pair[0] == pair[1]) {
+        let are_weights_equal = reply.weights.windows(2).all(|pair| pair[0] == pair[1]);
+        if are_weights_equal {
             reply.weights = Vec::new();
         }
         if !is_ordered {
@@ -419,7 +424,8 @@ impl Lookup<'_> {
         Ok(reply)
     }
 
-    /// Returns the host and the port of each instance of a service.
+    /// Returns an SRV record for each distinct endpoint of a service, with the addresses of its target as glue. The metadata of each host
+    /// is added once, as optional records.
     fn srv_reply(&self, asked: DomainQuestion<'_>, usable: &[UsableInstance<'_>]) -> Result<Reply, StateError> {
         let ttl = self.rules.service_ttl;
         let mut reply = Reply::empty(ResponseCode::NoError);
@@ -430,7 +436,8 @@ impl Lookup<'_> {
         for UsableInstance { instance, weight } in usable {
             let node = &instance.node.value;
             let service = &instance.service.value;
-            if !listed_endpoints.insert((node.name, service.address, service.port)) {
+            let is_duplicate = !listed_endpoints.insert((node.name, service.address, service.port));
+            if is_duplicate {
                 continue;
             }
             let entry = match self.instance_target(asked, instance) {
@@ -459,7 +466,8 @@ impl Lookup<'_> {
                 None => None,
             };
             reply.entries.extend(entry);
-            if described_hosts.insert(node.name)
+            let is_new_host = described_hosts.insert(node.name);
+            if is_new_host
                 && has_metadata(node)
                 && let Some(owner) = self.zone.node_name(node.name, asked.domain)
             {

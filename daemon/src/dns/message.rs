@@ -324,7 +324,8 @@ impl<'p> MessageWriter<'p> {
         self.bytes_left() / 16 + 1
     }
 
-    /// Writes an entry if all of it fits. Returns the number of its records.
+    /// Writes an entry if all of it fits, and reserves the space for its glue, which `put_glue` writes later. Returns the number of written
+    /// records.
     fn put_entry(&mut self, entry: &'p RecordGroup) -> Option<u16> {
         let body_offset = self.offset() + owner_bytes(&entry.record.owner);
         let suffix_offsets = match entry.target {
@@ -408,6 +409,7 @@ impl<'p> MessageWriter<'p> {
         self.out.extend_from_slice(&(NAME_POINTER_FLAG | to).to_be_bytes());
     }
 
+    /// Appends the OPT record if the query has one, and fills in the header: the id, the flags, and the number of records in each section.
     fn end(self, request: &Request, reply: &Reply, is_truncated: bool) {
         let MessageWriter { out, start_offset, mut section_counts, .. } = self;
         if let Some(extension) = &request.edns {
@@ -425,6 +427,7 @@ impl<'p> MessageWriter<'p> {
         let header = &mut out[start_offset..start_offset + HEADER_BYTES];
         header[..2].copy_from_slice(&request.id.to_be_bytes());
         header[2..4].copy_from_slice(&[first, second]);
+        // The low byte of the number of questions.
         header[5] = 1;
         for (count, place) in section_counts.iter().zip(header[6..].chunks_exact_mut(2)) {
             place.copy_from_slice(&count.to_be_bytes());

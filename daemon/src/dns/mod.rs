@@ -119,6 +119,7 @@ fn spawn_runtime_thread(
     })
 }
 
+/// Waits a limited time for a recent state, serves the sockets until `stop`, and then lets the open replies finish.
 async fn serve(parts: DnsResources, member: oneshot::Receiver<Consensus>, stop: CancellationToken) {
     let DnsResources { acl, links, sockets, config, metrics, faults, was_member } = parts;
     if sockets.udp.is_empty() && sockets.tcp.is_empty() {
@@ -133,7 +134,8 @@ async fn serve(parts: DnsResources, member: oneshot::Receiver<Consensus>, stop: 
     match stop.run_until_cancelled(timeout(startup_wait, &mut providing_state)).await {
         None => return,
         Some(Ok(())) => {}
-        Some(Err(_)) => {
+        Some(Err(_elapsed)) => {
+            // The sockets are served without a state, and the wait continues in the background.
             let providing_state = stop.clone().run_until_cancelled_owned(providing_state);
             tasks.spawn_local(async { providing_state.await.unwrap_or(()) });
         }

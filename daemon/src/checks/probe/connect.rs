@@ -60,30 +60,37 @@ fn copy_error(error: &io::Error) -> io::Error {
     }
 }
 
+/// Returns the addresses of an IP address or of `localhost` with a numeric port. Returns `None` if the system's resolver is needed.
+fn addresses_without_lookup(host: &str, port: &str) -> io::Result<Option<Vec<SocketAddr>>> {
+    let Ok(port) = port.parse::<u16>() else { return Ok(None) };
+    if let Ok(ip) = host.parse::<IpAddr>() {
+        let mut addresses = vec![SocketAddr::new(ip, port)];
+        // A service that reports `[::]` as its address may listen on IPv4 only.
+        if ip == Ipv6Addr::UNSPECIFIED {
+            addresses.push(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port));
+        }
+        return Ok(Some(addresses));
+    }
+    // The resolver of the system accepts the name of an interface only with link-local addresses.
+    if let Some((ip, zone)) = host.split_once('%')
+        && let Ok(ip) = ip.parse()
+    {
+        let zone = zone.parse().or_else(|_not_a_number| if_nametoindex(zone))?;
+        return Ok(Some(vec![SocketAddrV6::new(ip, port, 0, zone).into()]));
+    }
+    if host.is_empty() || host.eq_ignore_ascii_case("localhost") {
+        let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+        return Ok(Some(loopback.map(|ip| SocketAddr::new(ip, port)).into()));
+    }
+    Ok(None)
+}
+
 /// Returns the addresses of a host, in the order of the system's resolver.
 async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
     let host = address.host.clone();
     let port = address.port.clone();
-    let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
-    if let Ok(port) = port.parse() {
-        if let Ok(ip) = host.parse::<IpAddr>() {
-            let mut addresses = vec![SocketAddr::new(ip, port)];
-            // A service that reports `[::]` as its address may listen on IPv4 only.
-            if ip == Ipv6Addr::UNSPECIFIED {
-                addresses.push(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port));
-            }
-            return Ok(addresses);
-        }
-        // The resolver of the system accepts the name of an interface only with link-local addresses.
-        if let Some((ip, zone)) = host.split_once('%')
-            && let Ok(ip) = ip.parse()
-        {
-            let zone = zone.parse().or_else(|_not_a_number| if_nametoindex(zone))?;
-            return Ok(vec![SocketAddrV6::new(ip, port, 0, zone).into()]);
-        }
-        if host.is_empty() || host.eq_ignore_ascii_case("localhost") {
-            return Ok(loopback.map(|ip| SocketAddr::new(ip, port)).into());
-        }
+    if let Some(addresses) = addresses_without_lookup(&host, &port)? {
+        return Ok(addresses);
     }
     let permit = LOOKUP_PERMITS.acquire().await.map_err(io::Error::other)?;
     let lookup = tokio::task::spawn_blocking(move || {

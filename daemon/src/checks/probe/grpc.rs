@@ -57,6 +57,7 @@ async fn send_ping(address: &str, tls: Option<&TlsVerification>, dialer: &Dialer
     }
 }
 
+/// Connects over HTTP/2, and returns the serving status of `service`.
 async fn query_health(
     address: &str,
     service: &str,
@@ -89,8 +90,8 @@ async fn call_health_service(
     service: &str,
 ) -> io::Result<u8> {
     let mut sender = sender.ready().await.map_err(io::Error::other)?;
-    let (response, mut body) = sender.send_request(request, false).map_err(io::Error::other)?;
-    body.send_data(encode_request(service), true).map_err(io::Error::other)?;
+    let (response, mut request_body) = sender.send_request(request, false).map_err(io::Error::other)?;
+    request_body.send_data(encode_request(service), true).map_err(io::Error::other)?;
     let (head, mut body) = response.await.map_err(io::Error::other)?.into_parts();
     check_grpc_status(&head.headers)?;
     let mut reply = BytesMut::new();

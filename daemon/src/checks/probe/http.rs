@@ -149,7 +149,7 @@ impl ProbeRequest {
         }
         headers.entry(USER_AGENT).or_insert(CHECK_USER_AGENT);
         headers.entry(ACCEPT).or_insert(DEFAULT_ACCEPT);
-        // Otherwise a server that sends no length would be held until the timeout.
+        // The server is asked to close the connection, because a response without a length would last until the timeout.
         headers.entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
         let method = Method::try_from(probe.method.to_ascii_uppercase().as_str());
         let method = method.map_err(|_| build_error(format!("method {:?}", probe.method)))?;

@@ -69,20 +69,23 @@ impl ScriptProcess {
     /// Waits for the end of the process. Returns the exit code, or `None` if a signal ended it.
     async fn wait(mut self, output: &mut OutputTail) -> io::Result<Option<i32>> {
         let mut buffer = [0; 4096];
-        let mut is_open = true;
+        let mut is_pipe_open = true;
         loop {
             if let Some(child) = &mut self.child
                 && let Some(status) = child.try_wait()?
             {
+                // The process has ended, so dropping `self` must not kill its group. The pipe may still contain output.
                 self.child = None;
-                while is_open && let Ok(Ok(bytes @ 1..)) = timeout(DRAIN_TIMEOUT, self.output.read(&mut buffer)).await {
+                while is_pipe_open
+                    && let Ok(Ok(bytes @ 1..)) = timeout(DRAIN_TIMEOUT, self.output.read(&mut buffer)).await
+                {
                     output.push(&buffer[..bytes]);
                 }
                 return Ok(status.code());
             }
             tokio::select! {
-                read = self.output.read(&mut buffer), if is_open => match read? {
-                    0 => is_open = false,
+                read = self.output.read(&mut buffer), if is_pipe_open => match read? {
+                    0 => is_pipe_open = false,
                     bytes => output.push(&buffer[..bytes]),
                 },
                 _ended = self.sigchld.recv() => {}

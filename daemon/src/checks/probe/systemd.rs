@@ -124,6 +124,8 @@ impl Unit {
         MessageStream::for_match_rule(rule, &self.connection, Some(QUEUED_SIGNALS_MAX)).await
     }
 
+    /// Returns the result of the first rule that applies. The states that Konsul adds come first (waiting for a lock, draining, unapplied),
+    /// because systemd may list such a unit as active. Then come the reasons why a unit does not run, and last the rules for a running one.
     async fn status(&self) -> zbus::Result<CheckResult> {
         // Read before and after the state, because the unit may start or end between two calls.
         let earlier_text = self.service_property("StatusText").await?;
@@ -131,23 +133,20 @@ impl Unit {
         let sub_state = self.property("SubState").await?;
         let text = self.service_property("StatusText").await?;
         let report = UnitReport::parse(&text);
-        let waiting =
+        let waiting_report =
             [report, UnitReport::parse(&earlier_text)].into_iter().flatten().find(|report| report.state.is_waiting());
         let name = &self.name;
         // A unit that is starting or stopping does not serve.
         let is_running = matches!(active_state.as_str(), "active" | "reloading" | "refreshing");
         let is_restarting = sub_state.starts_with("auto-restart");
-        if let Some(waiting) = waiting
+
+        if let Some(waiting) = waiting_report
             && (is_running || active_state == "activating")
+            && let Some(result) = self.status_of_waiting_holder(waiting, is_restarting)
         {
-            if waiting.state == UnitState::Failed {
-                return Ok(self.critical(UnitState::Failed, waiting.cause));
-            }
-            if !is_restarting {
-                return Ok(self.critical(UnitState::Standby, &format!("{STANDBY_TEXT} ({name})")));
-            }
+            return Ok(result);
         }
-        if sub_state == "stop" && waiting.is_none() && self.runs_drain().await? {
+        if sub_state == "stop" && waiting_report.is_none() && self.runs_drain().await? {
             return Ok(self.critical(UnitState::Draining, &format!("{DRAINING_TEXT} ({name})")));
         }
         if let Some(UnitReport { state: UnitState::Unapplied, text, .. }) = report
@@ -155,6 +154,7 @@ impl Unit {
         {
             return Ok(self.critical(UnitState::Unapplied, &format!("{name}: {text}")));
         }
+
         if self.property("LoadState").await? == "not-found" {
             return Ok(CheckResult::critical(format!("{name}: this unit does not exist")));
         }
@@ -166,10 +166,12 @@ impl Unit {
         let output = format!("{name}: {active_state} ({sub_state})");
         if active_state == "failed" || is_restarting {
             let result = self.service_property("Result").await?;
-            if !["", "success"].contains(&result.as_str()) {
+            let has_crashed = !["", "success"].contains(&result.as_str());
+            if has_crashed {
                 return Ok(self.critical(UnitState::Crashed, &format!("{output}, with the result {result}")));
             }
         }
+
         if let Some(report @ UnitReport { state: UnitState::Active, .. }) = report
             && is_running
         {
@@ -179,6 +181,18 @@ impl Unit {
             return self.status_without_process(&output).await;
         }
         Ok(CheckResult { status: if is_running { CheckStatus::Passing } else { CheckStatus::Critical }, output })
+    }
+
+    /// Returns the result for a holder that waits for its lock. Returns `None` for a standby that systemd is restarting: it may have
+    /// crashed.
+    fn status_of_waiting_holder(&self, report: UnitReport<'_>, is_restarting: bool) -> Option<CheckResult> {
+        if report.state == UnitState::Failed {
+            return Some(self.critical(UnitState::Failed, report.cause));
+        }
+        if is_restarting {
+            return None;
+        }
+        Some(self.critical(UnitState::Standby, &format!("{STANDBY_TEXT} ({})", self.name)))
     }
 
     /// Returns the result for a unit that is active without a process. `state`: describes its state.

@@ -42,7 +42,7 @@ struct Srv {
 /// Number of records that are used at most; more than any cluster has nodes.
 const RECORDS_MAX: usize = 64;
 
-/// Queries the SRV records and the addresses of their targets.
+/// Queries the SRV records and the addresses of their targets. Without SRV records, it falls back to the addresses of the domain itself.
 pub(super) async fn discover(config: &DnsConfig, resolver: &Resolver) -> Result<DiscoveryResult, DnsError> {
     // The trailing dot makes the name absolute, so that the search domains of this host are not added.
     let domain = format!("{}.", config.domain.trim_end_matches('.'));

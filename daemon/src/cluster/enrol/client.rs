@@ -179,6 +179,7 @@ pub async fn request_join(token: &Token, address: &str, me: &JoiningNode) -> Res
         }
         response => response?,
     };
+    // The node has answered both at the given name and at the socket address, which `address` means from here on.
     let reached = [address.to_owned(), response.address.to_string()];
     let Response { body, is_proven, server_identity, address } = response;
     match EnrolResponse::decode(&body).map_err(|source| JoinCallError::Malformed { address, source })? {

@@ -81,13 +81,14 @@ impl<'r> LinkApplicant<'r> {
             self.set_incoming(link, former_link.as_ref(), spki_hash, now_ms)
         })
         .await?;
-        let Some(Link { datacenter, .. }) = former_link else { return Ok(()) };
-        let event = AuditEvent { event: event::LINK_REMOVE, target: &format!("link from {datacenter}"), ..event };
+        // The link under the former name is removed, now that the new one has its policy.
+        let Some(Link { datacenter: former_name, .. }) = former_link else { return Ok(()) };
+        let event = AuditEvent { event: event::LINK_REMOVE, target: &format!("link from {former_name}"), ..event };
         let remove = |link: &mut Link| {
             link.incoming = None;
             Ok(())
         };
-        link_row::change(consensus, &datacenter, Some(event), remove).await
+        link_row::change(consensus, &former_name, Some(event), remove).await
     }
 
     /// Returns the link from the same cluster, if that had another name.

@@ -165,6 +165,7 @@ impl Enroller {
         received.respond(&response.encode(), bootstrap_token)
     }
 
+    /// Admits or refuses a request to join, and records the decision in the audit log.
     async fn decide(
         &self,
         joiner: &Joiner,
@@ -195,6 +196,8 @@ impl Enroller {
         }
     }
 
+    /// Verifies the certificate, the proof of the token and the key. Then admits a linked datacenter, an agent or a member, as the role of
+    /// the token says.
     async fn verify_and_admit(
         &self,
         joiner: &Joiner,
@@ -224,8 +227,9 @@ impl Enroller {
             return self.admit_link(from, request, &token, spki).await;
         }
         let has_joined = token.uses.iter().any(|used| used.spki_hash == spki);
-        // A host with an old token tries again and again, which must not fill the log. The state machine knows which agents have joined.
         let now_ms = self.time_of_use_ms(&token);
+        // The token is checked before any write, because a host with an old token tries again and again, which must not fill the log. Only
+        // the state machine knows which agents have joined.
         let may_have_joined = has_joined || token.role == JoinRole::Agent;
         token.authorize_join(now_ms, may_have_joined).map_err(unusable_token_denial)?;
         self.check_name(request)?;

@@ -139,6 +139,7 @@ pub async fn join_or_form(
                 None => {}
             }
         }
+        // This node counts too, and needs its own promise.
         let has_majority = promised + 1 >= majority(node.peer_addresses.len() + 1);
         if node.may_form_cluster == MayFormCluster::Yes && has_majority && promise.try_grant(&node.name) {
             return (new_founder_identity(node), ReportedDatacenter(None));
@@ -162,7 +163,8 @@ fn new_founder_identity(node: &NewStaticPeer) -> Identity {
     Identity { cluster_id, node_id, name: node.name.clone(), is_founder: true, epoch: 0 }
 }
 
-/// Asks one peer, and then the leader that it names. Withholds the promise if a member answers.
+/// Asks one peer, and then the leader that it names. Returns the last response; `None`: the peer did not answer. Withholds the promise if a
+/// member answers.
 async fn request_join(
     node: &NewStaticPeer,
     pool: &Pool,
@@ -190,7 +192,8 @@ async fn request_join(
             }
         };
         let response = JoinResponse::decode(&response);
-        if matches!(response, Ok(JoinResponse::NotLeader { .. } | JoinResponse::Refused { .. })) {
+        let is_from_member = matches!(response, Ok(JoinResponse::NotLeader { .. } | JoinResponse::Refused { .. }));
+        if is_from_member {
             promise.withhold();
         }
         match response {

@@ -137,6 +137,8 @@ async fn ensure_ca(ca: &ClusterCa, files: &IdentityFiles) -> Result<(), JoinPrer
     Ok(ca.create_for_single_node(files).await?)
 }
 
+/// Opens the peer port, creates the CA, announces the address of this node, and starts to serve other nodes. Only success empties
+/// `pending`, so a failed setup can be repeated.
 async fn run_pending_setup(pending: &mut Option<JoinPrerequisitesDeps>) -> Result<(), JoinPrerequisitesError> {
     let Some(JoinPrerequisitesDeps { ca, files, port, advertise, address_file }) = pending else { return Ok(()) };
     // From its next start on, the node requires this of its files.

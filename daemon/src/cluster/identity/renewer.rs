@@ -233,6 +233,7 @@ impl CertificateRenewer {
         false
     }
 
+    /// Renews this node's certificate if it is due or lacks a host name. After a failure it does nothing until `retry_at`.
     async fn renew_if_due(&mut self, record: &CaRecord) {
         let now_ms = self.ca.now_ms();
         let Some(own_cert) = self.ca.tls().own_cert() else { return self.issue_first_certificate(record).await };
@@ -241,7 +242,8 @@ impl CertificateRenewer {
         }
         let timing = RenewalTiming { now_ms, lifetime: self.ca.cert_lifetime(), jitter_factor: self.jitter_factor };
         let due = renewal_urgency(&own_cert, record, timing);
-        if due == RenewalDue::No && !self.cert_lacks_host_names(&own_cert) {
+        let needs_renewal = due != RenewalDue::No || self.cert_lacks_host_names(&own_cert);
+        if !needs_renewal {
             return;
         }
         let mut renewed = self.renew(record).await;
@@ -345,9 +347,9 @@ impl CertificateRenewer {
             signed.chain.first().and_then(|leaf| CertInfo::parse(leaf).ok()).ok_or(RenewError::WrongCertificate)?;
         let is_from_known_ca = record.generations().iter().any(|generation| signed_by(&leaf, &generation.certificate));
         let Identity { cluster_id, node_id, name, .. } = self.ca.consensus().identity().clone();
-        if leaf.identity != Some(CertIdentity { name, member: Some(MemberId { cluster_id, node_id }) })
-            || !is_from_known_ca
-        {
+        let own_identity = CertIdentity { name, member: Some(MemberId { cluster_id, node_id }) };
+        let is_for_this_node = leaf.identity == Some(own_identity);
+        if !is_for_this_node || !is_from_known_ca {
             return Err(RenewError::WrongCertificate);
         }
         let tls = self.ca.tls();

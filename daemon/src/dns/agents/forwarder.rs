@@ -278,6 +278,7 @@ impl Forwarder {
                 .upstream
                 .server_switch_token()
                 .run_until_cancelled_owned(self.receive_answers(&questions, request));
+            // `None`: this host has switched to another server.
             let ended = tokio::select! {
                 ended = receiving => ended,
                 () = more_questions => {
@@ -321,7 +322,8 @@ impl Forwarder {
         }
     }
 
-    /// Receives the answers to these questions until the server ends.
+    /// Receives the answers to these questions until the server ends. The first frame has the server's UDP limits. Each further one has an
+    /// answer, or, with a number beyond the questions, confirms that all answers are up to date.
     async fn receive_answers(&self, questions: &[Query], request: Vec<u8>) -> Result<(), SubscribeError> {
         let path = format!("/v1/internal/agent/answers?{}", self.settings_parameters);
         let request = upstream::build_request(Method::POST, &path, request)?;

@@ -257,6 +257,7 @@ impl Worker {
         HostResolver { links: LinkForwarder::new(&config, self.links.clone()), local: local(config, self.acl.clone()) }
     }
 
+    /// Answers the query of an agent from the local state, or through a link if it concerns another datacenter.
     async fn resolve(
         &self,
         HostResolver { local: resolver, links }: &HostResolver,
@@ -384,7 +385,8 @@ struct UpdatePass<'r> {
 }
 
 impl Subscription<'_> {
-    /// Sends the answers until this node may not answer.
+    /// Sends the UDP limits, then each answer and its changes, and at intervals a confirmation that the answers are up to date. Returns
+    /// when this node may not answer.
     async fn stream_answers(&self, questions: Vec<Query>) -> StateUnavailable {
         let watches = self.worker.consensus.watches();
         let topics: HashSet<_> =
@@ -411,6 +413,7 @@ impl Subscription<'_> {
                 *due = Instant::now() + CONFIRM_INTERVAL;
                 let mut frames = Vec::new();
                 if let Some(source) = self.source(published) {
+                    // A number beyond the questions marks the frame as a confirmation.
                     put_answer(&mut frames, followed.len(), None, Some(source), &[]);
                 }
                 self.send(frames).await;
@@ -451,7 +454,8 @@ impl Subscription<'_> {
         Ok(())
     }
 
-    /// Returns the next answers that have changed.
+    /// Continues the pass for one time slice, and returns the frames of the answers that have changed. A frame without a reply makes the
+    /// host forward the queries for that question.
     fn encode_next_changes(&self, pass: &mut UpdatePass<'_>) -> Result<Vec<u8>, ReadError> {
         let begun = Instant::now();
         let view = self.worker.consensus.view(&pass.permit)?;

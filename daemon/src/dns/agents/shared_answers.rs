@@ -69,7 +69,8 @@ pub(in crate::dns) enum AnswerContent {
 }
 
 impl SharedAnswers {
-    /// Returns the answer to a question. It contains at least the changes up to `not_before`.
+    /// Returns the answer to a question. It contains at least the changes up to `not_before`. The cheapest way is tried first: a cached
+    /// answer that is recent enough, then one that still matches after the digests are computed again, and last a new answer.
     pub(in crate::dns) fn answer(
         &mut self,
         resolver: &Resolver,
@@ -92,14 +93,7 @@ impl SharedAnswers {
         if self.used_bytes > CACHE_BYTES_MAX {
             *self = SharedAnswers::default();
         }
-        let mut are_digests_current = false;
-        if let Some(digests) = self.digests_by_service.get_mut(&selection.service)
-            && digests.service_index == service_index
-            && digests.acl_index == guard.index()
-        {
-            digests.read_at_index = applied;
-            are_digests_current = true;
-        }
+        let are_digests_current = self.confirm_digests(&selection.service, service_index, guard.index(), applied);
         if let Some(cached) = self.cached_answer(resolver, question, &selection)
             && cached.read_at_index >= not_before
         {
@@ -115,10 +109,7 @@ impl SharedAnswers {
                 by_tag: HashMap::new(),
             };
             let digests = empty.add_instances(&selection.service, view, &guard).map_err(unreadable)?;
-            self.used_bytes += digests.memory_bytes();
-            if let Some(replaced) = self.digests_by_service.insert(selection.service.clone(), digests) {
-                self.used_bytes -= replaced.memory_bytes();
-            }
+            self.store_digests(&selection.service, digests);
         }
         if let Some(cached) = self.cached_answer(resolver, question, &selection) {
             return Ok(cached);
@@ -128,13 +119,42 @@ impl SharedAnswers {
         {
             self.computed_count += 1;
         }
-        let digest = self.digests_by_service[&selection.service].digest(&selection);
+        self.store_answer(resolver, question, &selection, &content);
+        Ok(Answer { content, valid_since_index: service_index, read_at_index: applied })
+    }
+
+    /// Marks the digests of a service as read at `applied`, if neither the service nor the permissions have changed. Returns whether it
+    /// did.
+    fn confirm_digests(&mut self, service: &str, service_index: Index, acl_index: Index, applied: Index) -> bool {
+        let Some(digests) = self.digests_by_service.get_mut(service) else { return false };
+        let are_current = digests.service_index == service_index && digests.acl_index == acl_index;
+        if are_current {
+            digests.read_at_index = applied;
+        }
+        are_current
+    }
+
+    fn store_digests(&mut self, service: &str, digests: ServiceDigests) {
+        self.used_bytes += digests.memory_bytes();
+        if let Some(replaced) = self.digests_by_service.insert(service.to_owned(), digests) {
+            self.used_bytes -= replaced.memory_bytes();
+        }
+    }
+
+    /// Stores an answer with the digest of its instances. The digests of the service must be current.
+    fn store_answer(
+        &mut self,
+        resolver: &Resolver,
+        question: &Query,
+        selection: &InstanceSelector,
+        content: &AnswerContent,
+    ) {
+        let digest = self.digests_by_service[&selection.service].digest(selection);
         let answers = self.answers.entry(resolver.config.overrides.clone()).or_default();
         self.used_bytes += content.memory_bytes();
         if let Some((_, replaced)) = answers.insert(question.clone(), (digest, content.clone())) {
             self.used_bytes -= replaced.memory_bytes();
         }
-        Ok(Answer { content, valid_since_index: service_index, read_at_index: applied })
     }
 
     /// Returns the answer that belongs to the last digests of the service.

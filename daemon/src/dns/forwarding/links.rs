@@ -167,7 +167,7 @@ impl LinkForwarder {
         LinkReply { grant, ..server_failure(request).into() }
     }
 
-    /// Returns the reply of a datacenter, or else its last one.
+    /// Returns the reply of a datacenter. If it does not answer, or no slot is free, returns its stored answer with the age of that.
     async fn ask_datacenter(&self, query: ForwardedQuery<'_>, link: &LinkRoute) -> Option<LinkReply> {
         let ForwardedQuery { request, bytes, is_tcp } = query;
         let status_before = link_status(link)?;

@@ -95,7 +95,8 @@ impl Recursor {
             && !matches!(self.zone.category(query.name()), NameCategory::InOwnDomain(_))
     }
 
-    /// Returns the rest of the work for the reply of this host. Returns `None` if `reply` is to be sent now.
+    /// Decides whether the reply of this host needs a recursor: to replace an error, or to add the addresses behind an alias. Returns
+    /// `None` if `reply` is to be sent now; its flags and its response code may have been changed.
     pub(super) fn pending_reply(
         self: &Rc<Self>,
         query: &[u8],
@@ -104,6 +105,7 @@ impl Recursor {
     ) -> Option<PendingReply> {
         let client = client.to_canonical();
         let is_allowed = self.clients.iter().any(|network| network.contains(&client));
+        // This byte of the header has the flag for recursion, and the response code in its low four bits.
         let flags = reply.get_mut(3)?;
         if is_allowed {
             *flags |= FLAG_RECURSION_AVAILABLE;
@@ -127,6 +129,7 @@ impl Recursor {
         if is_allowed && let Some(permit) = self.permits.try_acquire(client_ip_prefix(client)) {
             return Some(PendingReply { recursor: Rc::clone(self), local_reply, question, _permit: permit });
         }
+        // No recursor is asked, because the client may not use one or no permit is free. An alias is sent as it is.
         if is_error && is_allowed {
             reply[3] = (reply[3] & 0xf0) | ResponseCode::ServFail.low();
             self.count_query(&question, DnsResult::RecursorFailed);
@@ -175,13 +178,15 @@ fn alias_target_question(reply: &Message) -> Option<Query> {
 }
 
 impl PendingReply {
-    /// Returns the complete reply. The query counts towards the limits until this value is dropped.
+    /// Returns the complete reply: a local alias with the addresses that a recursor finds in time, or the recursor's answer in place of a
+    /// local error. The query counts towards the limits until this value is dropped.
     pub(super) async fn finish(&self, protocol: Protocol) -> Option<Vec<u8>> {
         let mut local_reply = self.local_reply.clone();
         if let Some(edns) = &mut local_reply.edns {
             edns.set_dnssec_ok(self.question.dnssec_ok);
         }
-        let reply = if local_reply.metadata.response_code == ResponseCode::NoError {
+        let is_alias = local_reply.metadata.response_code == ResponseCode::NoError;
+        let reply = if is_alias {
             if let Ok(Some(answer)) = timeout(ALIAS_TIMEOUT, self.recursor_answer()).await
                 && let Some(answer) = answer.decode()
             {

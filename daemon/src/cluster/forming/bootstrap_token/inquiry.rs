@@ -83,7 +83,8 @@ impl Inquiry {
         }
     }
 
-    /// Interprets a refusal, or any response of a node of 1.0.0.
+    /// Interprets a refusal, or any response of a node of 1.0.0. The arms go from the strongest evidence to the weakest: a proof of the
+    /// token, a refusal that implies the token, the certificate of a member, and last the kind of response.
     fn interpret_enrol_response(&self, decoded: EnrolResponse, response: &Response) -> Contact {
         let is_member = response.server_identity.as_ref().is_some_and(|identity| identity.member.is_some());
         match decoded {
@@ -95,8 +96,9 @@ impl Inquiry {
                 }),
                 Some(_) | None => Contact::Refuses(format!("{} runs a version before 1.0.0", response.address)),
             },
-            // Apart from the above, only a member proves the token. Only a leader that lists the token gets as far as these refusals.
+            // Apart from the above, only a member proves the token.
             _ if response.is_proven => Contact::TokenUsed,
+            // Only a leader that lists the token gets as far as these refusals.
             EnrolResponse::Refused { code: RefusalCode::InvalidCsr | RefusalCode::TokenNoLongerValid, .. } => {
                 Contact::TokenUsed
             }

@@ -102,11 +102,12 @@ impl<'a> ElectionRun<'a> {
         ElectionRun { me, parameters, state, requests: JoinSet::new(), asked_addresses: BTreeSet::new() }
     }
 
-    /// Returns when there is a founder.
+    /// Runs rounds of the election until there is a founder. Each round sends inquiries, pauses for the responses, advances the election,
+    /// and reports why this node still waits.
     async fn until_decided(mut self) -> Result<TokenState, InitOrJoinError> {
         let started = Instant::now();
         let mut pause = ROUND_INTERVAL_MIN;
-        let mut reported = String::new();
+        let mut last_reported = String::new();
         loop {
             let Contacts { others, self_contact } = self.parameters.contacts(self.me.peer_listen).await;
             let sent = self.send_inquiries(others);
@@ -127,15 +128,16 @@ impl<'a> ElectionRun<'a> {
                 return Err(InitOrJoinError::Unreachable { why });
             }
             pause = if has_news { ROUND_INTERVAL_MIN } else { (pause * 2).min(ROUND_INTERVAL_MAX) };
-            if why != reported && started.elapsed() >= REPORT_DELAY {
+            if why != last_reported && started.elapsed() >= REPORT_DELAY {
                 let text = format!("joining with a token; {why}");
                 tracing::info!("{text}");
                 self.parameters.report_waiting_reason(&text);
-                reported = why;
+                last_reported = why;
             }
         }
     }
 
+    /// Gives the election the current addresses, and starts an inquiry to each contact that has no open one.
     fn send_inquiries(&mut self, discovered: Vec<(String, SocketAddr)>) -> Result<(), NoAdvertiseAddress> {
         let toward = self.state.with_election(|election| route_target(election, &discovered));
         let own_address = self.me.advertised_address(toward)?;
@@ -152,11 +154,12 @@ impl<'a> ElectionRun<'a> {
             }
             let inquiry = inquiry.clone();
             self.requests.spawn(async move {
+                // Members of a cluster are asked less often.
                 if matches!(contact, Contact::OtherCluster | Contact::UnknownCluster) {
                     tokio::time::sleep(MEMBER_INQUIRY_INTERVAL).await;
                 }
-                let contact = inquiry.send(&address).await;
-                (address, contact)
+                let updated_contact = inquiry.send(&address).await;
+                (address, updated_contact)
             });
         }
         Ok(())

@@ -111,8 +111,8 @@ impl BootstrapState {
         };
         let EnrolRequest { rpc_address, wants_to_form_cluster, .. } = &received.request;
         let Inner { file, election } = &mut *lock(&self.0);
-        let is_used = received.token_id().is_some_and(|id| file.is_used(id));
-        if is_used {
+        let is_token_used = received.token_id().is_some_and(|id| file.is_used(id));
+        if is_token_used {
             if is_inquiry(&received.request) {
                 return received.respond(&encoded(&InquiryResponse::TokenUsed), None);
             }

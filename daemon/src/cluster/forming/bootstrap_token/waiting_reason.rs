@@ -9,7 +9,7 @@ const UNKNOWN_CLUSTER_MESSAGE: &str = "a server of an existing cluster has answe
 const LOST_CANDIDATE_MESSAGE: &str = "this node has voted for a founder that no longer answers, and that may have formed the cluster; \
      start that node, or, if it is lost for good, give all nodes a new bootstrap token";
 
-/// `round`: the results of discovery.
+/// Returns why this node still waits. `round`: the results of discovery, to which the responses of the contacts are added.
 pub(super) fn describe(election: &Election, mut round: RoundResults) -> String {
     if election.has_met_unknown_cluster() {
         return UNKNOWN_CLUSTER_MESSAGE.to_owned();

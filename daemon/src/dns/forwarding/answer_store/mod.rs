@@ -304,8 +304,8 @@ impl AnswerStore {
             .is_some_and(|entry| entry.answer.is_some() && !entry.is_subscribed_or_resubscribing())
     }
 
-    /// Returns the reply from the last answer, unless that is too old. That a name does not exist only counts while a server would report it.
-    /// Otherwise clients would take an outage for a missing service.
+    /// Returns the reply from the last answer, unless that is too old or another server may still answer. A stored "no such name" is only
+    /// used while it is subscribed, so that clients do not take an outage for a missing service.
     pub(in crate::dns) fn reply_from_stored_answer(
         &mut self,
         request: &Request,
@@ -314,7 +314,9 @@ impl AnswerStore {
     ) -> Option<Vec<u8>> {
         let entry = self.entries.get_mut(&request.question)?;
         // Another server would not know more about a lost datacenter.
-        if !entry.is_subscribed_or_resubscribing() && !status.have_all_servers_failed && entry.link_grant().is_none() {
+        let may_use_stored =
+            entry.is_subscribed_or_resubscribing() || status.have_all_servers_failed || entry.link_grant().is_some();
+        if !may_use_stored {
             return None;
         }
         if let Some(max_stale) = self.max_stale
@@ -353,8 +355,8 @@ impl AnswerStore {
         entry.link_grant()
     }
 
-    /// Compares the reply of a server with the stored answer, and returns the newer one. Returns `None` if that is not known, or if the
-    /// server only reports that a link is down.
+    /// Returns the newer of the reply of a server and the stored answer, and stores the reply if that is the newer one. Returns `None` if
+    /// the stored answer is newer but its content is not known, or if the server only reports that a link is down.
     pub(in crate::dns) fn newer_of_stored_and_forwarded(
         &mut self,
         request: &Request,
@@ -370,6 +372,7 @@ impl AnswerStore {
             }
         }
         let freshness = self.freshness(source, status);
+        // A reply that was requested with other permissions is passed on, but not stored.
         if acl_version != status.acl_version {
             return Some(message);
         }
@@ -384,6 +387,7 @@ impl AnswerStore {
             }
             let is_same_state =
                 freshness.state_index.is_some() && freshness.state_index == stored.freshness.state_index;
+            // A truncated reply from the same state confirms the stored answer, which may be more complete.
             if is_same_state && is_known && is_truncated(&message) {
                 stored.freshness = freshness;
                 return Some(message);
@@ -468,7 +472,8 @@ impl AnswerStore {
         self.udp_limits = udp;
     }
 
-    /// Stores an answer that a server has sent. Without one, the queries are forwarded.
+    /// Stores an answer that a server has sent for a subscription. If `reply` is `None`, the server does not keep this answer up to date,
+    /// and its queries are forwarded.
     pub(in crate::dns) fn store_answer(
         &mut self,
         question: &Query,

@@ -23,14 +23,15 @@ pub(super) fn is_server_failure(message: &[u8]) -> bool {
 /// Returns the answer in a message, or `None` if the message is not valid.
 pub(in crate::dns) fn parse_reply(message: &[u8], question: &Query) -> Option<Reply> {
     let message = Message::from_vec(message).ok()?;
+    // An additional record is glue if an answer or an authority points to its name. Metadata and all other ones are optional.
     let mut glue: HashMap<&Name, Vec<Record>> = HashMap::new();
     let mut optional_records = Vec::new();
     let targets = message.answers.iter().chain(&message.authorities).filter_map(glue_target_name);
     glue.extend(targets.map(|target| (target, Vec::new())));
-    for full in &message.additionals {
-        let record = convert_record(full, question)?;
-        let is_metadata = matches!(full.data, RData::TXT(_));
-        if !is_metadata && let Some(addresses) = glue.get_mut(&full.name) {
+    for additional in &message.additionals {
+        let record = convert_record(additional, question)?;
+        let is_metadata = matches!(additional.data, RData::TXT(_));
+        if !is_metadata && let Some(addresses) = glue.get_mut(&additional.name) {
             if !addresses.contains(&record) {
                 addresses.push(record);
             }
