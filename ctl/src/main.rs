@@ -80,9 +80,8 @@ async fn run(args: Args, output: Output) -> Exit {
             return Exit::Usage;
         }
     };
-    if !matches!(&args.command, cmd::Command::Lock(lock) if lock.is_fence())
-        && let Err(wrong) = bearer::token()
-    {
+    let is_emergency_stop = matches!(&args.command, cmd::Command::Lock(lock) if lock.is_fence());
+    if !is_emergency_stop && let Err(wrong) = bearer::token() {
         output.error(&wrong);
         return Exit::Usage;
     }
@@ -136,13 +135,14 @@ async fn report_failure(error: &anyhow::Error, context: &Context) -> Exit {
         None => Exit::Failed,
     };
     let mut text = format!("{error:#}");
+    let is_leaderless = exit == Exit::Leaderless;
     let may_be_leaderless = exit == Exit::Failed && client_errors(error).any(ClientError::may_be_leaderless);
     // The status of this cluster would not explain the error of another one.
     if let Some(datacenter) = context.client.datacenter() {
         text = format!("in datacenter {datacenter}: {text}");
-    } else if (exit == Exit::Leaderless || may_be_leaderless)
+    } else if (is_leaderless || may_be_leaderless)
         && let Some(status) = leaderless::fetch_status(&context.client).await
-        && (exit == Exit::Leaderless || !status.has_quorum)
+        && (is_leaderless || !status.has_quorum)
     {
         exit = Exit::Leaderless;
         text = with_diagnosis(error, &status);

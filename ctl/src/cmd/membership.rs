@@ -124,9 +124,9 @@ pub(crate) async fn move_votes(args: &MoveVotesArgs, context: &Context) -> anyho
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
     check_majority(&status)?;
     let wanted = find_new_voters(&status, &args.voters)?;
-    let before = status.members.iter().filter(|member| member.voter).count();
+    let voter_count_before = status.members.iter().filter(|member| member.voter).count();
     // Fewer voters may be the end of an interrupted move. A cluster that survives no failure at all is a mistake.
-    if wanted.len() < 3 && before >= 3 && !args.force.force {
+    if wanted.len() < 3 && voter_count_before >= 3 && !args.force.force {
         let text = format!(
             "with {} the cluster would survive no failure; --force continues",
             count_with_noun(to_u64(wanted.len()), "voter")
@@ -141,6 +141,7 @@ pub(crate) async fn move_votes(args: &MoveVotesArgs, context: &Context) -> anyho
             MoveVotesStep::Promote(id) => promote(id, args.wait, context).await?,
             MoveVotesStep::TransferLeadership(id) => transfer_leadership(id, context).await?,
             MoveVotesStep::Demote(id) => {
+                // A vote is taken only while each wanted member has one.
                 verify_voters(|member| member.voter || !is_wanted(member), context).await?;
                 // Only the leader can check the number of voters at the moment of the change.
                 let response = request_change(MembershipAction::Demote, id, is_forced, context).await?;

@@ -123,6 +123,7 @@ struct Candidate<'c> {
     may_have_lock: bool,
 }
 
+/// Runs the mode that the options choose. Without one, it waits for the reboot lock and reboots, or else gives up its claim.
 pub(crate) async fn run(args: &RebootArgs, context: &Context) -> anyhow::Result<Exit> {
     if let Some(host) = &args.cancel {
         return cancel(host, context).await;
@@ -162,16 +163,20 @@ pub(crate) async fn run(args: &RebootArgs, context: &Context) -> anyhow::Result<
     }
     let outcome = candidate.wait_and_reboot().await;
     if !matches!(outcome, Ok(Exit::Done)) {
-        // A shutdown that has begun also ends this command and its child. The host then keeps the lock.
-        match shutdown::has_begun() {
-            Ok(true) => {}
-            Err(error) if candidate.may_have_lock => {
-                context.output.warn(&format!("{error:#}; this host may be shutting down, so {MAY_BE_EXPECTED}"));
-            }
-            Ok(false) | Err(_) => candidate.give_up().await,
-        }
+        give_up_unless_shutting_down(&mut candidate).await;
     }
     outcome
+}
+
+/// Gives up the claim to the reboot lock. A shutdown that has begun also ends this command and its child. The host then keeps the lock.
+async fn give_up_unless_shutting_down(candidate: &mut Candidate<'_>) {
+    match shutdown::has_begun() {
+        Ok(true) => {}
+        Err(error) if candidate.may_have_lock => {
+            candidate.context.output.warn(&format!("{error:#}; this host may be shutting down, so {MAY_BE_EXPECTED}"));
+        }
+        Ok(false) | Err(_) => candidate.give_up().await,
+    }
 }
 
 /// Reports that no reboot is required, or why that is unknown. The timer runs every minute, so its journal gets only the latter, once per boot.
@@ -199,20 +204,22 @@ fn claim_first_warning_of_boot() -> bool {
 }
 
 impl Candidate<'_> {
+    /// Repeats the attempt, with growing pauses, until this host may reboot, `--wait` has passed, or a signal arrives.
     async fn wait_and_reboot(&mut self) -> anyhow::Result<Exit> {
         let output = self.context.output;
         let mut signals = StopSignals::listen()?.with_hangup()?;
         let end = self.args.wait.map(|wait| Instant::now() + wait);
         let is_over = || end.is_some_and(|end| Instant::now() >= end);
         let mut delay = RETRY_DELAY_MIN;
-        let mut shown = String::new();
+        let mut shown_reason = String::new();
         loop {
             // An attempt is never cut off, because its request could take the lock after this command has released it.
             let mut verdict = self.attempt().await?;
             if signals.recv().now_or_never().is_some() {
                 return Ok(Exit::Interrupted);
             }
-            if verdict.can_reboot && is_over() && self.args.wait != Some(Duration::ZERO) {
+            let is_single_attempt = self.args.wait == Some(Duration::ZERO);
+            if verdict.can_reboot && is_over() && !is_single_attempt {
                 verdict = RebootVerdict {
                     reason: "the reboot lock became free too late".to_owned(),
                     ..RebootVerdict::default()
@@ -224,9 +231,9 @@ impl Candidate<'_> {
                 return Ok(Exit::Done);
             }
             self.release_lock().await;
-            if !is_over() && !output.is_json() && shown != verdict.reason {
+            if !is_over() && !output.is_json() && shown_reason != verdict.reason {
                 output.print_line(format!("waiting: {}", verdict.reason))?;
-                shown.clone_from(&verdict.reason);
+                shown_reason.clone_from(&verdict.reason);
             }
             let next = Instant::now() + delay;
             delay = (delay * 2).min(RETRY_DELAY_MAX);
@@ -254,6 +261,7 @@ impl Candidate<'_> {
         Ok(RebootVerdict { reason, ..RebootVerdict::default() })
     }
 
+    /// Checks the obstacles and the quorum, takes the lock, and checks both again. A dry run ends before it takes the lock.
     async fn check_and_take_lock(&mut self) -> anyhow::Result<RebootVerdict> {
         let Candidate { args, context, .. } = *self;
         if !args.dry_run && !self.is_wait_reported {
@@ -268,7 +276,8 @@ impl Candidate<'_> {
         if args.dry_run || !quorum.can_restart {
             return Ok(RebootVerdict::of_quorum(quorum, before));
         }
-        // The outcome of the request may stay unknown.
+
+        // The outcome of the request may stay unknown, so the lock counts as taken until the response has arrived.
         let has_taken_earlier = self.may_have_lock;
         if !before.held_lock {
             self.may_have_lock = true;
@@ -281,6 +290,7 @@ impl Candidate<'_> {
         if let Some(refusal) = RebootVerdict::refusal(&taken) {
             return Ok(refusal);
         }
+
         // Since the first check, the server that restarted before this one may have stopped, or a rollout, a job or apt may have begun.
         let quorum = restart::decide_for_host(context).await?;
         let after = self.assess().await?;
@@ -316,7 +326,7 @@ impl Candidate<'_> {
         let mut delay = RETRY_DELAY_MIN;
         loop {
             let error = match self.report_boot(None).await {
-                Ok(true) if is_still_required => {
+                Ok(follows_locked_reboot) if follows_locked_reboot && is_still_required => {
                     #[expect(clippy::disallowed_methods, reason = "the mark is for this boot only")]
                     fs::write(INEFFECTIVE_MARK_PATH, "").with_context(|| format!("write {INEFFECTIVE_MARK_PATH}"))?;
                     self.context.output.warn(INEFFECTIVE_REASON);

@@ -233,15 +233,16 @@ async fn check_majority(context: &Context) -> anyhow::Result<RestartDecision> {
     }
 }
 
+/// Decides with one report of the leader. If the cluster answers with an error instead, the restart is refused.
 async fn check_majority_once(
     context: &Context,
     status: &ClusterStatus,
     needed: RequiredVoterProgress,
 ) -> anyhow::Result<MajorityCheck> {
-    // The health comes from the leader, because only the leader knows which nodes answer.
     if status.members.is_empty() {
         return Ok(evaluate_majority(status, None, &RestartRisks::default(), needed));
     }
+    // The health comes from the leader, because only the leader knows which nodes answer.
     match Box::pin(fetch_health_and_risks(status, context)).await {
         Ok((health, risks)) => Ok(evaluate_majority(status, health.servers.as_deref(), &risks, needed)),
         Err(error) => {
@@ -270,13 +271,13 @@ async fn fetch_health_and_risks(
     Ok((health, risks))
 }
 
-/// Decides by the node's own status and the leader's report. `None` means that the leader is new and has no report yet. A node does not
-/// count without the `needed` evidence, or if it is leaving.
+/// Decides by the node's own status and the leader's report in `servers`, which a new leader does not have yet. Another voter counts only
+/// if it is healthy, has shown the `required` progress, and is not leaving.
 fn evaluate_majority(
     status: &ClusterStatus,
     servers: Option<&[ServerHealth]>,
     risks: &RestartRisks,
-    needed: RequiredVoterProgress,
+    required: RequiredVoterProgress,
 ) -> MajorityCheck {
     let name = &status.node.name;
     let voters = status.members.iter().filter(|member| member.voter).count();
@@ -301,8 +302,9 @@ fn evaluate_majority(
         let reason = "the leader is new and does not know the health of the other nodes yet; try again";
         return MajorityCheck::Certain(decision.refuse(reason.to_owned()));
     };
+
     let others: Vec<&ServerHealth> = servers.iter().filter(|server| server.voter && server.name != *name).collect();
-    let heard = names_where(&others, |server| server.healthy && needed.is_shown_by(server));
+    let heard = names_where(&others, |server| server.healthy && required.is_shown_by(server));
     let heard_quorum = Quorum::without(name, &risks.leaving, &heard, voters);
     if heard_quorum.is_kept() && !risks.firewalled.is_empty() {
         let names = risks.firewalled.join(", ");
@@ -313,13 +315,14 @@ fn evaluate_majority(
         let reason = format!("{} of {voters} voters are healthy without {name}", heard_quorum.remaining);
         return MajorityCheck::Certain(decision.allow(reason));
     }
-    let quorum = Quorum::without(name, &risks.leaving, &names_where(&others, |server| server.healthy), voters);
-    if quorum.is_kept() {
-        let unheard = names_where(&others, |server| server.healthy && !needed.is_shown_by(server)).join(", ");
+    // The voters that were heard are too few. Waiting helps if the healthy ones would be enough.
+    let healthy_quorum = Quorum::without(name, &risks.leaving, &names_where(&others, |server| server.healthy), voters);
+    if healthy_quorum.is_kept() {
+        let unheard = names_where(&others, |server| server.healthy && !required.is_shown_by(server)).join(", ");
         let reason = format!("the leader has not heard from {unheard} recently; try again");
         return MajorityCheck::AwaitingContact(decision.refuse(reason));
     }
-    let Quorum { remaining, needed } = quorum;
+    let Quorum { remaining, needed } = healthy_quorum;
     let missing = describe_missing_voters(&others, risks);
     let reason =
         format!("without {name}, {remaining} of {voters} voters would be healthy, but {needed} are needed{missing}");

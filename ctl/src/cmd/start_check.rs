@@ -137,8 +137,9 @@ impl Drop for FileRemover {
     }
 }
 
+/// Runs konsuld with these variables in a temporary copy of its unit. Returns why the check has failed, or `None` if it has passed.
 fn check_in_unit(variables: &str) -> anyhow::Result<Option<String>> {
-    let files = program::run("systemctl", &["cat", UNIT])?;
+    let unit_files = program::run("systemctl", &["cat", UNIT])?;
     if let Some(reason) = load_error()? {
         return Ok(Some(reason));
     }
@@ -149,7 +150,7 @@ fn check_in_unit(variables: &str) -> anyhow::Result<Option<String>> {
     let copy = tempfile::Builder::new().prefix("konsul-check-").suffix(".service").tempfile_in("/run/systemd/system");
     let mut copy = copy.context("create a copy of the unit")?;
     let _remover = FileRemover::start(&[dir.path(), copy.path()]).context("run sh")?;
-    let text = copy_of_unit(&files, variables, &unit_directories(), &output);
+    let text = copy_of_unit(&unit_files, variables, &unit_directories(), &output);
     copy.write_all(text.as_bytes()).context("write a copy of the unit")?;
     let name = copy.path().file_name().unwrap_or_default().to_string_lossy();
     let started = program::run("systemctl", &["start", &name]);

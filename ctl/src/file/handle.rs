@@ -60,11 +60,13 @@ impl DirHandle {
         Ok(dir)
     }
 
+    /// Opens the directory to which the symbolic link `name` points, if the owners of both allow it. `links` counts the links that one path
+    /// has followed.
     fn follow(self, name: &OsStr, links: &mut u32) -> io::Result<DirHandle> {
         // The owner and the target have to be those of the same link.
         let link = self.open_entry(name, OFlags::PATH, Mode::empty())?;
-        let found = link.metadata()?;
-        if !found.is_symlink() {
+        let link_metadata = link.metadata()?;
+        if !link_metadata.is_symlink() {
             return Err(Errno::NOTDIR.into());
         }
         *links += 1;
@@ -77,9 +79,9 @@ impl DirHandle {
         } else {
             self.resolve(&read_link(&link, OsStr::new(""))?, IfMissing::Fail, links)?
         };
-        if !may_follow(found.uid(), target.metadata()?.uid()) {
+        if !may_follow(link_metadata.uid(), target.metadata()?.uid()) {
             let name = name.display();
-            let uid = found.uid();
+            let uid = link_metadata.uid();
             let text =
                 format!("{name} is a link of user {uid} to a directory of another user; name its target instead");
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));

@@ -43,22 +43,23 @@ impl Destination {
         if STDOUT_PATHS.iter().any(|name| path == Path::new(name)) {
             return Ok(Self::Stream(Stream::Stdout(output)));
         }
-        let open = || format!("open {}", path.display());
+        let describe_open = || format!("open {}", path.display());
         // The kernel follows symbolic links first, and rejects those of other users in shared directories.
         let existing = match fs::metadata(path) {
             Ok(metadata) if metadata.is_dir() => bail!("{} is a directory; specify a file in it", path.display()),
             Ok(metadata) => Some(metadata),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(error).with_context(open),
+            Err(error) => return Err(error).with_context(describe_open),
         };
         let is_file = existing.as_ref().is_some_and(fs::Metadata::is_file);
         if (is_file || existing.is_none())
-            && let Some(target) = resolve_symlinks(path).with_context(open)?
+            && let Some(target) = resolve_symlinks(path).with_context(describe_open)?
         {
             return Ok(Self::File(target));
         }
+        // A pipe, a device or a file descriptor of a process is written directly.
         // Output is appended to a file that another program has open. A block device does not support appending.
-        let file = OpenOptions::new().write(true).append(is_file).open(path).with_context(open)?;
+        let file = OpenOptions::new().write(true).append(is_file).open(path).with_context(describe_open)?;
         Ok(Self::Stream(Stream::SpecialFile { file, path: path.to_owned() }))
     }
 }

@@ -131,7 +131,8 @@ impl JsonObjectReader {
     /// Returns the next object, or `None` if more bytes are needed.
     pub(crate) fn next<'b, T: Deserialize<'b>>(&'b mut self) -> Result<Option<T>, JsonSequenceError> {
         self.skip_separators()?;
-        // A large value arrives in many pieces, and parsing it again after each of them would take long.
+        // A large value arrives in many pieces, and parsing it again after each of them would take long. So the next attempt waits until
+        // the bytes have doubled, or contain a closing brace.
         let left = self.buffer.len() - self.offset;
         if left < 2 * self.bytes_at_last_parse && !self.buffer[self.offset..].contains(&b'}') {
             return Ok(None);

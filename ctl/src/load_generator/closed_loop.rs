@@ -130,14 +130,14 @@ impl RunState {
 }
 
 /// Runs the clients: first the warm-up, then the measurement. Each key that they write is added to `ack_log` when it is acknowledged.
-pub(crate) async fn run(plan: &RunPlan, works: Vec<Worker>, ack_log: Option<AckLog>) -> anyhow::Result<Measurement> {
-    let links = connect_clients(plan, works.len()).await?;
+pub(crate) async fn run(plan: &RunPlan, workers: Vec<Worker>, ack_log: Option<AckLog>) -> anyhow::Result<Measurement> {
+    let links = connect_clients(plan, workers.len()).await?;
     let warmup_ends_at = Instant::now() + plan.warmup;
     let (ends_at, remaining) = match plan.stop_condition {
         StopCondition::Time(time) => (Some(warmup_ends_at + time), 0),
         StopCondition::Requests(requests) => (None, requests),
     };
-    let tally = SharedResults {
+    let results = SharedResults {
         recorder: LatencyRecorder::new()?,
         ack_log,
         last_success: warmup_ends_at,
@@ -147,33 +147,37 @@ pub(crate) async fn run(plan: &RunPlan, works: Vec<Worker>, ack_log: Option<AckL
         warmup_ends_at,
         ends_at,
         remaining_requests: AtomicU64::new(remaining),
-        results: Mutex::new(tally),
+        results: Mutex::new(results),
     });
+
     let mut clients = JoinSet::new();
-    let count = u32::try_from(works.len()).context("too many clients")?;
-    for ((work, link), n) in works.into_iter().zip(links).zip(0..) {
-        // The clients start one after the other, not all at once.
-        let pace = plan.request_interval_min.map(|every| {
-            let mut pace = interval_at((Instant::now() + every * n / count).into(), every);
-            // Operations that were missed because of a late response are skipped, not sent in a burst.
-            pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            pace
-        });
-        clients.spawn(run_client(work, link, pace, shared.clone()));
+    let count = u32::try_from(workers.len()).context("too many clients")?;
+    for ((worker, link), position) in workers.into_iter().zip(links).zip(0..) {
+        let pace = plan.request_interval_min.map(|every| staggered_pace(every, position, count));
+        clients.spawn(run_client(worker, link, pace, shared.clone()));
     }
     while let Some(ended) = clients.join_next().await {
         ended.context("a client of the benchmark failed")??;
     }
+
     let now = Instant::now();
     let shared = Arc::into_inner(shared).context("a client is left")?;
     let stopped = shared.clamp_to_end(now);
-    let mut tally = shared.results.into_inner().unwrap_or_else(PoisonError::into_inner);
-    tally.update_longest_gap(stopped);
+    let mut results = shared.results.into_inner().unwrap_or_else(PoisonError::into_inner);
+    results.update_longest_gap(stopped);
     Ok(Measurement {
-        recorder: tally.recorder,
+        recorder: results.recorder,
         elapsed: now.saturating_duration_since(warmup_ends_at),
-        longest_success_gap: tally.longest_success_gap,
+        longest_success_gap: results.longest_success_gap,
     })
+}
+
+/// Returns the pace of the client at this position. The clients start one after the other, not all at once.
+fn staggered_pace(every: Duration, position: u32, client_count: u32) -> Interval {
+    let mut pace = interval_at((Instant::now() + every * position / client_count).into(), every);
+    // Operations that were missed because of a late response are skipped, not sent in a burst.
+    pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    pace
 }
 
 /// Opens every connection before the clock starts.

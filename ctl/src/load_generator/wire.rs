@@ -133,6 +133,7 @@ impl HttpConnection {
         }
     }
 
+    /// Parses the head of the response in the buffer. Returns `None` if it is not complete yet.
     fn parse_head(&self) -> Result<Option<ResponseHead>, OperationFailure> {
         if self.filled_bytes == 0 {
             return Ok(None);
@@ -169,13 +170,14 @@ impl HttpConnection {
         if has_length { Ok(Some(head)) } else { Err(OperationFailure::InvalidHttp) }
     }
 
+    /// Reads a chunked body that begins at the offset `from` of the buffer, and joins its chunks in `chunked_body`.
     async fn join_chunks(&mut self, from: usize) -> Result<(), OperationFailure> {
         self.chunked_body.clear();
         let mut at = from;
         loop {
-            let (line, size) = match httparse::parse_chunk_size(&self.read_buffer[at..self.filled_bytes]) {
-                Ok(httparse::Status::Complete((line, size))) => {
-                    (line, usize::try_from(size).map_err(|_| OperationFailure::InvalidHttp)?)
+            let (size_line_bytes, size) = match httparse::parse_chunk_size(&self.read_buffer[at..self.filled_bytes]) {
+                Ok(httparse::Status::Complete((size_line_bytes, size))) => {
+                    (size_line_bytes, usize::try_from(size).map_err(|_| OperationFailure::InvalidHttp)?)
                 }
                 Ok(httparse::Status::Partial) => {
                     self.fill_buffer().await?;
@@ -183,8 +185,8 @@ impl HttpConnection {
                 }
                 Err(_) => return Err(OperationFailure::InvalidHttp),
             };
-            let start = at + line;
-            let end = at + line + size;
+            let start = at + size_line_bytes;
+            let end = start + size;
             // The chunk and its line end. This API sends no trailers, so the last line end is the end of the reply.
             while self.filled_bytes < end + 2 {
                 self.fill_buffer().await?;

@@ -82,6 +82,7 @@ impl<'c> Health<'c> {
         Health { holder, key: key_word(key), grace, host: OnceCell::new(), client }
     }
 
+    /// Reads the instance that has the check of this holder, and the instances of the same service on other hosts.
     pub(super) async fn own_instance(&self) -> anyhow::Result<OwnInstance> {
         // The admin socket may have been missing at the start.
         let client = self.client.recreate();
@@ -127,7 +128,8 @@ impl<'c> Health<'c> {
         })
     }
 
-    /// Returns when another host should run the service. The checks of a service count only while its unit `is_active`.
+    /// Returns when another host should run the service: a rival has precedence, or a standby can take over while this instance is in
+    /// maintenance or has failed for the grace period. The checks of a service count only while its unit `is_active`.
     pub(super) async fn wait_for_handover(&self, is_active: impl Fn() -> bool) -> Handover {
         let mut failing_since: Option<Instant> = None;
         let mut has_worked = false;

@@ -208,7 +208,8 @@ impl HolderUnit {
             return;
         }
         sleep(FIRST_ATTEMPT_TIME).await;
-        if self.control.try_lock().is_err() {
+        let is_running_under_lock = self.control.try_lock().is_err();
+        if is_running_under_lock {
             return;
         }
         if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
@@ -256,6 +257,7 @@ impl HolderUnit {
         outcome
     }
 
+    /// Starts the service, and waits for its end, a signal or a handover. Then stops it, unless systemd is restarting it.
     async fn run_with_lock(
         &self,
         key: &str,
@@ -263,6 +265,7 @@ impl HolderUnit {
         standby: Option<&Standby<'_>>,
         stop: &mut StopSignals,
     ) -> anyhow::Result<ServiceOutcome> {
+        // `None`: the service may take as long to stop as its unit allows.
         let mut kill_at = None;
         let outcome = tokio::select! {
             code = self.start_and_wait(key, environment, standby) => code.map(ServiceOutcome::Exited),
@@ -317,7 +320,7 @@ impl HolderUnit {
     ) -> anyhow::Result<bool> {
         let name = &self.service.name;
         self.service.reset().await?;
-        let lines: String = environment.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
+        let lines: String = environment.iter().map(|(variable, value)| format!("{variable}={value}\n")).collect();
         self.write(ENVIRONMENT_FILE, &lines)?;
         self.write_deadline(HELD_FILE)?;
         if let Some(standby) = standby {
@@ -335,7 +338,8 @@ impl HolderUnit {
         Ok(has_started)
     }
 
-    /// Waits until the service has ended, and returns its exit code.
+    /// Waits until the service has ended, and returns its exit code. Meanwhile it records whether the service is active, and clears the
+    /// failures of a standby as soon as the service has started well.
     async fn wait_for_end(&self, has_started: bool, standby: Option<&Standby<'_>>) -> u8 {
         let name = &self.service.name;
         let mut had_processes = false;

@@ -213,6 +213,7 @@ enum NextStep {
     Wait,
 }
 
+/// Sets up the command or the service, and runs it under the lock, while systemd is notified alongside.
 pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Exit> {
     if args.key.is_empty() {
         return Err(usage_error("the key is empty"));
@@ -257,6 +258,7 @@ pub(crate) async fn run(args: &LockArgs, context: &Context) -> anyhow::Result<Ex
     Ok(if is_stop { Exit::Done } else { ended })
 }
 
+/// Repeats the attempt with the lock until it has a result. A standby retries after every error, and other work at most after an outage.
 async fn run_through_outages(
     invocation: &Invocation<'_>,
     stop: &mut StopSignals,
@@ -272,13 +274,17 @@ async fn run_through_outages(
             Ok(NextStep::Wait) => continue,
             Err(error) => error,
         };
-        let waits = invocation.args.waits_through_outages();
-        match &invocation.standby {
-            _ if waits && error.is::<SessionLost>() => {}
-            // A holder that ended could not report why its host is not a standby.
-            Some(standby) => standby.show_error(&error),
-            None if waits && is_transient(&error) => {}
-            None => return Err(error),
+        let is_session_lost = error.is::<SessionLost>();
+        let is_outage = is_session_lost || is_transient(&error);
+        // A standby keeps running, so that it can report why its host is not ready.
+        let may_retry = invocation.standby.is_some() || (is_outage && invocation.args.waits_through_outages());
+        if !may_retry {
+            return Err(error);
+        }
+        if let Some(standby) = &invocation.standby
+            && !is_session_lost
+        {
+            standby.show_error(&error);
         }
         context.output.warn(&format!("{error:#}; trying again"));
         if timeout(OUTAGE_RETRY_DELAY, stop.recv()).await.is_ok() {
@@ -307,6 +313,7 @@ async fn run_with_session(
     ended
 }
 
+/// Acquires the lock, runs the work, and releases the lock, unless the next process continues the session.
 async fn acquire_and_run(
     invocation: &Invocation<'_>,
     session: &Session<'_>,
@@ -329,12 +336,13 @@ async fn acquire_and_run(
             return Err(precondition_error(format!("{} is locked{holder}; the command was not run", args.key)));
         }
     };
+
     if let Some(standby) = &invocation.standby
         && !start_delay.is_zero()
     {
         let waiting = waiting_text(&held.key, "");
         standby.show_waiting(format!("{waiting}, whose last holder gets {start_delay:?} to stop"));
-        // Without a release, the next holder waits too.
+        // These returns do not release the lock, so that the next holder waits too.
         tokio::select! {
             () = sleep(start_delay) => {}
             loss = session.hold(&held, drop) => return Err(SessionLost(loss.why).into()),
@@ -345,13 +353,16 @@ async fn acquire_and_run(
     if matches!(ended, Ok(NextStep::Restart)) {
         return ended;
     }
+
     let value = released_value(invocation, &held, run, &ended, context);
     if let Some(standby) = &invocation.standby {
         standby.show_waiting_for_any_holder();
     }
     // This happens before the session ends, because a released lock is free at once, without a lock delay.
     let mut release = Box::pin(session.release(&held, &value));
-    if invocation.retries_release() && !matches!(ended, Ok(NextStep::Stop)) {
+    let is_stopping = matches!(ended, Ok(NextStep::Stop));
+    if invocation.retries_release() && !is_stopping {
+        // The release may wait through an outage. After a signal, it only gets the timeout below.
         tokio::select! {
             () = &mut release => return ended,
             () = stop.recv() => {}

@@ -194,7 +194,7 @@ impl<'c> Session<'c> {
 
     /// Keeps a lock until it is lost. `on_deadline` gets each time by which the work has to be gone, unless another one follows.
     pub(super) async fn hold(&self, held: &HeldLock, on_deadline: impl Fn(Uptime)) -> LockLoss {
-        let mut failure = "no response".to_owned();
+        let mut last_failure = "no response".to_owned();
         let mut pause = RENEWAL_INTERVAL;
         loop {
             let trusted_until = self.confirmed_at.get() + self.lease.trust;
@@ -207,14 +207,14 @@ impl<'c> Session<'c> {
             };
             let confirmed = tokio::select! {
                 biased;
-                () = stop_at.sleep_until() => return LockLoss { why: self.describe_silence(&failure), kill_at },
+                () = stop_at.sleep_until() => return LockLoss { why: self.describe_silence(&last_failure), kill_at },
                 confirmed = confirmation => confirmed,
             };
             pause = match confirmed {
                 Ok(None) => RENEWAL_INTERVAL,
                 Ok(Some(loss)) => return LockLoss { kill_at: loss.kill_at.min(kill_at), ..loss },
                 Err(error) => {
-                    failure = format!("{error:#}");
+                    last_failure = format!("{error:#}");
                     self.urgent_client.switch_to_next_server();
                     RETRY_DELAY
                 }
@@ -222,36 +222,38 @@ impl<'c> Session<'c> {
         }
     }
 
-    /// Renews the session, and reads the key, because a session outlives the deletion of its key.
+    /// Renews the session, and reads the key, because a session outlives the deletion of its key. Returns the loss of the lock, or `None`
+    /// if the work may continue. After an error, the state of the lock is unknown.
     async fn confirm(&self, held: &HeldLock) -> anyhow::Result<Option<LockLoss>> {
         let sent = Uptime::now();
-        let exists = self.renew(&self.urgent_client).await?;
+        let session_exists = self.renew(&self.urgent_client).await?;
+        // A job with a period that has outlived its session may lock its unchanged key again.
         let may_resume = held.exclusive_until.is_some() && self.is_overdue();
-        let why = if exists { "its key was released or deleted" } else { "its session has ended" };
-        let loss = LockLoss { why: why.to_owned(), kill_at: sent + self.lease.stop_time };
+        let why = if session_exists { "its key was released or deleted" } else { "its session has ended" };
+        let possible_loss = LockLoss { why: why.to_owned(), kill_at: sent + self.lease.stop_time };
         let entry = match self.read(&held.key).await {
             Ok(entry) => entry,
-            Err(_) if !exists && !may_resume => return Ok(Some(loss)),
+            Err(_) if !session_exists && !may_resume => return Ok(Some(possible_loss)),
             // Reads share a rate limit with other clients, which must not be able to cost this one its lock.
-            Err(error) if exists && error.status().is_some_and(|status| status < 500) => {
+            Err(error) if session_exists && error.status().is_some_and(|status| status < 500) => {
                 self.confirmed_at.set(sent);
                 return Ok(None);
             }
             Err(error) => return Err(error.into()),
         };
-        let Some(entry) = entry else { return Ok(Some(loss)) };
+        let Some(entry) = entry else { return Ok(Some(possible_loss)) };
         match &entry.session {
             Some(holder) if *holder != self.id() => {
                 // The time to stop has passed unnoticed, as on a host whose clocks were paused with it.
                 return Ok(Some(LockLoss { why: format!("session {holder} holds it now"), kill_at: sent }));
             }
-            Some(_) if exists => self.confirmed_at.set(sent),
+            Some(_) if session_exists => self.confirmed_at.set(sent),
             // During the lock delay this fails, and is repeated.
             None if may_resume && entry.value == held.value => {
                 self.renew_or_create().await?;
                 self.lock(&held.key, &held.value, Expected::Unchanged(Some(&entry))).await?;
             }
-            Some(_) | None => return Ok(Some(loss)),
+            Some(_) | None => return Ok(Some(possible_loss)),
         }
         Ok(None)
     }

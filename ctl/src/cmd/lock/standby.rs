@@ -197,11 +197,12 @@ impl<'c> Standby<'c> {
         Instant::now() >= free.open_at
     }
 
-    /// Returns whether this host may try now to lock a key that no session holds.
+    /// Returns whether this host may try now to lock a key that no session holds. Ready hosts go first: a host with a recorded failure or a
+    /// failing check waits until their precedence is over.
     pub(super) async fn may_take(&self, modify_index: u64) -> bool {
-        let is_open = self.is_precedence_over(modify_index);
+        let is_open_to_all = self.is_precedence_over(modify_index);
         if let Some(failure) = self.failures.read() {
-            let may_retry = is_open && failure.is_retry_due(now_ms());
+            let may_retry = is_open_to_all && failure.is_retry_due(now_ms());
             if !may_retry {
                 return false;
             }
@@ -217,7 +218,7 @@ impl<'c> Standby<'c> {
             },
             None => InstanceState::Passing,
         };
-        let is_eligible = state.is_active() || (is_open && state == InstanceState::Failing);
+        let is_eligible = state.is_active() || (is_open_to_all && state == InstanceState::Failing);
         is_eligible && self.service.require_loaded().await.is_ok()
     }
 

@@ -93,6 +93,7 @@ pub(super) async fn run(args: &FinishArgs, context: &Context) -> anyhow::Result<
     Ok(if responses.missing.is_empty() { Exit::Done } else { Exit::PartlyDone })
 }
 
+/// Proposes the finish to all hosts, and prints what they report as still depending on Consul.
 async fn show_dependencies(record: &mut StoredMigrationState, context: &Context) -> anyhow::Result<()> {
     let konsul = &context.client;
     if record.state.step != Step::Switched {
@@ -101,8 +102,9 @@ async fn show_dependencies(record: &mut StoredMigrationState, context: &Context)
             record.state.step.describe()
         )));
     }
-    let running = FinishResponses::read(&record.state, konsul).await?.awaited.into_iter();
-    let older: Vec<String> = running.filter(|(_, it)| it.version < PROTOCOL_VERSION).map(|(name, _)| name).collect();
+    let awaited = FinishResponses::read(&record.state, konsul).await?.awaited;
+    let older: Vec<String> =
+        awaited.into_iter().filter(|(_, host)| host.version < PROTOCOL_VERSION).map(|(name, _)| name).collect();
     if !older.is_empty() {
         return Err(precondition_error(format!(
             "these hosts have an older Konsul: {}. Upgrade it, and run `sudo systemctl enable --now konsul-migrate` there",
@@ -111,7 +113,8 @@ async fn show_dependencies(record: &mut StoredMigrationState, context: &Context)
     }
     request_finish_phase(record, FinishPhase::Proposed { round: record.index }, konsul).await?;
     let mut responses = FinishResponses::wait_for_all(DEPENDENCY_LIST_TIMEOUT, &record.state, context).await?;
-    for name in &record.state.without - &record::joined_hosts(konsul).await? {
+    let left_out_hosts = &record.state.without - &record::joined_hosts(konsul).await?;
+    for name in left_out_hosts {
         responses
             .missing
             .insert(name, "was left out; `migrate prepare` takes it over only until `migrate finish`".into());

@@ -43,9 +43,9 @@ pub(crate) async fn run(migrate: &MigrateCommand, context: &Context) -> anyhow::
     // The environment of an operator usually names Consul.
     let konsul = &Context::new(host::konsul_admin_client(), context.output);
     // A host that has finished has no files of the move, and would count as not prepared.
-    if !matches!(migrate, MigrateCommand::Plan(_) | MigrateCommand::Finish(_) | MigrateCommand::Follow(_))
-        && let Some(state) = record::state_if_reachable(&konsul.client).await
-    {
+    let needs_prepared_host =
+        !matches!(migrate, MigrateCommand::Plan(_) | MigrateCommand::Finish(_) | MigrateCommand::Follow(_));
+    if needs_prepared_host && let Some(state) = record::state_if_reachable(&konsul.client).await {
         if state.is_finished() && matches!(migrate, MigrateCommand::Status) {
             return Box::pin(finish::show_status(&state, konsul)).await;
         }

@@ -225,11 +225,11 @@ fn describe(findings: &[Finding]) -> String {
         let count = count_with_noun(to_u64(losses.lines().len()), "item");
         format!("The migration would lose {count}. `migrate switch` then needs {}.", losses.accept_losses_argument())
     };
-    let groups = groups.iter().filter(|(_, lines)| !lines.is_empty());
-    let groups: String = groups.map(|(heading, lines)| format!("{heading}:\n{lines}\n\n")).collect();
+    let filled_groups = groups.iter().filter(|(_, text)| !text.is_empty());
+    let paragraphs: String = filled_groups.map(|(heading, text)| format!("{heading}:\n{text}\n\n")).collect();
     let copied = count_with_noun(count_with_impact(findings, MigrationImpact::Copied), "item");
     let not_needed = count_with_noun(count_with_impact(findings, MigrationImpact::NotNeeded), "item");
-    format!("Carried over: {copied}. Not needed: {not_needed}. --json lists them.\n\n{groups}{summary}")
+    format!("Carried over: {copied}. Not needed: {not_needed}. --json lists them.\n\n{paragraphs}{summary}")
 }
 
 fn report_lines(findings: &[Finding], impact: MigrationImpact) -> Vec<String> {

@@ -63,16 +63,20 @@ struct PrepareResult {
     token: Option<String>,
 }
 
+/// Checks that this host may form or join the cluster, sets up Konsul, and prints the result. After the switch, a server only prints a join
+/// token, and on a client that was left out, Konsul replaces Consul at once.
 pub(super) async fn run(args: &PrepareArgs, context: &Context) -> anyhow::Result<Exit> {
     let konsul = &context.client;
     system::require_root()?;
     let step = record::state_if_reachable(konsul).await.unwrap_or_default().step;
-    let is_blocked = host::attempt_that_blocked_consul()?.is_some();
+    let is_consul_blocked = host::attempt_that_blocked_consul()?.is_some();
     if step == Step::Switched && args.join.is_none() && ConsulInstallation::load()?.is_server {
         return print_late_join_token(context).await;
-    } else if is_blocked || step.is_transient() {
+    }
+    if is_consul_blocked || step.is_transient() {
         return Err(precondition_error("the switch has begun or is over; see `sudo konsulctl migrate status`"));
     }
+
     let setup = Box::pin(HostSetupPlan::derive()).await?;
     let installation = &setup.installation;
     // Consul has no servers after the switch. Konsul then replaces it at once, so no `switch` follows that could ask.
@@ -89,13 +93,15 @@ pub(super) async fn run(args: &PrepareArgs, context: &Context) -> anyhow::Result
     }
     let consul = installation.consul_client(PortTarget::PortOwner, consul_token(args)?);
     let has_state = is_member && StoredMigrationState::read_with_retry(START_TIMEOUT, konsul).await?.index > 0;
+    // `--token-file` repeats the beginning, which renews the management token.
     let begins_migration = join_token.is_none() && (!has_state || args.token_file.is_some());
     if begins_migration {
         let is_first = !is_member;
         check_may_begin_migration(installation, &consul, is_first).await?;
     }
+
     save_tls_variables()?;
-    let invites = installation.is_server && join_token.is_none();
+    let creates_join_tokens = installation.is_server && join_token.is_none();
     let consul = begins_migration.then_some(consul);
     let mut setup_effects = LiveSetupEffects { setup: &setup, context, join_token, is_member, consul };
     let cluster = LiveCluster { installation, konsul: context };
@@ -106,7 +112,8 @@ pub(super) async fn run(args: &PrepareArgs, context: &Context) -> anyhow::Result
         &installation.base_report(),
     ))
     .await?;
-    let token = if invites { create_join_tokens(installation, konsul).await? } else { None };
+
+    let token = if creates_join_tokens { create_join_tokens(installation, konsul).await? } else { None };
     let prepared = PrepareResult { host: installation.name.clone(), stays_behind: installation.losses.lines(), token };
     let is_late = StoredMigrationState::read_with_retry(START_TIMEOUT, konsul).await?.state.step == Step::Switched;
     if is_late {

@@ -43,14 +43,16 @@ pub(super) fn server_installation() -> anyhow::Result<ConsulInstallation> {
     Ok(host)
 }
 
+/// Prints the state of each host. Before the switch, it adds the losses, and the hosts and differences that Consul shows.
 pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
     let host = server_installation()?;
     let konsul = &context.client;
     let StoredMigrationState { state, .. } = StoredMigrationState::read(konsul).await?;
     let reports = record::reports_of_current_hosts(konsul).await?;
     let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
-    let mut names = record::joined_hosts(konsul).await?;
-    names.extend(nodes.iter().map(|node| &node.name).filter(|name| state.without.contains(*name)).cloned());
+    let mut host_names = record::joined_hosts(konsul).await?;
+    let left_out_hosts = nodes.iter().map(|node| &node.name).filter(|name| state.without.contains(*name));
+    host_names.extend(left_out_hosts.cloned());
     let step = state.step;
     let failure = state.failure.clone();
     let mut status = MigrationStatus {
@@ -70,7 +72,7 @@ pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
         let prepared_hosts: BTreeSet<String> = reports.keys().cloned().collect();
         match Box::pin(compare_with_consul(&host, &state, &prepared_hosts, konsul)).await {
             Ok(Comparison { members, differences }) => {
-                names.extend(members);
+                host_names.extend(members);
                 status.differences = differences;
             }
             Err(error) => {
@@ -78,7 +80,7 @@ pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
             }
         }
     }
-    for name in names {
+    for name in host_names {
         let is_silent = nodes.iter().any(|node| node.name == name && node.silent);
         status.hosts.insert(name.clone(), HostState::from_report(reports.get(&name), is_silent, &state));
     }

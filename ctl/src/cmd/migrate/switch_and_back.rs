@@ -78,6 +78,7 @@ impl SwitchAttemptArgs {
     }
 }
 
+/// Requests the switch, unless an attempt is running or has succeeded, and shows its progress.
 pub(super) async fn switch_to_konsul(args: &SwitchArgs, context: &Context) -> anyhow::Result<Exit> {
     let host = server_installation()?;
     let konsul = &context.client;
@@ -87,15 +88,15 @@ pub(super) async fn switch_to_konsul(args: &SwitchArgs, context: &Context) -> an
         let consul = host.consul_client(PortTarget::PortOwner, record.state.read_management_token(konsul).await?);
         wait_for_leader(&host, &consul).await?;
         let servers = raft::read_servers(&consul).await?;
-        let names = servers.iter().map(|server| server.node.clone()).collect();
-        check_hosts(&mirror::read_member_names(&consul).await?, &names, &options, konsul).await?;
+        let server_names = servers.iter().map(|server| server.node.clone()).collect();
+        check_hosts(&mirror::read_member_names(&consul).await?, &server_names, &options, konsul).await?;
         let leader =
             servers.iter().find(|server| server.leader).ok_or_else(|| precondition_error("Consul has no leader"))?;
         record.state.has_one_server = servers.iter().filter(|server| server.voter).count() == 1;
         if record.state.has_one_server && !options.excluded_hosts.is_empty() {
             return Err(precondition_error(
                 "a single server of Consul cannot be kept from accepting the writes of a host in --without; \
-                              prepare that host, or remove it from Consul",
+                 prepare that host, or remove it from Consul",
             ));
         }
         request_attempt(&mut record, Step::Copying, &leader.node, &options, konsul).await?;
@@ -125,15 +126,16 @@ pub(super) async fn switch_back_to_consul(args: &SwitchBackArgs, context: &Conte
 /// Shows the steps until the attempt is over, and then waits for the hosts to finish.
 async fn watch_attempt(mut state: MigrationState, goal: Step, context: &Context) -> anyhow::Result<Exit> {
     let output = context.output;
-    if state.step.is_transient() && state.step.rollback_step() == goal {
+    let runs_in_other_direction = state.step.is_transient() && state.step.rollback_step() == goal;
+    if runs_in_other_direction {
         return Err(precondition_error(format!(
             "an attempt in the other direction is running: {}",
             state.step.describe()
         )));
     }
-    let was_over = !state.step.is_transient();
-    let has_paused = show_steps(&mut state, context).await?;
-    let losses = if was_over { Losses::default() } else { state.losses.clone() };
+    let was_already_over = !state.step.is_transient();
+    let has_paused_clients = show_steps(&mut state, context).await?;
+    let losses = if was_already_over { Losses::default() } else { state.losses.clone() };
     if !losses.is_empty() {
         let heading = if state.step == goal { "Not carried over, or different" } else { "Would be lost, or differ" };
         output.print_step_result(
@@ -143,19 +145,14 @@ async fn watch_attempt(mut state: MigrationState, goal: Step, context: &Context)
         )?;
     }
     if state.step != goal {
-        let why = state.failure.as_deref().unwrap_or("the attempt has failed");
-        let exit = if has_paused { Exit::Failed } else { Exit::UnmetPrecondition };
-        let outcome = if has_paused && goal == Step::Switched {
-            "Consul restarts, and serves the clients again. Their sessions may have ended.".to_owned()
-        } else {
-            format!("{}, as before.", state.step.describe())
-        };
-        return Err(ExitError::with_code(exit, format!("{why}\n{outcome}")));
+        return Err(failed_attempt_error(&state, goal, has_paused_clients));
     }
     output.print_step_result("decided", &json!({}), || goal.describe().to_owned())?;
     let outcome = AttemptOutcome { stays_behind: losses.lines(), ..wait_for_hosts(&state, context).await };
     let pause = match outcome.pause_ms {
-        Some(pause_ms) if !was_over => format!("; writes paused for up to {:.1?}", Duration::from_millis(pause_ms)),
+        Some(pause_ms) if !was_already_over => {
+            format!("; writes paused for up to {:.1?}", Duration::from_millis(pause_ms))
+        }
         Some(_) | None => String::new(),
     };
     output.print_step_result("done", &outcome, || match outcome.unfinished.as_slice() {
@@ -163,6 +160,18 @@ async fn watch_attempt(mut state: MigrationState, goal: Step, context: &Context)
         names => format!("{} will finish when possible; see `sudo konsulctl migrate status`", names.join(", ")),
     })?;
     Ok(if outcome.unfinished.is_empty() { Exit::Done } else { Exit::PartlyDone })
+}
+
+/// Describes why an attempt has not reached its goal, and which system serves the clients now.
+fn failed_attempt_error(state: &MigrationState, goal: Step, has_paused_clients: bool) -> anyhow::Error {
+    let why = state.failure.as_deref().unwrap_or("the attempt has failed");
+    let exit = if has_paused_clients { Exit::Failed } else { Exit::UnmetPrecondition };
+    let outcome = if has_paused_clients && goal == Step::Switched {
+        "Consul restarts, and serves the clients again. Their sessions may have ended.".to_owned()
+    } else {
+        format!("{}, as before.", state.step.describe())
+    };
+    ExitError::with_code(exit, format!("{why}\n{outcome}"))
 }
 
 /// Prints each step, and updates `state`, until the attempt is over. Returns whether clients had to wait during a step.

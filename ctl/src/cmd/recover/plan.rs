@@ -20,21 +20,21 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
     require_one_history(&survivor, &usable)?;
     let voters: Vec<_> = survivor.members.iter().filter(|member| member.voter).collect();
     let majority = majority(voters.len());
-    let is_there = |id: u64| usable.iter().any(|node| node.node_id == id && node.epoch == survivor.epoch);
-    let there: Vec<&str> =
-        voters.iter().filter(|member| is_there(member.id)).map(|member| member.name.as_str()).collect();
-    if there.len() >= majority {
+    let has_data = |id: u64| usable.iter().any(|node| node.node_id == id && node.epoch == survivor.epoch);
+    let voters_with_data: Vec<&str> =
+        voters.iter().filter(|member| has_data(member.id)).map(|member| member.name.as_str()).collect();
+    if voters_with_data.len() >= majority {
         let text = format!(
             "{} of {} voters still have their data ({}), and {majority} are a majority: no recovery is needed. Start \
              them, and no data is lost",
-            there.len(),
+            voters_with_data.len(),
             voters.len(),
-            there.join(", ")
+            voters_with_data.join(", ")
         );
         return Err(precondition_error(text));
     }
     let missing: Vec<String> =
-        voters.iter().filter(|member| !is_there(member.id)).map(|member| member.name.clone()).collect();
+        voters.iter().filter(|member| !has_data(member.id)).map(|member| member.name.clone()).collect();
     let mut warnings = warnings(&survivor, &nodes, &missing, majority);
     warnings.extend(uninspected_learner_warning(&survivor, &nodes));
     Ok(RecoverPlan {

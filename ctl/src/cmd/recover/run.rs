@@ -51,14 +51,17 @@ enum RemainingWork {
     StartRecoveredNode(String),
 }
 
+/// Plans while the node still runs, so that a refusal does not stop it. Then stops the node, plans again with its data, and recovers it. A
+/// node that was running is started again if the second plan is refused or interrupted.
 pub(super) async fn run(run: &RecoverRunArgs, context: &Context) -> anyhow::Result<Exit> {
     let output = context.output;
     // The plan names the members that do not answer.
     context.has_printed_reachability.set(true);
     run.node.check_readable()?;
-    let stopped = run.node.inspect_if_stopped()?;
-    let mut earlier = None;
-    if stopped.is_none() {
+    let stopped_node = run.node.inspect_if_stopped()?;
+    let is_running = stopped_node.is_none();
+    let mut earlier_survey = None;
+    if is_running {
         if !run.risks.allow_ending_majority {
             // The override is not named, because here it would end a cluster that works.
             check_recovery_needed(context, "").await?;
@@ -72,15 +75,16 @@ pub(super) async fn run(run: &RecoverRunArgs, context: &Context) -> anyhow::Resu
                 if run.dry_run {
                     return run.show_plan(&work, output);
                 }
-                earlier = Some(survey);
+                earlier_survey = Some(survey);
             }
             None => {
                 output.note("Note: the node of this host did not report its status, so it is stopped to read its data")
             }
         }
     }
-    let mut halted = run.service.halt(stopped.is_none(), output)?;
-    let decided = halted.run_step(|| run.plan_for_stopped_node(stopped, earlier, output)).await;
+
+    let mut halted = run.service.halt(is_running, output)?;
+    let decided = halted.run_step(|| run.plan_for_stopped_node(stopped_node, earlier_survey, output)).await;
     // An interruption takes precedence over the decision.
     if let Err(interruption) = halted.check_signals().await {
         return Err(halted.restart_after_error(interruption));
@@ -193,6 +197,7 @@ impl RecoverRunArgs {
         here: &StoppedNode,
         ask: impl FnOnce() -> anyhow::Result<PreRecoverySurvey>,
     ) -> anyhow::Result<RemainingWork> {
+        // `--allow-two-clusters` accepts a node that its cluster has left behind.
         let left_behind = if self.risks.allow_two_clusters { None } else { here.left_behind.clone() };
         let here = &StoppedNode { left_behind, ..here.clone() };
         let is_alone = matches!(here.members.as_slice(), [only] if only.id == here.node_id);
@@ -221,9 +226,10 @@ impl RecoverRunArgs {
             check_space(&survey)?;
         } else {
             self.check_dead_are_confirmed(&plan, &survey)?;
-            let is_read = |name: &str| plan.nodes.iter().any(|node| node.name == name);
-            self.risks
-                .check_no_member_stopped(&survey, |name| is_read(name) || self.dead.iter().any(|dead| dead == name))?;
+            let is_accounted_for = |member: &str| {
+                plan.nodes.iter().any(|node| node.name == member) || self.dead.iter().any(|dead| dead == member)
+            };
+            self.risks.check_no_member_stopped(&survey, is_accounted_for)?;
         }
         Ok(RemainingWork::BecomeOnlyVoter(Box::new(plan)))
     }

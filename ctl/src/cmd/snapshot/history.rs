@@ -260,21 +260,24 @@ struct ChangedKey {
     change: &'static str,
 }
 
+/// Prints the keys that differ between two points in time, and suggests a command for exactly the earlier state.
 pub(super) async fn diff(args: &DiffArgs, context: &Context) -> anyhow::Result<Exit> {
     let PastKeys { keys: before, exact_command, .. } =
         args.past_state.keys_at(&args.past_state.at, &args.prefix, context).await?;
     let later = TimeOrIndexArgs { at: Some(args.and), at_index: None };
     let after = args.past_state.keys_at(&later, &args.prefix, context).await?.keys;
-    let gone = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key, "deleted"));
-    let rest = after.iter().filter_map(|(key, now)| match before.get(key) {
+    let deleted = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key, "deleted"));
+    let created_or_changed = after.iter().filter_map(|(key, now)| match before.get(key) {
         None => Some((key, "created")),
         Some(then) if then != now => Some((key, "changed")),
         Some(_) => None,
     });
-    let mut changes: Vec<(&Vec<u8>, &str)> = gone.chain(rest).collect();
+    let mut changes: Vec<(&Vec<u8>, &str)> = deleted.chain(created_or_changed).collect();
     changes.sort_unstable();
-    // `get` takes any other prefix for one key.
-    if args.prefix.is_empty() || args.prefix.ends_with('/') || before.keys().eq([args.prefix.as_bytes()]) {
+    // `get` takes a prefix that does not end with a slash for one key.
+    let get_selects_same_keys =
+        args.prefix.is_empty() || args.prefix.ends_with('/') || before.keys().eq([args.prefix.as_bytes()]);
+    if get_selects_same_keys {
         exact_command.diff_as_get(&args.prefix).with("--restore").suggest(WRITE_BACK, context);
     } else {
         exact_command.suggest("To compare exactly this earlier state again", context);

@@ -72,14 +72,15 @@ impl PruneArgs {
         Ok(Some(chosen.to_owned()))
     }
 
-    /// Shows what a history has in the destination, and asks before all of it is removed.
+    /// Shows what a history has in the destination, and asks before all of it is removed. `own` is the history of the answering node, which
+    /// must be another one.
     async fn confirm_removal(&self, removed: &History, own: Option<&History>, context: &Context) -> anyhow::Result<()> {
         let id = &removed.cluster_id;
-        let is_of_others = match own {
+        let is_other_history = match own {
             Some(own) => own.cluster_id != *id || removed.epoch.is_some_and(|epoch| !own.contains(id, epoch)),
             None => false,
         };
-        if !is_of_others {
+        if !is_other_history {
             let other = if removed.epoch.is_some() { "another cluster or epoch" } else { "another cluster" };
             let text = format!("only a node of {other} can remove the backups of {id}; nothing was removed");
             return Err(precondition_error(text));
@@ -114,6 +115,7 @@ impl PruneArgs {
     }
 }
 
+/// Applies the retention policy to the files of one cluster, or with `--remove-all` removes all of them.
 pub(super) async fn run(args: &PruneArgs, context: &Context) -> anyhow::Result<Exit> {
     let PruneArgs { destination, remove_all, scheduled, dry_run, .. } = args;
     let keep = args.keep.options();
@@ -136,7 +138,7 @@ pub(super) async fn run(args: &PruneArgs, context: &Context) -> anyhow::Result<E
         Err(_) => None,
     };
     let chosen = args.choose_cluster(own.as_ref().map(|own| own.cluster_id.as_str()), context).await?;
-    let fates = match (chosen, &own) {
+    let decisions = match (chosen, &own) {
         (None, _) => Vec::new(),
         (Some(cluster_id), _) if *remove_all => {
             let removed = History { cluster_id, epoch: args.of_epoch };
@@ -148,7 +150,7 @@ pub(super) async fn run(args: &PruneArgs, context: &Context) -> anyhow::Result<E
         }
         (Some(id), _) => apply_retention(destination, &History::all_epochs(&id), keep, None, *dry_run, context).await?,
     };
-    context.output.print_result(&fates, || describe(&fates, *dry_run))
+    context.output.print_result(&decisions, || describe(&decisions, *dry_run))
 }
 
 /// Applies the rules to the history of the answering node, and keeps the archives by which its jobs recognize the destination.

@@ -89,6 +89,7 @@ impl RestoreArgs {
     }
 }
 
+/// Restores a single archive, or else the state that it builds from the archives and the log of a backup destination.
 pub(crate) async fn run(restore: RestoreArgs, context: &Context) -> anyhow::Result<Exit> {
     let point_in_time = restore.point_in_time.options();
     let decryption_key = restore.decryption_key.options();
@@ -238,27 +239,27 @@ pub(super) async fn verify_and_preview(
             "Restore the backup of index {index}? It replaces all keys of the cluster at {server}."
         )));
     }
-    let would = Box::pin(send_full_archive(readable, RestoreOptions { dry_run: true, ..how }, context)).await?;
+    let preview = Box::pin(send_full_archive(readable, RestoreOptions { dry_run: true, ..how }, context)).await?;
     if !how.dry_run {
         if !how.yes {
-            context.output.note(&summary::describe(&would));
+            context.output.note(&summary::describe(&preview));
         }
         return Ok(Some(format!(
             "Restore the backup from {} ({})? It replaces the {} at {server} and releases all locks.",
-            in_minutes(&would.archive.created),
-            count_with_noun(would.keys, "key"),
-            count_with_noun(would.keys_before, "current key")
+            in_minutes(&preview.archive.created),
+            count_with_noun(preview.keys, "key"),
+            count_with_noun(preview.keys_before, "current key")
         )));
     }
-    context.output.print_result(&would, || {
-        let left_out = omitted_keys_note(would.keys_left_out);
-        let summary = summary::describe(&would);
+    context.output.print_result(&preview, || {
+        let left_out = omitted_keys_note(preview.keys_left_out);
+        let summary = summary::describe(&preview);
         format!(
             "{}\n{}{left_out}; nothing was changed\nCluster: {}, at index {}\n{summary}",
-            describe_archive(&would.archive),
-            describe_replacement(would.keys_before, would.keys),
-            would.cluster_id,
-            would.index
+            describe_archive(&preview.archive),
+            describe_replacement(preview.keys_before, preview.keys),
+            preview.cluster_id,
+            preview.index
         )
     })?;
     Ok(None)

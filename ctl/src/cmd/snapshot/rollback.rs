@@ -78,12 +78,14 @@ struct ConfirmationArgs {
     cluster: Option<String>,
 }
 
+/// Verifies the wanted state, saves the current one, replaces it, and compares the nodes. A dry run ends after the verification.
 pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Result<Exit> {
     let cluster_id = rollback.check_preconditions(context).await?;
     let archive = rollback.choose_archive(&cluster_id, context).await?;
     let RollbackArgs { dry_run, allow_cluster_change, allow_datacenter_change, .. } = rollback;
     let how = RestoreOptions { yes: !dry_run, dry_run, allow_cluster_change, allow_datacenter_change };
-    // Before the backup, which would become the newest archive and make the corrected command ambiguous.
+    let is_newest_archive = rollback.archive.is_none();
+    // The verification comes before the backup, which would become the newest archive and make the corrected command ambiguous.
     let state = Box::pin(rollback.build_state(how, context)).await?;
     let fetched;
     let readable = match &state {
@@ -98,13 +100,14 @@ pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Re
         match exact {
             Some(exact) => suggest_confirmed(exact, context),
             // The newest archive may be another one by then.
-            None if rollback.archive.is_none() => {
+            None if is_newest_archive => {
                 suggest_confirmed(ExactCommand::of_process().with(&archive.to_string()), context)
             }
             None => {}
         }
         return Ok(Exit::Done);
     }
+
     let backup = if rollback.no_backup { "without a backup of it" } else { "after a backup of it" };
     context.output.note(&format!("Replacing the state of cluster {cluster_id} by {archive}, {backup}"));
     if !rollback.no_backup {
@@ -114,7 +117,7 @@ pub(super) async fn run(rollback: RollbackArgs, context: &Context) -> anyhow::Re
     if let Some(exact) = &exact {
         exact.suggest_if_failed(&restored, context);
     }
-    if restored.is_err() && rollback.archive.is_none() && !rollback.no_backup {
+    if restored.is_err() && is_newest_archive && !rollback.no_backup {
         let text = format!(
             "to try again, specify the archive {archive}, because the newest one is now the backup of the current state"
         );
@@ -183,7 +186,8 @@ impl RollbackArgs {
         Ok(Some(state))
     }
 
-    /// Returns the archive after the cluster has accepted it in a dry run.
+    /// Returns the archive after the cluster has accepted it in a dry run. An archive that the user has not named is also checked against
+    /// the backups of a predecessor cluster, and if it fails the verification, the error suggests an older one.
     async fn verified_archive(
         &self,
         archive: &BackupLocation,
@@ -236,20 +240,20 @@ impl RollbackArgs {
         let from = &self.from;
         recognition::warn_unless_recognized(from, context).await;
         let files = listing::archives_and_segments(from, context.output).await?;
-        let mut kept = ClusterBackups::for_cluster(files, cluster_id, now_ms());
+        let mut backups = ClusterBackups::for_cluster(files, cluster_id, now_ms());
         if let Some(live) = Box::pin(LiveClusterInfo::fetch(context)).await
             && let Some(epoch) = live.epoch
         {
-            kept.retain_history_of(epoch);
+            backups.retain_history_of(epoch);
         }
-        if let Err(doubt) = kept.retain_history_for(RestoreTarget::Latest) {
+        if let Err(doubt) = backups.retain_history_for(RestoreTarget::Latest) {
             return Err(precondition_error(format!("{doubt}; specify an archive of `konsulctl snapshot list {from}`")));
         }
-        let Some(newest) = kept.base_archives(RestoreTarget::Latest).next() else {
+        let Some(newest) = backups.base_archives(RestoreTarget::Latest).next() else {
             return Err(precondition_error(format!("{from} contains no archive of cluster {cluster_id}; specify one")));
         };
         if newest.is_before_rollback() {
-            let earlier = kept.base_archives(RestoreTarget::Latest).find(|archive| !archive.is_before_rollback());
+            let earlier = backups.base_archives(RestoreTarget::Latest).find(|archive| !archive.is_before_rollback());
             let earlier = earlier.map(|archive| format!(", or {} for the backup before it", archive.file));
             return Err(precondition_error(format!(
                 "the newest archive is the state before an earlier rollback; nothing was changed. Specify {} to undo \

@@ -192,7 +192,7 @@ impl<'a> RollingUpgrade<'a> {
         self.context.output.print_step_result(step, &event, || format!("{}: {detail}", node.name))
     }
 
-    /// Upgrades one node. An error ends the whole upgrade.
+    /// Upgrades one node, and rolls it back if that fails. An error ends the whole upgrade, also after a successful rollback.
     async fn upgrade_node(&mut self, turn: &NodeUpgrade) -> anyhow::Result<()> {
         let node = &turn.node;
         self.report_step("turn", node, "upgrading")?;

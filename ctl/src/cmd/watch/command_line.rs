@@ -17,6 +17,14 @@ struct Word {
     unquoted: String,
 }
 
+impl Word {
+    /// Adds a quoted character. `None` stands for a quote, which adds no text.
+    fn push_quoted(&mut self, character: Option<char>) {
+        self.text.extend(character);
+        self.unquoted.push(QUOTED_MARK);
+    }
+}
+
 /// Returns the command that gives `line` to a shell, if `arguments` are the words of that line and it has an operator of the shell.
 pub(super) fn shell_command(line: &str, arguments: &[OsString]) -> Option<Vec<OsString>> {
     let words = split(line);
@@ -40,21 +48,22 @@ fn split(line: &str) -> Vec<Word> {
     let mut characters = line.chars();
     while let (Some(character), Some(word)) = (characters.next(), words.last_mut()) {
         match (character, quote) {
-            (' ' | '\t' | '\n' | '\r', None) => {
-                words.push(Word::default());
-                continue;
+            (' ' | '\t' | '\n' | '\r', None) => words.push(Word::default()),
+            ('\\', _) => word.push_quoted(characters.next()),
+            ('\'' | '"', None) => {
+                quote = Some(character);
+                word.push_quoted(None);
             }
-            ('\\', _) => word.text.extend(characters.next()),
-            ('\'' | '"', None) => quote = Some(character),
-            (_, Some(open)) if character == open => quote = None,
-            (_, Some(_)) => word.text.push(character),
+            (_, Some(open)) if character == open => {
+                quote = None;
+                word.push_quoted(None);
+            }
+            (_, Some(_)) => word.push_quoted(Some(character)),
             (_, None) => {
                 word.text.push(character);
                 word.unquoted.push(character);
-                continue;
             }
         }
-        word.unquoted.push(QUOTED_MARK);
     }
     words.retain(|word| !word.unquoted.is_empty());
     words

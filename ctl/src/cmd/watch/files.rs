@@ -111,7 +111,7 @@ impl<'c> FileUpdater<'c> {
             FileUpdater { prefix, directory, lock: None, lock_paths: BTreeSet::new(), is_command_due: true };
         if let Some(service) = &args.one_at_a_time {
             let lock = RolloutLock::new(service, context).await?;
-            // Otherwise each start of the watch would restart the application.
+            // The command is due only if a rollout is unfinished, so that a start of the watch does not restart the application.
             updater.is_command_due = lock.is_held().await?;
             updater.lock = Some(lock);
         }
@@ -202,6 +202,8 @@ impl<'c> FileUpdater<'c> {
         }
     }
 
+    /// Takes the rollout lock, applies the newest state, and releases the lock when that is safe. A signal ends the waits before and after
+    /// the command.
     async fn update_under_lock(
         &mut self,
         lock: &RolloutLock<'_>,
@@ -212,10 +214,9 @@ impl<'c> FileUpdater<'c> {
             return Ok(Outcome::Stopped);
         };
         let (held, body) = taken?;
-        let was_due = self.is_command_due;
         let has_changed = self.files(&body).is_ok_and(|files| !self.has_settings(&files));
+        let needs_recovery = self.is_command_due || has_changed;
         let outcome = self.write_and_run(body, feed.index(), handler).await?;
-        let needs_recovery = was_due || has_changed;
         let finish = self.finish_under_lock(outcome, needs_recovery, lock, held, feed);
         let Some(outcome) = handler.unless_stopped(finish).await else { return Ok(Outcome::Stopped) };
         let outcome = outcome?;
@@ -249,6 +250,7 @@ impl<'c> FileUpdater<'c> {
         Ok(outcome)
     }
 
+    /// Writes the files, and runs the command if the settings have changed, or if it has not succeeded for them yet.
     async fn write_and_run(
         &mut self,
         body: OptionalBody,

@@ -76,21 +76,22 @@ async fn run_command(
     stop: &mut StopSignals,
 ) -> anyhow::Result<ChildOutcome> {
     let mut child = spawn_with_state(command, state, index)?;
-    let mut stopped: Option<Instant> = None;
+    let mut sigterm_at: Option<Instant> = None;
     loop {
-        let kill_at = stopped.map_or_else(Instant::now, |stopped| stopped + SIGTERM_GRACE_PERIOD);
+        // The time is not used before the command has been terminated.
+        let kill_at = sigterm_at.map_or_else(Instant::now, |at| at + SIGTERM_GRACE_PERIOD);
         tokio::select! {
             status = child.wait() => {
                 let code = child_exit_code(status?);
-                return Ok(if stopped.is_some() { ChildOutcome::StoppedByParent } else { ChildOutcome::Exited(code) });
+                return Ok(if sigterm_at.is_some() { ChildOutcome::StoppedByParent } else { ChildOutcome::Exited(code) });
             }
-            () = stop.recv(), if stopped.is_none() => {
+            () = stop.recv(), if sigterm_at.is_none() => {
                 // An error means that the command has just ended.
                 let _ = kill_process(child.pid(), Signal::TERM);
-                stopped = Some(Instant::now());
+                sigterm_at = Some(Instant::now());
             }
             // The command is killed when `child` is dropped.
-            () = sleep_until(kill_at), if stopped.is_some() => return Ok(ChildOutcome::StoppedByParent),
+            () = sleep_until(kill_at), if sigterm_at.is_some() => return Ok(ChildOutcome::StoppedByParent),
         }
     }
 }

@@ -214,7 +214,8 @@ pub(crate) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<
     follow(feed, updater, handler, runs, context).await
 }
 
-/// Gives each state to the files or to the command, until the watch is asked to end.
+/// Gives each state to the files or to the command, until the watch is asked to end. A state that has failed is retried with a growing
+/// delay, unless a change comes first.
 async fn follow(
     mut feed: ChangeFeed<'_>,
     mut updater: Option<FileUpdater<'_>>,
@@ -225,18 +226,18 @@ async fn follow(
     let first = read_first(&mut feed, updater.as_mut(), runs.once, context);
     let Some(first) = handler.unless_stopped(Box::pin(first)).await else { return Ok(Exit::Done) };
     let mut body = first?.swap_remove(0);
-    let mut handled: Option<OptionalBody> = None;
-    let mut retry = RETRY_DELAY_MIN;
+    let mut last_handled: Option<OptionalBody> = None;
+    let mut retry_delay = RETRY_DELAY_MIN;
     loop {
         let outcome = match &mut updater {
             Some(updater) => Box::pin(updater.update(body, &mut feed, &mut handler)).await?,
-            None if handled.as_ref() == Some(&body) => Outcome::Handled,
+            None if last_handled.as_ref() == Some(&body) => Outcome::Handled,
             None => {
-                handled = Some(body.clone());
+                last_handled = Some(body.clone());
                 handler.run(body, feed.index()).await?
             }
         };
-        let pause = match outcome {
+        let retry_after = match outcome {
             Outcome::Stopped => return Ok(Exit::Done),
             Outcome::Handled if runs.once => return Ok(Exit::Done),
             Outcome::Failed(code) if runs.once => return Ok(Exit::ChildCode(code)),
@@ -248,25 +249,25 @@ async fn follow(
             Outcome::Superseded => Some(Duration::ZERO),
             Outcome::Failed(code) => {
                 let why = format!("{} ended with code {code}", handler.command[0].to_string_lossy());
-                context.output.note(&format!("{why}; it runs again in {retry:?}"));
+                context.output.note(&format!("{why}; it runs again in {retry_delay:?}"));
                 unit_status::report_unapplied(&why, context);
-                Some(retry)
+                Some(retry_delay)
             }
             Outcome::Refused(why) => {
                 context.output.error(&format!("{why:#}; the directory stays as it is"));
                 // The reason may name keys, and clients without the permission to read them see the check of the unit.
                 unit_status::report_unapplied("the files cannot be written; the journal has the reason", context);
-                Some(retry)
+                Some(retry_delay)
             }
         };
-        if pause.is_some() {
+        if retry_after.is_some() {
             // The same state has to be handled again.
-            handled = None;
-            retry = (retry * 2).min(RETRY_DELAY_MAX);
+            last_handled = None;
+            retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
         } else {
-            retry = RETRY_DELAY_MIN;
+            retry_delay = RETRY_DELAY_MIN;
         }
-        let next = read_next(&mut feed, updater.as_mut(), pause, runs.settle);
+        let next = read_next(&mut feed, updater.as_mut(), retry_after, runs.settle);
         let Some(bodies) = handler.unless_stopped(next).await else { return Ok(Exit::Done) };
         body = bodies?.swap_remove(0);
     }

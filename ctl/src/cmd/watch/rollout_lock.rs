@@ -53,23 +53,20 @@ impl Wait {
 /// `unhindered_for`: how long nothing has kept the active instance from doing so.
 fn wait_of_standby(host: &str, service: &str, instances: &[Instance], unhindered_for: Duration) -> Option<Wait> {
     let (own, others): (Vec<_>, Vec<_>) = instances.iter().partition(|it| it.node.node.eq_ignore_ascii_case(host));
-    // A maintenance must not hide that.
+    // Each check is judged by itself, so that a maintenance does not hide that an instance is passive.
     let is_passive = |it: &&Instance| it.checks.iter().any(|check| InstanceState::of([check]).is_passive());
-    if own.is_empty() || others.is_empty() || !own.iter().all(is_passive) {
+    let is_standby = !own.is_empty() && own.iter().all(is_passive);
+    if !is_standby || others.is_empty() {
         return None;
     }
     let is_ready = own.iter().any(|it| InstanceState::of(&it.checks).works());
     let has_active_instance = has_active(others);
-    let text = if is_ready {
-        if has_active_instance && unhindered_for >= PRECEDENCE_TIME {
-            return None;
-        }
-        format!("the active instance of {service} goes first")
-    } else if has_active_instance {
-        format!("the active instance of {service} goes first, when this host is a ready standby")
-    } else {
-        // The change may be the correction.
-        return None;
+    let text = match (is_ready, has_active_instance) {
+        (true, true) if unhindered_for >= PRECEDENCE_TIME => return None,
+        (true, _) => format!("the active instance of {service} goes first"),
+        (false, true) => format!("the active instance of {service} goes first, when this host is a ready standby"),
+        // No instance is active, and the change may be the correction.
+        (false, false) => return None,
     };
     Some(Wait { text, normal_duration: RECOVERY_TIME })
 }
@@ -166,7 +163,8 @@ impl<'c> RolloutLock<'c> {
         }
     }
 
-    /// `was_held`: an earlier change has not recovered, and this one may correct it.
+    /// Requests the lock if nothing is in the way. The next pass of the loop checks that again, and releases the lock if an obstacle has
+    /// appeared. `was_held`: an earlier change has not recovered, and this one may correct it.
     async fn try_take(&self, has_files: bool, was_held: bool) -> anyhow::Result<Attempt> {
         let RolloutLock { service, key, host, client, .. } = self;
         loop {
@@ -174,9 +172,9 @@ impl<'c> RolloutLock<'c> {
                 Some((record, index)) if record.host == *host => {
                     Some(HeldLock { index, working_before: record.working })
                 }
-                Some((RolloutRecord { host, .. }, _)) => {
+                Some((RolloutRecord { host: holder, .. }, _)) => {
                     self.hindered_at.set(Instant::now());
-                    let obstacle = Obstacle::Rollout(Rollout { key: key.clone(), host });
+                    let obstacle = Obstacle::Rollout(Rollout { key: key.clone(), host: holder });
                     return Ok(Attempt::Blocked(Wait::of(&obstacle, service)));
                 }
                 None => None,
@@ -193,17 +191,18 @@ impl<'c> RolloutLock<'c> {
             if obstacle.is_some() || !has_active(&listed) {
                 self.hindered_at.set(Instant::now());
             }
-            let obstacle = match obstacle {
-                None if has_files => wait_of_standby(host, service, &listed, self.hindered_at.get().elapsed()),
-                obstacle => obstacle,
+            let wait = if obstacle.is_none() && has_files {
+                wait_of_standby(host, service, &listed, self.hindered_at.get().elapsed())
+            } else {
+                obstacle
             };
-            match (held, obstacle) {
+            match (held, wait) {
                 (Some(held), None) => return Ok(Attempt::Taken(held)),
-                (Some(held), Some(obstacle)) => {
+                (Some(held), Some(wait)) => {
                     self.release(held).await?;
-                    return Ok(Attempt::Blocked(obstacle));
+                    return Ok(Attempt::Blocked(wait));
                 }
-                (None, Some(obstacle)) => return Ok(Attempt::Blocked(obstacle)),
+                (None, Some(wait)) => return Ok(Attempt::Blocked(wait)),
                 // The next read shows which host has won.
                 (None, None) => self.request_lock(&instances, has_files).await?,
             }
@@ -231,7 +230,7 @@ impl<'c> RolloutLock<'c> {
         if held.working_before == 0 {
             return Ok(());
         }
-        let before = Baseline { state: InstanceState::Warning, host_count: held.working_before, cluster_count: None };
+        let baseline = Baseline { state: InstanceState::Warning, host_count: held.working_before, cluster_count: None };
         let restarted = Instant::now();
         let mut working_since: Option<Instant> = None;
         let mut has_noted = false;
@@ -240,7 +239,7 @@ impl<'c> RolloutLock<'c> {
             own.retain(|instance| instance.node.node.eq_ignore_ascii_case(&self.host));
             let facts: Vec<_> = own.iter().map(InstanceFacts::from).collect();
             working_since =
-                if before.is_met(&self.host, &facts) { working_since.or(Some(Instant::now())) } else { None };
+                if baseline.is_met(&self.host, &facts) { working_since.or(Some(Instant::now())) } else { None };
             match working_since {
                 None if restarted.elapsed() >= RECOVERY_TIME => {
                     let state = if own.is_empty() { "has no instance on this host" } else { "does not work with it" };
@@ -248,7 +247,7 @@ impl<'c> RolloutLock<'c> {
                 }
                 // A reload may take effect only after the next probe, so each check gets to run once more.
                 Some(since) if since.elapsed() >= longest_check_interval(&own) + SETTLE_TIME => {
-                    if before.is_met(&self.host, &self.facts_since_restart(&own, restarted).await?) {
+                    if baseline.is_met(&self.host, &self.facts_since_restart(&own, restarted).await?) {
                         return Ok(());
                     }
                     if !has_noted {

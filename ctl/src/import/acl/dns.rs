@@ -18,7 +18,8 @@ const DNS_RULE_KINDS: [&str; 4] = ["node", "node_prefix", "service", "service_pr
 /// By host: the accessor of the token with which its agent answers DNS queries; `None`: the anonymous token.
 pub(crate) type DnsTokenByHost = BTreeMap<String, Option<String>>;
 
-/// Adds the role, unless the anonymous token is equal to it. Returns a loss unless all hosts had the same permissions.
+/// Adds a role with all that DNS could read on any host, unless the anonymous token has exactly these rules. Returns a loss if that widens
+/// the permissions of a host.
 pub(super) fn add_role(inventory: &mut AclInventory, tokens: &DnsTokenByHost) -> Option<String> {
     if tokens.is_empty() {
         return None;

@@ -66,15 +66,15 @@ impl AclMirror {
         }
         let destination = DestinationState::read(&konsul.client).await?;
         let plan = plan::plan(&source, &destination, now_ms());
-        let left = self.write(plan.items, konsul).await?;
-        // An earlier copy of such a token would keep permissions that it has lost.
+        let left_behind = self.write(plan.items, konsul).await?;
+        // The earlier copy of a token that stays behind is deleted, because it would keep permissions that the token has lost.
         for (accessor, token) in destination.tokens_by_accessor {
-            if accessor != ANONYMOUS_TOKEN_ID && left.iter().any(|line| line.starts_with(&format!("token {accessor}:")))
-            {
+            let stays_behind = left_behind.iter().any(|line| line.starts_with(&format!("token {accessor}:")));
+            if stays_behind && accessor != ANONYMOUS_TOKEN_ID {
                 delete(&TOKEN_KIND, &token, &konsul.client).await?;
             }
         }
-        Ok(left.into_iter().chain(dns_loss).collect())
+        Ok(left_behind.into_iter().chain(dns_loss).collect())
     }
 
     /// Copies Konsul's access control. Consul keeps the objects that could not come along. Returns what stays behind.

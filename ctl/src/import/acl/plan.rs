@@ -240,14 +240,16 @@ impl Planner<'_> {
         }
     }
 
+    /// Plans the copy of a token, and of a policy for its legacy rules. A token that the destination has is replaced, and a new one gets
+    /// the original credentials.
     fn add_token(&mut self, token: &Value, now_ms: u64) {
         let accessor = str_field(token, "AccessorID");
         let what = item_name(ObjectType::Token, token);
-        let is_known = accessor == ANONYMOUS_TOKEN_ID || self.destination.token(accessor).is_some();
+        let exists_in_destination = accessor == ANONYMOUS_TOKEN_ID || self.destination.token(accessor).is_some();
         if parse_rfc3339(str_field(token, "ExpirationTime")).is_some_and(|end_ms| end_ms <= now_ms) {
             return self.add(what, ImportDecision::NotNeeded("it has expired".to_owned()));
         }
-        if !is_known && str_field(token, "SecretID") == HIDDEN_SECRET {
+        if !exists_in_destination && str_field(token, "SecretID") == HIDDEN_SECRET {
             let why = "the other cluster does not reveal its secret; give its client a new token";
             return self.add(what, ImportDecision::NotCopied(why.to_owned()));
         }
@@ -261,7 +263,7 @@ impl Planner<'_> {
         if accessor == ANONYMOUS_TOKEN_ID {
             self.keep_anonymous_policies(&mut object.body);
         }
-        if is_known {
+        if exists_in_destination {
             object.replaced_accessor = Some(accessor.to_owned());
         } else {
             for field_name in CREDENTIAL_FIELDS.into_iter().filter(|field_name| !token[field_name].is_null()) {

@@ -25,6 +25,8 @@ pub(super) struct WriteBackPlan<'c> {
     pub(super) writes: Vec<PlanItem<AclObject>>,
 }
 
+/// Plans the deletions and writes that bring Consul to the state of Konsul. An object that Konsul lacks is deleted only if the switch had
+/// copied it.
 pub(super) async fn plan_write_back(
     consul: &AclInventory,
     mut konsul: AclInventory,
@@ -33,19 +35,22 @@ pub(super) async fn plan_write_back(
     let version = ImporterVersion::detect(consul, &konsul);
     let offered =
         if version == ImporterVersion::Release040 { consul.clone() } else { consul.clone().with_plain_policies() };
-    let items = predict_decisions(&offered, version).await?.into_iter();
-    let uncopied_item_names =
-        &items.filter(|item| matches!(item.decision, ImportDecision::NotCopied(_))).map(|item| item.label).collect();
+    let predictions = predict_decisions(&offered, version).await?.into_iter();
+    let uncopied = predictions.filter(|item| matches!(item.decision, ImportDecision::NotCopied(_)));
+    let uncopied_item_names = &uncopied.map(|item| item.label).collect::<BTreeSet<String>>();
+
+    // Konsul's objects get back the form that they have in Consul.
     dns::remove_role(&mut konsul);
     for policy in &mut konsul.policies {
         policy["Rules"] = mesh_rules::uncomment(str_field(policy, "Rules")).into();
     }
     konsul.binding_rules = WriteBackPlanner { consul, konsul: &konsul, uncopied_item_names }.binding_rules();
+
     let mut changes = WriteBackPlan { deletions: Vec::new(), writes: Vec::new() };
     for surplus in objects_to_delete(&konsul, consul) {
         let label = item_name(surplus.object_type, surplus.object);
         let method = &surplus.object["AuthMethod"];
-        let came_along = if surplus.object_type == ObjectType::BindingRule {
+        let was_copied = if surplus.object_type == ObjectType::BindingRule {
             let is_supported = offered
                 .binding_rules
                 .iter()
@@ -56,7 +61,7 @@ pub(super) async fn plan_write_back(
         } else {
             !uncopied_item_names.contains(&label)
         };
-        if !came_along {
+        if !was_copied {
             continue;
         }
         if let Some(reason) = reason_to_keep(&surplus) {
@@ -67,6 +72,7 @@ pub(super) async fn plan_write_back(
             changes.deletions.push(surplus);
         }
     }
+
     let destination = without_links_to_deleted_policies(consul, &changes.deletions);
     let items = plan(&konsul, &destination, now_ms).items;
     changes.writes.extend(WriteBackPlanner { consul, konsul: &konsul, uncopied_item_names }.changed_items(items));
@@ -138,21 +144,25 @@ impl WriteBackPlanner<'_> {
         if originals.is_empty() { vec![rule.clone()] } else { originals }
     }
 
+    /// Completes each object with what only Consul has, and drops the writes that would change nothing, or would replace an object that the
+    /// switch could not copy.
     fn changed_items(&self, items: Vec<PlanItem<AclObject>>) -> Vec<PlanItem<AclObject>> {
         let originals = self.consul_objects_by_name();
         let mut reduced = Vec::new();
         for PlanItem { label, mut decision } in items {
             if let ImportDecision::Copied(object) = &mut decision {
                 let original = originals.get(&label).copied().unwrap_or(&Value::Null);
-                for template in self.restore_fields(object, original) {
+                let absent_templates = self.restore_fields(object, original);
+                for template in absent_templates {
                     let reason = "Konsul lacks this templated policy; Consul keeps it";
                     reduced.push(PlanItem::not_copied(format!("{template} of {label}"), reason));
                 }
                 // The rules of a legacy token are not among the fields that are compared.
                 let is_legacy = self.consul.legacy_rules_by_accessor.contains_key(str_field(original, "AccessorID"));
-                if !original.is_null() && !is_legacy && is_same_object(object.object_type, &object.body, original) {
+                let exists_in_consul = !original.is_null();
+                if exists_in_consul && !is_legacy && is_same_object(object.object_type, &object.body, original) {
                     decision = ImportDecision::NotNeeded("it has not changed".to_owned());
-                } else if !original.is_null() && self.uncopied_item_names.contains(&label) {
+                } else if exists_in_consul && self.uncopied_item_names.contains(&label) {
                     decision = ImportDecision::NotCopied("Consul keeps its own, which could not be copied".to_owned());
                 }
             }
@@ -196,7 +206,8 @@ impl WriteBackPlanner<'_> {
             !self.consul.templates.contains_key(&name) || self.policy_in_konsul(&name).is_none()
         };
         let mut links: Vec<Value> = array_field(original, TEMPLATES_FIELD).iter().filter(is_absent).cloned().collect();
-        let absent = links.iter().map(|link| str_field(link, "TemplateName").to_owned()).collect();
+        let absent_templates = links.iter().map(|link| str_field(link, "TemplateName").to_owned()).collect();
+        // A link to a policy that stands for a template becomes a link to that template again.
         if let Some(Value::Array(policies)) = object.body.get_mut("Policies") {
             for policy in std::mem::take(policies) {
                 match self.template_of_policy(str_field(&policy, "Name")) {
@@ -208,7 +219,7 @@ impl WriteBackPlanner<'_> {
         if !links.is_empty() {
             object.body[TEMPLATES_FIELD] = links.into();
         }
-        absent
+        absent_templates
     }
 }
 

@@ -109,6 +109,15 @@ fn compared_properties(host: &CatalogHost) -> BTreeMap<String, String> {
     facts
 }
 
+/// Changes the parts of a host that Consul's catalog would not keep.
+fn adapt_to_consul(host: &mut CatalogHost) {
+    host.rename_liveness_check();
+    // Consul 1.8 would refuse the host for it.
+    if let Some(node) = host.node.as_object_mut() {
+        node.remove("Locality");
+    }
+}
+
 /// Copies in one direction. A second pass writes only the hosts that have changed since the first one.
 pub(crate) struct CatalogMirror {
     target: TargetSystem,
@@ -141,28 +150,24 @@ impl CatalogMirror {
         Ok(hosts.into_iter().map(|host| (host.name().to_ascii_lowercase(), host)).collect())
     }
 
+    /// Writes each external host of the source that has changed since the last pass, and deregisters those that the source lacks.
     async fn copy_hosts(&mut self, from: &Client, to: &Client, report: &mut OmissionReport) -> anyhow::Result<()> {
-        let mut existing = self.external_hosts(to).await?;
+        let mut unmatched = self.external_hosts(to).await?;
         for (name, mut host) in self.external_hosts(from).await? {
             // The switch names these as losses of the mesh.
             host.retain_services(|service| !is_mesh_service(service));
-            // No agent runs the checks of a member that does not move.
-            let is_member = host.checks.iter().any(|check| check["CheckID"] == LIVENESS_CHECK_ID);
-            let source_system = if self.target == TargetSystem::Konsul { "Consul" } else { "Konsul" };
-            let mark = if is_member { Some(source_system) } else { None };
+            let mark = self.origin_mark(&host);
             if self.target == TargetSystem::Consul {
-                host.rename_liveness_check();
-                // Consul 1.8 would refuse the host for it.
-                if let Some(node) = host.node.as_object_mut() {
-                    node.remove("Locality");
-                }
+                adapt_to_consul(&mut host);
             }
-            let before = existing.remove(&name);
-            for id in host.restore_passwords(before.as_ref()) {
+            let before = unmatched.remove(&name);
+            let checks_without_password = host.restore_passwords(before.as_ref());
+            for id in checks_without_password {
                 let what = format!("the definition of the check {id} on {}", host.name());
                 report.record_not_copied(&what, "Konsul does not return the password in its URL");
             }
-            if before.is_some() && self.written_hosts.get(&name) == Some(&host) {
+            let is_up_to_date = before.is_some() && self.written_hosts.get(&name) == Some(&host);
+            if is_up_to_date {
                 continue;
             }
             let mut registrations = host.registrations(mark);
@@ -183,10 +188,17 @@ impl CatalogMirror {
             }
             self.written_hosts.insert(name, host);
         }
-        for gone in existing.values() {
+        for gone in unmatched.values() {
             deregister(&json!({ "Node": gone.name() }), to).await?;
         }
         Ok(())
+    }
+
+    /// Returns the system that the copy of a member names as its origin, because no agent runs the checks of a member that does not move.
+    fn origin_mark(&self, host: &CatalogHost) -> Option<&'static str> {
+        let is_member = host.checks.iter().any(|check| check["CheckID"] == LIVENESS_CHECK_ID);
+        let source_system = if self.target == TargetSystem::Konsul { "Consul" } else { "Konsul" };
+        if is_member { Some(source_system) } else { None }
     }
 
     async fn copy_queries(&self, from: &Client, to: &Client, report: &mut OmissionReport) -> anyhow::Result<()> {
@@ -228,13 +240,13 @@ impl CatalogMirror {
     ) -> anyhow::Result<()> {
         let mut query = query.clone();
         if let Some(known) = known {
+            if self.target == TargetSystem::Consul {
+                query = write_back::with_former_failover(known, &query);
+            }
             let needs_write = match self.target {
                 // Konsul hides the token of a query, so a changed one would look the same.
                 TargetSystem::Konsul => !str_field(&query, "Token").is_empty() || !is_same_query(known, &query),
-                TargetSystem::Consul => {
-                    query = write_back::with_former_failover(known, &query);
-                    write_back::should_write_query(known, &query, report)
-                }
+                TargetSystem::Consul => write_back::should_write_query(known, &query, report),
             };
             if !needs_write {
                 return Ok(());

@@ -126,6 +126,7 @@ impl<'c> Importer<'c> {
         Ok(index)
     }
 
+    /// Imports once: writes the hosts and queries of the source, and removes the imported hosts that the source no longer has.
     pub(crate) async fn sync(&mut self) -> anyhow::Result<ImportSummary> {
         let reading = || format!("read the other cluster {} (--token-file sets the token for it)", self.source_address);
         let source = CatalogInventory::read(&self.source).await.with_context(reading)?;
@@ -140,11 +141,11 @@ impl<'c> Importer<'c> {
         let here = self.read_destination(nodes, joined.as_ref(), &source.nodes).await?;
         let Plan { items, name_conflicts } = plan::plan(&source, &here);
         let mut imported = ImportSummary { kept: name_conflicts, ..ImportSummary::default() };
-        let mut gone = here.imported_hosts.clone();
+        let mut unmatched_hosts = here.imported_hosts.clone();
         for PlanItem { label, decision } in items {
             match imported.report.record_decision(&label, decision) {
                 Some(DiscoveryObject::Host { source_name, copy }) => {
-                    let is_known = gone.remove(&copy.name().to_ascii_lowercase());
+                    let is_known = unmatched_hosts.remove(&copy.name().to_ascii_lowercase());
                     imported.count_host(source_name, &copy);
                     self.write_host(copy, is_known).await?;
                 }
@@ -156,8 +157,8 @@ impl<'c> Importer<'c> {
                 None => {}
             }
         }
-        for name in gone {
-            let name = str_field(&here.nodes[&name], "Node").to_owned();
+        for lower_case_name in unmatched_hosts {
+            let name = str_field(&here.nodes[&lower_case_name], "Node").to_owned();
             self.deregister(&json!({ "Node": name })).await?;
             self.written_hosts.remove(&name);
             imported.removed.push(name);
@@ -166,26 +167,28 @@ impl<'c> Importer<'c> {
         Ok(imported)
     }
 
+    /// Reads what the plan needs to know about the receiving cluster, which has these `nodes`.
     async fn read_destination(
         &self,
         nodes: NodesByName,
         joined: Option<&BTreeSet<String>>,
-        there: &NodesByName,
+        source_nodes: &NodesByName,
     ) -> anyhow::Result<DestinationState> {
         let client = &self.context.client;
         let has_joined = |name: &String| joined.is_some_and(|joined| joined.contains(name));
-        let imported_hosts =
-            nodes.iter().filter(|(name, node)| is_imported(node, &self.source_address) && !has_joined(name));
-        let imported_hosts: BTreeSet<String> = imported_hosts.map(|(name, _)| name.clone()).collect();
-        let shared = nodes.iter().filter(|(name, _)| there.contains_key(*name) && !imported_hosts.contains(*name));
-        let namesakes =
-            inventory::read_hosts(shared.map(|(_, node)| str_field(node, "Node").to_owned()).collect(), client).await?;
-        let entry =
+        let imported = nodes.iter().filter(|(name, node)| is_imported(node, &self.source_address) && !has_joined(name));
+        let imported_hosts: BTreeSet<String> = imported.map(|(name, _)| name.clone()).collect();
+        let in_both =
+            nodes.iter().filter(|(name, _)| source_nodes.contains_key(*name) && !imported_hosts.contains(*name));
+        let same_name_hosts =
+            inventory::read_hosts(in_both.map(|(_, node)| str_field(node, "Node").to_owned()).collect(), client)
+                .await?;
+        let name_and_own_rows =
             |host: &CatalogHost| (host.name().to_ascii_lowercase(), host.without_imported(&self.source_address));
         Ok(DestinationState {
             datacenter: Datacenters::read(client).await?.local,
             is_consul: joined.is_none(),
-            same_name_hosts: namesakes.iter().map(entry).collect(),
+            same_name_hosts: same_name_hosts.iter().map(name_and_own_rows).collect(),
             queries: client.list("/v1/query").await?,
             nodes,
             imported_hosts,

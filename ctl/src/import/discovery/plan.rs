@@ -51,6 +51,8 @@ pub(super) struct Plan {
     pub(super) name_conflicts: Vec<String>,
 }
 
+/// Returns the verdicts on the settings, hosts and queries of the source. A host whose name is taken here gets a suffix, and stays behind
+/// if that name is taken too.
 pub(super) fn plan(source: &CatalogInventory, here: &DestinationState) -> Plan {
     let mut plan = Plan { items: plan_settings(source, here), name_conflicts: Vec::new() };
     let is_taken = |name: &str| {
@@ -61,7 +63,8 @@ pub(super) fn plan(source: &CatalogInventory, here: &DestinationState) -> Plan {
         let original = host.name();
         let label = format!("host {original}");
         let name = if is_taken(original) { format!("{original}{NAME_CONFLICT_SUFFIX}") } else { original.to_owned() };
-        if name != original && (is_taken(&name) || source.nodes.contains_key(&name.to_ascii_lowercase())) {
+        let is_renamed = name != original;
+        if is_renamed && (is_taken(&name) || source.nodes.contains_key(&name.to_ascii_lowercase())) {
             plan.items.push(PlanItem::not_copied(label, format!("this name and {name} are already in use")));
             plan.name_conflicts.push(original.to_owned());
             continue;

@@ -48,28 +48,32 @@ pub(crate) async fn send_all(
 ) -> anyhow::Result<u64> {
     let in_flight_max = usize::try_from(options.concurrent_batches).context("--in-flight")?;
     let mut under_way: FuturesOrdered<LocalBoxFuture<'_, anyhow::Result<usize>>> = FuturesOrdered::new();
-    let mut keys: VecDeque<HashSet<Vec<u8>>> = VecDeque::new();
+    let mut keys_under_way: VecDeque<HashSet<Vec<u8>>> = VecDeque::new();
     let mut confirmed = skipped;
     loop {
         let batch = batches.next().transpose()?.unwrap_or_default();
+        let is_end_of_file = batch.is_empty();
         let batch_keys: HashSet<Vec<u8>> = batch.iter().map(|write| write.key.clone()).collect();
-        while let Some(oldest) = keys.front() {
-            let must_wait = batch.is_empty() || keys.iter().any(|keys| !keys.is_disjoint(&batch_keys));
-            if !must_wait && keys.len() < in_flight_max {
+        // Earlier batches are confirmed, oldest first, until this one may be sent. At the end of the file, all of them are.
+        while let Some(oldest) = keys_under_way.front() {
+            let must_wait = is_end_of_file
+                || keys_under_way.iter().any(|keys| !keys.is_disjoint(&batch_keys))
+                || keys_under_way.len() >= in_flight_max;
+            if !must_wait {
                 break;
             }
             let expected = oldest.len();
             let written = under_way.next().await.with_context(|| format!("a batch of {expected} keys was lost"))??;
-            keys.pop_front();
+            keys_under_way.pop_front();
             confirmed += to_u64(written);
             if let Some(state) = state {
                 state.record_confirmed(confirmed)?;
             }
         }
-        if batch.is_empty() {
+        if is_end_of_file {
             return Ok(confirmed);
         }
-        keys.push_back(batch_keys);
+        keys_under_way.push_back(batch_keys);
         under_way.push_back(send_batch(batch, options.retry_timeout, context).boxed_local());
     }
 }

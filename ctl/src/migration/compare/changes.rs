@@ -31,6 +31,7 @@ impl<'s> PostCopyChangeDetector<'s> {
         Self { scope, is_changed_by_service: BTreeMap::new(), acl_lists: None }
     }
 
+    /// Returns whether a client has changed the token or the subject of the request since the copy.
     pub(super) async fn explains_difference(
         &mut self,
         content: &RequestKind,

@@ -92,10 +92,12 @@ impl Lookup {
         Ok(self.summarize_reply(&Message::from_vec(&reply)?))
     }
 
+    /// Reduces a reply to what both systems have to agree on: its status, and for records of the own domain, the TTL and, over TCP, the
+    /// data.
     fn summarize_reply(&self, reply: &Message) -> ResponseSummary {
         let records: Vec<_> = reply.answers.iter().filter(|record| record.record_type() == self.kind).collect();
         let is_alias = reply.answers.iter().any(|record| record.record_type() == RecordType::CNAME);
-        let mut observation = match reply.metadata.response_code {
+        let mut summary = match reply.metadata.response_code {
             // The alias is that of a random instance.
             ResponseCode::NoError if is_alias => return ResponseSummary::with_status("an alias"),
             ResponseCode::NoError if records.is_empty() => return ResponseSummary::with_status("no record"),
@@ -106,18 +108,18 @@ impl Lookup {
             code => return ResponseSummary::with_status(format!("{code:?}").to_uppercase()),
         };
         if self.target == LookupTarget::OutsideDomain {
-            return observation;
+            return summary;
         }
         if let Some(first) = records.first() {
-            observation.description_by_item.insert(TTL_ITEM_LABEL.to_owned(), format!("{} s", first.ttl));
+            summary.description_by_item.insert(TTL_ITEM_LABEL.to_owned(), format!("{} s", first.ttl));
         }
         if self.is_tcp && records.len() <= COMPARED_RECORDS_MAX {
-            observation.add_items(records.iter().map(|record| match &record.data {
+            summary.add_items(records.iter().map(|record| match &record.data {
                 RData::SRV(service) => format!("port {}", service.port),
                 address => address.to_string(),
             }));
         }
-        observation
+        summary
     }
 }
 

@@ -75,6 +75,7 @@ impl HttpProbe {
         }
     }
 
+    /// Reduces a response to what both systems have to agree on: its status, and the items that this probe compares.
     fn summarize_response(
         &self,
         status: StatusCode,
@@ -86,7 +87,7 @@ impl HttpProbe {
         if status != StatusCode::OK && !is_absent {
             return Ok(ResponseSummary::with_status(format!("status {}", status.as_u16())));
         }
-        let mut seen = ResponseSummary::with_status("served");
+        let mut summary = ResponseSummary::with_status("served");
         let json = || serde_json::from_slice::<Value>(body);
         match self {
             Self::StatusCodeOnly(_) | Self::ProxiedHostName | Self::WithoutCertificate | Self::Prefix(_) => {}
@@ -94,30 +95,32 @@ impl HttpProbe {
                 let added = headers
                     .keys()
                     .filter(|name| !BUILTIN_HEADER_PREFIXES.iter().any(|prefix| name.as_str().starts_with(prefix)));
-                seen.add_items(added.map(|name| format!("the header {name}")));
+                summary.add_items(added.map(|name| format!("the header {name}")));
             }
-            Self::Services => seen.add_items(json()?.as_object().into_iter().flatten().map(|(name, _)| name.clone())),
-            Self::Instances(_) => seen.add_items(json()?.as_array().into_iter().flatten().map(describe_instance)),
+            Self::Services => {
+                summary.add_items(json()?.as_object().into_iter().flatten().map(|(name, _)| name.clone()))
+            }
+            Self::Instances(_) => summary.add_items(json()?.as_array().into_iter().flatten().map(describe_instance)),
             Self::OwnNode(_) => {
                 if json()?["Node"]["Address"].is_string() {
-                    seen.add_items(["the host".to_owned()]);
+                    summary.add_items(["the host".to_owned()]);
                 }
             }
             Self::Key(_) if is_absent => {}
             Self::Key(_) => {
                 let entry = &json()?[0];
-                seen.add_items(["the key".to_owned()]);
-                seen.sensitive_content = Some(format!("{} {}", entry["Flags"], str_field(entry, "Value")));
+                summary.add_items(["the key".to_owned()]);
+                summary.sensitive_content = Some(format!("{} {}", entry["Flags"], str_field(entry, "Value")));
             }
             Self::Permissions(requested) => {
                 let verdicts: Vec<Value> = serde_json::from_slice(body)?;
                 for (permission, verdict) in requested.iter().zip(verdicts) {
                     let verdict = if verdict["Allow"] == true { "allowed" } else { "denied" };
-                    seen.description_by_item.insert(permission.to_string(), verdict.to_owned());
+                    summary.description_by_item.insert(permission.to_string(), verdict.to_owned());
                 }
             }
         }
-        Ok(seen)
+        Ok(summary)
     }
 }
 

@@ -45,6 +45,8 @@ struct Comparison<'s> {
     explained_mismatch_count: usize,
 }
 
+/// Sends each request once, repeats those whose responses differ, and returns the lasting differences as losses. A timeout also counts as
+/// a loss.
 pub(super) async fn run(scope: &ComparisonScope<'_>) -> anyhow::Result<Losses> {
     let began = Instant::now();
     let Ok(requests) = timeout(FIRST_ROUND_TIMEOUT, Box::pin(requests::requests_for_host(scope))).await else {
@@ -58,7 +60,7 @@ pub(super) async fn run(scope: &ComparisonScope<'_>) -> anyhow::Result<Losses> {
         explained_mismatch_count: 0,
     };
     let mut losses = Losses::default();
-    let mut findings = Vec::new();
+    let mut mismatches = Vec::new();
     for (sent, request) in requests.iter().enumerate() {
         if began.elapsed() > FIRST_ROUND_TIMEOUT {
             losses = out_of_time(&format!(
@@ -68,12 +70,12 @@ pub(super) async fn run(scope: &ComparisonScope<'_>) -> anyhow::Result<Losses> {
             ));
             break;
         }
-        findings.extend(comparison.compare_request(request).await);
+        mismatches.extend(comparison.compare_request(request).await);
     }
-    if timeout_at(began + TOTAL_TIMEOUT, Box::pin(comparison.recheck_mismatches(&mut findings))).await.is_err() {
+    if timeout_at(began + TOTAL_TIMEOUT, Box::pin(comparison.recheck_mismatches(&mut mismatches))).await.is_err() {
         losses.merge(&out_of_time("to confirm that the differences last"));
     }
-    for Mismatch { request, kind, differences } in &findings {
+    for Mismatch { request, kind, differences } in &mismatches {
         let words: Vec<String> = differences.iter().take(DIFFERENCES_PER_LINE_MAX).map(Difference::describe).collect();
         let rest = if differences.len() > words.len() { "; and more" } else { "" };
         losses.add(*kind, [format!("{request}: {}{rest}", words.join("; "))]);
@@ -84,7 +86,7 @@ pub(super) async fn run(scope: &ComparisonScope<'_>) -> anyhow::Result<Losses> {
     tracing::info!(
         "of {} requests, {} differ, and {} were not compared because their subject changed after the copy",
         requests.len(),
-        findings.len(),
+        mismatches.len(),
         comparison.explained_mismatch_count
     );
     Ok(losses)
@@ -115,7 +117,8 @@ async fn send_and_summarize(
 }
 
 impl Comparison<'_> {
-    /// Sends one request at a time, because all hosts do so at once, beside the clients.
+    /// Returns how the responses of both systems differ, if they do. Sends one request at a time, because all hosts do so at once, beside
+    /// the clients.
     async fn compare_request<'r>(&mut self, request: &'r ComparedRequest<'r>) -> Option<Mismatch<'r>> {
         let ComparedRequest { listener, kind: content } = request;
         let (consul, konsul) = tokio::join!(

@@ -172,6 +172,7 @@ impl ObjectNames {
         reads
     }
 
+    /// Returns lookups over UDP and TCP for some fixed names, and for samples of `count` services and prepared queries.
     fn dns_lookups(&self, scope: &ComparisonScope<'_>, domain: &str, count: usize) -> Vec<Lookup> {
         let mut subjects =
             vec![LookupTarget::OwnNode(scope.name.to_owned()), LookupTarget::Service(SERVER_SERVICE_NAME.to_owned())];
@@ -188,7 +189,7 @@ impl ObjectNames {
         let mut lookups = Vec::new();
         for (target, kind) in questions {
             for is_tcp in [false, true] {
-                // The addresses of an answer over UDP are not compared.
+                // A random part of the addresses cannot be compared. The lookup over UDP stays, because its addresses are never compared.
                 let is_random = scope.dns.limits_addresses && is_tcp && kind == RecordType::A;
                 let lookup = Lookup { target: target.clone(), domain: domain.to_owned(), kind, is_tcp };
                 if lookup.is_valid() && !is_random {
@@ -217,28 +218,32 @@ fn caller_requests(
     reads.into_iter().map(move |read| ComparedRequest { listener, kind: RequestKind::Http(read, Rc::clone(&caller)) })
 }
 
+/// Returns the HTTP requests without a token and with the default token, then the DNS lookups, and on the coordinator the requests with
+/// every token.
 pub(super) async fn requests_for_host<'s>(scope: &'s ComparisonScope<'_>) -> anyhow::Result<Vec<ComparedRequest<'s>>> {
     let names = ObjectNames::read(scope).await?;
     let mut requests = Vec::new();
     let mut reads = names.http_reads(scope.name);
-    let default = Box::pin(read_default_token(&scope.consul)).await?;
+    let default_token = Box::pin(read_default_token(&scope.consul)).await?;
     let mut accessor = None;
     if scope.has_access_control {
         reads.extend(permission_checks(names.permissions_to_check()));
-        accessor = Some(default.as_ref().map_or(ANONYMOUS_TOKEN_ID, |token| str_field(token, "AccessorID")).to_owned());
+        accessor =
+            Some(default_token.as_ref().map_or(ANONYMOUS_TOKEN_ID, |token| str_field(token, "AccessorID")).to_owned());
     }
     let caller =
         |words: &str, secret| ImitatedClient { description: words.to_owned(), secret, accessor: accessor.clone() };
     for listener in &scope.http_listeners {
-        let mut all = [&[HttpProbe::ResponseHeaders, HttpProbe::ProxiedHostName], &reads[..]].concat();
+        let mut probes = [&[HttpProbe::ResponseHeaders, HttpProbe::ProxiedHostName], &reads[..]].concat();
         if listener.consul.is_encrypted {
-            all.push(HttpProbe::WithoutCertificate);
+            probes.push(HttpProbe::WithoutCertificate);
         }
-        requests.extend(caller_requests(caller("without a token", None), all, listener));
-        if let Some(secret) = default.as_ref().map(|token| str_field(token, "SecretID").to_owned()) {
+        requests.extend(caller_requests(caller("without a token", None), probes, listener));
+        if let Some(secret) = default_token.as_ref().map(|token| str_field(token, "SecretID").to_owned()) {
             requests.extend(caller_requests(caller("with the default token", Some(secret)), reads.clone(), listener));
         }
     }
+
     // The coordinator looks up every name, but only for the first listener and domain.
     let mut count = if scope.is_coordinator { usize::MAX } else { SAMPLE_SIZE_MAX };
     for listener in &scope.dns.listeners {
@@ -249,6 +254,7 @@ pub(super) async fn requests_for_host<'s>(scope: &'s ComparisonScope<'_>) -> any
                 .extend(lookups.into_iter().map(|lookup| ComparedRequest { listener, kind: RequestKind::Dns(lookup) }));
         }
     }
+
     if scope.is_coordinator
         && scope.has_access_control
         && let Some(listener) = scope.http_listeners.first()
@@ -258,29 +264,30 @@ pub(super) async fn requests_for_host<'s>(scope: &'s ComparisonScope<'_>) -> any
     Ok(requests)
 }
 
+/// Returns, for each token, checks of the permissions that its rules mention. A sample of the tokens also sends the reads.
 async fn requests_for_all_tokens<'s>(
     scope: &ComparisonScope<'_>,
     names: &ObjectNames,
     listener: &'s ListenerPair,
 ) -> anyhow::Result<Vec<ComparedRequest<'s>>> {
     let lists = AclLists::read(&scope.consul).await?;
-    let mut of_policies = BTreeMap::new();
+    let mut permissions_by_policy = BTreeMap::new();
     for id in lists.policies.keys() {
         let policy = get_or_null(&scope.consul, Path::of_object("/v1/acl/policy/", id)).await?;
-        of_policies.insert(id.as_str(), Permission::from_rules(str_field(&policy, "Rules")));
+        permissions_by_policy.insert(id.as_str(), Permission::from_rules(str_field(&policy, "Rules")));
     }
-    let reading: BTreeSet<&String> = sample_evenly(lists.tokens.keys(), SAMPLE_READER_TOKENS_MAX).collect();
+    let reader_tokens: BTreeSet<&String> = sample_evenly(lists.tokens.keys(), SAMPLE_READER_TOKENS_MAX).collect();
     let mut requests = Vec::new();
     for accessor in lists.tokens.keys().filter(|accessor| !accessor.is_empty()) {
         let token = get_or_null(&scope.consul, Path::of_object("/v1/acl/token/", accessor)).await?;
         let Some(secret) = token["SecretID"].as_str() else { continue };
         let mentioned = lists
-            .relevant_permissions(accessor, &of_policies)
+            .relevant_permissions(accessor, &permissions_by_policy)
             .into_iter()
             .chain(Permission::from_rules(str_field(&token, "Rules")));
         let mut permissions: BTreeSet<_> = mentioned.take(PERMISSIONS_PER_TOKEN_MAX).collect();
         let mut reads = Vec::new();
-        if reading.contains(accessor) {
+        if reader_tokens.contains(accessor) {
             permissions.extend(names.permissions_to_check());
             reads = names.http_reads(scope.name);
         }

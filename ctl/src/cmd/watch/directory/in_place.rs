@@ -53,6 +53,7 @@ pub(super) fn update(store: &Store, before: Option<&FileTree>, change: &Change<'
     ensure!(!is_reserved, "a key needs the name {STORE_NAME}, which --in-place reserves; rename or delete that key");
     let empty = FileTree { dir: store.base.try_clone()?, paths: BTreeSet::new() };
     let before = before.unwrap_or(&empty);
+    // This fails if an entry that the watch has not written is in the way.
     before.foreign_entries(change.files)?;
 
     for (number, path) in change.outdated.iter().enumerate() {

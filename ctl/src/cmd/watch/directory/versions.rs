@@ -57,7 +57,8 @@ pub(super) fn linked_tree(store: &Store, link: &OsStr) -> io::Result<Option<File
     Ok(Some(FileTree { dir, paths: read_list(&store.dir, &list_name(&version))? }))
 }
 
-/// Links a new version. A task in `removals` removes the previous one later.
+/// Links a new version, and moves the entries that the watch has not written into it. A task in `removals` removes the previous version
+/// later.
 pub(super) fn replace(
     store: &Store,
     link: &OsStr,
@@ -70,9 +71,10 @@ pub(super) fn replace(
         None => Vec::new(),
     };
     let replaced = linked_version(&store.base, link);
-    let (version, dir) = create_version(&store.dir)?;
-    let filled = fill_version(store, &version, &dir, before, change).map_err(anyhow::Error::from);
+    let (version, new_dir) = create_version(&store.dir)?;
+    let filled = fill_version(store, &version, &new_dir, before, change).map_err(anyhow::Error::from);
     if let Err(error) = filled.and_then(|()| switch_link(store, link, &version)) {
+        // The link may have been switched before the error, and then its version has to stay.
         let is_linked = linked_version(&store.base, link).as_ref() == Some(&version);
         if !is_linked {
             remove_version(&store.dir, &version);
@@ -82,6 +84,7 @@ pub(super) fn replace(
     let Some(before) = before else { return Ok(()) };
     let Some(replaced) = replaced else { return Ok(()) };
     let store_dir = Arc::clone(&store.dir);
+    // This drops the results of finished removals.
     while removals.try_join_next().is_some() {}
     removals.spawn(async move {
         tokio::time::sleep(REPLACED_VERSION_GRACE_PERIOD).await;
@@ -89,7 +92,7 @@ pub(super) fn replace(
     });
     for entry in foreign {
         let (directory, name) = split(&entry);
-        move_into(&before.dir.open_dir(directory)?, name, &dir, &entry)?;
+        move_into(&before.dir.open_dir(directory)?, name, &new_dir, &entry)?;
     }
     Ok(())
 }
