@@ -317,6 +317,8 @@ impl AclGuard {
         self.0.as_ref().is_some_and(|enforcement| enforcement.has_filtered_results.load(Ordering::Relaxed))
     }
 
+    /// Allows the request if the permissions of the token pass `is_allowed`. In watch mode, a refusal is only recorded, and the request is
+    /// allowed.
     fn authorize(
         &self,
         is_allowed: impl Fn(&Permissions) -> bool,
@@ -326,6 +328,7 @@ impl AclGuard {
         if is_allowed(&token.permissions) {
             return Ok(());
         }
+        // The refusal names the policy of the link if that lacks the permission, and otherwise the token.
         let accessor = match link_policy {
             Some(policy) if !is_allowed(&policy.permissions) => policy.accessor,
             Some(_) | None => token.accessor,

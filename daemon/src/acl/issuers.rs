@@ -109,6 +109,8 @@ impl IssuerKeyCache {
         self.get_or_fetch_keys(&method.key_source, None).await.map(drop)
     }
 
+    /// Returns the keys of an issuer. Cached keys are fetched again if they are old or lack the key `id`, but at most once per
+    /// [`FETCH_INTERVAL_MIN`]. If the fetch fails, they stay in use up to the age [`STALE_KEYS_AGE_MAX`].
     async fn get_or_fetch_keys(&self, source: &KeySource, id: Option<&str>) -> Result<Arc<PublicKeys>, KeyFetchError> {
         let url = match source {
             KeySource::Inline(keys) => return Ok(Arc::new(keys.clone())),

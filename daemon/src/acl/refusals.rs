@@ -153,6 +153,8 @@ struct RefusalTable {
 }
 
 impl RefusalTable {
+    /// Counts occurrences of a refusal: in an entry that covers it, or in a new entry for a prefix that has too many, or else in a new
+    /// entry of its own.
     fn add(&mut self, refusal: Refusal, new: Occurrences) {
         // An entry for the refusal itself, or for a prefix that contains it, counts the new occurrences.
         let mut next = Some(refusal.clone());

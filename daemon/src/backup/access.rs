@@ -30,7 +30,8 @@ pub enum AclRestorePlan {
 }
 
 impl AclRestorePlan {
-    /// Decides for an archive of this cluster or of another one.
+    /// Decides what a restore does with the access control of an archive. It is restored only from the archive of another cluster
+    /// (`is_of_other`), and only if this cluster (`here`) has none.
     pub fn decide(archive: &View, here: &View, is_of_other: bool, now_ms: u64) -> Result<AclRestorePlan, StateError> {
         let mode = archive.acl_mode()?;
         if !is_of_other || !has_access_control(archive)? {
@@ -151,16 +152,17 @@ impl Proposal for EncodedCommand {
     }
 }
 
-/// Returns the changes that build the access control of an archive. Each step depends on the one before it.
+/// Returns the changes that build the access control of an archive, in three steps: policies, roles and auth methods; then binding rules,
+/// tokens and settings; then the mode. Each step depends on the one before it.
 fn acl_restore_steps(archive: &View) -> Result<[Vec<EncodedCommand>; 3], StateError> {
-    let mut rules = Vec::new();
-    let mut holders = Vec::new();
-    rules.extend(archive.acl_policies()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Policy(row.value))));
-    rules.extend(archive.acl_roles()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Role(row.value))));
-    rules.extend(
+    let mut definitions = Vec::new();
+    let mut dependents = Vec::new();
+    definitions.extend(archive.acl_policies()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Policy(row.value))));
+    definitions.extend(archive.acl_roles()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::Role(row.value))));
+    definitions.extend(
         archive.acl_auth_methods()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::AuthMethod(row.value))),
     );
-    holders.extend(
+    dependents.extend(
         archive.acl_binding_rules()?.into_iter().map(|row| EncodedCommand::of(&AclWrite::BindingRule(row.value))),
     );
     let mut anonymous = AclToken {
@@ -174,18 +176,18 @@ fn acl_restore_steps(archive: &View) -> Result<[Vec<EncodedCommand>; 3], StateEr
             anonymous = token;
         } else {
             // The key that could open the sealed copy of the secret is lost with the old cluster's CA.
-            holders.push(EncodedCommand::of(&AclWrite::Token(AclToken { sealed_secret: &[], ..token })));
+            dependents.push(EncodedCommand::of(&AclWrite::Token(AclToken { sealed_secret: &[], ..token })));
         }
     }
     if archive.is_local_admin_only()? {
-        holders.push(EncodedCommand::of(&AclWrite::LocalAdminOnly(true)));
+        dependents.push(EncodedCommand::of(&AclWrite::LocalAdminOnly(true)));
     }
     if archive.acl_needs_list_level()? {
-        holders.push(EncodedCommand::of(&AclWrite::RequireListLevel(true)));
+        dependents.push(EncodedCommand::of(&AclWrite::RequireListLevel(true)));
     }
     // This is the last step, and a single log entry: after it, no client can create the first token by bootstrapping.
     let enable = EncodedCommand::of(&EnableAcl { mode: archive.acl_mode()?, token: anonymous });
-    Ok([rules, holders, vec![enable]])
+    Ok([definitions, dependents, vec![enable]])
 }
 
 /// Returns the cluster version that the restore of this access control needs.

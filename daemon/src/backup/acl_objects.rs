@@ -123,7 +123,8 @@ pub struct AclSelection {
 }
 
 impl AclSelection {
-    /// Selects the objects with these names, as in [`AclDifference::object`].
+    /// Selects the objects with these names, as in [`AclDifference::object`]. Objects that are the same in the cluster are left out. An
+    /// object that links to a missing one needs that one among the names.
     pub fn select_by_names(
         archive: &View,
         here: &View,

@@ -130,13 +130,13 @@ pub fn create(view: &View, creator: CreatorInfo, content: File) -> Result<Create
     let (last, membership) = position_of(view)?;
     let mut out = HashingWriter::new(BufWriter::with_capacity(CHUNK_BYTES, content));
     let mut stream = zstd::Encoder::new(&mut out, ZSTD_LEVEL)?;
-    let mut lines = RecordWriter::default();
+    let mut record_writer = RecordWriter::default();
     let mut digester = Digester::default();
     let mut record_count = 0;
     let mut uncompressed_bytes = 0;
     view.each_record(|record| {
         digester.add(&record);
-        uncompressed_bytes += to_u64(lines.put(&record, &mut stream)?);
+        uncompressed_bytes += to_u64(record_writer.put(&record, &mut stream)?);
         record_count += 1;
         Ok::<(), CreateError>(())
     })?;
@@ -163,16 +163,17 @@ pub fn create(view: &View, creator: CreatorInfo, content: File) -> Result<Create
         content_sha256,
         digest: digester.finish(),
     };
+    // The header precedes the content, but depends on it. So the hash of the whole archive takes a second pass over the content.
     let (framed_header, id) = frame_header(&header.encode());
-    let mut whole = HashingWriter::new(io::sink());
-    whole.write_all(&framed_header)?;
-    io::copy(&mut BufReader::with_capacity(CHUNK_BYTES, &content), &mut whole)?;
+    let mut archive_hash = HashingWriter::new(io::sink());
+    archive_hash.write_all(&framed_header)?;
+    io::copy(&mut BufReader::with_capacity(CHUNK_BYTES, &content), &mut archive_hash)?;
     content.seek(SeekFrom::Start(0))?;
     Ok(CreatedArchive {
         header,
         framed_header,
         id,
-        sha256: whole.sha256(),
+        sha256: archive_hash.sha256(),
         last_command_times: view.last_command_times()?,
         datacenter: creator.datacenter,
         content,
@@ -232,6 +233,8 @@ impl Archive {
         let read_error = |source| ArchiveError::Read { source };
         let len = file.metadata().map_err(read_error)?.len();
         file.seek(SeekFrom::Start(0)).map_err(read_error)?;
+        // The layout: the magic (8 bytes), the format version (1), the length of the header (4), the header, the SHA-256 of all that, and
+        // the content.
         let mut head = vec![0; PREAMBLE_BYTES];
         read_exact(&mut file, &mut head, "the head")?;
         if head[..8] != MAGIC {
@@ -250,6 +253,7 @@ impl Archive {
         if id != expected {
             return Err(damage_error("the header does not match its SHA-256".to_owned()));
         }
+        // The version is checked after the hash, so that damage is not reported as an unsupported format.
         if head[8] != FORMAT_VERSION {
             return Err(ArchiveError::UnsupportedFormat { found: head[8] });
         }

@@ -70,6 +70,17 @@ struct Exclusion {
     is_tree: bool,
 }
 
+/// Returns the exclusions of the archive that the cluster lacks.
+fn missing_exclusions(archive: &View, here: &View) -> Result<Vec<Exclusion>, StateError> {
+    let mut missing = Vec::new();
+    for ForgetHistory { path, is_tree, .. } in archive.kv_history_exclusions()? {
+        if here.kv_history_exclusion(path, is_tree)?.is_none() {
+            missing.push(Exclusion { path: path.to_vec(), is_tree });
+        }
+    }
+    Ok(missing)
+}
+
 /// The settings that a cluster takes from an archive.
 #[derive(Debug, Default)]
 pub struct SettingsRestore {
@@ -78,7 +89,8 @@ pub struct SettingsRestore {
 }
 
 impl SettingsRestore {
-    /// Compares the settings. Also returns the summary of everything but keys, registrations and access control.
+    /// Decides which settings the cluster (`here`) takes from the archive: those of autopilot, and exclusions from the history. Also
+    /// returns the summary of everything but keys, registrations and access control. `is_of_other`: the archive is that of another cluster.
     pub fn plan(
         consensus: &Consensus,
         archive: &View,
@@ -98,24 +110,23 @@ impl SettingsRestore {
                 coverage.left_behind.push(AUTOPILOT_LABEL.to_owned());
             }
         }
-        let mut missing = Vec::new();
-        for ForgetHistory { path, is_tree, .. } in archive.kv_history_exclusions()? {
-            if here.kv_history_exclusion(path, is_tree)?.is_none() {
-                missing.push(Exclusion { path: path.to_vec(), is_tree });
-            }
-        }
+
+        let missing = missing_exclusions(archive, here)?;
         if !missing.is_empty() {
             let rows = to_u64(here.kv_history_exclusions()?.len() + missing.len());
             let paths: Vec<String> =
                 missing.iter().map(|exclusion| format!("\"{}\"", exclusion.path.escape_ascii())).collect();
             let description = format!("the exclusion of {} from the history", paths.join(", "));
-            if is_of_other && rows <= RowLimit::HistoryExclusions.rows_max() && here.has_kv_history()? {
+            let is_within_limit = rows <= RowLimit::HistoryExclusions.rows_max();
+            if is_of_other && is_within_limit && here.has_kv_history()? {
                 plan.exclusions = missing;
                 coverage.settings_restored.push(description);
             } else {
                 coverage.left_behind.push(description);
             }
         }
+
+        // A restore never brings back links, or the records of some tables.
         for link in archive.links()? {
             if here.link(&link.value.datacenter)?.is_none() {
                 coverage.left_behind.push(format!("the link with {}", link.value.datacenter));

@@ -17,7 +17,8 @@ const SILENCE_THRESHOLD: Duration = Duration::from_secs(5 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const CAUSE: &str = "konsul-archive is stopped or hangs; run `sudo systemctl restart konsul-archive` on each server";
 
-/// Keeps that failure current whenever this node leads. Never returns.
+/// Records a failure while this node leads and its `konsul-archive` has been silent for too long, and resolves it when the service reports
+/// again. Never returns.
 pub async fn watch_archived_log(consensus: Consensus, metrics: BackupMetrics, clock: Clock) {
     let mut reports = metrics.archived_log_reports();
     let mut silent_since = Instant::now();

@@ -107,12 +107,12 @@ impl RestorePointSearch {
         target: RestoreTarget,
         now_ms: u64,
     ) -> Result<RestorePointSearch, RestorePointError> {
-        let is_late = match target {
+        let is_archive_after_target = match target {
             RestoreTarget::EndOfLog => false,
             RestoreTarget::Index(wanted) => index > wanted,
             RestoreTarget::Time(wanted_ms) => accepted.wall_ms > wanted_ms,
         };
-        if is_late {
+        if is_archive_after_target {
             return Err(RestorePointError::BeforeArchive);
         }
         let reached_point = RestorePoint { index, time_ms: accepted.wall_ms, later_entry_count: 0 };
@@ -129,14 +129,16 @@ impl RestorePointSearch {
         })
     }
 
-    /// Examines the next entry of the log.
+    /// Examines the next entry of the log. The reached point advances up to the first entry after the target; from there on, entries are
+    /// only counted.
     pub(super) fn examine_entry(&mut self, entry: EntryIndexAndTime) {
         self.last_examined_index = entry.index;
+        // A time in the future comes from a clock that was ahead, so it counts as unknown.
         let accepted = match entry.accept_time {
             AcceptTime::At(times) if times.wall_ms > self.now_ms => AcceptTime::Unknown,
             accepted => accepted,
         };
-        let is_later = match (self.target, accepted) {
+        let is_after_target = match (self.target, accepted) {
             (RestoreTarget::Index(wanted), _) => entry.index > wanted,
             (RestoreTarget::Time(wanted_ms), AcceptTime::At(times)) => times.wall_ms > wanted_ms,
             (RestoreTarget::Time(_), AcceptTime::RaftInternalEntry | AcceptTime::Unknown)
@@ -147,7 +149,7 @@ impl RestorePointSearch {
         {
             self.record_ambiguity(entry.index, times, wanted_ms);
         }
-        if is_later || self.reached_point.later_entry_count > 0 {
+        if is_after_target || self.reached_point.later_entry_count > 0 {
             self.reached_point.later_entry_count += 1;
             return;
         }
@@ -196,6 +198,7 @@ impl RestorePointSearch {
                 if let Some(first_index) = self.first_untimed_index {
                     return Err(RestorePointError::EntriesWithoutTime { first_index, last_index: point.index });
                 }
+                // The log covers the time if it has a later entry, or if the cluster has no further entries.
                 point.later_entry_count > 0 || present.is_some_and(|present| self.last_examined_index >= present)
             }
         };

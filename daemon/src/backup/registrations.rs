@@ -172,28 +172,28 @@ fn missing_services<'h>(archived: Vec<Row<Service<'h>>>, present: &[Row<Service<
     services.filter(|service| is_restorable(service.origin) && is_missing(service.id)).collect()
 }
 
-/// Returns the registrations of an archived host that `now` lacks. `is_of_other`: whether the archive is that of another cluster.
+/// Returns the registrations of an archived host that `current` lacks. `is_of_other`: whether the archive is that of another cluster.
 fn missing_registrations<'h>(
     archived: &'h HostRows,
-    now: &HostRows,
+    current: &HostRows,
     is_of_other: bool,
 ) -> Result<Vec<Registration<'h>>, DecodeError> {
     let Some(node) = archived.node()?.map(|row| row.value) else { return Ok(Vec::new()) };
-    let is_host_present = now.node()?.is_some();
-    let checks_now = lowercase_ids(now.checks()?.iter().map(|row| row.value.id));
-    let services = missing_services(archived.services()?, &now.services()?);
-    let service_ids = lowercase_ids(services.iter().map(|service| service.id));
+    let is_host_present = current.node()?.is_some();
+    let current_check_ids = lowercase_ids(current.checks()?.iter().map(|row| row.value.id));
+    let services = missing_services(archived.services()?, &current.services()?);
+    let restored_service_ids = lowercase_ids(services.iter().map(|service| service.id));
     let archived_checks: Vec<Check<'_>> = archived.checks()?.into_iter().map(|row| row.value).collect();
     let was_member = archived_checks.iter().any(|check| check.id == SERF_HEALTH && !is_restorable(check.origin));
     let mut checks = Vec::new();
     for check in archived_checks {
-        let is_missing = !checks_now.contains(&check.id.to_ascii_lowercase());
-        // An instance that still exists has lost its checks on purpose, and a host has ended its maintenance. One that is itself restored
-        // returns with both.
+        let is_missing = !current_check_ids.contains(&check.id.to_ascii_lowercase());
+        // If a host of this cluster still exists, its service checks and its maintenance were removed on purpose. They return only with an
+        // instance that is itself restored.
         let is_obsolete = !is_of_other
             && is_host_present
             && (is_maintenance(&check) || !check.service_id.is_empty())
-            && !service_ids.contains(&check.service_id.to_ascii_lowercase());
+            && !restored_service_ids.contains(&check.service_id.to_ascii_lowercase());
         if is_restorable(check.origin) && check.id != SHUTDOWN_CHECK_ID && is_missing && !is_obsolete {
             checks.push(check);
         }
@@ -201,6 +201,8 @@ fn missing_registrations<'h>(
     // The id is left out: it may belong to a host that has another name now, and that host would lose it.
     let node = Node { id: "", ..node };
     let mut missing = group_into_registrations(&node, services, checks);
+    // An existing host keeps its node, and a missing one is registered first. A former member returns only if it has registrations, and
+    // counts as absent until it joins.
     if is_host_present {
         missing.iter_mut().for_each(|registration| registration.skip_node_update = true);
     } else if !was_member {

@@ -47,28 +47,31 @@ pub fn reindex_restored_state(
     let id = *uuid::Uuid::new_v4().as_bytes();
     let mut log = CommandApplier { store, next_index: first };
     log.end_sessions()?;
+
+    // The keys get their new indexes from a restore of the state into itself.
     log.repeat_until_swept(Restore::Begin { id })?;
     let view = store.view()?;
-    let entries = view.key_count()?;
+    let key_count = view.key_count()?;
     let mut chunk = Vec::new();
-    let mut bytes = 0;
+    let mut chunk_bytes = 0;
     view.kv_each(b"", |entry| {
-        bytes += entry.key.len() + entry.value.len();
+        chunk_bytes += entry.key.len() + entry.value.len();
         chunk.push(OwnedKvEntry::of(&entry));
-        if bytes < STAGE_BYTES_MAX {
+        if chunk_bytes < STAGE_BYTES_MAX {
             return Ok::<(), ReindexError>(());
         }
-        bytes = 0;
+        chunk_bytes = 0;
         log.stage_keys(id, &std::mem::take(&mut chunk))
     })?;
     log.stage_keys(id, &chunk)?;
     let members = member_hosts(&view)?;
-    let is_switched = view.cluster_version()? >= VERSION_OF_KEY_SWITCH;
+    let needs_sweep = view.cluster_version()? >= VERSION_OF_KEY_SWITCH;
     drop(view);
-    log.apply(&Command::Restore(Restore::Commit { id, entries }))?;
-    if is_switched {
+    log.apply(&Command::Restore(Restore::Commit { id, entries: key_count }))?;
+    if needs_sweep {
         log.repeat_until_swept(Restore::Sweep)?;
     }
+
     for member in &members {
         if let Some(registration) = absent_host_registration(member)? {
             log.apply(&Command::Catalog(CatalogWrite::Register(registration)))?;

@@ -395,7 +395,7 @@ impl<'c> StagedKeys<'c> {
             .inspect_ok(|chunk| chunk.iter().for_each(|entry| memory.add(&entry.key, &entry.value)))
             .map(|chunk| self.stage_chunk(chunk, reached))
             .buffered(CHUNKS_IN_FLIGHT_MAX);
-        // Chunks may overtake each other.
+        // Each step returns the total that is staged so far. Chunks may overtake each other, so the largest total counts.
         let staged = steps.try_fold(0, |staged, total| std::future::ready(Ok(total.max(staged)))).await?;
         if staged != entries {
             return Err(RestoreError::Refused { why: format!("{staged} entries are staged instead of {entries}") });
@@ -426,6 +426,8 @@ impl<'c> StagedKeys<'c> {
         Ok(index)
     }
 
+    /// Ends the sessions that hold keys, and replaces the keys with the staged ones. Returns the index of the commit.
+    ///
     /// No session holds a key after the commit, so those that hold one now end. Their clients notice that, and no other session gets these
     /// keys within the lock delay. Only a lock that is acquired while this entry is on its way is lost without the end of its session, and
     /// the next holder has a higher fencing token.
@@ -439,6 +441,7 @@ impl<'c> StagedKeys<'c> {
         if !ending.is_empty() {
             changes.begin(RestorePart::LockHolders);
         }
+        // The sessions end in the entry of the commit. If they are too many for one entry, they end in batches before it.
         if ending.len() > ENDED_SESSIONS_PER_ENTRY {
             let empty_step = Restore::Stage { id, entries: Vec::new() };
             for batch in ending.chunks(ENDED_SESSIONS_PER_ENTRY) {

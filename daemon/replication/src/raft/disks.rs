@@ -109,6 +109,8 @@ impl DiskRollbackMonitor {
         }
     }
 
+    /// Handles rolled-back members at each tick, until the node stops. A leader also sends the disk states that it knows to the other
+    /// members whenever they change.
     async fn run_disk_state_reports(self) {
         let mut tick = tokio::time::interval(REPORT_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -118,18 +120,18 @@ impl DiskRollbackMonitor {
                 () = self.replica.tasks.stop.cancelled() => return,
                 _ = tick.tick() => {}
             }
-            let now = self.replica.raft.metrics().borrow_watched().clone();
-            self.mark_indispensable_voters(now.membership_config.membership());
-            let leads = now.state == ServerState::Leader;
+            let metrics = self.replica.raft.metrics().borrow_watched().clone();
+            self.mark_indispensable_voters(metrics.membership_config.membership());
+            let leads = metrics.state == ServerState::Leader;
             self.handle_rolled_back_members(leads).await;
             if !leads {
                 reported.clear();
                 continue;
             }
-            let seen = self.known_disk_states(&now);
-            if seen != reported {
-                self.broadcast(&seen).await;
-                reported = seen;
+            let known = self.known_disk_states(&metrics);
+            if known != reported {
+                self.broadcast(&known).await;
+                reported = known;
             }
         }
     }

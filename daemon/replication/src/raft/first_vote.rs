@@ -151,7 +151,8 @@ impl FirstVote {
             evidence.has_heard_leader = node.has_heard_leader();
             let role = election_role(&evidence, start.elapsed(), lease);
             let favors_a_log = |role| matches!(role, ElectionRole::Voter { log_end_min: Some(_) });
-            if favors_a_log(self.role()) && !favors_a_log(role) && !evidence.has_heard_leader {
+            let stops_favoring = favors_a_log(self.role()) && !favors_a_log(role);
+            if stops_favoring && !evidence.has_heard_leader {
                 tracing::warn!(
                     "the voter with the newest log has not become the leader; this node now supports others too"
                 );
@@ -159,6 +160,7 @@ impl FirstVote {
             match role {
                 ElectionRole::None => {}
                 ElectionRole::Voter { .. } => self.set_role(role),
+                // The caller sets this role, with `allow_campaign`.
                 ElectionRole::Candidate => return,
             }
             tokio::select! {

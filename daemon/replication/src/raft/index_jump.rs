@@ -120,7 +120,8 @@ impl IndexJump<'_> {
         }
     }
 
-    /// Continues the log as the leader. A return without an error does not mean success, so the caller checks the log.
+    /// Continues the log at index `to` as the leader: makes this node the only voter, jumps, and gives the other voters their votes back. A
+    /// return without an error does not mean success, so the caller checks the log.
     async fn jump(&self, to: Index) -> Result<(), IndexJumpError> {
         let Some(_permit) = self.membership.acquire_change_permit().await else { return Err(IndexJumpError::Stopping) };
         let Some(seen) = self.membership.observe_as_leader()? else { return Ok(()) };
@@ -186,7 +187,8 @@ impl IndexJump<'_> {
         }
     }
 
-    /// Continues the log as the only voter. Writes wait meanwhile, as they do during an election.
+    /// Continues the log as the only voter: writes a snapshot of the state that ends at index `to`, installs it as if another leader had
+    /// sent it, and wins the next election. Writes wait meanwhile, as they do during an election.
     async fn jump_as_only_voter(&self, to: Index) -> Result<(), IndexJumpError> {
         let pausing = timeout(STEP_TIMEOUT, self.proposer.pause_writes());
         let _paused = pausing.await.map_err(|_| timeout_error("pending writes did not complete", STEP_TIMEOUT))?;
@@ -197,14 +199,16 @@ impl IndexJump<'_> {
         let last = LogId::new(CommittedLeaderId { term, node_id: PLACEHOLDER_LEADER_ID }, to.get());
         let meta = SnapshotMeta { last_log_id: Some(last), last_membership };
         let state = self.replica.state().clone();
-        let of_snapshot = meta.clone();
+        let meta_to_write = meta.clone();
         let written =
-            tokio::task::spawn_blocking(move || state.snapshots().write_for_index_jump(&of_snapshot, &view)).await;
+            tokio::task::spawn_blocking(move || state.snapshots().write_for_index_jump(&meta_to_write, &view)).await;
         let written = written.map_err(io::Error::other).and_then(|written| written.map_err(io::Error::other));
         let snapshot = SnapshotFile { index_jump_from, ..written.map_err(IndexJumpError::WriteSnapshot)?.file };
+
         let vote = Vote { leader_id: LeaderId { term, node_id: PLACEHOLDER_LEADER_ID }, committed: true };
         let installed = self.replica.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
         installed.map_err(|_| IndexJumpError::Stopping)?;
+
         self.replica.raft.trigger().elect(false).await.map_err(|_| IndexJumpError::Stopping)?;
         let started = Instant::now();
         while self.replica.role() != Role::Leader || !self.replica.leader_contact().is_leader {

@@ -338,7 +338,7 @@ impl Consensus {
     pub async fn stop(&self) {
         let replica = &self.inner.replica;
         replica.tasks.stop.cancel();
-        // The raft core may wait for such a write, and has to end first.
+        // The raft core has to end first, and may be blocked by a write that waits for space.
         replica.storage.log.stop_waiting_for_space();
         self.inner.membership.stop_changes();
         self.inner.liveness.until_no_probe_pending().await;
@@ -406,7 +406,7 @@ pub async fn begin_drain(consensus: &Consensus) {
     tokio::time::sleep(consensus.inner.replica.storage.log.election_grace().network_time_per_step()).await;
 }
 
-/// Builds the replica and the parts on top of it, and starts their tasks.
+/// Builds the replica and the parts on top of it, and starts their tasks. `form`: this node forms a new cluster, as its only member.
 async fn start_consensus(parts: ConsensusInputs, form: bool) -> Result<Consensus, StartError> {
     let inflight_bytes_max = parts.config.inflight_bytes_max;
     let hints = parts.config.address_hints.clone();
@@ -461,19 +461,20 @@ async fn start_consensus(parts: ConsensusInputs, form: bool) -> Result<Consensus
 /// Builds the raft core, which does not run yet.
 async fn build_replica(parts: ConsensusInputs) -> Result<Replica, StartError> {
     let ConsensusInputs { config, storage, identity, info, pool, space, metrics, clock, local_faults } = parts;
-    let core = config.to_openraft(&uuid::Uuid::from_bytes(identity.cluster_id).to_string())?;
+    let core_config = config.to_openraft(&uuid::Uuid::from_bytes(identity.cluster_id).to_string())?;
     pool.set_election_grace(storage.log.election_grace().clone());
-    let built = Raft::build(identity.node_id, core, pool.clone(), storage.log.clone(), storage.state.clone()).await;
+    let built =
+        Raft::build(identity.node_id, core_config, pool.clone(), storage.log.clone(), storage.state.clone()).await;
     let raft = built.map_err(|source| StartError::RaftCore { source: Box::new(source) })?;
     let state = storage.state.store();
     if let Ok(applied) = state.view().and_then(|view| view.applied_index()) {
         state.watches().publish(applied, &konsul_state::Changes::default());
     }
-    let applied = state.view().and_then(|view| position_of(&view)).ok().and_then(|(applied, _)| applied);
-    let participation = Participation::new(clock.now(), applied.max(storage.log.committed()), local_faults);
-    let fenced = storage.fence.reason();
-    metrics.raft.fenced.set(u64::from(fenced.is_some()));
-    if let Some(why) = fenced {
+    let last_applied = state.view().and_then(|view| position_of(&view)).ok().and_then(|(log_id, _)| log_id);
+    let participation = Participation::new(clock.now(), last_applied.max(storage.log.committed()), local_faults);
+    let fence_reason = storage.fence.reason();
+    metrics.raft.fenced.set(u64::from(fence_reason.is_some()));
+    if let Some(why) = fence_reason {
         tracing::error!(message_id = events::NODE_FENCED, %why, "fenced since before the start");
     }
     let tasks = Tasks::on_current_runtime(pool.request_runtime().clone());

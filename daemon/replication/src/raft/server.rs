@@ -49,16 +49,16 @@ impl PeerServer {
         leader: LeaderQuorumStatus,
     ) -> Result<AppendResponse, String> {
         self.check_no_rollback()?;
-        let named = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
-        let last_named = named.clone().next_back();
-        check_leader_log(&self.replica, request.vote.leader_id, named, request.leader_commit).await?;
+        let log_ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+        let last_log_id = log_ids.clone().next_back();
+        check_leader_log(&self.replica, request.vote.leader_id, log_ids, request.leader_commit).await?;
         self.replica.progress_meter().record_commit_index(request.leader_commit.map_or(0, |id| id.index));
-        if !request.entries.is_empty() && self.replica.space.is_disk_full() {
+        let has_entries = !request.entries.is_empty();
+        if has_entries && self.replica.space.is_disk_full() {
             // Sending no response is better than a failed flush, which stops the node.
             let why = self.replica.space.disk_full_reason().unwrap_or_default();
             return Err(format!("no entries are accepted: {why}"));
         }
-        let has_entries = !request.entries.is_empty();
         self.replica.leadership.record_heard_leader(request.vote.leader_id);
         let election_grace = self.replica.storage.log.election_grace();
         let is_working = || self.replica.disk_meter().is_flush_within_limit();
@@ -66,7 +66,7 @@ impl PeerServer {
         let response = response.map_err(|e| e.to_string())?;
         self.rollback_monitor.track_append_conflicts(response, has_entries);
         if response == AppendResponse::Accepted {
-            self.replica.participation.log_agreement.record_accepted(last_named);
+            self.replica.participation.log_agreement.record_accepted(last_log_id);
         }
         if leader == LeaderQuorumStatus::Acknowledged && !matches!(response, AppendResponse::HigherVote(_)) {
             self.replica.leadership.record_leader_message();
@@ -185,7 +185,6 @@ impl PeerServer {
             Ok(Request::MajorityDigest { majority }) => {
                 IsFenced(self.state_comparer.apply_majority_digest(&majority).await).encode()
             }
-
             Ok(Request::LastVote) => self.reliable_last_vote().encode(),
             Ok(Request::ShareDiskStates { disk_by_node }) => {
                 IsFenced(self.rollback_monitor.handle_report(&disk_by_node)).encode()

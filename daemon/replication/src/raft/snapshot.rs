@@ -36,8 +36,8 @@ pub(super) async fn build(replica: &Replica) -> Result<SnapshotInfo, ReadError> 
     while metrics.borrow_watched().snapshot.map_or(0, |id| id.index) < applied {
         // The request is repeated, because a snapshot that was already being built may end before this index.
         replica.raft.trigger().snapshot().await.map_err(|_| ReadError::Stopping)?;
-        if let Ok(gone) = timeout(BUILD_RETRY_INTERVAL, metrics.changed()).await {
-            gone.map_err(|_| ReadError::Stopping)?;
+        if let Ok(changed) = timeout(BUILD_RETRY_INTERVAL, metrics.changed()).await {
+            changed.map_err(|_| ReadError::Stopping)?;
         }
     }
     let newest = replica.state().newest_snapshot().ok_or(ReadError::Stopping)?;

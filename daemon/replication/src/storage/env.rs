@@ -77,21 +77,21 @@ pub(super) fn open(path: &Path, options: &EnvOptions) -> Result<Env<WithoutTls>,
     if let Some(closing) = path.canonicalize().ok().and_then(heed::env_closing_event) {
         closing.wait_timeout(CLOSE_TIMEOUT);
     }
-    let memory = if options.syncs_each_commit { None } else { Some(symlink_lock_to_memory(path)?) };
-    let mut how = EnvOpenOptions::new().read_txn_without_tls();
+    let in_memory_lock = if options.syncs_each_commit { None } else { Some(symlink_lock_to_memory(path)?) };
+    let mut open_options = EnvOpenOptions::new().read_txn_without_tls();
     // LMDB maps whole pages of the machine, which are up to 64 KiB long.
     let map_bytes = options.map_bytes_max.next_multiple_of(rustix::param::page_size());
-    how.map_size(map_bytes).max_dbs(TABLES_MAX).max_readers(options.readers_max);
+    open_options.map_size(map_bytes).max_dbs(TABLES_MAX).max_readers(options.readers_max);
     let mut flags = EnvFlags::empty();
     flags.set(EnvFlags::NO_SYNC, !options.syncs_each_commit);
     // WRITE_MAP is not used, although it saves a system call for each changed page: on a full disk the kernel would end the process, and on
     // file systems with large folios each changed page would write up to 2 MiB.
     // SAFETY: NO_SYNC cannot corrupt what is read during this boot; `generation` discards the environment after any other boot.
-    unsafe { how.flags(flags) };
+    unsafe { open_options.flags(flags) };
     // SAFETY: the data directory is locked by this process (`recovery::lock`), so no other process changes the mapped file,
     // and heed refuses to open the same path twice in one process.
-    let opened = unsafe { how.open(path) }.map_err(|source| EnvError::Open { path: path.into(), source });
-    if memory.is_some() {
+    let opened = unsafe { open_options.open(path) }.map_err(|source| EnvError::Open { path: path.into(), source });
+    if in_memory_lock.is_some() {
         remove_lock(path)?;
     }
     opened

@@ -74,15 +74,16 @@ impl FullDiskRetrier {
         mut write: impl FnMut(u32) -> Result<T, StateError>,
     ) -> Result<T, StateError> {
         let mut written = self.write_unless_closed(|| write(0));
-        let mut had_space = false;
+        let mut last_failure_had_space = false;
         let mut failed = 0;
         while let Err(error) = &written {
             let is_full = self.record_if_unwritable(error);
-            // Space may have become free since the attempt. So an I/O error beside free space counts only the second time.
-            if !is_full && (had_space || !is_io_failure(error)) {
+            // Space may have become free since the attempt. So an I/O error on a disk with space is final only the second time in a row.
+            let should_retry = is_full || (!last_failure_had_space && is_io_failure(error));
+            if !should_retry {
                 break;
             }
-            had_space = !is_full;
+            last_failure_had_space = !is_full;
             trim();
             failed += 1;
             if failed > SHRINK_ATTEMPTS_MAX {

@@ -278,8 +278,8 @@ impl GenerationManager {
                 return Err(GenerationError::ChangedSinceStop { path });
             }
         }
-        // The records are checked after a clean stop as well, because the file may have been damaged when it was sealed.
-        // A damaged page can end the process in many ways, and the next start must not read it again.
+        // The trust file is removed before any page is read: a damaged page can end the process in many ways, and the next start must not
+        // read it again.
         let path = self.dir.join(TRUST_FILE);
         durable::remove(&path).map_err(|source| file_error("remove", &path)(io::Error::other(source)))?;
         let generation = self.open_dir(number)?;
@@ -293,8 +293,11 @@ impl GenerationManager {
                 generation.adapt_read_ahead();
             }
         };
+        // The records are checked after a clean stop as well, because the file may have been damaged when it was sealed.
         let checked = match checksum {
+            // A version without checksums has written the state last.
             None => store.reset_checksum(advance),
+            // `each_record` fails if the records do not match their checksum.
             Some(_) => store.view().and_then(|view| {
                 view.each_record(|record| {
                     advance(record);
@@ -429,6 +432,8 @@ impl GenerationManager {
         })
     }
 
+    /// Returns the generation that the trust file names, or the reason why the state has to be rebuilt. A generation is trusted after a
+    /// clean stop, or if its file is the same and has stayed mounted since the trust file was written.
     fn read_trust_file(&self) -> Result<Result<TrustRecord, DistrustReason>, GenerationError> {
         let path = self.dir.join(TRUST_FILE);
         let text = match fs::read_to_string(&path) {
@@ -444,10 +449,10 @@ impl GenerationManager {
         let Some(generation) = generation.filter(|n| data_file(&self.path(*n)).exists()) else {
             return Ok(Err(DistrustReason::Absent));
         };
-        let written = field("place").unwrap_or_default();
+        let recorded_mount = field("place").unwrap_or_default();
         let is_same_file = field("file") == Some(file_id(&data_file(&self.path(generation)))?.as_str());
         let is_uninterrupted =
-            is_same_file && mount_of(&self.dir)?.is_uninterrupted_since(written, self.is_held_open()?);
+            is_same_file && mount_of(&self.dir)?.is_uninterrupted_since(recorded_mount, self.is_held_open()?);
         let was_stopped_cleanly = field("clean") == Some("yes");
         let checksum = field("checksum").map(StateChecksum::parse);
         Ok(if is_uninterrupted || was_stopped_cleanly {
@@ -457,6 +462,8 @@ impl GenerationManager {
         })
     }
 
+    /// Records that the next start may use `generation`, unless the state is distrusted. `seal` is `OfRecords` while the node runs; any
+    /// other seal marks a clean stop.
     fn write_trust_file(&self, generation: &StateGeneration, seal: StateChecksum) -> Result<(), GenerationError> {
         if self.distrust_reason().is_some() {
             return Ok(());

@@ -56,7 +56,7 @@ pub enum InspectError {
     },
 }
 
-/// Reads every record of the log, and the snapshots. The node must not run.
+/// Reads every record of the log, and the snapshots. The node must not run. Damage is reported in the summary, not as an error.
 pub fn inspect_node(data_dir: &Path) -> Result<OfflineNodeSummary, InspectError> {
     let path = data_dir.join("raft");
     let failed = |source| InspectError::Open { path: data_dir.to_owned(), source };
@@ -66,13 +66,13 @@ pub fn inspect_node(data_dir: &Path) -> Result<OfflineNodeSummary, InspectError>
     }
     let _lock = recovery::lock_data_dir(data_dir).map_err(failed)?;
     // Both read large files completely.
-    let (found, sound) = std::thread::scope(|scope| {
+    let (inspected_log, inspected_snapshots) = std::thread::scope(|scope| {
         let snapshots = scope.spawn(|| intact_snapshot(data_dir));
         (log::inspect(&path), snapshots.join())
     });
-    let (snapshots, mut damage) = sound.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    let found = match found {
-        Ok(found) => found,
+    let (snapshot, mut damage) = inspected_snapshots.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    let log_summary = match inspected_log {
+        Ok(log_summary) => log_summary,
         Err(OpenError::DamagedLog { why, .. }) => {
             return Ok(OfflineNodeSummary {
                 identity: None,
@@ -87,23 +87,24 @@ pub fn inspect_node(data_dir: &Path) -> Result<OfflineNodeSummary, InspectError>
         }
         Err(error) => return Err(failed(error)),
     };
-    let newest = snapshots.as_ref().map(|meta| meta.last_log_id).unwrap_or_default();
-    let of_snapshot = snapshots.map(|meta| meta.last_membership).unwrap_or_default();
-    let last_purged = found.last_purged;
-    if last_purged > newest {
-        let last_purged = last_purged.map_or(0, |id| id.index);
-        let newest = newest.map_or(0, |id| id.index);
-        damage =
-            Some(format!("the log begins after {last_purged}, but the newest undamaged snapshot ends at {newest}"));
+    let snapshot_last_id = snapshot.as_ref().map(|meta| meta.last_log_id).unwrap_or_default();
+    let snapshot_membership = snapshot.map(|meta| meta.last_membership).unwrap_or_default();
+    let last_purged = log_summary.last_purged;
+    if last_purged > snapshot_last_id {
+        let purged_index = last_purged.map_or(0, |id| id.index);
+        let snapshot_index = snapshot_last_id.map_or(0, |id| id.index);
+        damage = Some(format!(
+            "the log begins after {purged_index}, but the newest undamaged snapshot ends at {snapshot_index}"
+        ));
     }
-    let in_log = found.membership;
+    let newer_membership = log_summary.membership.filter(|stored| *stored.log_id() > *snapshot_membership.log_id());
     Ok(OfflineNodeSummary {
-        membership: in_log.filter(|stored| *stored.log_id() > *of_snapshot.log_id()).unwrap_or(of_snapshot),
-        last: found.last.max(last_purged).max(newest),
-        vote: found.vote,
-        committed: found.committed.max(newest),
-        identity: found.identity,
-        snapshot_last_id: newest,
+        membership: newer_membership.unwrap_or(snapshot_membership),
+        last: log_summary.last.max(last_purged).max(snapshot_last_id),
+        vote: log_summary.vote,
+        committed: log_summary.committed.max(snapshot_last_id),
+        identity: log_summary.identity,
+        snapshot_last_id,
         last_purged,
         damage,
     })
@@ -134,20 +135,20 @@ impl Storage {
     /// Makes this node the only voter of its cluster, in this recovery epoch. Returns the id of the membership entry, which is durable by
     /// then.
     pub async fn make_only_voter(&mut self, epoch: u32, info: NodeInfo) -> io::Result<LogId> {
-        let none = || io::Error::other("this node is not a member of a cluster");
-        let identity = self.identity.clone().ok_or_else(none)?;
-        let state = self.log.get_log_state().await?;
+        let not_a_member = || io::Error::other("this node is not a member of a cluster");
+        let identity = self.identity.clone().ok_or_else(not_a_member)?;
+        let log_state = self.log.get_log_state().await?;
         let (applied, _) = self.state.store().applied_position().map_err(io::Error::other)?;
-        let covered = self.state.store().newest_snapshot().and_then(|v| v.meta.last_log_id);
-        let last = state.last_log_id.max(applied).max(covered);
-        if last > state.last_log_id
+        let in_snapshot = self.state.store().newest_snapshot().and_then(|v| v.meta.last_log_id);
+        let last = log_state.last_log_id.max(applied).max(in_snapshot);
+        if last > log_state.last_log_id
             && let Some(last) = last
         {
             // The state or the snapshot is ahead of the log, so the log continues after it, as it does after a start.
             self.log.purge(last).await?;
         }
-        let voted = self.log.vote().map_or(0, |vote| vote.leader_id.term);
-        let term = voted.max(last.map_or(0, |id| id.committed_leader_id().term)) + 1;
+        let voted_term = self.log.vote().map_or(0, |vote| vote.leader_id.term);
+        let term = voted_term.max(last.map_or(0, |id| id.committed_leader_id().term)) + 1;
         let node_id = identity.node_id;
         let entry_id = LogId::new(CommittedLeaderId { term, node_id }, last.map_or(0, |id| id.index + 1));
         let alone = Membership::new(vec![BTreeSet::from([node_id])], BTreeMap::from([(node_id, info)]));

@@ -72,7 +72,8 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Opens everything below `config.data_dir`, and creates it if it is new.
+    /// Opens everything below `config.data_dir`, and creates it if it is new. A state that cannot be trusted is replaced by an empty one,
+    /// which is later rebuilt from the newest snapshot and the log.
     pub fn open(config: &StorageConfig, watches: Watches, metrics: &StorageMetrics) -> Result<Storage, OpenError> {
         durable::create_dir_all(&config.data_dir)
             .map_err(|error| file_error("make directory", &config.data_dir)(io::Error::other(error)))?;
@@ -100,12 +101,14 @@ impl Storage {
             Err(why) => {
                 let newest = verified_snapshot(&snapshots, &mut startup_report, metrics)?;
                 check_no_gap(config, &log.last_purged, newest.as_ref())?;
-                if why != DistrustReason::Absent || log.last_purged.is_some() || newest.is_some() {
+                let looks_new = why == DistrustReason::Absent && log.last_purged.is_none() && newest.is_none();
+                if !looks_new {
                     startup_report.rebuild_reason = Some(describe_distrust(&why));
                 }
                 generations.remove_others(None).map_err(state_failed)?;
-                let empty = || generations.sync_and_activate(generations.create_empty(None)?);
-                (generations.full_disk_retrier().retry_startup_step(empty).map_err(state_failed)?, newest)
+                let create_empty = || generations.sync_and_activate(generations.create_empty(None)?);
+                let empty = generations.full_disk_retrier().retry_startup_step(create_empty).map_err(state_failed)?;
+                (empty, newest)
             }
         };
         let check_points = CheckPointDigester::start();

@@ -293,6 +293,8 @@ enum LogContinuation {
     Jump,
 }
 
+/// Writes the header, the compressed records and the trailer to `tmp`. Returns the number of records, and the SHA-256 and the size of the
+/// file.
 fn write_file(
     tmp: &Path,
     meta: &SnapshotMeta,
@@ -300,9 +302,9 @@ fn write_file(
     log: LogContinuation,
 ) -> Result<(u64, [u8; 32], u64), SnapshotError> {
     // The file contains every key, so only its owner may read it. It is synced here, and renamed when it is complete.
-    let mut how = OpenOptions::new();
-    how.write(true).create(true).truncate(true).mode(0o600);
-    let file = how.open(tmp).map_err(file_error("create", tmp))?;
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let file = options.open(tmp).map_err(file_error("create", tmp))?;
     let mut out = HashingWriter::new(BufWriter::with_capacity(1 << 20, file));
     let mut head = Writer::new();
     codec::put_snapshot_meta(&mut head, meta);
@@ -314,27 +316,27 @@ fn write_file(
         .map_err(file_error("write", tmp))?;
 
     let mut stream = zstd::Encoder::new(&mut out, ZSTD_LEVEL).map_err(file_error("compress", tmp))?;
-    let mut records = 0;
-    let mut lines = RecordWriter::default();
-    let each = |record: Record<'_>| {
-        lines.put(&record, &mut stream).map_err(file_error("write", tmp))?;
-        records += 1;
+    let mut record_count = 0;
+    let mut record_writer = RecordWriter::default();
+    let write_record = |record: Record<'_>| {
+        record_writer.put(&record, &mut stream).map_err(file_error("write", tmp))?;
+        record_count += 1;
         Ok::<(), SnapshotError>(())
     };
     match (log, meta.last_log_id) {
-        (LogContinuation::Jump, Some(last)) => view.records_after_index_jump(Index::new(last.index), each)?,
-        (LogContinuation::Consecutive, _) | (_, None) => view.each_record(each)?,
+        (LogContinuation::Jump, Some(last)) => view.records_after_index_jump(Index::new(last.index), write_record)?,
+        (LogContinuation::Consecutive, _) | (_, None) => view.each_record(write_record)?,
     }
     stream.finish().map_err(file_error("compress", tmp))?;
 
     out.write_all(END_MAGIC)
-        .and_then(|()| out.write_all(&u64::to_le_bytes(records)))
+        .and_then(|()| out.write_all(&u64::to_le_bytes(record_count)))
         .map_err(file_error("write", tmp))?;
     let digest = out.sha256();
     out.write_all(&digest).and_then(|()| out.flush()).map_err(file_error("write", tmp))?;
     let (out, sha256, bytes) = out.into_parts();
     out.get_ref().sync_all().map_err(file_error("sync", tmp))?;
-    Ok((records, sha256, bytes))
+    Ok((record_count, sha256, bytes))
 }
 
 /// Reads the whole file once and checks its trailer. Nothing in the file is trusted before that.
@@ -342,11 +344,11 @@ pub fn verify(path: &Path, metrics: Option<&StorageMetrics>) -> Result<VerifiedS
     let damaged = |why: String| SnapshotError::Damaged { path: path.to_owned(), why };
     let mut file = File::open(path).map_err(file_error("open", path))?;
     let len = file.metadata().map_err(file_error("stat", path))?.len();
-    let Some(content) = len.checked_sub(32) else { return Err(damaged(format!("only {len} bytes"))) };
+    let Some(content_bytes) = len.checked_sub(32) else { return Err(damaged(format!("only {len} bytes"))) };
     let mut hash = StreamHash::default();
     let mut buffer = vec![0; 1 << 20];
-    let mut left = content;
-    let mut progress = metrics.map(|metrics| metrics.begin_recovery(content));
+    let mut left = content_bytes;
+    let mut progress = metrics.map(|metrics| metrics.begin_recovery(content_bytes));
     while left > 0 {
         let want = usize::try_from(left).map_or(buffer.len(), |left| left.min(buffer.len()));
         let n = file.read(&mut buffer[..want]).map_err(file_error("read", path))?;
@@ -366,6 +368,7 @@ pub fn verify(path: &Path, metrics: Option<&StorageMetrics>) -> Result<VerifiedS
     if found != expected {
         return Err(damaged("its content does not match its SHA-256".to_owned()));
     }
+    // The stored hash covers what precedes it. The hash that is returned covers the whole file.
     hash.update(expected);
     let (meta, record_count) = read_head_and_trailer(path, len)?;
     let file = SnapshotFile { path: path.to_owned(), len, sha256: hash.sum(), index_jump_from: None };
@@ -385,6 +388,7 @@ pub fn read_unverified(path: &Path) -> Result<VerifiedSnapshot, SnapshotError> {
 
 fn read_head(path: &Path, from: &mut impl Read) -> Result<SnapshotMeta, SnapshotError> {
     let damaged = |why: &str| SnapshotError::Damaged { path: path.to_owned(), why: why.to_owned() };
+    // The magic (8 bytes), the format version (1) and the length of the metadata (4).
     let mut fixed = [0; 13];
     from.read_exact(&mut fixed).map_err(file_error("read", path))?;
     if &fixed[..8] != MAGIC {

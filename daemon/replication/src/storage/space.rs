@@ -200,28 +200,30 @@ fn advice_to_free(missing_bytes: u64, dir: &Path) -> Option<String> {
     (missing_bytes > 0).then(|| format!("free more than {} MiB in {}", missing_bytes.div_ceil(1 << 20), dir.display()))
 }
 
+/// Returns the most severe level that applies, and the disk that causes it. `before` is the previous level: writes resume only with more
+/// free space than that at which they stopped.
 fn assess_space(disks: &FreeSpaceByDisk, files: &StorageUsage, reserve: u64, before: SpaceLevel) -> SpaceAssessment {
     let StorageUsage { log, state, state_bytes_max, log_waits_for_space, state_waits_for_space } = *files;
     let of_data = |level| SpaceAssessment { level, is_only_state_disk_low: false };
     let of_state = |level| SpaceAssessment { level, is_only_state_disk_low: true };
-    let FreeSpaceByDisk { data, state: own_disk } = *disks;
-    let reserve_of_state = disks.state_disk_reserve(reserve);
+    let FreeSpaceByDisk { data, state: state_disk } = *disks;
+    let state_reserve = disks.state_disk_reserve(reserve);
     if log_waits_for_space || data.inodes < INODES_CRITICAL || data.bytes.saturating_add(log.free_bytes) < reserve / 8 {
         return of_data(SpaceLevel::DiskFull);
     }
-    let for_state = own_disk.unwrap_or(data).bytes.saturating_add(state.free_bytes);
-    if state_waits_for_space || for_state < reserve_of_state / 16 {
+    let free_for_state = state_disk.unwrap_or(data).bytes.saturating_add(state.free_bytes);
+    if state_waits_for_space || free_for_state < state_reserve / 16 {
         return of_state(SpaceLevel::DiskFull);
     }
     // Three quarters of the reserve may be free pages in the log's file; a snapshot needs the last quarter on the disk.
     if data.is_low(log.free_bytes.min(reserve - reserve / 4), reserve, before) {
         return of_data(SpaceLevel::DiskLow);
     }
-    if own_disk.is_some_and(|disk| disk.is_low(state.free_bytes, reserve_of_state, before)) {
+    if state_disk.is_some_and(|disk| disk.is_low(state.free_bytes, state_reserve, before)) {
         return of_state(SpaceLevel::DiskLow);
     }
-    let space = if before == SpaceLevel::StateFull { state_bytes_max / 16 } else { state_bytes_max / 32 };
-    if state_bytes_max > 0 && state.used_bytes + space >= state_bytes_max {
+    let headroom = if before == SpaceLevel::StateFull { state_bytes_max / 16 } else { state_bytes_max / 32 };
+    if state_bytes_max > 0 && state.used_bytes + headroom >= state_bytes_max {
         return of_state(SpaceLevel::StateFull);
     }
     of_data(SpaceLevel::Enough)
@@ -377,32 +379,33 @@ impl SpaceMonitor {
         }
     }
 
-    /// Measures the free space. Call this every half second.
+    /// Measures the free space, deletes or recreates the ballast file, and publishes the new level. Call this every half second.
     pub fn measure(&self, files: StorageUsage) -> io::Result<()> {
         let disks = self.measure_disks()?;
-        let free = disks.data;
+        let data_disk = disks.data;
         let reserve = self.config.reserve_bytes;
         let before = self.level();
         let assessment = assess_space(&disks, &files, reserve, before);
-        let now = assessment.level;
+        let level = assessment.level;
         let is_waiting = files.log_waits_for_space || files.state_waits_for_space;
-        if is_waiting || free.bytes < reserve / 8 || free.inodes < INODES_CRITICAL {
+        if is_waiting || data_disk.bytes < reserve / 8 || data_disk.inodes < INODES_CRITICAL {
             self.release_ballast()?;
-        } else if now < SpaceLevel::DiskLow && free.bytes > reserve + reserve / 4 + self.config.ballast_bytes {
+        } else if level < SpaceLevel::DiskLow && data_disk.bytes > reserve + reserve / 4 + self.config.ballast_bytes {
             self.ensure_ballast();
         }
         *lock(&self.last_usage) = files;
-        if now != SpaceLevel::Enough {
+        if level != SpaceLevel::Enough {
             *lock(&self.level_reason) = self.describe_shortage(assessment, &disks, &files);
         }
         self.bytes_since_measurement.store(0, Ordering::Relaxed);
-        self.level.store(now.to_byte(), Ordering::Relaxed);
-        self.is_exhausted.store(before >= SpaceLevel::DiskFull && now >= SpaceLevel::DiskFull, Ordering::Relaxed);
-        self.metrics.free_bytes.set(free.bytes);
-        self.metrics.read_only.set(u64::from(now != SpaceLevel::Enough));
-        let short = if assessment.is_only_state_disk_low { disks.state.unwrap_or(free) } else { free };
-        self.is_unwritable.store(is_waiting && !short.is_low(0, reserve, SpaceLevel::Enough), Ordering::Relaxed);
-        self.log_level_change(before, now, short);
+        self.level.store(level.to_byte(), Ordering::Relaxed);
+        self.is_exhausted.store(before >= SpaceLevel::DiskFull && level >= SpaceLevel::DiskFull, Ordering::Relaxed);
+        self.metrics.free_bytes.set(data_disk.bytes);
+        self.metrics.read_only.set(u64::from(level != SpaceLevel::Enough));
+        let short_disk = if assessment.is_only_state_disk_low { disks.state.unwrap_or(data_disk) } else { data_disk };
+        // A write that waits although its disk has space is refused for another reason, such as a quota or a read-only mount.
+        self.is_unwritable.store(is_waiting && !short_disk.is_low(0, reserve, SpaceLevel::Enough), Ordering::Relaxed);
+        self.log_level_change(before, level, short_disk);
         Ok(())
     }
 

@@ -47,27 +47,32 @@ impl ProgressMonitor {
         }
     }
 
-    /// Judges a new sample. `disk_waits` returns whether any thread of this process waits for a disk. It is called only for a thread
-    /// that does not belong to a single thread.
+    /// Judges a new sample. A thread with pending work is stalled if it has neither run nor waited for a disk for `stall_timeout`, or has
+    /// completed nothing for [`HANG_THRESHOLD`]. `disk_waits` returns whether any thread of this process waits for a disk. It is called
+    /// only if the sample has no kernel status.
     pub(super) fn check(
         &mut self,
         seen: &ThreadProgress,
         now: Instant,
         disk_waits: impl FnOnce() -> bool,
     ) -> ThreadHealth {
-        let moved = self.ran_since_last_check(seen);
-        if seen.completed_requests >= seen.received_requests || seen.completed_requests != self.completed_requests {
-            (self.completed_requests, self.last_progress_at, self.inactive_since) =
-                (seen.completed_requests, now, None);
+        let has_run = self.ran_since_last_check(seen);
+        let is_idle = seen.completed_requests >= seen.received_requests;
+        let has_progressed = seen.completed_requests != self.completed_requests;
+        if is_idle || has_progressed {
+            self.completed_requests = seen.completed_requests;
+            self.last_progress_at = now;
+            self.inactive_since = None;
             return ThreadHealth::Alive;
         }
         let duration = now.duration_since(self.last_progress_at);
+        // The states of the kernel: `t` and `T` mean stopped, and `D` means an uninterruptible wait.
         let waits_for_disk = match seen.kernel_status {
             Some(thread) if matches!(thread.state, 't' | 'T') => false,
             Some(thread) => thread.state == 'D' || seen.waits_for_disk,
             None => duration >= SLOW_THRESHOLD && disk_waits(),
         };
-        if waits_for_disk || moved {
+        if waits_for_disk || has_run {
             self.inactive_since = None;
         } else {
             self.inactive_since.get_or_insert(now);

@@ -116,17 +116,19 @@ impl AgentTls {
     ) -> io::Result<TlsStream<TcpStream>> {
         let OwnKey { name, key, certificate, mismatch } = &*self.own;
         let files = self.files.as_ref().and_then(PeerTls::file_credentials);
-        let (chain, key) = match &files {
+        let (chain, presented_key) = match &files {
             Some(files) => {
                 let binding = binding_certificate::create(key, name, &files.chain[0]).map_err(io::Error::other)?;
                 ([&files.chain[..], &[binding]].concat(), files.key.clone_key())
             }
             None => (vec![certificate.clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into()),
         };
-        let client = join_client_builder(&JoinTrust::Pinned(pin), crypto_provider())?.with_client_auth_cert(chain, key);
+        let client = join_client_builder(&JoinTrust::Pinned(pin), crypto_provider())?
+            .with_client_auth_cert(chain, presented_key);
         let alpn = if self.is_between_datacenters { protocol.name_between_datacenters() } else { protocol.name() };
         let stream = connect_with_alpn(client.map_err(io::Error::other)?, alpn, address, stream).await?;
         let connection = stream.get_ref().1;
+        // The server must fit the certificate files of this host. A mismatch is kept until the next handshake.
         let checked = match &files {
             Some(files) => check_server_against_files(connection, Some(files))
                 .map_err(|error| format!("it refuses the server {address}: {error}")),

@@ -140,7 +140,8 @@ fn ip_from_octets(bytes: &[u8]) -> Option<IpAddr> {
     v4().or_else(|| <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from))
 }
 
-/// Exactly one name, and at most one member: two would let one node be another.
+/// Returns the identity in the URIs of the subject alternative names. They must have exactly one node name, and at most one member id,
+/// because two would let one node act as another.
 fn identity_from_sans(certificate: &X509Certificate<'_>) -> Option<CertIdentity> {
     let names = certificate.subject_alternative_name().ok()??;
     let uris = || {

@@ -93,12 +93,14 @@ impl ApiServerTls {
         TlsAcceptor::from(self.server_config()?).accept(stream).await
     }
 
+    /// Returns the configuration for the next handshake. With `cert_file`, it is the one that was loaded. Without, it presents the
+    /// certificate of this node, and is built again whenever that chain has changed.
     fn server_config(&self) -> io::Result<Arc<ServerConfig>> {
         let loaded = self.active.load();
         if let (Some(server), Some(_)) = (&loaded.server_config, &self.config.files) {
             return Ok(Arc::clone(server));
         }
-        let material = self.node_tls.as_ref().and_then(PeerTls::presented_credentials).ok_or_else(|| {
+        let credentials = self.node_tls.as_ref().and_then(PeerTls::presented_credentials).ok_or_else(|| {
             io::Error::other("this node has no certificate yet: join a cluster, or set https.cert_file")
         })?;
         // A client that was given an older CA finds the way to the newest by the cross-certificates. The older CAs themselves would mislead
@@ -107,8 +109,8 @@ impl ApiServerTls {
             CertInfo::parse(certificate).is_ok_and(|it| it.issuer_key_id.is_some() && !it.is_signed_by(&it))
         };
         let count_max = self.node_tls.as_ref().map_or(0, |tls| tls.api_cross_certs_max.load(Ordering::Relaxed));
-        let cross_signed = material.cross_signed.into_iter().filter(is_signed_by_other_ca).take(count_max);
-        let chain: Vec<_> = material.chain.into_iter().chain(cross_signed).collect();
+        let cross_signed = credentials.cross_signed.into_iter().filter(is_signed_by_other_ca).take(count_max);
+        let chain: Vec<_> = credentials.chain.into_iter().chain(cross_signed).collect();
         if let Some(server) = &loaded.server_config
             && loaded.chain == chain
         {
@@ -116,7 +118,7 @@ impl ApiServerTls {
         }
         let client_cas = loaded.client_cas.clone();
         let server =
-            self.build_server_config(chain.clone(), material.key, client_cas.as_ref()).map_err(io::Error::other)?;
+            self.build_server_config(chain.clone(), credentials.key, client_cas.as_ref()).map_err(io::Error::other)?;
         self.active.store(Arc::new(ActiveConfig { chain, server_config: Some(Arc::clone(&server)), client_cas }));
         Ok(server)
     }

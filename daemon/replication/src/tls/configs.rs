@@ -96,6 +96,8 @@ impl Sources {
         shown.server_config(TlsVersion::V1_3, WebPkiClientVerifier::no_client_auth(), &[JOIN_ALPN])
     }
 
+    /// Builds the configurations that present `own`. Returns the one for joining hosts, and those for members, agents and linked
+    /// datacenters. They differ in the chain that they present, and in what they require of the other side.
     fn build_for(&self, own: &TlsCredentials) -> Result<(Arc<ServerConfig>, MemberConfigs), TlsError> {
         let config = &self.config;
         let provider = &crypto_provider();
@@ -113,15 +115,16 @@ impl Sources {
         let to_joiners = PresentedChain { chain, ..to_members };
         let to_agents =
             PresentedChain { chain: to_joiners.chain.clone(), provider: &agents::crypto_provider(), ..to_members };
+
         let algorithms = provider.signature_verification_algorithms;
         let requiring =
             |required| -> Arc<dyn ClientCertVerifier> { Arc::new(ClientKeyVerifier { algorithms, required }) };
         // The certificate of a joining host is verified after the handshake, so that it can be told what is wrong.
-        let (joiners, agents) = match self.files {
+        let (joiner_verifier, agent_verifier) = match self.files {
             Some(_) => (requiring(RequiredOfClient::Nothing), Arc::clone(&client_verifier)),
             None => (WebPkiClientVerifier::no_client_auth(), requiring(RequiredOfClient::AnyKey)),
         };
-        let (members, servers) = match self.files {
+        let (member_verifier, server_trust) = match self.files {
             Some(_) => (Arc::clone(&client_verifier), Trust::Roots(roots)),
             None => {
                 // A certificate of an earlier CA passes TLS only to be refused with a reason: see `AcceptedConnection::FormerMember`.
@@ -129,19 +132,20 @@ impl Sources {
                 (requiring(RequiredOfClient::Membership(any_ca)), Trust::Membership(roots))
             }
         };
+
         let member = MemberConfigs {
             identity,
-            server: to_members.server_config(config.min_version, members, &[])?,
-            agent_server: to_agents.server_config(TlsVersion::V1_3, agents, &agents::AGENT_ALPN)?,
+            server: to_members.server_config(config.min_version, member_verifier, &[])?,
+            agent_server: to_agents.server_config(TlsVersion::V1_3, agent_verifier, &agents::AGENT_ALPN)?,
             datacenter_server: to_agents.server_config(
                 TlsVersion::V1_3,
                 requiring(RequiredOfClient::AnyKey),
                 &agents::DATACENTER_ALPN,
             )?,
-            client: to_members.client_config(servers)?,
+            client: to_members.client_config(server_trust)?,
             client_verifier,
         };
-        Ok((to_joiners.server_config(TlsVersion::V1_3, joiners, &[JOIN_ALPN])?, member))
+        Ok((to_joiners.server_config(TlsVersion::V1_3, joiner_verifier, &[JOIN_ALPN])?, member))
     }
 
     fn client_verifier<'c>(

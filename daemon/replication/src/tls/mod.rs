@@ -344,50 +344,51 @@ impl PeerTls {
         sources.has_static_peers && sources.issued.is_none()
     }
 
-    /// The server's side of a handshake. Before anything is computed for a joining node or an agent, `takes_joiner` or `takes_agent` is
-    /// asked: strangers must not be able to keep this node busy. `takes_agent` returns the runtime for that handshake, because thousands of
-    /// them at once would delay consensus.
+    /// The server's side of a handshake. The protocol that the client offers (ALPN) shows whether it is a joining node, an agent or a
+    /// linked datacenter; any other client must be a member. Before anything is computed for a joining node or an agent, `takes_joiner` or
+    /// `takes_agent` is asked: strangers must not be able to keep this node busy. `takes_agent` returns the runtime for that handshake,
+    /// because thousands of them at once would delay consensus.
     pub async fn accept(
         &self,
         stream: TcpStream,
         takes_joiner: impl FnOnce() -> Result<(), &'static str>,
         takes_agent: impl FnOnce() -> Result<Handle, &'static str>,
     ) -> io::Result<AcceptedConnection> {
-        let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let loaded = self.configs.load_full();
-        if offers_only(&start.client_hello(), JOIN_ALPN) {
+        if offers_only(&handshake.client_hello(), JOIN_ALPN) {
             takes_joiner().map_err(io::Error::other)?;
-            let stream = start.into_stream(Arc::clone(&loaded.join_server)).await?;
+            let stream = handshake.into_stream(Arc::clone(&loaded.join_server)).await?;
             let channel_binding = export_channel_binding(|out| {
                 stream.get_ref().1.export_keying_material(out, JOIN_EXPORTER_LABEL, None)
             })?;
             let certificate = loaded.joiner_certificate(stream.get_ref().1);
             return Ok(AcceptedConnection::Joiner { stream, channel_binding, certificate });
         }
-        let Some(ends) = &loaded.member else {
+        let Some(member_configs) = &loaded.member else {
             return Err(io::Error::other(
                 "this node has no certificate yet, so it only accepts responses about joining",
             ));
         };
-        let offers_one_of = |names: [&[u8]; 2]| names.iter().any(|name| offers_only(&start.client_hello(), name));
+        let offers_one_of = |names: [&[u8]; 2]| names.iter().any(|name| offers_only(&handshake.client_hello(), name));
         let is_agent = offers_one_of(agents::AGENT_ALPN);
         if is_agent || offers_one_of(DATACENTER_ALPN) {
-            let config = if is_agent { &ends.agent_server } else { &ends.datacenter_server };
+            let config = if is_agent { &member_configs.agent_server } else { &member_configs.datacenter_server };
             let runtime = takes_agent().map_err(io::Error::other)?;
             let config = Arc::clone(config);
             // `into_stream` computes the key exchange before it returns its future.
             let stream =
-                AbortOnDropHandle::new(runtime.spawn(async move { start.into_stream(config).await })).await??;
+                AbortOnDropHandle::new(runtime.spawn(async move { handshake.into_stream(config).await })).await??;
             let (name, spki_sha256) =
                 agents::claimed_name_and_key_hash(stream.get_ref().1, is_agent && loaded.sources.files.is_some())?;
             return Ok(AcceptedConnection::Agent { stream, name, spki_sha256 });
         }
-        let stream = start.into_stream(Arc::clone(&ends.server)).await;
+        let stream = handshake.into_stream(Arc::clone(&member_configs.server)).await;
         let stream = stream.inspect_err(|error| {
             // rustls reports its own errors and the peer's alerts with this kind.
             self.is_trust_in_doubt.fetch_or(error.kind() == io::ErrorKind::InvalidData, Ordering::Relaxed);
         })?;
-        if loaded.has_retired_ca(ends, stream.get_ref().1) {
+        if loaded.has_retired_ca(member_configs, stream.get_ref().1) {
             return Ok(AcceptedConnection::FormerMember { stream });
         }
         let identity = loaded.peer_identity(stream.get_ref().1)?;
@@ -429,13 +430,13 @@ impl StagedTls {
         let files = files::read_credentials(&config)?;
         let sources = Sources::of_host(files.clone(), config.clone(), name, usage);
         let member = sources.build()?.member.expect("there are files");
-        // Peers believe the same CAs: they would turn this node away.
+        // The chain is verified here, because peers trust the same CAs and would reject this node.
         let leaf = &files.chain[0];
-        let between = &files.chain[1..];
-        let verified = verify_chain(leaf, between, &files.roots).and_then(|()| match usage {
+        let intermediates = &files.chain[1..];
+        let verified = verify_chain(leaf, intermediates, &files.roots).and_then(|()| match usage {
             CertUsage::Server => Ok(()),
             CertUsage::ServerAndClient => {
-                member.client_verifier.verify_client_cert(leaf, between, UnixTime::now()).map(drop)
+                member.client_verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).map(drop)
             }
         });
         let cert = config.cert_file.clone();
@@ -478,10 +479,10 @@ pub async fn connect_to_join(
     check_server_against_files(connection, files)?;
     let channel_binding =
         export_channel_binding(|out| connection.export_keying_material(out, JOIN_EXPORTER_LABEL, None))?;
-    let of_member = connection.peer_certificates().and_then(<[_]>::split_first).and_then(|(leaf, others)| {
+    let member_identity = connection.peer_certificates().and_then(<[_]>::split_first).and_then(|(leaf, others)| {
         CertInfo::parse(binding_certificate::member_certificate(leaf, others)?).ok()?.identity
     });
-    let server_identity = of_member.or_else(|| peer_identity_of(connection));
+    let server_identity = member_identity.or_else(|| peer_identity_of(connection));
     Ok(JoinStream { stream, channel_binding, server_identity })
 }
 

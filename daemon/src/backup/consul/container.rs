@@ -109,7 +109,7 @@ pub(crate) fn pack<'e>(
     let meta = serde_json::to_vec(meta).expect("strings and numbers are JSON");
     let mut tar = tar::Builder::new(ParallelGzipWriter::start(out)?);
     tar.append(&file_header(META_FILE, to_u64(meta.len()))?, &meta[..])?;
-    // The library can only read the content of a file, and this one is produced by writes.
+    // The state file bypasses the library, with its header and its padding: the library needs a reader, but `StateWriter` writes.
     let stream = tar.get_mut();
     stream.write_all(file_header(STATE_FILE, state_bytes)?.as_bytes())?;
     let mut state = StateWriter::start(&mut *stream)?;
@@ -118,7 +118,8 @@ pub(crate) fn pack<'e>(
     }
     let written = state.finish()?;
     assert_eq!(written.bytes, state_bytes, "both come from the same entries");
-    io::copy(&mut io::repeat(0).take(state_bytes.next_multiple_of(TAR_BLOCK_BYTES) - state_bytes), stream)?;
+    let padding_bytes = state_bytes.next_multiple_of(TAR_BLOCK_BYTES) - state_bytes;
+    io::copy(&mut io::repeat(0).take(padding_bytes), stream)?;
     let sums = format!("{}  {META_FILE}\n{}  {STATE_FILE}\n", hex(&Sha256::digest(&meta)), hex(&written.sha256));
     tar.append(&file_header(CHECKSUMS_FILE, to_u64(sums.len()))?, sums.as_bytes())?;
     tar.into_inner()?.finish()?.flush()

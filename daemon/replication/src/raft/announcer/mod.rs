@@ -90,10 +90,11 @@ impl Announcer {
         self.announce_to_all(AnnounceReason::Leaderless).await;
     }
 
-    /// Announces this node to the other members whenever there is a reason, as long as the node runs.
+    /// Announces this node to the other members whenever there is a reason, as long as the node runs. The pause between two rounds doubles
+    /// while there is one.
     pub(super) async fn run(self) {
-        let mut state = self.replica.watches().subscribe_cluster();
-        let mut pause = ANNOUNCE_BACKOFF_MIN;
+        let mut cluster_changes = self.replica.watches().subscribe_cluster();
+        let mut backoff = ANNOUNCE_BACKOFF_MIN;
         loop {
             let wait = match self.reason_to_announce() {
                 Some(reason) => {
@@ -101,14 +102,14 @@ impl Announcer {
                     if reason != AnnounceReason::Leaving {
                         Box::pin(self.announce_to_silent_members()).await;
                     }
-                    let jittered = pause.mul_f64(rand::rng().random_range(0.75..1.25));
-                    let longest =
+                    let jittered = backoff.mul_f64(rand::rng().random_range(0.75..1.25));
+                    let backoff_max =
                         if reason == AnnounceReason::Leaving { LEAVING_BACKOFF_MAX } else { ANNOUNCE_BACKOFF_MAX };
-                    pause = (pause * 2).min(longest);
+                    backoff = (backoff * 2).min(backoff_max);
                     jittered
                 }
                 None => {
-                    pause = ANNOUNCE_BACKOFF_MIN;
+                    backoff = ANNOUNCE_BACKOFF_MIN;
                     POLL_INTERVAL
                 }
             };
@@ -116,7 +117,7 @@ impl Announcer {
                 () = self.replica.tasks.stop.cancelled() => return,
                 () = tokio::time::sleep(wait) => {}
                 // The change may be the retirement of this node, so the next announcement is sent without a long pause.
-                _ = state.changed() => pause = ANNOUNCE_BACKOFF_MIN,
+                _ = cluster_changes.changed() => backoff = ANNOUNCE_BACKOFF_MIN,
             }
         }
     }
@@ -172,19 +173,22 @@ impl Announcer {
         }
     }
 
+    /// Announces this node to all other members at once, at their known addresses and at the configured ones. Stops early if a response
+    /// makes this node depart.
     async fn announce_to_all(&self, reason: AnnounceReason) {
         let myself = self.replica.identity.node_id;
         let info = self.replica.info();
         let members = self.replica.status().members;
         // A leader writes its own address as soon as another member has reached it there. The only voter cannot wait for that.
-        let mut is_unwritten = reason == AnnounceReason::Moved && self.replica.leading_term().is_some();
-        if is_unwritten && members.iter().all(|member| member.peer.id == myself || !member.is_voter) {
+        let mut must_write_own_address = reason == AnnounceReason::Moved && self.replica.leading_term().is_some();
+        let has_other_voters = members.iter().any(|member| member.is_voter && member.peer.id != myself);
+        if must_write_own_address && !has_other_voters {
             self.write_member_address(myself, info).await;
             return;
         }
         let mut greetings = JoinSet::new();
         for other in members.into_iter().map(|member| member.peer).filter(|other| other.id != myself) {
-            let elsewhere = self
+            let differing_hint = self
                 .address_hints_by_name
                 .get(&other.info.name)
                 .filter(|rpc| **rpc != other.info.peer_address)
@@ -192,18 +196,19 @@ impl Announcer {
             let this = self.clone();
             let target = other.clone();
             greetings.spawn(async move { this.announce_to(target, None).await });
-            if let Some(address) = elsewhere {
+            if let Some(address) = differing_hint {
                 let this = self.clone();
                 greetings.spawn(async move { this.announce_to(other, Some(address)).await });
             }
         }
         while let Some(greeted) = greetings.join_next().await {
             let Ok(Some((by, status))) = greeted else { continue };
-            if self.handle_own_membership_status(&by, status) {
+            let has_departed = self.handle_own_membership_status(&by, status);
+            if has_departed {
                 return;
             }
-            if status == MembershipStatus::Member && is_unwritten {
-                is_unwritten = false;
+            if status == MembershipStatus::Member && must_write_own_address {
+                must_write_own_address = false;
                 self.write_member_address(myself, info.clone()).await;
             }
         }
@@ -237,7 +242,8 @@ impl Announcer {
         Bytes::from(Request::Announce { info: self.replica.info(), run_id: self.own_process_id() }.encode())
     }
 
-    /// Announces this node to one member. `at` is an address other than the known one, which is tried over a separate connection.
+    /// Announces this node to one member. `at` is an address other than the known one, which is tried over a separate connection. Returns
+    /// the name of that member and the status that it reports for this node, or `None` if it reports none.
     async fn announce_to(&self, other: Peer, at: Option<String>) -> Option<(String, MembershipStatus)> {
         let request = self.encode_announcement();
         let response = match &at {
@@ -267,7 +273,8 @@ impl Announcer {
         decode_reported_status(&response).map(|status| (name, status))
     }
 
-    /// Answers a member that announces its address.
+    /// Answers a member that announces its address. If its process is accepted and the address is verified, this node uses the address, and
+    /// a leader also writes it into the membership.
     pub(super) async fn handle_announcement(
         &self,
         from: RequestingMember,
@@ -282,19 +289,19 @@ impl Announcer {
         }
         let Some(member) = self.replica.peer(id) else { return Ok(MembershipStatus::Unknown) };
         let accepted = self.accept_process(&member, process, &info.peer_address);
-        // One after the other, the two could take longer than the sender waits.
+        // The checks run concurrently, because in sequence they could take longer than the sender waits.
         let (is_accepted, reached) = tokio::join!(accepted, self.verify_address(&member, &info));
         if !is_accepted {
             return Ok(MembershipStatus::Duplicate);
         }
         // The sender repeats its announcement after this refusal.
         reached.map_err(PeerRefusal::UnreadableRequest)?;
-        let stated = member.info;
+        let recorded = member.info;
         // A new name is accepted only from a node that has proven its id.
-        let is_renamed = from.is_id_certified && from.name == info.name;
-        if stated.name == info.name || is_renamed {
+        let may_rename = from.is_id_certified && from.name == info.name;
+        if recorded.name == info.name || may_rename {
             self.replica.pool.record_announced_address(id, &info.peer_address);
-            if stated != info && self.replica.leading_term().is_some() {
+            if recorded != info && self.replica.leading_term().is_some() {
                 let this = self.clone();
                 self.replica.tasks.spawn(async move { this.write_member_address(id, info).await });
             }
@@ -319,14 +326,14 @@ impl Announcer {
             return;
         }
         // Autopilot treats a newer member of the same name as the replacement of the older one.
-        if let Some(other) = seen
+        let is_renamed = seen.member(id).is_some_and(|member| member.peer.info.name != info.name);
+        let namesake = seen
             .members
             .iter()
-            .find(|member| member.peer.id != id && member.peer.info.name.eq_ignore_ascii_case(&info.name))
-            && seen.member(id).is_some_and(|member| member.peer.info.name != info.name)
-        {
+            .find(|member| member.peer.id != id && member.peer.info.name.eq_ignore_ascii_case(&info.name));
+        if is_renamed && let Some(namesake) = namesake {
             let name = &info.name;
-            let other = other.peer.id;
+            let other = namesake.peer.id;
             tracing::warn!(
                 node = id,
                 name,

@@ -82,15 +82,16 @@ impl Announcer {
             .depart(format!("another process with the identity of node {id} ({name}) is running{at}, as {by} reports"));
     }
 
-    /// Whether this process may act as that member, which claims to listen at `rpc`.
+    /// Returns whether `process`, which claims to listen at `rpc`, may act as `member`. It is rejected and reported as a duplicate if
+    /// another process answers at the known address of the member.
     pub(super) async fn accept_process(&self, member: &Peer, process: ProcessRunId, rpc: &str) -> bool {
         let processes = &self.processes;
         let accepted = lock(&processes.accepted_by_node).get(&member.id).copied();
         if accepted == Some(process) {
             return true;
         }
-        let first = self.fetch_process_id(member).await;
-        if first.is_none_or(|first| first == process) {
+        let answering = self.fetch_process_id(member).await;
+        if answering.is_none_or(|answering| answering == process) {
             lock(&processes.accepted_by_node).insert(member.id, process);
             return true;
         }

@@ -189,6 +189,7 @@ impl StateComparer {
             .map_err(|error| describe_call_failure(&error))
     }
 
+    /// Writes a check point, collects the digests of all members at it, and sends them the digest of the majority, if there is one.
     async fn compare_as_leader(&self) -> Result<ComparisonResult, CompareError> {
         let _running = self.runs.run_lock.lock().await;
         self.check_cluster_version()?;
@@ -246,18 +247,19 @@ impl StateComparer {
             })
             .collect();
         loop {
-            let open = polled.iter_mut().filter(|member| member.digest.is_none());
-            join_all(open.map(|member| async move {
+            let pending = polled.iter_mut().filter(|member| member.digest.is_none());
+            join_all(pending.map(|member| async move {
                 match self.fetch_report(&member.peer).await {
                     Ok(report) => member.record_report(index, &report),
                     Err(why) => member.no_digest_reason = why,
                 }
             }))
             .await;
+            // A member whose time is up gets the last reason as its result, and is not asked again.
             let waited = started.elapsed();
             for member in polled.iter_mut().filter(|member| member.digest.is_none()) {
-                let longest = if member.has_responded { COLLECT_DIGESTS_TIMEOUT } else { SILENCE_TIMEOUT };
-                if waited >= longest {
+                let wait_max = if member.has_responded { COLLECT_DIGESTS_TIMEOUT } else { SILENCE_TIMEOUT };
+                if waited >= wait_max {
                     member.digest = Some(Err(std::mem::take(&mut member.no_digest_reason)));
                 }
             }

@@ -66,6 +66,8 @@ pub(in crate::raft) async fn is_leader_unreachable(replica: &Replica) -> bool {
     failure_count >= needed
 }
 
+/// Returns the first fault of this leader that another voter would remedy, and that voter. The order is: no vote, a full disk, a stalled
+/// disk or no progress, and being unreachable.
 async fn find_fault_and_successor(replica: &Replica, from: &Peer) -> Option<(LeaderFault, Peer)> {
     let is_learner = handlers::leads_as_learner(&replica.raft);
     // A leader without a majority falls silent, and the others hold an election.
@@ -73,7 +75,9 @@ async fn find_fault_and_successor(replica: &Replica, from: &Peer) -> Option<(Lea
         return None;
     }
     let is_full = replica.space.is_short_of_space();
-    if is_learner || is_full || replica.overdue_write_wait().is_some() || replica.progress().is_stalled() {
+    let has_local_fault =
+        is_learner || is_full || replica.overdue_write_wait().is_some() || replica.progress().is_stalled();
+    if has_local_fault {
         let successors = ranked_successors(replica, from).await;
         let best = successors.first()?;
         if is_learner {
@@ -86,7 +90,8 @@ async fn find_fault_and_successor(replica: &Replica, from: &Peer) -> Option<(Lea
             return Some(found);
         }
     }
-    Some((LeaderFault::Unreachable, reachable_successor(replica).await?))
+    let successor = reachable_successor(replica).await?;
+    Some((LeaderFault::Unreachable, successor))
 }
 
 /// Returns the successor of a leader that waits while a majority of the voters is clearly faster. An overdue write shows that before the

@@ -34,7 +34,8 @@ fn count_alive(voters: &[Voter]) -> usize {
 }
 
 /// Decides whether `voters` can do without the vote of `gone`. `fewest` is the minimum number of remaining voters that an operator has
-/// configured; 0: no limit.
+/// configured; 0: no limit. The remaining voters must have a quorum. Unless `force` is set, they must also meet that minimum, and still
+/// tolerate a failure if the cluster does now.
 pub(super) fn check_removal(voters: &[Voter], gone: u64, fewest: u64, force: bool) -> Result<(), RemovalRefusal> {
     let rest: Vec<Voter> = voters.iter().filter(|voter| voter.id != gone).cloned().collect();
     let name = voters.iter().find(|voter| voter.id == gone).map_or("the node", |voter| voter.name.as_str());
@@ -62,12 +63,12 @@ pub(super) fn check_removal(voters: &[Voter], gone: u64, fewest: u64, force: boo
     if force {
         return Ok(());
     }
-    let before = failure_tolerance(voters);
-    let after = answering - needed;
-    if before > 0 && after == 0 {
+    let tolerance_now = failure_tolerance(voters);
+    let tolerance_after = answering - needed;
+    if tolerance_now > 0 && tolerance_after == 0 {
         let reason = format!(
             "without {name}, {left} {} would be left, of which {answering} {} and {needed} have to: none of them could \
-             fail, but now {before} can. Add another node first, or use --force",
+             fail, but now {tolerance_now} can. Add another node first, or use --force",
             plural(left, "voter", "voters"),
             plural(answering, "answers", "answer"),
         );

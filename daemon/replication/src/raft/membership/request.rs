@@ -112,21 +112,23 @@ impl Membership {
         }
     }
 
+    /// Makes the change as the leader, or forwards it to the leader, and retries until a leader answers or the time is up. After a lost
+    /// response the change may have been made, so a timeout then means that the outcome is unknown.
     async fn request_change_with_retry(
         &self,
         request: MembershipRequest,
     ) -> Result<MembershipOutcome, MembershipError> {
         let started = Instant::now();
         let mut backoff = RETRY_BACKOFF_MIN;
-        let mut was_sent = false;
+        let mut has_lost_response = false;
         loop {
-            if !was_sent && Requester::current().has_given_up() {
+            if !has_lost_response && Requester::current().has_given_up() {
                 return Err(MembershipError::NoLeader { waited_ms: millis(started.elapsed()) });
             }
             let response = if self.replica.claims_leadership() {
                 Some(self.change_in_own_task(request.clone()).await)
             } else {
-                self.forward_to_leader(&request, &mut was_sent).await
+                self.forward_to_leader(&request, &mut has_lost_response).await
             };
             match response {
                 Some(Ok(Ok(done))) => {
@@ -139,6 +141,7 @@ impl Membership {
                     let why = format!("the leader does not support the request, and may run an older version: {why}");
                     return Err(MembershipError::Failed { why });
                 }
+                // No leader has answered, so the request is repeated.
                 Some(Err(PeerRefusal::NotLeader)) | None => {}
             }
             let waited = started.elapsed();
@@ -146,7 +149,7 @@ impl Membership {
                 if self.replica.leader().is_some() { REQUEST_TIMEOUT } else { self.replica.settings.leader_wait };
             if waited >= wait_max {
                 let waited_ms = millis(waited);
-                return Err(if was_sent {
+                return Err(if has_lost_response {
                     MembershipError::OutcomeUnknown { waited_ms }
                 } else {
                     MembershipError::NoLeader { waited_ms }
@@ -156,11 +159,11 @@ impl Membership {
         }
     }
 
-    /// Returns `None` if there was no leader to ask, or if the response was lost. In the second case `was_sent` is set.
+    /// Returns `None` if there was no leader to ask, or if the response was lost. In the second case `has_lost_response` is set.
     async fn forward_to_leader(
         &self,
         request: &MembershipRequest,
-        was_sent: &mut bool,
+        has_lost_response: &mut bool,
     ) -> Option<PeerResult<ChangeResult>> {
         let leader = self.replica.claimed_leader()?;
         let bytes = Bytes::from(Request::ChangeMembership { request: request.clone() }.encode());
@@ -170,7 +173,7 @@ impl Membership {
             }
             Err(CallError::NotSent { .. }) => None,
             Err(CallError::NoResponse { .. }) => {
-                *was_sent = true;
+                *has_lost_response = true;
                 None
             }
         }
@@ -216,6 +219,8 @@ impl Membership {
         Ok(Err(MembershipError::Failed { why }))
     }
 
+    /// Makes one attempt as the leader. An earlier change has to be complete first: until then, the result is `ConcurrentChange`, and the
+    /// caller retries.
     async fn try_change(&self, request: &MembershipRequest) -> Result<MembershipOutcome, AttemptError> {
         let seen = self.observe_fresh_as_leader().await?.ok_or(AttemptError::NotLeader)?;
         if seen.is_joint_config {
@@ -283,6 +288,8 @@ impl Membership {
         Ok(Completion::Now)
     }
 
+    /// Ends the status of a permanent learner, and gives the member a vote. If it is silent or lags, autopilot gives it the vote later. It
+    /// replaces silent voters of the same name.
     async fn promote(&self, seen: &ObservedMembership, member: &ObservedMember) -> Result<Completion, AttemptError> {
         let name = &member.peer.info.name;
         if member.is_id_retired {
@@ -305,24 +312,25 @@ impl Membership {
             return Ok(Completion::Later(why));
         }
         let same_name = |other: &&ObservedMember| other.is_voter && other.peer.info.name.eq_ignore_ascii_case(name);
-        let former: Vec<&ObservedMember> = seen.members.iter().filter(same_name).collect();
-        if let Some(alive) = former.iter().find(|other| other.is_responsive) {
+        let namesakes: Vec<&ObservedMember> = seen.members.iter().filter(same_name).collect();
+        if let Some(alive) = namesakes.iter().find(|other| other.is_responsive) {
             let why = format!(
                 "node {} has the same name, {name}, and is running; remove or rename one of them",
                 alive.peer.id
             );
             return Err(AttemptError::Failed(MembershipError::Refused { why, force_helps: false }));
         }
-        let replaces = former.iter().map(|other| other.peer.id).collect();
+        let replaces = namesakes.iter().map(|other| other.peer.id).collect();
         // As with autopilot, the new voter takes the vote of a silent one.
-        let may_demote = former.is_empty() && self.autopilot_config()?.config.cleanup_dead_servers;
+        let may_demote = namesakes.is_empty() && self.autopilot_config()?.config.cleanup_dead_servers;
         let silent = seen.members.iter().find(|other| may_demote && other.is_voter && !other.is_responsive);
         let demotes = silent.map(|silent| silent.peer.id);
         self.apply_change(seen, &Change::Promote { id: member.peer.id, replaces, demotes }).await?;
         Ok(Completion::Now)
     }
 
-    /// Transfers leadership if this leader is about to lose its vote, so that the next leader continues.
+    /// Transfers leadership if this leader is about to lose its vote, so that the next leader continues. After a transfer the result is
+    /// `NotLeader`; `Ok` means that `member` is not the leader.
     async fn step_down_if_target(
         &self,
         seen: &ObservedMembership,
@@ -387,7 +395,7 @@ fn observed_voters(seen: &ObservedMembership) -> Vec<Voter> {
         .collect()
 }
 
-/// Answers a repeated request whose node was already removed.
+/// Answers a request for a node that is not a member. It succeeds if `node` is the id of a removed member, as in a repeated request.
 fn outcome_if_already_removed(
     view: &View,
     seen: &ObservedMembership,

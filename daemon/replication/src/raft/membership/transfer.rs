@@ -91,6 +91,8 @@ impl Membership {
     }
 }
 
+/// Asks the leader `from` to hand over, and waits until a successor leads. Returns the old leader, the new leader, and the time that the
+/// transfer took.
 pub(super) async fn run_transfer(
     replica: &Replica,
     from: Peer,
@@ -98,13 +100,13 @@ pub(super) async fn run_transfer(
 ) -> Result<(Peer, Peer, Duration), TransferError> {
     let started = Instant::now();
     let (Successor::Required(target) | Successor::Preferred(target)) = &to;
-    let wait = replica.settings.lease * 4
+    let network_wait = replica.settings.lease * 4
         + replica.storage.log.election_grace().network_time_per_step() * CONNECTS_PER_TRANSFER;
     let timed_out = || TransferError::TimedOut { to: target.info.name.clone(), waited_ms: millis(started.elapsed()) };
     let begun = if replica.claims_leadership() {
         begin_transfer(replica, target.id).await.map_err(CallFailed::Refused)
     } else {
-        replica.call(&from, &Request::TransferLeadership { successor_id: target.id }, wait).await
+        replica.call(&from, &Request::TransferLeadership { successor_id: target.id }, network_wait).await
     };
     match begun {
         Ok(TransferStarted) => {}
@@ -125,14 +127,14 @@ pub(super) async fn run_transfer(
         if let Some(leader) = leader.filter(is_successor) {
             return Ok((from, leader, started.elapsed()));
         }
-        let left = (wait + replica.disk_meter().slowest_recent_flush() * FLUSHES_PER_TRANSFER)
-            .saturating_sub(started.elapsed());
-        if left.is_zero() {
+        let wait_max = network_wait + replica.disk_meter().slowest_recent_flush() * FLUSHES_PER_TRANSFER;
+        let time_left = wait_max.saturating_sub(started.elapsed());
+        if time_left.is_zero() {
             let is_elected = is_unheard_leader(replica, target).await;
             return if is_elected { Ok((from, target.clone(), started.elapsed())) } else { Err(timed_out()) };
         }
         // The leader is checked again after a change or a short pause.
-        let pause = left.min(Duration::from_millis(5));
+        let pause = time_left.min(Duration::from_millis(5));
         drop(tokio::time::timeout(pause, changes.changed()).await);
     }
 }

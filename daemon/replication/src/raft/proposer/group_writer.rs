@@ -62,10 +62,11 @@ impl GroupWriter {
         true
     }
 
+    /// Proposes the commands as one group and answers their callers. Commands that were not appended wait for a leader.
     async fn write_group(&mut self, mut members: Vec<Submission>, leads: bool) {
         let began = Instant::now();
         let mut tried = self.try_with_overlap(&members, leads).await;
-        // Nothing was appended. Commands that free space are accepted without the others.
+        // A read-only node refuses the whole group. If the group was mixed, the commands that free space are tried again on their own.
         if let AttemptResult::Done(Err(error @ NotCommitted::ReadOnly { .. })) = &tried {
             let (growing, freeing) = group::split_by_state_growth(members);
             let was_mixed = !growing.is_empty() && !freeing.is_empty();
@@ -100,29 +101,30 @@ impl GroupWriter {
         replica.leadership.back_off(&mut self.backoff).await;
     }
 
-    /// Makes one attempt. If it takes long, the commands that wait begin theirs.
+    /// Makes one attempt and returns its result. So that waiting commands need not wait for it, another group writer may start when the
+    /// attempt takes long, and one starts when the leader changes.
     async fn try_with_overlap(&self, members: &[Submission], leads: bool) -> AttemptResult {
         let Proposer { replica, queue } = &self.proposer;
         let leader = replica.leadership.claimed_leader();
-        let mut tried = std::pin::pin!(self.try_once(members, leads));
-        if let Ok(tried) = tokio::time::timeout(GROUP_OVERLAP_DELAY, &mut tried).await {
-            return tried;
+        let mut attempt = std::pin::pin!(self.try_once(members, leads));
+        if let Ok(result) = tokio::time::timeout(GROUP_OVERLAP_DELAY, &mut attempt).await {
+            return result;
         }
         if queue.grouper.try_add_writer() {
             GroupWriter::new(&self.proposer).spawn_for_clients();
         }
-        let Some(leader) = leader else { return tried.await };
+        let Some(leader) = leader else { return attempt.await };
         tokio::select! {
             biased;
-            tried = &mut tried => return tried,
+            result = &mut attempt => return result,
             () = replica.leadership.until_leader_changes(leader) => {}
         }
         // The former leader may never answer. A new group writer takes the place of this one, so that other commands reach the new leader
         // at once.
         GroupWriter::new(&self.proposer).spawn_for_clients();
-        let tried = tried.await;
+        let result = attempt.await;
         queue.grouper.resume_writer();
-        tried
+        result
     }
 
     async fn try_once(&self, members: &[Submission], leads: bool) -> AttemptResult {

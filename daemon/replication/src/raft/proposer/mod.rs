@@ -171,6 +171,7 @@ impl Proposer {
         } else {
             self.propose_encoded(Bytes::from(command), grouping, trace::current()).await
         };
+        // Only a request that found no leader may still be given up.
         if !matches!(result, Err(NotCommitted::NoLeader { .. })) {
             Requester::current().mark_started();
         }
@@ -182,6 +183,7 @@ impl Proposer {
         result
     }
 
+    /// Reserves a share of the budget of bytes in flight, and proposes the command. Only a small command may join a group.
     async fn propose_encoded(
         &self,
         command: Bytes,
@@ -270,7 +272,7 @@ impl Proposer {
             return AttemptResult::Done(Err(NotCommitted::ReadOnly { reason }));
         }
         let parts = divide_group(command);
-        let _under_way = self.queue.budget.write_pause_lock.read().await;
+        let _write_pause_guard = self.queue.budget.write_pause_lock.read().await;
         if term.is_some() && self.replica.leading_term() != term {
             return AttemptResult::NotAppended;
         }
@@ -412,6 +414,8 @@ impl Proposer {
         response
     }
 
+    /// Proposes a command that a follower has forwarded. The outer error makes the follower look for the leader again; the inner result is
+    /// the outcome of the command.
     async fn try_propose_for_peer(
         &self,
         command: Bytes,
@@ -422,7 +426,7 @@ impl Proposer {
         if !self.replica.claims_leadership() || self.replica.is_fenced() {
             return Err(PeerRefusal::NotLeader);
         }
-        // The follower has admitted its groups. If they waited here, so would its small commands.
+        // A group does not wait for admission: the follower has admitted it, and its small commands would wait as well.
         let share = if command.len() <= GROUPABLE_BYTES_MAX || group::is_group(&command) {
             self.queue.budget.reserve(command.len())
         } else {

@@ -26,28 +26,28 @@ fn is_quorum(voters: &[BTreeSet<u64>], agree: &BTreeSet<u64>) -> bool {
     voters.iter().all(|set| set.intersection(agree).count() > set.len() / 2)
 }
 
-/// Returns, as the leader, whether certainly no other node had been elected when this was called. `asker` is the node that sent the request, and the
-/// leader that it had last voted for.
+/// Returns whether this node was certainly still the leader when this was called: the last vote of a quorum is still for it. `asker` is the
+/// node that sent the request, with its last vote, which counts without a round trip.
 pub(super) async fn confirm_leadership(replica: &Replica, asker: Option<(u64, LeaderId)>) -> bool {
     let leader = replica.identity.node_id;
     let Some(own_vote) = replica.last_vote() else { return false };
     if own_vote.node_id != leader || !replica.leadership.is_term_confirmed(own_vote.term) {
         return false;
     }
-    let mut agree = BTreeSet::from([leader]);
+    let mut supporters = BTreeSet::from([leader]);
     if let Some((asker_id, voted)) = asker
         && voted == own_vote
     {
-        agree.insert(asker_id);
+        supporters.insert(asker_id);
     }
     let (voters, mut others) = {
         let metrics = replica.raft.metrics();
         let now = metrics.borrow_watched();
         let membership = now.membership_config.membership();
-        if is_quorum(membership.get_joint_config(), &agree) {
+        if is_quorum(membership.get_joint_config(), &supporters) {
             return true;
         }
-        let others = membership.voter_ids().filter(|id| !agree.contains(id));
+        let others = membership.voter_ids().filter(|id| !supporters.contains(id));
         let others = others.filter_map(|id| Some(Peer { id, info: membership.get_node(&id)?.clone() }));
         let mut others: Vec<Peer> = others.collect();
         others.sort_by_key(|peer| Reverse(now.heartbeat.as_ref().and_then(|heard| heard.get(&peer.id).copied())));
@@ -55,7 +55,7 @@ pub(super) async fn confirm_leadership(replica: &Replica, asker: Option<(u64, Le
     };
     // The nodes that answered last are asked first, and only as many as are needed.
     debug_assert!(others.iter().all(|peer| peer.id != leader), "the vote of the leader counts once");
-    let mut unasked = others.split_off(votes_needed(&voters, &agree, &others));
+    let mut unasked = others.split_off(votes_needed(&voters, &supporters, &others));
     let mut requested: FuturesUnordered<_> = others.into_iter().map(|peer| fetch_last_vote(replica, peer)).collect();
     let mut fan_out_timer = std::pin::pin!(tokio::time::sleep(FAN_OUT_DELAY));
     loop {
@@ -63,16 +63,17 @@ pub(super) async fn confirm_leadership(replica: &Replica, asker: Option<(u64, Le
             biased;
             Some(response) = requested.next() => Some(response),
             () = &mut fan_out_timer, if !unasked.is_empty() => None,
+            // All voters were asked, and too few support this leader.
             else => return false,
         };
         match response {
             Some((id, Some(voted))) if voted == own_vote => {
-                agree.insert(id);
-                if is_quorum(&voters, &agree) {
+                supporters.insert(id);
+                if is_quorum(&voters, &supporters) {
                     return true;
                 }
             }
-            // Without this response, the others are needed.
+            // A voter has failed, has another vote, or is late, so all remaining voters are asked.
             Some(_) | None => requested.extend(unasked.drain(..).map(|peer| fetch_last_vote(replica, peer))),
         }
     }

@@ -205,7 +205,8 @@ impl Leadership {
         self.confirmed_term.load(Ordering::Acquire) == term
     }
 
-    /// Takes over the metrics of openraft. `voter_lease`: the shortest lease that another voter has reported.
+    /// Updates the read lease, the term, the known leader and, on a leader, the last acknowledgement by a quorum from the metrics of
+    /// openraft. `voter_lease`: the shortest lease that another voter has reported.
     pub(in crate::raft) fn update(&self, metrics: &RaftMetrics<TypeConfig>, voter_lease: Option<Duration>) {
         let lease = voter_lease.map_or(self.lease, |voter_lease| voter_lease.min(self.lease));
         // An eighth of the lease is reserved for clocks that run at different rates.
@@ -217,19 +218,20 @@ impl Leadership {
         }
         debug_assert!(metrics.current_term >= self.term.load(Ordering::Acquire), "the term never decreases");
         self.term.store(metrics.current_term, Ordering::Release);
+        // A leader that this node has heard in a later term takes precedence over the one in the metrics.
         let newer = lock(&self.last_heard_leader).filter(|leader| leader.term > metrics.current_term);
         let leader = newer.map(|leader| leader.node_id).or(metrics.current_leader).unwrap_or(NO_NODE);
-        if self.leader.swap(leader, Ordering::AcqRel) != leader && newer.is_some() {
+        let previous_leader = self.leader.swap(leader, Ordering::AcqRel);
+        if previous_leader != leader && newer.is_some() {
             self.notify_changed();
         }
         if leads {
             // The time is read first: if the machine is suspended between these lines, the acknowledgement is as old as this time.
             let now = self.clock.now().as_nanos();
             let age = metrics.last_quorum_acked.map(|at| at.elapsed()).filter(|age| self.was_awake_for(*age));
-            let acked = age.map_or(TIME_NEVER, |age| now.saturating_sub(nanos(age)));
             let acked = match OwnVoterRole::from_metrics(metrics) {
                 OwnVoterRole::OnlyVoter => ALWAYS_ACKED,
-                OwnVoterRole::OneOfSeveral => acked,
+                OwnVoterRole::OneOfSeveral => age.map_or(TIME_NEVER, |age| now.saturating_sub(nanos(age))),
                 // This node is about to hand over: openraft sees to that if it was removed, and `handover` if it was demoted.
                 OwnVoterRole::NonVoter => TIME_NEVER,
             };

@@ -150,20 +150,25 @@ impl Replica {
     pub(in crate::raft) fn status(&self) -> Status {
         let now = self.raft.metrics().borrow_watched().clone();
         let membership = now.membership_config.membership();
-        let last = now.last_log_index.unwrap_or(0);
+        let last_index = now.last_log_index.unwrap_or(0);
         let leader = self.leader();
         let leading = now.state == ServerState::Leader;
         let fenced = self.participation.fenced_members();
         let members = membership.nodes().map(|(id, info)| {
-            let myself = leading && *id == now.id;
+            let is_this_leader = leading && *id == now.id;
+            // Only a leader knows this. The inner `None` means that no entry is known to be on the member.
             let matched = now.replication.as_ref().and_then(|r| r.get(id)).map(|m| m.map(|m| m.index));
             let heard = now.heartbeat.as_ref().and_then(|h| h.get(id)).copied().flatten();
             MemberStatus {
                 peer: Peer { id: *id, info: info.clone() },
                 is_voter: membership.get_joint_config().first().is_some_and(|voters| voters.contains(id)),
                 is_leader: leader.as_ref().is_some_and(|l| l.id == *id),
-                lag_entries: if myself { Some(0) } else { matched.map(|m| last.saturating_sub(m.unwrap_or(0))) },
-                last_contact: if myself { Some(Duration::ZERO) } else { heard.map(|at| at.elapsed()) },
+                lag_entries: if is_this_leader {
+                    Some(0)
+                } else {
+                    matched.map(|m| last_index.saturating_sub(m.unwrap_or(0)))
+                },
+                last_contact: if is_this_leader { Some(Duration::ZERO) } else { heard.map(|at| at.elapsed()) },
                 is_fenced: leading && fenced.contains(id),
                 progress: matched.map(|matched| self.progress_of(*id, matched)),
             }
@@ -179,7 +184,7 @@ impl Replica {
             node: Peer { id: now.id, info: self.info() },
             role: role_of(now.state),
             term: now.current_term,
-            last_log_index: last,
+            last_log_index: last_index,
             commit_index: index(now.local_committed),
             applied_index: index(now.last_applied),
             snapshot_index: index(now.snapshot),
@@ -222,7 +227,7 @@ impl Replica {
             let since = heard.map_or_else(|| "since its start".to_owned(), |age| format!("for {} ms", millis(age)));
             reasons.push(format!("no cluster leader: no contact {since}"));
         }
-        // If all servers wait alike, a load balancer has no better one as long as requests do not fail.
+        // A stall counts only if other servers are faster, or if requests fail. A load balancer gains nothing if all servers wait alike.
         let progress = self.progress();
         let is_failing = self.progress_meter().is_outpaced() || progress.oldest_entry_wait >= self.settings.leader_wait;
         if is_failing && let Some(stall) = progress.stall_description() {

@@ -19,13 +19,14 @@ pub(super) async fn allow_campaign_when_safe(replica: Arc<Replica>, announcer: A
         drop(replica.raft.with_raft_state(|_| ()).await);
         first_vote.consult_members::<TypeConfig>(&node, replica.settings.lease).await;
     };
-    let is_due = replica.tasks.stop.run_until_cancelled(Box::pin(consulted)).await.is_some();
-    // Another task lets a node depart that was left behind, possibly a moment later.
-    if !is_due || replica.participation.has_departed() || replica.pool.is_epoch_outdated() {
+    let has_consulted = replica.tasks.stop.run_until_cancelled(Box::pin(consulted)).await.is_some();
+    // A node with an outdated epoch may not have departed yet, because another task does that.
+    if !has_consulted || replica.participation.has_departed() || replica.pool.is_epoch_outdated() {
         return;
     }
     first_vote.allow_campaign();
     replica.update_campaigning();
+    // The only voter does not wait for the election timeout.
     if !form
         && replica.is_only_voter()
         && let Err(error) = replica.raft.trigger().elect(false).await

@@ -44,10 +44,12 @@ pub(super) struct CoreObserver {
 }
 
 impl CoreObserver {
+    /// Reads the metrics of the raft core and passes them on: after each change that the core announces, again shortly after it, and
+    /// otherwise at an interval. Ends when the node stops or the core fails.
     pub(super) async fn run(self) {
         let metrics = self.replica.raft.metrics();
-        let mut server = self.replica.raft.server_metrics();
-        let mut announced = None;
+        let mut server_metrics = self.replica.raft.server_metrics();
+        let mut last_announcement = None;
         let mut seen = LastObserved::default();
         let mut was_announced = false;
         let mut has_core_ended = false;
@@ -82,9 +84,9 @@ impl CoreObserver {
             let pause = if was_announced { REREAD_DELAY } else { self.poll_delay(now.state) };
             was_announced = tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
-                more = until_announcement(&mut server, &mut announced) => {
+                announcement = until_announcement(&mut server_metrics, &mut last_announcement) => {
                     // The state is read once more after the core has ended, because it may name the reason.
-                    has_core_ended = more.is_err();
+                    has_core_ended = announcement.is_err();
                     true
                 }
                 () = tokio::time::sleep(pause) => false,
@@ -138,13 +140,14 @@ impl CoreObserver {
         }
     }
 
+    /// Logs and counts the changes of leader, term and role since `seen`, and updates `seen`. A new leader begins to confirm its term.
     fn record_changes(&self, now: &RaftMetrics<TypeConfig>, seen: &mut LastObserved) {
         let raft = &self.replica.metrics.raft;
+        let leads = now.state == ServerState::Leader;
+        let led_before = seen.state == Some(ServerState::Leader);
         let leader_changed = now.current_leader != seen.leader && now.current_leader.is_some();
         if (now.current_leader, now.current_term, Some(now.state)) != (seen.leader, seen.term, seen.state) {
-            let won = now.state == ServerState::Leader;
-            let lost = seen.state == Some(ServerState::Leader) && !won;
-            let message_id = match (won, lost) {
+            let message_id = match (leads, led_before) {
                 (true, _) => Some(events::LEADER_WON),
                 (false, true) => Some(events::LEADER_LOST),
                 (false, false) => None,
@@ -166,14 +169,13 @@ impl CoreObserver {
         if let Some(outcome) = election_outcome(seen, now) {
             raft.count_election(outcome);
         }
-        let became_leader =
-            now.state == ServerState::Leader && !self.replica.leadership.is_term_confirmed(now.current_term);
-        if became_leader && (seen.state != Some(ServerState::Leader) || seen.term != now.current_term) {
+        let became_leader = leads && (!led_before || seen.term != now.current_term);
+        if became_leader && !self.replica.leadership.is_term_confirmed(now.current_term) {
             let this = self.clone();
             let term = now.current_term;
             self.replica.tasks.spawn(async move { this.confirm_term(term).await });
         }
-        if seen.state == Some(ServerState::Leader) && now.state != ServerState::Leader {
+        if led_before && !leads {
             raft.clear_peer_progress();
         }
         seen.leader = now.current_leader;

@@ -28,10 +28,12 @@ pub(super) struct Housekeeper {
 }
 
 impl Housekeeper {
+    /// Does the periodic work of the node: measures the space, sets the gauges, starts snapshots, purges the log and syncs the state. Ends
+    /// when the node stops, or fails the node if its state may be damaged.
     pub(super) async fn run(self) {
         let mut tick = tokio::time::interval(HOUSEKEEPING_INTERVAL);
         let mut rounds = 0u64;
-        let mut lacked_quorum = false;
+        let mut lacked_quorum_last_round = false;
         loop {
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
@@ -41,12 +43,12 @@ impl Housekeeper {
             // A leader counts as cut off only after two rounds, because a new leader is not acknowledged yet in the first one.
             let lacks_quorum = self.replica.leads_without_quorum();
             if lacks_quorum
-                && lacked_quorum
+                && lacked_quorum_last_round
                 && self.replica.cluster_version().is_ok_and(|version| version >= VERSION_OF_QUORUM_LOSS_FLAG)
             {
                 self.replica.pool.set_quorum_status(LeaderQuorumStatus::CutOff);
             }
-            lacked_quorum = lacks_quorum;
+            lacked_quorum_last_round = lacks_quorum;
             self.gauges.proposer.report_overload();
             let files = self.gauges.file_usage();
             if let Err(error) = self.replica.space.measure(files) {
@@ -84,13 +86,15 @@ impl Housekeeper {
         }
     }
 
+    /// Starts a snapshot if the log has grown by enough entries or bytes since the last one. A node that is short of space also starts one
+    /// if the state has shrunk, and removes its older snapshot.
     async fn snapshot_if_due(&self, now: &RaftMetrics<TypeConfig>, files: &StorageUsage) {
         if self.replica.is_fenced() {
             // A snapshot of a wrong state would replace one that may be right.
             return;
         }
         let applied = now.last_applied.map_or(0, |id| id.index);
-        let covered = now.snapshot.map_or(0, |id| id.index);
+        let snapshot_index = now.snapshot.map_or(0, |id| id.index);
         let keys = self.replica.state().view().and_then(|view| view.key_count()).unwrap_or(0);
         // Writing a large state costs more than replaying a longer log.
         let entries_due = self.replica.settings.snapshot_entries.max(keys / 4);
@@ -98,7 +102,7 @@ impl Housekeeper {
         let bytes_due = if is_short {
             LOW_SPACE_SNAPSHOT_AFTER_BYTES
         } else if self.replica.state().view().and_then(|view| view.has_keys_to_sweep()).unwrap_or(false) {
-            // The leader deletes them within seconds.
+            // The snapshot waits for the sweep, because the leader deletes those keys within seconds.
             u64::MAX
         } else {
             // A snapshot in the middle of a restore would have the old and the new keys, and would delay its last step.
@@ -107,15 +111,15 @@ impl Housekeeper {
         };
         // After many keys were deleted, a new snapshot frees the space of the previous one.
         let newest_bytes = self.replica.state().newest_snapshot().map_or(0, |newest| newest.file.len);
-        let is_outgrown = is_short && newest_bytes > files.state.used_bytes + LOW_SPACE_SNAPSHOT_AFTER_BYTES;
-        let is_due = is_outgrown
-            || applied.saturating_sub(covered) >= entries_due
-            || self.replica.storage.log.bytes_after(covered) >= bytes_due;
+        let has_state_shrunk = is_short && newest_bytes > files.state.used_bytes + LOW_SPACE_SNAPSHOT_AFTER_BYTES;
+        let is_due = has_state_shrunk
+            || applied.saturating_sub(snapshot_index) >= entries_due
+            || self.replica.storage.log.bytes_after(snapshot_index) >= bytes_due;
         if is_short && let Err(error) = self.replica.state().snapshots().retain_newest() {
             tracing::warn!(%error, "the older snapshot cannot be removed to free space");
         }
         if is_due
-            && applied > covered
+            && applied > snapshot_index
             && let Err(error) = self.replica.raft.trigger().snapshot().await
         {
             tracing::warn!(%error, "snapshot not started");

@@ -9,6 +9,7 @@ use super::summary::LogSummary;
 use super::{downgrade_guard, segments, tail};
 use crate::durable;
 use crate::metrics::StorageMetrics;
+use crate::raft_types::Entry;
 use crate::storage::open_error::{OpenError, file_error};
 use std::io;
 use std::ops::ControlFlow;
@@ -56,41 +57,55 @@ fn remove_copy(copy: &Path) -> Result<(), OpenError> {
     }
 }
 
+/// Copies the LMDB log into segments in the directory `place`: the purged position, then the entries, then the vote, the commit index and
+/// the identity.
 fn write_copy(
     place: &Path,
     config: &LogConfig,
     from: &LmdbReader,
-    opened: &LogSummary,
+    summary: &LogSummary,
     metrics: &StorageMetrics,
 ) -> Result<(), OpenError> {
     let mut log = segments::open(place, config.prealloc_bytes, None)?.log.without_preparer();
-    let thread = WriterStatus::new(metrics.clone());
+    let writer_status = WriterStatus::new(metrics.clone());
     // A full disk is an error here; the writer does not wait for space.
-    thread.set_closing();
-    let mut write = |changes: &[LogChange]| log.write(changes, &thread).map_err(file_error("write", place));
+    writer_status.set_closing();
+    let mut write = |changes: &[LogChange]| log.write(changes, &writer_status).map_err(file_error("write", place));
 
-    let mut changes: Vec<LogChange> = opened.last_purged.into_iter().map(LogChange::Purge).collect();
-    let mut entries = Vec::new();
-    let mut bytes = 0;
-    let mut written = Ok(());
-    let read = from.read(opened.first_index(), u64::MAX, &mut |entry| {
-        bytes += tail::memory_bytes(&entry);
-        entries.push(entry);
-        if bytes < COPY_BATCH_BYTES {
-            return ControlFlow::Continue(());
-        }
-        bytes = 0;
-        changes.push(LogChange::Append(std::mem::take(&mut entries)));
-        written = write(&changes);
-        changes.clear();
-        if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    });
-    read.map_err(file_error("read the log in", &config.path))?;
-    written?;
-    changes.push(LogChange::Append(entries));
-    changes.extend(opened.vote.map(LogChange::Vote));
-    changes.extend(opened.committed.map(LogChange::Committed));
-    changes.extend(opened.identity.as_ref().map(|identity| LogChange::Identity(identity.encode())));
+    let mut changes: Vec<LogChange> = summary.last_purged.into_iter().map(LogChange::Purge).collect();
+    let last_entries = for_each_full_batch(from, &config.path, summary.first_index(), |entries| {
+        changes.push(LogChange::Append(entries));
+        write(&std::mem::take(&mut changes))
+    })?;
+    changes.push(LogChange::Append(last_entries));
+    changes.extend(summary.vote.map(LogChange::Vote));
+    changes.extend(summary.committed.map(LogChange::Committed));
+    changes.extend(summary.identity.as_ref().map(|identity| LogChange::Identity(identity.encode())));
     changes.push(LogChange::Close);
     write(&changes)
+}
+
+/// Reads the log in `path` from index `start` on, and passes each batch that reaches [`COPY_BATCH_BYTES`] to `write_batch`. Returns the
+/// entries after the last full batch.
+fn for_each_full_batch(
+    from: &LmdbReader,
+    path: &Path,
+    start: u64,
+    mut write_batch: impl FnMut(Vec<Entry>) -> Result<(), OpenError>,
+) -> Result<Vec<Entry>, OpenError> {
+    let mut batch = Vec::new();
+    let mut batch_bytes = 0;
+    let mut write_result = Ok(());
+    let read_result = from.read(start, u64::MAX, &mut |entry| {
+        batch_bytes += tail::memory_bytes(&entry);
+        batch.push(entry);
+        if batch_bytes >= COPY_BATCH_BYTES {
+            batch_bytes = 0;
+            write_result = write_batch(std::mem::take(&mut batch));
+        }
+        if write_result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    read_result.map_err(file_error("read the log in", path))?;
+    write_result?;
+    Ok(batch)
 }

@@ -18,8 +18,8 @@ pub(super) enum DiskLog {
     Open(SegmentLog),
 }
 
-/// Opens the log of this node and reads all of it. If there is no log, the first write creates it, so that a host that becomes no member has
-/// none.
+/// Opens the log of this node and reads all of it. An LMDB log is converted to segments first, and a log that was never used is removed. If
+/// there is no log, the first write creates it, so that a host that never becomes a member has none.
 pub(super) fn open(
     config: LogConfig,
     metrics: &StorageMetrics,
@@ -41,7 +41,7 @@ pub(super) fn open(
             return Ok((DiskLog::Open(log), Some(reader), summary));
         }
         drop((log, reader));
-        // The note is removed first: a note without a log would mean that the log was lost.
+        // The downgrade guard, which has the name of the LMDB file, is removed first: a guard without a log means that the log was lost.
         lmdb::remove(&config.path)?;
         segments::remove(&config.path)?;
     }

@@ -84,6 +84,7 @@ fn open_tables(env: &Env<WithoutTls>) -> heed::Result<Option<Tables>> {
     Ok(opened?.unwrap_commit().map(|(log, meta)| Tables { log, meta }))
 }
 
+/// Reads the metadata of the log, and checks its format and all of its entries.
 fn read_log(
     env: &Env<WithoutTls>,
     tables: Tables,
@@ -93,28 +94,28 @@ fn read_log(
     let txn = env.read_txn().map_err(|source| OpenError::LogOperation { op: "begin a read", source })?;
     let identity =
         read_meta(&txn, tables, meta::IDENTITY_KEY, Identity::decode).map_err(|why| damaged_log_error(path, why))?;
-    let log_id = |key| read_meta(&txn, tables, key, |bytes| codec::decode_versioned(bytes, codec::read_log_id));
+    let read_log_id = |key| read_meta(&txn, tables, key, |bytes| codec::decode_versioned(bytes, codec::read_log_id));
     let vote = read_meta(&txn, tables, meta::VOTE_KEY, |bytes| codec::decode_versioned(bytes, codec::read_vote));
     let format = tables.meta.get(&txn, meta::FORMAT.as_bytes());
     let format = format.map_err(|source| OpenError::LogOperation { op: "read the metadata", source })?;
     if let Some(&[found, ..]) = format.filter(|format| *format != [FORMAT]) {
         return Err(OpenError::UnsupportedFormat { found, supported: FORMAT });
     }
-    let mut opened = LogSummary {
+    let mut summary = LogSummary {
         vote: vote.map_err(|why| damaged_log_error(path, why))?,
-        committed: log_id(meta::COMMITTED_KEY).map_err(|why| damaged_log_error(path, why))?,
-        last_purged: log_id(meta::LAST_PURGED_KEY).map_err(|why| damaged_log_error(path, why))?,
+        committed: read_log_id(meta::COMMITTED_KEY).map_err(|why| damaged_log_error(path, why))?,
+        last_purged: read_log_id(meta::LAST_PURGED_KEY).map_err(|why| damaged_log_error(path, why))?,
         identity,
         ..LogSummary::default()
     };
-    let scanned = scan(&txn, tables, opened.last_purged, progress).map_err(|why| damaged_log_error(path, why))?;
-    opened.last = scanned.last;
-    opened.sizes = scanned.sizes;
-    opened.entry_count = scanned.entry_count;
-    opened.membership = scanned.membership;
+    let scanned = scan(&txn, tables, summary.last_purged, progress).map_err(|why| damaged_log_error(path, why))?;
+    summary.last = scanned.last;
+    summary.sizes = scanned.sizes;
+    summary.entry_count = scanned.entry_count;
+    summary.membership = scanned.membership;
     // The commit index may have been written ahead of its entries, which a crash of the machine then lost.
-    opened.committed = committed_in_log(opened.committed, opened.last_or_purged_id());
-    Ok(opened)
+    summary.committed = committed_in_log(summary.committed, summary.last_or_purged_id());
+    Ok(summary)
 }
 
 /// The reason why a record of the metadata table cannot be read.
@@ -190,8 +191,10 @@ fn scan(
             continue;
         }
         let after_index = last.map_or(purged, |(index, _)| index);
-        // An empty, never purged log begins at 0.
-        if index != after_index + 1 && !(last.is_none() && purged == 0 && index == 0) {
+        // A log that was never purged may begin at 0.
+        let is_start_of_log = last.is_none() && purged == 0 && index == 0;
+        let is_consecutive = index == after_index + 1 || is_start_of_log;
+        if !is_consecutive {
             return Err(ScanError::MissingEntries { after_index, found_index: index });
         }
         last = Some((index, record));

@@ -32,14 +32,14 @@ pub(in crate::storage) fn open(config: LogConfig, metrics: StorageMetrics) -> Re
     check_readable(&path)?;
     let tail_bytes_max = config.tail_bytes_max;
     let payload_bytes_max = config.payload_bytes_max;
-    let (log, reader, opened) = disk::open(config, &metrics)?;
-    let identity = opened.identity.clone();
-    let verified_entries = opened.entry_count;
-    let last_purged = opened.last_purged;
-    let last = opened.last_or_purged_id();
-    let shared = Arc::new(SharedLog::new(opened, tail_bytes_max, metrics));
-    if let Some(reader) = reader {
-        shared.set_reader(reader);
+    let (log, disk_reader, summary) = disk::open(config, &metrics)?;
+    let identity = summary.identity.clone();
+    let verified_entries = summary.entry_count;
+    let last_purged = summary.last_purged;
+    let last = summary.last_or_purged_id();
+    let shared = Arc::new(SharedLog::new(summary, tail_bytes_max, metrics));
+    if let Some(disk_reader) = disk_reader {
+        shared.set_reader(disk_reader);
     }
     let (writer_queue, ops) = mpsc::sync_channel(WRITER_QUEUE_OPS_MAX);
     let writer = LogWriter::new(log, Arc::clone(&shared), ops);

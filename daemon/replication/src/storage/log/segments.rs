@@ -97,9 +97,9 @@ pub(super) fn open(
     let directory = Directory::open(path).map_err(file_error("open", path))?;
     let mut recovering = metrics.map(|metrics| metrics.begin_recovery(dir_size_bytes(path)));
     let progress = |bytes| recovering.iter_mut().for_each(|recovering| recovering.advance(bytes));
-    let summary = konsul_log::OpenedLog::open(directory, segment_options(ahead_bytes), rand::random(), progress);
+    let opened = konsul_log::OpenedLog::open(directory, segment_options(ahead_bytes), rand::random(), progress);
     let konsul_log::OpenedLog { log, reader, preparer, state, had_torn_tail } =
-        summary.map_err(|error| match error {
+        opened.map_err(|error| match error {
             konsul_log::OpenError::Damaged { why } => damaged_log_error(path, why),
             source @ (konsul_log::OpenError::Disk { .. } | konsul_log::OpenError::NewerVersion { .. }) => {
                 OpenError::LogSegments { path: path.to_owned(), source }
@@ -142,9 +142,11 @@ pub(super) fn identity_of(state: &LogMetadata) -> Result<Option<Identity>, Decod
     state.value_slot(IDENTITY_KEY).map(Identity::decode).transpose()
 }
 
+/// Decodes the metadata of the log, and reads its records for their sizes, the last log id and the last membership. The error describes the
+/// damage.
 fn read_summary(state: &LogMetadata, reader: &Reader<Directory>) -> Result<LogSummary, String> {
     let in_field = |name: &'static str| move |error: DecodeError| format!("{name}: {error}");
-    let log_id = |position: &Option<EntryPosition>| {
+    let decode_position = |position: &Option<EntryPosition>| {
         let named = position.as_ref().filter(|position| !position.id.is_empty());
         named.map(|position| codec::decode_versioned(&position.id, codec::read_log_id)).transpose()
     };
@@ -153,11 +155,11 @@ fn read_summary(state: &LogMetadata, reader: &Reader<Directory>) -> Result<LogSu
         .map(|bytes| codec::decode_versioned(bytes, codec::read_vote))
         .transpose()
         .map_err(in_field("vote"))?;
-    let committed = log_id(&state.committed).map_err(in_field("commit index"))?;
-    let last_purged = log_id(&state.purged).map_err(in_field("purged index"))?;
+    let committed = decode_position(&state.committed).map_err(in_field("commit index"))?;
+    let last_purged = decode_position(&state.purged).map_err(in_field("purged index"))?;
     let identity = identity_of(state).map_err(in_field("identity"))?;
 
-    // The checksum of every batch was correct. The records are read for their lengths.
+    // The checksum of every batch was correct. The callback cannot fail, so `last` and `membership` keep their first error.
     let mut sizes = LogSizes::default();
     let mut last = None;
     let mut membership = Ok(None);
@@ -177,9 +179,9 @@ fn read_summary(state: &LogMetadata, reader: &Reader<Directory>) -> Result<LogSu
     let last = last.transpose().map_err(|error| chain(&error))?;
     let membership = membership.map_err(|error| chain(&error))?;
     let entry_count = state.next_index - first_index_of(state);
-    let mut opened = LogSummary { vote, committed, last_purged, last, membership, sizes, identity, entry_count };
-    opened.committed = committed_in_log(opened.committed, opened.last_or_purged_id());
-    Ok(opened)
+    let mut summary = LogSummary { vote, committed, last_purged, last, membership, sizes, identity, entry_count };
+    summary.committed = committed_in_log(summary.committed, summary.last_or_purged_id());
+    Ok(summary)
 }
 
 fn position_of(id: &LogId) -> EntryPosition {

@@ -253,12 +253,13 @@ fn record_bytes(entry: &Entry) -> u64 {
 }
 
 impl LogReader {
-    /// Returns the entries `[start, end)` up to `bytes_max` bytes (at least one, if there is one).
+    /// Returns the entries `[start, end)` up to `bytes_max` bytes (at least one, if there is one). The newest entries come from the tail
+    /// cache, and older ones from the disk.
     fn read(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         if start >= end {
             return Ok(Vec::new());
         }
-        let (tail_first, mut newest) = {
+        let (disk_end, mut cached) = {
             let inner = self.shared.lock();
             let first = inner.tail.first_index();
             match first {
@@ -267,14 +268,14 @@ impl LogReader {
                 Some(_) | None => (end, Vec::new()),
             }
         };
-        let (mut entries, complete) = self.read_disk(start, tail_first.min(end), bytes_max)?;
-        if complete {
+        let (mut entries, has_budget_left) = self.read_disk(start, disk_end.min(end), bytes_max)?;
+        if has_budget_left {
             let mut bytes: usize = entries.iter().map(memory_bytes).sum();
-            newest.retain(|entry| {
+            cached.retain(|entry| {
                 bytes += memory_bytes(entry);
                 bytes <= bytes_max
             });
-            entries.append(&mut newest);
+            entries.append(&mut cached);
         }
         Ok(entries)
     }

@@ -145,6 +145,7 @@ impl LogWriter {
         collected
     }
 
+    /// Adds the change of `op` and its completion to the batch, and tracks where the log begins and ends after that change.
     fn add_to_batch(&mut self, op: WriterOp, collected: &mut WriteBatch) {
         collected.op_count += 1;
         let mut change = match op {
@@ -154,8 +155,8 @@ impl LogWriter {
                 collected.bytes += entries.iter().map(memory_bytes).sum::<usize>();
                 LogChange::Append(entries)
             }
-            WriterOp::Write { change, reply: on_flushed } => {
-                collected.completions.push(Completion::Reply(on_flushed));
+            WriterOp::Write { change, reply } => {
+                collected.completions.push(Completion::Reply(reply));
                 change
             }
             WriterOp::WriteNoWait(change) => change,
@@ -169,6 +170,7 @@ impl LogWriter {
                 }
             }
             LogChange::Truncate(after) => {
+                // A truncation never reaches into the purged part of the log.
                 *after = (*after).max(self.last_purged);
                 self.last_log_id = *after;
             }

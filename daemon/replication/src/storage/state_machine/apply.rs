@@ -116,8 +116,8 @@ impl StateStore {
             self.session_expiry.apply_changes(&changes.sessions);
             // The transaction is committed, so a caller that is answered now will read its own write.
             self.watches.publish(last_index, &changes);
-            let count = entries_acked_before_commit
-                + send_outcomes(&mut pending.items[entries_acked_before_commit..], outcomes);
+            let acked_after_commit = send_outcomes(&mut pending.items[entries_acked_before_commit..], outcomes);
+            let count = entries_acked_before_commit + acked_after_commit;
             debug_assert_eq!(
                 pending.items[..count].last().map(|(entry, _)| entry.log_id.index),
                 Some(last_index.get()),
@@ -131,6 +131,9 @@ impl StateStore {
 
     /// Applies entries from the first one on, and commits them. After an error nothing has changed, and they can be applied again. `failed`:
     /// the number of such attempts.
+    ///
+    /// As long as the entries change only keys, their callers are answered before the commit. If they changed many keys, the transaction
+    /// also waits for further entries, so that these share its commit.
     fn apply_and_commit(
         &self,
         store: &Store,
@@ -138,43 +141,44 @@ impl StateStore {
         failed: u32,
     ) -> Result<CommittedTxn, StateError> {
         let PendingEntries { items, jobs, txn_deadline } = pending;
-        let mut resumed = Instant::now();
+        let mut busy_since = Instant::now();
         let mut busy_time = Duration::ZERO;
         let mut batch = store.batch()?;
         // An old page at the root of the file shows an earlier state, which matches its own checksum.
         if batch.applied() < self.watches.applied_index() {
             return Err(StateError::Damaged { what: "it has lost its last commits" });
         }
-        let mut next = 0..entries_for_attempt(items.len(), failed);
+        let mut unanswered = 0..entries_for_attempt(items.len(), failed);
+        // The loop ends with the outcomes that are sent only after the commit.
         let (last_index, outcomes) = loop {
             let AppliedEntries { last_index, outcomes, has_membership } =
-                self.apply_each(&mut batch, &items[next.clone()])?;
+                self.apply_each(&mut batch, &items[unanswered.clone()])?;
             if has_membership {
                 break (last_index, outcomes);
             }
-            let Some(keys) = batch.change_count_if_kv_only() else { break (last_index, outcomes) };
+            let Some(changed_keys) = batch.change_count_if_kv_only() else { break (last_index, outcomes) };
             debug_assert!(
                 !batch.is_at_check_point(),
                 "every node commits at a check point, so that it digests the same state"
             );
             self.watches.mark_acked_before_commit(last_index);
-            next.start += send_outcomes(&mut items[next.clone()], outcomes);
-            let may_wait = failed == 0 && next.is_empty() && keys >= DELAYED_COMMIT_KEYS_MIN;
-            busy_time += resumed.elapsed();
+            unanswered.start += send_outcomes(&mut items[unanswered.clone()], outcomes);
+            let may_wait = failed == 0 && unanswered.is_empty() && changed_keys >= DELAYED_COMMIT_KEYS_MIN;
+            busy_time += busy_since.elapsed();
             let more =
                 if may_wait { jobs.wait_for_more(*txn_deadline, || self.watches.is_awaited(last_index)) } else { None };
-            resumed = Instant::now();
+            busy_since = Instant::now();
             let Some(more) = more else { break (last_index, Vec::new()) };
             items.extend(more);
-            next.end = items.len();
+            unanswered.end = items.len();
         };
         let times = batch.last_command_times();
         let ends_at_check_point = batch.is_at_check_point();
         let changes = self.apply_progress.track_disk_io(|| batch.commit())?;
-        busy_time += resumed.elapsed();
+        busy_time += busy_since.elapsed();
         Ok(CommittedTxn {
             last_index,
-            entries_acked_before_commit: next.start,
+            entries_acked_before_commit: unanswered.start,
             outcomes,
             times,
             changes,

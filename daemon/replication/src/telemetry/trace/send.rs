@@ -77,6 +77,7 @@ impl<C: Collector> Sender<C> {
         }
     }
 
+    /// Sends one batch, without a retry, and counts its spans as sent or dropped. Only the beginning and the end of a failure are logged.
     async fn deliver(&mut self, batch: Vec<SpanData>) {
         let count = to_u64(batch.len());
         let request =
