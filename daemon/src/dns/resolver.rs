@@ -146,10 +146,11 @@ impl Resolver {
             self.transport(protocol),
             &mut rand::rng(),
         );
+        // The earliest state known to have this answer. For a question about one service, that is the last change of the service.
         let state_index = if reply.is_cacheable
-            && let Some(selection) = self.instance_selector(&request.question)
+            && let Some(selector) = self.instance_selector(&request.question)
         {
-            view.service_index(&selection.service)
+            view.service_index(&selector.service)
         } else {
             view.applied_index()
         };
@@ -222,7 +223,8 @@ impl Resolver {
                 Ok(ptr_reply(names.reverse_lookup(view, &guard, zone, address).map_err(unreadable)?))
             }
             NameCategory::InOwnDomain(_) => {
-                let deferred = OnceCell::new();
+                // The lookup fills this cell if another datacenter has to complete the reply.
+                let link_question = OnceCell::new();
                 let is_local = matches!(self.origin, QueryOrigin::Local);
                 let lookup = Lookup {
                     zone,
@@ -233,7 +235,7 @@ impl Resolver {
                     names: &self.names,
                     node: host,
                     zone_serial: unix_time_s(),
-                    reach: if is_local { Reach::WithLinks(&deferred) } else { Reach::CatalogOnly },
+                    reach: if is_local { Reach::WithLinks(&link_question) } else { Reach::CatalogOnly },
                 };
                 let reply = match &self.origin {
                     QueryOrigin::Link { failover: Some(query), .. } => lookup.answer_failover(question, query),
@@ -241,7 +243,7 @@ impl Resolver {
                         lookup.answer(question.name(), question.query_type())
                     }
                 };
-                Ok(with_link_question(reply.map_err(unreadable)?, question, deferred.into_inner()))
+                Ok(with_link_question(reply.map_err(unreadable)?, question, link_question.into_inner()))
             }
         }
     }

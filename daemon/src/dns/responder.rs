@@ -88,7 +88,8 @@ impl QueryAdmission {
         }
     }
 
-    /// Parses a query. Returns `None` if it gets no complete answer. Its short reply is then appended to `out`, if it gets one.
+    /// Parses a query, and returns it if the caller has to answer it. Returns `None` for a query that is invalid, over the rate limit or
+    /// refused. If such a query gets a reply, that reply is appended to `out`.
     pub(super) fn admit(&self, query: &[u8], client: Client, out: &mut Vec<u8>) -> Option<Request> {
         let request = match message::parse_query(query) {
             Ok(request) => request,
@@ -212,6 +213,8 @@ impl Responder {
         reply
     }
 
+    /// Appends the answer to `out`: the cached one, or else a computed one, which is cached if possible. Appends SERVFAIL if the state may
+    /// not be used, and nothing if another datacenter has to complete the answer.
     fn write_answer(
         &self,
         request: &Request,
@@ -249,7 +252,8 @@ impl Responder {
         write(CacheHit { entry_order: &mut initial_entry_order(&reply), reply: &reply })
     }
 
-    /// Computes a reply. Returns `None` if the state may not be used.
+    /// Computes a reply. For a name in the own domain, also returns what the cache needs to detect that the reply is outdated. Returns
+    /// `None` if the state may not be used.
     fn compute_reply(
         &self,
         question: &Query,

@@ -131,15 +131,17 @@ async fn serve_connection(
     stream.set_nodelay(true)?;
     let (mut reader, mut writer) = stream.split();
     let mut query = Vec::new();
-    let mut waiting = FuturesUnordered::new();
+    let mut recursions = FuturesUnordered::new();
     loop {
+        // Reads the next query, and meanwhile sends the replies that arrive from recursors. The read is pinned outside the inner loop, so
+        // that a partly read query is not lost.
         let received = {
             let mut reading =
                 pin!(stop.run_until_cancelled(timeout(IDLE_TIMEOUT, read_query(&mut reader, &mut query))));
             loop {
                 tokio::select! {
                     received = &mut reading => break received,
-                    Some(reply) = waiting.next() => write_reply(&mut writer, reply).await?,
+                    Some(reply) = recursions.next() => write_reply(&mut writer, reply).await?,
                 }
             }
         };
@@ -147,15 +149,16 @@ async fn serve_connection(
         let Some(Ok(received)) = received else { break };
         let has_query = received?;
         let mut reply = Vec::new();
-        if !has_query || !responder.answer(&query, &mut reply).await {
+        let has_reply = has_query && responder.answer(&query, &mut reply).await;
+        if !has_reply {
             break;
         }
         match responder.admission().pending_recursion(&query, &mut reply, client) {
-            Some(unfinished) => waiting.push(async move { unfinished.finish(Protocol::Tcp).await }),
+            Some(unfinished) => recursions.push(async move { unfinished.finish(Protocol::Tcp).await }),
             None => write_reply(&mut writer, Some(reply)).await?,
         }
     }
-    while let Some(reply) = waiting.next().await {
+    while let Some(reply) = recursions.next().await {
         write_reply(&mut writer, reply).await?;
     }
     Ok(())

@@ -42,6 +42,7 @@ pub(super) async fn serve(socket: std::net::UdpSocket, responder: Rc<Responder>,
     }
 }
 
+/// Answers queries until `stop` is cancelled, and then waits for the unfinished replies. Each batch of queries shares one permit.
 async fn serve_socket(
     socket: std::net::UdpSocket,
     responder: &Rc<Responder>,
@@ -75,6 +76,7 @@ async fn serve_socket(
                 replies.send(&responder.admission, query, &mut reply, arrived).await;
                 continue;
             };
+            // Another datacenter has to complete this reply. A task waits for it, so that the batch continues.
             let query = query.to_vec();
             let sender = replies.clone();
             let responder = Rc::clone(responder);

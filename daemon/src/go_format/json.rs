@@ -230,6 +230,7 @@ impl SyntaxChecker<'_> {
 
     /// Checks one value. Nested values are handled without recursion, so each level costs one byte and not a stack frame.
     fn check_value(&mut self) -> Result<(), String> {
+        // The brackets that are not closed yet, with the innermost last. Each round begins at the start of a value.
         let mut open: Vec<u8> = Vec::new();
         loop {
             self.skip_blanks();
@@ -238,7 +239,8 @@ impl SyntaxChecker<'_> {
                 self.offset += 1;
                 self.skip_blanks();
                 open.push(first_byte);
-                if !self.try_close_bracket(&mut open)? {
+                let is_empty = self.try_close_bracket(&mut open)?;
+                if !is_empty {
                     self.check_key_if_in_object(&open)?;
                     continue;
                 }

@@ -232,7 +232,8 @@ impl<'j> FieldVisitor<'j> {
         self.field_with_reader::<T, T>(name, to, read, about);
     }
 
-    /// A field that is described as a `D`, and read by `read`.
+    /// A field that is described as a `D`, and read by `read`. Without an input field, adds its schema. With one, reads the value into `to`
+    /// if this is the first field that matches its name.
     pub(crate) fn field_with_reader<D: JsonType<'j>, T>(
         &mut self,
         name: &'static str,

@@ -146,8 +146,8 @@ pub(crate) async fn transfer_leadership(
     moved
 }
 
-/// Runs an operation that deletes everything under these prefixes, and records the client. `is_done` tells from the result whether it had an
-/// effect.
+/// Runs an operation that deletes everything under these prefixes, and records the client. `is_done` returns whether a result means that
+/// the operation had an effect. A deletion of many or all keys is always recorded, and a smaller one once per day.
 pub(crate) async fn audit_deletion<T, E: Display>(
     context: &MemberContext,
     request: &ApiRequest<'_>,
@@ -170,21 +170,21 @@ pub(crate) async fn audit_deletion<T, E: Display>(
     let total_before = total_key_count(context);
     let mut attempt =
         AuditedOperation::begin(context, request, event::KV_DELETE_PREFIX, describe_deletion(prefixes, None));
-    let proposed = proposed.await;
+    let result = proposed.await;
     watches.until_acked_writes_visible().await;
     let decrease = total_before.saturating_sub(total_key_count(context));
-    let deleted = if proposed.as_ref().is_ok_and(is_done) { counted.max(decrease) } else { decrease };
+    let deleted = if result.as_ref().is_ok_and(is_done) { counted.max(decrease) } else { decrease };
     attempt.set_description(describe_deletion(prefixes, Some(deleted)));
 
     let covers_all_keys = prefixes.contains(&b"".as_slice());
     if deleted >= BULK_DELETE_KEYS_MIN || (deleted > 0 && covers_all_keys) {
-        attempt.record_result(&proposed);
-    } else if deleted > 0 && proposed.is_ok() {
+        attempt.record_result(&result);
+    } else if deleted > 0 && result.is_ok() {
         attempt.record_success_once_per_day(top_level_prefix(prefixes));
     } else {
         attempt.discard();
     }
-    proposed
+    result
 }
 
 /// Returns the number of all keys, or 0 if the state cannot be read.

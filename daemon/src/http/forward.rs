@@ -57,19 +57,15 @@ pub(crate) async fn last_response(
     read.cached_response(via)
 }
 
-/// Returns the response of a server, or an equal one.
+/// Returns the response of a server, or a cached one. A read that accepts stale data may be answered from the cache without asking a
+/// server, and falls back to the cache if the server fails.
 pub(crate) async fn forward(via: Forwarding<'_>, route: &Route, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let began = Instant::now();
     let failed = |why| no_response_error(why, route.method, began.elapsed());
     let reach = via.relay.upstream.connectivity();
     let read = BlockingOrCachedRead::from_request(via, route, request, reach);
-    let known = read.as_ref().and_then(|read| match reach {
-        Connectivity::ServerWithLeader => read.cached_if_fresh(via),
-        Connectivity::NoLeader => None,
-        Connectivity::Starting | Connectivity::NoServer => read.cached_if_newer(via),
-    });
-    if let Some(known) = known {
-        return Ok(known);
+    if let Some(cached) = read.as_ref().and_then(|read| read.cached_instead_of_server(via, reach)) {
+        return Ok(cached);
     }
     // Programs wait, because the servers may only be restarted. Operators get the reason at once.
     let is_of_operator =
@@ -81,7 +77,8 @@ pub(crate) async fn forward(via: Forwarding<'_>, route: &Route, request: &ApiReq
         return Err(failed(RelayError::NoServer));
     }
     let Some(read) = read else {
-        // Another server may have to get the request. A client that sends slowly takes no slot meanwhile.
+        // A write, or a read that neither waits nor is cached, is sent as it is. A small body is buffered first, because another server may
+        // have to get the request. A client that sends slowly takes no slot meanwhile.
         let body = if body.is_known_to_fit(BUFFERED_BODY_LIMIT) {
             Upload::from_bytes(upload::read(body, BUFFERED_BODY_LIMIT).await?)
         } else {
@@ -98,7 +95,7 @@ pub(crate) async fn forward(via: Forwarding<'_>, route: &Route, request: &ApiReq
         WaitMode::NonBlocking => read_at_once(via, route, &read, reach).await,
     };
     match answered {
-        Ok(error) if error.status().is_server_error() => Ok(read.cached_if_newer(via).unwrap_or(error)),
+        Ok(response) if response.status().is_server_error() => Ok(read.cached_if_newer(via).unwrap_or(response)),
         Ok(response) => Ok(response),
         Err(full @ RelayError::TooManyInFlight(_)) => Err(failed(full)),
         Err(why) => read.cached_response(via).ok_or_else(|| failed(why)),
@@ -216,24 +213,34 @@ impl<'r> BlockingOrCachedRead<'r> {
         } else {
             WaitMode::BlockingCoalesced
         };
-        let is_kept = consistency == Consistency::Stale;
-        if wait_mode == WaitMode::NonBlocking && !is_kept {
+        let accepts_stale = consistency == Consistency::Stale;
+        if wait_mode == WaitMode::NonBlocking && !accepts_stale {
             return None;
         }
         let forwarded = ForwardedRead::from_request(request.uri, request.headers);
-        let cache_key = is_kept.then(|| forwarded.non_blocking().digest());
+        let cache_key = accepts_stale.then(|| forwarded.non_blocking().digest());
         // The server does not know that `?cached` or the default of this host accept stale data.
-        let stale = if is_kept && reach == Connectivity::NoLeader { forwarded.with_stale_param() } else { None };
-        // As in Consul, the header does not apply to routes whose responses an agent can keep current.
+        let needs_stale_param = accepts_stale && reach == Connectivity::NoLeader;
+        let with_stale_param = if needs_stale_param { forwarded.with_stale_param() } else { None };
+        // As in Consul, `Cache-Control` does not apply to routes whose responses an agent can keep current.
         let cache_age_max = if is_refreshable_route(route) { None } else { options.age_max };
         Some(BlockingOrCachedRead {
             request,
             options,
-            forwarded: stale.unwrap_or(forwarded),
+            forwarded: with_stale_param.unwrap_or(forwarded),
             wait_mode,
             cache_key,
             cache_age_max,
         })
+    }
+
+    /// Returns the cached response if the client gets it without a request to a server.
+    fn cached_instead_of_server(&self, via: Forwarding<'_>, reach: Connectivity) -> Option<Response<Body>> {
+        match reach {
+            Connectivity::ServerWithLeader => self.cached_if_fresh(via),
+            Connectivity::NoLeader => None,
+            Connectivity::Starting | Connectivity::NoServer => self.cached_if_newer(via),
+        }
     }
 
     /// Returns the last response of a server, if the client accepts its age, and has not seen a later one through another host.
@@ -334,6 +341,7 @@ async fn blocking_query(via: Forwarding<'_>, read: &BlockingOrCachedRead<'_>) ->
         };
         match response {
             Some(response) => response,
+            // This host stops, or the shared response was too long.
             None => via.relay.read_without_blocking(&read.forwarded, read.cache_key).await,
         }
     };
@@ -354,12 +362,12 @@ async fn coalesced_query(
     read: &BlockingOrCachedRead<'_>,
 ) -> Option<Result<Response<Body>, RelayError>> {
     let relay = via.relay;
-    let place = relay.shared.coalescer.subscribe(
+    let receiver = relay.shared.coalescer.subscribe(
         read.forwarded.digest(),
         relay.clone().run_blocking_query(read.forwarded.clone(), read.cache_key),
         send_coalesced_read(relay.clone(), read.forwarded.clone(), read.cache_key, via.host.limits.clone()),
     );
-    match place {
+    match receiver {
         ResponseReceiver::FirstClient(response) => response.await.ok(),
         ResponseReceiver::InGroup(mut response) => {
             let shared = response.wait_for(Option::is_some).await.ok()?.clone()?;

@@ -447,6 +447,9 @@ impl ClientProposer {
         self.check_and_propose(proposal, grouping, None, allows).await
     }
 
+    /// Checks the permissions of the client in the state of this node, and proposes the change together with the basis of that check. The
+    /// state machine skips the change if the permissions were revoked in between. Both steps are then repeated.
+    ///
     /// `acl_change`: the proposal, if it changes access control.
     async fn check_and_propose<P: Proposal, E: From<ApiError> + From<ProposeError>>(
         &self,
@@ -466,7 +469,7 @@ impl ClientProposer {
         };
         for _ in 0..AUTHORIZE_ATTEMPTS_MAX {
             if authorization.is_err() {
-                // This node may not know yet which permissions the client was granted.
+                // A refusal is checked again in the newest state: this node may not know yet which permissions the client was granted.
                 let permit = self.consensus.permit(Consistency::Leader).await.map_err(ApiError::from)?;
                 authorization =
                     self.authorize(&self.consensus.view(&permit).map_err(ApiError::from)?, acl_change, &allows);
@@ -482,6 +485,7 @@ impl ClientProposer {
             if let Some(outcome) = outcome {
                 return Ok(Committed { index, outcome });
             }
+            // The change was skipped. The next check needs a state that contains the revocation.
             let applied = self.consensus.watches().until_applied(index);
             tokio::time::timeout(REVOCATION_APPLY_TIMEOUT, applied).await.unwrap_or(());
             authorization =

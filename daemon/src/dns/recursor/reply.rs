@@ -79,10 +79,14 @@ impl EncodedReply {
             let start = end;
             let head_start = name_end(&bytes, start)?;
             let head = bytes.get(head_start..head_start + RECORD_HEAD_BYTES)?;
-            end = head_start + RECORD_HEAD_BYTES + usize::from(u16::from_be_bytes([head[8], head[9]]));
-            if number >= answer_count + authority_count && head[..2] == u16::from(RecordType::OPT).to_be_bytes() {
+            let record_type = u16::from_be_bytes([head[0], head[1]]);
+            let data_bytes = usize::from(u16::from_be_bytes([head[8], head[9]]));
+            end = head_start + RECORD_HEAD_BYTES + data_bytes;
+            let is_additional = number >= answer_count + authority_count;
+            if is_additional && record_type == u16::from(RecordType::OPT) {
                 opt_record = start..end;
             } else if opt_record.is_empty() {
+                // Only the records before the OPT record are kept when the reply is shortened.
                 ends.push(end);
             }
         }
@@ -124,13 +128,14 @@ impl EncodedReply {
         // The numbers of records to try: all, those without the additional section, and then ever fewer answers.
         let mut candidates = [ends.len() - 1, with_authority].into_iter().chain((0..=answer_count).rev());
         let kept = candidates.find(|count| ends[*count] + opt_record.len() <= client.bytes_max).unwrap_or(0);
-        // The section has the lifetime of a negative answer, and the proofs of DNSSEC.
+        // The authority section has the lifetime of a negative answer, and the proofs of DNSSEC.
         let needs_authority = answer_count == 0 || client.dnssec_ok;
         let required = if needs_authority { with_authority } else { answer_count };
         let mut cut = [&bytes[..ends[kept]], opt_record].concat();
         if kept < required {
             cut[2] |= FLAG_TRUNCATED;
         }
+        // The new numbers of answer, authority and additional records.
         let counts = [
             kept.min(answer_count),
             kept.min(with_authority).saturating_sub(answer_count),

@@ -126,7 +126,8 @@ impl RecursorServers {
         }
     }
 
-    /// Asks the servers in their order, and then once more, because a datagram may be lost.
+    /// Asks the servers in their order, and then once more, because a datagram may be lost. Silent servers come last. The next attempt
+    /// begins after a failure or after `NEXT_RECURSOR_DELAY`, while the earlier ones continue. Returns `None` if all attempts fail.
     async fn first_answer(self: &Rc<Self>, question: &RecursorQuestion) -> Option<EncodedReply> {
         let mut order: Vec<&Rc<Server>> = self.servers.iter().collect();
         order.sort_by_key(|server| server.health.get() == Health::Silent);
@@ -137,7 +138,8 @@ impl RecursorServers {
             if let Some(server) = newest {
                 attempts.push(async move { (server, server.ask(question).await) });
             }
-            let failed = match timeout(NEXT_RECURSOR_DELAY, attempts.next()).await {
+            // A server that fails, or that does not reply in time, is probed in the background.
+            let to_probe = match timeout(NEXT_RECURSOR_DELAY, attempts.next()).await {
                 Ok(Some((server, Ok(answer)))) => {
                     self.set_health(server, Health::Up);
                     return Some(answer);
@@ -149,7 +151,7 @@ impl RecursorServers {
                 Ok(None) => return None,
                 Err(_elapsed) => newest,
             };
-            if let Some(server) = failed
+            if let Some(server) = to_probe
                 && !server.is_probed.get()
             {
                 server.is_probed.set(true);
@@ -182,6 +184,7 @@ impl RecursorServers {
         if answered.is_empty() { vec![RecursorQuestion::for_root_servers()] } else { answered }
     }
 
+    /// Records the health of a server. A change is logged, and updates the metric and the fault of this node.
     fn set_health(&self, server: &Server, health: Health) {
         if server.health.replace(health) == health {
             return;
@@ -196,16 +199,23 @@ impl RecursorServers {
         }
         let silent = self.servers.iter().filter(|server| server.health.get() == Health::Silent);
         self.down_count.set(to_u64(silent.count()));
+        self.faults.set("recursors", self.current_fault());
+    }
+
+    /// Returns the fault that names the servers that are not up, if there are any.
+    fn current_fault(&self) -> Option<LocalFault> {
         let failed = self.servers.iter().filter(|server| server.health.get() != Health::Up);
         let failed: Vec<String> = failed.map(|server| server.address.to_string()).collect();
+        if failed.is_empty() {
+            return None;
+        }
         let text = if failed.len() == self.servers.len() {
             "has no working DNS recursor"
         } else {
             "has a failing DNS recursor"
         };
         let cause = format!("no answers from {}; check dns.recursors", failed.join(", "));
-        let fault = LocalFault { text: text.to_owned(), cause, prevents_serving: false };
-        self.faults.set("recursors", if failed.is_empty() { None } else { Some(fault) });
+        Some(LocalFault { text: text.to_owned(), cause, prevents_serving: false })
     }
 }
 

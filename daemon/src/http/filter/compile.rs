@@ -127,7 +127,8 @@ fn compile_comparison(
     Ok(Comparison { field_path, kind, operator, operand })
 }
 
-/// Returns the path to the field, and the field's kind.
+/// Returns the path to the field, and the field's kind. The first name is one of `fields`, and each further name selects from the value
+/// before it.
 fn resolve_selector(
     selector: &[String],
     fields: &'static [Field],
@@ -140,6 +141,7 @@ fn resolve_selector(
             Some(FieldType::Record(fields)) => (ContainerKind::Record, field_type(fields, name)),
             Some(FieldType::RecordList(fields)) => (ContainerKind::RecordList, field_type(fields, name)),
             Some(FieldType::Map(values)) => (ContainerKind::Map, Some(*values)),
+            // These have no fields, so the selector is refused below.
             Some(FieldType::Text | FieldType::Number | FieldType::Flag | FieldType::TextList) => {
                 (ContainerKind::Record, None)
             }

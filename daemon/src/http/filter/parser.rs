@@ -316,6 +316,7 @@ impl<'t> Parser<'t> {
         }
     }
 
+    /// Parses a decimal number without leading zeros, which a blank, `)` or the end has to follow. Returns `None` if no number begins here.
     fn number(&mut self) -> RuleResult<String> {
         let start = self.offset;
         self.take_word("-");

@@ -9,7 +9,8 @@ pub(super) fn read_kind(request: &ApiRequest<'_>) -> ReadKind {
     if request.query.has("index") { ReadKind::Watch } else { ReadKind::Single }
 }
 
-/// Encodes the body if it fits into the memory of both nodes. `key`: returns that under which the responses to this request are remembered.
+/// Replaces the body with a difference, if it fits into the memory of both nodes. `key` returns the key under which the responses to this
+/// request are remembered.
 pub(super) async fn encode(
     context: &MemberContext,
     request: &ApiRequest<'_>,

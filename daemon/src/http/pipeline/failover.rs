@@ -30,7 +30,8 @@ const EMPTY_RESPONSE_BYTES_MAX: usize = 16 << 10;
 const FORWARDED_PARAMS: [&[u8]; 7] =
     [b"limit", b"pretty", b"stale", b"consistent", b"leader", b"consistency", b"max_stale"];
 
-/// Returns the response of another datacenter, or `None` if the local one applies. `accepts_stale`: the client has got a stale read here.
+/// Runs a prepared query in its failover datacenters, if the `local` response has no instances or only drained ones. Returns the response
+/// of another datacenter, or `None` if the local one applies. `accepts_stale`: the client has got a stale read here.
 pub(super) async fn respond(
     context: &MemberContext,
     request: &ApiRequest<'_>,
@@ -60,6 +61,7 @@ pub(super) async fn respond(
     let mut response = match first_with_instances(attempts.collect()).await {
         Some(FailoverOutcome::Found(response)) => response,
         None => return Ok(None),
+        // The drained instances of this datacenter are better than any of the remaining outcomes.
         Some(_) if local.has_only_drained() => return Ok(None),
         Some(FailoverOutcome::OnlyDrained(response) | FailoverOutcome::NoInstances(response)) => response,
         Some(FailoverOutcome::Unknown(datacenter)) => {
@@ -72,6 +74,7 @@ pub(super) async fn respond(
     Ok(Some(response))
 }
 
+/// Runs the query in one linked datacenter. An error, a timeout and any status except 200 count as an unknown outcome.
 async fn execute_in(
     context: &MemberContext,
     link: &LinkRoute,

@@ -25,7 +25,8 @@ pub(super) fn is_probe(path: &str) -> bool {
     [HEARTBEAT_PATH, LEADER_PATH].contains(&path)
 }
 
-/// Refuses a route that does not cross links, and a request beyond the quota.
+/// Refuses a route that does not cross links, and a request beyond the quota. Returns the share of the quota that the request holds, or
+/// `None` for a probe, which needs none.
 pub(super) fn admit<'l>(
     host: &HostContext,
     link: &'l LinkClient,
@@ -45,6 +46,7 @@ pub(super) fn admit<'l>(
                 link.label
             ))
         })?;
+    // A write without `Content-Length` reserves the size of the largest transaction.
     let stated = request.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     let is_read = route.method == Method::Get || route.method == Method::Delete;
     let unstated = if is_read { 0 } else { usize::try_from(host.limits.current().txn_bytes_max).unwrap_or(usize::MAX) };

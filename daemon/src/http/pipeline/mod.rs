@@ -145,7 +145,7 @@ fn reserve_response_memory(
                 host.refusal_metrics().memory_limit.inc();
                 let is_json = route.is_some_and(|at| ROUTES[at].error_format == ErrorFormat::Json);
                 let refusal = ApiError::MemoryFull(full).to_response(is_json);
-                // The refusal itself is never refused, like the response to a change.
+                // Passing `PUT` counts the refusal like the response to a change, so that it is not refused itself.
                 return reserve_response_memory(host, &Method::PUT, route, refusal);
             }
         },
@@ -237,6 +237,7 @@ async fn compress(node: NodeState<'_>, response: &mut Response<Body>, bytes: Byt
     }
 }
 
+/// Runs the handler of the matched route, or reports the allowed methods. Returns the index of the route that ran, and the response.
 async fn handle_route_match(
     node: NodeState<'_>,
     client: &Client,
@@ -325,32 +326,43 @@ async fn dispatch_by_node_state(
 /// Counts a refused request, and records the permission that its client lacks.
 fn record_refused_request(node: NodeState<'_>, client: &Client, request: &ApiRequest<'_>, error: &ApiError) {
     match error {
-        ApiError::SlowBody { .. } => node.host().refusal_metrics().slow_body.inc(),
-        ApiError::MemoryFull(_) => node.host().refusal_metrics().memory_limit.inc(),
+        ApiError::SlowBody { .. } => {
+            node.host().refusal_metrics().slow_body.inc();
+        }
+        ApiError::MemoryFull(_) => {
+            node.host().refusal_metrics().memory_limit.inc();
+        }
         ApiError::UnknownToken => {
-            // So does a login with an auth method that does not exist.
+            // The token is checked again, because a login with an auth method that does not exist has the same error.
             if let NodeState::Member(context) = node
                 && context.acl_guard(request).is_err()
             {
                 context.cluster.acl.record_unknown_token(client.address());
             }
-            node.host().refusal_metrics().unknown_token.inc()
+            node.host().refusal_metrics().unknown_token.inc();
         }
         ApiError::Denied(denied) => {
-            match node {
-                NodeState::Member(context) => context.cluster.acl.record_denial(denied, client.address()),
-                NodeState::Agent(agent) => {
-                    let Denied { accessor, missing } = denied.clone();
-                    let refusal = Refusal { accessor, client_address: None, missing };
-                    agent.permissions.unreported_refusals.record(refusal, agent.host.clock.wall().as_millis());
-                }
-                NodeState::NotYetMember(..) => {}
-            }
-            node.host().refusal_metrics().permission_denied.inc()
+            record_missing_permission(node, client, denied);
+            node.host().refusal_metrics().permission_denied.inc();
         }
-        ApiError::DeniedByServer { .. } => node.host().refusal_metrics().permission_denied.inc(),
-        _other => 0,
-    };
+        ApiError::DeniedByServer { .. } => {
+            node.host().refusal_metrics().permission_denied.inc();
+        }
+        _other => {}
+    }
+}
+
+/// Records the permission that a client lacks. An agent keeps it until it is reported to a server.
+fn record_missing_permission(node: NodeState<'_>, client: &Client, denied: &Denied) {
+    match node {
+        NodeState::Member(context) => context.cluster.acl.record_denial(denied, client.address()),
+        NodeState::Agent(agent) => {
+            let Denied { accessor, missing } = denied.clone();
+            let refusal = Refusal { accessor, client_address: None, missing };
+            agent.permissions.unreported_refusals.record(refusal, agent.host.clock.wall().as_millis());
+        }
+        NodeState::NotYetMember(..) => {}
+    }
 }
 
 /// Describes the contact to the leader, unless the response is that of another datacenter, which has described its own.
@@ -410,6 +422,7 @@ async fn handle_before_join(
     }
 }
 
+/// Handles a request on a member: sends it to a linked datacenter, redirects a write to the leader, or runs its handler here.
 async fn handle_on_member(
     context: &MemberContext,
     route: &Route,

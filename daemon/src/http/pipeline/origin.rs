@@ -21,12 +21,13 @@ const HOSTS_FILE: &str = "/etc/hosts";
 
 /// Refuses requests that no web page may send.
 pub(crate) fn check_browser_request(node: &NodeState<'_>, client: &Client, parts: &Parts) -> Result<(), ApiError> {
-    // That host has checked the requests of its clients, which use its names.
+    // A proxy has already checked the requests of its clients, which use the host names of the proxy.
     if client.is_proxy() {
         return Ok(());
     }
     // Only programs on this host, including its browser, can reach a loopback address, and their own address is a loopback address, too.
-    if client.address().is_some_and(|address| address.to_canonical().is_loopback())
+    let is_loopback_client = client.address().is_some_and(|address| address.to_canonical().is_loopback());
+    if is_loopback_client
         && let Some(host) =
             parts.headers.get_all(HOST).iter().map(header_text).find(|host| !is_known_host(node, strip_port(host)))
     {

@@ -71,6 +71,7 @@ struct Grant {
     state_index: Index,
 }
 
+/// Checks the client's permissions in this datacenter, and forwards the request to the linked `datacenter`.
 pub(super) async fn handle(
     context: &MemberContext,
     route: &Route,
@@ -87,7 +88,7 @@ pub(super) async fn handle(
     if context.cluster.consensus.state().view()?.link(datacenter)?.is_none() {
         return Err(RouteError::NotLinked.into());
     }
-    // A token is as current as for the same request to this datacenter. Nothing else needs a leader here.
+    // The token is checked in a state that is as current as for the same request to this datacenter. Nothing else needs a leader here.
     let accepts_stale = is_read && linked.accepts_stale(options);
     let checks_token = needs_token(&context.cluster.consensus.state().view()?, &request.caller)?;
     let consistency = if checks_token && !accepts_stale { Consistency::Leader } else { Consistency::Stale };
@@ -164,9 +165,9 @@ impl LinkedRequest<'_> {
         loop {
             let Grant { link, .. } = self.grant()?;
             let mut watched = link.clone();
-            let is_granted = |grant: &Grant| grant.link.headers == link.headers;
+            let has_same_permissions = |grant: &Grant| grant.link.headers == link.headers;
             let revoked = async {
-                while self.grant().is_ok_and(|grant| is_granted(&grant)) {
+                while self.grant().is_ok_and(|grant| has_same_permissions(&grant)) {
                     changes.changed().await;
                 }
             };
@@ -179,7 +180,7 @@ impl LinkedRequest<'_> {
             };
             let grant = self.grant()?;
             if let Some(response) = response
-                && is_granted(&grant)
+                && has_same_permissions(&grant)
             {
                 return self.finish_read(response?, &grant, &target).await;
             }
@@ -218,6 +219,8 @@ impl LinkedRequest<'_> {
         Ok(response)
     }
 
+    /// Forwards the request with the headers of the link instead of the client's secrets. While the link is down, returns the last response
+    /// to this request, if the client may still have it.
     async fn exchange(&self, link: &LinkRoute, target: &Uri, accepts_stale: bool, body: Upload) -> ApiResult {
         let LinkedRequest { context, route, request, .. } = *self;
         let headers = linked_headers(link, request);
@@ -242,10 +245,10 @@ impl LinkedRequest<'_> {
                 return last_response(via, route, request).await.ok_or_else(|| down.into());
             }
         };
-        let down = |state| ApiError::from(LinkDown { datacenter: link.datacenter().to_owned(), state });
+        let link_down_error = |state| ApiError::from(LinkDown { datacenter: link.datacenter().to_owned(), state });
         match forward(Forwarding { host: &context.host, relay: &relay }, route, request, body).await {
-            Ok(response) if response.status() == status::KEY_UNKNOWN => Err(down(LinkState::Removed)),
-            Err(error) if error.lacks_leader() => Err(down(LinkState::Unreachable)),
+            Ok(response) if response.status() == status::KEY_UNKNOWN => Err(link_down_error(LinkState::Removed)),
+            Err(error) if error.lacks_leader() => Err(link_down_error(LinkState::Unreachable)),
             Err(error) if error.is_unavailable() => {
                 context.host.limits.count_refused_link_request();
                 Err(error)

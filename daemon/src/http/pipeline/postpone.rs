@@ -123,22 +123,10 @@ pub(super) async fn apply_or_queue(node: &impl HostChangeBackend, request: &ApiR
 
 async fn apply_or_queue_body(node: &impl HostChangeBackend, request: &ApiRequest<'_>, body: &[u8]) -> ApiResult {
     let changes = RequestedChange::from_request(request.uri, body)?;
-    // Older changes of the same service come first.
-    let others_wait = !node.pending_changes().is_empty();
-    let now = || change::apply(node.context(), request, &changes);
-    let answered = if !others_wait && node.should_try_write_now().await {
-        Some(now().await)
-    } else if let [RequestedChange::Report { .. }] = changes[..] {
-        // Otherwise the time limit of a running check would expire during the outage.
-        timeout(CHECK_UPDATE_TIMEOUT, now()).await.ok()
-    } else {
-        None
-    };
-    match answered {
-        Some(Err(error)) if error.may_succeed_later() => {}
-        Some(answered) if !others_wait => return answered,
-        Some(_) | None => {}
+    if let Some(result) = try_apply_now(node, request, &changes).await {
+        return result;
     }
+    // The changes are checked before they are queued, because their client cannot be refused later.
     let wanted: Vec<HostChange<'_>> = changes.iter().map(HostChange::ServiceOrCheck).collect();
     let is_judged = node.authorize(request, &wanted).await?;
     changes
@@ -159,6 +147,26 @@ async fn apply_or_queue_body(node: &impl HostChangeBackend, request: &ApiRequest
         return Err(ApiError::NotQueued { why: error.to_string() });
     }
     Ok(change::queued_response())
+}
+
+/// Returns the final result of the changes, or `None` if they have to be queued.
+async fn try_apply_now(
+    node: &impl HostChangeBackend,
+    request: &ApiRequest<'_>,
+    changes: &[RequestedChange],
+) -> Option<ApiResult> {
+    // Older changes of the same service come first, so new ones are queued whenever others wait.
+    let is_queue_empty = node.pending_changes().is_empty();
+    let result = if is_queue_empty && node.should_try_write_now().await {
+        change::apply(node.context(), request, changes).await
+    } else if let [RequestedChange::Report { .. }] = changes {
+        // A report is passed to its running check in any case, so that the check's time limit does not expire during the outage.
+        timeout(CHECK_UPDATE_TIMEOUT, change::apply(node.context(), request, changes)).await.ok()?
+    } else {
+        return None;
+    };
+    let may_succeed_later = matches!(&result, Err(error) if error.may_succeed_later());
+    if is_queue_empty && !may_succeed_later { Some(result) } else { None }
 }
 
 /// Returns whether it is worth waiting for a server that can make a change.

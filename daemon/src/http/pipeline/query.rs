@@ -19,12 +19,14 @@ use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTION
 use std::sync::Arc;
 use std::time::Instant;
 
+/// Reads the state, at once or after the wait of a blocking query, and builds the response. A prepared query without instances may fail
+/// over to another datacenter. A proxy also learns how long it may cache the response, and may get a difference instead of the whole body.
 pub(super) async fn handle(
     context: &MemberContext,
     request: &ApiRequest<'_>,
     query: Arc<dyn Query>,
 ) -> Result<Response<Body>, ApiError> {
-    let tells_contact = query.reports_last_contact();
+    let reports_last_contact = query.reports_last_contact();
     let caller_query =
         QueryWithCaller { query: Arc::clone(&query), caller: request.caller.clone(), acl: context.cluster.acl.clone() };
     let permit = context.permit(request.options).await?;
@@ -45,7 +47,7 @@ pub(super) async fn handle(
     };
     let FinishedRead { state_index, index, response: reply } = match request.options.seen_index {
         None => match try_inline_read(context, &caller_query, &permit)? {
-            InlineReadOutcome::Finished(opened) => opened,
+            InlineReadOutcome::Finished(finished) => finished,
             InlineReadOutcome::TooLarge => {
                 Box::pin(context.large_reader.read_in_steps(caller_query, permit, Arc::default())).await?
             }
@@ -55,16 +57,16 @@ pub(super) async fn handle(
             let wait = with_jitter(request.options.wait);
             // If the token expires while its client waits, the wait ends then, and the permissions are checked again.
             let wait = token_ttl.map_or(wait, |token_ttl| wait.min(token_ttl));
-            let answered = tokio::select! {
+            let finished = tokio::select! {
                 biased;
-                answered = Box::pin(context.blocking_queries.wait_for_change(caller_query, &permit, seen, wait)) => answered?,
-                error = until_state_too_stale(context, request), if has_age_limit(request) || !accepts_stale_read(context, request) => return Err(error),
+                read = Box::pin(context.blocking_queries.wait_for_change(caller_query, &permit, seen, wait)) => read?,
+                error = until_state_too_stale(context, request), if limits_staleness(context, request) => return Err(error),
             };
             if has_age_limit(request) {
                 // The state may have become too old during the wait.
                 context.permit(request.options).await?;
             }
-            answered
+            finished
         }
     };
     if let Some(name) = query.executed_prepared_query()
@@ -79,7 +81,7 @@ pub(super) async fn handle(
         None => respond(context, request, reply)?,
     };
     headers::index(response.headers_mut(), index);
-    if tells_contact {
+    if reports_last_contact {
         headers::add_last_contact(response.headers_mut(), context.leader_contact());
     }
     if is_of_proxy {
@@ -91,6 +93,11 @@ pub(super) async fn handle(
 
 fn has_age_limit(request: &ApiRequest<'_>) -> bool {
     request.query.has("max_stale")
+}
+
+/// Whether the state of this node can become too stale for the client while it waits.
+fn limits_staleness(context: &MemberContext, request: &ApiRequest<'_>) -> bool {
+    has_age_limit(request) || !accepts_stale_read(context, request)
 }
 
 /// Whether the client accepts the state that this node has now.
@@ -147,7 +154,7 @@ async fn respond_to_offer(
     query: &QueryWithCaller,
     offer: Offer,
 ) -> Result<Response<Body>, ApiError> {
-    // Kept until the difference is encoded.
+    // A difference needs the whole body, so a list that would be streamed is collected first. It is kept until the difference is encoded.
     let collection;
     if let QueryResponse::Large(view) = &reply {
         let bytes_max = context.host.limits.difference_budget().body_bytes_max();
@@ -202,12 +209,12 @@ fn respond(
             headers.insert(CONTENT_SECURITY_POLICY, value::CSP_SANDBOX);
             response
         }
-        QueryResponse::Large(moment) => {
-            let may_be_shortened = moment.may_be_filtered();
-            let response = gzip::streamed_json_response(request.headers, |packed| {
-                context.large_reader.large_responses.stream_body(moment, packed)
+        QueryResponse::Large(view) => {
+            let may_be_filtered = view.may_be_filtered();
+            let response = gzip::streamed_json_response(request.headers, |is_compressed| {
+                context.large_reader.large_responses.stream_body(view, is_compressed)
             })?;
-            if may_be_shortened { headers::mark_filtered(response) } else { response }
+            if may_be_filtered { headers::mark_filtered(response) } else { response }
         }
         QueryResponse::FilteredByAcls(reply) => headers::mark_filtered(respond(context, request, *reply)?),
         QueryResponse::OnlyDrained(reply) => {

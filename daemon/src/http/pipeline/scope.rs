@@ -17,25 +17,22 @@ pub(super) fn require_default_scope(query: &QueryString<'_>, headers: &HeaderMap
     let parameters = SCOPE_PARAMETERS
         .iter()
         .flat_map(|name| query.all_values(name).map(move |part| ("query parameter", *name, part)));
-    let named = SCOPE_HEADERS.iter().flat_map(|(name, shown)| {
+    let header_values = SCOPE_HEADERS.iter().flat_map(|(name, shown)| {
         headers.get_all(*name).iter().map(HeaderValue::as_bytes).map(move |part| ("header", *shown, part))
     });
-    match parameters.chain(named).find(|(_, _, part)| !is_default(part)) {
-        None => Ok(()),
-        Some((kind, name, part)) => {
-            // Clients look for Consul's words.
-            let about = match name {
-                "ns" | "authmethod-ns" | "X-Consul-Namespace" => "Namespaces are a Consul Enterprise feature: ",
-                "partition" | "X-Consul-Partition" => "Partitions are a Consul Enterprise feature: ",
-                _ => "",
-            };
-            let name = quoted(name.as_bytes());
-            let part = quoted(part);
-            let text =
-                format!("Invalid {kind}: {name} - {about}there is no {part}, only \"default\"; leave {name} out");
-            Err(ApiError::bad_request(text))
-        }
-    }
+    let Some((kind, name, part)) = parameters.chain(header_values).find(|(_, _, part)| !is_default(part)) else {
+        return Ok(());
+    };
+    // Clients look for Consul's words.
+    let about = match name {
+        "ns" | "authmethod-ns" | "X-Consul-Namespace" => "Namespaces are a Consul Enterprise feature: ",
+        "partition" | "X-Consul-Partition" => "Partitions are a Consul Enterprise feature: ",
+        _ => "",
+    };
+    let name = quoted(name.as_bytes());
+    let part = quoted(part);
+    let text = format!("Invalid {kind}: {name} - {about}there is no {part}, only \"default\"; leave {name} out");
+    Err(ApiError::bad_request(text))
 }
 
 /// Returns whether this is the default part. `consul members` sends `_all` for all network segments.

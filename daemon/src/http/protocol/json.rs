@@ -149,6 +149,7 @@ pub(crate) struct Indenter {
 }
 
 impl Indenter {
+    /// Appends the next piece of compact JSON to `out`, with line breaks and indentation. A piece may end anywhere, even inside a string.
     pub(crate) fn write_indented(&mut self, out: &mut Vec<u8>, compact: &[u8]) {
         for &byte in compact {
             if self.in_string {
@@ -158,7 +159,9 @@ impl Indenter {
                 continue;
             }
             let closes = matches!(byte, b'}' | b']');
-            if std::mem::take(&mut self.is_after_open_bracket) {
+            // The line break after an opening bracket is delayed until here, so that `{}` and `[]` stay on one line.
+            if self.is_after_open_bracket {
+                self.is_after_open_bracket = false;
                 if closes {
                     out.push(byte);
                     continue;

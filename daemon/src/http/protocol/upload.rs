@@ -164,6 +164,7 @@ impl Upload {
             return Ok(Some(whole));
         }
         loop {
+            // Each KiB that has arrived extends the deadline by one second.
             let until = self.started_at + self.timeout + Duration::from_secs(self.received_bytes >> 10);
             let Some(body) = &mut self.body else { return Ok(None) };
             // Needs no timer for data that is already there.

@@ -72,7 +72,8 @@ impl<A: Clone + Send + Sync + 'static> Coalescer<A> {
         ResponseReceiver::FirstClient(response)
     }
 
-    /// Returns when all clients have their responses, or have disconnected.
+    /// Runs `waiting` for the first client, closes the group, and then runs `at_once` for the clients that have joined it. Returns when all
+    /// clients have their responses, or have disconnected.
     async fn run<F>(
         self,
         mut query: InFlightQuery<F, A>,

@@ -371,6 +371,7 @@ impl PendingChanges {
 }
 
 impl PersistentQueue {
+    /// Queues the changes of one client, all or none, and writes the file. One client may use half of the queue, by number and by size.
     fn add(&self, new: Vec<PendingChange>) -> Result<(), EnqueueError> {
         let file = lock(&self.file);
         if *file == FileState::Deleted {

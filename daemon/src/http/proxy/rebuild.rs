@@ -93,6 +93,7 @@ impl Rebuilder {
         let OfferedRead { exchange, fallback, is_blocking } = read;
         let coding = if gzip::is_accepted_by(fallback.headers()) { Coding::Gzip } else { Coding::Plain };
         headers.remove(CONTENT_ENCODING);
+        // Each `?` in this block leads to the fallback request.
         let rebuilt = async {
             let length = usize::try_from(difference.size_hint().exact()?).ok()?;
             let memory = self.limits.reserve_spare(length)?;
@@ -104,6 +105,7 @@ impl Rebuilder {
                     && let Some((body_bytes, decoder)) = exchange.begin_stream(&download.received)
                     && body_bytes > whole_max
                 {
+                    // The download is slow and needs no base, so the client gets the body while it arrives.
                     let (pieces, body) = mpsc::channel(1);
                     tasks.spawn(self.clone().stream(exchange, download, decoder, pieces));
                     return Some(Body::Stream(body));
@@ -134,10 +136,12 @@ impl Rebuilder {
                 if !piece.is_empty() {
                     pieces.send(Ok(piece.into())).await.ok()?;
                 } else if decoder.position() > position_before {
+                    // The decoder has advanced without output, and may have more to decode.
                     continue;
                 } else if has_more {
                     has_more = download.receive_more().await?;
                 } else {
+                    // Everything is sent. Applying the whole difference verifies its digest and stores the next base.
                     return self.apply(exchange, download, Coding::Plain).await;
                 }
             }

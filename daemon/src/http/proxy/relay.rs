@@ -189,6 +189,8 @@ impl Relay {
         Box::pin(self.send_without_queueing(request, whole_max, cache_key)).await
     }
 
+    /// Sends the request to a server, and rebuilds the body if the response is a difference. With a `cache_key`, returns the newer of the
+    /// server's response and the cached one.
     async fn send_without_queueing(
         &self,
         mut request: Request<upstream::Body>,
@@ -202,6 +204,7 @@ impl Relay {
         }
         let is_read = request.method() == Method::GET;
         let mut offered = self.shared.rebuilder.offer(&mut request);
+        // Runs at most twice: if a difference cannot be rebuilt, the fallback request asks for the whole body.
         let (head, body) = loop {
             if self.crosses_link {
                 ask_for_gzip(request.headers_mut());
@@ -231,8 +234,8 @@ impl Relay {
         };
 
         let response = response_for_client(head, body);
-        let Some(read) = cache_key else { return Ok(response) };
-        Ok(self.shared.cache.store_and_return_newer(read, response, self.upstream.revocation_index(), Instant::now()))
+        let Some(key) = cache_key else { return Ok(response) };
+        Ok(self.shared.cache.store_and_return_newer(key, response, self.upstream.revocation_index(), Instant::now()))
     }
 
     fn record_contact(&self, head: &Parts, is_read: bool) {
@@ -253,7 +256,7 @@ impl Relay {
     async fn receive_body(&self, mut body: ReceivedBody, whole_max: usize, is_read: bool) -> Result<Body, RelayError> {
         let mut whole = Vec::new();
         let mut is_whole = receive_body_up_to(&mut body, &mut whole, BUFFERED_BYTES_MAX).await?;
-        // Without memory for it, a long response is not held back.
+        // More than `BUFFERED_BYTES_MAX` is buffered only if there is memory for it. Without that memory, the response is streamed.
         if !is_whole
             && whole_max > BUFFERED_BYTES_MAX
             && let Ok(_room) = self.shared.rebuilder.limits.reserve(whole_max)

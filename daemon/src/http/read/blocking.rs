@@ -165,6 +165,9 @@ impl BlockingQueries {
 
     /// Returns the response as soon as its index is greater than `seen`. After `wait`, returns the current response.
     ///
+    /// If possible, the client waits in the group of all tokens with equal permissions. It continues in a group for its own token when its
+    /// permissions change, or when the shared query is refused.
+    ///
     /// One permit is enough: every later state of this node was committed after the permit was given, and so while the query was open.
     pub(crate) async fn wait_for_change(
         &self,
@@ -175,25 +178,29 @@ impl BlockingQueries {
     ) -> Result<FinishedRead, ApiError> {
         let end = Instant::now() + wait;
         let consensus = self.reader.consensus();
-        // A loss of permissions wakes every topic, and no key has this name.
+        // This subscription detects a loss of permissions, which wakes every topic. No write of a key wakes it, because no key is empty.
         let mut revocations = consensus.watches().subscribe(vec![Topic::key(WatchKind::Kv, b"")]);
         if let Some(shared) = self.query_for_equal_tokens(&query, permit)? {
             let has_same_permissions =
                 || matches!(self.query_for_equal_tokens(&query, permit), Ok(Some(present)) if present == shared);
-            let until_changed = async {
+            let until_permissions_change = async {
                 while has_same_permissions() {
                     revocations.changed().await;
                 }
             };
             tokio::select! {
                 biased;
-                read = Box::pin(self.wait_in_group(shared.clone(), permit, seen, end)) => match read {
-                    Ok(read) if has_same_permissions() => return Ok(read),
-                    Err(error) if !error.is_forbidden() => return Err(error),
-                    // A refusal has to name the client's own token.
-                    Ok(_) | Err(_) => {}
-                },
-                () = until_changed => {}
+                read = Box::pin(self.wait_in_group(shared.clone(), permit, seen, end)) => {
+                    let applies_to_client = match &read {
+                        Ok(_) => has_same_permissions(),
+                        // A refusal has to name the client's own token.
+                        Err(error) => !error.is_forbidden(),
+                    };
+                    if applies_to_client {
+                        return read;
+                    }
+                }
+                () = until_permissions_change => {}
             }
         }
         drop(revocations);
@@ -209,6 +216,8 @@ impl BlockingQueries {
         Ok(query.for_equal_tokens(&self.reader.consensus().view(permit)?)?)
     }
 
+    /// Joins the clients with an equal query, and follows the results that the task of their group reads. Returns the response when its
+    /// index is greater than `seen`, at `end`, or when this node stops.
     async fn wait_in_group(
         &self,
         query: QueryWithCaller,
@@ -246,7 +255,9 @@ impl BlockingQueries {
                 () = &mut wait_end => break,
                 () = self.stop.cancelled() => break,
             };
-            if client.group.latest_result.get().is_none_or(|latest| latest.state_index < first_state_index) {
+            let lacks_usable_result =
+                client.group.latest_result.get().is_none_or(|latest| latest.state_index < first_state_index);
+            if lacks_usable_result {
                 // The task of the group could not read the state. This client reads it itself, and gets the error.
                 newest = self.reader.read(&client.group, permit, seen, newest.state_index).await?;
             }

@@ -99,6 +99,7 @@ impl LargeQueryReader {
             IncrementalRead { reader: self.clone(), permit, query, throttle: cost.clone(), list_in_progress: None };
         loop {
             let was_short = !job.is_long();
+            // The read moves to a worker thread for one step, and comes back with the result.
             let step = move || {
                 let finished = read.step();
                 (read, finished)
@@ -111,7 +112,7 @@ impl LargeQueryReader {
                 return Ok(finished);
             }
             if was_short && job.is_long() {
-                // From now on, other jobs may go first for a long time, so the view is released meanwhile.
+                // From now on, other jobs may go first for a long time, so the view is released meanwhile. The next step begins again.
                 read.list_in_progress = None;
             }
         }
@@ -119,7 +120,8 @@ impl LargeQueryReader {
 }
 
 impl IncrementalRead {
-    /// Performs one step. Returns `None` if there are more.
+    /// Performs one step. For a large list, the steps only compute its index; the body is written while it is sent. Returns `None` if more
+    /// steps follow.
     fn step(&mut self) -> Result<Option<FinishedRead>, ApiError> {
         let mut list = match self.list_in_progress.take() {
             Some(list) => list,

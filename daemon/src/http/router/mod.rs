@@ -124,6 +124,7 @@ fn allowed_method_names(route: &Route) -> &'static str {
 
 /// Finds the route of a request; `path` is decoded and clean. If several patterns match, the first one applies, for all methods.
 pub(crate) fn find<'p>(method: &HttpMethod, path: &'p [u8]) -> RouteMatch<'p> {
+    // The routes that have the first matching pattern, but another method.
     let mut others: Vec<&Route> = Vec::new();
     for (index, route) in ROUTES.iter().enumerate() {
         let Some(suffix) = route.pattern.match_suffix(path) else { continue };
@@ -136,11 +137,11 @@ pub(crate) fn find<'p>(method: &HttpMethod, path: &'p [u8]) -> RouteMatch<'p> {
         others.push(route);
     }
     let Some(first) = others.first() else {
-        let slash = ROUTES.iter().any(|route| {
+        let matches_with_slash = ROUTES.iter().any(|route| {
             route.pattern.variable_name().is_some()
                 && route.pattern.fixed_prefix().as_bytes().strip_suffix(b"/") == Some(path)
         });
-        return if slash { RouteMatch::MissingTrailingSlash } else { RouteMatch::UnknownPath };
+        return if matches_with_slash { RouteMatch::MissingTrailingSlash } else { RouteMatch::UnknownPath };
     };
     let error_format = first.error_format;
     let allowed_methods = others

@@ -171,7 +171,7 @@ impl ResponseCache {
                 let age = cached.freshness.age(now);
                 return CacheHit { response: cached.response.clone(), age, known_leader: has_leader }.into_response();
             }
-            // The query that follows the read is about to receive the same change, and then continues.
+            // A changed response replaces the entry, but keeps its refresher, which is about to receive the same change and then continues.
             Some(cached) if cached.has_refresher() => {
                 if was_read_from_state(&response) && !cached.has_same_index_as(&response) {
                     let reads = cached.read_count;
@@ -182,6 +182,7 @@ impl ResponseCache {
                     }
                 }
             }
+            // A repeated read of an unchanged response is counted, because such reads get a refresher.
             Some(cached)
                 if cached.has_same_index_as(&response) && cached.since_received(now) < REPEATED_READ_WINDOW =>
             {

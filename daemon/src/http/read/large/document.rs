@@ -90,7 +90,7 @@ impl ListDocument {
         Ok(Some(out))
     }
 
-    /// Writes a part, or interrupts it when the piece is full.
+    /// Writes a part. Returns `Continue` if the part is complete, or `Break` if it was interrupted and has to be resumed at `position`.
     fn write_part(
         &self,
         part: &DocumentPart,
@@ -118,6 +118,7 @@ impl ListDocument {
         Ok(ControlFlow::Continue(()))
     }
 
+    /// Writes the visible keys after `position.last_key`. Returns `Break` when the piece is full.
     fn write_keys(
         &self,
         prefix: &[u8],
@@ -142,6 +143,7 @@ impl ListDocument {
         Ok(flow)
     }
 
+    /// Writes the visible entries after `position.last_key`. Returns `Break` when the piece is full, or in the middle of a long value.
     fn write_entries(
         &self,
         prefix: &[u8],
@@ -172,7 +174,8 @@ impl ListDocument {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Writes an entry, or continues it. Interrupts a long value in the middle.
+    /// Writes an entry, or continues it at `position.value_offset`. A long value is written one chunk per call. Returns `Break` if more
+    /// chunks follow.
     fn write_entry(&self, entry: &Entry<'_>, position: &mut DocumentPosition, out: &mut Vec<u8>) -> ControlFlow<()> {
         let begin = match position.value_offset.take() {
             Some(at) => at,

@@ -96,7 +96,8 @@ fn log_interruption(error: StateError) -> io::Error {
 }
 
 impl ResponseTransfer {
-    /// Sends the whole response, or an error that truncates it, which the client detects.
+    /// Sends the whole response, or an error that truncates it, which the client detects. Each piece is encoded when the client is ready
+    /// for it. If the client takes too long or the view gets too old, the rest is sent from a file, so that the view can be released.
     pub(super) async fn run(self, view: Arc<SharedListView>, gzip: bool, sender: mpsc::Sender<io::Result<Bytes>>) {
         let framing = if gzip { Framing::GzipHeader } else { Framing::Plain };
         let mut encoder = PieceEncoder { view, position: DocumentPosition::default(), framing };
@@ -107,10 +108,11 @@ impl ResponseTransfer {
             let began = Instant::now();
             let wait_max = self.wait_before_spill_max + Duration::from_secs(sent_bytes / BYTES_PER_GRACE_SECOND);
             let timeout = wait_max.saturating_sub(waited).min(VIEW_AGE_MAX.saturating_sub(encoder.view.age()));
-            let Ok(slot) = tokio::time::timeout(timeout, sender.reserve()).await else { break };
+            let Ok(reserved) = tokio::time::timeout(timeout, sender.reserve()).await else { break };
             waited += began.elapsed();
             // The client has disconnected.
-            let Ok(slot) = slot else { return };
+            let Ok(slot) = reserved else { return };
+            // The encoder moves to a worker thread for one piece, and comes back with it.
             let step = move || {
                 let piece = encoder.next_piece();
                 (encoder, piece)

@@ -21,9 +21,11 @@ pub(super) fn sections_by_heading() -> BTreeMap<&'static str, &'static str> {
     API_DOC_MARKDOWN.split("\n### ").skip(1).filter_map(|section| section.split_once('\n')).collect()
 }
 
-/// Returns OpenAPI's `content` of the responses in a section.
+/// Returns OpenAPI's `content` of the responses in a section: for each media type, the distinct schemas of the examples in the section's
+/// first `console` block.
 pub(super) fn response_content(section: &str) -> Map<String, Value> {
     let block = section.split_once("```console\n$ ").and_then(|(_, block)| block.split_once("\n```"));
+    // Commands that continue on the next line are joined, so that each example is one line followed by its response.
     let block = block.map_or(String::new(), |(block, _)| block.replace("\\\n", ""));
     let mut schemas: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
     for example in block.split("\n$ ") {
@@ -78,8 +80,12 @@ fn infer_schema(example: &Value, comment: &str) -> Value {
             json!({ "type": "array", "items": item })
         }
         Value::Object(fields) if comment.starts_with(ANY_FIELD_NAME_MARKER) => {
-            let of = |(name, value): (&String, &Value)| infer_schema(value, name_and_comment(name).1);
-            json!({ "type": "object", "additionalProperties": fields.iter().next().map_or_else(|| json!({}), of) })
+            // The first field stands for all of them.
+            let field_schema = match fields.iter().next() {
+                Some((name, value)) => infer_schema(value, name_and_comment(name).1),
+                None => json!({}),
+            };
+            json!({ "type": "object", "additionalProperties": field_schema })
         }
         Value::Object(fields) => infer_object_schema(fields),
     };

@@ -142,6 +142,7 @@ impl AclObjectBody {
     pub(super) fn parse_token(text: &[u8]) -> Result<AclObjectBody, ApiError> {
         let TokenBody { mut body, ttl, expires } = object::parse_body(text)?;
 
+        // A stored token has no name, so the name becomes the start of its description.
         let name = std::mem::take(&mut body.name);
         body.description = match body.description {
             description if description.starts_with(&name) => description,

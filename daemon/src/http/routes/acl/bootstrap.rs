@@ -47,6 +47,8 @@ async fn given_or_random_secret(body: Upload) -> Result<String, ApiError> {
     }
 }
 
+/// Creates the first management token. With `?mode=`, the same log entry enables access control. Without it, access control must already be
+/// enabled.
 pub(super) async fn bootstrap(context: &MemberContext, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let consensus = &context.cluster.consensus;
     let mode = requested_mode(context, request).await?;
@@ -65,8 +67,8 @@ pub(super) async fn bootstrap(context: &MemberContext, request: &ApiRequest<'_>,
     };
     let attempt = AuditedOperation::begin(context, request, event::ACL_CHANGE, format!("first token {accessor}"));
     // A second bootstrap is refused before it writes a log entry, and the mode stays as it is.
-    let refused = refuse_if_bootstrapped(&consensus.state().view()?);
-    let committed = match (refused, mode) {
+    let precheck = refuse_if_bootstrapped(&consensus.state().view()?);
+    let committed = match (precheck, mode) {
         (Err(refused), _) => Err(refused),
         (Ok(()), Some(mode)) => {
             consensus.propose(&EnableAcl { mode, token: row.clone() }).await.map_err(ApiError::from)
@@ -74,7 +76,7 @@ pub(super) async fn bootstrap(context: &MemberContext, request: &ApiRequest<'_>,
         (Ok(()), None) => consensus.propose(&AclWrite::Bootstrap(row.clone())).await.map_err(ApiError::from),
     };
     let view = current_view_if_enabled(context).await?;
-    // Another client may have been faster.
+    // The outcome is `false` if another client was faster. This client then gets the same refusal.
     let committed = match committed {
         Ok(committed) if !committed.outcome => refuse_if_bootstrapped(&view).map(|()| committed),
         committed => committed,

@@ -273,11 +273,11 @@ fn require_enabled(view: View) -> Result<View, ApiError> {
     if view.acl_mode()? == AclMode::Off { Err(ApiError::AclsDisabled) } else { Ok(view) }
 }
 
-/// Returns such a view for a read. A blocking query first waits for any change of access control.
+/// Returns a current view for a read, or fails if access control is off. A blocking query first waits for any change of access control.
 async fn view_after_blocking(context: &MemberContext, request: &ApiRequest<'_>) -> Result<View, ApiError> {
     let consistency = match request.options.consistency(Consistency::Leader, || context.leader_contact()) {
         Consistency::Strong => Consistency::Strong,
-        // Otherwise, a deleted token could read the secrets of other tokens on a node that is cut off.
+        // Stale reads also go through the leader. On a node that is cut off, a deleted token could read the secrets of other tokens.
         Consistency::Stale | Consistency::Leader => Consistency::Leader,
     };
     let consensus = &context.cluster.consensus;

@@ -76,6 +76,7 @@ pub(super) fn anonymous_token() -> AclToken<'static> {
     }
 }
 
+/// Returns the token for the API, and the fields that an update keeps. The anonymous token exists even without a row.
 fn find(view: &View, accessor: [u8; 16]) -> Result<Option<(Token, PreservedFields)>, ApiError> {
     let row = view.acl_token(&accessor)?;
     let (value, create_index, modify_index) = match row {
@@ -89,7 +90,7 @@ fn find(view: &View, accessor: [u8; 16]) -> Result<Option<(Token, PreservedField
     let sealed_secret = sealed_secret.to_vec();
     let expiry_offset = expiry_offset.to_owned();
     let auth_method = auth_method.to_owned();
-    let before = PreservedFields {
+    let preserved = PreservedFields {
         secret_hash,
         sealed_secret,
         is_local,
@@ -99,7 +100,7 @@ fn find(view: &View, accessor: [u8; 16]) -> Result<Option<(Token, PreservedField
         auth_method,
         create_index,
     };
-    Ok(Some((token, before)))
+    Ok(Some((token, preserved)))
 }
 
 pub(super) async fn read(context: &MemberContext, request: &ApiRequest<'_>) -> ApiResult {
@@ -301,7 +302,7 @@ async fn create_token(
         }
     };
     let created_ms = context.host.clock.wall().as_millis();
-    let before = PreservedFields {
+    let preserved = PreservedFields {
         secret_hash: permissions::hash_secret(secret_id.as_bytes()),
         sealed_secret: seal_secret(context, &secret_id, accessor.into_bytes()).await?,
         is_local: wanted.local,
@@ -315,7 +316,7 @@ async fn create_token(
     if is_accessor_in_use(&current_view_if_enabled(context).await?, accessor)? {
         return Err(ApiError::refused_with_500("Invalid Token: AccessorID is already in use"));
     }
-    let token = store_token(context, request, wanted, accessor.into_bytes(), &before).await?;
+    let token = store_token(context, request, wanted, accessor.into_bytes(), &preserved).await?;
     Ok(secret_response(request, &Token { secret_id, ..token }))
 }
 
@@ -389,6 +390,7 @@ async fn clone_token(context: &MemberContext, request: &ApiRequest<'_>, accessor
     create_token(context, request, &wanted, String::new()).await
 }
 
+/// Writes a token with the fields of `wanted` and of `before`. Creates it if `before.create_index` is 0, and updates it otherwise.
 async fn store_token(
     context: &MemberContext,
     request: &ApiRequest<'_>,

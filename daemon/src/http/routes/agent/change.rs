@@ -54,12 +54,14 @@ async fn apply_one(
         }
         RequestedChange::RegisterCheck(check) => host_checks.register_check(check).await?,
         RequestedChange::DeregisterService(id) => {
-            if !host_checks.deregister_service(id).await? {
+            let existed = host_checks.deregister_service(id).await?;
+            if !existed {
                 refuse_mistaken_id(context, request, ServiceOrCheck::Service(id)).await?;
             }
         }
         RequestedChange::DeregisterCheck(id) => {
-            if !host_checks.deregister_check(id).await? {
+            let existed = host_checks.deregister_check(id).await?;
+            if !existed {
                 refuse_mistaken_id(context, request, ServiceOrCheck::Check(id)).await?;
             }
         }
@@ -74,8 +76,8 @@ async fn apply_one(
     Ok(())
 }
 
-/// Fails if an id that this host does not have is the name of something on it, or an id on another host. The deregistration of any other
-/// id succeeds, so that a client can repeat it.
+/// Handles the deregistration of an id that this host does not have. Fails if the client has sent a name instead of an id, or an id on
+/// another host. Any other id succeeds, so that a client can repeat its request.
 async fn refuse_mistaken_id(
     context: AgentApiContext<'_>,
     request: &ApiRequest<'_>,

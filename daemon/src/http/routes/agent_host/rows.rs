@@ -101,6 +101,7 @@ async fn until_clone_detected(context: &MemberContext, request: &ApiRequest<'_>,
     ApiError::conflict(text)
 }
 
+/// Returns the rows of the host as soon as their hash differs from `?hash=`. Reports them as unchanged if a response is due before that.
 async fn wait_for_changed_rows(context: &MemberContext, request: &ApiRequest<'_>, process: AgentProcess) -> ApiResult {
     let consensus = &context.cluster.consensus;
     let host = request.node_name;
@@ -126,8 +127,8 @@ async fn wait_for_changed_rows(context: &MemberContext, request: &ApiRequest<'_>
     }
 }
 
-/// Returns when the host needs a response although its rows have not changed: because it has to know other contacts, because it does not
-/// show that it is alive, or because this server stops.
+/// Records the heartbeats of a waiting host. Returns when the host needs a response although its rows have not changed: because it has to
+/// know other contacts, because its heartbeat is overdue, or because this server stops.
 async fn until_response_due(
     context: &MemberContext,
     request: &ApiRequest<'_>,
@@ -138,7 +139,7 @@ async fn until_response_due(
     let known_fingerprint = request.query.uint("contacts")?;
     let mut heard = began;
     loop {
-        let is_alive = tokio::select! {
+        let has_heartbeat = tokio::select! {
             () = next_heartbeat(request) => true,
             () = sleep_until(heard + HEARTBEAT_TIMEOUT) => false,
             () = context.stop.cancelled() => false,
@@ -150,7 +151,7 @@ async fn until_response_due(
         if !context.leader_contact().is_leader_known || raft::is_outpaced(consensus) {
             return Err(ReadError::NoLeader { waited_ms: millis(heard.elapsed()) }.into());
         }
-        if !is_alive {
+        if !has_heartbeat {
             return Ok(());
         }
         let cluster_info = context.cluster_info.get(|| read_cluster_info(context))?;
@@ -181,8 +182,8 @@ pub(super) async fn write(context: &MemberContext, request: &ApiRequest<'_>, bod
     let view = consensus.state().view()?;
     // Behind NAT, a host that has not chosen its address proposes one that other hosts cannot reach.
     let source_ip = request.client.address().map(|ip| ip.to_canonical());
-    let is_allowed = |ip| source_ip == Some(ip) || (request.query.has("chosen") && is_unicast(ip));
-    let known = view.node(host)?.map(|row| with_new_address_if_allowed(row.value, &write, is_allowed));
+    let may_use_address = |ip| source_ip == Some(ip) || (request.query.has("chosen") && is_unicast(ip));
+    let known = view.node(host)?.map(|row| with_new_address_if_allowed(row.value, &write, may_use_address));
     if !may_write(host, known.as_ref(), &write) {
         return Err(ApiError::forbidden("a host may only change its own services and checks, and not its identity"));
     }

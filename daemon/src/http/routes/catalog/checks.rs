@@ -52,8 +52,9 @@ pub(crate) fn for_each_with_checks(
     Ok(())
 }
 
-/// Offers the instances of a service to `select`, until it has returned `true` for `selected_max` of them. If it selects none, it is offered
-/// those that are being drained again, without that mark. Returns whether it has selected such ones.
+/// Offers the instances of a service to `select`, until it has returned `true` for `selected_max` of them. If it selects none, a second
+/// pass offers the drained instances without their drain marks. Returns `true` if the selected instances are drained ones from that second
+/// pass.
 pub(crate) fn select_usable(
     view: &View,
     name: &str,

@@ -90,7 +90,7 @@ pub(crate) fn write_check(
     out: &mut Vec<u8>,
     row: &Row<Check<'_>>,
     no_tags: UnsetTagsFormat,
-    is_checked: impl FnOnce(&str) -> bool,
+    is_checked_by_servers: impl FnOnce(&str) -> bool,
 ) {
     let check = &row.value;
     write_text(out, "{\"Node\":", check.node);
@@ -109,7 +109,7 @@ pub(crate) fn write_check(
     out.extend_from_slice(b",\"Definition\":");
     let redacted = secrets::redacted(check.definition);
     let definition = match &redacted {
-        Some(redacted) if is_checked(check.node) => redacted.as_str(),
+        Some(redacted) if is_checked_by_servers(check.node) => redacted.as_str(),
         Some(_) | None => check.definition,
     };
     out.extend_from_slice(if definition.is_empty() { b"{}" } else { definition.as_bytes() });

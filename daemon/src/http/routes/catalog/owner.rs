@@ -66,13 +66,14 @@ impl ReplacedRows {
         self.0.iter().all(Option::is_none)
     }
 
-    /// Returns the transaction for the operations whose rows were read.
+    /// Returns the transaction for the operations whose rows were read. A write of a stored row inherits its owner, and adds the condition
+    /// that the row is unchanged. A write of a new row fails if the row was created meanwhile.
     pub(crate) fn owner_preserving_txn<'o>(
         &'o self,
         wanted: &[TxnOp<'o>],
     ) -> Result<OwnerPreservingTxn<'o>, DecodeError> {
         let mut ops = wanted.to_vec();
-        // They come first, because an operation may change the rows of later ones: checks contain the tags of their service.
+        // The conditions come first, because an operation may change the rows of later ones: checks contain the tags of their service.
         let mut conditions = Vec::new();
         let mut create_op_positions = Vec::new();
         for (at, (op, host)) in ops.iter_mut().zip(&self.0).enumerate() {
@@ -80,12 +81,14 @@ impl ReplacedRows {
             let Some(host) = host else { continue };
             let mut earlier = wanted[..at].iter().filter_map(catalog_op);
             if let Some(stored) = precondition(host, &op.row)? {
-                if !earlier.any(|earlier| deletes_row(earlier, &stored.row)) {
+                let is_deleted_earlier = earlier.any(|earlier| deletes_row(earlier, &stored.row));
+                if !is_deleted_earlier {
                     keep_owner(&mut op.row, &stored.row);
                 }
                 conditions.push(TxnOp::Catalog(stored));
                 continue;
             }
+            // The row is not stored. `Cas(0)` requires that it is still absent, which only holds for the first operation that changes it.
             let changes_same_row =
                 |earlier: &CatalogOp<'_>| earlier.verb != CatalogVerb::Get && is_same_row(&earlier.row, &op.row);
             if op.verb == CatalogVerb::Set && !earlier.any(changes_same_row) {

@@ -126,7 +126,7 @@ pub(crate) fn authorize_service(
     Ok(())
 }
 
-/// Checks the permission for the service with this id, or to the host if the id is empty.
+/// Checks the permission for the service with this id, or for the host if the id is empty.
 fn authorize_service_or_host(
     guard: &AclGuard,
     rows: &impl RegisteredRows,
@@ -138,7 +138,7 @@ fn authorize_service_or_host(
     }
     match rows.service_name(node, service_id)? {
         Some(service) => {
-            // The refusal is the same as for an id that does not exist.
+            // A client that may not see the service gets the same refusal as for an id that does not exist.
             if guard.hides(Resource::Service, service) && !guard.allows_writing_any(Resource::Service) {
                 authorize_node(guard, node)?;
             }
@@ -146,7 +146,7 @@ fn authorize_service_or_host(
         }
         // The service is already removed, or an earlier operation creates it, so its name is unknown.
         None if guard.allows_writing_any(Resource::Service) => Ok(()),
-        // Otherwise, a client without any permission could add entries to the log.
+        // The permission for the host is required, so that a client without any permission cannot add entries to the log.
         None => authorize_node(guard, node),
     }
 }

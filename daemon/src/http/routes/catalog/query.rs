@@ -184,6 +184,7 @@ impl CatalogLookup {
         Ok(())
     }
 
+    /// Writes an object with the name of each visible service, and the distinct tags of its selected instances.
     fn write_services(&self, view: &View, guard: &AclGuard, page: &mut ResponseWriter) -> Result<(), LookupError> {
         page.check_row_count(view.total_instance_count()?)?;
         let mut services: BTreeMap<&str, DistinctTags<'_>> = BTreeMap::new();
@@ -191,7 +192,8 @@ impl CatalogLookup {
         let mut last_host: Option<&str> = None;
         let mut is_host_selected = false;
         view.each_service(|node, row| {
-            if !services.contains_key(row.value.name) && !guard.may_see_service(row.value.name) {
+            let is_visible = services.contains_key(row.value.name) || guard.may_see_service(row.value.name);
+            if !is_visible {
                 return Ok(());
             }
             if last_host != Some(node) {

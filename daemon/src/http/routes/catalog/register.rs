@@ -39,7 +39,9 @@ async fn apply_registration(context: &MemberContext, api_request: &ApiRequest<'_
     if let Some(why) = request.validation_error() {
         return Err(ApiError::refused_with_500(why));
     }
-    if request.service.is_none() && request.checks().all(|check| check.to_row().service_id.is_empty()) {
+    let concerns_only_host =
+        request.service.is_none() && request.checks().all(|check| check.to_row().service_id.is_empty());
+    if concerns_only_host {
         permissions::refuse_if_node_hidden(context, api_request, &request.node.name).await?;
     }
     host_protection::keep_cluster_host_address(context, &mut request.node)?;
@@ -52,19 +54,20 @@ async fn apply_registration(context: &MemberContext, api_request: &ApiRequest<'_
     for check in &registration.checks {
         host_protection::refuse_serf_check_change(context, registration.node.name, check.id).await?;
     }
-    let is_kept = registration.skip_node_update
+    let keeps_node = registration.skip_node_update
         && context.cluster.consensus.state().view()?.node(registration.node.name)?.is_some();
-    if !is_kept {
-        let wrong = permissions::refused_node_id_changes(context, api_request, &[&registration.node]).await?;
-        if let Some((_, error)) = wrong.into_iter().next() {
+    if !keeps_node {
+        let refused = permissions::refused_node_id_changes(context, api_request, &[&registration.node]).await?;
+        if let Some((_, error)) = refused.into_iter().next() {
             return Err(error);
         }
     }
-    propose_registration(context, api_request, &registration, is_kept).await?;
+    propose_registration(context, api_request, &registration, keeps_node).await?;
     Ok(api_request.respond_encoded_json(b"true".to_vec()))
 }
 
-/// Returns what a registration would be refused for, regardless of the client and of the rows that exist.
+/// Refuses a registration that is invalid regardless of the client and of the rows that exist. Responds with `true`, unless the client asks
+/// to compare the URLs of the checks and one differs from the stored URL.
 pub(super) async fn validate(context: &MemberContext, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = upload::read(body, context.txn_limit()).await?;
     context.acl_guard(api_request)?;
@@ -74,18 +77,18 @@ pub(super) async fn validate(context: &MemberContext, api_request: &ApiRequest<'
         return Err(ApiError::bad_request(why));
     }
     require_runnable_checks(&registration)?;
-    let mut is_same = true;
+    let mut has_same_urls = true;
     if api_request.query.has(COMPARE_URLS.name) {
         let view = context.view(Consistency::Leader).await?;
         let node = registration.node.name;
-        // Otherwise any client could test guesses of a password.
+        // The comparison needs the permission to write, so that other clients cannot test guesses of a password.
         let guard = context.cluster.acl.guard_for(&api_request.caller, &view)?;
         guard.require(Resource::Node, node.as_bytes(), Level::Write)?;
         for check in &registration.checks {
-            is_same &= secrets::has_stored_url(&view, node, check)?;
+            has_same_urls &= secrets::has_stored_url(&view, node, check)?;
         }
     }
-    Ok(api_request.respond_json(&is_same))
+    Ok(api_request.respond_json(&has_same_urls))
 }
 
 /// Refuses a registration that asks the servers for a check that they do not run. One that arrives in another way becomes critical.
@@ -115,15 +118,16 @@ async fn propose_registration(
         return Ok(());
     }
     let allows = |guard: &AclGuard, view: &View| permissions::authorize_register(guard, view, wanted);
-    let changes = context.client_proposer(request);
+    let proposer = context.client_proposer(request);
     let ops = to_txn_ops(wanted, keeps_node);
+    // An attempt is repeated if one of the replaced rows changes between the read and the write.
     for _ in 0..CONFLICT_TRIES_MAX {
         let replaced = ReplacedRows::read(context, &ops).await?;
         if replaced.is_empty() {
-            return changes.propose(&CatalogWrite::Register(wanted.clone()), allows).await.map(drop);
+            return proposer.propose(&CatalogWrite::Register(wanted.clone()), allows).await.map(drop);
         }
         let txn = replaced.owner_preserving_txn(&ops)?;
-        if let Some(response) = txn.outcome_of_client_ops(changes.propose(&txn.ops, allows).await?.outcome) {
+        if let Some(response) = txn.outcome_of_client_ops(proposer.propose(&txn.ops, allows).await?.outcome) {
             return response.map(drop).map_err(first_failure_error);
         }
     }
@@ -169,7 +173,8 @@ pub(super) async fn deregister(context: &MemberContext, api_request: &ApiRequest
     let gone = Deregistration { node, service_id, check_id };
     let allows = |guard: &AclGuard, view: &View| permissions::authorize_deregister(guard, view, &gone);
     if service_id.is_empty() && host_protection::is_check_run_by_host(context, node, check_id).await? {
-        // Consul accepts the request, and its agent puts the check back. In between, a dead service would count as healthy.
+        // The request is only authorized, and the check stays. Consul removes it and its agent restores it, but in between a dead service
+        // would count as healthy.
         allows(&context.acl_guard(api_request)?, &context.cluster.consensus.state().view()?)?;
     } else {
         context.client_proposer(api_request).propose(&CatalogWrite::Deregister(gone), allows).await?;

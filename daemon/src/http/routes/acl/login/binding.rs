@@ -230,6 +230,7 @@ async fn store_rule(
     }
     let parts = parse_bind_name(&wanted.bind_name).map_err(invalid_rule_error)?;
     check_claims_are_mapped(&current_view_if_enabled(context).await?, &wanted.auth_method, &parts)?;
+    // The name is validated with a placeholder for each claim.
     let example: String =
         parts.iter().map(|part| if let BindNamePart::Text(text) = part { text } else { "x" }).collect();
     if !bind_type.accepts_computed_name(&wanted.bind_name, &example) {

@@ -183,12 +183,13 @@ async fn store_method(
     };
     let ttl = parse_ttl(&wanted.max_token_ttl)?;
     let method = JwtLoginMethod::parse(&wanted.config).map_err(invalid_method_error)?;
-    // A wrong address or key is reported now, not at the first login. Nomad's command looks for this text.
+    // A wrong address or key is reported now, not at the first login. The keys of a tenant of this cluster need no check.
     let has_keys_of_tenant = match method.keys_url() {
         Some(url) => context.cluster.issuer.tenant_store().tenant_keys_at_url(url)?.is_some(),
         None => false,
     };
     if !has_keys_of_tenant && let Err(error) = context.cluster.acl.issuer_keys().check_keys_available(&method).await {
+        // Nomad's command looks for this text.
         return Err(invalid_method_error(format!("error checking {}: {}", method.source(), chain(&error))));
     }
     let config = wanted.config.to_string();
