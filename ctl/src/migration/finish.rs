@@ -25,15 +25,16 @@ pub(crate) struct FinishResponses {
 }
 
 impl FinishResponses {
+    /// Sorts the hosts into those that have responded to the current request, and those that are missing.
     pub(crate) async fn read(state: &MigrationState, konsul: &Client) -> anyhow::Result<Self> {
         let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
-        let mut all = Self::default();
+        let mut responses = Self::default();
         for (name, report) in record::reports_of_current_hosts(konsul).await? {
             // After the restore of a backup, a host may be ahead of the state.
             if let Some((phase, dependents)) = &report.ending
                 && (Some(*phase) == state.ending || *phase == FinishPhase::Decided)
             {
-                all.hosts.insert(name, dependents.clone());
+                responses.hosts.insert(name, dependents.clone());
                 continue;
             }
             let is_silent = nodes.iter().any(|node| node.name == name && node.silent);
@@ -46,12 +47,12 @@ impl FinishResponses {
             } else {
                 "has not reported; see `systemctl status konsul-migrate`".to_owned()
             };
-            all.missing.insert(name.clone(), reason);
+            responses.missing.insert(name.clone(), reason);
             if !is_silent {
-                all.awaited.insert(name, report);
+                responses.awaited.insert(name, report);
             }
         }
-        Ok(all)
+        Ok(responses)
     }
 
     pub(crate) async fn wait_for_all(

@@ -100,28 +100,29 @@ pub(crate) fn join_token_for_host(given: &str, host: &ConsulInstallation) -> any
 
 /// Returns whether an earlier run has brought this host into the cluster. Fails if it belongs to a cluster of other origin.
 pub(crate) async fn is_member(konsul: &Client) -> anyhow::Result<bool> {
-    let is_ours = ConsulInstallation::path().exists();
-    if is_ours {
+    let is_prepared = ConsulInstallation::path().exists();
+    if is_prepared {
         systemctl(&["start", "--no-block", "konsul.service"]).await?;
     }
-    let timeout = if is_ours { START_TIMEOUT } else { Duration::ZERO };
-    let status = ApiRequest::get("/v1/cluster/status");
-    let is_used = Path::new(AGENT_IDENTITY_PATH).exists()
-        || match konsul.json_with_retry::<ClusterStatus>(&status, timeout).await {
+    let timeout = if is_prepared { START_TIMEOUT } else { Duration::ZERO };
+    let request = ApiRequest::get("/v1/cluster/status");
+    // An agent has an identity file. A server reports the id of its cluster, or has it in its data directory if it is stopped.
+    let is_in_cluster = Path::new(AGENT_IDENTITY_PATH).exists()
+        || match konsul.json_with_retry::<ClusterStatus>(&request, timeout).await {
             Ok(status) => !status.cluster_id.is_empty(),
-            Err(error) if is_ours => return Err(error.into()),
+            Err(error) if is_prepared => return Err(error.into()),
             Err(_stopped) => {
                 let data = program::run_async("konsuld", &["data", "inspect"]).await.unwrap_or_default();
                 data.parse::<Value>().is_ok_and(|data| !str_field(&data, "cluster_id").is_empty())
             }
         };
-    if is_used && !is_ours {
+    if is_in_cluster && !is_prepared {
         return Err(precondition_error(
             "this host already belongs to a cluster of Konsul, and the switch would replace its data; nothing was changed. \
              To use it for the migration, stop Konsul, and move /var/lib/konsul away",
         ));
     }
-    Ok(is_used)
+    Ok(is_in_cluster)
 }
 
 /// Checks that this host may form the cluster, or renew its management token.

@@ -45,6 +45,7 @@ pub(crate) async fn check_switch_back(options: &AttemptOptions, konsul: &Client)
         return refuse(format!("{name} has no Consul, so its clients would keep using Konsul; {remove}"));
     }
     let left_out = &mirror::read_member_names(konsul).await? - &joined;
+    // `--without` has to name exactly the hosts that the switch has left out.
     match options.excluded_hosts.iter().find(|name| !left_out.contains(*name)) {
         Some(name) if joined.contains(name) => {
             return refuse(format!("{name} has to take part; if it is gone, {remove}"));
@@ -115,6 +116,7 @@ pub(crate) async fn check_hosts(
     ))
 }
 
+/// Writes a new attempt that begins with this step to the record. Fails if the record has changed since it was read.
 pub(crate) async fn request_attempt(
     record: &mut StoredMigrationState,
     step: Step,
@@ -127,6 +129,7 @@ pub(crate) async fn request_attempt(
     record.state = MigrationState {
         without: options.excluded_hosts.iter().cloned().collect(),
         consent: record::AcceptedLosses {
+            // The option without any kind accepts all of them.
             accepts_losses: options.accept_losses.as_ref().is_some_and(Vec::is_empty),
             accepted_kinds: options.accept_losses.iter().flatten().copied().collect(),
             switched_index: (step == Step::StartingConsul).then_some(switched_index),

@@ -112,6 +112,7 @@ impl ProblemDebouncer {
             pending.active_since = if exists { Some(pending.active_since.unwrap_or(now)) } else { None };
             exists || !pending.active_time.is_zero()
         });
+        // A critical problem is also counted as a warning.
         for problem in present.values() {
             for severity in [Severity::Warning, Severity::Critical] {
                 if problem.severity <= severity {
@@ -130,21 +131,22 @@ impl ProblemDebouncer {
         now: Instant,
         delays: AlertDelays,
     ) -> Option<NewProblem<'p>> {
-        let severity = match announced {
+        // A new problem is timed at any severity. An announced one is timed only at its worse severity, which is the lower value.
+        let timed_severity = match announced {
             Some(known) if known.severity <= problem.severity => return None,
             Some(_) => problem.severity,
             None => Severity::Warning,
         };
-        let pending = &self.unannounced_problems[&(problem.id.clone(), severity)];
-        let mut lasts_min = delays.problem_duration_min + delays.follower_delay;
+        let pending = &self.unannounced_problems[&(problem.id.clone(), timed_severity)];
+        let mut duration_min = delays.problem_duration_min + delays.follower_delay;
         if problem.kind == ProblemKind::Backup {
-            lasts_min = lasts_min.min(BACKUP_ALERT_DELAY + delays.follower_delay);
+            duration_min = duration_min.min(BACKUP_ALERT_DELAY + delays.follower_delay);
         }
         // The services of a dead host are part of the message about the host.
-        if pending.active_time < lasts_min || problem.explanation.explained_by.is_some() {
+        if pending.active_time < duration_min || problem.explanation.explained_by.is_some() {
             return None;
         }
-        let is_flapping = pending.active_since.is_none_or(|since| now.duration_since(since) < lasts_min);
+        let is_flapping = pending.active_since.is_none_or(|since| now.duration_since(since) < duration_min);
         Some(NewProblem { problem, is_flapping })
     }
 

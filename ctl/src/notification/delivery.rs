@@ -133,33 +133,34 @@ impl Settings {
     }
 }
 
+/// Posts a message, and returns a description of the receiver's response. A [`DeliveryFailure`] marks the errors that change the retry.
 async fn post_to_webhook(
     uri: &Uri,
     proxy: &WebProxy,
-    (kind, body): (&'static str, String),
-    end: Instant,
+    (content_type, body): (&'static str, String),
+    deadline: Instant,
 ) -> anyhow::Result<String> {
-    let stream = timeout_at(
-        end.into(),
+    let connecting = timeout_at(
+        deadline.into(),
         connection::connect_external(uri, proxy, SEND_TIMEOUT, tls::config_for_external_servers),
     );
-    let (stream, form) = stream.await.context("no connection in time")??;
+    let (stream, form) = connecting.await.context("no connection in time")??;
     let (mut sender, _driver) = connection::start_http(stream).await?;
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let request = Request::post(uri)
-        .header(CONTENT_TYPE, kind)
+        .header(CONTENT_TYPE, content_type)
         .header(USER_AGENT, concat!("konsulctl/", env!("CARGO_PKG_VERSION")))
         .body(Full::new(Bytes::from(body)))?;
-    let sent = timeout_at(end.into(), sender.send_request(form.apply(request)?))
+    let sent = timeout_at(deadline.into(), sender.send_request(form.apply(request)?))
         .await
         .map_err(|_elapsed| DeliveryFailure::NoResponse)?;
-    let (head, body) = sent?.into_parts();
+    let (head, incoming) = sent?.into_parts();
     // The status says whether the message was accepted. The text only helps an operator.
-    let body = match timeout(BODY_TIMEOUT, Limited::new(body, RESPONSE_BYTES_MAX).collect()).await {
-        Ok(Ok(body)) => body.to_bytes(),
+    let response_body = match timeout(BODY_TIMEOUT, Limited::new(incoming, RESPONSE_BYTES_MAX).collect()).await {
+        Ok(Ok(collected)) => collected.to_bytes(),
         Ok(Err(_)) | Err(_) => Bytes::new(),
     };
-    let text = without_secrets(&String::from_utf8_lossy(&body), path);
+    let text = without_secrets(&String::from_utf8_lossy(&response_body), path);
     let response = format!("the receiver answers {}: {text}", head.status).trim_end_matches([':', ' ']).to_owned();
     let requested_delay = retry_after(&head.headers, SystemTime::now());
     match (head.status.as_u16(), requested_delay) {

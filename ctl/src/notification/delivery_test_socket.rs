@@ -81,10 +81,11 @@ pub(super) async fn request_test(cluster: &str, settings: &Settings) -> anyhow::
     response.map(Some).map_err(|error| anyhow!(error))
 }
 
+/// Connects to the notifier. If its unit is installed, this waits for the socket. Returns `None` if there is neither a socket nor a unit.
 async fn connect() -> anyhow::Result<Option<UnixStream>> {
     let paths = runtime_directory().into_iter().chain([SOCKET_DIR.into()]).map(|dir| dir.join(SOCKET_FILE_NAME));
     let paths: Vec<PathBuf> = paths.collect();
-    let is_expected = Path::new("/run/systemd/system").is_dir()
+    let is_unit_installed = Path::new("/run/systemd/system").is_dir()
         && ["/lib", "/usr/lib"].iter().any(|lib| Path::new(lib).join("systemd/system/konsul-notify.service").exists());
     let end = Instant::now() + SOCKET_TIMEOUT;
     loop {
@@ -97,7 +98,7 @@ async fn connect() -> anyhow::Result<Option<UnixStream>> {
                 Err(_) => {}
             }
         }
-        if !is_expected {
+        if !is_unit_installed {
             return Ok(None);
         }
         if Instant::now() >= end {

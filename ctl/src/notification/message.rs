@@ -215,6 +215,18 @@ pub(super) struct ProblemChanges {
     pub(super) omitted_count: usize,
 }
 
+fn headline_with_counts(new_count: usize, resolved_count: usize) -> String {
+    match (new_count, resolved_count) {
+        (0, _) => format!("{resolved_count} problems have ended"),
+        (_, 0) => format!("{new_count} new problems"),
+        _ => {
+            let problems = if new_count == 1 { "problem" } else { "problems" };
+            let have = if resolved_count == 1 { "has" } else { "have" };
+            format!("{new_count} new {problems}, and {resolved_count} {have} ended")
+        }
+    }
+}
+
 impl Message {
     /// Describes these changes. `cluster`: its name; empty: it is unknown.
     pub(super) fn new(
@@ -229,23 +241,19 @@ impl Message {
             .map(|item| item.failure_text(time))
             .chain(resolved.iter().map(|item| item.resolution_text(time)));
         let mut lines: Vec<String> = lines.collect();
-        let mut text = match (new_or_worse.len() + omitted_count, resolved.len()) {
-            (0, 1) | (1, 0) => {
-                if let Some(item) = new_or_worse.first()
-                    && !item.details.next.is_empty()
-                {
-                    lines.push(item.details.next.clone());
-                }
-                format!("{name}{}", lines.remove(0))
+        let new_count = new_or_worse.len() + omitted_count;
+        if new_count + resolved.len() == 1 {
+            // A single change is its own headline, and a new problem is followed by the next step.
+            if let Some(item) = new_or_worse.first()
+                && !item.details.next.is_empty()
+            {
+                lines.push(item.details.next.clone());
             }
-            (0, resolved) => format!("{name}{resolved} problems have ended"),
-            (begun, 0) => format!("{name}{begun} new problems"),
-            (begun, resolved) => {
-                let problems = if begun == 1 { "problem" } else { "problems" };
-                let have = if resolved == 1 { "has" } else { "have" };
-                format!("{name}{begun} new {problems}, and {resolved} {have} ended")
-            }
-        };
+        } else {
+            lines.insert(0, headline_with_counts(new_count, resolved.len()));
+        }
+        let headline = lines.remove(0);
+        let mut text = format!("{name}{headline}");
         let mut left_out = omitted_count;
         for line in lines {
             if text.len() + line.len() < TEXT_BYTES_MAX {

@@ -201,11 +201,11 @@ impl<'c> Notifier<'c> {
                 Ok(())
             }
             ClusterCondition::Problems { node, is_leader, problems } => {
-                let outage = self.end_outage_if_recovered(&problems.cluster.name, &node).await;
+                let outage_end_result = self.end_outage_if_recovered(&problems.cluster.name, &node).await;
                 let has_queued = self.queue_due_changes(&node, is_leader, &problems).await?;
                 let is_sender = has_queued || is_leader;
-                // The end of an outage is announced before anything else.
-                outage?;
+                // The end of an outage is announced before anything else, so its failure stops the delivery, but not the queueing.
+                outage_end_result?;
                 self.deliver_queued(&node, is_sender).await
             }
         }
@@ -274,7 +274,7 @@ impl<'c> Notifier<'c> {
         let client = &self.context.client;
         let now_ms = now_ms();
         let mut stored = StoredNotifierState::read(client).await?;
-        let is_new = stored.record.record_heartbeat_if_due(node, now_ms);
+        let has_new_heartbeat = stored.record.record_heartbeat_if_due(node, now_ms);
         self.outage_tracker.set_notifying_nodes(stored.record.notifying_nodes(now_ms))?;
         let delays = AlertDelays {
             problem_duration_min: self.settings.alert_delay,
@@ -288,10 +288,14 @@ impl<'c> Notifier<'c> {
         } else {
             ResolutionEvidence::default()
         };
-        let is_announced = stored.record.queue_announcement(&found.cluster, &due, &evidence, now_ms);
+        let has_new_message = stored.record.queue_announcement(&found.cluster, &due, &evidence, now_ms);
+        let has_changed = has_new_message || has_new_heartbeat;
+        if !has_changed {
+            return Ok(false);
+        }
         // If another host has changed the record, the next round repeats this.
-        let is_written = (is_announced || is_new) && stored.write(client).await?;
-        Ok(is_written && is_announced)
+        let is_written = stored.write(client).await?;
+        Ok(is_written && has_new_message)
     }
 
     /// Sends the messages that wait, the oldest first. `is_sender`: whether this host need not leave them to another one first.
@@ -300,6 +304,7 @@ impl<'c> Notifier<'c> {
         loop {
             let mut stored = StoredNotifierState::read(client).await?;
             let Some(message) = stored.record.next_message() else { return Ok(()) };
+            // A message takes two rounds of this loop: the first sends it, and the second records the outcome.
             if let Some((delivered_id, outcome)) = &self.last_delivery
                 && *delivered_id == message.id
             {

@@ -127,27 +127,32 @@ fn path<'c>(args: &[String], whole: &'c Command) -> Vec<&'c Command> {
     path
 }
 
+/// Returns a hint for an unknown command. It tries, in this order: the equivalent of another tool's command, a command of a group,
+/// a similar command, and a key or prefix after `watch`.
 fn suggest_command(word: &str, args: &[String], whole: &Command) -> Option<String> {
     // The arguments after the unknown word belong to the intended command.
     let before = args.iter().position(|arg| arg == word).map_or(args, |at| &args[..at]);
     let path = path(before, whole);
-    let is_first = path.len() == 1;
+    let is_top_level = path.len() == 1;
     let names: Vec<&str> = path.iter().map(|command| command.get_name()).collect();
-    let text = [&names[1..], &[word]].concat().join(" ");
+    let typed = [&names[1..], &[word]].concat().join(" ");
     let group = format!("{} ", names.join(" "));
     // The next word may show which command is meant: `token list`.
-    let by_two_words = args.get(before.len() + 1).and_then(|next| equivalent_of(&format!("{text} {next}")));
+    let by_two_words = args.get(before.len() + 1).and_then(|next| equivalent_of(&format!("{typed} {next}")));
     // `kv rm` matches the entry for `rm`, because its equivalent is also in the group `kv`.
-    let is_meant =
-        |(known, here): &&(&str, &str)| *known == text || (!is_first && *known == word && here.starts_with(&group));
-    if let Some(here) = by_two_words.or_else(|| COMMAND_EQUIVALENTS.iter().find(is_meant).map(|(_, here)| *here)) {
-        return Some(format!("did you mean `{here}`?"));
+    let matches_entry = |(known, equivalent): &&(&str, &str)| {
+        *known == typed || (!is_top_level && *known == word && equivalent.starts_with(&group))
+    };
+    if let Some(equivalent) =
+        by_two_words.or_else(|| COMMAND_EQUIVALENTS.iter().find(matches_entry).map(|(_, equivalent)| *equivalent))
+    {
+        return Some(format!("did you mean `{equivalent}`?"));
     }
-    if text == "keygen" {
+    if typed == "keygen" {
         return Some("Konsul needs no gossip key; hosts join with `konsulctl cluster generate-token`".to_owned());
     }
     // The word is a command of a group, written without the group.
-    if is_first && let Some(group) = whole.get_subcommands().find(|group| group.find_subcommand(word).is_some()) {
+    if is_top_level && let Some(group) = whole.get_subcommands().find(|group| group.find_subcommand(word).is_some()) {
         return Some(format!("did you mean `konsulctl {} {word}`?", group.get_name()));
     }
     if let Some(known) = similar_subcommand(path.last()?, word) {

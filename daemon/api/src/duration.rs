@@ -43,7 +43,7 @@ pub fn parse_nanos(text: &[u8]) -> Option<i64> {
     parse(std::str::from_utf8(text).ok()?).ok()
 }
 
-/// Does the same, but returns Go's error message.
+/// Parses a duration such as `-1h30.5m` like Go's `time.ParseDuration`. Returns nanoseconds, or Go's error message.
 pub fn parse(text: &str) -> Result<i64, String> {
     let invalid = || format!("time: invalid duration {}", quoted(text.as_bytes()));
     let (negative, mut rest) = match text.as_bytes().first().ok_or_else(invalid)? {

@@ -153,13 +153,14 @@ impl Parser<'_> {
             self.skip_trivia()?;
             return Ok((name, self.parse_value(depth)?));
         }
-        if self.is_lenient || (depth > 0 && self.rest().starts_with('"')) {
-            return Ok((
-                name,
-                Value { offset: self.offset, kind: ValueKind::Object(vec![self.parse_field(depth + 1)?]) },
-            ));
+        let has_label = self.rest().starts_with('"');
+        if self.is_lenient || (depth > 0 && has_label) {
+            // `name "label" { … }` is read as `name { "label" { … } }`.
+            let offset = self.offset;
+            let labeled = self.parse_field(depth + 1)?;
+            return Ok((name, Value { offset, kind: ValueKind::Object(vec![labeled]) }));
         }
-        if self.rest().starts_with('"') {
+        if has_label {
             return self.error("this block has no label; write the name as `name = …`");
         }
         self.error("`=` or a block is expected after a name")
@@ -278,35 +279,26 @@ impl Parser<'_> {
         }
     }
 
+    /// Reads one escape: a surrogate pair, a single character, or a code in hexadecimal or octal. It begins after the backslash.
     fn parse_escape(&mut self) -> Result<char, SyntaxError> {
         if let Some(character) = parse_surrogate_pair(self.rest()) {
             self.offset += r"ud83d\ude00".len();
             return Ok(character);
         }
         let first = self.rest().chars().next().unwrap_or('\n');
-        let (radix, digits) = match first {
+        if let Some(character) = single_character_escape(first) {
+            self.offset += 1;
+            return Ok(character);
+        }
+        let (radix, digit_range) = match first {
             'x' => (16, 1..3),
             'u' => (16, 1..5),
             'U' => (16, 1..9),
             '0'..='7' => (8, 0..3),
-            _ => {
-                let plain = match first {
-                    'a' => '\u{7}',
-                    'b' => '\u{8}',
-                    'f' => '\u{c}',
-                    'n' => '\n',
-                    'r' => '\r',
-                    't' => '\t',
-                    'v' => '\u{b}',
-                    '\\' | '"' | '/' => first,
-                    _ => return self.error("an unknown escape; write \\\\ for a backslash"),
-                };
-                self.offset += 1;
-                return Ok(plain);
-            }
+            _ => return self.error("an unknown escape; write \\\\ for a backslash"),
         };
-        let end = digits.end;
-        let code = self.rest().get(digits).and_then(|digits| u32::from_str_radix(digits, radix).ok());
+        let end = digit_range.end;
+        let code = self.rest().get(digit_range).and_then(|digits| u32::from_str_radix(digits, radix).ok());
         let Some(character) = code.and_then(char::from_u32) else { return self.error("an escape without its digits") };
         self.offset += end;
         Ok(character)
@@ -327,13 +319,11 @@ impl Parser<'_> {
         let mut at = self.offset + line_end + 1;
         while let Some(rest) = self.text.get(at..).filter(|rest| !rest.is_empty()) {
             let line = rest.split_inclusive('\n').next().unwrap_or_default();
-            if (self.is_lenient || !name.is_empty()) && line.trim() == name {
-                let indent = |line: &&str| line.len() - line.trim_start_matches([' ', '\t']).len();
-                let common = lines.iter().filter(|line| !line.trim().is_empty()).map(indent).min().unwrap_or(0);
-                let cut = if is_indented { common } else { 0 };
+            let is_closing_line = (self.is_lenient || !name.is_empty()) && line.trim() == name;
+            if is_closing_line {
                 // The line break after the closing name separates the heredoc from what follows.
                 self.offset = at + line.trim_end().len();
-                return Ok(lines.into_iter().map(|line| line.get(cut..).unwrap_or("\n")).collect());
+                return Ok(if is_indented { join_without_common_indent(&lines) } else { lines.concat() });
             }
             lines.push(line);
             at += line.len();
@@ -342,6 +332,27 @@ impl Parser<'_> {
             offset: begin,
             reason: "a text is not closed: a line with only the name after << is missing",
         })
+    }
+}
+
+fn join_without_common_indent(lines: &[&str]) -> String {
+    let indent = |line: &&str| line.len() - line.trim_start_matches([' ', '\t']).len();
+    let common = lines.iter().filter(|line| !line.trim().is_empty()).map(indent).min().unwrap_or(0);
+    lines.iter().map(|line| line.get(common..).unwrap_or("\n")).collect()
+}
+
+/// Returns what a backslash and this character stand for, if they are a whole escape.
+fn single_character_escape(character: char) -> Option<char> {
+    match character {
+        'a' => Some('\u{7}'),
+        'b' => Some('\u{8}'),
+        'f' => Some('\u{c}'),
+        'n' => Some('\n'),
+        'r' => Some('\r'),
+        't' => Some('\t'),
+        'v' => Some('\u{b}'),
+        '\\' | '"' | '/' => Some(character),
+        _ => None,
     }
 }
 

@@ -97,18 +97,20 @@ impl Decoder {
         if self.incomplete_bytes.is_empty() { Ok(last) } else { Err(TextDecodeError::TruncatedUtf16) }
     }
 
+    /// Converts a piece. The first one determines the encoding, and loses its byte order mark. An incomplete character of UTF-16 at the
+    /// end is held back for the next piece.
     fn convert_to_utf8<'p>(&mut self, bytes: Cow<'p, [u8]>) -> Result<Cow<'p, [u8]>, TextDecodeError> {
-        let (encoding, mark) = match self.encoding {
+        let (encoding, bom_len) = match self.encoding {
             Some(known) => (known, 0),
             None => Encoding::detect(&bytes),
         };
         self.encoding = Some(encoding);
-        let from_pair = match encoding {
+        let unit_from_bytes = match encoding {
             Encoding::Utf8 => {
                 return Ok(match bytes {
-                    Cow::Borrowed(bytes) => Cow::Borrowed(&bytes[mark..]),
+                    Cow::Borrowed(bytes) => Cow::Borrowed(&bytes[bom_len..]),
                     Cow::Owned(mut bytes) => {
-                        bytes.drain(..mark);
+                        bytes.drain(..bom_len);
                         Cow::Owned(bytes)
                     }
                 });
@@ -116,8 +118,8 @@ impl Decoder {
             Encoding::Utf16Little => u16::from_le_bytes,
             Encoding::Utf16Big => u16::from_be_bytes,
         };
-        let (pairs, odd) = bytes[mark..].as_chunks::<2>();
-        let mut units: Vec<u16> = pairs.iter().map(|pair| from_pair(*pair)).collect();
+        let (pairs, odd) = bytes[bom_len..].as_chunks::<2>();
+        let mut units: Vec<u16> = pairs.iter().map(|pair| unit_from_bytes(*pair)).collect();
         // A high surrogate is held back until the low surrogate arrives.
         let mut held_from = bytes.len() - odd.len();
         if units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit)) {

@@ -192,12 +192,14 @@ impl Token {
         }
         let id =
             TokenId::parse(id).ok_or(BadToken::InvalidPart { part: "id", expected: "8 characters of a-z and 2-7" })?;
+        // A bootstrap token has the number of nodes and then the secret. The others have the secret and then the pin of the CA.
         let (purpose, secret) = match *kind {
             JOIN_PREFIX => (Purpose::Join { ca_pin: parse_ca_pin(third)? }, second),
             AGENT_PREFIX => (Purpose::Agent { ca_pin: parse_ca_pin(third)? }, second),
             LINK_PREFIX => (Purpose::Link { ca_pin: parse_ca_pin(third)? }, second),
             _bootstrap => (Purpose::Bootstrap { node_count: parse_node_count(second)? }, third),
         };
+        // A leading zero in the number of nodes marks this restriction.
         let is_local_admin_only = *kind == BOOTSTRAP_PREFIX && second.starts_with('0');
         Ok(Token { id, purpose, secret: parse_secret(secret)?, contacts, is_local_admin_only })
     }

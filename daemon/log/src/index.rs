@@ -78,9 +78,9 @@ impl<F> SegmentIndex<F> {
         }
     }
 
-    /// Takes over what a valid batch says. The segment is the newest one, or the one after it.
+    /// Applies the records of a valid batch to the index. The segment is the newest one, or the one after it.
     pub(crate) fn apply(&mut self, segment: &Arc<Segment<F>>, batch: &ValidBatch<'_>) -> Result<(), ApplyError> {
-        let is_first = self.segments.is_empty();
+        let is_first_segment = self.segments.is_empty();
         if self.segments.back().is_none_or(|newest| newest.number != segment.number) {
             self.segments.push_back(segment.clone());
         }
@@ -102,7 +102,7 @@ impl<F> SegmentIndex<F> {
                 RecordKind::LogState => {
                     let state = LogMetadata::decode_record(record.index, record.body);
                     let state = state.ok_or(UnknownRecord { offset: record.offset })?;
-                    if !is_first && state != self.state {
+                    if !is_first_segment && state != self.state {
                         return Err(ApplyError::SegmentStateMismatch { segment: segment.number });
                     }
                     self.state = state;
@@ -113,13 +113,14 @@ impl<F> SegmentIndex<F> {
         Ok(())
     }
 
+    /// Adds an entry to the last run if it directly continues that run in the same segment, and otherwise begins a new run.
     fn add_entry(&mut self, segment: &Arc<Segment<F>>, record: &Record<'_>, batch_end: u64) -> Result<(), ApplyError> {
         let expected = self.state.next_index;
         if record.index != expected {
             return Err(ApplyError::UnexpectedIndex { found: record.index, expected });
         }
         self.state.next_index = record.index + 1;
-        let mark = SeekPoint { index: record.index, offset: record.offset, batch_end };
+        let seek_point = SeekPoint { index: record.index, offset: record.offset, batch_end };
         let end_offset = record.offset + to_u64(record_length(record.body.len()));
         match self.runs.back_mut() {
             Some(run)
@@ -129,8 +130,9 @@ impl<F> SegmentIndex<F> {
             {
                 run.last_index = record.index;
                 run.end_offset = end_offset;
-                if run.seek_points.last().is_none_or(|last| last.offset + SEEK_POINT_SPACING_BYTES <= mark.offset) {
-                    run.seek_points.push(mark);
+                if run.seek_points.last().is_none_or(|last| last.offset + SEEK_POINT_SPACING_BYTES <= seek_point.offset)
+                {
+                    run.seek_points.push(seek_point);
                 }
             }
             Some(_) | None => {
@@ -141,7 +143,7 @@ impl<F> SegmentIndex<F> {
                     first_index,
                     last_index,
                     end_offset,
-                    seek_points: vec![mark],
+                    seek_points: vec![seek_point],
                 });
                 self.is_last_run_truncated = false;
             }

@@ -166,11 +166,11 @@ impl<D: Disk> Log<D> {
             return Err(WriteError::OutcomeUnknown { source: io::Error::other("an earlier write failed") });
         }
         if !batch.is_empty() {
-            let next = self.choose_write_target(batch.size_bytes())?;
-            match self.write_records(&next, batch.records()) {
+            let target = self.choose_write_target(batch.size_bytes())?;
+            match self.write_records(&target, batch.records()) {
                 Ok(()) => {}
                 Err(AllocationError::DiskFull(source)) => {
-                    self.return_segment_to_spares(next);
+                    self.return_segment_to_spares(target);
                     return Err(WriteError::DiskFull { source });
                 }
                 Err(AllocationError::Io(source)) => {
@@ -184,10 +184,10 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Where a batch with so many bytes of records goes: behind the last one, or into the next segment.
-    fn choose_write_target(&self, records: usize) -> Result<WriteTarget<D::File>, WriteError> {
-        let length = to_u64(BATCH_HEADER_BYTES + records);
-        if self.write_cursor.offset + length <= self.write_cursor.segment.capacity_bytes {
+    /// Returns where a batch goes: behind the last one if it fits, and otherwise into the next segment, which this takes from the spares.
+    fn choose_write_target(&self, records_bytes: usize) -> Result<WriteTarget<D::File>, WriteError> {
+        let batch_bytes = to_u64(BATCH_HEADER_BYTES + records_bytes);
+        if self.write_cursor.offset + batch_bytes <= self.write_cursor.segment.capacity_bytes {
             return Ok(WriteTarget { segment: self.write_cursor.segment.clone(), segment_preamble: Vec::new() });
         }
         let header = SegmentHeader {
@@ -196,15 +196,16 @@ impl<D: Disk> Log<D> {
             first_batch_number: self.write_cursor.next_batch_number,
             previous_segment_end: self.write_cursor.offset,
         };
-        let mut state = Vec::new();
-        self.shared.index().state.encode_record(&mut state);
-        let needed = (to_u64(SEGMENT_HEADER_BYTES + state.len()) + length).next_multiple_of(to_u64(BLOCK_BYTES));
+        let mut state_record = Vec::new();
+        self.shared.index().state.encode_record(&mut state_record);
+        let needed =
+            (to_u64(SEGMENT_HEADER_BYTES + state_record.len()) + batch_bytes).next_multiple_of(to_u64(BLOCK_BYTES));
         let segment_bytes = self.shared.options.segment_bytes.max(needed);
         let taken = self.shared.spares().take(&self.shared.disk, segment_bytes);
         self.shared.wake_preparer.notify_one();
         let segment = taken.map_err(|error| match error {
             AllocationError::DiskFull(source) => WriteError::DiskFull { source },
-            // Nothing is lost by it, but a disk with errors is left to the next start, which looks at what it holds.
+            // No data is lost here, but a disk with errors is left to the next start, which checks its content.
             AllocationError::Io(source) => WriteError::OutcomeUnknown { source },
         })?;
         assert!(
@@ -213,7 +214,7 @@ impl<D: Disk> Log<D> {
             segment.number,
             self.write_cursor.segment.number
         );
-        Ok(WriteTarget { segment: Arc::new(segment), segment_preamble: [&header.encode()[..], &state].concat() })
+        Ok(WriteTarget { segment: Arc::new(segment), segment_preamble: [&header.encode()[..], &state_record].concat() })
     }
 
     /// Returns a new segment to the prepared ones, because its first batch did not fit the disk.
@@ -224,54 +225,60 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    fn write_records(&mut self, next: &WriteTarget<D::File>, records: &[u8]) -> Result<(), AllocationError> {
+    /// Writes the records as one batch and flushes it. Only then does it publish the batch to the readers and advance the cursor.
+    fn write_records(&mut self, target: &WriteTarget<D::File>, records: &[u8]) -> Result<(), AllocationError> {
         debug_assert!(!self.has_write_failed, "nothing is written after a failed flush");
-        let is_new = !next.segment_preamble.is_empty();
-        // The buffer begins at the begin of a block. The last block of the old segment is kept until the new one is in use.
-        let mut buffer = if is_new { Vec::new() } else { std::mem::take(&mut self.write_cursor.partial_block) };
-        let mut begin = self.write_cursor.offset;
-        let mut state = &next.segment_preamble[..];
-        if is_new {
-            let (header, rest) = next.segment_preamble.split_at(SEGMENT_HEADER_BYTES);
+        let is_new_segment = !target.segment_preamble.is_empty();
+        // The buffer begins at a block boundary: with the partial last block, or with the header of a new segment. The last block of the
+        // old segment is kept until the new one is in use. Offsets count from the start of the file, other positions from the buffer's.
+        let mut buffer = if is_new_segment { Vec::new() } else { std::mem::take(&mut self.write_cursor.partial_block) };
+        let mut batch_offset = self.write_cursor.offset;
+        let mut state_record = &target.segment_preamble[..];
+        if is_new_segment {
+            let (header, rest) = target.segment_preamble.split_at(SEGMENT_HEADER_BYTES);
             buffer.extend_from_slice(header);
-            begin = to_u64(SEGMENT_HEADER_BYTES);
-            state = rest;
+            batch_offset = to_u64(SEGMENT_HEADER_BYTES);
+            state_record = rest;
         }
         let batch_start = buffer.len();
-        let block = begin - to_u64(batch_start);
-        debug_assert!(block.is_multiple_of(to_u64(BLOCK_BYTES)), "the log is written in whole blocks");
+        let buffer_offset = batch_offset - to_u64(batch_start);
+        debug_assert!(buffer_offset.is_multiple_of(to_u64(BLOCK_BYTES)), "the log is written in whole blocks");
         buffer.extend_from_slice(&[0; BATCH_HEADER_BYTES]);
-        buffer.extend_from_slice(state);
+        buffer.extend_from_slice(state_record);
         buffer.extend_from_slice(records);
         let position =
-            BatchPosition { salt: self.write_cursor.salt, segment_number: next.segment.number, offset: begin };
+            BatchPosition { salt: self.write_cursor.salt, segment_number: target.segment.number, offset: batch_offset };
         position.write_batch_header(&mut buffer[batch_start..], self.write_cursor.next_batch_number);
-        let end = buffer.len();
-        buffer.resize(end.next_multiple_of(BLOCK_BYTES), 0);
+        let batch_end = buffer.len();
+        buffer.resize(batch_end.next_multiple_of(BLOCK_BYTES), 0);
 
-        next.segment.prefill_until(block + to_u64(buffer.len())).map_err(AllocationError::Io)?;
+        target.segment.prefill_until(buffer_offset + to_u64(buffer.len())).map_err(AllocationError::Io)?;
         // A copy-on-write file system needs space for each write, and takes whole blocks. A batch that did not fit lacks its last
         // block. So it is not valid, as after a power cut, and the next batch replaces it.
-        if let Err(error) = next.segment.file.write_at(block, &buffer) {
-            if !is_new {
+        if let Err(error) = target.segment.file.write_at(buffer_offset, &buffer) {
+            if !is_new_segment {
                 buffer.truncate(batch_start);
                 self.write_cursor.partial_block = buffer;
             }
             return Err(AllocationError::from_io_error(error));
         }
         if !mutant::is_active(Mutant::AcksBeforeFlush) {
-            next.segment.file.sync().map_err(AllocationError::Io)?;
+            target.segment.file.sync().map_err(AllocationError::Io)?;
         }
 
-        let batch =
-            ValidBatch { number: self.write_cursor.next_batch_number, offset: begin, bytes: &buffer[batch_start..end] };
-        self.publish_to_readers(&next.segment, &batch);
-        self.shared.appended_bytes.fetch_add(batch.end_offset() - begin, Ordering::Relaxed);
+        let batch = ValidBatch {
+            number: self.write_cursor.next_batch_number,
+            offset: batch_offset,
+            bytes: &buffer[batch_start..batch_end],
+        };
+        self.publish_to_readers(&target.segment, &batch);
+        self.shared.appended_bytes.fetch_add(batch.end_offset() - batch_offset, Ordering::Relaxed);
         self.write_cursor.offset = batch.end_offset();
         self.write_cursor.next_batch_number += 1;
-        self.write_cursor.segment = next.segment.clone();
-        buffer.copy_within(end - end % BLOCK_BYTES..end, 0);
-        buffer.truncate(end % BLOCK_BYTES);
+        self.write_cursor.segment = target.segment.clone();
+        // The next write begins with the partial last block of this one.
+        buffer.copy_within(batch_end - batch_end % BLOCK_BYTES..batch_end, 0);
+        buffer.truncate(batch_end % BLOCK_BYTES);
         self.write_cursor.partial_block = buffer;
         self.update_bytes_left();
         Ok(())

@@ -59,8 +59,7 @@ impl<D: Disk> SegmentPreparer<D> {
         SegmentPreparer { shared, partial_segment: None }
     }
 
-    /// Works until the log is dropped. An error is reported and tried again: without a prepared segment the log makes one
-    /// itself.
+    /// Runs steps until the log is dropped. A failed step is reported and retried: without a prepared segment, the log creates one itself.
     pub fn run(mut self, mut report: impl FnMut(io::Error)) {
         loop {
             let pause = match self.step() {
@@ -77,7 +76,7 @@ impl<D: Disk> SegmentPreparer<D> {
             if spares.is_log_closed {
                 return;
             }
-            // A wake-up too many costs one look.
+            // An idle preparer sleeps until it is woken, unless work has arrived since the step. A spurious wake-up costs one step.
             match pause {
                 Some(pause) => {
                     drop(self.shared.wake_preparer.wait_timeout(spares, pause).unwrap_or_else(PoisonError::into_inner))
@@ -96,7 +95,7 @@ impl<D: Disk> SegmentPreparer<D> {
         Ok(())
     }
 
-    /// Does one small part of the work.
+    /// Does one small part of the work, the first that applies: takes back a purged segment, recycles an old one, or prepares a new one.
     pub fn step(&mut self) -> io::Result<NextStep> {
         let shared = &*self.shared;
         let mut spares = shared.spares();
@@ -105,10 +104,10 @@ impl<D: Disk> SegmentPreparer<D> {
         }
         if let Some(segment) = spares.purged.pop() {
             drop(spares);
-            // One that was late may have blocks at its end that the log never needed. With them it can be used again.
+            // A segment that was not prepared in time may have unwritten blocks at its end. It is recycled only if they can be filled.
             let is_filled = segment.prefill_until(segment.capacity_bytes).is_ok();
-            let old_max = if is_filled { shared.options.recyclable_segments_max } else { 0 };
-            shared.spares().recycle_or_remove(&shared.disk, segment, old_max)?;
+            let recyclable_max = if is_filled { shared.options.recyclable_segments_max } else { 0 };
+            shared.spares().recycle_or_remove(&shared.disk, segment, recyclable_max)?;
             return Ok(NextStep::AfterPause);
         }
         if spares.has_enough() {
@@ -126,6 +125,7 @@ impl<D: Disk> SegmentPreparer<D> {
         })
     }
 
+    /// Fills the next part of a new segment. If the segment is already filled, adds it to the spares.
     fn prepare(&mut self) -> io::Result<NextStep> {
         let length = self.shared.options.segment_bytes;
         let mut partial = match self.partial_segment.take() {

@@ -84,18 +84,18 @@ impl<D: Disk> Reader<D> {
     }
 }
 
-/// Shows the entries of one run.
+/// Calls `each` for the entries `from..=last` of one run. The scan begins at the seek point, and skips batch headers and other records.
 fn visit_run_entries<F: DiskFile>(
-    found: &ReadStart<F>,
+    start: &ReadStart<F>,
     from: u64,
     last: u64,
     each: &mut impl FnMut(u64, &[u8]) -> ControlFlow<()>,
 ) -> Result<ControlFlow<()>, ReadError> {
-    let mut window = ReadWindow { segment: &found.segment, start_offset: 0, bytes: Vec::new() };
-    let mut offset = found.seek_point.offset;
-    let mut batch_end = found.seek_point.batch_end;
-    let mut expected = found.seek_point.index;
-    while expected <= last {
+    let mut window = ReadWindow { segment: &start.segment, start_offset: 0, bytes: Vec::new() };
+    let mut offset = start.seek_point.offset;
+    let mut batch_end = start.seek_point.batch_end;
+    let mut expected_index = start.seek_point.index;
+    while expected_index <= last {
         if offset == batch_end {
             let (length, _) = parse_batch_header(window.get(offset, BATCH_HEADER_BYTES)?)
                 .ok_or_else(|| window.damage_error(offset))?;
@@ -103,15 +103,15 @@ fn visit_run_entries<F: DiskFile>(
             offset += to_u64(BATCH_HEADER_BYTES);
             continue;
         }
-        let (kind, index, body) =
+        let (kind, index, body_bytes) =
             parse_record_header(window.get(offset, RECORD_HEADER_BYTES)?).ok_or_else(|| window.damage_error(offset))?;
-        let length = record_length(body);
-        if offset + to_u64(length) > batch_end || (kind == RecordKind::Entry && index != expected) {
+        let length = record_length(body_bytes);
+        if offset + to_u64(length) > batch_end || (kind == RecordKind::Entry && index != expected_index) {
             return Err(window.damage_error(offset));
         }
         if kind == RecordKind::Entry {
-            expected += 1;
-            if index >= from && each(index, window.get(offset + to_u64(RECORD_HEADER_BYTES), body)?).is_break() {
+            expected_index += 1;
+            if index >= from && each(index, window.get(offset + to_u64(RECORD_HEADER_BYTES), body_bytes)?).is_break() {
                 return Ok(ControlFlow::Break(()));
             }
         }

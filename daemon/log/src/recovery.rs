@@ -96,6 +96,8 @@ impl<D: Disk> OpenedLog<D> {
         OpenedLog::replay_files(disk, options, found, progress)
     }
 
+    /// Replays the consecutive segments that end with the newest written one. The consecutive files after it become spares, and all other
+    /// segment files are removed.
     fn replay_files(
         disk: D,
         options: Options,
@@ -109,9 +111,9 @@ impl<D: Disk> OpenedLog<D> {
         disk.sync().map_err(disk_error("flush the names"))?;
 
         let newest = newest_written_segment(&files)?;
-        let mut above = files.split_off(&(newest + 1));
+        let mut unwritten = files.split_off(&(newest + 1));
         // Each segment gets its name before the next one does.
-        if above.keys().next().is_some_and(|first| *first > newest + 1) {
+        if unwritten.keys().next().is_some_and(|first| *first > newest + 1) {
             return Err(damage_error(format!("segment {} is missing", newest + 1)));
         }
         let mut oldest = newest;
@@ -130,27 +132,27 @@ impl<D: Disk> OpenedLog<D> {
         }
         let Replay { mut index, write_cursor } = replay;
         let write_cursor = write_cursor.expect("the newest segment is in use");
-        let had_torn_tail = has_torn_tail(&write_cursor, &content, &above)
+        let had_torn_tail = has_torn_tail(&write_cursor, &content, &unwritten)
             .map_err(|error| error.with_intact_range(index.state.next_index))?;
         if let Some(missing) = index.first_missing_index() {
             return Err(damage_error(format!("entry {missing} is missing")));
         }
-        // The next entries are written there. The kernel keeps what was read in large pieces, and a write to one of them takes longer.
-        for segment in above.values().chain([&*write_cursor.segment]) {
+        // The next entries are written to these segments. The kernel caches what was read in large pieces, which slow down a write.
+        for segment in unwritten.values().chain([&*write_cursor.segment]) {
             segment.file.drop_cache().map_err(disk_error("drop the cache of a segment"))?;
         }
 
-        // Left over from a purge that a crash interrupted, or from preparing. Only now, when all that is needed was found.
-        let mut next = newest + 1;
+        let mut next_number = newest + 1;
         let mut ready = VecDeque::new();
-        while let Some(segment) = above.remove(&next) {
+        while let Some(segment) = unwritten.remove(&next_number) {
             ready.push_back(segment);
-            next += 1;
+            next_number += 1;
         }
-        for number in files.keys().chain(above.keys()) {
+        // The remaining files are left over from an interrupted purge, or from preparing. They are removed only after a successful replay.
+        for number in files.keys().chain(unwritten.keys()) {
             disk.remove(&segment_name(*number)).map_err(disk_error("remove an unused segment"))?;
         }
-        let mut spares = SpareSegments::new(next, ready, recyclable_names);
+        let mut spares = SpareSegments::new(next_number, ready, recyclable_names);
         spares.purged = index.take_unused_segments();
         let state = index.state.clone();
         let shared = Arc::new(SharedLog::new(disk, options, index, spares));
@@ -205,8 +207,8 @@ struct Replay<F> {
 }
 
 impl<F: DiskFile> Replay<F> {
-    /// Takes over the valid batches of the next segment. It ends at the first invalid one: the segment after it says whether
-    /// that was the end.
+    /// Checks that a segment continues the previous one, applies its batches up to the first invalid one, and moves the cursor there. The
+    /// header of the following segment shows whether that was the real end.
     fn apply_segment(&mut self, segment: Arc<Segment<F>>, content: &[u8]) -> Result<(), OpenError> {
         let number = segment.number;
         let header = parse_segment_header(number, content)?;
@@ -332,7 +334,7 @@ fn create_first_segment<D: Disk>(disk: &D, options: Options, salt: u64) -> io::R
     disk.sync()
 }
 
-/// The highest segment that was ever written to.
+/// Returns the number of the highest segment that has its own header and a valid first batch.
 fn newest_written_segment<F: DiskFile>(files: &BTreeMap<u64, Segment<F>>) -> Result<u64, OpenError> {
     for segment in files.values().rev() {
         let mut head = vec![0; SEGMENT_HEADER_BYTES];

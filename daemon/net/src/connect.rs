@@ -45,9 +45,10 @@ pub async fn connect_after(
     lookup: impl Future<Output = io::Result<Vec<SocketAddr>>>,
     limit: Duration,
 ) -> Result<(TcpStream, SocketAddr), ConnectError> {
+    // The attempts overlap: the next address is tried after a failure or after `ATTEMPT_DELAY`. The first connection wins.
     let mut untried = alternate_families(lookup.await.map_err(ConnectError::Lookup)?).into_iter();
     let mut attempts = FuturesUnordered::new();
-    let mut failure = ConnectError::NoAddress;
+    let mut last_failure = ConnectError::NoAddress;
     loop {
         if let Some(address) = untried.next() {
             attempts.push(connect_to_address(address, limit));
@@ -56,8 +57,8 @@ pub async fn connect_after(
             biased;
             ended = attempts.next() => match ended {
                 Some(Ok(connected)) => return Ok(connected),
-                Some(Err(error)) => failure = error,
-                None => return Err(failure),
+                Some(Err(error)) => last_failure = error,
+                None => return Err(last_failure),
             },
             () = sleep(ATTEMPT_DELAY), if untried.len() > 0 => {}
         }

@@ -31,6 +31,7 @@ pub async fn resolve(target: &str) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
+/// Looks up a name. For a known name, it returns the known addresses if a refresh already runs, or takes longer than `REFRESH_WAIT`.
 async fn resolve_with(
     target: &str,
     look_up: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,

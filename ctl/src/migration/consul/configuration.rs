@@ -127,31 +127,31 @@ fn parse_flags(arguments: &[String]) -> Vec<(&str, &str)> {
 pub(crate) fn read_agent_config(arguments: &[String], root: &Path, cwd: &Path) -> Vec<ConfigSource> {
     let flags = parse_flags(arguments);
     let selection = FileSelection::of_flags(&flags);
-    let resolved = |path: &Path| match path.strip_prefix("/") {
+    let resolve = |path: &Path| match path.strip_prefix("/") {
         Ok(below_root) => root.join(below_root),
         Err(_) => cwd.join(path),
     };
     let mut documents = Vec::new();
-    let mut settings = Vec::new();
+    let mut flag_settings = Vec::new();
     for (flag, value) in flags {
         match flag {
             "config-format" => {}
             "config-dir" | "config-file" => {
-                let path = resolved(Path::new(value));
+                let path = resolve(Path::new(value));
                 documents.extend(read_file_or_dir(&path, Path::new(value), selection));
             }
             "hcl" => {
                 documents.push(ConfigSource { origin: COMMAND_LINE_ORIGIN.to_owned(), settings: hcl::parse(value) })
             }
-            _ => settings.push((setting_name(flag), Value::Text(value.to_owned()))),
+            _ => flag_settings.push((setting_name(flag), Value::Text(value.to_owned()))),
         }
     }
-    documents.push(ConfigSource { origin: COMMAND_LINE_ORIGIN.to_owned(), settings: Ok(settings) });
+    documents.push(ConfigSource { origin: COMMAND_LINE_ORIGIN.to_owned(), settings: Ok(flag_settings) });
     if is_setting_enabled(&documents, "acl.enable_token_persistence")
         && let Some((data_dir, _)) = effective_setting(&documents, "data_dir")
     {
         let path = Path::new(data_dir).join("acl-tokens.json");
-        documents.extend(stored_tokens(&resolved(&path), &path));
+        documents.extend(stored_tokens(&resolve(&path), &path));
     }
     documents
 }
@@ -197,6 +197,7 @@ pub(crate) fn args_without_watches(
         let is_path = matches!(flag, "config-dir" | "config-file");
         let documents =
             if is_path { read_file_or_dir(&cwd.join(value), Path::new(value), selection) } else { Vec::new() };
+        // A flag whose files have watches becomes one flag for each file, so that a saved copy can take the place of such a file.
         if documents.iter().any(|document| without_watches(&document.settings).is_some()) {
             for ConfigSource { origin, settings } in documents {
                 let file = match without_watches(&settings) {

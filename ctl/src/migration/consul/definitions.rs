@@ -134,6 +134,7 @@ pub(crate) fn unknown_fields(service: &Fields) -> Vec<String> {
     service.iter().filter(|(name, value)| !is_known(name) && !is_empty(value)).map(|(name, _)| name.clone()).collect()
 }
 
+/// Returns the finding on a service. If the service is copied, the findings on its checks and its unknown fields follow.
 pub(super) fn service_findings(fields: &Fields) -> Vec<Finding> {
     let what = format!("service {}", name(fields));
     if is_mesh_service(fields) {
@@ -223,11 +224,11 @@ impl ConvertedWatch {
     }
 }
 
-/// Returns the arguments of `konsulctl watch` before the command.
+/// Returns the arguments of `konsulctl watch` before the command, or the reason why it cannot replace this watch.
 fn watch_arguments(watch: &Fields) -> Result<Vec<&str>, String> {
     let text = |name: &str| field_text(watch, name).unwrap_or_default();
     let tags = find_field(watch, "tag").map(Value::string_list).unwrap_or_default();
-    let (mut arguments, known) = match text("type") {
+    let (mut arguments, parameters_of_type) = match text("type") {
         "key" => (vec!["key", text("key")], "key"),
         "keyprefix" => (vec!["prefix", text("prefix")], "prefix"),
         "service" if tags.len() < 2 => (vec!["service", text("service")], "service tag passingonly"),
@@ -236,8 +237,9 @@ fn watch_arguments(watch: &Fields) -> Result<Vec<&str>, String> {
         kind @ ("services" | "nodes") => (vec![kind], ""),
         _ => return Err("`konsulctl watch` lacks this type".to_owned()),
     };
-    let known = format!("{known} type token stale datacenter args handler handlertype httphandlerconfig");
-    if let Some((name, _)) = watch.iter().find(|(name, value)| !is_one_of(&known, name) && !is_empty(value)) {
+    let supported =
+        format!("{parameters_of_type} type token stale datacenter args handler handlertype httphandlerconfig");
+    if let Some((name, _)) = watch.iter().find(|(name, value)| !is_one_of(&supported, name) && !is_empty(value)) {
         return Err(format!("`konsulctl watch` lacks its parameter {name}"));
     }
     arguments.extend(tags.into_iter().flat_map(|tag| ["--tag", tag]));

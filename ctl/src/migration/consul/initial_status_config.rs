@@ -47,6 +47,7 @@ fn blocks_mut<'m>(fields: &'m mut Fields, name: &str) -> Vec<&'m mut Fields> {
 }
 
 impl InitialStatusConfig {
+    /// Repeats the definitions of Consul's files and data directory, each check with the status that it has in Konsul.
     pub(crate) fn derive(
         documents: &[ConfigSource],
         stored: &StoredRegistrations,
@@ -62,6 +63,7 @@ impl InitialStatusConfig {
         };
         // The empty id stands for the host itself.
         let mut service_ids: BTreeSet<&str> = stored.services.keys().map(String::as_str).chain([""]).collect();
+        // One document at a time, so that the definitions keep the order of their files.
         for document in documents.chunks(1) {
             for service in definition_blocks(document, ["services", "service"]) {
                 if !service.is_empty() {
@@ -108,30 +110,31 @@ impl InitialStatusBuilder<'_> {
         Ok(())
     }
 
+    /// Repeats a service, and sets the status of each of its checks. A check without an id is found by the id that Consul generates.
     fn add_service(&mut self, service: &Fields) {
         // The order in which checks without an id are numbered. Konsul lacks those in containers.
-        let kinds = ["checks", "check"];
-        let id = name(service);
+        let check_fields = ["checks", "check"];
+        let service_id = name(service);
         let mut repeated = service.clone();
         let mut check_count = 0;
-        for kind in kinds {
-            check_count += blocks_mut(&mut repeated, kind).iter().filter(|check| !is_in_container(check)).count();
+        for field in check_fields {
+            check_count += blocks_mut(&mut repeated, field).iter().filter(|check| !is_in_container(check)).count();
         }
         let mut number = 0;
-        for kind in kinds {
-            for check in blocks_mut(&mut repeated, kind) {
+        for field in check_fields {
+            for check in blocks_mut(&mut repeated, field) {
                 if is_in_container(check) {
-                    self.record_lost_status(&format!("service:{id}"), id);
+                    self.record_lost_status(&format!("service:{service_id}"), service_id);
                     continue;
                 }
                 number += 1;
                 let check_id =
                     match field_in_any_spelling(check, "id").or_else(|| field_in_any_spelling(check, "check_id")) {
                         Some(given_id) => given_id.to_owned(),
-                        None if check_count == 1 => format!("service:{id}"),
-                        None => format!("service:{id}:{number}"),
+                        None if check_count == 1 => format!("service:{service_id}"),
+                        None => format!("service:{service_id}:{number}"),
                     };
-                self.set_status(check, &check_id, id);
+                self.set_status(check, &check_id, service_id);
             }
         }
         self.config.services.push(Value::Object(repeated));

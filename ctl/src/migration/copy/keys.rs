@@ -211,9 +211,10 @@ pub(super) async fn sync_sessions(konsul: &Client, consul: &Client) -> anyhow::R
 /// Makes the keys of Consul equal to those of Konsul. It compares all, because Consul may have committed a write after it was copied.
 /// Returns the keys that are locked in Konsul, and what stays behind.
 pub(super) async fn copy_to_consul(konsul: &Client, consul: &Client) -> anyhow::Result<(Vec<KvEntry>, Vec<String>)> {
-    let existing = read_all_entries(consul).await?.into_iter().map(|entry| (entry.key.clone(), entry));
-    let mut existing: BTreeMap<String, KvEntry> = existing.collect();
-    let mut held = Vec::new();
+    let consul_entries = read_all_entries(consul).await?.into_iter().map(|entry| (entry.key.clone(), entry));
+    // The loop removes each key that Konsul has, too.
+    let mut only_in_consul: BTreeMap<String, KvEntry> = consul_entries.collect();
+    let mut locked = Vec::new();
     let mut losses = Vec::new();
     let mut ops = Vec::new();
     for entry in read_all_entries(konsul).await?.into_iter().filter(|entry| entry.key != NOTIFICATIONS_KEY) {
@@ -221,25 +222,26 @@ pub(super) async fn copy_to_consul(konsul: &Client, consul: &Client) -> anyhow::
             losses.push(format!("key {}: its name is not UTF-8", shorten_for_cell(&entry.key)));
             continue;
         }
-        let before = existing.remove(&entry.key);
-        let holder_in_consul = before.as_ref().and_then(|before| before.session.as_deref());
+        let in_consul = only_in_consul.remove(&entry.key);
+        let holder_in_consul = in_consul.as_ref().and_then(|in_consul| in_consul.session.as_deref());
         if let Some(holder) = holder_in_consul
             && entry.session.as_deref() != Some(holder)
         {
             try_apply_txn(&[txn_op("unlock", &entry, holder)], consul).await?;
         }
-        let is_current = before.is_some_and(|before| before.value == entry.value && before.flags == entry.flags);
+        let is_current =
+            in_consul.is_some_and(|in_consul| in_consul.value == entry.value && in_consul.flags == entry.flags);
         if !is_current {
             ops.push(txn_op("set", &entry, ""));
         }
         if entry.session.is_some() {
-            held.push(entry);
+            locked.push(entry);
         }
     }
-    let gone = existing.into_values().filter(|entry| unsupported_key_item(&entry.key).is_none());
-    ops.extend(gone.map(|entry| txn_op("delete", &KvEntry { value: Vec::new(), ..entry }, "")));
+    let deleted = only_in_consul.into_values().filter(|entry| unsupported_key_item(&entry.key).is_none());
+    ops.extend(deleted.map(|entry| txn_op("delete", &KvEntry { value: Vec::new(), ..entry }, "")));
     run_concurrently(txn_batches(&ops), async |batch| write_batch(batch, consul).await).await?;
-    Ok((held, losses))
+    Ok((locked, losses))
 }
 
 /// Splits the operations into transactions within Consul's limits. An operation that is too large by itself is alone in its batch.
@@ -366,6 +368,7 @@ pub(super) async fn raise_index_of_consul(index: u64, consul: &Client) -> anyhow
     Ok(())
 }
 
+/// Returns a copy of Consul's snapshot archive with this index in its metadata, and with new checksums.
 fn snapshot_with_index(archive: &[u8], index: u64) -> anyhow::Result<Vec<u8>> {
     let mut changed = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
     let mut sums = String::new();
@@ -379,7 +382,7 @@ fn snapshot_with_index(archive: &[u8], index: u64) -> anyhow::Result<Vec<u8>> {
             meta["Index"] = index.into();
             content = meta.to_string().into_bytes();
         }
-        // It is the last file.
+        // This is the last file, so `sums` covers all others.
         if name == "SHA256SUMS" {
             content = sums.clone().into_bytes();
         }

@@ -81,12 +81,14 @@ impl ClusterCopier for CopierToConsul<'_> {
     async fn admit_agents(&mut self) -> anyhow::Result<()> {
         let scope = &self.scope;
         let consul = &self.consul.client;
+        // A consistent read waits until Consul has a leader.
         let anonymous =
             scope.installation.consul_client(PortTarget::ConsulSidePort, HeaderValue::from_static("anonymous"));
         anonymous
             .json_with_retry::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), ELECTION_TIMEOUT)
             .await?;
-        if scope.state.accessor.is_some() {
+        let has_access_control = scope.state.accessor.is_some();
+        if has_access_control {
             management_token::ensure_in_consul(
                 &scope.management_token,
                 self.operator_token.take(),
@@ -99,7 +101,7 @@ impl ClusterCopier for CopierToConsul<'_> {
             !may_filter_lists_silently(consul).await?,
             "the token is no management token of Consul; use --token-file"
         );
-        if scope.state.accessor.is_some() {
+        if has_access_control {
             Box::pin(self.acl_mirror.write_to_consul(&scope.konsul.client, &self.consul)).await?;
         }
         Ok(())
@@ -150,23 +152,24 @@ async fn create_host_tokens(scope: &CopyContext<'_>, consul: &Client) -> anyhow:
     let in_konsul = mirror::service_names_by_host(&scope.participants, konsul).await?;
     let policies: Vec<Value> = konsul.get("/v1/acl/policies").await?;
     let tokens: Vec<Value> = konsul.get("/v1/acl/tokens").await?;
-    for name in &scope.participants {
+    for host in &scope.participants {
         // Not every name of a host is valid in that of a policy.
         let mut checksum = Checksum::default();
-        checksum.write_all(name.as_bytes())?;
+        checksum.write_all(host.as_bytes())?;
         let policy_name = format!("services-of-host-{}", &checksum.into_hex()[..16]);
-        let services = [&in_consul, &in_konsul].into_iter().filter_map(|all| all.get(name)).flatten();
+        let services = [&in_consul, &in_konsul].into_iter().filter_map(|all| all.get(host)).flatten();
         let rule = |kind: &str, name: &str| format!("{kind} {} {{ policy = \"write\" }}\n", Value::from(name));
-        let rules: String = services.map(|service| rule("service", service)).chain([rule("node", name)]).collect();
-        let about = rollback_token_description(name);
-        let policy = json!({ "Name": policy_name, "Description": about, "Rules": rules });
+        let rules: String = services.map(|service| rule("service", service)).chain([rule("node", host)]).collect();
+        let description = rollback_token_description(host);
+        let policy = json!({ "Name": policy_name, "Description": description, "Rules": rules });
+        // An earlier attempt may have created the policy, which is updated then, and the token, which is kept.
         let path = match policies.iter().find(|known| known["Name"] == policy["Name"]) {
             Some(known) => format!("/v1/acl/policy/{}", str_field(known, "ID")),
             None => "/v1/acl/policy".to_owned(),
         };
         konsul.send_for_json::<Value>(&ApiRequest::put(path).json(&policy)?).await?;
-        if !tokens.iter().any(|token| token["Description"] == *about) {
-            let token = json!({ "Description": about, "Policies": [{ "Name": policy_name }] });
+        if !tokens.iter().any(|token| token["Description"] == *description) {
+            let token = json!({ "Description": description, "Policies": [{ "Name": policy_name }] });
             konsul.send_for_json::<Value>(&ApiRequest::put("/v1/acl/token").json(&token)?).await?;
         }
     }

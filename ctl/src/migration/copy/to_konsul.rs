@@ -92,12 +92,13 @@ impl ClusterCopier for CopierToKonsul<'_> {
             losses.add(LossKind::Sessions, keys::sessions_with_checks(consul).await?);
         }
         wait_for_voters(consul, konsul).await?;
+        // A difference between the catalogs is a loss only if every comparison until the timeout finds it.
         let end = Instant::now() + CHECK_CONVERGENCE_TIMEOUT;
         let mut lasting = mirror::catalog_differences(&self.scope.participants, consul, konsul).await?;
         while !lasting.is_empty() && Instant::now() < end {
             sleep(POLL_INTERVAL).await;
-            let now = mirror::catalog_differences(&self.scope.participants, consul, konsul).await?;
-            lasting.retain(|difference| now.contains(difference));
+            let current = mirror::catalog_differences(&self.scope.participants, consul, konsul).await?;
+            lasting.retain(|difference| current.contains(difference));
         }
         losses.add(LossKind::Catalog, lasting);
         Ok(losses)

@@ -50,6 +50,7 @@ impl Drop for StandbyBypassSecret {
     }
 }
 
+/// Compares the responses of Consul and Konsul on this host, and returns the differences. Fails if the step ends meanwhile.
 pub(super) async fn run(host: &ConsulInstallation, konsul: &Client, state: &MigrationState) -> anyhow::Result<Losses> {
     let http_secret = StandbyBypassSecret::create("comparison-http.secret")?;
     let dns_secret = StandbyBypassSecret::create("comparison-dns.secret")?;
@@ -111,6 +112,7 @@ async fn wait_for_step_end(state: &MigrationState, konsul: &Client) {
     }
 }
 
+/// Returns Consul's listener on this port, and Konsul's on its side port. Fails if Konsul does not listen there.
 fn listeners_to_compare(
     port: ClientPort,
     consul_unit: String,
@@ -118,24 +120,31 @@ fn listeners_to_compare(
     secret: &StandbyBypassSecret,
 ) -> anyhow::Result<ListenerPair> {
     let is_encrypted = port.protocol == Protocol::Https;
-    let address = port.address_of(PortTarget::PortOwner);
-    let owns_address = Rc::new(move |address| process::unit_listens_on(&consul_unit, address).unwrap_or(false));
-    let consul = Endpoint { address, is_encrypted, source: None, standby_bypass_secret: None, owns_address };
+    let consul_address = port.address_of(PortTarget::PortOwner);
+    let consul_owns = Rc::new(move |address| process::unit_listens_on(&consul_unit, address).unwrap_or(false));
+    let consul = Endpoint {
+        address: consul_address,
+        is_encrypted,
+        source: None,
+        standby_bypass_secret: None,
+        owns_address: consul_owns,
+    };
 
-    let source = Some(address.ip()).filter(|ip| ip.is_ipv4() && !ip.is_loopback());
-    let address = port.address_of(PortTarget::KonsulSidePort);
+    let source = Some(consul_address.ip()).filter(|ip| ip.is_ipv4() && !ip.is_loopback());
+    let konsul_address = port.address_of(PortTarget::KonsulSidePort);
     // The daemon also has the sockets that systemd has opened for it.
     let daemon = ConsulProcess { proc_dir: format!("/proc/{konsul_pid}").into(), arguments: Vec::new() };
-    let owns_address = Rc::new(move |address: SocketAddr| daemon.listeners().is_ok_and(|all| all.contains(&address)));
-    ensure!(owns_address(address), "Konsul does not listen on {address}; `ss -lntup` shows the process that has it");
-    Ok(ListenerPair {
-        consul,
-        konsul: Endpoint {
-            address,
-            is_encrypted,
-            source,
-            standby_bypass_secret: Some(secret.value.clone()),
-            owns_address,
-        },
-    })
+    let konsul_owns = Rc::new(move |address: SocketAddr| daemon.listeners().is_ok_and(|all| all.contains(&address)));
+    ensure!(
+        konsul_owns(konsul_address),
+        "Konsul does not listen on {konsul_address}; `ss -lntup` shows the process that has it"
+    );
+    let konsul = Endpoint {
+        address: konsul_address,
+        is_encrypted,
+        source,
+        standby_bypass_secret: Some(secret.value.clone()),
+        owns_address: konsul_owns,
+    };
+    Ok(ListenerPair { consul, konsul })
 }

@@ -119,6 +119,7 @@ pub(super) struct DependencyTakeover<'h> {
 }
 
 impl<'h> DependencyTakeover<'h> {
+    /// Finds what depends on Consul in Konsul's files, watches, checks, units and cron jobs, and plans the copies. Changes nothing.
     pub(super) async fn plan(installation: &'h ConsulInstallation, konsul: &Client) -> anyhow::Result<Self> {
         let dependencies = ConsulDependents::default();
         let mut plan = Self {
@@ -187,22 +188,23 @@ impl<'h> DependencyTakeover<'h> {
         }
     }
 
-    /// Plans copies of the certificates and executables that a file of Konsul names. Other files may change, so a copy would be wrong.
+    /// Plans copies of the certificates and executables that a file of Konsul names, and the edit that makes it name the copies. Other
+    /// files may change, so a copy would be wrong.
     fn plan_copies_for_file(&mut self, path: &Path, user: &User) -> anyhow::Result<()> {
         let Some(text) = read_text(path) else { return Ok(()) };
         let is_config = path == Path::new(KONSUL_CONFIG_PATH);
         let mut copied = BTreeSet::new();
         for word in words_without_comments(&text) {
             let source = Path::new(word);
-            let is_plain = self.is_consul_path(source) && source.components().all(|part| part != Component::ParentDir);
+            let is_in_consul_dir =
+                self.is_consul_path(source) && source.components().all(|part| part != Component::ParentDir);
             let Ok(metadata) = fs::metadata(source) else { continue };
             let is_needed = is_config || self.is_client_certificate(source) || is_executable(source, &metadata);
-            if !(is_plain && metadata.is_file() && is_needed) {
-                continue;
-            }
-            let is_planned = self.plan_copy(word, &metadata, user);
-            if is_planned {
-                copied.insert(word);
+            if is_in_consul_dir && metadata.is_file() && is_needed {
+                let is_planned = self.plan_copy(word, &metadata, user);
+                if is_planned {
+                    copied.insert(word);
+                }
             }
         }
         let edited = redirect_paths_to_copies(&text, &copied);
@@ -226,7 +228,8 @@ impl<'h> DependencyTakeover<'h> {
         let Some(content) = read_as_user(user, Path::new(source)) else { return false };
         let target = format!("{CONSUL_FILE_COPIES_DIR}{source}");
         let gid = user.gid.as_raw();
-        // A file has one group, so a second user of it keeps the original, unless that is public or its own.
+        // The copy may already be planned for a user of another group, and a file has only one. Then this user gets access as its owner
+        // or as everyone, if the original allows that, and otherwise keeps using the original.
         if let Some(copy) = self.copied_files.get_mut(Path::new(&target))
             && copy.gid != gid
         {
@@ -245,6 +248,7 @@ impl<'h> DependencyTakeover<'h> {
         true
     }
 
+    /// Plans copies of the files that a watch names, and a new user with the id of the one that it runs as.
     fn scan_watch_unit(&mut self, unit: &str) -> anyhow::Result<()> {
         let path = PathBuf::from(format!("/etc/systemd/system/{unit}.d/50-konsul-migrate.conf"));
         let text = read_text(&path).unwrap_or_default();
@@ -269,7 +273,7 @@ impl<'h> DependencyTakeover<'h> {
         Ok(())
     }
 
-    /// Reads the files, because systemd knows only the units that are loaded.
+    /// Records the units that depend on Consul or run as its user. It reads their files, because systemd knows only loaded units.
     fn scan_unit_files(&mut self) -> anyhow::Result<()> {
         let consul = self.installation.service.unit.as_str();
         for dir in UNIT_DIRECTORIES {
@@ -302,19 +306,21 @@ impl<'h> DependencyTakeover<'h> {
         Ok(())
     }
 
+    /// Makes the planned changes, and restarts Konsul and its watches if their files were edited. A marker file records that the restart
+    /// is due, so that a repeated call still performs it.
     pub(super) async fn apply(&self) -> anyhow::Result<()> {
         if let Some(user) = &self.watch_user {
             add_watch_user(user).await?;
         }
-        let restart_due = system::state_path(RESTART_NEEDED_FILE);
+        let restart_marker = system::state_path(RESTART_NEEDED_FILE);
         if !self.edited_files.is_empty() {
-            system::write_file_durably(&restart_due, "", ReadableBy::Root)?;
+            system::write_file_durably(&restart_marker, "", ReadableBy::Root)?;
         }
         for (path, new) in self.copied_files.iter().chain(&self.edited_files) {
             new.save(path).with_context(|| format!("write {}", path.display()))?;
         }
         consul_placeholder::make_placeholder_permanent(self.installation).await?;
-        if restart_due.exists() {
+        if restart_marker.exists() {
             // Konsul would not start again with a mistake in its configuration.
             program::run_async("konsuld", &["--print-config"]).await?;
             ensure!(
@@ -324,7 +330,7 @@ impl<'h> DependencyTakeover<'h> {
             let watches = self.installation.watches.iter().map(String::as_str);
             systemctl(&["try-restart", "konsul.service"].into_iter().chain(watches).collect::<Vec<_>>()).await?;
         }
-        system::remove_file_durably(&restart_due)
+        system::remove_file_durably(&restart_marker)
     }
 }
 

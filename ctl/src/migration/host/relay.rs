@@ -167,6 +167,8 @@ async fn accept_connections(listener: TcpListener, port: ClientPort, routes: wat
     }
 }
 
+/// Connects a client to the system that gets the requests, as soon as there is one and it listens. Then copies in both directions
+/// until the connection ends or the relay disconnects its clients.
 async fn forward_stream(
     mut client: TcpStream,
     port: ClientPort,
@@ -180,11 +182,14 @@ async fn forward_stream(
         let (address, generation) = wait_for_route(port, &mut routes).await?;
         match connect(address, source).await {
             Ok(server) => break (server, generation),
-            Err(error) if first_failure.get_or_insert_with(Instant::now).elapsed() > TARGET_START_TIMEOUT => {
-                return Err(error);
+            Err(error) => {
+                let failing_since = first_failure.get_or_insert_with(Instant::now);
+                if failing_since.elapsed() > TARGET_START_TIMEOUT {
+                    return Err(error);
+                }
             }
-            Err(_) => sleep(RETRY_DELAY).await,
         }
+        sleep(RETRY_DELAY).await;
     };
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
@@ -204,6 +209,7 @@ async fn connect(address: SocketAddr, source: Option<IpAddr>) -> io::Result<TcpS
     socket.connect(address).await
 }
 
+/// Forwards each query in a task of its own, which sends it again whenever the routes change before the reply arrives.
 #[expect(clippy::disallowed_methods, reason = "a query outlasts its listener, and ends by its timeout")]
 async fn receive_udp_queries(socket: Arc<UdpSocket>, port: ClientPort, routes: watch::Receiver<Routes>) {
     let slots = Arc::new(Semaphore::new(PENDING_UDP_QUERIES_MAX));

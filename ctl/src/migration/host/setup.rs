@@ -113,14 +113,15 @@ impl HostSetupPlan {
         let can_reach_consul_servers = confirmed.is_some();
         let DatacenterAndTokens { datacenter, default_token_secret, dns_token_accessor } =
             confirmed.unwrap_or_else(|| DatacenterAndTokens::from_config(&documents));
-        let mut draft = SetupPlanBuilder {
+
+        let mut builder = SetupPlanBuilder {
             config_sources: &documents,
             consul_unit: &service,
             consul_uid_and_gid: process.uid_and_gid()?,
             files: Vec::new(),
             findings: settings::config_findings(&documents),
         };
-        draft.findings.extend(unit_environment::unit_findings(&process, &service.unit, &documents).await?);
+        builder.findings.extend(unit_environment::unit_findings(&process, &service.unit, &documents).await?);
         let name = match configuration::effective_setting(&documents, "node_name") {
             Some((name, _)) => name.to_owned(),
             None => server::host_name(),
@@ -136,13 +137,14 @@ impl HostSetupPlan {
             peer_bind_and_advertise,
         });
         let certificates = certificate_setting_mappings(&documents, &ports).await?;
-        draft.add_konsul_toml(config, &certificates, default_token_secret).await?;
+        builder.add_konsul_toml(config, &certificates, default_token_secret).await?;
         let watch_identity = if certificates.contains(&CLIENT_CA_SETTING_MAPPING) { identity.as_ref() } else { None };
-        let watches = draft.add_watches(api, watch_identity, &unit_environment::read_custom_variables(&process)?);
-        let SetupPlanBuilder { mut files, findings, .. } = draft;
+        let watches = builder.add_watches(api, watch_identity, &unit_environment::read_custom_variables(&process)?);
+
+        let SetupPlanBuilder { mut files, findings, .. } = builder;
         let losses = finding::collect_losses(&findings);
         let checksum = checksum_of(&files)?;
-        // These are random, so they are no part of the checksum.
+        // The generated certificate files are random, so they are added after the checksum.
         if behavior::lacks_certificate(&documents) {
             for (path, content, readers) in self_signed::generate_missing_files(&name, &datacenter, &ports)? {
                 files.push(PlannedFile { path: path.into(), content: content.into(), readers });
@@ -342,14 +344,15 @@ impl SetupPlanBuilder<'_> {
         certificates: &[(&str, &str)],
         default_secret: Option<String>,
     ) -> anyhow::Result<()> {
-        let mut checked = config.clone();
+        let mut with_original_paths = config.clone();
         for (name, key) in certificates {
             let Some((path, origin)) = tls_setting(self.config_sources, name) else { continue };
             let path = self.consul_unit.working_dir.join(path);
-            checked.set(key, path.display().to_string(), origin);
-            config.set(key, self.ensure_readable(&path, name)?.display().to_string(), &format!("{name} in {origin}"));
+            with_original_paths.set(key, path.display().to_string(), origin);
+            let readable_path = self.ensure_readable(&path, name)?;
+            config.set(key, readable_path.display().to_string(), &format!("{name} in {origin}"));
         }
-        self.findings.extend(validation::invalid_config_finding(checked, self.config_sources).await?);
+        self.findings.extend(validation::invalid_config_finding(with_original_paths, self.config_sources).await?);
         if behavior::lacks_certificate(self.config_sources) {
             for (key, path) in self_signed::CERT_PATH_SETTINGS {
                 config.set(key, path, "`migrate prepare`, because Consul has it in no file");
@@ -363,7 +366,7 @@ impl SetupPlanBuilder<'_> {
         Ok(())
     }
 
-    /// Returns the path if Konsul may read it, and otherwise that of a copy.
+    /// Returns the path if Konsul may read it. Otherwise adds a copy to the setup, and returns its path. `name` is the setting of Consul.
     fn ensure_readable(&mut self, path: &Path, name: &str) -> anyhow::Result<PathBuf> {
         let Some(konsul) = User::from_name("konsul").context("look up the user konsul")? else {
             let why = "the user konsul, who has to read it, does not exist; install the package";
@@ -373,9 +376,10 @@ impl SetupPlanBuilder<'_> {
         // The sandbox of the service hides these directories.
         let is_hidden = ["/home", "/root", "/tmp", "/var/tmp"].iter().any(|dir| path.starts_with(dir));
         // A renewed certificate would not match the copy of its key, and Konsul would no longer start.
-        let follows_key =
+        let is_key_copied =
             name == "cert_file" && self.files.iter().any(|file| file.path == path_of_copied_file("key_file"));
-        if !is_hidden && !follows_key && may_read(path, konsul.uid.as_raw(), konsul.gid.as_raw())? {
+        let needs_copy = is_hidden || is_key_copied || !may_read(path, konsul.uid.as_raw(), konsul.gid.as_raw())?;
+        if !needs_copy {
             if self.consul_unit.owns_path(path) {
                 self.findings.push(
                     MigrationImpact::NeedsConsulUntilFinish
@@ -395,7 +399,7 @@ impl SetupPlanBuilder<'_> {
             file::read_regular(path).with_context(|| format!("read {}", path.display()))?,
             ReadableBy::Konsul,
         );
-        let unreadable = if follows_key { "its key" } else { "it" };
+        let unreadable = if is_key_copied { "its key" } else { "it" };
         let why = format!("the user konsul cannot read {unreadable}, and uses the copy {}", copy.display());
         self.findings.push(
             MigrationImpact::Lost(LossKind::Renewals).into_finding(format!("renewals of {}", path.display()), why),

@@ -22,33 +22,34 @@ const CONSUL_START_TIMEOUT: Duration = Duration::from_secs(90);
 /// Replaces Consul by Konsul. This runs on the host of Consul's leader, the only one that has every acknowledged write.
 pub(super) async fn switch_to_konsul(mut coordinator: Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
     let cluster = coordinator.cluster;
-    let mut copy = cluster.copier_to_konsul(coordinator.state.clone(), coordinator.participants.clone()).await?;
+    let mut copier = cluster.copier_to_konsul(coordinator.state.clone(), coordinator.participants.clone()).await?;
     let reports = coordinator.wait_for_hosts(READY_TIMEOUT).await?;
     let copied_index = cluster.consul_raft_status(PortTarget::PortOwner, &coordinator.state).await?.applied_index;
     coordinator.update_state(|state| state.copied_index = copied_index).await?;
-    coordinator.losses.merge(&Box::pin(copy.check_preconditions(&reports)).await?);
-    let began = Instant::now();
-    coordinator.losses.merge(&Box::pin(copy.first_pass()).await?);
-    let first_pass = began.elapsed();
+    coordinator.losses.merge(&Box::pin(copier.check_preconditions(&reports)).await?);
+    let first_pass_began = Instant::now();
+    coordinator.losses.merge(&Box::pin(copier.first_pass()).await?);
+    let first_pass_duration = first_pass_began.elapsed();
     let reports = coordinator.run_step(Step::Comparing, COMPARISON_TIMEOUT).await?;
     coordinator.record_losses(&reports);
     coordinator.refuse_unaccepted_losses().await?;
 
-    let began = Instant::now();
+    // Clients wait from here until the commit.
+    let pause_began = Instant::now();
     freeze_consul(&mut coordinator).await?;
     let state = &coordinator.state;
-    let frozen = if state.has_one_server { PortTarget::ConsulSidePort } else { PortTarget::PortOwner };
-    let before = RaftStatus::wait_until_applied(async || cluster.consul_raft_status(frozen, state).await).await?;
-    coordinator.losses.merge(&with_last_copy_timeout(first_pass, Box::pin(copy.last_pass())).await?);
+    let frozen_port = if state.has_one_server { PortTarget::ConsulSidePort } else { PortTarget::PortOwner };
+    let before = RaftStatus::wait_until_applied(async || cluster.consul_raft_status(frozen_port, state).await).await?;
+    coordinator.losses.merge(&with_last_copy_timeout(first_pass_duration, Box::pin(copier.last_pass())).await?);
     // A single server keeps its majority, so it may expire a session. No client can see that.
-    let is_unchanged =
-        state.has_one_server || cluster.consul_raft_status(frozen, state).await?.applied_index == before.applied_index;
+    let is_unchanged = state.has_one_server
+        || cluster.consul_raft_status(frozen_port, state).await?.applied_index == before.applied_index;
     ensure!(is_unchanged, "Consul has changed during the last copy; does one of its servers still run?");
-    copy.finish_after_losses_accepted().await?;
+    copier.finish_after_losses_accepted().await?;
     let reports = coordinator.run_step(Step::EndingLeader, STEP_TIMEOUT).await?;
     coordinator.record_losses(&reports);
     coordinator.refuse_unaccepted_losses().await?;
-    coordinator.commit(Step::Switched, began.elapsed()).await
+    coordinator.commit(Step::Switched, pause_began.elapsed()).await
 }
 
 /// Keeps Consul from accepting writes, while the server of this host can still be read.
@@ -73,27 +74,28 @@ async fn freeze_consul(coordinator: &mut Coordinator<'_, impl ClusterEffects>) -
 /// Gives the clients back to Consul. Both systems run on side ports meanwhile, and the relays decide which one gets requests.
 pub(super) async fn switch_back_to_consul(mut coordinator: Coordinator<'_, impl ClusterEffects>) -> anyhow::Result<()> {
     let cluster = coordinator.cluster;
-    let mut copy = cluster.copier_to_consul(coordinator.state.clone(), coordinator.participants.clone()).await?;
+    let mut copier = cluster.copier_to_consul(coordinator.state.clone(), coordinator.participants.clone()).await?;
     coordinator.wait_for_servers(CONSUL_START_TIMEOUT).await?;
-    Box::pin(copy.admit_agents()).await?;
+    Box::pin(copier.admit_agents()).await?;
     let reports = coordinator.wait_for_hosts(CONSUL_START_TIMEOUT).await?;
     coordinator.record_losses(&reports);
-    coordinator.losses.merge(&Box::pin(copy.check_preconditions(&reports)).await?);
-    let began = Instant::now();
-    coordinator.losses.merge(&Box::pin(copy.first_pass()).await?);
-    let first_pass = began.elapsed();
+    coordinator.losses.merge(&Box::pin(copier.check_preconditions(&reports)).await?);
+    let first_pass_began = Instant::now();
+    coordinator.losses.merge(&Box::pin(copier.first_pass()).await?);
+    let first_pass_duration = first_pass_began.elapsed();
     coordinator.refuse_unaccepted_losses().await?;
 
-    let began = Instant::now();
+    // Clients wait from here until the commit.
+    let pause_began = Instant::now();
     let reports = coordinator.run_step(Step::Holding, STEP_TIMEOUT).await?;
     coordinator.record_losses(&reports);
     let last_pass = async {
-        coordinator.losses.merge(&copy.last_pass().await?);
+        coordinator.losses.merge(&copier.last_pass().await?);
         coordinator.refuse_unaccepted_losses().await?;
-        copy.finish_after_losses_accepted().await
+        copier.finish_after_losses_accepted().await
     };
-    with_last_copy_timeout(first_pass, Box::pin(last_pass)).await?;
-    coordinator.commit(Step::Prepared, began.elapsed()).await
+    with_last_copy_timeout(first_pass_duration, Box::pin(last_pass)).await?;
+    coordinator.commit(Step::Prepared, pause_began.elapsed()).await
 }
 
 /// Limits the time of the last copy, during which clients wait.

@@ -92,6 +92,7 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
         self.wait_for(|report| report.is_server, timeout).await.map(drop)
     }
 
+    /// Polls until each awaited participant has completed the current step, and returns the reports. A host without a report is awaited.
     async fn wait_for(&self, is_awaited: fn(&HostReport) -> bool, timeout: Duration) -> anyhow::Result<ReportsByHost> {
         let end = Instant::now() + timeout;
         loop {

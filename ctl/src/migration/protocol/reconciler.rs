@@ -71,41 +71,42 @@ struct Reconciler<'c, H, C> {
     report: HostReport,
 }
 
+/// Follows the migration state in rounds: reads it, brings this host in line with it, and reports the progress.
 pub(super) async fn run(
     host: impl HostEffects,
     cluster: &impl ClusterEffects,
     report: HostReport,
 ) -> anyhow::Result<Infallible> {
     let mut reconciler = Reconciler { host, cluster, entered_state: None, entered_at: Instant::now(), report };
-    let mut seen = 0;
-    let mut wait = WORKING_POLL_INTERVAL;
-    let mut reported = None;
+    let mut seen_index = 0;
+    let mut poll_interval = WORKING_POLL_INTERVAL;
+    let mut last_written = None;
     loop {
         reconciler.host.complete_restart_of_konsul().await?;
-        let record = cluster.read_record(seen, wait).await.ok();
+        let record = cluster.read_record(seen_index, poll_interval).await.ok();
         let Some(StoredMigrationState { state, index }) = record.filter(|record| record.index > 0) else {
             // Konsul restarts, or has no leader. Its own log says so.
             sleep(WORKING_POLL_INTERVAL).await;
-            seen = 0;
+            seen_index = 0;
             continue;
         };
-        seen = index;
+        seen_index = index;
         reconciler.report.progress = match Box::pin(reconciler.reconcile(&state)).await {
             Ok(true) => StepProgress::Done,
             Ok(false) => StepProgress::Working,
             Err(error) => StepProgress::Failed(format!("{error:#}")),
         };
         let report = &reconciler.report;
-        if reported.as_ref() != Some(report) && cluster.write_report(report).await.is_ok() {
-            reported = Some(report.clone());
+        if last_written.as_ref() != Some(report) && cluster.write_report(report).await.is_ok() {
+            last_written = Some(report.clone());
         }
         // Only after the report, because nothing can send it later.
-        if matches!(reported, Some(HostReport { ending: Some((FinishPhase::Decided, _)), .. })) {
+        if matches!(last_written, Some(HostReport { ending: Some((FinishPhase::Decided, _)), .. })) {
             reconciler.host.run(HostTask::RemoveMigrationService, &state).await?;
             return std::future::pending().await;
         }
-        let is_reported = reported.as_ref() == Some(report);
-        wait = match &report.progress {
+        let is_reported = last_written.as_ref() == Some(report);
+        poll_interval = match &report.progress {
             _ if !is_reported => WORKING_POLL_INTERVAL,
             StepProgress::Working => WORKING_POLL_INTERVAL,
             StepProgress::Done if state.step == Step::Switched => IDLE_POLL_INTERVAL,
@@ -129,14 +130,16 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         Ok(is_done)
     }
 
-    /// Returns whether the step is complete on this host.
+    /// Enters the state that the step requires of this host, and advances toward it. Returns whether the step is complete on this host.
     async fn converge_to_step(&mut self, state: &MigrationState) -> anyhow::Result<bool> {
         let desired = desired_state(state, self.cluster.own_name(), self.report.is_server);
         let was_done = *self.report.progress_in(state) == StepProgress::Done;
+        // While Consul serves, its registrations are copied in every round. Other states need no work once they are reached.
         if was_done && desired != DesiredState::ConsulServes {
             return Ok(true);
         }
-        if self.report.attempt != state.attempt && state.step.is_transient() {
+        let is_new_attempt = self.report.attempt != state.attempt && state.step.is_transient();
+        if is_new_attempt {
             self.report.pause_ms = None;
             self.host.apply(Effect::StartDowntimeProbe).await?;
         }
@@ -152,11 +155,8 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             self.run_or_warn(HostTask::StartConsulPlaceholder, state, "the unit of Consul passes no reloads to Konsul")
                 .await;
         }
-        if is_done
-            && !was_done
-            && !state.step.is_transient()
-            && let Some(pause) = self.host.end_downtime_probe().await
-        {
+        let has_attempt_just_ended = is_done && !was_done && !state.step.is_transient();
+        if has_attempt_just_ended && let Some(pause) = self.host.end_downtime_probe().await {
             self.report.pause_ms = Some(millis(pause));
         }
         Ok(is_done)
@@ -168,7 +168,9 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             self.host.attempt_that_blocked_consul()?.is_none_or(|attempt| attempt <= state.attempt),
             "the cluster was restored to a state before the switch; Consul stays off, because its data may be outdated"
         );
-        let was_frozen = self.entered_state.take() == Some((DesiredState::PausedConsulStopped, state.attempt));
+        // Cleared, so that no state counts as entered if one of the actions fails.
+        let previous = self.entered_state.take();
+        let was_frozen = previous == Some((DesiredState::PausedConsulStopped, state.attempt));
         if desired == DesiredState::PausedBothOnSidePorts {
             // First, so that clients wait and are not refused.
             self.host.apply(Relay(RelayAction::PauseHttpAndDisconnect)).await?;
@@ -176,10 +178,10 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         if desired != DesiredState::KonsulServes {
             self.host.run(HostTask::StopConsulPlaceholder, state).await?;
         }
-        let is_serving = matches!(desired, DesiredState::KonsulServes | DesiredState::RelayingToKonsul);
-        if is_serving && !self.host.has_marker(Marker::RegistrationsHandedOver) {
-            // This host has missed the steps before, or has restarted since.
+        let is_konsul_serving = matches!(desired, DesiredState::KonsulServes | DesiredState::RelayingToKonsul);
+        if is_konsul_serving && !self.host.has_marker(Marker::RegistrationsHandedOver) {
             if !was_frozen {
+                // This host has missed the steps that stop Consul, or has restarted since, so it takes them now.
                 self.run_or_warn(HostTask::CopyServiceFiles, state, "the services in Consul's files need a reload")
                     .await;
                 self.host.add_drop_in(Marker::ConsulAutoRestartOff).await?;
@@ -187,7 +189,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             }
             self.host.apply(Set(Marker::RegistrationsHandedOver)).await?;
         }
-        self.host.set_marker(Marker::KonsulServesOnSidePorts, is_serving).await?;
+        self.host.set_marker(Marker::KonsulServesOnSidePorts, is_konsul_serving).await?;
         match desired {
             DesiredState::ConsulServes if self.host.has_marker(Marker::ConsulOnSidePorts) => {
                 self.host.relay_to(PortTarget::ConsulSidePort).await?;
@@ -399,12 +401,14 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             (Marker::ConsulLacksTags, HostTask::RestoreTags),
         ] {
             if self.host.has_marker(marker) {
+                // If the task fails, the marker stays and the next round retries it, until the timeout.
                 if self.entered_at.elapsed() < TOKEN_ACCEPTANCE_TIMEOUT {
                     self.host.run(task, state).await?;
                 }
                 self.host.apply(Clear(marker)).await?;
             }
         }
+        // The comparison may take long, so the registrations are copied again after it.
         let mut tasks = vec![HostTask::CopyServiceFiles, HostTask::CopyRegistrationsToKonsul];
         if step == Step::Comparing {
             tasks.extend([HostTask::CompareResponses, HostTask::CopyRegistrationsToKonsul]);

@@ -18,24 +18,26 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// Follows the migration state. During an attempt, it coordinates the attempt, or ends it if its coordinator is silent. Between
+/// attempts, it maintains access control: it mirrors that of Consul before the switch, and deletes tokens of removed hosts after it.
 pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
-    let mut seen = 0;
-    let mut since = Instant::now();
-    let mut wait = HEARTBEAT_INTERVAL;
+    let mut seen_index = 0;
+    let mut changed_at = Instant::now();
+    let mut poll_interval = HEARTBEAT_INTERVAL;
     loop {
-        let record = cluster.read_record(seen, wait).await.ok();
+        let record = cluster.read_record(seen_index, poll_interval).await.ok();
         let Some(mut record) = record.filter(|record| record.index > 0) else {
             sleep(RETRY_DELAY).await;
-            wait = RETRY_DELAY;
+            poll_interval = RETRY_DELAY;
             continue;
         };
-        if record.index != seen {
-            seen = record.index;
-            since = Instant::now();
+        if record.index != seen_index {
+            seen_index = record.index;
+            changed_at = Instant::now();
         }
         let state = &mut record.state;
         let is_coordinator = state.coordinator == cluster.own_name();
-        wait = if state.step.is_transient() { HEARTBEAT_INTERVAL } else { IDLE_POLL_INTERVAL };
+        poll_interval = if state.step.is_transient() { HEARTBEAT_INTERVAL } else { IDLE_POLL_INTERVAL };
         if state.step.is_transient() && is_coordinator {
             if let Err(error) = Box::pin(coordinate_attempt(state, cluster)).await {
                 cluster.warn(&format!("the attempt has failed: {error:#}"));
@@ -44,7 +46,7 @@ pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
                     .await
                     .ok();
             }
-        } else if state.step.is_transient() && since.elapsed() > HEARTBEAT_TIMEOUT {
+        } else if state.step.is_transient() && changed_at.elapsed() > HEARTBEAT_TIMEOUT {
             mark_attempt_failed(
                 state,
                 format!("{}, which coordinated it, has not responded for {HEARTBEAT_TIMEOUT:?}", state.coordinator),
@@ -57,7 +59,7 @@ pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
             tokio::select! {
                 biased;
                 // The copy must not outlast this step.
-                () = wait_for_change(seen, cluster) => wait = RETRY_DELAY,
+                () = wait_for_change(seen_index, cluster) => poll_interval = RETRY_DELAY,
                 // Consul may be restarting. The next round repeats this.
                 _failed = Box::pin(cluster.mirror_acl_continuously(state)) => {}
             }

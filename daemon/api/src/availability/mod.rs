@@ -88,7 +88,7 @@ impl InstanceState {
         InstanceState::with_cause(checks).0
     }
 
-    /// Also returns the check that explains the state, unless that is passing.
+    /// Like [`InstanceState::of`], but also returns the check that explains the state, unless the state is passing.
     pub fn with_cause<'c>(
         checks: impl IntoIterator<Item = impl Into<CheckFacts<'c>>>,
     ) -> (InstanceState, Option<CheckFacts<'c>>) {
@@ -111,6 +111,7 @@ impl InstanceState {
         }
         match worst {
             None => (InstanceState::Passing, None),
+            // The passive states rank above a failure, but apply only on a working host.
             Some((rank, _)) if rank.state.is_passive() && host_failure.is_some() => {
                 (InstanceState::Failing, host_failure)
             }
@@ -228,7 +229,8 @@ pub struct Stop<'s> {
 }
 
 impl Stop<'_> {
-    /// Returns why the host has to wait, given all instances of one service and its rollout lock.
+    /// Returns why the host has to wait, given all instances of one service and its rollout lock. The first obstacle counts: a rollout,
+    /// a reboot, the last instance, or a minority. Returns `None` if the host may stop.
     pub fn obstacle(&self, instances: &[InstanceFacts<'_>], rollout: Option<&Rollout>) -> Option<Obstacle> {
         if let Some(rollout) = rollout
             && (self.is_automatic || !rollout.host.eq_ignore_ascii_case(self.host))
@@ -236,7 +238,7 @@ impl Stop<'_> {
             return Some(Obstacle::Rollout(rollout.clone()));
         }
         // Stopping an instance that does not work harms no client, and may repair it.
-        let best = best_state(self.host, instances)?;
+        let best_on_host = best_state(self.host, instances)?;
         if let Some(host) = self.rebooting_host
             && instances.iter().any(|instance| instance.is_on(host))
         {
@@ -247,7 +249,7 @@ impl Stop<'_> {
         if others().count() == 0 {
             return None;
         }
-        if !others().any(|instance| instance.state.can_replace(best)) {
+        if !others().any(|instance| instance.state.can_replace(best_on_host)) {
             return Some(Obstacle::LastInstance);
         }
         let is_degraded = instances.iter().any(|instance| !instance.state.works());

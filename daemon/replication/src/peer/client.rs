@@ -167,6 +167,7 @@ fn unreachable_error(node_id: u64, text: &str) -> RpcError {
 impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotFile;
 
+    /// Sends a heartbeat, or as many entries as fit into one request, and records what the member has acknowledged.
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest,
@@ -182,7 +183,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         }
         let limit_min = if is_heartbeat { RESPONSE_TIMEOUT_MIN } else { APPEND_TIMEOUT_MIN };
         let limit = option.soft_ttl().max(limit_min);
-        let interval = if is_heartbeat { option.hard_ttl() } else { limit };
+        let resend_interval = if is_heartbeat { option.hard_ttl() } else { limit };
+        // Set when the request is encoded, which may leave out the last entries.
         let mut sent_count = 0;
         let began = Instant::now();
         self.pool.record_sent_commit(rpc.leader_commit.map_or(0, |id| id.index));
@@ -191,7 +193,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let response = {
             let payload =
                 |out: &mut Vec<u8>| sent_count = codec::put_append(out, (&rpc, quorum_status), APPEND_BYTES_MAX);
-            self.append_connection.call_with_resends(FrameKind::Append, payload, interval, limit).await
+            self.append_connection.call_with_resends(FrameKind::Append, payload, resend_interval, limit).await
         };
         let response = response.map_err(|error| self.rpc_error(RPCTypes::AppendEntries, limit, &error))?;
         if is_heartbeat {
@@ -285,8 +287,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if let Err(SendError::ReadFile { .. } | SendError::FileTruncated { .. } | SendError::Refused(_)) = &sent {
             self.pool.mark_snapshot_suspect();
         }
-        if let Ok(SnapshotResponse { vote: now }) = &sent
-            && now.leader_id == vote.leader_id
+        if let Ok(SnapshotResponse { vote: member_vote }) = &sent
+            && member_vote.leader_id == vote.leader_id
         {
             self.pool.disk_states().record(self.node_id, DiskState { vote: Some(vote.leader_id), last_log_id });
         }

@@ -54,17 +54,17 @@ pub(super) fn put_append(
         stored::put_log_id_opt(out, request.leader_commit.as_ref());
     });
     for (written, entry) in request.entries.iter().enumerate() {
-        let before = out.len();
+        let entry_start = out.len();
         with_writer(out, |out| {
             out.u64(entry.log_id.index);
             out.raw(&[0; ENTRY_LENGTH_BYTES]);
         });
-        let body = out.len();
+        let body_start = out.len();
         with_writer(out, |out| stored::put_entry(out, entry));
-        let length = u32::try_from(out.len() - body).unwrap_or(u32::MAX);
-        out[body - ENTRY_LENGTH_BYTES..body].copy_from_slice(&length.to_le_bytes());
+        let length = u32::try_from(out.len() - body_start).unwrap_or(u32::MAX);
+        out[body_start - ENTRY_LENGTH_BYTES..body_start].copy_from_slice(&length.to_le_bytes());
         if written > 0 && out.len() - start > bytes_max {
-            out.truncate(before);
+            out.truncate(entry_start);
             return written;
         }
     }

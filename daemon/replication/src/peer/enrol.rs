@@ -101,11 +101,11 @@ impl<'a> From<&'a JoinTrust> for EnrolParties<'a> {
     }
 }
 
-/// Sends a request to the node at `address` (`host:port`). `request` creates it from the connection's exporter.
+/// Sends a request to the node at `address` (`host:port`). `build_request` creates it from the connection's exporter.
 pub async fn enrol(
     address: &str,
     parties: impl Into<EnrolParties<'_>>,
-    request: impl FnOnce(&[u8; 32]) -> Vec<u8>,
+    build_request: impl FnOnce(&[u8; 32]) -> Vec<u8>,
     limit: Duration,
 ) -> Result<EnrolResponse, EnrolError> {
     let start = Instant::now();
@@ -126,7 +126,7 @@ pub async fn enrol(
         };
         return Err(EnrolError::WrongServer { address, why });
     }
-    let request = request(&tls_exporter);
+    let request = build_request(&tls_exporter);
     if request.len() > REQUEST_BYTES_MAX {
         return Err(EnrolError::RequestTooLong { bytes: request.len() });
     }

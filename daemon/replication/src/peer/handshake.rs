@@ -247,6 +247,7 @@ impl Dialer {
         dialed
     }
 
+    /// Connects by TCP. Then, within one time limit, starts TLS, performs the handshake, and checks the peer's disk for a rollback.
     async fn try_dial(
         &self,
         target: &DialTarget,
@@ -260,7 +261,7 @@ impl Dialer {
             return Err(ConnectError::SelfConnect { node_id: target.node_id });
         }
         // Read before the handshake: the peer may acknowledge more entries meanwhile, which its greeting does not include yet.
-        let seen = self.disk_states.highest_seen(target.node_id);
+        let seen_disk_state = self.disk_states.highest_seen(target.node_id);
         let mut greeting = Greeting::default();
         self.disk_states.fill_greeting(target.node_id, &mut greeting);
         let silence_max = tcp_timeout(purpose);
@@ -291,7 +292,7 @@ impl Dialer {
                 local.cluster_id.is_none_or(|own| own == peer.cluster_id),
                 "a member sends requests only to its own cluster"
             );
-            self.check_disk_rollback(&peer, seen, purpose)?;
+            self.check_disk_rollback(&peer, seen_disk_state, purpose)?;
             Ok((wire, peer))
         };
         timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| ConnectError::HandshakeTimedOut { address })?

@@ -168,26 +168,27 @@ impl Mux {
         let id = self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1;
         let (reply, response) = oneshot::channel();
         let is_sent_or_cancelled = Arc::new(AtomicBool::new(false));
-        let waiting = CallGuard { id, is_sent_or_cancelled: Arc::clone(&is_sent_or_cancelled), pending: &self.pending };
+        let guard = CallGuard { id, is_sent_or_cancelled: Arc::clone(&is_sent_or_cancelled), pending: &self.pending };
         let call = QueuedCall { id, request, is_sent_or_cancelled, reply };
         let waited_ms = || start.elapsed().as_millis();
         match timeout_at(deadline, self.queue.send(call)).await {
             Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(self.call_error(CallFailure::NotSent(NotSentReason::ConnectionClosed))),
-            Err(_) => {
+            Ok(Err(_closed)) => return Err(self.call_error(CallFailure::NotSent(NotSentReason::ConnectionClosed))),
+            Err(_elapsed) => {
                 return Err(self.call_error(CallFailure::NotSent(NotSentReason::TimedOut { waited_ms: waited_ms() })));
             }
         }
+        // Without a response, the request is cancelled if it is still queued. Only then may the error say that it was not sent.
         let response = match timeout_at(deadline, response).await {
             Ok(Ok(response)) => response,
-            Ok(Err(_)) if waiting.cancel_if_unsent() => Err(CallFailure::NotSent(NotSentReason::ConnectionClosed)),
-            Ok(Err(_)) => {
+            Ok(Err(_closed)) if guard.cancel_if_unsent() => Err(CallFailure::NotSent(NotSentReason::ConnectionClosed)),
+            Ok(Err(_closed)) => {
                 Err(CallFailure::NoResponse(NoResponseReason::ConnectionBroken("this node is stopping".to_owned())))
             }
-            Err(_) if waiting.cancel_if_unsent() => {
+            Err(_elapsed) if guard.cancel_if_unsent() => {
                 Err(CallFailure::NotSent(NotSentReason::TimedOut { waited_ms: waited_ms() }))
             }
-            Err(_) => Err(CallFailure::NoResponse(NoResponseReason::TimedOut { waited_ms: waited_ms() })),
+            Err(_elapsed) => Err(CallFailure::NoResponse(NoResponseReason::TimedOut { waited_ms: waited_ms() })),
         };
         response.map_err(|failure| self.call_error(failure))
     }
@@ -233,6 +234,7 @@ struct ConnectionDriver {
 }
 
 impl ConnectionDriver {
+    /// Connects, and passes requests and responses until the connection ends. Then it fails the requests that are pending or queued.
     async fn run(mut self, stopped: impl Future<Output = ()>) {
         let mut stopped = std::pin::pin!(stopped);
         let dialed = tokio::select! {

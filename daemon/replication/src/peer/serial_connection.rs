@@ -134,6 +134,7 @@ impl SerialConnection {
                 }
                 Err(error) => {
                     self.state = ConnectionState::Idle;
+                    // A reused connection may have died while it was idle, so the loop tries once more with a new one.
                     if !is_reused {
                         return Err(error);
                     }
@@ -204,6 +205,8 @@ impl OpenConnection {
         }
     }
 
+    /// Sends the request, and repeats it with a new id after each `interval`, at most `HEARTBEAT_REPEATS_MAX` times. Returns the first
+    /// response to any of the copies. `time` reaches from the start of the call to its deadline.
     async fn exchange(
         &mut self,
         kind: FrameKind,

@@ -161,35 +161,35 @@ pub async fn serve<H: PeerHandler>(
                 continue;
             }
         };
-        match accepted {
-            Ok((stream, address)) => match Arc::clone(&slots).try_acquire_owned() {
-                Ok(slot) => {
-                    let Some(handshake) = handshakes.try_acquire(address.ip()) else {
-                        metrics.refused_connections.inc();
-                        if log_throttle.should_log(address.ip(), HANDSHAKE_LIMIT_MESSAGE, Instant::now()) {
-                            warn!(peer = %address, error = HANDSHAKE_LIMIT_MESSAGE, "peer connection refused");
-                        }
-                        continue;
-                    };
-                    let connection = ConnectionServer {
-                        transport: transport.clone(),
-                        handler: Arc::clone(&handler),
-                        metrics: metrics.clone(),
-                        log_throttle: Arc::clone(&log_throttle),
-                        joiner_slots: Arc::clone(&joiners),
-                        agent_handshake_slots: Arc::clone(&agents),
-                        served_connections: served.clone(),
-                        stop: stop.clone(),
-                    };
-                    connections.spawn(connection.run(stream, address, HeldSlots { connection: Some(slot), handshake }));
-                }
-                Err(_) => warn!(peer = %address, limit = limits.connections_max, "peer connection refused: too many"),
-            },
+        let (stream, address) = match accepted {
+            Ok(accepted) => accepted,
             Err(error) => {
                 warn!(%error, "peer accept failed");
-                tokio::select! { () = stop.cancelled() => break, () = sleep(ACCEPT_RETRY_DELAY) => {} }
+                tokio::select! { () = stop.cancelled() => break, () = sleep(ACCEPT_RETRY_DELAY) => continue }
             }
-        }
+        };
+        let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else {
+            warn!(peer = %address, limit = limits.connections_max, "peer connection refused: too many");
+            continue;
+        };
+        let Some(handshake) = handshakes.try_acquire(address.ip()) else {
+            metrics.refused_connections.inc();
+            if log_throttle.should_log(address.ip(), HANDSHAKE_LIMIT_MESSAGE, Instant::now()) {
+                warn!(peer = %address, error = HANDSHAKE_LIMIT_MESSAGE, "peer connection refused");
+            }
+            continue;
+        };
+        let connection = ConnectionServer {
+            transport: transport.clone(),
+            handler: Arc::clone(&handler),
+            metrics: metrics.clone(),
+            log_throttle: Arc::clone(&log_throttle),
+            joiner_slots: Arc::clone(&joiners),
+            agent_handshake_slots: Arc::clone(&agents),
+            served_connections: served.clone(),
+            stop: stop.clone(),
+        };
+        connections.spawn(connection.run(stream, address, HeldSlots { connection: Some(slot), handshake }));
     }
     let drained = async { while connections.join_next().await.is_some() {} };
     if timeout(DRAIN_TIMEOUT, drained).await.is_err() {
@@ -231,16 +231,17 @@ enum AdmittedClient {
 }
 
 impl<H: PeerHandler> ConnectionServer<H> {
-    async fn run(self, stream: TcpStream, address: SocketAddr, mut taken: HeldSlots) {
+    /// Admits the client. Then it serves a peer until the connection ends, answers a joining node, or passes an agent to the handler.
+    async fn run(self, stream: TcpStream, address: SocketAddr, mut slots: HeldSlots) {
         let admitted = tokio::select! {
             () = self.stop.cancelled() => return,
-            admitted = timeout(HANDSHAKE_TIMEOUT, self.admit(stream, &mut taken)) => admitted,
+            admitted = timeout(HANDSHAKE_TIMEOUT, self.admit(stream, &mut slots)) => admitted,
         };
-        let HeldSlots { connection: _slot, handshake } = taken;
+        let HeldSlots { connection: _slot, handshake } = slots;
         drop(handshake);
         let (wire, purpose, peer) = match admitted.unwrap_or(Err(ConnectionError::HandshakeTimedOut)) {
             Ok(AdmittedClient::Peer(wire, purpose, peer)) => (wire, purpose, peer),
-            Ok(AdmittedClient::Joiner(wire, joiner, _place)) => {
+            Ok(AdmittedClient::Joiner(wire, joiner, _joiner_slot)) => {
                 let answered = timeout(JOIN_TIMEOUT, self.serve_enrol_request(wire, joiner));
                 if let Err(failed) = answered.await.unwrap_or(Err(ConnectionError::HandshakeTimedOut)) {
                     self.record_refusal(address, &failed);
@@ -252,9 +253,9 @@ impl<H: PeerHandler> ConnectionServer<H> {
         };
         let _counted = GaugeGuard::new(&self.metrics.connections);
         debug!(peer = peer.name, purpose = purpose.as_str(), "peer connected");
-        let permit = self.served_connections.register(peer.node_id);
+        let registration = self.served_connections.register(peer.node_id);
         let served = tokio::select! {
-            () = permit.close_signal.cancelled() => Err(ConnectionError::NodeRemoved { node_id: peer.node_id }),
+            () = registration.close_signal.cancelled() => Err(ConnectionError::NodeRemoved { node_id: peer.node_id }),
             served = self.serve(wire, purpose, &peer) => served,
         };
         match served {
@@ -279,21 +280,23 @@ impl<H: PeerHandler> ConnectionServer<H> {
         }
     }
 
-    async fn admit(&self, stream: TcpStream, taken: &mut HeldSlots) -> Result<AdmittedClient, ConnectionError> {
+    /// Performs the TLS handshake, and for a peer also the handshake of the peer protocol. The TLS handshake calls back as soon as it knows
+    /// the kind of the client: a joining node then takes a slot of its own, and an agent exchanges `slots` for one among the agents.
+    async fn admit(&self, stream: TcpStream, slots: &mut HeldSlots) -> Result<AdmittedClient, ConnectionError> {
         set_socket_options(&stream, SERVER_TCP_TIMEOUT).map_err(ConnectionError::SocketOptions)?;
         let from = stream.peer_addr().map_err(ConnectionError::SocketOptions)?.ip();
-        let mut permit = None;
+        let mut joiner_slot = None;
         let takes_joiner = || {
             if !self.handler.may_enrol(from) {
                 return Err("too many attempts to join from that address");
             }
-            permit = Arc::clone(&self.joiner_slots).try_acquire_owned().ok();
-            if permit.is_some() { Ok(()) } else { Err("too many simultaneous requests to join") }
+            joiner_slot = Arc::clone(&self.joiner_slots).try_acquire_owned().ok();
+            if joiner_slot.is_some() { Ok(()) } else { Err("too many simultaneous requests to join") }
         };
         let takes_agent = || {
             let handshake =
                 self.agent_handshake_slots.try_acquire(from).ok_or("too many simultaneous handshakes from agents")?;
-            *taken = HeldSlots { connection: None, handshake };
+            *slots = HeldSlots { connection: None, handshake };
             Ok(self.handler.agent_runtime())
         };
         let incoming = self.transport.accept(stream, takes_joiner, takes_agent).await.map_err(ConnectionError::Tls)?;
@@ -304,7 +307,11 @@ impl<H: PeerHandler> ConnectionServer<H> {
                 return Err(ConnectionError::Handshake(refusal));
             }
             IncomingConnection::Joiner(wire, joiner) => {
-                return Ok(AdmittedClient::Joiner(wire, joiner, permit.expect("taken before the handshake went on")));
+                return Ok(AdmittedClient::Joiner(
+                    wire,
+                    joiner,
+                    joiner_slot.expect("taken before the handshake went on"),
+                ));
             }
             IncomingConnection::Agent(connection) => return Ok(AdmittedClient::Agent(connection)),
         };
@@ -319,12 +326,14 @@ impl<H: PeerHandler> ConnectionServer<H> {
             }
             greeting
         };
-        let myself = (&self.handler.local_identity(), greet);
+        let identity_and_greeting = (&self.handler.local_identity(), greet);
         let trusted = |name: &str| match self.transport.tls().map(PeerTls::trusted_by_name) {
             Some(TrustedByName::All) if self.handler.needs_join_token(name) => TrustedByName::Members,
             trusted => trusted.unwrap_or(TrustedByName::All),
         };
-        let admitted = server_handshake(&mut wire, myself, trusted, |node_id| self.handler.id_status(node_id)).await;
+        let admitted =
+            server_handshake(&mut wire, identity_and_greeting, trusted, |node_id| self.handler.id_status(node_id))
+                .await;
         let (purpose, peer) = admitted.map_err(ConnectionError::Handshake)?;
         if let Some(disks) = self.handler.disk_states() {
             disks.detect_own_rollback(&peer.name, peer.greeting.seen_receiver_disk);

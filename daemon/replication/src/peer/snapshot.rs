@@ -309,6 +309,7 @@ async fn drain_before_close(wire: &mut FramedConnection) {
     }
 }
 
+/// Receives the snapshot that `first` begins into a file, and lets the handler install it.
 async fn receive_one_snapshot<H: PeerHandler>(
     wire: &mut FramedConnection,
     first: Frame,
@@ -334,6 +335,7 @@ async fn receive_one_snapshot<H: PeerHandler>(
     match run_with_keepalives(wire, handler.install_snapshot(begin.vote, begin.meta, file)).await {
         Ok(response) => Ok(response),
         Err(text) => {
+            // Dropping the guard deletes the file.
             drop(PartialFile { path: Some(path) });
             Err(ReceiveError::Install(text))
         }

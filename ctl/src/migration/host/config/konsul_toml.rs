@@ -165,6 +165,7 @@ fn ip_or_interface(value: &str) -> Option<String> {
     if ip.is_unspecified() { None } else { Some(ip.to_string()) }
 }
 
+/// Converts the value of a setting of Consul to its form in konsul.toml. Returns `None` if it is not valid.
 fn convert_value(value: &str, form: ValueType) -> Option<Toml> {
     let number = || value.parse::<i64>().ok();
     Some(match form {

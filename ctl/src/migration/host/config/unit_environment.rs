@@ -106,10 +106,11 @@ pub(crate) async fn unit_findings(
     if let Some(reason) = reason_unit_must_not_stop(process).await? {
         findings.push(MigrationImpact::BlocksPrepare.into_finding(unit, reason));
     }
-    let bound = "that unit cannot run without Consul; use Wants=konsul.service";
-    for (property, setting, verdict, detail) in [
-        ("BoundBy", "BindsTo", MigrationImpact::Lost(LossKind::Units), bound),
-        ("RequisiteOf", "Requisite", MigrationImpact::Lost(LossKind::Units), bound),
+    // Each property of Consul's unit lists the units that name it in the corresponding setting.
+    let cannot_run = "that unit cannot run without Consul; use Wants=konsul.service";
+    for (property, setting, impact, detail) in [
+        ("BoundBy", "BindsTo", MigrationImpact::Lost(LossKind::Units), cannot_run),
+        ("RequisiteOf", "Requisite", MigrationImpact::Lost(LossKind::Units), cannot_run),
         (
             "RequiredBy",
             "Requires",
@@ -117,9 +118,9 @@ pub(crate) async fn unit_findings(
             "that unit keeps running, but starts only while Consul's exists",
         ),
     ] {
-        let others = program::run_async("systemctl", &["show", "--value", "--property", property, unit]).await?;
-        for other in others.split_whitespace() {
-            findings.push(verdict.into_finding(format!("{setting}={unit} of {other}"), detail));
+        let dependents = program::run_async("systemctl", &["show", "--value", "--property", property, unit]).await?;
+        for dependent in dependents.split_whitespace() {
+            findings.push(impact.into_finding(format!("{setting}={unit} of {dependent}"), detail));
         }
     }
     Ok(findings)

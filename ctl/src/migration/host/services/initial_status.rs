@@ -129,7 +129,8 @@ fn add_config_dir_arguments(arguments: Vec<String>) -> anyhow::Result<Vec<String
     Ok([first, arguments, last].concat())
 }
 
-/// Prepares the next start of the ended Consul.
+/// Prepares the next start of the ended Consul: writes two files that give its checks the status that they have in Konsul. Consul
+/// reads the file with the checks first, and the one with the services last.
 pub(crate) async fn write_temporary_config(
     host: &ConsulInstallation,
     konsul: &Client,
@@ -143,7 +144,7 @@ pub(crate) async fn write_temporary_config(
     }
     let documents = service.read_config_sources();
     let initial = InitialStatusConfig::derive(&documents, &StoredRegistrations::read(&service.data_dir)?, &rows)?;
-    let [first, last] = if is_on_side_ports {
+    let [first_dir, last_dir] = if is_on_side_ports {
         // The command for the side ports names these directories.
         ADDED_CONFIG_DIRS.map(PathBuf::from)
     } else if let Some(operator_dirs) = service.first_and_last_config_dir(&documents) {
@@ -154,11 +155,11 @@ pub(crate) async fn write_temporary_config(
     };
     saved_checks::save(&service.data_dir, &initial.data_dir_check_ids)?;
     service.write_config_file(
-        &first.join(TEMPORARY_CONFIG_FILES[0]),
+        &first_dir.join(TEMPORARY_CONFIG_FILES[0]),
         &vec![("checks".to_owned(), Value::List(initial.checks))],
     )?;
     service.write_config_file(
-        &last.join(TEMPORARY_CONFIG_FILES[1]),
+        &last_dir.join(TEMPORARY_CONFIG_FILES[1]),
         &vec![("services".to_owned(), Value::List(initial.services))],
     )
 }
@@ -220,9 +221,9 @@ pub(crate) fn remove_config_copies() -> anyhow::Result<()> {
 pub(crate) async fn clean_up_after_start(host: &ConsulInstallation, target: PortTarget) -> anyhow::Result<()> {
     let data_dir = &host.service.data_dir;
     let documents = host.service.read_config_sources();
-    let mut services: BTreeSet<String> =
+    let mut service_ids: BTreeSet<String> =
         StoredRegistrations::read(data_dir)?.services.into_keys().chain([String::new()]).collect();
-    services.extend(definitions::tokens_by_service_id(&documents).into_iter().map(|(id, _)| id.to_owned()));
+    service_ids.extend(definitions::tokens_by_service_id(&documents).into_iter().map(|(id, _)| id.to_owned()));
     let mut visible_checks_by_token = BTreeMap::new();
     let mut gone = Vec::new();
     for (name, row) in saved_checks::list(data_dir)? {
@@ -230,10 +231,11 @@ pub(crate) async fn clean_up_after_start(host: &ConsulInstallation, target: Port
         if !visible_checks_by_token.contains_key(&row.token) {
             visible_checks_by_token.insert(row.token.clone(), consul.get::<Json>("/v1/agent/checks").await.ok());
         }
-        let is_missing =
+        let is_unlisted =
             visible_checks_by_token[&row.token].as_ref().is_some_and(|checks| checks[&row.check.id].is_null());
-        let is_service_gone = !services.contains(&row.check.service_id);
-        if is_service_gone || (is_missing && may_read_check(&consul, &host.name, &row).await) {
+        let is_service_gone = !service_ids.contains(&row.check.service_id);
+        // Consul also omits a check that the token may not read.
+        if is_service_gone || (is_unlisted && may_read_check(&consul, &host.name, &row).await) {
             gone.push((name, row));
         }
     }

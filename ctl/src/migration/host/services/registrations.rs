@@ -205,20 +205,20 @@ impl RegistrationCopier {
         konsul: &Client,
     ) -> anyhow::Result<Vec<String>> {
         let mut wanted = Registrations::from_consul(StoredRegistrations::read(&installation.service.data_dir)?);
-        let mut rows = konsul_definitions(konsul).await?;
-        // `back` has registered these only for their tags.
-        for row in rows.services.iter().filter(|row| row.is_in_file && row.service.enable_tag_override) {
+        let mut in_konsul = konsul_definitions(konsul).await?;
+        // `back` has registered these services of files in Consul only for their tags, so they are not copied.
+        for row in in_konsul.services.iter().filter(|row| row.is_in_file && row.service.enable_tag_override) {
             wanted.by_id.remove(&RegistrationId::Service(row.service.id.clone()));
         }
         wanted.remove_proxies();
         // Consul keeps the last report of a check that was removed from its files.
-        let of_ttl: BTreeSet<&String> =
-            rows.checks.iter().filter(|row| row.is_ttl()).map(|row| &row.check.id).collect();
-        wanted
-            .ttl_reports
-            .retain(|id, _| of_ttl.contains(id) || wanted.by_id.contains_key(&RegistrationId::Check(id.clone())));
-        rows.services.retain(|row| !row.is_in_file);
-        rows.checks.retain(|row| !row.is_in_file);
+        let ttl_check_ids: BTreeSet<&String> =
+            in_konsul.checks.iter().filter(|row| row.is_ttl()).map(|row| &row.check.id).collect();
+        wanted.ttl_reports.retain(|id, _| {
+            ttl_check_ids.contains(id) || wanted.by_id.contains_key(&RegistrationId::Check(id.clone()))
+        });
+        in_konsul.services.retain(|row| !row.is_in_file);
+        in_konsul.checks.retain(|row| !row.is_in_file);
         let mut losses = Vec::new();
         for (subject, registration) in &mut wanted.by_id {
             registration.token = None;
@@ -231,7 +231,7 @@ impl RegistrationCopier {
                 ));
             }
         }
-        losses.extend(self.apply(&wanted, &Registrations::from_konsul(&rows), konsul).await?);
+        losses.extend(self.apply(&wanted, &Registrations::from_konsul(&in_konsul), konsul).await?);
         Ok(losses)
     }
 

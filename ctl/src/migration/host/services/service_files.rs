@@ -123,35 +123,41 @@ fn daemon_rejection_reason(content: &Value) -> anyhow::Result<Option<String>> {
 }
 
 /// Returns the content that the daemon accepts, and the mistakes. A refused definition keeps the form that it has in `previous`.
+/// `rejection_reason` validates a whole file, so the refused definitions are found by adding one definition at a time.
 fn split_accepted_and_rejected(
     mut wanted: Value,
     previous: &Value,
-    refusal: impl Fn(&Value) -> anyhow::Result<Option<String>>,
+    rejection_reason: impl Fn(&Value) -> anyhow::Result<Option<String>>,
 ) -> anyhow::Result<(Value, Vec<String>)> {
     for list in DEFINITION_LIST_FIELDS {
         wanted[list] = last_of_each_id(array_field(&wanted, list));
     }
     let mut mistakes = Vec::new();
-    if refusal(&wanted)?.is_none() {
+    if rejection_reason(&wanted)?.is_none() {
         return Ok((wanted, mistakes));
     }
-    let mut kept = json!({ "services": [], "checks": [] });
+    let mut accepted = json!({ "services": [], "checks": [] });
     for list in DEFINITION_LIST_FIELDS {
         for definition in array_field(&wanted, list) {
-            let before =
-                array_field(previous, list).iter().find(|before| id(before) == id(definition) && *before != definition);
-            for candidate in std::iter::once(definition).chain(before) {
-                let mut draft = kept.clone();
-                draft[list] = array_field(&kept, list).iter().chain([candidate]).cloned().collect();
-                let Some(why) = refusal(&draft)? else {
-                    kept = draft;
+            let previous_form =
+                array_field(previous, list).iter().find(|old| id(old) == id(definition) && *old != definition);
+            for candidate in std::iter::once(definition).chain(previous_form) {
+                let mut draft = accepted.clone();
+                draft[list] = array_field(&accepted, list).iter().chain([candidate]).cloned().collect();
+                if let Some(why) = rejection_reason(&draft)? {
+                    mistakes.push(format!(
+                        "{} {} in Consul's files: {why}",
+                        list.trim_end_matches('s'),
+                        id(definition)
+                    ));
+                } else {
+                    accepted = draft;
                     break;
-                };
-                mistakes.push(format!("{} {} in Consul's files: {why}", list.trim_end_matches('s'), id(definition)));
+                }
             }
         }
     }
-    Ok((kept, mistakes))
+    Ok((accepted, mistakes))
 }
 
 /// As in Consul, the last definition of an id applies.
@@ -186,8 +192,8 @@ impl ServiceFileSync {
         }
         let mut conversion =
             ConversionRecord::from_config_sources(definitions::services_file_content(&documents), &documents);
-        let seen = Some(json!(conversion));
-        if self.last_copied == seen {
+        let current = Some(json!(conversion));
+        if self.last_copied == current {
             return Ok(());
         }
         let (accepted, rejected) = split_by_daemon_validation(conversion.written, Value::Null).await?;
@@ -202,7 +208,7 @@ impl ServiceFileSync {
         if let Some(reason) = transfer::write_or_rejection_reason(&ApiRequest::put("/v1/agent/reload"), konsul).await? {
             self.rejected_definitions.push(format!("the definitions in {CONVERTED_SERVICES_PATH}: {reason}"));
         }
-        self.last_copied = seen;
+        self.last_copied = current;
         Ok(())
     }
 }
@@ -225,19 +231,21 @@ pub(crate) fn adopt_legacy_file(host: &ConsulInstallation) -> anyhow::Result<()>
     if ConversionRecord::load_last().is_none() { conversion.save_as_last() } else { Ok(()) }
 }
 
-/// Converts the files after the switch. Returns their mistakes.
+/// Converts Consul's files after the switch, and writes Konsul's file of services unless it is unchanged or may have edits. Returns
+/// the mistakes in Consul's files, and the changes that have no effect.
 async fn reload(host: &ConsulInstallation) -> anyhow::Result<Vec<String>> {
     let documents = host.service.read_config_sources();
     let mut mistakes = config_read_errors(&documents);
-    let is_complete = mistakes.is_empty();
+    let are_all_readable = mistakes.is_empty();
+    let is_config_removed = are_all_readable && configuration::effective_setting(&documents, "data_dir").is_none();
     ensure!(
-        !is_complete || configuration::effective_setting(&documents, "data_dir").is_some(),
+        !is_config_removed,
         "the configuration of Consul was removed, so its services stay as they are; run `sudo konsulctl migrate finish`"
     );
     let last = ConversionRecord::load_last().unwrap_or_default();
     let mut wanted = definitions::services_file_content(&documents);
     // A definition that is missing may be in the file that cannot be read.
-    if !is_complete {
+    if !are_all_readable {
         for list in DEFINITION_LIST_FIELDS {
             wanted[list] = array_field(&last.written, list).iter().chain(array_field(&wanted, list)).cloned().collect();
         }
@@ -245,7 +253,7 @@ async fn reload(host: &ConsulInstallation) -> anyhow::Result<Vec<String>> {
     let (written, refusals) = split_by_daemon_validation(wanted, last.written.clone()).await?;
     mistakes.extend(refusals);
     let mut conversion = ConversionRecord::from_config_sources(written, &documents);
-    if !is_complete {
+    if !are_all_readable {
         conversion.settings.clone_from(&last.settings);
         conversion.omitted.extend(last.omitted.clone());
     }

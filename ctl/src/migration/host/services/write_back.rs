@@ -80,31 +80,34 @@ impl WriteBackPlan {
 
     /// Omits what Consul's own files define, except for services whose tags clients may have changed.
     fn omit_file_definitions(&mut self, documents: &[ConfigSource], rows: &HostDefinitions) {
-        let services = Registration::from_files(documents);
-        let checks = definitions::definition_blocks(documents, ["checks", "check"]);
-        let checks: BTreeSet<&str> = checks.into_iter().map(definitions::name).collect();
+        let file_services = Registration::from_files(documents);
+        let file_checks = definitions::definition_blocks(documents, ["checks", "check"]);
+        let file_check_ids: BTreeSet<&str> = file_checks.into_iter().map(definitions::name).collect();
         let mut omitted = Vec::new();
         for row in &rows.services {
             let subject = RegistrationId::Service(row.service.id.clone());
-            let Some(known) = services.get(subject.id()) else { continue };
-            let has_own_tags = row.service.enable_tag_override;
-            if !known.unknown_fields.is_empty() {
-                if !row.is_in_file || (has_own_tags && array_field(&known.body, "Tags") != row.service.tags) {
+            let Some(file_service) = file_services.get(subject.id()) else { continue };
+            let may_override_tags = row.service.enable_tag_override;
+            if !file_service.unknown_fields.is_empty() {
+                // A new registration would lose those fields, so the service stays as its file defines it.
+                let has_changed = !row.is_in_file
+                    || (may_override_tags && array_field(&file_service.body, "Tags") != row.service.tags);
+                if has_changed {
                     self.report.record_not_copied(
                         &format!("the changes of the {subject}"),
-                        &unknown_fields_message(&known.unknown_fields),
+                        &unknown_fields_message(&file_service.unknown_fields),
                     );
                 }
                 omitted.push(subject);
-            } else if row.is_in_file && !has_own_tags {
+            } else if row.is_in_file && !may_override_tags {
                 omitted.push(subject);
             } else if let Some(wanted) = self.wanted.by_id.get_mut(&subject) {
-                wanted.token.clone_from(&known.token);
+                wanted.token.clone_from(&file_service.token);
             }
         }
         for row in &rows.checks {
             let is_defined_by_consul =
-                services.contains_key(&row.check.service_id) || checks.contains(row.check.id.as_str());
+                file_services.contains_key(&row.check.service_id) || file_check_ids.contains(row.check.id.as_str());
             if row.is_in_file && is_defined_by_consul {
                 omitted.push(RegistrationId::Check(row.check.id.clone()));
             }
@@ -117,24 +120,23 @@ impl WriteBackPlan {
 
     /// Keeps what only Consul knows: tokens, unknown fields, and the registrations that Konsul has refused at the switch.
     fn keep_consul_only_data(&mut self) {
-        for (subject, known) in &self.existing.by_id {
-            let has_unknown_fields = !known.unknown_fields.is_empty();
-            let is_kept = if let Some(wanted) = self.wanted.by_id.get_mut(subject) {
-                wanted.token.clone_from(&known.token);
-                if has_unknown_fields && differs_in_supported_fields(known, wanted) {
-                    self.report.record_not_copied(
-                        &format!("the changes of the {subject}"),
-                        &unknown_fields_message(&known.unknown_fields),
-                    );
+        for (subject, in_consul) in &self.existing.by_id {
+            let has_unknown_fields = !in_consul.unknown_fields.is_empty();
+            if let Some(wanted) = self.wanted.by_id.get_mut(subject) {
+                wanted.token.clone_from(&in_consul.token);
+                if has_unknown_fields {
+                    if differs_in_supported_fields(in_consul, wanted) {
+                        self.report.record_not_copied(
+                            &format!("the changes of the {subject}"),
+                            &unknown_fields_message(&in_consul.unknown_fields),
+                        );
+                    }
+                    *wanted = in_consul.clone();
                 }
-                has_unknown_fields
-            } else {
-                self.was_refused_at_switch(subject, known)
-            };
-            if is_kept {
-                self.wanted.by_id.insert(subject.clone(), known.clone());
+            } else if self.was_refused_at_switch(subject, in_consul) {
+                self.wanted.by_id.insert(subject.clone(), in_consul.clone());
             }
-            if known.is_unsupported_service()
+            if in_consul.is_unsupported_service()
                 && let Some(reason) = self.existing.maintenance_reasons.get(subject.id())
             {
                 self.wanted.maintenance_reasons.insert(subject.id().to_owned(), reason.clone());
@@ -178,7 +180,7 @@ pub(crate) async fn copy_to_consul(
     let mut copier = RegistrationCopier::default();
     let deleted = deleted_tokens(&existing, consul).await?;
     for (subject, known) in &existing.by_id {
-        // With a deleted token, the agent can neither update nor remove the entry in the catalog.
+        // With a deleted token, the agent can neither update nor remove the entry in the catalog, so it is registered again first.
         if known.token.as_deref().is_some_and(|token| deleted.contains(token)) {
             let would_lose_fields = wanted.by_id.contains_key(subject) && !known.unknown_fields.is_empty();
             if would_lose_fields {
@@ -192,7 +194,7 @@ pub(crate) async fn copy_to_consul(
                 report.record_not_copied(&subject.to_string(), &reason);
             }
         }
-        // The catalog may have other tags than the data directory.
+        // The copier skips a body that counts as sent. With tag override, the catalog may have other tags than the data directory.
         let must_resend = known.body["EnableTagOverride"] == true && known.unknown_fields.is_empty();
         if !must_resend {
             copier.sent_bodies.insert(subject.clone(), known.body.clone());

@@ -18,18 +18,11 @@ pub(in crate::peer) async fn server_handshake(
     wire: &mut FramedConnection,
     (local, greet): (&LocalIdentity, impl Fn(u64) -> Greeting),
     trusted: impl Fn(&str) -> TrustedByName,
-    known: impl Fn(u64) -> NodeIdStatus,
+    id_status: impl Fn(u64) -> NodeIdStatus,
 ) -> Result<(ConnectionPurpose, PeerIdentity), HandshakeError> {
     let admitted = read_hello(wire).await.and_then(|hello| {
         let version = check_hello(&hello, wire.cert_identity.as_ref(), local)?;
-        let is_proven = certifies_node_id(wire.cert_identity.as_ref(), hello.cluster_id, hello.node_id);
-        let status = (hello.node_id != 0).then(|| known(hello.node_id));
-        if let Some(status) = &status {
-            check_id_status(&hello, is_proven, status)?;
-        }
-        if !is_proven && !is_trusted_by_name(trusted(&hello.name), status.as_ref()) {
-            return Err(local_refusal(RefusedCode::WrongNodeId, missing_proof_message(&hello.name)));
-        }
+        check_claimed_id(&hello, wire.cert_identity.as_ref(), &trusted, &id_status)?;
         Ok((hello, version))
     });
     let (hello, version) = match admitted {
@@ -97,6 +90,7 @@ async fn send_refusal(wire: &mut FramedConnection, error: &HandshakeError) -> Re
     wire.close().await.map_err(HandshakeError::Send)
 }
 
+/// Checks the client's `Hello` against its certificate and this node's identity. Returns the protocol version that both support.
 fn check_hello(hello: &Hello, certified: Option<&CertIdentity>, local: &LocalIdentity) -> Result<u8, HandshakeError> {
     let version = hello.common_version().ok_or_else(|| {
         let low = hello.version_min;
@@ -121,25 +115,43 @@ fn check_hello(hello: &Hello, certified: Option<&CertIdentity>, local: &LocalIde
         let text = format!("node {:?} is not a member of a cluster yet", local.name);
         return Err(local_refusal(RefusedCode::ServerNotMember, text));
     }
-    let newcomer = hello.cluster_id == [0; 16];
-    if newcomer && hello.purpose != ConnectionPurpose::Join {
+    let is_client_in_cluster = hello.cluster_id != [0; 16];
+    if is_client_in_cluster {
+        check_same_cluster(local.cluster_id, hello.cluster_id)?;
+        if local.cluster_id.is_some() {
+            check_epoch(local.epoch, hello.epoch)?;
+        }
+        if hello.node_id == 0 {
+            return Err(local_refusal(RefusedCode::WrongNodeId, "a member has a node id".to_owned()));
+        }
+    } else if hello.purpose != ConnectionPurpose::Join {
         let text = "the connecting node is not in a cluster, so it may only join one".to_owned();
         return Err(local_refusal(RefusedCode::WrongCluster, text));
-    }
-    if !newcomer {
-        check_same_cluster(local.cluster_id, hello.cluster_id)?;
-    }
-    if !newcomer && local.cluster_id.is_some() {
-        check_epoch(local.epoch, hello.epoch)?;
-    }
-    if !newcomer && hello.node_id == 0 {
-        return Err(local_refusal(RefusedCode::WrongNodeId, "a member has a node id".to_owned()));
     }
     if hello.expected_node_id != 0 && hello.expected_node_id != local.node_id {
         let text = format!("the connection is for node {}, but this is node {}", hello.expected_node_id, local.node_id);
         return Err(local_refusal(RefusedCode::WrongNodeId, text));
     }
     Ok(version)
+}
+
+/// Checks that the client may use the id that it claims. Its certificate has to prove the id, unless the client is trusted by its name.
+fn check_claimed_id(
+    hello: &Hello,
+    certified: Option<&CertIdentity>,
+    trusted: &impl Fn(&str) -> TrustedByName,
+    id_status: &impl Fn(u64) -> NodeIdStatus,
+) -> Result<(), HandshakeError> {
+    let is_proven = certifies_node_id(certified, hello.cluster_id, hello.node_id);
+    let status = (hello.node_id != 0).then(|| id_status(hello.node_id));
+    if let Some(status) = &status {
+        check_id_status(hello, is_proven, status)?;
+    }
+    if is_proven || is_trusted_by_name(trusted(&hello.name), status.as_ref()) {
+        Ok(())
+    } else {
+        Err(local_refusal(RefusedCode::WrongNodeId, missing_proof_message(&hello.name)))
+    }
 }
 
 /// `status`: that of the claimed id; `None`: the client only asks to join.
