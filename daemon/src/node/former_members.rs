@@ -65,21 +65,23 @@ impl FormerMemberMonitor {
         }
     }
 
+    /// Asks the former members, and writes the record of the recovery if their replies change it.
     async fn probe_all(&mut self) -> Result<(), ProbeError> {
         let record = self.consensus.state().view().and_then(|view| QuorumLossRecovery::read_record(&view))?;
         let Some((before, index)) = record else { return Ok(()) };
         let members = self.consensus.status().members;
         let now_ms = self.clock.wall().as_millis();
-        let is_recent = now_ms.saturating_sub(before.time_ms) < PROBING_DURATION_MS_MAX;
+        let is_recovery_recent = now_ms.saturating_sub(before.time_ms) < PROBING_DURATION_MS_MAX;
         let mut after = before.clone();
         // A former member that has joined again is no longer excluded.
         after
             .excluded_members
             .retain(|former| members.iter().all(|member| member.peer.info.peer_address != former.peer_address));
+        // Long after the recovery, only those that are known to continue the cluster are still asked.
         let to_probe: Vec<&mut ExcludedMember> = after
             .excluded_members
             .iter_mut()
-            .filter(|former| is_recent || former.split_brain_since_ms.is_some())
+            .filter(|former| is_recovery_recent || former.split_brain_since_ms.is_some())
             .collect();
         let addresses: Vec<String> = to_probe.iter().map(|former| former.peer_address.clone()).collect();
         let replies = join_all(addresses.iter().map(|address| probe(&self.pool, address))).await;

@@ -103,6 +103,9 @@ pub(super) async fn keep_address_current(
 }
 
 /// Writes the address if the catalog has another one. Returns the pause before the next comparison.
+///
+/// A chosen address comes first: the one that `node.address` selects or, without that setting, an earlier one that the host still has.
+/// If there is none, the host proposes the address from which it reaches its server.
 async fn write_address_if_changed(
     catalog: &RemoteCatalog,
     upstream: &Upstream,
@@ -123,28 +126,23 @@ async fn write_address_if_changed(
         None => replacement_address(known.address, upstream.current_server()).await,
     };
     let Some(address) = address else { return Ok(POLL_INTERVAL) };
-    let is_refused = chosen.is_none() && !refused.allows(&address, Instant::now());
-    if address == known.address || is_refused {
+    let was_refused_recently = chosen.is_none() && !refused.allows(&address, Instant::now());
+    if address == known.address || was_refused_recently {
         return Ok(POLL_INTERVAL);
     }
     let node = Node { address: &address, ..known.clone() };
     let write = CatalogWrite::Register(Registration { node, ..Registration::default() });
-    match chosen {
-        Some(ip) => match catalog.write_chosen_address(&write).await {
-            Ok(()) => {}
-            Err(error @ CatalogError::Unavailable(_)) => return Err(AddressError::Catalog(error)),
-            Err(error @ (CatalogError::Refused(_) | CatalogError::PermissionDenied { .. })) => {
-                return Err(AddressError::Refused(ip, error));
-            }
-        },
-        None => {
-            if let Err(error) = catalog.write(&write).await {
-                if !matches!(error, CatalogError::Unavailable(_)) {
-                    refused.0 = Some((address.clone(), Instant::now()));
-                }
-                return Err(AddressError::Catalog(error));
-            }
+    if let Some(ip) = chosen {
+        catalog.write_chosen_address(&write).await.map_err(|error| match error {
+            CatalogError::Unavailable(_) => AddressError::Catalog(error),
+            CatalogError::Refused(_) | CatalogError::PermissionDenied { .. } => AddressError::Refused(ip, error),
+        })?;
+    } else if let Err(error) = catalog.write(&write).await {
+        let is_refusal = !matches!(error, CatalogError::Unavailable(_));
+        if is_refusal {
+            refused.0 = Some((address.clone(), Instant::now()));
         }
+        return Err(AddressError::Catalog(error));
     }
     tracing::info!(address, before = known.address, "this host has a new address");
     Ok(CATALOG_RECHECK_DELAY)

@@ -67,6 +67,7 @@ pub(super) fn take_passed_sockets() -> Result<PassedSockets, SocketsError> {
 }
 
 impl BoundSockets {
+    /// Opens the sockets of each kind. It uses those that were passed, and binds the configured addresses if there are none.
     pub(super) fn open(config: &Config, mut passed: PassedSockets) -> Result<BoundSockets, NodeError> {
         let mut listen_addresses = Vec::new();
         let rpc = passed.take_tcp(RPC_FD_NAME)?;
@@ -211,12 +212,14 @@ pub(super) fn closed_address_fault(config: &Config, sockets: &[ListenSocket]) ->
     let mut closed = Vec::new();
     for (name, wanted) in configured {
         let of_name = sockets.iter().filter(|socket| socket.name == name);
-        if !of_name.clone().any(|socket| socket.is_from_systemd) {
+        let has_socket_unit = of_name.clone().any(|socket| socket.is_from_systemd);
+        if !has_socket_unit {
             continue;
         }
         let open: Vec<SocketAddr> = of_name.filter_map(|socket| socket.address.parse().ok()).collect();
         for address in wanted {
-            if address.port() != 0 && !open.iter().any(|open| accepts(*open, *address)) {
+            let is_served = address.port() == 0 || open.iter().any(|bound| accepts(*bound, *address));
+            if !is_served {
                 closed.push(address.to_string());
             }
         }

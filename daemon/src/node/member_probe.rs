@@ -23,7 +23,8 @@ pub(super) async fn probe(pool: &Pool, address: &str) -> SurveyReply {
     SurveyReply::Runs(LogPosition { term, index: disk.last_log_id.map_or(0, |last| last.index) })
 }
 
-/// Returns what a failed request shows about the member.
+/// Returns what a failed request shows about the member. `Silent` and `Unreachable` give no sign of a running member, and differ in whether
+/// its host may be up. All other replies show that a node runs there.
 fn reply_from_error(error: &CallError) -> SurveyReply {
     if let Some(reply) = reply_from_tls_error(error) {
         return reply;

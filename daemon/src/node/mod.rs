@@ -305,6 +305,7 @@ impl Node {
         })
     }
 
+    /// Joins the cluster of the static peers or forms it, then stores the name of the datacenter and the identity of this node.
     async fn join_or_form_static_cluster(
         &mut self,
         pool: &Pool,
@@ -317,13 +318,13 @@ impl Node {
             tracing::warn!("this node forms a cluster of its own{}", enter::DISCOVERY_LACKS_TOKEN);
         }
         init_or_join_handle.set_busy("joining the cluster of its static peers, or forming it with them");
-        let joined =
+        let joining =
             Box::pin(static_peers::join_or_form(&me, pool, &handler.forming.static_peer_promise, init_or_join_handle));
-        let (identity, reported) = tokio::select! {
-            joined = self.report_ready_if_slow(joined, supervise::LEADER_TIMEOUT) => joined,
+        let (identity, reported_datacenter) = tokio::select! {
+            joined = self.report_ready_if_slow(joining, supervise::LEADER_TIMEOUT) => joined,
             () = stop.cancelled() => return Err(NodeError::StoppedBeforeJoin),
         };
-        let stored = datacenter::store_name(&self.config, &reported);
+        let stored = datacenter::store_name(&self.config, &reported_datacenter);
         stored.map_err(|error| NodeError::WriteIdentity { source: io::Error::other(error) })?;
         let written = self.storage.become_member(identity.clone()).await;
         written.map_err(|source| NodeError::WriteIdentity { source })?;
@@ -362,8 +363,8 @@ impl RunningNode {
         }
     }
 
-    /// Logs why this node is no longer a member. A node that was left behind marks its data so that it does not start again. Otherwise
-    /// it could serve again while it cannot reach the recovered cluster.
+    /// Logs why this node is no longer a member. A node that a recovery has excluded marks its data so that it does not start again,
+    /// because it could serve while it cannot reach the recovered cluster.
     fn handle_lost_membership(&self, reason: &str) -> ExitReason {
         if self.consensus.is_excluded_by_recovery() {
             if let Err(error) = storage::mark_excluded_by_recovery(&self.rejoin.data_dir, reason) {
@@ -542,7 +543,7 @@ async fn open_storage(
     Ok(storage)
 }
 
-/// Returns `damage` as the error if the storage has to stay in place.
+/// Moves the damaged data aside, so that this node can join its cluster again. Returns `damage` as the error if the data has to stay.
 async fn move_damaged_storage_aside(
     config: &Config,
     storage_settings: &StorageConfig,
@@ -562,8 +563,8 @@ async fn move_damaged_storage_aside(
             );
             Ok(())
         }
-        Err(clone @ damaged_log::QuarantineError::OriginalRuns { .. }) => {
-            Err(NodeError::ExcludedFromCluster { data_dir, why: clone.to_string() })
+        Err(error @ damaged_log::QuarantineError::OriginalRuns { .. }) => {
+            Err(NodeError::ExcludedFromCluster { data_dir, why: error.to_string() })
         }
         Err(error) => {
             tracing::warn!(why = chain(&error), "this node cannot join its cluster again by itself");

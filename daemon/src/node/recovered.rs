@@ -41,8 +41,8 @@ pub(super) async fn skip_lost_indexes(consensus: &Consensus, data_dir: &Path, st
     }
     let mut failing_since: Option<Instant> = None;
     while !stop.is_cancelled() {
-        // The members are known as soon as the log is read. If there are others, the log was moved forward before they joined.
         match consensus.status().members.len() {
+            // The log has not been read yet.
             0 => {}
             1 => {
                 let Err(error) = try_skip_lost_indexes(consensus, data_dir).await else { return };
@@ -54,12 +54,15 @@ pub(super) async fn skip_lost_indexes(consensus: &Consensus, data_dir: &Path, st
                     return;
                 }
             }
+            // The log was moved forward before the other members joined.
             _others => return,
         }
         stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
     }
 }
 
+/// Moves the log forward, keeps the services of the lost members, and records the recovery. Last, it marks this epoch as done, so that
+/// later calls do nothing.
 async fn try_skip_lost_indexes(consensus: &Consensus, data_dir: &Path) -> Result<(), SkipIndexesError> {
     let epoch = consensus.identity().epoch.to_le_bytes();
     let (applied, record_index) = {

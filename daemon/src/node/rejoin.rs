@@ -85,7 +85,7 @@ impl RejoinMonitor {
                 "this node could not record that its disk was reset to an older state"
             );
         }
-        let mut reported = None;
+        let mut logged_error = None;
         loop {
             // The clone of a running member has an outdated disk, too. It must not join as its replacement: its departure stops it.
             self.consensus.announcer().announce_to_all_once().await;
@@ -94,9 +94,9 @@ impl RejoinMonitor {
             }
             let Err(error) = self.prepare_rejoin(&how).await else { return how };
             let why = chain(&error);
-            if reported.as_ref() != Some(&why) {
+            if logged_error.as_ref() != Some(&why) {
                 tracing::warn!(%why, "this node cannot join the cluster again yet; it retries");
-                reported = Some(why);
+                logged_error = Some(why);
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -113,9 +113,9 @@ impl RejoinMonitor {
             };
             let token = Token::clone(token).prepend_contacts(std::mem::take(preferred_contacts));
             let why = "it joins another cluster";
-            match store_token(&self.data_dir, &token)
-                .and_then(|()| storage::quarantine_at_next_start(&self.data_dir, why))
-            {
+            let prepared = store_token(&self.data_dir, &token)
+                .and_then(|()| storage::quarantine_at_next_start(&self.data_dir, why));
+            match prepared {
                 Ok(()) => {
                     let identity = self.consensus.identity();
                     request.reply(Ok(InitOrJoinOutcome { cluster_id: identity.cluster_id, node_id: identity.node_id }));
@@ -126,6 +126,7 @@ impl RejoinMonitor {
         }
     }
 
+    /// Records the rollback in the audit, stores a join token if the cluster uses them, and lets the next start set the data aside.
     async fn prepare_rejoin(&self, how: &str) -> Result<(), PrepareRejoinError> {
         let identity = self.consensus.identity();
         let name = identity.name.as_str();

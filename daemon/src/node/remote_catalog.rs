@@ -462,15 +462,15 @@ impl Catalog for RemoteCatalog {
 
     fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<WriteOutcome, CatalogError>> {
         Box::pin(async move {
-            // A copy would change the services of the first host before the servers notice it. But the checks of a host that clients
-            // reach at the address in the catalog are the ones that count, and after a power cut their results are urgent.
-            let no_copy = self.upstream.confirmed_not_cloned();
+            // Waits until a server has ruled out that this host is a copy, which would change the services of the first host. Check results
+            // do not wait if this host has the address in the catalog: clients reach it there, and after a power cut they are urgent.
+            let confirmation = self.upstream.confirmed_not_cloned();
             let is_urgent = || matches!(write, CatalogWrite::ReportCheck(_)) && self.has_catalog_address();
-            if !no_copy.initialized() && !is_urgent() {
-                no_copy.get_or_try_init(|| self.confirm_not_cloned()).await?;
+            if !confirmation.initialized() && !is_urgent() {
+                confirmation.get_or_try_init(|| self.confirm_not_cloned()).await?;
             }
             debug_assert!(
-                no_copy.initialized() || matches!(write, CatalogWrite::ReportCheck(_)),
+                confirmation.initialized() || matches!(write, CatalogWrite::ReportCheck(_)),
                 "only the results of checks are written before a server has ruled out a copy"
             );
             let mut command = Vec::new();
@@ -484,7 +484,7 @@ impl Catalog for RemoteCatalog {
             let response = response.ok_or_else(|| unknown_outcome_error(began.elapsed()))??;
             requester.mark_started();
             let index = write_index(&response).map_err(|error| CatalogError::Unavailable(error.into()))?;
-            // The change was made, but this host cannot show it yet.
+            // If the new rows are unreadable, the outcome is reported as unknown: the change was made, but this host cannot show it yet.
             let rows =
                 self.rows_in(&response, exchange).await.map_err(|_error| unknown_outcome_error(began.elapsed()))?;
             let rows = CachedHostRows { last_write_index: index, ..rows };

@@ -173,9 +173,9 @@ impl Node {
         let peer_pool =
             Pool::new(self.transport.clone(), local_identity, self.metrics.peer.clone(), &work.http_runtime);
         rejoin::fence_if_rollback_marked(&self.config.storage.data_dir, peer_pool.disk_states())?;
-        let snapshots = self.storage.state.store().snapshots().path().to_owned();
+        let snapshot_dir = self.storage.state.store().snapshots().path().to_owned();
         let no_membership = build::local_identity(&self.config, None);
-        let (agents, from_agents) = mpsc::channel(peer::AGENT_HANDSHAKES_MAX);
+        let (agent_sender, agent_receiver) = mpsc::channel(peer::AGENT_HANDSHAKES_MAX);
         let (init_or_join_handle, init_or_join_requests) = init_or_join_requests::init_or_join_channel();
         let bootstrap = BootstrapState::load(&self.config.storage.data_dir)?;
         let identity = self.storage.identity.as_ref();
@@ -188,9 +188,9 @@ impl Node {
         let peer_handler = Arc::new(PeerRequestHandler::new(
             no_membership,
             lease,
-            snapshots,
+            snapshot_dir,
             forming,
-            agents,
+            agent_sender,
             work.http_runtime.clone(),
         ));
         if let Some(join_token) = &join_token {
@@ -198,8 +198,9 @@ impl Node {
         }
         let ports = BoundSockets::open(&self.config, std::mem::take(&mut self.passed_sockets))?;
         let peer_port = self.serve_peers(ports.rpc, ports.unused_rpc_socket, &peer_handler, work)?;
+        // HTTP serves the node as a waiting one until `joined_sender` reports that it is a member.
         let stop = CancellationToken::new();
-        let (joined_sender, member) = oneshot::channel();
+        let (joined_sender, joined_receiver) = oneshot::channel();
         let was_member = self.storage.identity.is_some();
         let host = build::http_host_context(&self.config, &self.metrics, self.clock, ports.listen_addresses)?;
         let membership_wait_max = was_member.then_some(self.config.raft.hold);
@@ -207,8 +208,8 @@ impl Node {
             WaitingNode { host: host.clone(), init_or_join: init_or_join_handle.clone(), membership_wait_max };
         let peer_tls = self.transport.tls();
         let tls = tls_ports(&host, peer_tls, ports.https, ports.issuer_https, &work.tasks, &work.stop_peers)?;
-        let listeners = Listeners { tls, agents: Some(from_agents), ..ports.http };
-        let task = work.http_runtime.spawn(http::serve(listeners, waiting, member, stop.clone()));
+        let listeners = Listeners { tls, agents: Some(agent_receiver), ..ports.http };
+        let task = work.http_runtime.spawn(http::serve(listeners, waiting, joined_receiver, stop.clone()));
         let acl = AclResolver::with_proxy(&self.config.http.datacenter, self.clock, self.loaded_config.web_proxy());
         let links = Links::new(acl.clone(), self.metrics.cluster.link.clone());
         let access = ClientAccess { acl, links };
@@ -306,7 +307,7 @@ impl Node {
     }
 
     /// Returns the identity of this node. If it is in no cluster, it enters one. A client that requested this is answered when the
-    /// node serves.
+    /// node serves. Fails if the joined cluster has another datacenter name, which only a new process can use.
     async fn identity_or_enter_cluster(
         &mut self,
         open: &mut ListeningNode,
@@ -328,7 +329,7 @@ impl Node {
             let identity = self.join_or_form_static_cluster(&open.peer_pool, &open.peer_handler, handle, stop).await?;
             (identity, None)
         };
-        // A founder first forms its cluster, because only this process knows the client that has requested it.
+        // A founder forms its cluster before any restart for a new name, because only this process knows the client that has requested it.
         if identity.is_founder {
             return Ok((identity, request));
         }
@@ -339,6 +340,7 @@ impl Node {
         Err(NodeError::JoinedOtherDatacenter { name })
     }
 
+    /// Starts consensus, and completes the forming of a new cluster or a recovery. Then it sets up the audit, the CA and the token issuer.
     async fn begin_consensus(
         self,
         open: &mut ListeningNode,
@@ -369,8 +371,9 @@ impl Node {
         consensus.watched_threads().into_iter().for_each(|watched| supervisor.watch(watched));
         open.peer_handler.mark_as_member(local_identity, consensus.clone());
         let founding = open.peer_handler.forming.bootstrap.founding(consensus.identity().cluster_id);
-        let is_complete = founding.is_none() && !origin::is_incomplete(&consensus);
-        let has_state = is_complete && (forms_cluster || client_gate::has_applied_own_join(&consensus));
+        let is_cluster_formed = founding.is_none() && !origin::is_incomplete(&consensus);
+        // DNS begins to answer here if this node has the state already.
+        let has_state = is_cluster_formed && (forms_cluster || client_gate::has_applied_own_join(&consensus));
         if has_state && let Some(sender) = open.dns_state_sender.take() {
             // Sending fails if DNS is off.
             drop(sender.send(consensus.clone()));
@@ -403,10 +406,10 @@ impl Node {
 }
 
 impl StartingMember {
-    /// Starts the services for other members, and admits joining nodes.
+    /// Starts the background tasks of a member and the services for other members. Admits joining nodes last, after the wait for the CA.
     async fn start_admitting_nodes(&self, open: &ListeningNode, work: &TaskContext, stop: &CancellationToken) {
         let StartingMember { config, clock, metrics, consensus, audit, ca, issuer, liveness, .. } = self;
-        let parts = EnrollerDeps {
+        let enroller_deps = EnrollerDeps {
             consensus: consensus.clone(),
             ca: ca.clone(),
             audit: audit.clone(),
@@ -418,15 +421,16 @@ impl StartingMember {
             datacenter: config.http.datacenter.clone(),
             static_peers: config.cluster.peers.iter().map(|peer| peer.name.clone()).collect(),
         };
-        let duties = build::leader_deps(config, &parts, metrics, issuer, liveness);
-        let address_resolver = duties.address_resolver.clone();
-        member_tasks::spawn_all(duties, config, &work.tasks, &work.stop_peers);
+        let leader_deps = build::leader_deps(config, &enroller_deps, metrics, issuer, liveness);
+        let address_resolver = leader_deps.address_resolver.clone();
+        member_tasks::spawn_all(leader_deps, config, &work.tasks, &work.stop_peers);
         let tasks = work.tasks.clone();
         let datacenter = config.http.datacenter.clone();
-        let deps = LinkDeps { consensus: consensus.clone(), ca: ca.clone(), clock: *clock, datacenter, tasks };
-        let linking = work.stop_peers.clone().run_until_cancelled_owned(open.access.links.clone().run(deps));
+        let link_deps = LinkDeps { consensus: consensus.clone(), ca: ca.clone(), clock: *clock, datacenter, tasks };
+        let linking = work.stop_peers.clone().run_until_cancelled_owned(open.access.links.clone().run(link_deps));
         work.tasks.spawn_on(linking, &work.http_runtime);
-        if consensus.identity().epoch > 0 {
+        let was_recovered = consensus.identity().epoch > 0;
+        if was_recovered {
             let local = build::local_identity(config, Some(consensus.identity()));
             let monitor = FormerMemberMonitor::new(consensus.clone(), self.transport.clone(), local, *clock);
             work.tasks.spawn(work.stop_peers.clone().run_until_cancelled_owned(Box::pin(monitor.watch())));
@@ -452,7 +456,7 @@ impl StartingMember {
             work.tasks.spawn(renewer.run(work.stop_peers.clone()));
             ca_setup::wait_for_ca(consensus, ca, stop).await;
         }
-        open.peer_handler.start_admitting_nodes(Enroller::new(parts));
+        open.peer_handler.start_admitting_nodes(Enroller::new(enroller_deps));
     }
 
     /// Starts to answer requests. If this node has just joined, it answers them when it has received the state of its cluster.

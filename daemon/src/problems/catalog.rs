@@ -84,11 +84,11 @@ impl<'v> FailingServices<'v> {
 pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, StateError> {
     let critical = view.critical_checks()?;
     let mut services = FailingServices::default();
-    let mut hosts: BTreeMap<String, Vec<&Check<'_>>> = BTreeMap::new();
+    let mut checks_by_host: BTreeMap<String, Vec<&Check<'_>>> = BTreeMap::new();
     let mut found = CatalogProblems { problems: Vec::new(), hosts_in_maintenance: BTreeSet::new() };
     for Row { value: check, .. } in &critical {
         if check.service_id.is_empty() {
-            hosts.entry(check.node.to_ascii_lowercase()).or_default().push(check);
+            checks_by_host.entry(check.node.to_ascii_lowercase()).or_default().push(check);
             continue;
         }
         let critical_since_ms = view.status_changed_ms(check)?;
@@ -99,36 +99,50 @@ pub(super) fn find(view: &View, members: &[Member]) -> Result<CatalogProblems, S
         services.add(check.service_name, check.service_id, failure);
         found.problems.extend(maintenance);
     }
-    for (name, checks) in hosts {
-        let maintenance = checks.iter().find(|check| is_maintenance(check));
-        let first = maintenance.unwrap_or(&checks[0]);
-        let host = first.node;
-        let critical_since_ms = view.status_changed_ms(first)?;
-        let on_host = view.services_of_node(host)?;
-        let is_member = members.iter().any(|member| member.name.eq_ignore_ascii_case(host));
-        let is_silent_member = is_member && checks.iter().any(|check| shows_absence(check));
-        let problem = if maintenance.is_some() {
-            found.hosts_in_maintenance.insert(name);
-            Some(maintenance_problem(first))
-        } else {
-            let own = checks.iter().copied().filter(|check| !is_member || !shows_absence(check));
-            host_problem(host, &own.collect::<Vec<_>>(), to_u64(on_host.len()))
-        };
-        let problem_id = if is_silent_member && maintenance.is_none() {
-            Some(member_problem_id(host))
-        } else {
-            problem.as_ref().map(|problem| problem.id.clone())
-        };
-        let failure = Failure { host, check: check_facts(first), problem_id, critical_since_ms };
-        for Row { value: service, .. } in &on_host {
-            services.add(service.name, service.id, failure.clone());
-        }
-        found.problems.extend(problem.map(|problem| Problem { since: critical_since_ms, ..problem }));
+    for checks in checks_by_host.values() {
+        add_failing_host(view, members, checks, &mut services, &mut found)?;
     }
     for service in services.0.values() {
         found.problems.extend(service_problem(service, view.instance_count(service.name)?));
     }
     Ok(found)
+}
+
+/// Adds the problem of the host with these critical checks to `found`, and a failure of each of its instances to `services`.
+fn add_failing_host<'v>(
+    view: &'v View,
+    members: &[Member],
+    checks: &[&Check<'v>],
+    services: &mut FailingServices<'v>,
+    found: &mut CatalogProblems,
+) -> Result<(), StateError> {
+    let maintenance = checks.iter().copied().find(|check| is_maintenance(check));
+    let cause = maintenance.unwrap_or(checks[0]);
+    let host = cause.node;
+    let critical_since_ms = view.status_changed_ms(cause)?;
+    let on_host = view.services_of_node(host)?;
+    if maintenance.is_some() {
+        found.hosts_in_maintenance.insert(host.to_ascii_lowercase());
+    }
+    let is_member = members.iter().any(|member| member.name.eq_ignore_ascii_case(host));
+    let is_member_silence = |check: &Check<'_>| is_member && shows_absence(check);
+    let problem = if maintenance.is_some() {
+        Some(maintenance_problem(cause))
+    } else {
+        let reported_here: Vec<_> = checks.iter().copied().filter(|check| !is_member_silence(check)).collect();
+        host_problem(host, &reported_here, to_u64(on_host.len()))
+    };
+    let problem_id = if maintenance.is_none() && checks.iter().any(|check| is_member_silence(check)) {
+        Some(member_problem_id(host))
+    } else {
+        problem.as_ref().map(|problem| problem.id.clone())
+    };
+    let failure = Failure { host, check: check_facts(cause), problem_id, critical_since_ms };
+    for Row { value: service, .. } in &on_host {
+        services.add(service.name, service.id, failure.clone());
+    }
+    found.problems.extend(problem.map(|problem| Problem { since: critical_since_ms, ..problem }));
+    Ok(())
 }
 
 /// Returns whether this critical check says that its host is silent, or is about to be.
@@ -156,6 +170,7 @@ fn maintenance_problem(check: &Check<'_>) -> Problem {
     }
 }
 
+/// Describes a host by its critical checks, of which one that shows its absence counts first. `services`: the number of its instances.
 fn host_problem(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Problem> {
     let silence = checks.iter().rfind(|check| shows_absence(check));
     let worst = match silence {
@@ -168,7 +183,7 @@ fn host_problem(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Prob
         None => format!("{name} fails its check {}", if worst.name.is_empty() { worst.id } else { worst.name }),
     };
     let reason = if silence.is_some() { ProblemReason::HostSilent } else { ProblemReason::HostCheckFailing };
-    // That of a silent host only repeats that it is silent.
+    // The output of a silent host only repeats that it is silent.
     let cause = if silence.is_some() { String::new() } else { cause_from_output(worst.output) };
     Some(Problem {
         name: name.to_owned(),
@@ -181,33 +196,20 @@ fn host_problem(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Prob
     })
 }
 
+/// Describes a service with `total` instances; `None`: some work, and the others are standbys, in maintenance, or on failing hosts.
 fn service_problem(service: &FailingService<'_>, total: u64) -> Option<Problem> {
     let name = service.name;
     let instances: Vec<_> = service.instances.values().filter_map(|failures| FailingInstance::of(failures)).collect();
     let is_down = to_u64(instances.len()) >= total;
     let standbys = instances.iter().filter(|instance| instance.state == InstanceState::Standby).count();
     let count = to_u64(instances.len() - if is_down { 0 } else { standbys });
-    let failing = || instances.iter().filter(|instance| instance.check_output().is_some());
-    // An instance that runs, or is starting, explains the state of its service better than one that waits for a lock.
-    let by_own_check = failing().filter(|instance| !instance.cause.check.is_of_host);
-    let first = match by_own_check.min_by_key(|instance| instance.state.is_passive()) {
-        Some(first) => first,
-        None if is_down => failing().next().or_else(|| instances.first())?,
-        None => return None,
-    };
-    let mut hosts = vec![first.cause.host.to_owned()];
-    for instance in &instances {
-        let host = instance.cause.host;
-        let is_named = instance.check_output().is_some() || is_down && instance.state != InstanceState::Standby;
-        if is_named && hosts.len() < HOSTS_PER_PROBLEM_MAX && !hosts.iter().any(|it| it.eq_ignore_ascii_case(host)) {
-            hosts.push(host.to_owned());
-        }
-    }
-    let output = first.check_output().unwrap_or_default();
+    let example = explaining_instance(&instances, is_down)?;
+    let hosts = named_hosts(example, &instances, is_down);
+    let output = example.check_output().unwrap_or_default();
     let explanation = Explanation {
         cause: cause_from_output(output),
-        explained_by: first.cause.problem_id.clone(),
-        step: journal_step(first.cause.host, output).unwrap_or_default(),
+        explained_by: example.cause.problem_id.clone(),
+        step: journal_step(example.cause.host, output).unwrap_or_default(),
         ..Explanation::default()
     };
     let severity = if is_down { Severity::Critical } else { Severity::Warning };
@@ -224,10 +226,39 @@ fn service_problem(service: &FailingService<'_>, total: u64) -> Option<Problem> 
         count,
         total,
         output: truncate_output(output),
-        since: first.critical_since_ms,
+        since: example.critical_since_ms,
         explanation,
         ..Problem::new(format!("service/{name}"), ProblemReason::ServiceFailing, severity, text)
     })
+}
+
+/// Returns the instance that explains the problem of its service: one that fails by a check of its own or, if the service is down, any.
+fn explaining_instance<'i, 'f, 'v>(
+    instances: &'i [FailingInstance<'f, 'v>],
+    is_down: bool,
+) -> Option<&'i FailingInstance<'f, 'v>> {
+    let mut failing = instances.iter().filter(|instance| instance.check_output().is_some());
+    let by_own_check = failing.clone().filter(|instance| !instance.cause.check.is_of_host);
+    // An instance that runs, or is starting, explains the state of its service better than one that waits for a lock.
+    match by_own_check.min_by_key(|instance| instance.state.is_passive()) {
+        Some(instance) => Some(instance),
+        None if is_down => failing.next().or_else(|| instances.first()),
+        None => None,
+    }
+}
+
+/// Returns the hosts that the problem of a service names, beginning with that of `example`.
+fn named_hosts(example: &FailingInstance<'_, '_>, instances: &[FailingInstance<'_, '_>], is_down: bool) -> Vec<String> {
+    let mut hosts = vec![example.cause.host.to_owned()];
+    for instance in instances {
+        let host = instance.cause.host;
+        let is_affected = instance.check_output().is_some() || (is_down && instance.state != InstanceState::Standby);
+        let is_listed = hosts.iter().any(|listed| listed.eq_ignore_ascii_case(host));
+        if is_affected && !is_listed && hosts.len() < HOSTS_PER_PROBLEM_MAX {
+            hosts.push(host.to_owned());
+        }
+    }
+    hosts
 }
 
 /// Returns the step that shows the journal of the unit that this output reports on, and of the service that it guards.

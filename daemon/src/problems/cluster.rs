@@ -133,12 +133,13 @@ pub(super) struct NowAndClusterAge {
     pub(super) cluster_age_ms: u64,
 }
 
+/// Returns at most one problem: the last backup is dated in the future, is too old or missing, or no backup was tested recently.
 pub(super) fn overdue_backups(reported: &LastBackupRuns, times: NowAndClusterAge) -> Vec<Problem> {
     let NowAndClusterAge { now_ms, cluster_age_ms } = times;
     let age_ms =
         |done: Option<BackupRun>| done.map_or(cluster_age_ms, |done| now_ms.saturating_sub(done.reported_at_ms));
     let found = |id: &str, reason, text| Problem::new(id.to_owned(), reason, Severity::Warning, text);
-    // Its age would hide for a long time that later backups are missing.
+    // The age of a backup that is dated in the future would hide for a long time that later backups are missing.
     if reported.saved.is_some_and(|done| done.reported_at_ms > now_ms + DAY_MS) {
         return vec![found(
             "backup",

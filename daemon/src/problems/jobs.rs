@@ -32,42 +32,71 @@ fn is_host_name(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
+/// What is wrong with the last run of a job.
+struct JobFailure {
+    /// Completes a sentence about the job, such as "was killed on n4".
+    event: String,
+    since: Option<u64>,
+    cause: &'static str,
+}
+
+/// Returns `None` if the job has succeeded or still runs, and is not overdue.
+fn failure_of(run: &JobRun, is_running: bool, now_ms: u64) -> Option<JobFailure> {
+    let JobRun { host, started, exit_code, next_due_by } = run;
+    let deadline_ms = next_due_by.as_deref().and_then(parse_rfc3339).map(|due_ms| due_ms + OVERDUE_GRACE_MS);
+    let overdue_since = deadline_ms.filter(|at_ms| *at_ms <= now_ms);
+    if is_running {
+        return overdue_since.map(|since| JobFailure {
+            event: format!("is still running on {host}, and has missed a period"),
+            since: Some(since),
+            cause: "all hosts wait for its lock; if it hangs, stop it there",
+        });
+    }
+    let started_ms = parse_rfc3339(started);
+    if started_ms.is_some_and(|started_ms| started_ms > now_ms + OVERDUE_GRACE_MS) {
+        return Some(JobFailure {
+            event: format!("has run on {host} with a clock that was ahead"),
+            since: None,
+            cause: "no host runs it before that time; correct the clock, and delete its key",
+        });
+    }
+    let cause = "its next run ends this problem, and so does deleting its key";
+    match exit_code {
+        Some(0) => {
+            overdue_since.map(|since| JobFailure { event: "has missed a period".to_owned(), since: Some(since), cause })
+        }
+        Some(code) => {
+            Some(JobFailure { event: format!("has failed on {host} with code {code}"), since: started_ms, cause })
+        }
+        None => Some(JobFailure {
+            event: format!("was killed on {host}"),
+            since: started_ms,
+            cause: "if its host is only cut off, it may still finish; otherwise its next run ends this problem, and so does \
+                    deleting its key",
+        }),
+    }
+}
+
+/// Returns the problem of the job with this key; `None`: it has none, or the entry is not the record of a job.
 fn problem_of(entry: &Entry<'_>, guard: &AclGuard, now_ms: u64) -> Option<Problem> {
     if entry.lock_index == 0 || entry.value.len() > RECORD_BYTES_MAX {
         return None;
     }
-    let JobRun { host, started, exit_code, next_due_by } = serde_json::from_slice(entry.value).ok()?;
+    let mut run: JobRun = serde_json::from_slice(entry.value).ok()?;
     // Any client that may write the key chooses this text.
-    let host = if is_host_name(&host) { host } else { "unknown".to_owned() };
-    let overdue_ms = next_due_by.as_deref().and_then(parse_rfc3339).map(|due_ms| due_ms + OVERDUE_GRACE_MS);
-    let overdue_ms = overdue_ms.filter(|at_ms| *at_ms <= now_ms);
-    let is_running = entry.session.is_some();
-    let is_in_future = parse_rfc3339(&started).is_some_and(|started_ms| started_ms > now_ms + OVERDUE_GRACE_MS);
-    let (event, since) = match exit_code {
-        _ if is_in_future && !is_running => (format!("has run on {host} with a clock that was ahead"), None),
-        _ if is_running => (format!("is still running on {host}, and has missed a period"), Some(overdue_ms?)),
-        Some(0) => ("has missed a period".to_owned(), Some(overdue_ms?)),
-        Some(code) => (format!("has failed on {host} with code {code}"), parse_rfc3339(&started)),
-        None => (format!("was killed on {host}"), parse_rfc3339(&started)),
-    };
+    if !is_host_name(&run.host) {
+        run.host = "unknown".to_owned();
+    }
+    let JobFailure { event, since, cause } = failure_of(&run, entry.session.is_some(), now_ms)?;
     let (id, text) = if guard.may_see_key(entry.key) {
         let key = escape_single_line(entry.key);
         (format!("{ID_PREFIX}{key}"), format!("the job {key} {event}"))
     } else {
         (format!("{HIDDEN_ID_PREFIX}{}", entry.create_index.get()), format!("a job {event}"))
     };
-    let cause = if is_running {
-        "all hosts wait for its lock; if it hangs, stop it there"
-    } else if is_in_future {
-        "no host runs it before that time; correct the clock, and delete its key"
-    } else if exit_code.is_none() {
-        "if its host is only cut off, it may still finish; otherwise its next run ends this problem, and so does deleting its key"
-    } else {
-        "its next run ends this problem, and so does deleting its key"
-    };
     Some(Problem {
-        hosts: vec![host.clone()],
-        name: host,
+        hosts: vec![run.host.clone()],
+        name: run.host,
         since,
         explanation: Explanation { cause: cause.to_owned(), ..Explanation::default() },
         ..Problem::new(id, ProblemReason::JobFailed, Severity::Warning, text)

@@ -79,7 +79,7 @@ pub(crate) fn visible_problems(
     facts: &ProblemInputs,
     reported: &LastBackupRuns,
 ) -> Result<Problems, StateError> {
-    let ProblemInputs { status, datacenter, now_ms, .. } = facts;
+    let ProblemInputs { status, now_ms, .. } = facts;
     let mut found = all_problems(view, guard, facts, reported)?;
     let is_operator = guard.require(Resource::Operator, b"", Level::Read).is_ok();
     if !is_operator {
@@ -93,11 +93,32 @@ pub(crate) fn visible_problems(
     let Summary { headline, mut problems, planned_maintenance } = Summary::from_problems(found, &gaps, *now_ms);
     let count = to_u64(problems.len());
     problems.truncate(facts.problems_max);
+    let cluster = cluster_summary(view, facts, reported, is_operator)?;
+    let MissingInformation { hidden_by_acl, unavailable } = gaps;
+    Ok(Problems {
+        headline,
+        count,
+        problems,
+        planned: planned_maintenance,
+        hidden: hidden_by_acl,
+        unknown: unavailable,
+        cluster,
+        changes: Vec::new(),
+    })
+}
+
+/// Describes the cluster. Only operators see its id, its leader, its backups and its links.
+fn cluster_summary(
+    view: &View,
+    facts: &ProblemInputs,
+    reported: &LastBackupRuns,
+    is_operator: bool,
+) -> Result<ClusterSummary, StateError> {
     let is_working = |member: &&Member| member.state == Some(MemberState::Alive);
-    let status = &without_replaced_servers(status, view)?;
+    let status = &without_replaced_servers(&facts.status, view)?;
     let mut cluster = ClusterSummary {
         id: None,
-        name: datacenter.clone(),
+        name: facts.datacenter.clone(),
         members: to_u64(status.members.len()),
         working: to_u64(status.members.iter().filter(is_working).count()),
         may_fail: u64::from(status.failure_tolerance),
@@ -114,17 +135,7 @@ pub(crate) fn visible_problems(
         cluster.last_backup_test = reported.verified.map(|run| run.reported_at_ms);
         cluster.links.clone_from(&facts.links);
     }
-    let MissingInformation { hidden_by_acl, unavailable } = gaps;
-    Ok(Problems {
-        headline,
-        count,
-        problems,
-        planned: planned_maintenance,
-        hidden: hidden_by_acl,
-        unknown: unavailable,
-        cluster,
-        changes: Vec::new(),
-    })
+    Ok(cluster)
 }
 
 /// Returns the problems that an operator sees, the worst first.
@@ -145,6 +156,8 @@ pub(crate) fn visible_in_metrics(problem: &Problem, guard: &AclGuard) -> Option<
     Some(visible)
 }
 
+/// Collects the problems of all kinds. The order matters where a step receives `found`, because it replaces or explains earlier problems.
+///
 /// `guard` only hides the names of keys, queries and objects of access control, for which the permission of operators is not enough.
 fn all_problems(
     view: &View,
@@ -155,8 +168,9 @@ fn all_problems(
     let ProblemInputs { status, cert_expiries, now_ms, .. } = facts;
     let mut catalog = catalog::find(view, &status.members)?;
     let turn = reboot::current_turn(view)?;
-    let planned = turn.as_ref().filter(|turn| !turn.is_overdue(*now_ms));
-    catalog.hosts_in_maintenance.extend(planned.map(|turn| turn.host.name.to_ascii_lowercase()));
+    // A host that reboots within its time counts as in maintenance.
+    let timely_turn = turn.as_ref().filter(|turn| !turn.is_overdue(*now_ms));
+    catalog.hosts_in_maintenance.extend(timely_turn.map(|turn| turn.host.name.to_ascii_lowercase()));
     let times = NowAndClusterAge { now_ms: *now_ms, cluster_age_ms: view.last_command_times()?.cluster_ms };
     let (notifications, _) = view.kv_get(NOTIFICATIONS_KEY.as_bytes())?;
     let mut found = catalog.problems;
@@ -207,7 +221,7 @@ fn without_replaced_servers(status: &ClusterStatus, view: &View) -> Result<Clust
 /// Returns the part of a problem that a client may see without the permission to read everything about the cluster.
 fn redacted(mut problem: Problem, guard: &AclGuard) -> Option<Problem> {
     if problem.reason == Some(ProblemReason::RebootOverdue) {
-        // It names services.
+        // The cause names services.
         problem.explanation.cause.clear();
     }
     if problem.reason == Some(ProblemReason::LinkDown) {
@@ -230,11 +244,13 @@ fn redacted(mut problem: Problem, guard: &AclGuard) -> Option<Problem> {
         }
         ProblemKind::Host | ProblemKind::Member => guard.may_see_node(&problem.name).then_some(problem),
         ProblemKind::Maintenance => {
+            // The name is that of the host or, for the maintenance of an instance, that of its service.
             let is_shown = problem.hosts.iter().all(|host| {
                 guard.may_see_node(host) && (*host == problem.name || guard.may_see_service(&problem.name))
             });
             is_shown.then_some(problem)
         }
+        // A service that the client may not see, or a kind that is only for operators.
         ProblemKind::Service
         | ProblemKind::Quorum
         | ProblemKind::Backup

@@ -28,9 +28,10 @@ pub(super) fn add_turn(
     let id = format!("reboot/{host}");
     let is_effect = |problem: &Problem| is_caused_by_absence(problem, host);
     if !turn.is_overdue(now_ms) {
-        let is_down =
-            |problem: &Problem| problem.kind == ProblemKind::Service && problem.severity == Severity::Critical;
-        let count = to_u64(found.extract_if(.., |problem| is_effect(problem)).filter(is_down).count());
+        let replaced: Vec<Problem> = found.extract_if(.., |problem| is_effect(problem)).collect();
+        let is_service_down =
+            |problem: &&Problem| problem.kind == ProblemKind::Service && problem.severity == Severity::Critical;
+        let count = to_u64(replaced.iter().filter(is_service_down).count());
         let text = match count {
             0 => format!("{host} is rebooting"),
             1 => format!("{host} is rebooting, which interrupts 1 service"),

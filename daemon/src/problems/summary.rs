@@ -37,6 +37,20 @@ struct ProblemImpact {
 }
 
 impl ProblemImpact {
+    /// Adds an explained problem.
+    fn record(&mut self, effect: &Problem) {
+        self.count += 1;
+        // The worst severity is the least one.
+        self.worst_severity = Some(self.worst_severity.unwrap_or(effect.severity).min(effect.severity));
+        if effect.kind == ProblemKind::Service && effect.severity == Severity::Critical {
+            self.down_services.push(effect.name.clone());
+        } else if effect.reason == Some(ProblemReason::MemberDown) {
+            self.unreachable_members.push(effect.name.clone());
+        } else {
+            self.other_descriptions.push(describe(effect));
+        }
+    }
+
     /// Returns a phrase for each kind of explained problem.
     fn describe(self) -> Vec<String> {
         let down = (!self.down_services.is_empty()).then(|| services_down_text(&self.down_services));
@@ -72,30 +86,19 @@ impl Summary {
 /// Connects each problem with its cause, and completes its words. A cause is as severe as the worst problem that it explains.
 fn link_causes(problems: &mut [Problem]) {
     let ids: BTreeSet<String> = problems.iter().map(|problem| problem.id.clone()).collect();
-    let mut effects: BTreeMap<String, ProblemImpact> = BTreeMap::new();
+    let mut impacts_by_cause: BTreeMap<String, ProblemImpact> = BTreeMap::new();
     for problem in problems.iter_mut() {
-        // The client may not see the cause, or the cause has ended a moment ago.
+        // Drops the link to a missing cause: the client may not see it, or it has ended a moment ago.
         problem.explanation.explained_by = problem.explanation.explained_by.take().filter(|id| ids.contains(id));
-        let Some(cause) = &problem.explanation.explained_by else { continue };
-        let known = effects.entry(cause.clone()).or_default();
-        known.count += 1;
-        // The worst severity is the least one.
-        known.worst_severity = Some(known.worst_severity.unwrap_or(problem.severity).min(problem.severity));
-        match problem.kind {
-            ProblemKind::Service if problem.severity == Severity::Critical => {
-                known.down_services.push(problem.name.clone())
-            }
-            _ if problem.reason == Some(ProblemReason::MemberDown) => {
-                known.unreachable_members.push(problem.name.clone())
-            }
-            _ => known.other_descriptions.push(describe(problem)),
+        if let Some(cause) = &problem.explanation.explained_by {
+            impacts_by_cause.entry(cause.clone()).or_default().record(problem);
         }
     }
     for problem in problems {
-        let effects = effects.remove(&problem.id).unwrap_or_default();
-        problem.explanation.explains = effects.count;
-        problem.severity = problem.severity.min(effects.worst_severity.unwrap_or(problem.severity));
-        problem.explanation.title = title(problem, &effects.describe());
+        let impact = impacts_by_cause.remove(&problem.id).unwrap_or_default();
+        problem.explanation.explains = impact.count;
+        problem.severity = problem.severity.min(impact.worst_severity.unwrap_or(problem.severity));
+        problem.explanation.title = title(problem, &impact.describe());
         if let Some(reason) = problem.reason {
             // The finder of a problem may know a more exact step.
             if problem.explanation.step.command.is_empty() {
@@ -173,18 +176,18 @@ fn headline(problems: &[Problem], planned: &[Problem], gaps: &MissingInformation
     let Some(first) = causes.first() else { return no_problem_headline(planned, gaps) };
     let is_down = |problem: &&&Problem| problem.kind == ProblemKind::Service && problem.severity == Severity::Critical;
     let down: Vec<String> = causes.iter().filter(is_down).map(|problem| problem.name.clone()).collect();
-    let (text, reported) = if is_down(&first) && down.len() > 1 {
+    let (text, named_count) = if is_down(&first) && down.len() > 1 {
         (services_down_text(&down), down.len())
     } else {
         (first.explanation.title.clone(), 1)
     };
-    // Any other first word may be a name, which keeps its spelling.
+    // Capitalizes only these two words, because any other first word may be a name, which keeps its spelling.
     let text = match text.split_once(' ') {
         Some(("the", rest)) => format!("The {rest}"),
         Some(("no", rest)) => format!("No {rest}"),
         _ => text,
     };
-    match to_u64(causes.len() - reported) {
+    match to_u64(causes.len() - named_count) {
         0 => text,
         1 => format!("{text}, and 1 more problem"),
         more => format!("{text}, and {more} more problems"),

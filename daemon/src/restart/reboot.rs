@@ -140,6 +140,7 @@ fn plan_turn(
         return Ok((assessment, None));
     }
     let turn = match turn_of(lock, name) {
+        // The host has the turn from an earlier boot.
         Some(held) if held.host != host && is_automatic => {
             let obstacle = Some(format!("{name} has not recovered from its previous reboot"));
             return Ok((RebootAssessment { obstacle, ..assessment }, None));
@@ -215,7 +216,7 @@ pub async fn end_wait(consensus: &Consensus, host: &str) -> Result<bool, Restart
     update_wait(consensus, host, |_, _| Ok(None)).await
 }
 
-/// Returns whether the record has changed.
+/// Replaces the stored wait of a host with the result of `next`; `None`: it does not wait. Returns whether the record has changed.
 async fn update_wait(
     consensus: &Consensus,
     host: &str,

@@ -88,7 +88,8 @@ fn running_job(view: &View, host: &str) -> Result<Option<String>, StateError> {
 }
 
 impl RebootImpact {
-    /// `is_automatic`: whether the timer asks.
+    /// Reports one obstacle, in this order: a maintenance (only if the timer asks, which is `is_automatic`), the first obstacle of a
+    /// service with all services that have the same one, or a running job.
     pub fn of_host(view: &View, host: &str, is_automatic: bool) -> Result<RebootImpact, StateError> {
         // The holder of the reboot lock is an obstacle for all other hosts, whatever their services.
         let stop = Stop { host, is_automatic, rebooting_host: None };

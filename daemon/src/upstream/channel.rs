@@ -72,7 +72,8 @@ impl ServerChannel {
                 on_silence();
             }
         });
-        // A server that starts or stops may close the connection after the handshake, which would leave the outcome of a write unknown.
+        // Tests the channel with a harmless request. A server that starts or stops may close the connection after the handshake, which
+        // would leave the outcome of a write unknown.
         timeout(limit, requests.send_request(leader_address_request())).await?.map_err(io::Error::other)?;
         Ok(ServerChannel {
             server: dialer.server,

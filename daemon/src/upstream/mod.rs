@@ -338,9 +338,9 @@ impl Upstream {
             Err(error) => return Some(Err(error)),
         };
         let moved = Notify::new();
-        let silent = connection.stream.clone().send_heartbeats(&mut request, || {
+        let until_silent = connection.stream.clone().send_heartbeats(&mut request, || {
             self.record_leader_contact();
-            // Not before a confirmation: if the former server hangs, its connections have to be closed.
+            // A switch of servers ends the poll only after a confirmation: if the former server hangs, its connections have to be closed.
             if self.state().servers.current() != Some(&server) {
                 moved.notify_one();
             }
@@ -353,8 +353,8 @@ impl Upstream {
         };
         let reply = tokio::select! {
             biased;
-            // After a pause of this host, the response may be old.
-            silence = silent => match silence {
+            // Silence is checked first, because the response may be old after a pause of this host.
+            silence = until_silent => match silence {
                 SilenceCause::ServerUnresponsive => None,
                 SilenceCause::LocalHostPaused => {
                     self.switch_after_host_pause(&server);
@@ -397,17 +397,19 @@ impl Upstream {
         self.send_with_retries(request, true)
     }
 
+    /// Retries as [`Upstream::send`] describes. `is_limited`: whether the request needs a slot of the channel.
     async fn send_with_retries(
         &self,
         mut request: Request<Body>,
         is_limited: bool,
     ) -> Result<Response<Incoming>, UpstreamError> {
-        let mut again = clone_if_idempotent(&request);
+        let mut spare_copy = clone_if_idempotent(&request);
         for _ in 0..SEND_ATTEMPTS_MAX {
             let channel = self.channel().await?;
-            let _counted = if is_limited { Some(channel.acquire_slot(self.is_for_blocking_queries)?) } else { None };
-            // A server that is cut off would hold the request for `raft.hold`. Blocking queries follow this host by themselves.
-            let may_follow = again.is_some() && !self.is_for_blocking_queries;
+            let _slot = if is_limited { Some(channel.acquire_slot(self.is_for_blocking_queries)?) } else { None };
+            // A repeatable request is abandoned when this host switches servers, because a server that is cut off would hold it for
+            // `raft.hold`. Blocking queries follow this host by themselves.
+            let may_follow = spare_copy.is_some() && !self.is_for_blocking_queries;
             let sent = if may_follow {
                 let moved = self.server_switch_token();
                 moved.run_until_cancelled(channel.send(request)).await.unwrap_or(Err(SendFailure::StreamReset))
@@ -426,12 +428,13 @@ impl Upstream {
                     *request
                 }
                 Err(SendFailure::LostAfterSend) => {
-                    if self.state().discard_channel(&channel) && !self.is_for_blocking_queries {
+                    let is_first_to_notice = self.state().discard_channel(&channel);
+                    if is_first_to_notice && !self.is_for_blocking_queries {
                         self.switch_away_from(&channel.server);
                     }
-                    again.take().ok_or(UpstreamError::LostAfterSend)?
+                    spare_copy.take().ok_or(UpstreamError::LostAfterSend)?
                 }
-                Err(SendFailure::StreamReset) => again.take().ok_or(UpstreamError::LostAfterSend)?,
+                Err(SendFailure::StreamReset) => spare_copy.take().ok_or(UpstreamError::LostAfterSend)?,
             };
         }
         Err(UpstreamError::NoServer { why: "the servers close the connections of this host".to_owned() })
@@ -447,13 +450,14 @@ impl Upstream {
                     return Ok(Arc::clone(channel));
                 }
                 let attempt = state.connect_attempt.clone().unwrap_or_else(|| self.spawn_connect_attempt());
-                // A host that stops waits for its tasks, so the attempt has to end with its request.
+                // Requests share the attempt, unless the host is stopping: it waits for its tasks, so the attempt has to end with its
+                // request.
                 state.connect_attempt = if self.shared.tasks.is_closed() { None } else { Some(attempt.clone()) };
                 (attempt, state.servers.all())
             };
-            let round = servers.iter().map(|_| CONNECT_TIMEOUT).sum::<Duration>() + RETRY_DELAY;
-            let why = match timeout(self.server_wait_timeout.saturating_sub(began.elapsed()).max(round), attempt).await
-            {
+            let time_for_all_servers = servers.iter().map(|_| CONNECT_TIMEOUT).sum::<Duration>() + RETRY_DELAY;
+            let limit = self.server_wait_timeout.saturating_sub(began.elapsed()).max(time_for_all_servers);
+            let why = match timeout(limit, attempt).await {
                 Ok(Ok(channel)) => return Ok(channel),
                 Ok(Err(why)) => why,
                 Err(_elapsed) => format!("no connection within {} s", began.elapsed().as_secs()),
@@ -471,7 +475,7 @@ impl Upstream {
         AbortOnDropHandle::new(task).map(|ended| ended.map_err(|stopped| stopped.to_string())?).boxed().shared()
     }
 
-    /// Tries each server once, beginning with the one in use.
+    /// Opens a channel. Tries each server once, beginning with the one in use. The error describes the last failure.
     async fn try_servers(self) -> Result<Arc<ServerChannel>, String> {
         let mut why = "no server is known".to_owned();
         let mut outdated_server = None;

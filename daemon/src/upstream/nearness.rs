@@ -33,12 +33,13 @@ impl Upstream {
         state.switch_away_from(server);
     }
 
-    /// Measures at intervals how long each server takes to accept a connection, and uses the near ones first.
+    /// Measures at intervals how long each server takes to accept a connection, and uses the near ones first. It measures again
+    /// after a switch of servers, and sooner than usual, with a backoff, while a server that it would rather use is unavailable.
     pub async fn prefer_near_servers(self) {
         let mut backoff = 1;
         loop {
             let servers = self.state().servers.all();
-            let mut checks = CHECKS_PER_MEASUREMENT_MAX;
+            let mut checks_until_measurement = CHECKS_PER_MEASUREMENT_MAX;
             if servers.len() > 1 {
                 let times = join_all(servers.into_iter().map(|server| self.measure_connect_time(server))).await;
                 let mut state = self.state();
@@ -48,14 +49,14 @@ impl Upstream {
                 let awaits_better =
                     times.iter().any(|(server, time)| time.is_none() && state.servers.outranks_current(server));
                 if awaits_better {
-                    checks = backoff;
+                    checks_until_measurement = backoff;
                     backoff = CHECKS_PER_MEASUREMENT_MAX.min(backoff * 2);
                 } else {
                     backoff = 1;
                 }
             }
             let used = self.current_server();
-            for _ in 0..checks {
+            for _ in 0..checks_until_measurement {
                 sleep(SERVER_CHECK_INTERVAL.mul_f64(rand::random_range(0.5..1.5))).await;
                 if self.current_server() != used {
                     break;

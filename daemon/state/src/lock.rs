@@ -98,6 +98,8 @@ pub(crate) fn acquire_or_release(
     if lock.acquire { acquire(w, index, lock) } else { release(w, index, lock) }
 }
 
+/// Locks a key for a session, and writes the value. The holder may acquire it again, which keeps the lock index, and writes nothing if the
+/// content is the same.
 fn acquire(
     w: &mut Writes<'_>,
     index: Index,
@@ -112,19 +114,20 @@ fn acquire(
     if holder.is_some_and(|holder| holder != session) {
         return Ok(Err(LockRefusal::HeldByOther));
     }
+    let is_held_by_session = holder.is_some();
     if let Some((head, old_value)) = old
-        && holder.is_some()
+        && is_held_by_session
         && head.flags == flags
         && old_value == value
     {
         return Ok(Ok(head));
     }
     let old = old.map(|(head, _)| head);
-    if holder.is_none() && is_in_lock_delay(w, key)? {
+    if !is_held_by_session && is_in_lock_delay(w, key)? {
         return Ok(Err(LockRefusal::InLockDelay));
     }
     let lock_index = match old {
-        Some(head) if holder.is_some() => head.lock_index,
+        Some(head) if is_held_by_session => head.lock_index,
         _ => next_lock_index(w, key, old.map_or(0, |head| head.lock_index))?,
     };
     let before = old.unwrap_or_else(|| EntryHead::new(index, flags));

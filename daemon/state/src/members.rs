@@ -111,7 +111,8 @@ impl Proposal for AdmitMember<'_> {
 }
 
 impl<'a> LogCommand<'a> for AdmitMember<'a> {
-    /// The table contains every granted id, and no command deletes from it.
+    /// Grants the requested id if it was never used, and otherwise one above all granted ids and above `index`. The table contains every
+    /// granted id, and no command deletes from it.
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
         let AdmitMember { requested_id, name } = *self;
         let node_id = if requested_id != 0 && w.tables.at(MEMBERS).get(&w.txn, &requested_id.to_be_bytes())?.is_none() {

@@ -44,6 +44,7 @@ impl View {
         let raised_lock_index = next.get().to_le_bytes();
         let floor = lock::with_raised_floor(self.store.tables.at(SM).get(&self.txn, sm::LOCK_INDEX_FLOOR_KEY)?, next)?;
         let floor = Record { table: SM.number, key: sm::LOCK_INDEX_FLOOR_KEY, value: &floor };
+        // The raised floor is inserted at its place in the order of the records, and replaces the stored one if there is one.
         let mut is_floor_written = false;
         self.each_record(|record| {
             let position = (record.table, record.key);

@@ -72,7 +72,7 @@ pub(crate) fn decode_modify_index(record: &[u8]) -> Result<Index, DecodeError> {
     Ok(Index::new(u64::from_le_bytes(from.array("modify index")?)))
 }
 
-/// Writes a row.
+/// Writes a row, unless it has these fields already. A changed row keeps its create index.
 pub(crate) fn put(
     w: &mut Writes<'_>,
     index: Index,
@@ -81,22 +81,22 @@ pub(crate) fn put(
     value: &impl Encode,
 ) -> Result<PutEffect, StateError> {
     let fields = encoded(value);
-    let now = index.get().to_le_bytes();
+    let modify_index = index.get().to_le_bytes();
     let old = w.tables.at(table).get(&w.txn, key)?;
-    let (create_index, put) = match old {
+    let (create_index, effect) = match old {
         Some(record) if record.get(HEAD_BYTES..) == Some(fields.as_slice()) => return Ok(PutEffect::Unchanged),
         Some(record) => {
             let mut from = Reader::new(record);
-            let mut created = || {
+            let mut read_create_index = || {
                 from.expect_version("row version", RECORD_VERSION)?;
                 from.array("create index")
             };
-            (created().map_err(|e| table.damaged(e))?, PutEffect::Changed)
+            (read_create_index().map_err(|e| table.damaged(e))?, PutEffect::Changed)
         }
-        None => (now, PutEffect::Created),
+        None => (modify_index, PutEffect::Created),
     };
-    w.put(table, key, &[&[RECORD_VERSION], &create_index, &now, &fields])?;
-    Ok(put)
+    w.put(table, key, &[&[RECORD_VERSION], &create_index, &modify_index, &fields])?;
+    Ok(effect)
 }
 
 /// Returns the row with this key.

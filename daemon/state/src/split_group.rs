@@ -41,24 +41,27 @@ pub fn divide_group(command: &[u8]) -> Option<Vec<GroupPart>> {
         return None;
     }
     let Ok(Command::Group(members)) = Command::decode(command) else { return None };
-    let mut used: BTreeMap<ChangeScope, LastEntryByRow<'_>> = BTreeMap::new();
-    let mut entries: BTreeMap<(Option<ChangeScope>, usize), Vec<usize>> = BTreeMap::new();
+    let mut last_entries_by_scope: BTreeMap<ChangeScope, LastEntryByRow<'_>> = BTreeMap::new();
+    // An entry is identified by the scope of its commands, and by its number among the entries of that scope.
+    let mut positions_by_entry: BTreeMap<(Option<ChangeScope>, usize), Vec<usize>> = BTreeMap::new();
     for (position, member) in members.iter().enumerate() {
         let entry = match Command::decode(member).ok()?.changed_rows()? {
+            // The command gets an entry of its own.
             ChangedRows::Unknown => (None, position),
-            ChangedRows::Known(extent, rows) => {
-                let used = used.entry(extent).or_default();
-                let next = rows.iter().filter_map(|row| used.get(row).copied()).max().unwrap_or(0);
-                used.extend(rows.into_iter().map(|row| (row, next + 1)));
-                (Some(extent), next)
+            // The command joins the first entry after all those that change one of its rows.
+            ChangedRows::Known(scope, rows) => {
+                let last_entries = last_entries_by_scope.entry(scope).or_default();
+                let number = rows.iter().filter_map(|row| last_entries.get(row).copied()).max().unwrap_or(0);
+                last_entries.extend(rows.into_iter().map(|row| (row, number + 1)));
+                (Some(scope), number)
             }
         };
-        entries.entry(entry).or_default().push(position);
+        positions_by_entry.entry(entry).or_default().push(position);
     }
-    if entries.len() < 2 {
+    if positions_by_entry.len() < 2 {
         return None;
     }
-    Some(entries.into_values().map(|positions| encode_part(&members, positions)).collect())
+    Some(positions_by_entry.into_values().map(|positions| encode_part(&members, positions)).collect())
 }
 
 /// Returns the log entry for the members at these positions.

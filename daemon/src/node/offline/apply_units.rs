@@ -66,9 +66,11 @@ fn is_generated(name: &str, text: &str) -> bool {
     std::fs::read_to_string(Path::new(GENERATOR_DIR).join(name)).is_ok_and(|present| present == text)
 }
 
+/// Reloads systemd if the drop-ins are outdated, closes the unwanted sockets, and opens the missing ones. Does nothing if the daemon runs.
 fn apply(generated: &GeneratedUnits) -> io::Result<()> {
-    // A start of a service that runs already also starts the units that it wants.
-    if systemctl(&["show", "--property=MainPID", "--value", "konsul.service"])?.trim() != "0" {
+    // This also runs at a start of the service that finds it running, because systemd then starts the units that the service wants.
+    let is_daemon_running = systemctl(&["show", "--property=MainPID", "--value", "konsul.service"])?.trim() != "0";
+    if is_daemon_running {
         return Ok(());
     }
     let needs_reload = generated.drop_ins.iter().any(|(name, text)| !is_generated(name, text));
@@ -76,7 +78,7 @@ fn apply(generated: &GeneratedUnits) -> io::Result<()> {
         systemctl(&["daemon-reload"])?;
     }
     let sockets = SOCKET_NAMES.into_iter().map(SocketUnit::query).collect::<io::Result<Vec<_>>>()?;
-    // All are closed first, because an address may move to another unit.
+    // All unwanted addresses are closed before any is opened, because an address may move to another unit.
     let mut has_changed = needs_reload;
     let mut to_open = Vec::new();
     for mut socket in sockets.into_iter().filter(|socket| socket.is_loaded) {
@@ -87,7 +89,7 @@ fn apply(generated: &GeneratedUnits) -> io::Result<()> {
         }
     }
     let mut has_failed = false;
-    // Without a change, systemd has just tried to start the inactive ones.
+    // Inactive sockets are skipped if nothing has changed, because systemd has just tried to start them.
     for socket in to_open.iter().filter(|socket| socket.is_active || has_changed) {
         if let Err(error) = socket.open_missing() {
             telemetry::print_before_logging(&chain(&error));

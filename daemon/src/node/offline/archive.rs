@@ -93,7 +93,8 @@ fn replay_failure(error: &ReplayError) -> CommandError {
     CommandError { exit_code, message: chain(error) }
 }
 
-/// Creates an archive of an earlier state. `present`: the last entry that the cluster has applied by now.
+/// Creates an archive of an earlier state: restores the archive at `path` into a scratch state, replays the log in `segments` on it, and
+/// writes the result to `out`. `present`: the last entry that the cluster has applied by now.
 fn replay(
     path: &Path,
     segments: &Path,
@@ -110,6 +111,7 @@ fn replay(
     let restored = base.test_restore(scratch, u64::MAX).map_err(|error| archive_failure(path, &error))?;
     backup::replay(&restored, &mut log, point).map_err(|error| replay_failure(&error))?;
     let write_failure = |error| command_failure(format!("write {}", out.display()), &error);
+    // The content is written to an unlinked temporary file first, and then copied behind the header.
     let content_path = out.with_extension("content");
     let content = create_new_file(&content_path).map_err(write_failure)?;
     fs::remove_file(&content_path).map_err(write_failure)?;

@@ -81,7 +81,8 @@ fn log_position(id: Option<LogId>) -> LogPosition {
     LogPosition { term: id.map_or(0, |id| id.committed_leader_id().term), index: id.map_or(0, |id| id.index) }
 }
 
-/// Recovers the cluster. `last` is the last log entry at the time of planning: if it has changed, the node ran in between.
+/// Makes this node the only voter of a new epoch, after checking that its data matches the plan and saving a copy of it. `last` is the last
+/// log entry at the time of planning: if it has changed, the node ran in between.
 fn recover(config: &Config, node_id: u64, last: LogPosition) -> CommandResult<RecoverResponse> {
     let dir = &config.storage.data_dir;
     switch_to_dir_owner(dir, Some(&config.storage.state_dir))?;
@@ -123,10 +124,10 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> CommandResult<Re
     let backup = copy_data_dir(dir, recovery_count(epoch))?;
     let stored = recovery.store_file(dir).and_then(|()| storage::clear_recovery_exclusion(dir));
     stored.map_err(|error| CommandError::failed(format!("{}; nothing was changed", chain(&error))))?;
-    let entry =
-        force_single_voter(config, Identity { epoch, is_founder: false, ..identity.clone() }, info).map_err(|why| {
-            CommandError::failed(format!("{why}; a copy of the previous data is in {}", backup.display()))
-        })?;
+    let new_identity = Identity { epoch, is_founder: false, ..identity.clone() };
+    let entry = force_single_voter(config, new_identity, info).map_err(|why| {
+        CommandError::failed(format!("{why}; a copy of the previous data is in {}", backup.display()))
+    })?;
     Ok(RecoverResponse {
         name: identity.name,
         node_id,

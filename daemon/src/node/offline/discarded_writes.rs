@@ -27,15 +27,15 @@ const LIST_FILE_PREFIX: &str = "discarded-writes";
 /// Bytes of the log that are read at once.
 const LOG_READ_BYTES_MAX: usize = 4 << 20;
 
-/// Writes the file, if there are such writes. `left`: the data of this node. `joined`: its new identity. A failure does not keep the node
-/// from joining, because its data is kept.
+/// Writes a file with the writes after the fork point of the two logs, if there are any. `old_data`: the data of this node. `joined`: its
+/// new identity. A failure does not keep the node from joining, because its data is kept.
 pub(super) fn save_list(
     config: &Config,
-    left: &OfflineNodeSummary,
+    old_data: &OfflineNodeSummary,
     joined: &Identity,
     reported: ReportedRetainedEntry,
 ) -> DiscardedWrites {
-    let Some(before) = &left.identity else { return incomplete_summary("its log cannot be read".to_owned()) };
+    let Some(before) = &old_data.identity else { return incomplete_summary("its log cannot be read".to_owned()) };
     let dir = &config.storage.data_dir;
     // This node may give up a take-over of its own, of which the cluster knows nothing.
     let retained_entry = match QuorumLossRecovery::load_file(dir) {
@@ -46,12 +46,13 @@ pub(super) fn save_list(
     };
     let fork = match find_fork_point(before, joined, retained_entry) {
         Ok(None) if has_list_file(dir) => return summary_citing_earlier_run(dir),
-        Ok(Some(fork)) if left.last.is_some_and(|last| is_after_fork_point(last, fork)) => fork,
+        Ok(Some(fork)) if old_data.last.is_some_and(|last| is_after_fork_point(last, fork)) => fork,
+        // The logs do not part, or this one ends at the fork point.
         Ok(_) => return DiscardedWrites::default(),
         Err(why) => return incomplete_summary(why.to_owned()),
     };
     let index_after = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
-    let indexes = index_after(left.last_purged)..index_after(left.last);
+    let indexes = index_after(old_data.last_purged)..index_after(old_data.last);
     let incomplete = (indexes.start > fork.index + 1)
         .then(|| format!("its log begins at index {}, and earlier writes are only in its snapshot", indexes.start));
     let path = dir.join(format!("{LIST_FILE_PREFIX}-e{}.jsonl", before.epoch));

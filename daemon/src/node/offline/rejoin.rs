@@ -42,7 +42,8 @@ fn read_member_token() -> CommandResult<Token> {
     Ok(token)
 }
 
-/// Reads the token from standard input. If this is interrupted, running it again completes it.
+/// Has this node admitted with the token on standard input, lists the writes that it discards, and lets the next start set its data aside
+/// and join. If this is interrupted, running it again completes it.
 pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<RejoinResponse> {
     let token = read_member_token()?;
     let config = config.for_joined_node();
@@ -58,20 +59,21 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<R
              member of the cluster that this host is to join",
         ));
     }
-    // The leader connects to this port before it admits the node. Possibly only root can open it.
-    let port = TcpListener::bind(peer_listen);
+    // The leader connects to this port before it admits the node. Possibly only root can open it. A failure is reported after the checks
+    // of the data.
+    let bind_result = TcpListener::bind(peer_listen);
     switch_to_dir_owner(dir, Some(&config.storage.state_dir))?;
     // After an earlier attempt, the data may be set aside already.
-    let is_joining = storage::member_identity(dir).is_none() && matches!(rejoin::load_token(dir), Ok(Some(_)));
-    // Also shows that the node does not run.
-    let left = if is_joining { None } else { Some(inspect_node(dir)?) };
-    if !allow_lost_writes && left.as_ref().is_some_and(|left| is_only_voter(left, dir)) {
+    let is_data_set_aside = storage::member_identity(dir).is_none() && matches!(rejoin::load_token(dir), Ok(Some(_)));
+    // The inspection fails while the node runs.
+    let old_data = if is_data_set_aside { None } else { Some(inspect_node(dir)?) };
+    if !allow_lost_writes && old_data.as_ref().is_some_and(|data| is_only_voter(data, dir)) {
         return Err(CommandError::refused(
             "this node is the only voter of its cluster, so it may have the only copy of acknowledged writes: start it, \
              and let the other hosts join it (override: --allow-lost-writes)",
         ));
     }
-    let _port = port.map_err(|error| {
+    let _port = bind_result.map_err(|error| {
         CommandError::refused(format!(
             "listen on {peer_listen}: {error}; run `systemctl stop konsul.service 'konsul-*.socket'` first"
         ))
@@ -79,9 +81,9 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> CommandResult<R
     let required_cluster =
         if allow_lost_writes { None } else { storage::member_identity(dir).map(|identity| identity.cluster_id) };
     let me = NewNodeConfig { peer_listen, data_dir: admitted_key_dir(dir), ..me };
-    let entry = request_admission_to(required_cluster, &config, &me, &token)?;
-    let discarded = match &left {
-        Some(left) => discarded_writes::save_list(&config, left, &entry.identity, entry.last_retained_entry),
+    let membership = request_admission_to(required_cluster, &config, &me, &token)?;
+    let discarded = match &old_data {
+        Some(data) => discarded_writes::save_list(&config, data, &membership.identity, membership.last_retained_entry),
         None => discarded_writes::summary_citing_earlier_run(dir),
     };
     prepare_next_start(dir, &token).map_err(|error| CommandError::failed(chain(&error)))?;

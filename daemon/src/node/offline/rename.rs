@@ -102,7 +102,7 @@ fn reissue_certificate(
     let record = CaRecord::decode(record).map_err(|e| chain(&e))?;
     let keys = sealing_keys(&config.storage.data_dir, config.cluster.sealing_key_file.as_deref());
     let keys = keys.map_err(|e| chain(&e))?;
-    let Some(key) = keys.find(record.active().sealing_key_id) else {
+    let Some(sealing_key) = keys.find(record.active().sealing_key_id) else {
         return Err(
             "this node has no sealing key, which is needed to issue a certificate for the new name: start it, stop \
              it after some seconds, and try again"
@@ -110,13 +110,13 @@ fn reissue_certificate(
         );
     };
     let cluster_id = identity.cluster_id;
-    let ca = Ca::unseal(cluster_id, record.active(), key).map_err(|e| chain(&e))?;
+    let ca = Ca::unseal(cluster_id, record.active(), sealing_key).map_err(|e| chain(&e))?;
     let (key, csr) = ca::new_csr().map_err(|e| chain(&e))?;
     let member = MemberId { cluster_id, node_id: identity.node_id };
-    let term =
+    let validity =
         IssueTimeAndLifetime { now_ms: Clock::start().wall().as_millis(), lifetime: config.cluster.certificate_life };
     let certificate =
-        ca.issue(&csr, &Subject { member, name: identity.name.clone(), extra_host_names: Vec::new() }, term);
+        ca.issue(&csr, &Subject { member, name: identity.name.clone(), extra_host_names: Vec::new() }, validity);
     let certificate = certificate.map_err(|e| chain(&e))?;
     Ok(TlsCredentials { chain: vec![certificate], key: key.into(), ..before })
 }

@@ -37,6 +37,8 @@ enum InstallError {
     WriteRestoredState(#[from] io::Error),
 }
 
+/// Creates a node in the empty data directory from the archive at `path`. The node is built as a draft, which is published only when it is
+/// complete.
 pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRestoreResponse> {
     let data_dir = &config.storage.data_dir;
     require_no_node(data_dir)?;
@@ -52,7 +54,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> CommandResult<OfflineRest
     durable::create_dir_all(data_dir)
         .map_err(|error| command_failure(format!("make {}", data_dir.display()), &error))?;
     let draft = DraftNode::begin(data_dir).map_err(|error| CommandError::refused(chain(&error)))?;
-    // An earlier restore may have been interrupted when its draft was complete.
+    // Checked again, because an earlier restore may have been interrupted when its draft was complete.
     require_no_node(data_dir)?;
     let restored = archive.test_restore(data_dir, u64::MAX).map_err(|error| archive_failure(path, &error))?;
     let header = &archive.header;

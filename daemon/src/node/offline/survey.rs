@@ -30,7 +30,7 @@ const SEALING_CREDENTIAL_PATHS: [&str; 3] = [
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Reads the members from standard input.
+/// Reads the members from standard input, asks each other one whether it runs, and reports what this node lacks for a recovery.
 pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey> {
     let members: Vec<ArchivedMember> = serde_json::from_reader(io::stdin())
         .map_err(|error| CommandError::failed(format!("read the members: {error}")))?;
@@ -40,7 +40,7 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
     let config = if has_cluster_cert { config.for_joined_node() } else { config };
     let runtime = network_runtime()?;
     let _entered = runtime.enter();
-    // Possibly only root can read these files.
+    // Possibly only root can read these files. An error of the transport counts only if there are members to ask.
     let transport = build::peer_transport(&config, true).and_then(|transport| require_certificate(transport, &dir));
     let lacks_sealing_key = has_cluster_cert && !has_sealing_key(&config)?;
     drop(switch_to_dir_owner(&dir, None));
@@ -49,7 +49,7 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
         let why = format!("{dir} does not belong to a member of a cluster; nothing was changed. Run this on a server");
         return Err(CommandError::precondition(why));
     };
-    // In the new epoch, the request would stop the former members.
+    // After a recovery that has not been started yet, the excluded members are asked, in the old epoch: the new one would stop them.
     let (members, asking_epoch) = match recovery_awaiting_start(&dir, &members, epoch) {
         Some(QuorumLossRecovery { last_retained_entry, excluded_members, .. }) => {
             (excluded_members.into_iter().map(as_member).collect(), last_retained_entry.ended_epoch)
@@ -59,12 +59,12 @@ pub(super) fn survey_members(config: Config) -> CommandResult<PreRecoverySurvey>
     let local = LocalIdentity { cluster_id: Some(cluster_id), node_id, name, epoch: asking_epoch };
     let others = members.into_iter().filter(|member| member.id != node_id).collect();
     let pool = transport.map(|transport| Pool::new(transport, local, PeerMetrics::default(), runtime.handle()));
-    let members = runtime.block_on(ask(others, pool))?;
+    let surveyed = runtime.block_on(ask(others, pool))?;
     let cluster_id = uuid::Uuid::from_bytes(cluster_id).to_string();
     let missing_bytes =
         safety_copy::missing_disk_bytes(&dir).map_err(|error| command_failure("measure the log", &error))?;
     let data_dir = dir.display().to_string();
-    Ok(PreRecoverySurvey { data_dir, cluster_id, node_id, epoch, lacks_sealing_key, missing_bytes, members })
+    Ok(PreRecoverySurvey { data_dir, cluster_id, node_id, epoch, lacks_sealing_key, missing_bytes, members: surveyed })
 }
 
 /// Refuses a restore in the place of a member while a majority of the other voters runs. They would connect to the restored node, learn its

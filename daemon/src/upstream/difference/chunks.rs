@@ -113,9 +113,10 @@ impl ChunkPool {
     /// than finding and hashing them.
     pub(super) fn split(&self, mut bytes: &[u8], similar: Option<&ChunkedBody>) -> ChunkedBody {
         let positions = similar.map(ChunkedBody::positions).unwrap_or_default();
-        // The last chunk ends with its body, which need not be at a boundary.
+        // The last chunk of `similar` is not reused, because it ends with its body, which need not be at a boundary.
         let known = similar.and_then(|body| body.chunks.split_last()).map_or(&[][..], |(_last, others)| others);
         let mut chunks = Vec::new();
+        // The position in `known` of the chunk that probably comes next.
         let mut expected = 0;
         while !bytes.is_empty() {
             let chunk = match known.get(expected).filter(|chunk| bytes.starts_with(&chunk.bytes)) {
@@ -125,6 +126,7 @@ impl ChunkPool {
                 }
                 None => {
                     let chunk = self.chunk(&bytes[..first_chunk_length(bytes)]);
+                    // If `similar` has this chunk elsewhere, the comparison continues after it.
                     expected = positions.get(&chunk.digest).map_or(expected, |position| position + 1);
                     chunk
                 }

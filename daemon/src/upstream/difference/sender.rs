@@ -94,19 +94,20 @@ impl DifferenceSender {
         let mut history = lock(&history);
         let base = offer.base.and_then(|base| history.find(&base));
         let SharedDigest(digest) = digest;
-        let body = match digest.get().and_then(|digest| history.find(digest)) {
+        let chunked = match digest.get().and_then(|digest| history.find(digest)) {
             Some(known) => known,
+            // The first receiver of this body splits it, and records it for the others.
             None => {
-                let body = Arc::new(pool.split(body, history.newest.as_deref()));
-                digest.get_or_init(|| body.digest);
-                history.push(Arc::clone(&body), budget);
-                body
+                let new = Arc::new(pool.split(body, history.newest.as_deref()));
+                digest.get_or_init(|| new.digest);
+                history.push(Arc::clone(&new), budget);
+                new
             }
         };
-        let difference = history.difference(base.as_deref(), &body, pool, budget);
+        let difference = history.difference(base.as_deref(), &chunked, pool, budget);
         drop(history);
         self.histories.evict_to(budget);
-        self.metrics.count(base.is_some(), body.length.saturating_sub(difference.len()));
+        self.metrics.count(base.is_some(), chunked.length.saturating_sub(difference.len()));
         difference
     }
 
@@ -140,6 +141,7 @@ impl History {
         }
     }
 
+    /// Returns the difference from `base` to `body`. Differences to the body that was sent last are cached, as far as the budget allows.
     fn difference(
         &mut self,
         base: Option<&ChunkedBody>,

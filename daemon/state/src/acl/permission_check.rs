@@ -43,6 +43,7 @@ fields!(PermissionBasis { token, mode, is_local_admin_only, needs_list_level, ro
 pub(crate) type AclRowKey<'a> = (TableId, &'a [u8]);
 
 impl PermissionBasis {
+    /// Reads the settings, and adds the `replaced` row, the token, its roles, and the policies of the token and the roles.
     pub(super) fn read(
         tables: &Tables,
         txn: &RoTxn<'_>,

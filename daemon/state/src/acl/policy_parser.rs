@@ -123,6 +123,7 @@ impl Parser<'_> {
         Ok(Field { name, value, line })
     }
 
+    /// Parses a string, an object, a number or bare word, or a list.
     fn value(&mut self, depth: usize) -> Result<Value, String> {
         if self.peek() == Some(b'"') {
             return self.string().map(Value::Text);

@@ -149,10 +149,12 @@ impl Rule {
         for field in parse(text)? {
             let word = field.name.to_ascii_lowercase();
             let (name, is_prefix) = word.strip_suffix("_prefix").map_or((word.as_str(), false), |name| (name, true));
-            let known =
+            // Only resources with names have a `_prefix` form.
+            let keyword =
                 RESOURCE_KEYWORDS.iter().find(|(known, _, has_names)| *known == name && (*has_names || !is_prefix));
-            match known {
+            match keyword {
                 Some((_, resource, true)) => parse_named_rules(*resource, is_prefix, &field, &field.value, &mut rules)?,
+                // A resource without names has a single rule.
                 Some((_, resource, false)) => {
                     if rules.iter().any(|rule| rule.resource == *resource) {
                         return Err(format!("line {}: {} appears twice; remove one of them", field.line, field.name));

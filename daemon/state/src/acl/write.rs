@@ -210,7 +210,7 @@ fn put_policy(w: &mut Writes<'_>, index: Index, policy: &AclPolicy<'_>) -> Resul
     Ok(outcome)
 }
 
-/// Stores a policy or a role.
+/// Stores a policy or a role in the table of `limit`, and its name in the table `by_name`.
 fn put_policy_or_role(
     w: &mut Writes<'_>,
     index: Index,
@@ -228,8 +228,8 @@ fn put_policy_or_role(
         return Ok(Outcome::Refused(format!("{name:?} is already in use")));
     }
     let stale: Vec<Vec<u8>> = former_names(w, by_name, id, name)?;
-    for name in stale {
-        w.delete(by_name, &name)?;
+    for former_name in stale {
+        w.delete(by_name, &former_name)?;
     }
     let put = rows::put(w, index, limit.table(), &id, row)?;
     w.put(by_name, name.as_bytes(), &[&id])?;
@@ -269,7 +269,8 @@ fn put_token(w: &mut Writes<'_>, index: Index, token: &AclToken<'_>) -> Result<O
     if let Some(why) = too_large_reason("the token", token) {
         return Ok(Outcome::Refused(why));
     }
-    // An administrator must be able to create the token with which the others are deleted, and a restore must accept that token.
+    // The limit exempts administrators, who must be able to create the token with which the others are deleted, and restores, which must
+    // accept that token.
     let is_limited = w.history.is_author_ordinary_client() || version::current(w)? < VERSION_OF_CLIENT_ISOLATION;
     if is_limited && let Some(why) = RowLimit::Tokens.refusal_unless_stored(w, &token.accessor)? {
         return Ok(Outcome::Refused(why));
@@ -277,20 +278,21 @@ fn put_token(w: &mut Writes<'_>, index: Index, token: &AclToken<'_>) -> Result<O
     if !token.auth_method.is_empty() && w.tables.at(ACL_METHODS).get(&w.txn, token.auth_method.as_bytes())?.is_none() {
         return Ok(Outcome::Refused(format!("the auth method {:?} no longer exists", token.auth_method)));
     }
-    let before = token_secret_hash(w, &token.accessor)?;
+    let old_secret = token_secret_hash(w, &token.accessor)?;
     if let Some(owner) = w.tables.at(ACL_SECRETS).get(&w.txn, &token.secret_hash)?
         && owner != token.accessor
     {
         return Ok(Outcome::Refused("Invalid Token: SecretID is already in use".to_owned()));
     }
-    if let Some(before) = before.filter(|before| *before != token.secret_hash) {
-        w.delete(ACL_SECRETS, &before)?;
+    if let Some(replaced) = old_secret.filter(|old| *old != token.secret_hash) {
+        w.delete(ACL_SECRETS, &replaced)?;
     }
     let put = rows::put(w, index, ACL_TOKENS, &token.accessor, token)?;
     w.put(ACL_SECRETS, &token.secret_hash, &[&token.accessor])?;
     if put != PutEffect::Unchanged {
-        // Other new tokens have no clients yet. Clients without a token may already be active when the anonymous token is created.
-        record_acl_change(w, index, put == PutEffect::Changed || token.accessor == ANONYMOUS_ACCESSOR);
+        // A new token revokes nothing, except the anonymous one: clients without a token may already be active when it is created.
+        let may_revoke = put == PutEffect::Changed || token.accessor == ANONYMOUS_ACCESSOR;
+        record_acl_change(w, index, may_revoke);
     }
     Ok(Outcome::Written(true))
 }

@@ -8,9 +8,10 @@ use crate::schema::{CHECKS, CHECKS_BY_SERVICE, SERVICES};
 use crate::writes::Writes;
 use crate::{Index, StateError, session};
 
-/// Writes a check of an existing host. The error text gives the reason for a refusal.
+/// Writes a check of an existing host, with the name and the tags of its service. If the check has changed, this also updates the index by
+/// service and, if it is critical, ends its sessions. The error text gives the reason for a refusal.
 pub(crate) fn put(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result<Result<(), String>, StateError> {
-    let service = if check.service_id.is_empty() {
+    let service_record = if check.service_id.is_empty() {
         None
     } else {
         let Some(record) = w.tables.at(SERVICES).get(&w.txn, &rows::key(&[check.node, check.service_id]))? else {
@@ -18,7 +19,8 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result
         };
         Some(record.to_vec())
     };
-    let service = service.as_deref().map(rows::decode::<Service<'_>>).transpose().map_err(|e| SERVICES.damaged(e))?;
+    let service =
+        service_record.as_deref().map(rows::decode::<Service<'_>>).transpose().map_err(|e| SERVICES.damaged(e))?;
     let check = match &service {
         Some(service) => {
             Check { service_name: service.value.name, service_tags: service.value.tags.clone(), ..check.clone() }
@@ -26,21 +28,23 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result
         None => Check { service_name: "", service_tags: None, ..check.clone() },
     };
     let key = rows::key(&[check.node, check.id]);
-    let old = w.tables.at(CHECKS).get(&w.txn, &key)?.map(<[u8]>::to_vec);
+    let old_record = w.tables.at(CHECKS).get(&w.txn, &key)?.map(<[u8]>::to_vec);
     if rows::put(w, index, CHECKS, &key, &check)? == PutEffect::Unchanged {
         return Ok(Ok(()));
     }
-    let old = old.as_deref().map(rows::decode::<Check<'_>>).transpose().map_err(|e| CHECKS.damaged(e))?;
-    let moved = old.as_ref().filter(|old| !old.value.service_id.eq_ignore_ascii_case(check.service_id));
-    let keeps_status = moved.is_none() && old.as_ref().is_some_and(|old| old.value.status == check.status);
-    // Before cluster version 4, every change writes this row, as the older version does, which members of both have to count alike.
+    let old = old_record.as_deref().map(rows::decode::<Check<'_>>).transpose().map_err(|e| CHECKS.damaged(e))?;
+    let under_other_service = old.as_ref().filter(|old| !old.value.service_id.eq_ignore_ascii_case(check.service_id));
+    let keeps_status =
+        under_other_service.is_none() && old.as_ref().is_some_and(|old| old.value.status == check.status);
+    // The index row holds the time of the last change of status. Before cluster version 4, which turns the history on, every change writes
+    // it, as the older version does, because members of both have to count the writes alike.
     if !w.history.is_on || !keeps_status {
         let time = w.times.wall_ms.to_le_bytes();
         // Members of older versions write no times, and all members must have the same records.
         let time: &[&[u8]] = if w.history.is_on { &[&time] } else { &[] };
         w.put(CHECKS_BY_SERVICE, &rows::key(&[check.node, check.service_id, check.id]), time)?;
     }
-    if let Some(Row { value: old, .. }) = moved {
+    if let Some(Row { value: old, .. }) = under_other_service {
         w.delete(CHECKS_BY_SERVICE, &rows::key(&[check.node, old.service_id, check.id]))?;
         record_check_change(w, index, old)?;
     }

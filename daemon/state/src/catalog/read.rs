@@ -129,24 +129,25 @@ impl View {
     pub fn instances_up_to(&self, name: &str, instances_max: usize) -> Result<Option<Vec<Instance<'_>>>, StateError> {
         let prefix = rows::prefix(&[name]);
         let mut instances = Vec::new();
-        let mut host: Option<(&[u8], Row<Node<'_>>)> = None;
+        // The instances of a host are adjacent, so its row is decoded once.
+        let mut last_host: Option<(&[u8], Row<Node<'_>>)> = None;
         for record in self.store.tables.at(SERVICES_BY_NAME).scan_prefix(&self.txn, &prefix)? {
             if instances.len() == instances_max {
                 return Ok(None);
             }
-            let place = &record?.0[prefix.len()..];
-            let node_key = place.split(|byte| *byte == 0).next().unwrap_or_default();
+            let service_key = &record?.0[prefix.len()..];
+            let node_key = service_key.split(|byte| *byte == 0).next().unwrap_or_default();
             let gone = || SERVICES_BY_NAME.damaged(DecodeError::Invalid { what: "instance" });
-            let node = match &host {
+            let node = match &last_host {
                 Some((key, node)) if *key == node_key => node.clone(),
                 _ => {
                     let record = self.store.tables.at(NODES).get(&self.txn, node_key)?.ok_or_else(gone)?;
                     let node = rows::decode::<Node<'_>>(record).map_err(|e| NODES.damaged(e))?;
-                    host = Some((node_key, node.clone()));
+                    last_host = Some((node_key, node.clone()));
                     node
                 }
             };
-            let record = self.store.tables.at(SERVICES).get(&self.txn, place)?.ok_or_else(gone)?;
+            let record = self.store.tables.at(SERVICES).get(&self.txn, service_key)?.ok_or_else(gone)?;
             instances.push(Instance { node, service: rows::decode(record).map_err(|e| SERVICES.damaged(e))? });
         }
         Ok(Some(instances))

@@ -81,6 +81,7 @@ pub(crate) fn capacity_refusal(w: &Writes<'_>, registration: &Registration<'_>) 
     Ok(None)
 }
 
+/// Validates a registration, then writes its host, its service and its checks.
 pub(super) fn register(
     w: &mut Writes<'_>,
     index: Index,
@@ -94,20 +95,21 @@ pub(super) fn register(
     }
     let Registration { node, skip_node_update, service, checks, replace_checks } = registration;
     // The checks are validated before anything is written.
-    let known = |id: &str| {
-        let own = service.as_ref().is_some_and(|service| service.id.eq_ignore_ascii_case(id));
-        Ok::<_, StateError>(own || w.tables.at(SERVICES).get(&w.txn, &rows::key(&[node.name, id]))?.is_some())
+    let is_service_known = |id: &str| {
+        let is_in_registration = service.as_ref().is_some_and(|service| service.id.eq_ignore_ascii_case(id));
+        Ok::<_, StateError>(
+            is_in_registration || w.tables.at(SERVICES).get(&w.txn, &rows::key(&[node.name, id]))?.is_some(),
+        )
     };
     for check in checks {
-        if !check.service_id.is_empty() && !known(check.service_id)? {
+        if !check.service_id.is_empty() && !is_service_known(check.service_id)? {
             let why = format!("failed inserting check: Missing service registration on node {:?}", node.name);
             return Ok(Outcome::Refused(why));
         }
     }
-    let is_there = w.tables.at(NODES).get(&w.txn, &rows::key(&[node.name]))?.is_some();
-    if !(*skip_node_update && is_there)
-        && let Err(why) = put_node(w, index, node)?
-    {
+    let node_exists = w.tables.at(NODES).get(&w.txn, &rows::key(&[node.name]))?.is_some();
+    let keeps_node = *skip_node_update && node_exists;
+    if !keeps_node && let Err(why) = put_node(w, index, node)? {
         return Ok(Outcome::Refused(why));
     }
     if let Some(service) = service {

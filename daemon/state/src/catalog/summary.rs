@@ -72,9 +72,9 @@ impl View {
                 summary.name = service.name;
                 summary.is_checked |= is_checked(node.name, service.id);
                 summary.tags.extend(service.tags.unwrap_or_default());
-                let found = status(node.name, service.id).max(status(node.name, ""));
-                for (known, count) in CheckStatus::ALL.into_iter().zip(&mut summary.instances_by_status) {
-                    *count += u64::from(known == found);
+                let instance_status = status(node.name, service.id).max(status(node.name, ""));
+                for (counted_status, count) in CheckStatus::ALL.into_iter().zip(&mut summary.instances_by_status) {
+                    *count += u64::from(counted_status == instance_status);
                 }
             }
         }

@@ -187,6 +187,8 @@ impl Proposal for UseJoinToken<'_> {
 }
 
 impl<'a> LogCommand<'a> for UseJoinToken<'a> {
+    /// Decides whether the token admits the node, and writes the decision to the audit. If it does, an agent is added to the agents, and a
+    /// token with limited uses records this one.
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
         let UseJoinToken { id, now_ms, name, spki_hash, node_address } = *self;
         if let Some(why) = invalid_text_reason([name, node_address]) {
@@ -220,6 +222,7 @@ impl<'a> LogCommand<'a> for UseJoinToken<'a> {
             outcome: &outcome,
         };
         audit::append(w, index, &[event])?;
+        // A refusal, which includes an unknown token, changes nothing else.
         let Ok(role) = checked else { return Ok(Outcome::JoinTokenUsed(checked)) };
         let Some(mut token) = token else { return Ok(Outcome::JoinTokenUsed(checked)) };
         if role == JoinRole::Agent {
@@ -261,6 +264,7 @@ fn put(w: &mut Writes<'_>, token: &JoinToken) -> Result<(), StateError> {
     w.tables.at(JOIN_TOKENS).put(&mut w.txn, &token.id, &token.encode())
 }
 
+/// Stores a token, unless a repeated request has done so. It first deletes the expired tokens and, at the limit, all unusable ones.
 fn create(w: &mut Writes<'_>, index: Index, token: &JoinToken) -> Result<Outcome, StateError> {
     if let Some(old) = get(w, &token.id)? {
         if old.public_key == token.public_key {

@@ -65,6 +65,7 @@ impl<'t> DryRun<'t> {
             KvWrite::Set { key, value, flags } | KvWrite::Cas { key, value, flags, .. } => {
                 if self.condition_keys.contains(key) {
                     let after = match self.find(key)? {
+                        // A write of the same content keeps the indexes.
                         Some((head, old)) if head.flags == flags && old == value => head,
                         old => {
                             head_after_write(old.map(|(head, _)| head), &EntryContent { key, value, flags }, self.index)

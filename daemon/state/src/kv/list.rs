@@ -149,12 +149,13 @@ impl View {
     ) -> Result<ControlFlow<()>, StateError> {
         let table: Table = self.store.tables.at(KV);
         let first = if prefix.is_empty() { Bound::Unbounded } else { Bound::Included(prefix.to_vec()) };
-        let mut from = match after {
+        let mut next_start = match after {
             None => Some(first),
             Some(key) => next_distinct_bound(key, prefix.len(), separator),
         };
         let mut last: Option<&[u8]> = None;
-        while let Some(start) = from.take() {
+        // One scan reads to the end, unless many records in a row have the same cut key. A new scan then starts behind that key.
+        while let Some(start) = next_start.take() {
             let mut repeats = 0;
             for record in table.scan_prefix_from(&self.txn, prefix, start.as_ref().map(Vec::as_slice))? {
                 let key = cut_after_separator(record?.0, prefix.len(), separator);
@@ -168,7 +169,7 @@ impl View {
                 }
                 repeats += 1;
                 if repeats == DUPLICATES_BEFORE_SEEK {
-                    from = next_distinct_bound(key, prefix.len(), separator);
+                    next_start = next_distinct_bound(key, prefix.len(), separator);
                     break;
                 }
             }
@@ -199,7 +200,7 @@ impl ListIndexScan {
         ListIndexScan { prefix: prefix.into(), stage: ScanStage::Entries(None), newest_index: None, entry_count: 0 }
     }
 
-    /// Reads up to `records_max` more records. Returns the index when all records are read.
+    /// Reads up to `records_max` more records: first the entries, then the tombstones. Returns the index when all records are read.
     pub fn step(&mut self, view: &View, records_max: usize) -> Result<Option<Index>, StateError> {
         let tables = &view.store.tables;
         let txn = &view.txn;

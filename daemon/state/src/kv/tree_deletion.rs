@@ -50,7 +50,7 @@ impl View {
         if keys.len() <= keys_max {
             return Ok(None);
         }
-        let Some(rest) = keys.pop() else { return Ok(None) };
+        let Some(first_kept) = keys.pop() else { return Ok(None) };
         let mut parts: Vec<DeletionTarget> = Vec::new();
         let mut bytes: usize = 0;
         for key in keys {
@@ -59,11 +59,12 @@ impl View {
             {
                 continue;
             }
-            // `key[..=shared]` ends with the first byte that differs from `rest`, so all keys that start with it are ordered before `rest`.
-            let shared = key.iter().zip(rest).take_while(|(of_key, of_rest)| of_key == of_rest).count();
+            // `key[..=shared]` ends with the first byte that differs from `first_kept`, so all keys that start with it are ordered before
+            // `first_kept`, and can be deleted as one tree.
+            let shared = key.iter().zip(first_kept).take_while(|(of_key, of_kept)| of_key == of_kept).count();
             let part = match key.get(..=shared) {
                 Some(tree) => DeletionTarget::Tree(tree.to_vec()),
-                // `rest` starts with `key`, so only the key itself can be deleted.
+                // `first_kept` starts with `key`, so only the key itself can be deleted.
                 None => DeletionTarget::Key(key.to_vec()),
             };
             bytes += key.len();

@@ -204,6 +204,7 @@ fn set(
     let is_new = old.is_none();
     let head = head_after_write(old.map(|old| old.head), &set, index);
     let change = history::effect_of_write(w, index, old.as_ref())?;
+    // The checksum of the old record is passed on, which saves a second lookup.
     let replaced = old.map(|old| Checksum::of_record(w.tables.at(KV).id.number, key, old.record)).unwrap_or_default();
     w.replace(KV, key, replaced, &[head.encode(&change.stamp).bytes(), &change.stamp, value])?;
     history::record_change(w, index, key, change.previous, ChangeKind::Changed)?;
@@ -241,6 +242,7 @@ const LISTED_DELETED_KEYS_MAX: usize = 1_000;
 /// Deletes a tree and writes one tombstone for it. A list under a longer prefix is then empty and has the index of the table. A list
 /// under a shorter prefix contains the tombstone.
 fn delete_tree(w: &mut Writes<'_>, index: Index, prefix: &[u8]) -> Result<WriteEffect, StateError> {
+    // Watchers are notified of each key of a small tree, and only of the prefix of a large one.
     let keys_before = w.changes.keys.len();
     for record in w.tables.at(KV).scan_prefix(&w.txn, prefix)?.take(LISTED_DELETED_KEYS_MAX + 1) {
         let (key, _) = record?;

@@ -250,6 +250,7 @@ impl<'a> LogCommand<'a> for Restore<'a> {
                 }
                 Ok(Outcome::Restored { entries: 0 })
             }
+            // Nothing is swept while a restore is in progress.
             Restore::Sweep if active.is_some() => Ok(Outcome::Restored { entries: 0 }),
             Restore::Sweep => Ok(Outcome::Restored { entries: switch::sweep(w)? }),
         }

@@ -62,13 +62,14 @@ fn apply_op(
                        request";
             return Ok(Err(why.to_owned()));
         }
+        // The other operations are checked and applied as in a transaction of keys alone.
         _ => {}
     }
-    let what = {
+    let failure = {
         let relevant = op.condition_key().into_iter();
         op_failure_reason(&mut DryRun::new(w.tables, &w.txn, index, relevant), op)?
     };
-    if let Some(what) = what {
+    if let Some(what) = failure {
         return Ok(Err(what));
     }
     apply_write(w, index, op, Some(results))?;
@@ -117,6 +118,7 @@ pub(super) fn not_found_reason(
     Ok((!is_there).then(|| format!("{} doesn't exist", describe_row(&op.row))))
 }
 
+/// Sets or deletes a host, a service or a check. The error gives the reason for a failure.
 fn apply_catalog_op(
     w: &mut Writes<'_>,
     index: Index,
@@ -130,15 +132,15 @@ fn apply_catalog_op(
         return Ok(Err("Must provide service name with ID".to_owned()));
     }
     let (table, key) = table_and_key(row);
-    let current = match w.tables.at(table).get(&w.txn, &key)? {
+    let current_index = match w.tables.at(table).get(&w.txn, &key)? {
         Some(record) => modify_index(record).map_err(|e| table.damaged(e))?,
         None => 0,
     };
     match verb {
-        CatalogVerb::Cas(expected) if current != *expected => {
+        CatalogVerb::Cas(expected) if current_index != *expected => {
             return Ok(Err(format!("failed to set {}, index is stale", describe_row(row))));
         }
-        CatalogVerb::DeleteCas(expected) if current != *expected || current == 0 => {
+        CatalogVerb::DeleteCas(expected) if current_index != *expected || current_index == 0 => {
             return Ok(Err(format!("failed to delete {}, index is stale", describe_row(row))));
         }
         CatalogVerb::Delete | CatalogVerb::DeleteCas(_) => {
@@ -147,19 +149,20 @@ fn apply_catalog_op(
                 CatalogRow::Service { node, service } => remove_service(w, index, node, service.id)?,
                 CatalogRow::Check(check) => remove_check(w, index, check.node, check.id)?,
             };
-            return Ok(Ok(()));
         }
-        CatalogVerb::Set | CatalogVerb::Cas(_) | CatalogVerb::Get => {}
-    }
-    if let Err(why) = put_catalog_row(w, index, row)? {
-        return Ok(Err(why));
-    }
-    if let Some(record) = w.tables.at(table).get(&w.txn, &key)? {
-        results.add_row(row, record);
+        CatalogVerb::Set | CatalogVerb::Cas(_) | CatalogVerb::Get => {
+            if let Err(why) = put_catalog_row(w, index, row)? {
+                return Ok(Err(why));
+            }
+            if let Some(record) = w.tables.at(table).get(&w.txn, &key)? {
+                results.add_row(row, record);
+            }
+        }
     }
     Ok(Ok(()))
 }
 
+/// Validates a row by the rules of a registration that has only this row, and writes it. The error gives the reason for a refusal.
 fn put_catalog_row(w: &mut Writes<'_>, index: Index, row: &CatalogRow<'_>) -> Result<Result<(), String>, StateError> {
     let mut registration = Registration::default();
     match row {

@@ -55,6 +55,7 @@ pub(crate) fn adds_data(ops: &[TxnOp<'_>]) -> bool {
 }
 
 impl<'a> LogCommand<'a> for Vec<TxnOp<'a>> {
+    /// Applies all operations or none. A transaction of keys alone checks its conditions in a dry run; any other is undone if it fails.
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
         if let Some(why) = self.iter().find_map(TxnOp::invalid_reason) {
             return Ok(Outcome::Refused(why));
@@ -67,6 +68,7 @@ impl<'a> LogCommand<'a> for Vec<TxnOp<'a>> {
             return Ok(Outcome::Txn(Err(failures)));
         }
         let Some(bytes_max) = w.result_bytes_max else {
+            // No caller waits for results.
             for op in self {
                 apply_write(w, index, op, None)?;
             }

@@ -37,13 +37,14 @@ impl<'a> LogCommand<'a> for ForgetHistory<'a> {
         if let Some(why) = self.update_exclusion(w)? {
             return Ok(Outcome::Refused(why));
         }
-        let mut keys = match (self.keeps_future_history, self.is_tree) {
-            (Some(true), _) => Vec::new(),
-            (Some(false) | None, false) => vec![self.path.to_vec()],
-            (Some(false) | None, true) => {
-                let kept = w.tables.at(KV_HISTORY).scan_prefix(&w.txn, self.path)?.take(KEYS_PER_COMMAND_MAX + 1);
-                kept.map(|record| record.map(|(key, _)| key.to_vec())).collect::<Result<Vec<_>, _>>()?
-            }
+        let resumes_history = self.keeps_future_history == Some(true);
+        let mut keys = if resumes_history {
+            Vec::new()
+        } else if self.is_tree {
+            let kept = w.tables.at(KV_HISTORY).scan_prefix(&w.txn, self.path)?.take(KEYS_PER_COMMAND_MAX + 1);
+            kept.map(|record| record.map(|(key, _)| key.to_vec())).collect::<Result<Vec<_>, _>>()?
+        } else {
+            vec![self.path.to_vec()]
         };
         let has_more = keys.len() > KEYS_PER_COMMAND_MAX;
         keys.truncate(KEYS_PER_COMMAND_MAX);

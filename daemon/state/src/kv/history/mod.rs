@@ -66,7 +66,8 @@ pub(super) enum PreviousKeyState {
     JustCreatedAtIndex(u64),
 }
 
-/// Returns the effect of a write. `old` is the record of the key before it.
+/// Returns the effect of a write. `old` is the record of the key before it. The previous state is kept unless the write continues a recent
+/// change by the same author, or the limits of the history do not allow it.
 pub(super) fn effect_of_write(
     w: &Writes<'_>,
     index: Index,
@@ -132,6 +133,7 @@ pub(super) fn record_change(
         PreviousKeyState::NotRecorded => Ok(()),
         PreviousKeyState::KeyAbsent => add_change(w, index, key, ChangeKind::Created, &[]),
         PreviousKeyState::Value(record) => add_change(w, index, key, kind, &record),
+        // The author deletes a key that it has just created, which cancels the kept creation.
         PreviousKeyState::JustCreatedAtIndex(created) => {
             w.indexes.set(KV_CHANGES, index.get());
             let row = row_key(created, key);
@@ -151,6 +153,7 @@ pub(super) fn record_tree_deletion(w: &mut Writes<'_>, index: Index, prefix: &[u
     if !w.history.is_on || tree_retention_refusal(w, prefix)?.is_some() {
         return Ok(());
     }
+    // The values are copied in chunks, because a scan has to end before the next write.
     let mut after: Option<Vec<u8>> = None;
     loop {
         let mut chunk = Vec::new();
@@ -257,12 +260,12 @@ fn recent_same_author_stamp<'t>(w: &Writes<'_>, old: &RecordParts<'t>) -> Result
 fn add_change(w: &mut Writes<'_>, index: Index, key: &[u8], kind: ChangeKind, old: &[u8]) -> Result<(), StateError> {
     let row = row_key(index.get(), key);
     w.indexes.set(KV_CHANGES, index.get());
-    let kept = change_kind_of_row(w, &row)?;
-    if (kept, kind) == (Some(ChangeKind::Created), ChangeKind::Deleted) {
+    let kind_in_same_entry = change_kind_of_row(w, &row)?;
+    if (kind_in_same_entry, kind) == (Some(ChangeKind::Created), ChangeKind::Deleted) {
         // A transaction created the key and deleted it.
         return remove_change(w, index.get(), key);
     }
-    if kept.is_some() {
+    if kind_in_same_entry.is_some() {
         // A transaction changed the key twice. The first value that it ended is already kept.
         return set_change_kind(w, &row, if kind == ChangeKind::Created { ChangeKind::Changed } else { kind });
     }
@@ -272,13 +275,14 @@ fn add_change(w: &mut Writes<'_>, index: Index, key: &[u8], kind: ChangeKind, ol
     let stamp = WriteStamp { change_index: index.get(), times: w.times, author: &w.history.author }.encode();
     let parts: [&[u8]; 3] = [&[ROW_VERSION, kind.tag()], &stamp, old];
     let bytes = accounted_row_bytes(key, parts.iter().map(|part| part.len()).sum());
+    // Removes the oldest changes until the new one fits, and then the oldest one of this key if it has too many.
     while w.history.budget.used_bytes + bytes > HISTORY_BYTES_MAX && remove_oldest(w)? {}
     let kept = change_indexes_of_key(&w.tables, &w.txn, key)?;
     if kept.len() >= CHANGES_PER_KEY_MAX {
         remove_change(w, kept[0], key)?;
     }
-    let before = w.tables.at(KV_HISTORY).get(&w.txn, key)?.unwrap_or_default().to_vec();
-    w.put(KV_HISTORY, key, &[&before, &index.get().to_be_bytes()])?;
+    let earlier_indexes = w.tables.at(KV_HISTORY).get(&w.txn, key)?.unwrap_or_default().to_vec();
+    w.put(KV_HISTORY, key, &[&earlier_indexes, &index.get().to_be_bytes()])?;
     w.put(KV_CHANGES, &row, &parts)?;
     w.history.budget.spend(w.times.cluster_ms, HistoryBudget::cost_in_units(old.len()));
     w.history.budget.used_bytes += bytes;
