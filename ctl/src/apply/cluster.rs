@@ -123,8 +123,13 @@ async fn require_permissions(permissions: &[PermissionCheck], context: &Context)
     Ok(())
 }
 
-/// Applies all steps, and counts them. Returns `false` if something was changed since it was read. The steps before it are applied then.
-pub(crate) async fn apply_steps(steps: Vec<ApplyStep>, made: &mut usize, context: &Context) -> anyhow::Result<bool> {
+/// Applies policies, roles and services one by one, and then the keys in batches. Adds each applied step to `applied_count`. Stops and
+/// returns `false` if another client has changed an object since it was read; the earlier steps stay applied.
+pub(crate) async fn apply_steps(
+    steps: Vec<ApplyStep>,
+    applied_count: &mut usize,
+    context: &Context,
+) -> anyhow::Result<bool> {
     let mut puts = Vec::new();
     let mut deletions = Vec::new();
     for step in steps {
@@ -133,11 +138,11 @@ pub(crate) async fn apply_steps(steps: Vec<ApplyStep>, made: &mut usize, context
                 if !permissions::write_if_unchanged(kind, stored, &wanted.request_body, context).await? {
                     return Ok(false);
                 }
-                *made += 1;
+                *applied_count += 1;
             }
             ApplyStep::Register { wanted, .. } => {
                 wanted.register(context).await?;
-                *made += 1;
+                *applied_count += 1;
             }
             ApplyStep::Put { key, stored, value } => {
                 let index = Some(stored.map_or(0, |stored| stored.modify_index));
@@ -158,7 +163,7 @@ pub(crate) async fn apply_steps(steps: Vec<ApplyStep>, made: &mut usize, context
         if send(batch, is_atomic, context).await? < count {
             return Ok(false);
         }
-        *made += count;
+        *applied_count += count;
     }
     Ok(true)
 }

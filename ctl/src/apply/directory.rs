@@ -83,6 +83,7 @@ impl ConfigDirectory {
         Self::read_with_mode(dir, false)
     }
 
+    /// Reads the manifest, the keys in `kv`, and the policies and roles in `acl`. `is_literal_mode` is the option `--literal`.
     pub(crate) fn read_with_mode(dir: &Path, is_literal_mode: bool) -> anyhow::Result<Self> {
         if !dir.is_dir() {
             return Err(usage_error(format!("the directory {} does not exist", dir.display())));
@@ -94,9 +95,9 @@ impl ConfigDirectory {
             directory.scope = ManagedKeyScope::parse(text, dir)?;
             directory.external_services = parse_external_services(text, dir)?;
         }
-        let with_files = directory.read_keys(&dir.join("kv"), "")?;
+        let prefixes_with_files = directory.read_keys(&dir.join("kv"), "")?;
         if manifest.is_none() {
-            directory.scope = ManagedKeyScope::from_prefixes(with_files);
+            directory.scope = ManagedKeyScope::from_prefixes(prefixes_with_files);
         }
         for DirItem { path, name, is_dir } in directory.list_relevant_items(&dir.join("acl"), None)? {
             match name.as_str() {
@@ -173,13 +174,14 @@ impl ConfigDirectory {
     /// Reads the files below `dir`, whose keys begin with `prefix`. Returns the prefixes of the directories with a key in them.
     fn read_keys(&mut self, dir: &Path, prefix: &str) -> anyhow::Result<Vec<String>> {
         let entries = self.list_relevant_items(dir, Some(prefix))?;
-        let mut with_files = Vec::new();
-        if !prefix.is_empty() && entries.iter().any(|found| !found.is_dir) {
-            with_files.push(prefix.to_owned());
+        let mut prefixes_with_files = Vec::new();
+        let has_files = entries.iter().any(|entry| !entry.is_dir);
+        if has_files && !prefix.is_empty() {
+            prefixes_with_files.push(prefix.to_owned());
         }
         for DirItem { path, name, is_dir } in entries {
             if is_dir {
-                with_files.extend(self.read_keys(&path, &format!("{prefix}{name}/"))?);
+                prefixes_with_files.extend(self.read_keys(&path, &format!("{prefix}{name}/"))?);
             } else if name == MANIFEST_FILE {
                 // As a key it would protect nothing, and the keys that it ignores would be pruned.
                 bail!("{}: this file belongs beside the directory kv; move it there", path.display());
@@ -188,18 +190,22 @@ impl ConfigDirectory {
                     self.add_key(key, value, &path)?;
                 }
             } else {
-                let mut content = read_file(&path).with_context(|| format!("read {}", path.display()))?;
-                let key = format!("{prefix}{name}").into_bytes();
-                if !self.is_literal_mode
-                    && let Some(converted) = decode_bom_text(&content)
-                {
-                    self.literal_values_by_key.insert(key.clone(), without_line_end(content));
-                    content = converted;
-                }
-                self.add_key(key, KvValue { bytes: without_line_end(content), flags: 0 }, &path)?;
+                self.read_key_file(format!("{prefix}{name}").into_bytes(), &path)?;
             }
         }
-        Ok(with_files)
+        Ok(prefixes_with_files)
+    }
+
+    /// Adds a key with the content of its file. Text with a byte order mark is converted to plain UTF-8, except with `--literal`.
+    fn read_key_file(&mut self, key: Vec<u8>, path: &Path) -> anyhow::Result<()> {
+        let mut content = read_file(path).with_context(|| format!("read {}", path.display()))?;
+        if !self.is_literal_mode
+            && let Some(converted) = decode_bom_text(&content)
+        {
+            self.literal_values_by_key.insert(key.clone(), without_line_end(content));
+            content = converted;
+        }
+        self.add_key(key, KvValue { bytes: without_line_end(content), flags: 0 }, path)
     }
 
     fn add_key(&mut self, key: Vec<u8>, value: KvValue, path: &Path) -> anyhow::Result<()> {
@@ -234,7 +240,7 @@ impl ConfigDirectory {
     }
 
     /// Returns the files and directories in `dir` that stand for something, in the order of their names. Nothing if it does not exist.
-    /// `prefix`: the beginning of their keys, if they stand for keys.
+    /// Records the stray files and links that it skips. `prefix`: the beginning of their keys, if they stand for keys.
     fn list_relevant_items(&mut self, dir: &Path, prefix: Option<&str>) -> anyhow::Result<Vec<DirItem>> {
         let mut entries: Vec<fs::DirEntry> = match fs::read_dir(dir).and_then(Iterator::collect) {
             Ok(entries) => entries,
@@ -250,22 +256,26 @@ impl ConfigDirectory {
                 bail!("{}: the name is not UTF-8 text; write the key into kv/{EXTRA_KEYS_FILE}", path.display());
             };
             let key = prefix.map(|prefix| format!("{prefix}{name}").into_bytes());
-            if key.as_ref().is_some_and(|key| key != EXTRA_KEYS_FILE.as_bytes() && self.scope.ignores(key)) {
+            let is_extra_keys_file = key.as_deref() == Some(EXTRA_KEYS_FILE.as_bytes());
+            if !is_extra_keys_file && key.as_ref().is_some_and(|key| self.scope.ignores(key)) {
                 continue;
             }
             let is_regular = kind.is_file() || kind.is_dir();
             // With --literal, even a file with an ignored name stands for this key.
             let literal_key = if is_regular && !name.starts_with('.') { key.as_ref() } else { None };
             let is_literal_key = self.is_literal_mode && literal_key.is_some();
-            if is_ignored_name(&name) && !is_literal_key {
+            let is_stray = is_ignored_name(&name) && !is_literal_key;
+            if is_regular && !is_stray {
+                found.push(DirItem { path, name, is_dir: kind.is_dir() });
+                continue;
+            }
+            // The item is skipped. Its key is recorded, so that the key is not pruned.
+            if is_stray {
                 if let Some(key) = literal_key {
                     self.ignored_paths_by_key.insert(key.clone(), path.clone());
                 }
                 self.ignored_files.push(path);
-            } else if is_regular {
-                found.push(DirItem { path, name, is_dir: kind.is_dir() });
-                continue;
-            } else if key.as_deref() == Some(EXTRA_KEYS_FILE.as_bytes()) {
+            } else if is_extra_keys_file {
                 // If it were left out, all of its keys would be pruned.
                 bail!("{}: this must be a regular file", path.display());
             } else {

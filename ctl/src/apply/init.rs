@@ -28,7 +28,7 @@ const SECRET_WORDS: [&str; 7] = ["password", "passwd", "passphrase", "secret", "
 
 type ValuesByKey = BTreeMap<Vec<u8>, KvValue>;
 
-/// Returns the number of keys that were written.
+/// Writes the cluster's keys below `prefix` into `dir`, except for locks and ignored keys. Returns the number of written keys.
 pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &Context) -> anyhow::Result<u64> {
     let name = prefix.trim_matches('/');
     let prefix = key_prefix_for_dir(name);
@@ -43,13 +43,13 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
         bail!("no key begins with {prefix}; to begin with a file, write {}/kv/{prefix}NAME", dir.display());
     }
     check_ignore_patterns(ignore, &entries, dir)?;
-    let all = entries.len();
+    let listed_count = entries.len();
     entries.retain(|entry| !is_coordination_key(entry) && !scope.ignores(entry.name()));
     if entries.is_empty() {
         bail!("all keys below {prefix} are locks or are ignored, so there is nothing to write");
     }
-    if entries.len() < all {
-        let count = count_with_noun(to_u64(all - entries.len()), "key");
+    if entries.len() < listed_count {
+        let count = count_with_noun(to_u64(listed_count - entries.len()), "key");
         context.output.note(&format!("left out, because they are locks or are ignored: {count}"));
     }
     let keys =
@@ -60,6 +60,11 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
     if let Some(owner) = owner {
         give_files_to(owner, dir).with_context(|| format!("change the owner of {}", dir.display()))?;
     }
+    warn_about_secrets(&keys, context);
+    Ok(to_u64(keys.len()))
+}
+
+fn warn_about_secrets(keys: &ValuesByKey, context: &Context) {
     let secrets: Vec<_> =
         keys.keys().map(|key| String::from_utf8_lossy(key)).filter(|key| is_named_like_secret(key)).collect();
     if let Some(first) = secrets.first() {
@@ -69,7 +74,6 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
              {MANIFEST_FILE}"
         ));
     }
-    Ok(to_u64(keys.len()))
 }
 
 fn is_named_like_secret(key: &str) -> bool {
@@ -143,7 +147,7 @@ fn manifest_with_prefix(dir: &Path, name: &str, ignore: &[String]) -> anyhow::Re
 fn write_keys_and_manifest(dir: &Path, name: &str, keys: &ValuesByKey, manifest: &str) -> anyhow::Result<()> {
     let root = dir.join("kv");
     let staging = dir.join(".apply-init");
-    // Without it, no key below the name can be a file.
+    // `None`: `name` cannot be a directory, so all of its keys become lines in the file of extra keys.
     let key_dir =
         if name.is_empty() || file_path_for_key(name.as_bytes()).is_some() { Some(root.join(name)) } else { None };
     if let Some(key_dir) = &key_dir
@@ -155,6 +159,7 @@ fn write_keys_and_manifest(dir: &Path, name: &str, keys: &ValuesByKey, manifest:
     let staged_root = staging.join("kv");
     write_files(&staged_root, keys, &root.join(EXTRA_KEYS_FILE))?;
     write_file(&staging.join(MANIFEST_FILE), manifest.as_bytes())?;
+    // With an empty name, the file of extra keys is inside `key_dir`, and moves with it.
     if !name.is_empty() {
         move_if_present(&staged_root.join(EXTRA_KEYS_FILE), &root.join(EXTRA_KEYS_FILE))?;
     }
@@ -180,22 +185,28 @@ fn move_if_present(from: &Path, to: &Path) -> anyhow::Result<()> {
     moved.with_context(|| format!("write {}", to.display()))
 }
 
-/// Writes the keys below `root`. `more`: the file with the lines that the directory has so far, which are kept.
-fn write_files(root: &Path, keys: &ValuesByKey, more: &Path) -> anyhow::Result<()> {
+/// Writes each key below `root`: as a file if possible, or else as a line in the file of extra keys. That file begins with the lines of
+/// `old_extra_file`.
+fn write_files(root: &Path, keys: &ValuesByKey, old_extra_file: &Path) -> anyhow::Result<()> {
     let mut lines = Vec::new();
-    let mut before = ValuesByKey::new();
-    if more.exists() {
-        before.extend(read_ndjson_keys(more)?);
-        lines = file::read_any_encoding(more).with_context(|| format!("read {}", more.display()))?.into_bytes();
+    let mut old_extra_keys = ValuesByKey::new();
+    if old_extra_file.exists() {
+        old_extra_keys.extend(read_ndjson_keys(old_extra_file)?);
+        let text = file::read_any_encoding(old_extra_file);
+        lines = text.with_context(|| format!("read {}", old_extra_file.display()))?.into_bytes();
     }
     if lines.last().is_some_and(|last| *last != b'\n') {
         lines.push(b'\n');
     }
     let mut spellings = HashMap::new();
     for (key, value) in keys {
-        if let Some(line) = before.get(key) {
+        if let Some(old_value) = old_extra_keys.get(key) {
             let key = String::from_utf8_lossy(key);
-            ensure!(line == value, "{} has another value of {key} already; remove that line first", more.display());
+            ensure!(
+                old_value == value,
+                "{} has another value of {key} already; remove that line first",
+                old_extra_file.display()
+            );
             continue;
         }
         let below = [key.as_slice(), b"/"].concat();

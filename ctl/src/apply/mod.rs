@@ -56,6 +56,7 @@ async fn plan_external_service(
     context: &Context,
 ) -> anyhow::Result<Option<ApplyStep>> {
     let rows = wanted.read_stored(&context.client).await?;
+    // The description of the registered service, for the diff.
     let mut stored = None;
     if let Some(mut definition) = rows.definition() {
         // The settings of the check are compared only if the manifest names some.
@@ -100,6 +101,7 @@ pub(crate) fn is_retryable(error: &anyhow::Error) -> bool {
     error.is_unresponsive() || error.is_leaderless() || matches!(error.status(), Some(429 | 501..))
 }
 
+/// Reads the directory, and prints a note about skipped files. While access control is off, policies and roles count as unappliable.
 pub(crate) async fn read_directory(
     dir: &std::path::Path,
     is_literal: bool,

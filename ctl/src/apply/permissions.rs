@@ -33,30 +33,33 @@ pub(crate) async fn plan(
         return Ok(Vec::new());
     }
     let policies: Vec<Policy> = context.client.get("/v1/acl/policies").await?;
-    let ids: HashMap<String, String> = policies.into_iter().map(|policy| (policy.name, policy.id)).collect();
+    let policy_ids: HashMap<String, String> = policies.into_iter().map(|policy| (policy.name, policy.id)).collect();
     let roles: Vec<Role> = context.client.get("/v1/acl/roles").await?;
-    let roles: HashMap<&String, &Role> = roles.iter().map(|role| (&role.name, role)).collect();
+    let roles_by_name: HashMap<&String, &Role> = roles.iter().map(|role| (&role.name, role)).collect();
     let mut steps = Vec::new();
     for (subject @ (kind, name), file) in &directory.acl_files {
         let (stored, wanted) = if *kind == "policy" {
-            let known = match ids.get(name) {
+            let cluster_policy = match policy_ids.get(name) {
                 // Lists omit the rules.
                 Some(id) => Some(context.client.get(format!("/v1/acl/policy/{id}")).await?),
                 None => None,
             };
-            (known.as_ref().map(stored_policy), wanted_policy(name, file, known))
+            (cluster_policy.as_ref().map(stored_policy), wanted_policy(name, file, cluster_policy))
         } else {
-            let wrong = |why: String| usage_error(format!("{}: {why}", file.path.display()));
+            let file_error = |why: String| usage_error(format!("{}: {why}", file.path.display()));
+            // The server parses the role, unless its version is too old for that.
             let request = ApiRequest::post("/v1/internal/validate/role").bytes(file.text.clone());
             let role = match validator.validate(&request, file.path.display()).await? {
                 Some(role) => role,
-                None => parse_role_locally(&file.text).map_err(wrong)?,
+                None => parse_role_locally(&file.text).map_err(file_error)?,
             };
-            (roles.get(name).copied().map(stored_role), wanted_role(name, role, directory, &ids).map_err(wrong)?)
+            let stored = roles_by_name.get(name).copied().map(stored_role);
+            (stored, wanted_role(name, role, directory, &policy_ids).map_err(file_error)?)
         };
         if stored.as_ref().is_some_and(|stored| stored.text == wanted.text) {
             continue;
         }
+        // A role was validated when it was parsed. A policy is validated only if it has changed.
         if *kind == "policy" {
             let request = ApiRequest::post("/v1/internal/validate/policy").json(&wanted.request_body)?;
             validator.validate::<bool>(&request, file.path.display()).await?;
@@ -91,12 +94,12 @@ fn stored_role(role: &Role) -> StoredAclObject {
     }
 }
 
-/// Returns the role as the cluster will store it. `ids`: those of the cluster's policies, by name.
+/// Returns the role as the cluster will store it, with one link by name for each policy. `policy_ids`: the cluster's policies, by name.
 fn wanted_role(
     name: &str,
     mut role: Role,
     directory: &ConfigDirectory,
-    ids: &HashMap<String, String>,
+    policy_ids: &HashMap<String, String>,
 ) -> Result<DesiredAclObject, String> {
     if role.name != name {
         return Err(format!("the member Name is {:?}, not {name:?}", role.name));
@@ -104,11 +107,15 @@ fn wanted_role(
     for link in &mut role.policies {
         // The name counts if a link has both, because the policies of another cluster have other ids.
         if link.name.is_empty() {
-            let Some((policy_name, _)) = ids.iter().find(|(_, id)| id.eq_ignore_ascii_case(&link.id)) else {
+            let Some((policy_name, _)) = policy_ids.iter().find(|(_, id)| id.eq_ignore_ascii_case(&link.id)) else {
                 return Err(format!("no policy has the ID {:?}", link.id));
             };
             link.name.clone_from(policy_name);
-        } else if !ids.contains_key(&link.name) && !directory.acl_files.contains_key(&("policy", link.name.clone())) {
+            continue;
+        }
+        let policy_exists =
+            policy_ids.contains_key(&link.name) || directory.acl_files.contains_key(&("policy", link.name.clone()));
+        if !policy_exists {
             return Err(format!("neither the directory nor the cluster has the policy {:?}", link.name));
         }
     }

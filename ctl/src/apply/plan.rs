@@ -119,28 +119,35 @@ pub(crate) fn is_coordination_key(entry: &KvEntry) -> bool {
 pub(crate) fn plan(directory: &ConfigDirectory, entries: &ClusterKvEntries) -> Vec<ApplyStep> {
     let mut steps = Vec::new();
     for (key, value) in &directory.keys {
-        let before = entries.get(key);
+        let stored = entries.get(key);
         let is_same =
             |bytes: &Vec<u8>| *bytes == value.bytes || directory.literal_values_by_key.get(key) == Some(bytes);
-        let is_current = before.is_some_and(|before| is_same(&before.value) && before.flags == value.flags);
+        let is_current = stored.is_some_and(|stored| is_same(&stored.value) && stored.flags == value.flags);
         if !is_current {
-            steps.push(ApplyStep::Put { key: key.clone(), stored: before.cloned(), value: value.clone() });
+            steps.push(ApplyStep::Put { key: key.clone(), stored: stored.cloned(), value: value.clone() });
         }
     }
-    let mut extra = Vec::new();
-    // For each prefix, the number of deleted keys less the number of those that stay.
-    let mut balance: HashMap<&str, i64> = HashMap::new();
+    steps.extend(plan_deletions(directory, entries));
+    steps
+}
+
+/// Returns a deletion for each key below a managed prefix that the directory lacks. If a prefix loses more keys than it keeps, its
+/// deletions are marked as a mass deletion.
+fn plan_deletions(directory: &ConfigDirectory, entries: &ClusterKvEntries) -> Vec<ApplyStep> {
+    let mut deleted = Vec::new();
+    let mut deleted_minus_kept: HashMap<&str, i64> = HashMap::new();
     for (key, entry) in entries {
         let Some(prefix) = directory.scope.owning_prefix(key) else { continue };
         if directory.keys.contains_key(key) {
-            *balance.entry(prefix).or_default() -= 1;
+            *deleted_minus_kept.entry(prefix).or_default() -= 1;
         } else if !is_coordination_key(entry) && !directory.skips(key) {
-            *balance.entry(prefix).or_default() += 1;
-            extra.push((prefix, entry));
+            *deleted_minus_kept.entry(prefix).or_default() += 1;
+            deleted.push((prefix, entry));
         }
     }
-    for (prefix, entry) in extra {
-        steps.push(ApplyStep::Delete { stored: entry.clone(), is_mass_deletion: balance[prefix] > 0 });
+    let mut steps = Vec::new();
+    for (prefix, entry) in deleted {
+        steps.push(ApplyStep::Delete { stored: entry.clone(), is_mass_deletion: deleted_minus_kept[prefix] > 0 });
     }
     steps
 }

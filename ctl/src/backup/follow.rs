@@ -196,7 +196,7 @@ impl LogArchiver<'_> {
 
     /// Requests segments until the keys of the bucket are rejected.
     async fn fetch_loop(&self) -> anyhow::Error {
-        let mut reported = String::new();
+        let mut previous_text = String::new();
         let mut next_idle_prune = Instant::now();
         loop {
             let Err(error) = self.fetch_segment(self.args.segment_interval).await else { continue };
@@ -204,7 +204,8 @@ impl LogArchiver<'_> {
                 return error;
             }
             let text = format!("{error:#}");
-            if error.is::<ArchivedByOtherNode>() {
+            let is_idle = error.is::<ArchivedByOtherNode>();
+            if is_idle {
                 self.health.read_failure.clear();
                 self.continuity.leave();
                 if Instant::now() >= next_idle_prune {
@@ -212,12 +213,14 @@ impl LogArchiver<'_> {
                     self.warn_unless_pruned(Box::pin(self.prune_former_log()).await);
                 }
             }
-            if !error.is::<ArchivedByOtherNode>() && !log_health::is_cluster_outage(&error) {
+            // Being idle and an outage of the cluster are not failures of this service. They only get a note, which is not repeated.
+            let is_expected = is_idle || log_health::is_cluster_outage(&error);
+            if !is_expected {
                 self.health.read_failure.set(text.clone(), self.context.output);
-            } else if text != reported {
+            } else if text != previous_text {
                 self.context.output.note(&format!("{text}; trying again"));
             }
-            reported = text;
+            previous_text = text;
             self.position.replace(None);
             sleep(RETRY_DELAY).await;
         }
@@ -263,7 +266,8 @@ impl LogArchiver<'_> {
             && !report::host_keeps_second_copy(self.context).await?)
     }
 
-    /// Requests the next segment. Returns whether there may be more.
+    /// Takes one step: waits if the queue is full, finds the position if it is unknown, or else requests the next segment and queues it.
+    /// Returns `false` only if the node has no further entries.
     async fn fetch_segment(&self, every: Duration) -> anyhow::Result<bool> {
         if self.args.scheduled {
             Box::pin(self.ensure_archiving_host()).await?;
@@ -276,8 +280,8 @@ impl LogArchiver<'_> {
             sleep(RETRY_DELAY).await;
             return Ok(true);
         }
-        let at = self.position.borrow().clone();
-        let Some(at) = at else {
+        let position = self.position.borrow().clone();
+        let Some(position) = position else {
             let found = Box::pin(self.resume_position()).await?;
             self.position.replace(Some(found));
             return Ok(true);
@@ -287,14 +291,14 @@ impl LogArchiver<'_> {
             self.ensure_space(&history, 0).await?;
         }
         // The metric is about the log of the cluster, which a second copy must not hide.
-        let kept = if self.is_primary_copy().await? { self.archived_index.get() } else { 0 };
-        let next = at.fetch_next(kept, every, self.context).await?;
+        let reported_index = if self.is_primary_copy().await? { self.archived_index.get() } else { 0 };
+        let next = position.fetch_next(reported_index, every, self.context).await?;
         self.health.read_failure.clear();
         match next {
             FetchOutcome::UpToDate => return Ok(false),
             FetchOutcome::EntriesGone => {
                 // The newest archive may reach further than the segments. If it does not, a new archive is made.
-                self.purged_index.set(at.index + 1);
+                self.purged_index.set(position.index + 1);
                 self.position.replace(None);
             }
             FetchOutcome::Segment(facts, file) => {
@@ -302,7 +306,7 @@ impl LogArchiver<'_> {
                 self.queue.borrow_mut().push_back(QueuedSegment {
                     info: *facts,
                     file,
-                    has_previous_segment: !at.previous_segment_id.is_empty(),
+                    has_previous_segment: !position.previous_segment_id.is_empty(),
                 });
                 self.segment_queued.notify_one();
             }
@@ -311,7 +315,7 @@ impl LogArchiver<'_> {
     }
 
     /// Finds the position to continue from: after the newest segment, if the node still has the following entries, otherwise after the
-    /// newest archive. If there is no archive, one is made.
+    /// newest archive. If there is no such archive, one is made. A queued segment takes precedence over the files in the destination.
     async fn resume_position(&self) -> anyhow::Result<LogCursor> {
         if let Some(waiting) = self.queue.borrow().back()
             && waiting.info.last >= self.purged_index.get()
@@ -322,7 +326,7 @@ impl LogArchiver<'_> {
         let status: ClusterStatus = self.context.client.get("/v1/cluster/status").await?;
         let destination = &self.args.destination;
         let output = self.context.output;
-        // Otherwise the newest state would need both the former private key and the new one.
+        // New recipients get a new archive, so that a restore of the newest state does not also need the former private key.
         if self.health.has_new_recipients.get() {
             self.save_archive().await?;
         }
@@ -338,10 +342,10 @@ impl LogArchiver<'_> {
         let can_continue = |cluster: &str, epoch: u32, last: u64| {
             node_history.contains(cluster, epoch) && last >= self.purged_index.get()
         };
-        let newest = archives.into_iter().find(|archive| {
+        let newest_archive = archives.into_iter().find(|archive| {
             can_continue(&archive.cluster_id, archive.epoch, archive.index) && !archive.has_wrong_size()
         });
-        let Some(newest) = newest else {
+        let Some(archive) = newest_archive else {
             let SavedArchive { file, archive: saved, .. } = self.save_archive().await?;
             let history = History::new(&saved.cluster_id, saved.epoch);
             self.continuity.resume(ContinuedFiles { history, archive: file, segment: None });
@@ -350,17 +354,17 @@ impl LogArchiver<'_> {
         };
         let usable =
             segments.into_iter().filter(|segment| can_continue(&segment.cluster_id, segment.epoch, segment.last));
-        let last = usable.filter(|segment| segment.epoch == newest.epoch).max_by_key(|segment| segment.last);
-        let segment = last.as_ref().map(|last| destination.display_file(&last.name));
-        let history = History::new(&newest.cluster_id, newest.epoch);
-        self.continuity.resume(ContinuedFiles { history, archive: newest.file, segment });
-        let at = match last {
-            // An archive that was saved while the log was not kept leaves no gap.
-            Some(last) => LogCursor { index: last.last, epoch: last.epoch, previous_segment_id: last.id },
-            None => LogCursor { index: newest.index, epoch: newest.epoch, previous_segment_id: String::new() },
+        let newest_segment = usable.filter(|segment| segment.epoch == archive.epoch).max_by_key(|segment| segment.last);
+        let segment_file = newest_segment.as_ref().map(|segment| destination.display_file(&segment.name));
+        let history = History::new(&archive.cluster_id, archive.epoch);
+        self.continuity.resume(ContinuedFiles { history, archive: archive.file, segment: segment_file });
+        let position = match newest_segment {
+            // The segment is continued even if the archive is newer, so that the log gets no gap.
+            Some(segment) => LogCursor { index: segment.last, epoch: segment.epoch, previous_segment_id: segment.id },
+            None => LogCursor { index: archive.index, epoch: archive.epoch, previous_segment_id: String::new() },
         };
-        self.archived_index.set(at.index);
-        Ok(at)
+        self.archived_index.set(position.index);
+        Ok(position)
     }
 
     async fn save_archive(&self) -> anyhow::Result<SavedArchive> {
@@ -393,7 +397,7 @@ impl LogArchiver<'_> {
                 continue;
             };
             match self.health.write_failure.set_while_overdue(Box::pin(self.write_segment(&waiting)), output).await {
-                // The segment is requested again, from where the log in the destination ends.
+                // The files that the segment continues are gone. It is dropped, and requested again from where the destination's log ends.
                 Ok(None) => {}
                 Ok(Some(file)) => {
                     self.continuity.add_segment(file);
@@ -496,7 +500,7 @@ impl LogArchiver<'_> {
             encrypting.finish()?;
         }
         let file = draft.with_integrity_stamp()?.finish().await?;
-        // An error would store the segment a second time.
+        // A failure is only a warning, because after an error the caller would store the segment a second time.
         if self.args.scheduled
             && let Err(error) =
                 Box::pin(log_end::write(&self.args.destination, &waiting.info, self.context.output)).await

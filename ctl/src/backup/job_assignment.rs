@@ -63,7 +63,9 @@ pub(crate) async fn report_settings(
     context: &Context,
 ) -> bool {
     let conf = BackupConf::read();
-    if !BackupLocation::scheduled_destination(&conf).is_some_and(|configured| target.is_same(&configured)) {
+    let is_scheduled_destination =
+        BackupLocation::scheduled_destination(&conf).is_some_and(|configured| target.is_same(&configured));
+    if !is_scheduled_destination {
         return true;
     }
     let destination = Some(reported_destination(target, recipients));
@@ -198,7 +200,10 @@ impl RestoreTestPlan {
     }
 }
 
-/// Returns what this host has to test. A directory may exist on each host, so the host that has saved the newest backup answers for it.
+/// Returns what this host has to test, or why it skips the test. Fails if a backup is missing for which this host is responsible.
+///
+/// A host with its own copy always tests that. A bucket is tested by the host that is assigned to the job. A directory may exist on each
+/// host, so the host that has saved the newest backup is responsible for it.
 pub(crate) async fn plan_restore_test(
     target: &BackupLocation,
     has_identity: bool,
@@ -223,27 +228,30 @@ pub(crate) async fn plan_restore_test(
     {
         return Ok(JobOutcome::Skipped(reason));
     }
-    // Before the list, so that the destination has everything that was reported.
+    // The reports are read before the list, so that the destination has everything that was reported.
     let reports = report::cluster_status(context).await?;
     let location = target.reported_name();
-    let exists_once = target.is_shared_by_nodes() || status.members.len() == 1;
+    let is_same_on_all_hosts = target.is_shared_by_nodes() || status.members.len() == 1;
     let Some(saved) = reported_backup(&reports, target, &location) else {
-        // The leader saves the extra copies of a timer.
+        // Without a report, any archive is tested. The assigned host expects one in the cluster's destination, and in that of extra
+        // copies, which the leader saves for a timer.
         let is_expected =
             target.holds_only_extra_copies() || reports.destination.as_ref().is_some_and(|at| at.location == location);
         return match EpochInventory::list(target, &history, context).await? {
             Some(inventory) => Ok(JobOutcome::Done(RestoreTestPlan::from_newest_archive(inventory))),
-            None if exists_once || (is_expected && is_assigned) => Err(no_backup_error(target, &status)),
+            None if is_same_on_all_hosts || (is_expected && is_assigned) => Err(no_backup_error(target, &status)),
             None => Ok(JobOutcome::Skipped(format!("no backup in {target} was reported"))),
         };
     };
     let saver = status.members.iter().find(|member| saved.node.as_ref() == Some(&member.name));
     let is_responsible = match saver {
-        Some(saver) => exists_once || saver.name == *name,
-        None => exists_once || (saved.node.is_some() && is_assigned),
+        Some(saver) => is_same_on_all_hosts || saver.name == *name,
+        // The assigned host replaces a saver that has left the cluster.
+        None => is_same_on_all_hosts || (saved.node.is_some() && is_assigned),
     };
-    // Only one host may have the identity.
-    if !is_responsible && !has_identity && saver.is_some_and(|saver| is_alive(&status, saver.id)) {
+    // A host with the identity also tries the test, because it may be the only one that can decrypt the archive.
+    let wants_to_test = is_responsible || has_identity;
+    if !wants_to_test && saver.is_some_and(|saver| is_alive(&status, saver.id)) {
         return Ok(left_to_saver(saved));
     }
     match EpochInventory::list(target, &history, context).await? {

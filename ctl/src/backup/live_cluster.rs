@@ -26,14 +26,15 @@ pub(crate) struct LiveClusterInfo {
 impl LiveClusterInfo {
     /// Returns `None` if no node answers, or if the node is in no cluster.
     pub(crate) async fn fetch(context: &Context) -> Option<Self> {
-        let status = async || context.client.get::<ClusterStatus>("/v1/cluster/status").await.ok();
-        let before = status().await?;
+        let fetch_status = async || context.client.get::<ClusterStatus>("/v1/cluster/status").await.ok();
+        let before = fetch_status().await?;
         if before.cluster_id.is_empty() {
             return None;
         }
-        // Before a node answers this request, it applies everything that the leader has committed.
+        // Before a node returns the reports, it applies everything that the leader has committed. So a second status from the same node
+        // has a current index.
         let reports = if before.leader.is_some() { report::cluster_status(context).await.ok() } else { None };
-        let applied_index = match status().await {
+        let applied_index = match fetch_status().await {
             Some(after) if reports.is_some() && after.node.id == before.node.id => Some(after.node.applied_index),
             Some(_) | None => None,
         };

@@ -94,7 +94,8 @@ impl LogContinuity {
         }
     }
 
-    /// Lists the destination if the records have changed since `compared_revision`, or while it is a problem.
+    /// Compares the destination with the cluster's records, and sets or clears `health.wrong_destination`. The destination is listed only
+    /// if the records have changed since `compared_revision`, or while that problem lasts.
     async fn compare_once(
         &self,
         destination: &BackupLocation,

@@ -86,6 +86,7 @@ impl LogArchiverHealth {
     }
 
     /// Reports the settings once for each membership of the node. A repetition would replace the newer ones that the daily backup has read.
+    /// Also sets `has_new_recipients`, by comparing the settings with those that were reported before.
     pub(crate) async fn report_settings(
         &self,
         to: &BackupLocation,
@@ -93,8 +94,8 @@ impl LogArchiverHealth {
         context: &Context,
     ) -> anyhow::Result<()> {
         let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
-        let member = Some((status.cluster_id, status.node.id));
-        if status.members.is_empty() || *self.settings_reported_for.borrow() == member {
+        let membership = Some((status.cluster_id, status.node.id));
+        if status.members.is_empty() || *self.settings_reported_for.borrow() == membership {
             return Ok(());
         }
         let reports = report::local_status(context).await?;
@@ -104,7 +105,7 @@ impl LogArchiverHealth {
             self.has_new_recipients.set(is_encrypted_there && earlier.encryption != present.encryption);
         }
         if job_assignment::report_settings(BackupOperation::Log, to, recipients, context).await {
-            self.settings_reported_for.replace(member);
+            self.settings_reported_for.replace(membership);
         }
         Ok(())
     }
@@ -121,7 +122,8 @@ impl LogArchiverHealth {
         for mistake in mistakes.iter().flatten() {
             context.output.error(&format!("backup.conf: {mistake}"));
         }
-        let mut resolved = Vec::new();
+        // The kinds for which the node has accepted that nothing fails.
+        let mut cleared_kinds = Vec::new();
         loop {
             timeout(pause, self.destination_corrected.notified()).await.unwrap_or(());
             let fault = [&self.write_failure, &self.read_failure, &self.wrong_destination]
@@ -132,13 +134,14 @@ impl LogArchiverHealth {
                 [(BackupOperation::Log, Some(&faults)), (BackupOperation::Settings, mistakes.as_ref())]
             {
                 let Some(causes) = causes else { continue };
-                if causes.is_empty() && resolved.contains(&kind) {
+                if causes.is_empty() && cleared_kinds.contains(&kind) {
                     continue;
                 }
-                resolved.retain(|other| *other != kind);
-                // The journal has the failure itself, and the next round repeats the report.
-                if report::set_failure_causes(kind, causes, context).await.is_ok() && causes.is_empty() {
-                    resolved.push(kind);
+                cleared_kinds.retain(|other| *other != kind);
+                // An error is ignored: the journal has the failure itself, and the next round repeats the report.
+                let is_accepted = report::set_failure_causes(kind, causes, context).await.is_ok();
+                if is_accepted && causes.is_empty() {
+                    cleared_kinds.push(kind);
                 }
             }
         }

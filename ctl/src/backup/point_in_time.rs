@@ -116,22 +116,29 @@ impl PointInTime {
         {
             return Err(precondition_error(format!("{} is in the future; use a time in the past", rfc3339(ms))));
         }
-        let present = if source.may_query_node { LiveClusterInfo::fetch(context).await } else { None };
-        let (archives, segments) = list_restorable_files(source.destination, present.as_ref(), context).await?;
-        let cluster = Box::pin(self.choose_cluster_id(&archives, present.as_ref(), source, context)).await?;
-        let is_chosen = self.cluster_id.is_some() || source.is_cross_cluster;
+
+        // Narrow the files of the destination to one cluster, and to one of its histories.
+        let live_cluster = if source.may_query_node { LiveClusterInfo::fetch(context).await } else { None };
+        let (archives, segments) = list_restorable_files(source.destination, live_cluster.as_ref(), context).await?;
+        let cluster = Box::pin(self.choose_cluster_id(&archives, live_cluster.as_ref(), source, context)).await?;
+        let is_chosen_by_user = self.cluster_id.is_some() || source.is_cross_cluster;
         let predecessor =
-            if is_chosen { None } else { PredecessorCluster::find(&cluster, &archives, source.destination) };
+            if is_chosen_by_user { None } else { PredecessorCluster::find(&cluster, &archives, source.destination) };
         let has_other_clusters = cluster_backups::cluster_ids(&archives).len() > 1;
         let mut backups = ClusterBackups::for_cluster((archives, segments), &cluster, now_ms());
         let has_other_epochs = backups.has_several_epochs();
-        let present = present.filter(|present| present.cluster_id == cluster);
-        self.retain_one_history(&mut backups, present.as_ref())?;
-        if present.is_some() {
+        // From here on, the running cluster matters only if the backups are its own.
+        let live_cluster = live_cluster.filter(|live| live.cluster_id == cluster);
+        self.retain_one_history(&mut backups, live_cluster.as_ref())?;
+        if live_cluster.is_some() {
             recognition::warn_unless_recognized(source.destination, context).await;
         }
-        let search = PointInTimeSearch { source, target, backups: &backups, live_cluster: present.as_ref(), context };
+
+        let search =
+            PointInTimeSearch { source, target, backups: &backups, live_cluster: live_cluster.as_ref(), context };
         let mut state = search.run().await?;
+
+        // Add the options with which another command selects the same state.
         if has_other_clusters && self.cluster_id.is_none() {
             state.selection.extend(["--of-cluster".to_owned(), cluster]);
         }
@@ -139,7 +146,7 @@ impl PointInTime {
             state.selection.extend(["--of-epoch".to_owned(), state.replay.archive.epoch.to_string()]);
         }
         if target == RestoreTarget::Latest {
-            note_newer_backup(&state, source.destination, present.as_ref(), context);
+            note_newer_backup(&state, source.destination, live_cluster.as_ref(), context);
         }
         Ok(RestoredState { predecessor, ..state })
     }
@@ -169,6 +176,8 @@ impl PointInTime {
             .map_err(|histories| precondition_error(format!("{histories}; choose one with --of-epoch")))
     }
 
+    /// Returns the cluster to restore: the one that the user has named, or else the running one, or else the only one. A restore across
+    /// clusters prefers any other cluster to the running one. If several remain, the error lists them.
     async fn choose_cluster_id(
         &self,
         archives: &[StoredArchive],
@@ -292,7 +301,8 @@ pub(crate) async fn suggest_older_archive(
         if Box::pin(search.open_unless_too_new(older)).await.is_err() {
             continue;
         }
-        let log = backups.log_after(older, RestoreTarget::Index(u64::MAX));
+        let until_first_gap = RestoreTarget::Index(u64::MAX);
+        let log = backups.log_after(older, until_first_gap);
         let (index, time_ms) = match log.segments.iter().max_by_key(|segment| segment.last) {
             Some(last_segment) => (last_segment.last, last_segment.until_ms),
             None => (older.index, older.created_ms()),
@@ -346,10 +356,12 @@ impl PointInTimeSearch<'_> {
         Ok(if is_late { None } else { Some(archive) })
     }
 
+    /// Replays the archived log on top of `archive`, the opened file of `base_archive`. If that log ends before the target, the replay is
+    /// repeated with the entries that the node still has.
     async fn replay(&self, base_archive: &StoredArchive, archive: &ArchiveFile) -> anyhow::Result<RestoredState> {
         let dir = private_dir_in(scratch_dir())?;
         let log = self.backups.log_after(base_archive, self.target);
-        let unread = self.fetch_segments(&log, dir.path()).await?;
+        let damaged_segments = self.fetch_segments(&log, dir.path()).await?;
         let out = dir.path().join("then.kbs");
         let mut reply = self.run_konsuld_replay(archive, dir.path(), &out);
         if let Err(error) = &reply
@@ -371,7 +383,7 @@ impl PointInTimeSearch<'_> {
         let reply = reply?;
         let index = reply.archive.index;
         if self.target == RestoreTarget::Latest
-            && let Some((_, damage)) = unread.iter().find(|(last, _)| *last > index)
+            && let Some((_, damage)) = damaged_segments.iter().find(|(last_index, _)| *last_index > index)
         {
             let text =
                 format!("the end of the log cannot be read: {damage}. --at-index {index} is the state before it");
@@ -383,7 +395,7 @@ impl PointInTimeSearch<'_> {
             RestoreTarget::Index(index) => format!("{destination} as of log entry {index}"),
             RestoreTarget::Latest => destination.to_string(),
         };
-        // The directory is deleted now, so that Ctrl-C at the prompt leaves no decrypted data.
+        // Only the open file outlives the directory, which is deleted on return, so that Ctrl-C at the prompt leaves no decrypted data.
         let file = fs::File::open(&out).with_context(|| format!("open {}", out.display()))?;
         let archive = ArchiveFile::from_scratch_file(name, ScratchFile::from_file(file));
         let base_archive = base_archive.file.clone();

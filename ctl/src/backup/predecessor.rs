@@ -37,7 +37,8 @@ impl PredecessorCluster {
         Some(Self { cluster_id, destination: destination.clone() })
     }
 
-    /// Refuses the chosen archive if it has no key of a user. Otherwise only names the predecessor, in a command with these `options`.
+    /// Fails if the chosen archive has no key of a user, and prints a note if it has some. Both texts contain the command that restores the
+    /// predecessor, with `options` appended.
     pub(crate) fn require_user_keys(
         &self,
         chosen: &ArchiveFile,
@@ -55,6 +56,7 @@ impl PredecessorCluster {
             shell::quoted(&destination.to_string())
         );
         let facts = konsuld.inspect(chosen)?;
+        // A single key may be the one that Konsul itself writes for notifications.
         if facts.keys <= 1 {
             let keys: Vec<Value> = daemon::run_json(konsuld.archive_command("keys", chosen)?.arg(""))?;
             if keys.iter().all(|entry| entry["key"] == NOTIFICATIONS_KEY) {

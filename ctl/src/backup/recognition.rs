@@ -102,7 +102,9 @@ impl DestinationRecords {
         let location = destination.reported_name();
         let reports = report::local_status(context).await?;
         let is_of_cluster = reports.destination.as_ref().is_some_and(|at| at.location == location);
-        if !is_scheduled && !is_of_cluster && BackupLocation::scheduled_destination(&conf).is_none() {
+        let is_used_by_services =
+            is_scheduled || is_of_cluster || BackupLocation::scheduled_destination(&conf).is_some();
+        if !is_used_by_services {
             return Ok(None);
         }
         let is_server_host = is_scheduled || runs_on_host_of(&status, context).await;

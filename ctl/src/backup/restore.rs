@@ -101,7 +101,8 @@ pub(crate) async fn send<T: DeserializeOwned>(
     Ok(response.json().await?)
 }
 
-/// Sends an archive to the cluster, and shows the progress.
+/// Sends an archive to the cluster, and shows the progress. If a signal arrives after the upload of a full restore, the server is asked to
+/// abort that restore.
 async fn upload<'a>(
     path: path::Path,
     file: &Path,
@@ -109,7 +110,7 @@ async fn upload<'a>(
     how: RestoreOptions,
     context: &'a Context,
 ) -> anyhow::Result<ApiResponse<'a>> {
-    // Any other request stages nothing, and its abort could only hit the restore of another client.
+    // A dry run and a partial restore stage nothing, so their abort could only hit the restore of another client.
     let stages_keys = !how.dry_run && !path.has_param("only");
     let bar = context.output.progress_bar(Some(length));
     let request = ApiRequest::put(path).file(file.to_owned(), length, bar.clone()).extend_timeout(ARCHIVE_TIMEOUT);
@@ -141,6 +142,7 @@ async fn abort_and_wait<'a>(
     context: &Context,
 ) -> anyhow::Result<ApiResponse<'a>> {
     context.output.note("Aborting the restore, unless it has begun to change data; waiting for its outcome");
+    // Repeats the request, and never completes: only the response to the restore or a second signal ends the wait.
     let abort = async {
         loop {
             if let Err(error) = context.client.send_for_json::<IgnoredAny>(&ApiRequest::delete(ABORT_PATH)).await {

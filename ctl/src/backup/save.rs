@@ -159,6 +159,8 @@ async fn warn_about_settings(save: &SaveOptions, check_settings: BackupConfValid
     }
 }
 
+/// Requests an archive, writes it to a draft, verifies and tests the draft, gives it its final name, and reports it to the cluster. A
+/// scheduled backup is skipped if another host saves it.
 async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOutcome<SavedArchive>> {
     let recipients = match &save.destination {
         Some(location) => location.effective_recipients(&save.recipients, context.output)?,
@@ -173,7 +175,7 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
         return Ok(JobOutcome::Skipped(reason));
     }
     // A pipe is opened before the server is asked, because its reader waits for an end of the stream even if the request fails.
-    let opened = match &save.file {
+    let draft_of_file = match &save.file {
         Some(file) => Some(PendingArchive::for_file(file, context.output)?),
         None => None,
     };
@@ -185,7 +187,8 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
         let history = History::new(&facts.cluster_id, facts.epoch);
         log_retention::ensure_space(location, &history, facts.bytes, old_log, context.output).await?;
     }
-    let mut draft = match (opened, &save.destination) {
+    // The draft for a destination is created only now, because its name depends on the response.
+    let mut draft = match (draft_of_file, &save.destination) {
         (Some(draft), _) => draft,
         (None, Some(location)) => {
             let name = listing::name(&facts, encrypted)?;
@@ -196,16 +199,16 @@ async fn try_save(save: &SaveOptions, context: &Context) -> anyhow::Result<JobOu
         (None, None) => return Err(usage_error("specify a FILE, or a destination with --to")),
     };
     // No key is needed to test an encrypted archive: a temporary file without a name gets the same bytes as `age`.
-    let mut plain = if encrypted && save.verify { Some(ScratchFile::create()?) } else { None };
-    receive_and_verify(response, &mut draft, &recipients, plain.as_mut(), &facts, context).await?;
+    let mut plain_copy = if encrypted && save.verify { Some(ScratchFile::create()?) } else { None };
+    receive_and_verify(response, &mut draft, &recipients, plain_copy.as_mut(), &facts, context).await?;
     let mut test_ms = 0;
     if save.verify {
-        let readable = match plain {
-            Some(plain) => ArchiveFile::from_scratch_file("the new archive".to_owned(), plain),
+        let readable = match plain_copy {
+            Some(plain_copy) => ArchiveFile::from_scratch_file("the new archive".to_owned(), plain_copy),
             None => draft.open_for_reading()?,
         };
-        let proven = verify::test_restore(&readable, save.scratch_dir.as_deref(), &save.konsuld);
-        test_ms = proven.context("the archive is not valid; nothing was saved")?.took_ms;
+        let tested = verify::test_restore(&readable, save.scratch_dir.as_deref(), &save.konsuld);
+        test_ms = tested.context("the archive is not valid; nothing was saved")?.took_ms;
     }
     let is_stdout = draft.is_stdout();
     let file = if save.destination.is_some() {
@@ -251,8 +254,8 @@ async fn report_if_shared(destination: &BackupLocation, context: &Context) -> an
     }
 }
 
-/// Reports the archive as the last backup, unless the earlier ones are not beside it. Then later jobs still expect those, so the problem
-/// stays until they are back.
+/// Reports the archive as the last backup. If the destination lacks the earlier backups, and the operator has not accepted that, this warns
+/// or fails instead. Later jobs then still expect those backups, so the problem stays until they are back.
 async fn report_if_recognized(
     save: &SaveOptions,
     saved: &SavedArchive,

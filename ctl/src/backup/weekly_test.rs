@@ -46,6 +46,8 @@ pub(crate) struct TestResult {
     pub(crate) restorable: RestorablePeriod,
 }
 
+/// Restores the newest archive as a test, reads the recent files back, and reports the success. If this host cannot decrypt that archive,
+/// it saves and tests a new one instead.
 pub(crate) async fn attempt(
     verify: &VerifyOptions,
     destination: &BackupLocation,
@@ -69,9 +71,10 @@ pub(crate) async fn attempt(
     {
         tested = restore_and_read_back(verify, destination, &changed, expected_log, context).await;
     }
-    let (newest, restorable) = tested?;
-    let is_encrypted = newest.is_none() || inventory.newest_archive.name.ends_with(age::ENCRYPTED_SUFFIX);
-    let trial = match newest {
+    let (verified_newest, restorable) = tested?;
+    let lacks_key = verified_newest.is_none();
+    let is_encrypted = lacks_key || inventory.newest_archive.name.ends_with(age::ENCRYPTED_SUFFIX);
+    let trial = match verified_newest {
         Some(verified) => TestedArchive::Newest(verified),
         None => save_and_test(verify, destination, check_settings, context).await?,
     };
@@ -130,6 +133,7 @@ async fn restore_newest(
     if is_keyless && !destination.holds_only_extra_copies() {
         return Ok(None);
     }
+    // An extra copy is tried even without an identity, because it may be unencrypted, or the user's own key may open it.
     let archive = match inventory.newest_archive.location()?.fetch(context).await?.decrypted(&verify.decryption_key) {
         Err(_) if is_keyless => return Ok(None),
         archive => archive?,

@@ -90,23 +90,25 @@ impl BackupConf {
         }
     }
 
+    /// Parses the file as systemd does, and collects its mistakes. A file that systemd ignores as a whole has no values.
     pub(crate) fn parse(bytes: &[u8]) -> Self {
         let mut conf = Self { file_access: FileAccess::Readable, ..Self::default() };
-        let is_marked = text::to_utf8(bytes).is_ok_and(|read| read != bytes);
-        if is_marked || bytes.contains(&0) {
+        let has_byte_order_mark = text::to_utf8(bytes).is_ok_and(|converted| converted != bytes);
+        let has_null_bytes = bytes.contains(&0);
+        if has_byte_order_mark || has_null_bytes {
             let text = "it begins with a byte order mark, or is in UTF-16, so systemd ignores settings; save it as plain UTF-8";
             conf.mistakes.push(text.to_owned());
         }
-        if bytes.contains(&0) {
+        if has_null_bytes {
             return conf;
         }
-        let mut numbers = BTreeMap::new();
+        let mut line_numbers_by_name = BTreeMap::new();
         for LogicalLine { number, name, value, warning } in syntax::parse_lines(bytes) {
             if let Some(warning) = warning {
                 conf.mistakes.push(format!("line {number}: {warning}"));
             }
             let Some(value) = value else {
-                let is_already_reported = warning.is_some() || (is_marked && number == 1);
+                let is_already_reported = warning.is_some() || (has_byte_order_mark && number == 1);
                 if !is_already_reported {
                     conf.mistakes.push(format!("line {number} has no effect: it has no ="));
                 }
@@ -121,7 +123,7 @@ impl BackupConf {
                 conf.mistakes.push(format!("line {number} has no effect: {why}"));
                 continue;
             }
-            let earlier_number = numbers.insert(name.clone(), number);
+            let earlier_number = line_numbers_by_name.insert(name.clone(), number);
             if let Some(earlier) = earlier_number
                 && conf.value(&name) != Some(&value)
             {

@@ -102,10 +102,10 @@ impl EnvFileReader<'_> {
             }
             follows_blank = !self.take_while(is_blank).is_empty();
         }
-        // The length without blanks at the end.
-        let mut length = value.len();
+        let mut length_without_trailing_blanks = value.len();
         while let Some(byte) = self.next_if(|byte| !is_line_break(byte)) {
             match byte {
+                // A backslash keeps the next byte as it is, or continues the value on the next line.
                 b'\\' => value.extend(self.next_byte().filter(|escaped| !is_line_break(*escaped))),
                 _ => value.push(byte),
             }
@@ -114,10 +114,10 @@ impl EnvFileReader<'_> {
             }
             follows_blank = is_blank(byte);
             if !follows_blank {
-                length = value.len();
+                length_without_trailing_blanks = value.len();
             }
         }
-        value.truncate(length);
+        value.truncate(length_without_trailing_blanks);
         value
     }
 

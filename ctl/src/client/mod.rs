@@ -331,7 +331,7 @@ impl Client {
         self.timeout
     }
 
-    /// Sends a request and returns the response, whatever its status.
+    /// Sends a request and returns the response, whatever its status. After a 403, the request is repeated if there is a newer token.
     pub(crate) async fn send(&self, request: &ApiRequest) -> Result<ApiResponse<'_>, ClientError> {
         *lock(&self.pending_request) = Some(PendingRequest {
             sent_at: Instant::now(),
@@ -470,9 +470,9 @@ impl Client {
         let server = &self.servers[connection.server_index];
         let call = api_request.request_info(server);
         let request = build_http_request(server, api_request, self).await?;
-        let waited = self.timeout + api_request.extra_timeout;
-        match time::timeout(waited, connection.sender.try_send_request(request)).await {
-            Err(_) => Err(ClientError::Timeout { call, waited }),
+        let timeout = self.timeout + api_request.extra_timeout;
+        match time::timeout(timeout, connection.sender.try_send_request(request)).await {
+            Err(_) => Err(ClientError::Timeout { call, waited: timeout }),
             Ok(Ok(response)) => {
                 let (head, body) = response.into_parts();
                 if let Some(known) = head.headers.get(headers::KNOWN_LEADER) {
@@ -483,6 +483,7 @@ impl Client {
                 self.was_acl_filtered.fetch_or(reply.is_acl_filtered(), Ordering::Relaxed);
                 Ok(Some(reply))
             }
+            // hyper returns the request if it has not begun to send it.
             Ok(Err(e)) if e.message().is_some() => Ok(None),
             Ok(Err(e)) => Err(ClientError::ConnectionLost { call, reason: root_cause_text(e.error()) }),
         }

@@ -62,6 +62,7 @@ async fn follow(limit: u32, context: &Context) -> anyhow::Result<Exit> {
             }
             last.clone_from(&row.id);
         }
+        // After a full page, the next one is requested at once.
         if rows.len() < usize::try_from(PAGE_ROWS).unwrap_or(usize::MAX) {
             time::sleep(POLL_INTERVAL).await;
         }

@@ -78,9 +78,9 @@ struct RotationResult {
 
 /// Invalidates everything with which a stolen server could join. It can be repeated after an interruption.
 async fn replace_compromised(context: &Context) -> anyhow::Result<Exit> {
-    // A host that joined during the rotation would receive the new sealing key.
+    // The join tokens are revoked first, because a host that joined during the rotation would receive the new sealing key.
     let mut revoked_join_tokens = revoke_join_tokens(context).await?;
-    // The stolen server may have the keys of a rotation that is under way.
+    // A rotation that is under way has to end first, because the stolen server may have its keys.
     let before = wait_for_single_ca(0, context).await?;
     let begun: CaRotation = context
         .client

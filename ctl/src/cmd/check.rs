@@ -74,6 +74,7 @@ fn ok_or_bad(is_ok: bool, ok_text: String, wrong: String) -> Finding {
     if is_ok { ok_finding(ok_text) } else { bad_finding(wrong) }
 }
 
+/// Checks each server, and then the cluster. Stops early if no server answers, or if there is no leader.
 pub(crate) async fn run(check: &CheckArgs, context: &Context) -> anyhow::Result<Exit> {
     let servers = context.client.servers();
     if check.dry_run {

@@ -330,7 +330,7 @@ fn status_summary(status: &ClusterStatus, problems: Option<Problems>, agent: Opt
         ),
         ("Index", Cell::new(index(node))),
     ]);
-    // Everything before it is here, also if no leader answers.
+    // The node has all writes up to this time, even if no leader answers.
     pairs.extend(node.newest_write.as_ref().map(|time| ("Newest write", Cell::new(with_age(time, now_ms())))));
     if let Some(agents) = &status.agents {
         pairs.push(("Agents", Cell::new(format!("{}, of which {} silent", agents.count, agents.silent))));

@@ -367,7 +367,7 @@ impl ArchiveFile {
         Ok(())
     }
 
-    /// Returns the archive unchanged, or decrypted if it is encrypted.
+    /// Returns the archive unchanged, or decrypted if it is encrypted. Without `--identity`, the user's key for extra copies is tried.
     pub(crate) fn decrypted(self, identity: &DecryptionKey) -> anyhow::Result<Self> {
         let read = || format!("read {}", self.name);
         let mut head = Vec::new();
@@ -376,21 +376,26 @@ impl ArchiveFile {
         if head != MAGIC {
             return Ok(self);
         }
-        let Some(identity) = &identity.key_file else {
-            let text = format!("{} is encrypted: use --identity FILE with the identity that decrypts it", self.name);
-            let Some(key) = extra_copy_key::path().filter(|key| key.exists()) else {
-                return Err(precondition_error(text));
-            };
-            // That key only opens extra copies, so its failure says nothing about the file.
-            let key_file = Some(IdentityFile::new(key));
-            return self.decrypted(&DecryptionKey { key_file }).map_err(|_| precondition_error(text));
+        if let Some(key_file) = &identity.key_file {
+            return self.decrypt_with(key_file);
+        }
+        let text = format!("{} is encrypted: use --identity FILE with the identity that decrypts it", self.name);
+        let Some(key) = extra_copy_key::path().filter(|key| key.exists()) else {
+            return Err(precondition_error(text));
         };
+        // That key only opens extra copies, so its failure says nothing about the file.
+        let key_file = Some(IdentityFile::new(key));
+        self.decrypted(&DecryptionKey { key_file }).map_err(|_| precondition_error(text))
+    }
+
+    /// Runs `age`, which decrypts the archive into a temporary file.
+    fn decrypt_with(self, key_file: &IdentityFile) -> anyhow::Result<Self> {
         let plain = ScratchFile::create()?;
         let mut command = Command::new(AGE_BINARY);
-        let identity = identity.open()?;
+        let identity = key_file.open()?;
         command.arg("--decrypt").arg("--identity").arg(&identity.path);
         command
-            .stdin(fs::File::open(self.path()).with_context(read)?)
+            .stdin(fs::File::open(self.path()).with_context(|| format!("read {}", self.name))?)
             .stdout(plain.clone_handle()?)
             .stderr(Stdio::piped());
         match wait_for_exit(spawn(&mut command)?)? {

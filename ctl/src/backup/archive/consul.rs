@@ -79,6 +79,7 @@ struct TarEntry {
     content_if_small: Vec<u8>,
 }
 
+/// Returns the size and checksum of each file in the archive, by name. Only the content of the small metadata files is kept.
 fn read_entries(file: fs::File) -> io::Result<BTreeMap<String, TarEntry>> {
     let bad = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     let mut tar = tar::Archive::new(flate2::read::GzDecoder::new(io::BufReader::new(file)));

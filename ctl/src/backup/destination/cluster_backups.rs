@@ -95,7 +95,8 @@ impl ClusterBackups {
         !self.archives.is_empty()
     }
 
-    /// Keeps only one history of the cluster. If the cluster had several at that point in time, the error describes them.
+    /// Keeps only the history of the newest archive from which `wanted` can be reached. Fails if another epoch competes with it: one that
+    /// was still in use, and either conflicts with it or ran at the same time. The error describes these epochs.
     pub(crate) fn retain_history_for(&mut self, wanted: RestoreTarget) -> Result<(), String> {
         let Some(base) = self.base_archives(wanted).next() else { return Ok(()) };
         let times = listing::newest_ms_by_epoch(&self.archives, &self.segments);
@@ -108,17 +109,18 @@ impl ClusterBackups {
             let is_recent = until_ms(epoch).saturating_add(ABANDONED_EPOCH_AGE_MS) > base.created_ms();
             // The base is that of a drill, the lost majority has continued after the recovery, or a clock was wrong.
             let overlaps_in_time = epoch != base.epoch && until_ms(epoch) > base_epoch_began_ms;
-            if is_recent && (are_conflicting(epoch, base.epoch) || (is_chosen_by_time && overlaps_in_time)) {
+            let is_ambiguous = is_chosen_by_time && overlaps_in_time;
+            if is_recent && (are_conflicting(epoch, base.epoch) || is_ambiguous) {
                 competing_epochs.insert(epoch);
             }
         }
-        let epoch = base.epoch;
+        let base_epoch = base.epoch;
         if competing_epochs.is_empty() {
-            self.archives.retain(|archive| !are_conflicting(archive.epoch, epoch));
+            self.archives.retain(|archive| !are_conflicting(archive.epoch, base_epoch));
             return Ok(());
         }
         let described = |epoch: u32| format!("epoch {epoch} (until {})", rfc3339(until_ms(epoch)));
-        let all: Vec<String> = std::iter::once(epoch).chain(competing_epochs).map(described).collect();
+        let all: Vec<String> = std::iter::once(base_epoch).chain(competing_epochs).map(described).collect();
         Err(format!("the cluster has continued separately in {}", all.join(" and ")))
     }
 
@@ -153,7 +155,7 @@ impl ClusterBackups {
     /// Returns the log that continues this archive, as far as the point in time needs it.
     pub(crate) fn log_after<'k>(&'k self, base: &StoredArchive, wanted: RestoreTarget) -> SegmentChain<'k> {
         let mut log = SegmentChain { segments: Vec::new(), last_contiguous_index: base.index };
-        // A clock may have been ahead for hours. The entries after that have earlier times.
+        // A clock may have been ahead for hours, so that segments with earlier times follow. The log has to reach the last of those.
         let last_early_position = match wanted {
             RestoreTarget::Time(ms) => {
                 let early_times = base.created_ms()..=ms.saturating_add(CLOCK_SKEW_MS);
@@ -167,13 +169,13 @@ impl ClusterBackups {
             if segment.epoch != base.epoch || segment.last <= base.index {
                 continue;
             }
-            let follows = segment.first <= log.last_contiguous_index + 1;
-            // If everything is requested, a gap is an error and does not end the log.
-            if !follows && wanted != RestoreTarget::Latest {
+            let is_contiguous = segment.first <= log.last_contiguous_index + 1;
+            // A gap ends the log. If everything is requested, the later segments are included, so that the gap becomes an error.
+            if !is_contiguous && wanted != RestoreTarget::Latest {
                 break;
             }
             log.segments.push(segment);
-            if follows {
+            if is_contiguous {
                 log.last_contiguous_index = log.last_contiguous_index.max(segment.last);
             }
             let is_last = match wanted {
@@ -197,12 +199,12 @@ impl ClusterBackups {
     pub(crate) fn restorable_span(&self) -> Option<RestorableSpan> {
         let newest = self.archives.first()?;
         let end = self.log_after(newest, RestoreTarget::Latest).last_contiguous_index;
+        let until_first_gap = RestoreTarget::Index(u64::MAX);
         let reaches_end = |archive: &&StoredArchive| {
-            archive.epoch == newest.epoch
-                && self.log_after(archive, RestoreTarget::Index(u64::MAX)).last_contiguous_index >= end
+            archive.epoch == newest.epoch && self.log_after(archive, until_first_gap).last_contiguous_index >= end
         };
         let oldest = self.archives.iter().take_while(reaches_end).last()?;
-        let segments = self.log_after(oldest, RestoreTarget::Index(u64::MAX)).segments;
+        let segments = self.log_after(oldest, until_first_gap).segments;
         if segments.is_empty() {
             return None;
         }

@@ -254,7 +254,7 @@ pub(crate) async fn archives_and_segments(
     Ok(parse_and_sort(destination, file_sizes(destination, output).await?))
 }
 
-/// Parses and sorts the names of the files.
+/// Parses the names of the files. Within each cluster, the archives are sorted newest first, and the segments in the order of the log.
 pub(crate) fn parse_and_sort(
     destination: &BackupLocation,
     files: Vec<(String, u64)>,
@@ -317,7 +317,7 @@ pub(crate) async fn archives(destination: &BackupLocation, output: Output) -> an
     Ok(archives)
 }
 
-/// Returns name and size of every file of a destination.
+/// Returns the relative name and the size of every file in `CLUSTER/EPOCH/base` and `CLUSTER/EPOCH/log` below `dir`.
 fn local_file_sizes(dir: &Path, output: Output) -> anyhow::Result<Vec<(String, u64)>> {
     let mut sizes = Vec::new();
     for cluster in list_directory(dir)?.into_iter().filter(|path| path.is_dir() && !path.ends_with("lost+found")) {
@@ -352,7 +352,7 @@ fn list_directory(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     fs::read_dir(dir).with_context(list)?.map(|entry| Ok(entry.with_context(list)?.path())).collect()
 }
 
-/// Returns `None` for a file that `save --to` did not write.
+/// Parses a name that begins with `CLUSTER/eEPOCH/base/INDEX-CREATED-ID`. Returns `None` for a file that `save --to` did not write.
 fn parse_archive(destination: &BackupLocation, name: String, bytes: u64) -> Option<StoredArchive> {
     let levels: Vec<&str> = name.split('/').collect();
     let [cluster, epoch, "base", file] = levels[..] else { return None };
@@ -376,6 +376,7 @@ fn parse_archive(destination: &BackupLocation, name: String, bytes: u64) -> Opti
     })
 }
 
+/// Parses a name that begins with `CLUSTER/eEPOCH/log/FIRST-LAST-UNTIL-ID`. Returns `None` unless the file is a segment or a bundle.
 fn parse_segment(destination: &BackupLocation, name: String, bytes: u64) -> Option<StoredSegment> {
     let levels: Vec<&str> = name.split('/').collect();
     let [cluster, epoch, "log", file] = levels[..] else { return None };

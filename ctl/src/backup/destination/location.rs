@@ -83,28 +83,27 @@ impl BackupLocation {
         }
     }
 
-    /// Returns the recipients of new files in this location, given those that the command line has `named`.
+    /// Returns the recipients of new files in this location: those that the command line has `named`, or else those of `backup.conf`.
+    ///
+    /// If an extra copy inherits the recipients of `backup.conf`, this prints a note. For such a copy in a directory, it also adds the
+    /// user's own key, which it creates on first use.
     pub(crate) fn effective_recipients(&self, named: &Recipients, output: Output) -> anyhow::Result<Recipients> {
         let mut recipients = named.or_from_backup_conf()?;
         let inherits_recipients = named.is_unspecified() && !recipients.is_empty();
-        let is_encrypted_extra_copy =
-            inherits_recipients && self.holds_only_extra_copies() && *self != Self::default_destination();
-        if !is_encrypted_extra_copy {
-            return Ok(recipients);
-        }
-        let readers = match self {
-            Self::Bucket(_) => String::new(),
-            Self::Path(_) => match extra_copy_key::get_or_create_recipient() {
-                Ok(user_recipient) => {
-                    recipients.add(user_recipient);
-                    ", and for this user on this host".to_owned()
+        if inherits_recipients && self.holds_only_extra_copies() && *self != Self::default_destination() {
+            let mut note =
+                "Note: without --no-encryption, this copy is encrypted for the recipients of backup.conf".to_owned();
+            if let Self::Path(_) = self {
+                match extra_copy_key::get_or_create_recipient() {
+                    Ok(user_recipient) => {
+                        recipients.add(user_recipient);
+                        note.push_str(", and for this user on this host");
+                    }
+                    Err(error) => note.push_str(&format!(", but not for this user: {error:#}")),
                 }
-                Err(error) => format!(", but not for this user: {error:#}"),
-            },
-        };
-        output.warn(&format!(
-            "Note: without --no-encryption, this copy is encrypted for the recipients of backup.conf{readers}"
-        ));
+            }
+            output.warn(&note);
+        }
         Ok(recipients)
     }
 

@@ -15,7 +15,7 @@ use crate::{
     format::duration::now_ms,
     output::Output,
 };
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow};
 use rustix::fs::statvfs;
 use std::{
     fs,
@@ -101,15 +101,16 @@ impl LogRetention {
         let bytes_max = self.keep_mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB));
         let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
         let mut excess_bytes = bytes.saturating_sub(bytes_max);
-        let end_ms = segments.last().map_or(0, |segment| segment.until_ms);
-        let later_ms = backups_ms.iter().copied().filter(|time_ms| *time_ms > end_ms);
-        let times_ms: Vec<u64> = segments.iter().map(|segment| segment.until_ms).chain(later_ms).collect();
+        let log_end_ms = segments.last().map_or(0, |segment| segment.until_ms);
+        let later_backups_ms = backups_ms.iter().copied().filter(|time_ms| *time_ms > log_end_ms);
+        let times_ms: Vec<u64> = segments.iter().map(|segment| segment.until_ms).chain(later_backups_ms).collect();
         let expired_count =
             self.expired_mask(&times_ms, now_ms).into_iter().take_while(|is_expired| *is_expired).count();
         let all_but_newest = &segments[..segments.len().saturating_sub(1)];
         let mut removable = Vec::new();
         for (position, segment) in all_but_newest.iter().enumerate() {
-            if position >= expired_count && excess_bytes == 0 {
+            let exceeds_limits = position < expired_count || excess_bytes > 0;
+            if !exceeds_limits {
                 break;
             }
             if archives.iter().any(|archive| supersedes(archive, segment) && !archive.has_wrong_size()) {
@@ -338,11 +339,15 @@ pub(crate) async fn ensure_space(
             }
         }
     }
+    Err(disk_full_error(destination, space.reserve_bytes, old_log))
+}
+
+fn disk_full_error(destination: &BackupLocation, reserve_bytes: u64, old_log: LogEvictionPolicy) -> anyhow::Error {
     // The free space is not in the text: it changes all the time, and `follow` prints a repeated error only once.
     let problem = format!(
         "the disk of {destination} is nearly full, and backups leave {} MiB {}: nothing was saved",
-        space.reserve_bytes / MIB,
-        if space.reserve_bytes == NODE_RESERVE_BYTES { "to the node" } else { "free" }
+        reserve_bytes / MIB,
+        if reserve_bytes == NODE_RESERVE_BYTES { "to the node" } else { "free" }
     );
     let remedy = match old_log {
         LogEvictionPolicy::RemoveIfDiskFull => {
@@ -354,7 +359,7 @@ pub(crate) async fn ensure_space(
              {ENV_ARCHIVE_KEEP}=--keep-days 30 --keep-mib 4096, and run: systemctl restart konsul-archive"
         ),
     };
-    bail!("{problem}; {remedy}")
+    anyhow!("{problem}; {remedy}")
 }
 
 #[cfg(test)]

@@ -32,25 +32,27 @@ pub(crate) struct RetentionPlan {
 }
 
 impl RetentionPlan {
-    /// Archives with one of the `kept_indexes` stay in any case.
+    /// Keeps an archive if the policy keeps it, if a stretch of log in the kept weeks begins with it, or if it has one of the
+    /// `kept_indexes`.
     pub(crate) fn new(
         (mut archives, mut segments): (Vec<StoredArchive>, Vec<StoredSegment>),
         keep: RetentionPolicy,
         kept_indexes: &[u64],
     ) -> Self {
-        // The weekly test reports them.
+        // Archives of a wrong size are neither counted nor removed. The weekly test reports them.
         archives.retain(|archive| !archive.has_wrong_size());
         let mut decisions = Vec::new();
         for of_epoch in archives.chunk_by(|a, b| a.epoch == b.epoch) {
             let days: Vec<_> = of_epoch.iter().map(|archive| archive.day).collect();
             let kept_weeks_start = keep.start_of_kept_weeks(&days);
             let bases = bases_of_log(of_epoch, &segments);
-            for (archive, kept) in of_epoch.iter().zip(keep.keep_mask(&days)) {
+            for (archive, is_kept_by_policy) in of_epoch.iter().zip(keep.keep_mask(&days)) {
                 let is_base = bases.contains(&archive) && kept_weeks_start.is_some_and(|start| archive.day >= start);
-                let kept = kept || is_base || kept_indexes.contains(&archive.index);
+                let kept = is_kept_by_policy || is_base || kept_indexes.contains(&archive.index);
                 decisions.push(PruneDecision { kept, archive: archive.clone() });
             }
         }
+        // The plan lists the segments to remove: those up to the oldest kept archive of their epoch.
         segments
             .retain(|segment| oldest_kept_index(&decisions, segment.epoch).is_some_and(|index| segment.last <= index));
         Self { decisions, segments }

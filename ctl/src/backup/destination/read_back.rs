@@ -146,6 +146,7 @@ impl EpochInventory {
         Err(damage_error(&self.destination.display_file(name), &damage))
     }
 
+    /// Fails if the log has a gap after the newest archive, has an earlier gap that is not reported yet, or ends before the expected entry.
     fn check_segment_chain(&self, expected: ExpectedLogRange) -> anyhow::Result<()> {
         let base = self.newest_archive.index;
         // Old log is removed from its beginning, so nothing is expected before the first segment.
@@ -182,7 +183,7 @@ impl EpochInventory {
         ExitError::with_code(Exit::DamagedArchive, text)
     }
 
-    /// Reads the files back, and returns the period that they can restore.
+    /// Checks the sizes and the chain of all files, and the checksums of the recent ones. Returns the period that these can restore.
     pub(crate) async fn read_back(
         mut self,
         expected: ExpectedLogRange,
@@ -192,8 +193,8 @@ impl EpochInventory {
         self.check_segment_chain(expected)?;
         let newest_ms = self.newest_archive.created_ms();
         self.archives.retain(|archive| newest_ms.saturating_sub(archive.created_ms()) <= READ_BACK_AGE_MS_MAX);
-        let first = self.archives.last().map_or(0, |oldest| oldest.index);
-        self.segments.retain(|segment| segment.last > first);
+        let oldest_index = self.archives.last().map_or(0, |oldest| oldest.index);
+        self.segments.retain(|segment| segment.last > oldest_index);
         for archive in &self.archives {
             verify_integrity_stamp(&archive.location()?.fetch(context).await?)?;
         }

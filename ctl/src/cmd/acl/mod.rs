@@ -177,42 +177,44 @@ async fn set_mode(mode: Mode, key_list: Option<bool>, client: &Client) -> anyhow
     Ok(client.send_for_json(&request).await?)
 }
 
+/// Enables access control in three steps: creates the first token if there is none, grants the permissions of clients without a token,
+/// and sets the mode. The mode comes last, so that access control is enforced only after clients have the permissions that they need.
 async fn enable(args: &EnableArgs, context: &Context) -> anyhow::Result<Exit> {
     let wanted = if args.watch { Mode::Watch } else { Mode::On };
     let before = fetch_mode(context).await?;
-    let mut now = before.clone();
-    let mut secret = None;
-    // Access control is enforced only after clients have the permissions that they need.
+    let mut current = before.clone();
+    let mut first_secret = None;
+    // Both branches change the mode `off` to `watch`, which refuses no request.
     if !before.bootstrapped {
-        now.mode = if before.mode == Mode::Off { Mode::Watch } else { before.mode };
-        secret = Some(create_first_token(before.mode, context).await?.id);
+        current.mode = if before.mode == Mode::Off { Mode::Watch } else { before.mode };
+        first_secret = Some(create_first_token(before.mode, context).await?.id);
     } else if before.mode == Mode::Off && args.anonymous.is_some() {
-        now = set_mode(Mode::Watch, None, &context.client).await?;
+        current = set_mode(Mode::Watch, None, &context.client).await?;
     }
-    let token = secret.as_deref().map(HeaderValue::from_str).transpose()?;
+    let token = first_secret.as_deref().map(HeaderValue::from_str).transpose()?;
     let client = context.client.recreate().with_token(token);
-    let is_first = secret.is_some();
+    let has_created_token = first_secret.is_some();
     match args.anonymous {
         Some(anonymous) => grant_anonymous(anonymous, &client).await?,
-        None if is_first => grant_anonymous(AnonymousAccess::Discovery, &client).await?,
+        None if has_created_token => grant_anonymous(AnonymousAccess::Discovery, &client).await?,
         None => {}
     }
-    let changes_key_list = args.key_list.is_some_and(|key_list| key_list != now.key_list);
-    // Setting the mode `watch` clears the list of refusals.
-    if args.watch || now.mode != wanted || changes_key_list {
-        now = set_mode(wanted, args.key_list, &client).await?;
+    let changes_key_list = args.key_list.is_some_and(|key_list| key_list != current.key_list);
+    // The mode `watch` is set even if it is the current one, because that clears the list of refusals.
+    if args.watch || current.mode != wanted || changes_key_list {
+        current = set_mode(wanted, args.key_list, &client).await?;
     }
-    let secret = secret.unwrap_or_default();
-    context.output.print_result(&json!({ "mode": now.mode, "token": secret }), || secret.clone())?;
-    let reported = match wanted {
+    let secret = first_secret.unwrap_or_default();
+    context.output.print_result(&json!({ "mode": current.mode, "token": secret }), || secret.clone())?;
+    let effect = match wanted {
         Mode::Watch => {
             "Nothing is refused yet. List what would be refused with `konsulctl acl refusals`, and give these clients \
              tokens."
         }
         Mode::Off | Mode::On => "Requests that a token does not allow are refused from now on.",
     };
-    context.output.note(reported);
-    if is_first {
+    context.output.note(effect);
+    if has_created_token {
         context.output.note("This is the first management token. It allows everything: keep it in a safe place.");
     }
     Ok(Exit::Done)

@@ -47,14 +47,15 @@ pub(super) async fn run(args: &RefusalsArgs, context: &Context) -> anyhow::Resul
         context.output.note(&text);
     }
     let silent = silent_agents::fetch_names(context).await?;
-    let is_whole = unreached.as_deref() == Some("") && silent.is_empty();
-    let nothing = if is_whole { "nothing was refused" } else { "no refusal is known" };
+    // The header is empty if all servers have answered.
+    let is_complete = unreached.as_deref() == Some("") && silent.is_empty();
+    let text_if_empty = if is_complete { "nothing was refused" } else { "no refusal is known" };
     if args.as_policy {
         print_policies(&refusals, context)?;
     } else {
         let descriptions = token_descriptions(&refusals, context).await;
         let result = if args.with_period { json!({ "since": since, "refusals": refusals }) } else { json!(refusals) };
-        context.output.print_result(&result, || refusals_table(&refusals, &descriptions, nothing))?;
+        context.output.print_result(&result, || refusals_table(&refusals, &descriptions, text_if_empty))?;
     }
     context.output.note(&describe_period(since.as_deref()));
     require_complete(unreached.as_deref(), &silent, context)

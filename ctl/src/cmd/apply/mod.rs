@@ -144,6 +144,8 @@ impl ApplyProgress {
     }
 }
 
+/// Applies the directory, or with `--init` writes it. The comparison is repeated after a concurrent change, and for a limited time
+/// while the cluster does not answer.
 pub(crate) async fn run(apply: &ApplyArgs, context: &Context) -> anyhow::Result<Exit> {
     if let Some(prefix) = &apply.init {
         let count = init::run(&apply.directory, prefix, &apply.ignore, context).await?;
@@ -153,15 +155,15 @@ pub(crate) async fn run(apply: &ApplyArgs, context: &Context) -> anyhow::Result<
     let directory = read_directory(&apply.directory, apply.literal, context).await?;
     let validator = ServerSideValidator::new(context);
     let mut progress = ApplyProgress::default();
-    let mut deadline = None;
+    let mut outage_deadline = None;
     loop {
         match Box::pin(try_apply(apply, &directory, &validator, &mut progress, context)).await {
             Ok(true) => break,
             // Another client has changed something, so the cluster answers.
-            Ok(false) => deadline = None,
+            Ok(false) => outage_deadline = None,
             // Each step names the wanted state, so the next plan contains what is still missing.
             Err(error) if !progress.shown_steps.is_empty() && is_retryable(&error) => {
-                let deadline = *deadline.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
+                let deadline = *outage_deadline.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
                 if Instant::now() > deadline {
                     return Err(error.context(format!("{}; run this again to continue", progress.describe())));
                 }
@@ -172,8 +174,13 @@ pub(crate) async fn run(apply: &ApplyArgs, context: &Context) -> anyhow::Result<
             Err(error) => return Err(error),
         }
     }
+    print_summary(&progress, context)
+}
+
+/// Prints the skipped files, and the number of differences that remain after a successful `apply`.
+fn print_summary(progress: &ApplyProgress, context: &Context) -> anyhow::Result<Exit> {
     show::print_skipped(&progress.unappliable_files, context)?;
-    let ApplyProgress { applied_count, remaining_differences, .. } = progress;
+    let ApplyProgress { applied_count, remaining_differences, .. } = *progress;
     let done =
         serde_json::json!({ "changed": applied_count > 0, "changes": applied_count, "left": remaining_differences });
     let same = "the cluster matches the directory";
@@ -187,8 +194,8 @@ pub(crate) async fn run(apply: &ApplyArgs, context: &Context) -> anyhow::Result<
     Ok(Exit::Done)
 }
 
-/// Compares the directory with the cluster, asks about differences that were not shown before, and writes them. Returns `false` if another client changed
-/// something meanwhile.
+/// Compares the directory with the cluster, asks about differences that were not shown before, and writes them. Returns `false` if another
+/// client changed something meanwhile.
 async fn try_apply(
     apply: &ApplyArgs,
     directory: &ConfigDirectory,
@@ -251,7 +258,7 @@ async fn confirm_new_steps(
         printed => printed?,
     }
     let allowed = cluster::check_permissions(new, context).await;
-    // After a change, the caller adds how many were made.
+    // If changes were already made, the caller adds their number to the error instead.
     if progress.applied_count == 0 {
         allowed.context("nothing was changed")?;
     } else {

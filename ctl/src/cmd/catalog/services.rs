@@ -103,8 +103,8 @@ fn instance_row(instance: &Instance) -> Vec<Cell> {
     let address = format_address(address, service.port);
     let (state, cause) = InstanceState::with_cause(&instance.checks);
     let cause_id = cause.map(|check| check.id);
-    let worst = instance.checks.iter().find(|check| Some(check.check_id.as_str()) == cause_id);
-    let (status, problem) = match worst {
+    let causing_check = instance.checks.iter().find(|check| Some(check.check_id.as_str()) == cause_id);
+    let (status, problem) = match causing_check {
         _ if state == InstanceState::Standby => (Cell::new(state.api_name()), String::new()),
         Some(check) => (status_cell(&check.status), describe_problem(check)),
         None => (status_cell("passing"), String::new()),

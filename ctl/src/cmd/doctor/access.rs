@@ -14,7 +14,8 @@ use std::net::SocketAddr;
 
 const CHECK_NAME: &str = "access control";
 
-/// Returns `None` if the server does not report it. `is_agent`: a server of another host reports it.
+/// Checks the mode of access control, whether tokens travel in clear text, and in the mode `watch` the refusals. Returns `None` if the
+/// server does not report the mode. `is_agent`: that server runs on another host.
 pub(super) async fn check(settings: &DaemonSettings, is_agent: bool, context: &Context) -> Option<Finding> {
     let now: ModeResponse = context.client.get("/v1/acl/mode").await.ok()?;
     if now.mode == Mode::Off {
@@ -65,6 +66,7 @@ pub(super) async fn check_default_token(settings: &DaemonSettings, context: &Con
         return Some(ok(CHECK_NAME, "the cluster accepts it"));
     };
     match error.status() {
+        // Access control is off.
         Some(401) => None,
         Some(403) => {
             let remedy =

@@ -15,6 +15,7 @@ pub(super) enum DetectedNode {
     Unreachable(anyhow::Error),
 }
 
+/// Detects the kind of node by its readiness: only an agent names a server there. Any other response counts as that of a server.
 pub(super) async fn detect_node(context: &Context) -> DetectedNode {
     let health = match fetch_health(&context.client, "/health/ready").await {
         Ok(health) => health,
@@ -25,22 +26,20 @@ pub(super) async fn detect_node(context: &Context) -> DetectedNode {
     };
     let Some(server) = health.server else { return DetectedNode::Server };
     let uses = format!("this host is an agent, and uses the server {server}");
-    let mut found = if health.ok { vec![uses] } else { health.reasons };
+    let mut details = if health.ok { vec![uses] } else { health.reasons };
     let has_other_datacenter = health.warnings.iter().any(|warning| is_datacenter_mismatch(warning));
-    // They also name the changes that wait for a server.
-    found.extend(health.warnings);
-    let found = found.join("; ");
-    DetectedNode::Agent(if health.ok && has_other_datacenter {
-        warning(
-            CHECK_NAME,
-            found,
-            format!("remove {DATACENTER_KEY} from the configuration of this host, and restart konsul"),
-        )
-    } else if health.ok {
-        ok(CHECK_NAME, found)
-    } else {
+    // The warnings also name the changes that wait for a server.
+    details.extend(health.warnings);
+    let found = details.join("; ");
+    let finding = if !health.ok {
         let remedy = "if no server answers, let this host connect to port 8300 of the servers, as runbooks/agent-silent.md \
                       describes; for other causes, see runbooks/local-fault.md";
         problem(CHECK_NAME, found, remedy)
-    })
+    } else if has_other_datacenter {
+        let remedy = format!("remove {DATACENTER_KEY} from the configuration of this host, and restart konsul");
+        warning(CHECK_NAME, found, remedy)
+    } else {
+        ok(CHECK_NAME, found)
+    };
+    DetectedNode::Agent(finding)
 }

@@ -106,8 +106,8 @@ fn unpruned_finding(place: &str, archives: &[StoredArchive], removal: &str, now_
     })
 }
 
-/// Reports the period in which every point in time can be restored from the destination of this host. Returns `None` if there is no directory, or no
-/// cluster yet.
+/// Reports the period in which every point in time can be restored from the destination of this host. Returns `None` if there is no
+/// directory, or no cluster yet.
 async fn check_restorable_period(conf: &BackupConf, context: &Context) -> Option<Finding> {
     let destination = destination(conf);
     if destination.path().is_some_and(|dir| !dir.exists()) {
@@ -118,10 +118,7 @@ async fn check_restorable_period(conf: &BackupConf, context: &Context) -> Option
         return None;
     }
     let is_learner = status.members.iter().any(|member| member.id == status.node.id && !member.voter);
-    if conf.keeps_own_backups() {
-        // This host has to keep the log, whichever node leads.
-        status.leader = None;
-    } else if conf.file_access == FileAccess::Readable && is_learner {
+    if is_learner && conf.file_access == FileAccess::Readable && !conf.keeps_own_backups() {
         let remedy = format!(
             "in a second site, set {ENV_BACKUP_OWN_COPY}=yes in {CONF_PATH}, then run: systemctl restart konsul-archive"
         );
@@ -150,8 +147,8 @@ async fn check_restorable_period(conf: &BackupConf, context: &Context) -> Option
         Ok(span) => span.flatten(),
         Err(error) => return Some(problem(CHECK_NAME, format!("{error:#}"), RUNBOOK_HINT)),
     };
-    if destination.path().is_none() {
-        // All hosts see the same bucket, so this one can judge it, whichever node leads.
+    // An own copy and a bucket must have the newest log, whichever node leads. Without a leader in the status, they are judged that way.
+    if conf.keeps_own_backups() || destination.is_shared_by_nodes() {
         status.leader = None;
     }
     let remedy =
@@ -181,15 +178,15 @@ fn check_reports(conf: &BackupConf, reported: &BackupStatus, node: &str) -> Opti
     ))
 }
 
-/// Judges the period on the leader, or on a follower. `remedy` is the advice if the leader does not archive the log.
+/// Judges the period. This host must have the newest log, unless another node leads. `remedy` is the advice if that log is missing.
 fn restorable_period_finding(
     span: Option<RestorableSpan>,
     status: &ClusterStatus,
     now_ms: u64,
     remedy: &str,
 ) -> Finding {
-    let leader = status.leader.as_ref().filter(|leader| leader.id != status.node.id);
-    match (span, leader) {
+    let other_leader = status.leader.as_ref().filter(|leader| leader.id != status.node.id);
+    match (span, other_leader) {
         (Some(span), None)
             if span.last_index < status.node.applied_index && span.until_ms + LOG_LAG_MS_MAX < now_ms =>
         {

@@ -331,6 +331,7 @@ fn check_versions(status: &ClusterStatus, others: &[UpgradeMember], installed: O
     ok(CHECK_NAME, all)
 }
 
+/// Judges the largest difference between two clocks: that of the answering node, and that of this host or of another member.
 fn check_clocks(reported: &NodeReport, others: &[UpgradeMember]) -> Finding {
     const CHECK_NAME: &str = "clocks";
     let own_name = reported.status.node.name.as_str();
@@ -388,35 +389,38 @@ fn check_certificate_file(key: &'static str, path: &PathBuf) -> Finding {
         }
     };
     let ends: Result<Vec<(i64, i64)>, String> = Pem::iter_from_buffer(&bytes).map(end_and_lifetime).collect();
+    let remedy = "replace it by a PEM file with certificates";
     let ends = match ends {
         Ok(ends) => ends,
-        Err(error) => {
-            return problem(CHECK_NAME, format!("{shown}: {error}"), "replace it by a PEM file with certificates");
-        }
+        Err(error) => return problem(CHECK_NAME, format!("{shown}: {error}"), remedy),
     };
-    // A chain needs all of its certificates, but a bundle often contains former roots.
+    // A chain needs all of its certificates, so the earliest end counts. A CA bundle often contains former roots, so the latest one counts.
     let decisive = if key == "tls.ca_file" { ends.into_iter().max() } else { ends.into_iter().min() };
-    let Some((end, lifetime)) = decisive else {
-        return problem(
-            CHECK_NAME,
-            format!("{shown}: no certificate in it"),
-            "replace it by a PEM file with certificates",
-        );
-    };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let left = end - i64::try_from(now).unwrap_or(i64::MAX);
+    match decisive {
+        Some((end_s, lifetime_s)) => check_expiry(&shown, end_s, lifetime_s),
+        None => problem(CHECK_NAME, format!("{shown}: no certificate in it"), remedy),
+    }
+}
+
+/// Judges the time until a certificate from a file expires. `shown` names the file.
+fn check_expiry(shown: &str, end_s: i64, lifetime_s: i64) -> Finding {
+    const CHECK_NAME: &str = "certificate";
+    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let left_s = end_s - i64::try_from(now_s).unwrap_or(i64::MAX);
     let remedy = "renew it and replace the file; the node notices the new file by itself";
-    let text = match left / DAY_S {
-        ..2 => format!("{shown} is valid for {} hours", left / 3_600),
+    if left_s < 0 {
+        return problem(CHECK_NAME, format!("{shown} has expired"), remedy);
+    }
+    let text = match left_s / DAY_S {
+        ..2 => format!("{shown} is valid for {} hours", left_s / 3_600),
         days => format!("{shown} is valid for {days} days"),
     };
-    match left {
-        ..0 => problem(CHECK_NAME, format!("{shown} has expired"), remedy),
-        // The daemon warns at the same time.
-        _ if left.unsigned_abs() < file_warning_period(Duration::from_secs(lifetime.unsigned_abs())).as_secs() => {
-            warning(CHECK_NAME, text, remedy)
-        }
-        _ => ok(CHECK_NAME, text),
+    // The daemon warns at the same time.
+    let warning_period = file_warning_period(Duration::from_secs(lifetime_s.unsigned_abs()));
+    if left_s.unsigned_abs() < warning_period.as_secs() {
+        warning(CHECK_NAME, text, remedy)
+    } else {
+        ok(CHECK_NAME, text)
     }
 }
 

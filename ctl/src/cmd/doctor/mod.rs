@@ -51,9 +51,10 @@ struct Report {
     findings: Vec<Finding>,
 }
 
+/// Checks this host, then the cluster, and prints all findings. Checks that need a response are left out if no node answers.
 pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Result<Exit> {
-    let (settings, of_settings) = DaemonSettings::load(doctor.config.as_deref(), context);
-    let mut findings = vec![of_settings];
+    let (settings, settings_finding) = DaemonSettings::load(doctor.config.as_deref(), context);
+    let mut findings = vec![settings_finding];
     let conf = BackupConf::read_file_only();
     let node = agent::detect_node(context).await;
     let is_agent = matches!(node, DetectedNode::Agent(_));
@@ -83,25 +84,26 @@ pub(crate) async fn run(doctor: &DoctorArgs, context: &Context) -> anyhow::Resul
     };
     findings.push(net::check_name_resolution(&settings, cluster.peer_addresses).await);
     findings.extend(cluster.findings);
-    let mut failures = None;
+    let mut problems = None;
     if is_reachable {
-        failures = crate::cluster::fetch_problems(&context.client).await;
+        problems = crate::cluster::fetch_problems(&context.client).await;
         if cluster.is_leaderless {
-            // Any other response is outdated.
-            failures = failures.filter(cluster_problems::reports_no_leader);
+            // A response that does not report the missing leader is outdated.
+            problems = problems.filter(cluster_problems::reports_no_leader);
         }
-        findings.extend(definitions::check(context, failures.as_mut()).await);
+        findings.extend(definitions::check(context, problems.as_mut()).await);
         findings.extend(access::check(&settings, is_agent, context).await);
         findings.extend(access::check_join_tokens(context).await);
         findings.extend(access::check_default_token(&settings, context).await);
-        let of_cluster = failures.iter().flat_map(|response| cluster_problems::findings(response, now_ms()));
+        let of_cluster = problems.iter().flat_map(|response| cluster_problems::findings(response, now_ms()));
         findings.extend(of_cluster.map(|found| if is_agent { finding::with_agent_remedy(found) } else { found }));
     }
     findings.push(net::check_service_dns(&settings).await);
     findings.extend(net::check_recursor_loop(&settings));
+
     let findings = finding::merge_sudo_findings(findings);
     let verdict = findings.iter().map(|finding| finding.verdict).max().unwrap_or(FindingLevel::Ok);
-    let report = Report { headline: cluster_problems::headline(failures.as_ref(), &findings), verdict, findings };
+    let report = Report { headline: cluster_problems::headline(problems.as_ref(), &findings), verdict, findings };
     context.output.print_result(&report, || describe(&report))?;
     context.has_printed_reachability.set(true);
     let failing_level = if doctor.strict { FindingLevel::Warning } else { FindingLevel::Problem };

@@ -42,7 +42,8 @@ const PORT_CHECK_NAME: &str = "port";
 /// Programs that may use the configured ports. systemd holds them for the daemon.
 const ALLOWED_PORT_OWNERS: [&str; 2] = ["konsuld", "systemd"];
 
-/// `is_agent`: this host does not use the port for other nodes. `running_pid`: the node that should listen on the others.
+/// Checks each configured address, and then the addresses on which the running node listens although they are not configured.
+/// `is_agent`: this host does not use the port for peers. `running_pid`: the process of the node, if it answers.
 pub(super) fn check_ports(settings: &DaemonSettings, is_agent: bool, running_pid: Option<u32>) -> Vec<Finding> {
     let is_running = running_pid.is_some();
     let listening = listening_sockets(Path::new("/proc/self"));
@@ -136,6 +137,7 @@ fn unit_file_that_adds(units: &str, open: SocketAddr) -> Option<&str> {
     None
 }
 
+/// Checks which process holds the address `wanted`, or one that clashes with it. `listening`: the sockets of this host, with their inodes.
 fn check_port(
     key: &'static str,
     wanted: SocketAddr,

@@ -44,31 +44,32 @@ fn check_start(config: Option<&Path>, context: &Context) -> Finding {
 }
 
 impl DaemonSettings {
-    /// Reads the configuration. If it is not valid, the defaults are used.
+    /// Returns the configuration from `konsuld --print-config`, and the finding about it. If that fails, the defaults are used.
     pub(super) fn load(config: Option<&Path>, context: &Context) -> (DaemonSettings, Finding) {
-        let nothing = DaemonSettings { table: Table::new() };
+        let defaults = DaemonSettings { table: Table::new() };
         let konsuld = KonsuldRunner::default();
         // During a migration, the unit's variables name the side ports, and not those that the node will use afterwards.
         let mut command =
             if is_konsul_on_side_ports() { konsuld.command(config) } else { konsuld.service_command(config) };
-        let message = command.arg("--print-config").output();
+        let output = command.arg("--print-config").output();
         let program = Path::new(command.get_program()).display();
-        let message = match message {
-            Ok(message) => message,
+        let output = match output {
+            Ok(output) => output,
             Err(error) => {
                 let found = format!("cannot run {program}: {error}; the other checks use its defaults");
-                return (nothing, problem(CHECK_NAME, found, "install konsuld beside konsulctl, or put it into $PATH"));
+                let remedy = "install konsuld beside konsulctl, or put it into $PATH";
+                return (defaults, problem(CHECK_NAME, found, remedy));
             }
         };
-        if !message.status.success() {
-            let text = String::from_utf8_lossy(&message.stderr).trim().to_owned();
-            return (nothing, problem(CHECK_NAME, text, MISTAKE_REMEDY));
+        if !output.status.success() {
+            let text = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+            return (defaults, problem(CHECK_NAME, text, MISTAKE_REMEDY));
         }
-        match String::from_utf8_lossy(&message.stdout).parse::<Table>() {
+        match String::from_utf8_lossy(&output.stdout).parse::<Table>() {
             Ok(table) => (DaemonSettings { table }, check_start(config, context)),
             Err(error) => {
                 let found = format!("the output of {program} --print-config cannot be read: {error}");
-                (nothing, problem(CHECK_NAME, found, "install konsuld and konsulctl of the same version"))
+                (defaults, problem(CHECK_NAME, found, "install konsuld and konsulctl of the same version"))
             }
         }
     }

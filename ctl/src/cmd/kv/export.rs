@@ -97,7 +97,7 @@ pub(super) async fn run(export: &ExportArgs, context: &Context) -> anyhow::Resul
     let mut sink = Sink::open(export.output.as_deref(), context.output)?;
     let path = export.consistency.add_to(Path::kv(&export.prefix)).with_flag("recurse", true);
     let mut objects = JsonObjectReader::default();
-    let mut doubtful = Vec::new();
+    let mut possibly_garbled_keys = Vec::new();
     let response = if export.partial {
         get_optional(context, &path).await?
     } else {
@@ -114,14 +114,15 @@ pub(super) async fn run(export: &ExportArgs, context: &Context) -> anyhow::Resul
         while let Some(chunk) = response.chunk().await? {
             bar.inc(to_u64(chunk.len()));
             objects.push(&chunk);
-            copy_entries(&mut objects, &mut sink, &mut doubtful, export.format, &bar)?;
+            copy_entries(&mut objects, &mut sink, &mut possibly_garbled_keys, export.format, &bar)?;
         }
         objects.check_complete().context("the server's response is incomplete; do not use any part of it")?;
         bar.finish_and_clear();
     } else {
         note_if_not_normalized(&export.prefix, context);
     }
-    for key in doubtful {
+    // A name with a replacement character is exact only if a key of that name exists.
+    for key in possibly_garbled_keys {
         if get_optional(context, &export.consistency.add_to(Path::kv(&key))).await?.is_none() {
             bail!(
                 "cannot export the key '{key}': its name is not UTF-8 text, and this server has an older version, \
@@ -136,11 +137,11 @@ pub(super) async fn run(export: &ExportArgs, context: &Context) -> anyhow::Resul
     Ok(Exit::Done)
 }
 
-/// Copies all entries. `doubtful` receives the keys that an older server may have garbled.
+/// Copies the entries that have arrived so far. Collects the keys that an older server may have garbled.
 fn copy_entries(
     objects: &mut JsonObjectReader,
     sink: &mut Sink,
-    doubtful: &mut Vec<String>,
+    possibly_garbled_keys: &mut Vec<String>,
     format: Format,
     bar: &ProgressBar,
 ) -> anyhow::Result<()> {
@@ -152,7 +153,7 @@ fn copy_entries(
         if let Some(key) = entry.key_text()
             && key.contains(char::REPLACEMENT_CHARACTER)
         {
-            doubtful.push(key.to_owned());
+            possibly_garbled_keys.push(key.to_owned());
         }
         sink.write(&format.encode_entry(entry, is_first)?)?;
     }

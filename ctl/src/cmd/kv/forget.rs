@@ -29,6 +29,7 @@ pub(crate) struct ForgetArgs {
     always: Option<bool>,
 }
 
+/// Removes the old values of a key or a tree. With `--always=false`, it resumes their recording instead, and checks that this has worked.
 pub(super) async fn run(args: &ForgetArgs, context: &Context) -> anyhow::Result<Exit> {
     let key = &args.key.clone().unwrap_or_default();
     match (args.all, key.is_empty()) {
@@ -38,16 +39,17 @@ pub(super) async fn run(args: &ForgetArgs, context: &Context) -> anyhow::Result<
     }
     let is_tree = args.recurse || args.all;
     let is_like_prefix = !is_tree && key.as_ref().ends_with(b"/");
-    // A key without changes is probably a typing error, and the old values of another key would stay. But keys may be excluded before they
-    // exist.
-    let needs_changes = !args.all && (args.always.is_none() || is_like_prefix);
-    if needs_changes && fetch_newest_change(key, is_tree, context).await?.changes.is_empty() {
+    // A key without a history is probably a typing error, and the old values of the intended key would stay. But `--always` may exclude a
+    // key before it exists.
+    let may_lack_history = args.all || (args.always.is_some() && !is_like_prefix);
+    if !may_lack_history && fetch_newest_change(key, is_tree, context).await?.changes.is_empty() {
         let hint = if is_like_prefix { "; to name all keys that start with it, add --recurse" } else { "" };
         bail!("{}{hint}", no_history_message(key));
     }
     forget_old_values(key, is_tree, args.always, context).await?;
     let subject = if args.all { "all keys".to_owned() } else { key.to_string() };
-    if args.always != Some(false) {
+    let resumes_recording = args.always == Some(false);
+    if !resumes_recording {
         return context.output.print_result(&true, || format!("forgot the old values: {subject}"));
     }
     if let Some(why_not) = fetch_newest_change(key, is_tree, context).await?.why_not {

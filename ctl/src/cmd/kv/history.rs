@@ -58,7 +58,7 @@ pub(super) async fn run(args: &HistoryArgs, context: &Context) -> anyhow::Result
         context.output.note(&format!("{}{why}", no_history_message(key)));
         return Ok(Exit::Done);
     }
-    // The server shortens a list. A list of exactly this length may be a short one.
+    // With --recurse the server applies the limit, so a list of exactly that length may have been cut.
     let may_have_more = history.changes.len() > limit || (args.recurse && history.changes.len() == limit);
     history.changes.truncate(limit);
     context.output.print_result(&history, || {

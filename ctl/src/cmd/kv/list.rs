@@ -52,14 +52,17 @@ fn may_be_lossy(name: &str) -> bool {
     name.contains(char::REPLACEMENT_CHARACTER)
 }
 
-/// Returns the exact bytes of the names.
+/// Returns the exact bytes of the names. Lossy names are replaced by the names of the entries below their common prefix.
 async fn exact_keys(names: Vec<String>, wanted: &ListQuery<'_>, context: &Context) -> anyhow::Result<Vec<Vec<u8>>> {
-    let Some(below) = common_prefix_of_lossy(&names) else {
+    let Some(mut prefix) = common_prefix_of_lossy(&names) else {
         return Ok(names.into_iter().map(String::into_bytes).collect());
     };
-    let below = if below.len() < wanted.prefix.as_ref().len() { wanted.prefix.as_ref().to_vec() } else { below };
-    let mut all = BTreeSet::new();
-    let path = wanted.consistency.add_to(Path::kv(&below)).with_flag("recurse", true);
+    // The requested prefix itself may not be text, and is then the longer one.
+    if prefix.len() < wanted.prefix.as_ref().len() {
+        prefix = wanted.prefix.as_ref().to_vec();
+    }
+    let mut exact_names = BTreeSet::new();
+    let path = wanted.consistency.add_to(Path::kv(&prefix)).with_flag("recurse", true);
     let Some(mut response) = get_optional(context, &path).await? else {
         return Ok(names.into_iter().map(String::into_bytes).collect());
     };
@@ -69,13 +72,13 @@ async fn exact_keys(names: Vec<String>, wanted: &ListQuery<'_>, context: &Contex
         while let Some(entry) = objects.next::<ExportedEntry<'_>>().context("read the server's response")? {
             let name = cut_at_separator(&entry.name().context("read the server's response")?, wanted);
             if may_be_lossy(&String::from_utf8_lossy(&name)) {
-                all.insert(name);
+                exact_names.insert(name);
             }
         }
     }
     objects.check_complete().context("the server's response is incomplete")?;
-    all.extend(names.into_iter().filter(|name| !may_be_lossy(name)).map(String::into_bytes));
-    Ok(all.into_iter().collect())
+    exact_names.extend(names.into_iter().filter(|name| !may_be_lossy(name)).map(String::into_bytes));
+    Ok(exact_names.into_iter().collect())
 }
 
 /// Returns the bytes with which all lossy names certainly begin, or `None` if no name is lossy.

@@ -112,8 +112,9 @@ fn change_to_undo<'h>(undo: &UndoArgs, now: Option<&KvEntry>, history: &'h Histo
              `konsulctl audit` shows when, and `konsulctl snapshot get WHERE {key} --at TIME` reads its value from before"
         );
     }
-    let before = changes.get(1).and_then(|change| change.old.as_ref());
-    if before.is_some_and(|before| matches_old_value(now, before)) {
+    // The last change was an undo if the key again has the value that the change before it replaced.
+    let earlier_value = changes.get(1).and_then(|change| change.old.as_ref());
+    if earlier_value.is_some_and(|earlier| matches_old_value(now, earlier)) {
         bail!("{} has already restored an older value of {key}; {others}", describe(last));
     }
     Ok(last)
@@ -151,6 +152,7 @@ fn explain_no_old_value(undo: &UndoArgs, now: Option<&KvEntry>, change: &KeyChan
     why
 }
 
+/// Restores the keys of the last deletion below the prefix that the history has kept. Keys that exist again are not changed.
 async fn undo_deletion(undo: &UndoArgs, context: &Context) -> anyhow::Result<Exit> {
     let prefix = &undo.key;
     let Some(last) = last_deletion(prefix, context).await? else {

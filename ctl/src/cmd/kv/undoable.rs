@@ -27,8 +27,8 @@ pub(super) struct WriteOutcome {
     pub(super) is_undoable: bool,
 }
 
-/// Sends a change of a key or a tree. If it would end values for good, a user at a terminal is asked first, and in
-/// a script a note says so. `what` names the change in the prompt.
+/// Sends a change of a key or a tree, first on the condition that it can be undone. If the server refuses that, this prints a note, asks a
+/// user at a terminal, and sends the change without the condition. `what` names the change in the prompt.
 pub(super) async fn send(
     kind: MutationKind,
     key: &Key,
@@ -38,7 +38,8 @@ pub(super) async fn send(
     context: &Context,
 ) -> anyhow::Result<WriteOutcome> {
     let can_ask = prompt::is_interactive(context.output);
-    // Programs write some keys all the time. The history keeps their old values within its bounds.
+    // A script changes single keys without the condition, because it may do so all the time. The history keeps their old values within its
+    // bounds.
     if !can_ask && kind != MutationKind::DeleteTree {
         return Ok(WriteOutcome {
             is_applied: context.client.send_for_json(&request(path)).await?,
@@ -50,9 +51,10 @@ pub(super) async fn send(
         Err(error) => error,
     };
     let Some(why) = not_undoable_reason(&error) else { return Err(error.into()) };
-    // Where a client has excluded keys from the history, a write is no surprise.
-    let is_remote = context.client.datacenter().is_some();
-    if kind != MutationKind::Write || is_remote || fetch_newest_change(key, false, context).await?.enabled {
+    // A write to a key that a client has excluded from the history needs no warning.
+    let is_local_write = kind == MutationKind::Write && context.client.datacenter().is_none();
+    let is_excluded_key = is_local_write && !fetch_newest_change(key, false, context).await?.enabled;
+    if !is_excluded_key {
         context.output.note(&format!("this cannot be undone: {why}"));
         if can_ask && !prompt::ask_confirmation(&format!("{what} permanently?"), "", context.output)? {
             bail!("nothing was changed; to save keys in a file first, use `konsulctl kv export`");

@@ -72,8 +72,10 @@ pub(super) async fn run(watch: &WatchArgs, context: &Context) -> anyhow::Result<
     interrupt::succeed_on_ctrl_c(Box::pin(follow(watch, context))).await
 }
 
+/// Prints the present entries, and then each change. A transient error is retried, except in the first read.
 async fn follow(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
     let mut seen: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
+    // `None` before the first read, and `Some(0)` after an error, so that the next read returns at once.
     let mut index = None;
     let mut pause = RETRY_DELAY_MIN;
     loop {
@@ -87,8 +89,9 @@ async fn follow(watch: &WatchArgs, context: &Context) -> anyhow::Result<Exit> {
                 continue;
             }
         };
-        // An agent may serve the read after an error from its cache, while the outage continues.
-        if index != Some(0) {
+        // The first read after an error does not reset the pause: an agent may serve it from its cache while the outage continues.
+        let follows_error = index == Some(0);
+        if !follows_error {
             pause = RETRY_DELAY_MIN;
         }
         let is_first = index.is_none();

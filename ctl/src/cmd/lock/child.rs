@@ -110,7 +110,8 @@ fn start(
     Ok((child, target))
 }
 
-/// Runs the command to its end. Stops it when `lost` completes.
+/// Runs the command to its end, and forwards signals to it. When `lost` completes, the command gets SIGTERM, and after the grace period
+/// SIGKILL.
 pub(super) async fn run(
     command: &[OsString],
     environment: impl IntoIterator<Item = (&'static str, String)>,
@@ -119,8 +120,10 @@ pub(super) async fn run(
     let mut listeners = listen(RELOAD_SIGNALS.into_iter().chain(STOP_SIGNALS))?;
     let (mut child, target) = start(command, environment)?;
     tokio::pin!(lost);
+    // Set when the lock is lost.
     let mut kill_at: Option<Instant> = None;
     let mut is_killed = false;
+    // The processes that the command leaves behind. They are adopted when a stop begins.
     let mut orphans = None;
     let status = loop {
         let is_lock_lost = kill_at.is_some();
@@ -150,7 +153,8 @@ pub(super) async fn run(
             }
         }
     };
-    if kill_at.is_none() {
+    let is_lock_lost = kill_at.is_some();
+    if !is_lock_lost {
         return Ok(CommandOutcome::Exited(child_exit_code(status)));
     }
     let is_rest_gone = match orphans {

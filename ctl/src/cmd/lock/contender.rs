@@ -128,6 +128,8 @@ impl<'c> Contender<'c> {
     }
 
     /// Locks one of these keys. Returns `None` if none became free in time.
+    ///
+    /// Each round tries all keys. While other sessions hold them, it then waits for a change of the keys, and in other cases for a delay.
     pub(super) async fn acquire(
         mut self,
         slots: &[String],
@@ -139,7 +141,7 @@ impl<'c> Contender<'c> {
         loop {
             // The index is read first, so that any later change wakes the query below.
             let mut seen_index = None;
-            let attempt = match self.index(slots, 0, Duration::ZERO).await {
+            let attempt = match self.wait_for_index(slots, 0, Duration::ZERO).await {
                 Ok(index) => {
                     seen_index = Some(index);
                     self.try_any(slots).await
@@ -180,19 +182,19 @@ impl<'c> Contender<'c> {
                 has_waited = true;
             }
             if is_answered && own_unit::is_supervised() {
-                self.report(&slots[0]).await?;
+                self.report_waiting(&slots[0]).await?;
             }
             let pause = retry_delay.unwrap_or(BLOCKING_WAIT).min(time_left);
             match (seen_index, retry_delay) {
                 // After an error of this query, the next attempt finds out what is wrong.
-                (Some(index), None) => drop(self.index(slots, index, pause).await),
+                (Some(index), None) => drop(self.wait_for_index(slots, index, pause).await),
                 _ => sleep(pause).await,
             }
         }
     }
 
     /// Sets the status of the unit, and writes a new one to the journal.
-    async fn report(&mut self, key: &str) -> anyhow::Result<()> {
+    async fn report_waiting(&mut self, key: &str) -> anyhow::Result<()> {
         let text = waiting_text(key, &describe_holder(key, self.context).await);
         if let Some(standby) = self.standby {
             standby.show_waiting(text);
@@ -205,7 +207,7 @@ impl<'c> Contender<'c> {
     }
 
     /// Returns the index of the keys as soon as it has passed `after`, but no later than after `wait`.
-    async fn index(&self, slots: &[String], after: u64, wait: Duration) -> anyhow::Result<u64> {
+    async fn wait_for_index(&self, slots: &[String], after: u64, wait: Duration) -> anyhow::Result<u64> {
         let path = match slots {
             [key] => Path::kv(key),
             [first, ..] => Path::kv(first.trim_end_matches('1')).with_flag("keys", true),
@@ -242,6 +244,7 @@ impl<'c> Contender<'c> {
         Ok(entry)
     }
 
+    /// Reads the key, and locks it unless its entry already decides the attempt. Starts again if the entry has changed in between.
     async fn try_key(&mut self, key: &str) -> anyhow::Result<Attempt> {
         loop {
             let entry = self.read(key).await?;
@@ -302,10 +305,11 @@ impl<'c> Contender<'c> {
         }
     }
 
-    /// Returns the result of an attempt, if the key in this state is not to be locked.
+    /// Returns the result of the attempt if the entry alone decides it, or `None` if the caller has to try the lock. For a standby, this
+    /// also records the previous holder.
     async fn decide_by_entry(&mut self, key: &str, entry: Option<&KvEntry>) -> anyhow::Result<Option<Attempt>> {
         let holder = entry.and_then(|entry| entry.session.as_ref());
-        // That follows a lost response, or a restart of the holder unit.
+        // This session already holds the key after a lost response, or after a restart of the holder unit.
         if holder == Some(&self.session.id()) {
             return Ok(None);
         }
@@ -324,7 +328,8 @@ impl<'c> Contender<'c> {
         };
         let Some(schedule) = self.schedule else { return Ok(None) };
         let Some(run) = schedule.run_of_this_period(key, &entry.value)? else { return Ok(None) };
-        // A skip repeats the result of this host's own run. That of a killed run is certain only when its session has expired.
+        // This host waits for its own unfinished run, because a skip repeats the result of that run. The result of a killed run is certain
+        // only when its session has expired.
         if run.host == host_name() && run.exit_code.is_none() && holder.is_some() {
             return Ok(Some(Attempt::HeldByOther));
         }

@@ -39,16 +39,23 @@ fn user_file_with_profile() -> Option<PathBuf> {
     if parse_ini_section(&text, &profile).is_empty() { None } else { Some(path) }
 }
 
-/// Adds the keys of the file to the builder, unless it already has some.
+/// Returns the file to take the keys from, or `None` if there is none, or if the variables already contain the keys.
+fn choose_credentials_file(variables: &BucketEnvironment) -> Option<PathBuf> {
+    if let Some(user_file) = user_file_with_profile() {
+        return Some(user_file);
+    }
+    if variables.get("AWS_ACCESS_KEY_ID").is_some() {
+        return None;
+    }
+    find_credentials_file(variables)
+}
+
+/// Adds the keys of the credentials file to the builder, and its region unless the builder already has one.
 pub(super) fn add_access_keys(
     builder: AmazonS3Builder,
     variables: &BucketEnvironment,
 ) -> anyhow::Result<AmazonS3Builder> {
-    let mut path = user_file_with_profile();
-    if path.is_none() && variables.get("AWS_ACCESS_KEY_ID").is_none() {
-        path = find_credentials_file(variables);
-    }
-    let Some(path) = path else { return Ok(builder) };
+    let Some(path) = choose_credentials_file(variables) else { return Ok(builder) };
     let text = match read_any_encoding(&path) {
         Ok(text) => text,
         // Without the file, the host has a role, or the store's error reports what is missing.

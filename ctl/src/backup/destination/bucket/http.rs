@@ -70,6 +70,8 @@ struct HttpTransport {
 
 #[async_trait]
 impl HttpService for HttpTransport {
+    /// Sends one request. The result decides whether `object_store` retries it: an error of the kind `Unknown` is final, while an error of
+    /// the kind `Request` and a status of 429 or 5xx are retried.
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let uri = request.uri().clone();
         if self.connector.is_metadata_disabled && self.connector.is_metadata(&uri) {
@@ -161,6 +163,7 @@ impl UnsupportedFeature {
 }
 
 impl HttpTransport {
+    /// Sends the request on a new connection, directly or through the proxy, and reads the whole response.
     async fn exchange(&self, request: HttpRequest) -> Result<(Parts, Bytes), HttpError> {
         let broken = |error: hyper::Error| HttpError::new(HttpErrorKind::Interrupted, error);
         let direct = WebProxy::default();
@@ -173,7 +176,7 @@ impl HttpTransport {
         let request = form.apply(request).map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
         let (mut sender, _driver) = connection::start_http(stream).await.map_err(broken)?;
         let (head, body) = sender.send_request(request).await.map_err(broken)?.into_parts();
-        // A store sends no web pages.
+        // A store sends no web pages, so such a refusal comes from the proxy.
         let is_page = head.headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"));
         let is_refusal = head.status == StatusCode::PROXY_AUTHENTICATION_REQUIRED
             || (is_page && head.status == StatusCode::FORBIDDEN);

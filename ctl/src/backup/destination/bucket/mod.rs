@@ -133,8 +133,8 @@ impl Bucket {
             is_metadata_disabled: variables.is_metadata_disabled(),
             proxy: variables.web_proxy()?,
         };
-        let builder =
-            region::add_region(credentials::add_access_keys(builder, &variables)?, &variables, &connector).await;
+        let builder = credentials::add_access_keys(builder, &variables)?;
+        let builder = region::add_region(builder, &variables, &connector).await;
         let builder = builder
             .with_bucket_name(&address.bucket)
             .with_metadata_endpoint(&connector.metadata_url)
@@ -145,12 +145,12 @@ impl Bucket {
         let build = |builder: AmazonS3Builder| {
             builder.build().map_err(|error| precondition_error(format!("{address}: {error}")))
         };
-        let checked = match builder.get_config_value(&AmazonS3ConfigKey::Checksum) {
+        let with_checksums = match builder.get_config_value(&AmazonS3ConfigKey::Checksum) {
             Some(_) => builder.clone(),
             None => builder.clone().with_checksum_algorithm(Checksum::SHA256),
         };
         Ok(Self {
-            store: build(checked)?,
+            store: build(with_checksums)?,
             store_without_checksums: build(builder)?,
             address: address.clone(),
             progress,
@@ -164,27 +164,29 @@ impl Bucket {
     }
 
     /// Writes the file as a new object. An existing object is not replaced by other content.
+    ///
+    /// If the store rejects an optional feature, the write is repeated without it.
     pub(crate) async fn put(&self, name: &str, path: &Path) -> anyhow::Result<()> {
         let read = || format!("read {}", path.display());
         let file = fs::File::open(path).with_context(read)?;
         let length = file.metadata().with_context(read)?.len();
         let key = self.object_key(name)?;
-        let mut style = WriteFeatures { has_checksum: true, is_conditional: true };
+        let mut features = WriteFeatures { has_checksum: true, is_conditional: true };
         let mut attempts = 0;
         loop {
             attempts += 1;
             (&file).seek(SeekFrom::Start(0)).with_context(read)?;
             let bar = self.progress.begin(length);
-            let put = if length <= SINGLE_PUT_BYTES_MAX {
+            let result = if length <= SINGLE_PUT_BYTES_MAX {
                 let bytes = read_part(&file, SINGLE_PUT_BYTES_MAX).with_context(read)?;
-                self.put_whole(&key, bytes, style).await
+                self.put_whole(&key, bytes, features).await
             } else {
-                self.put_parts(&key, &file, &bar, style).await?
+                self.put_parts(&key, &file, &bar, features).await?
             };
             bar.finish_and_clear();
-            let Err(error) = put else { return Ok(()) };
-            if let Some(next) = UnsupportedFeature::find_in(&error).and_then(|refused| style.without(refused)) {
-                style = next;
+            let Err(error) = result else { return Ok(()) };
+            if let Some(fewer) = UnsupportedFeature::find_in(&error).and_then(|refused| features.without(refused)) {
+                features = fewer;
                 continue;
             }
             // If a response was lost, the write is sent again. Then the object already exists, or its upload has already ended.
@@ -356,6 +358,8 @@ impl Bucket {
         }
     }
 
+    /// Returns the error for the user about the object `name`, or about the bucket if `name` is empty. The error is a
+    /// [`CredentialsRejected`] if the store has refused the keys.
     fn describe_error(&self, name: &str, error: object_store::Error) -> anyhow::Error {
         let at = if name.is_empty() { self.address.to_string() } else { format!("{}/{name}", self.address) };
         if let Some(refusal) = ProxyRefusal::cause_of(&error) {
