@@ -75,14 +75,16 @@ pub(super) async fn bootstrap(context: &MemberContext, request: &ApiRequest<'_>,
         }
         (Ok(()), None) => consensus.propose(&AclWrite::Bootstrap(row.clone())).await.map_err(ApiError::from),
     };
-    let view = current_view_if_enabled(context).await?;
-    // The outcome is `false` if another client was faster. This client then gets the same refusal.
     let committed = match committed {
-        Ok(committed) if !committed.outcome => refuse_if_bootstrapped(&view).map(|()| committed),
+        // Another client was faster, so this one gets the same refusal.
+        Ok(lost) if !lost.outcome => {
+            context.view(Consistency::Leader).await.and_then(|view| refuse_if_bootstrapped(&view)).map(|()| lost)
+        }
         committed => committed,
     };
     attempt.record_result(&committed);
     let index = committed?.index.get();
+    let view = current_view_if_enabled(context).await?;
     let token = Token { create_index: index, modify_index: index, ..to_api(&view, &row)? };
     let token = Token { secret_id: secret_id.clone(), ..token };
     Ok(secret_response(request, &BootstrapResponse { id: secret_id, token }))
