@@ -179,17 +179,7 @@ pub(super) async fn write(context: &MemberContext, request: &ApiRequest<'_>, bod
         return Err(ApiError::bad_request("the body is not a change of the catalog"));
     };
     own_node::wait_until_registered(context, host).await?;
-    let view = consensus.state().view()?;
-    // Behind NAT, a host that has not chosen its address proposes one that other hosts cannot reach.
-    let source_ip = request.client.address().map(|ip| ip.to_canonical());
-    let may_use_address = |ip| source_ip == Some(ip) || (request.query.has("chosen") && is_unicast(ip));
-    let known = view.node(host)?.map(|row| with_new_address_if_allowed(row.value, &write, may_use_address));
-    if !may_write(host, known.as_ref(), &write) {
-        return Err(ApiError::forbidden("a host may only change its own services and checks, and not its identity"));
-    }
-    if let CatalogWrite::Register(Registration { service: Some(service), .. }) = &write {
-        check_role_allows_service(&consensus.state().view()?, request.datacenter, service.name)?;
-    }
+    authorize_write(&consensus.state().view()?, request, &write)?;
     let written = consensus.propose(&write).await.map_err(ApiError::conflict_if_refused)?;
     if timeout(APPLY_TIMEOUT, consensus.watches().until_applied(written.index)).await.is_err() {
         let index = written.index.get();
@@ -200,6 +190,21 @@ pub(super) async fn write(context: &MemberContext, request: &ApiRequest<'_>, bod
     response.headers_mut().insert(name::ROW_EXISTED, existed);
     headers::index(response.headers_mut(), written.index);
     Ok(response)
+}
+
+fn authorize_write(view: &View, request: &ApiRequest<'_>, write: &CatalogWrite<'_>) -> Result<(), ApiError> {
+    let host = request.node_name;
+    // Behind NAT, a host that has not chosen its address proposes one that other hosts cannot reach.
+    let source_ip = request.client.address().map(|ip| ip.to_canonical());
+    let may_use_address = |ip| source_ip == Some(ip) || (request.query.has("chosen") && is_unicast(ip));
+    let known = view.node(host)?.map(|row| with_new_address_if_allowed(row.value, write, may_use_address));
+    if !may_write(host, known.as_ref(), write) {
+        return Err(ApiError::forbidden("a host may only change its own services and checks, and not its identity"));
+    }
+    if let CatalogWrite::Register(Registration { service: Some(service), .. }) = write {
+        check_role_allows_service(view, request.datacenter, service.name)?;
+    }
+    Ok(())
 }
 
 /// Refuses a service that agents may not have. Their own key proves no permission for it, so without the role they may have any
