@@ -168,9 +168,14 @@ impl Membership {
         let leader = self.replica.claimed_leader()?;
         let bytes = Bytes::from(Request::ChangeMembership { request: request.clone() }.encode());
         match self.replica.pool.call(leader.id, &leader.info, bytes, RESPONSE_TIMEOUT).await {
-            Ok(response) => {
-                PeerResponse::decode(&response).map_err(|error| tracing::warn!(%error, "no response to a change")).ok()
-            }
+            Ok(response) => match PeerResponse::decode(&response) {
+                Ok(result) => Some(result),
+                Err(error) => {
+                    tracing::warn!(%error, "no response to a change");
+                    *has_lost_response = true;
+                    None
+                }
+            },
             Err(CallError::NotSent { .. }) => None,
             Err(CallError::NoResponse { .. }) => {
                 *has_lost_response = true;
@@ -231,7 +236,7 @@ impl Membership {
             return Err(AttemptError::ConcurrentChange);
         }
         let Some(member) = find_member(&seen, &request.node_id_or_name).map_err(AttemptError::Failed)? else {
-            return outcome_if_already_removed(&self.replica.state().view()?, &seen, &request.node_id_or_name);
+            return outcome_if_already_removed(&self.replica.state().view()?, &seen, request);
         };
         let member = member.clone();
         let completion = match request.op {
@@ -399,9 +404,11 @@ fn observed_voters(seen: &ObservedMembership) -> Vec<Voter> {
 fn outcome_if_already_removed(
     view: &View,
     seen: &ObservedMembership,
-    node: &str,
+    request: &MembershipRequest,
 ) -> Result<MembershipOutcome, AttemptError> {
-    if let Ok(id) = node.parse()
+    let node = &request.node_id_or_name;
+    if request.op != MembershipOp::Promote
+        && let Ok(id) = node.parse()
         && let Some(known) = view.member(id)?.filter(|known| known.retired)
     {
         let name = known.name.to_owned();
