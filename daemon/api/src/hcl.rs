@@ -338,7 +338,7 @@ impl Parser<'_> {
 fn join_without_common_indent(lines: &[&str]) -> String {
     let indent = |line: &&str| line.len() - line.trim_start_matches([' ', '\t']).len();
     let common = lines.iter().filter(|line| !line.trim().is_empty()).map(indent).min().unwrap_or(0);
-    lines.iter().map(|line| line.get(common..).unwrap_or("\n")).collect()
+    lines.iter().map(|line| line.get(common..).filter(|rest| !rest.is_empty()).unwrap_or("\n")).collect()
 }
 
 /// Returns what a backslash and this character stand for, if they are a whole escape.
@@ -436,6 +436,7 @@ mod tests {
             ("[1, \"a\", true,]", "[1, \"a\", true]"),
             ("<<EOF\nx\n  y\nEOF\n", "\"x\\n  y\\n\""),
             ("<<-EOF\n    x\n\n      y\n    EOF\n", "\"x\\n\\n  y\\n\""),
+            ("<<-EOF\n\tx\n\n\ty\n\tEOF\n", "\"x\\n\\ny\\n\""),
             ("{ a = 1, \"b c\" = 2 d: 3 }", r#"{"a": 1, "b c": 2, "d": 3}"#),
         ];
         for (hcl, json) in table {
