@@ -166,11 +166,13 @@ async fn list(context: &Context) -> anyhow::Result<Exit> {
 async fn delete(accessor: &str, context: &Context) -> anyhow::Result<Exit> {
     let path = Path::new(&format!("/v1/acl/token/{accessor}"));
     // In the API, deleting a missing token succeeds. Here it is probably a typing error, so the token is read first.
-    let read: Result<Token, _> = context.client.get(path.clone()).await;
-    if read.is_err() {
-        // Only the error of a deletion says that the id is a secret, whose token stays valid.
-        let _deleted: bool = context.client.send_for_json(&ApiRequest::delete(path.clone())).await?;
+    if let Err(read_error) = context.client.get::<Token>(path.clone()).await {
+        let is_missing = matches!(read_error.status(), Some(403 | 404));
+        if is_missing {
+            // The user may have passed a secret instead of an accessor. Only a deletion reports that mistake, so its error comes first.
+            let _: bool = context.client.send_for_json(&ApiRequest::delete(path)).await?;
+        }
+        return Err(read_error.into());
     }
-    let _token = read?;
     context.send_and_print(&ApiRequest::delete(path), |_: &bool| format!("deleted: {accessor}")).await
 }

@@ -239,7 +239,7 @@ impl<'c> RolloutLock<'c> {
             own.retain(|instance| instance.node.node.eq_ignore_ascii_case(&self.host));
             let facts: Vec<_> = own.iter().map(InstanceFacts::from).collect();
             working_since =
-                if baseline.is_met(&self.host, &facts) { working_since.or(Some(Instant::now())) } else { None };
+                if baseline.is_met(&self.host, &facts) { working_since.or_else(|| Some(Instant::now())) } else { None };
             match working_since {
                 None if restarted.elapsed() >= RECOVERY_TIME => {
                     let state = if own.is_empty() { "has no instance on this host" } else { "does not work with it" };
